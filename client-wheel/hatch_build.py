@@ -1,4 +1,4 @@
-"""Puts `kvstore.client` into the wheel, with every module of kvstore that it imports."""
+"""Puts `kvstore.client` and `kvstore.huey` into the wheel, with every module of kvstore that they import."""
 
 import ast
 from collections.abc import Iterator
@@ -28,7 +28,7 @@ def imported_files(source: Path) -> Iterator[Path]:
 def client_files() -> set[Path]:
     """The client's modules and all that they import, directly or not."""
     files: set[Path] = set()
-    pending = set((ROOT / "kvstore" / "client").glob("*.py"))
+    pending = {*(ROOT / "kvstore" / "client").glob("*.py"), ROOT / "kvstore" / "huey.py"}
     while pending:
         files |= pending
         pending = {file for source in pending for file in imported_files(source)} - files

@@ -155,6 +155,10 @@ REDIS_DATABASES: Final = 16
 # `kv jobs`: the queues that it lists, and the keys or fields that it examines to find or count those of one library.
 JOB_QUEUES_LISTED_MAX: Final = 10_000
 JOB_KEYS_EXAMINED_MAX: Final = 10_000
+# `ReliableHuey`: the jobs that one command reads, so that the largest fit into a reply; and what one script moves
+# out of the schedule. A larger job is moved alone.
+HUEY_BATCH_JOBS_MAX: Final = 15
+HUEY_DUE_BYTES_MAX: Final = 512 << 10
 REDIS_FLUSHED_KEYS_MAX: Final = 500
 REDIS_NUMBER_BYTES_MAX: Final = 400
 REDIS_SCRIPTS_CACHED_MAX: Final = 1_024

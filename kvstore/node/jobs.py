@@ -151,8 +151,11 @@ def _dramatiq(keys: _Database) -> Iterator[Sizes]:
 
 
 def _huey(keys: _Database) -> Iterator[Sizes]:
-    for name in sorted({*keys.suffixes(b"huey.redis."), *keys.suffixes(b"huey.schedule.")}):
-        yield Sizes(name, keys.length(b"huey.redis." + name), None, keys.length(b"huey.schedule." + name))
+    """Only `ReliableHuey` has a list of running jobs, so a missing list does not mean that none runs."""
+    starts = (b"huey.redis.", b"huey.running.", b"huey.schedule.", b"huey.due.")
+    for name in sorted({name for start in starts for name in keys.suffixes(start)}):
+        waiting, running, scheduled, due = (keys.length(start + name) for start in starts)
+        yield Sizes(name, waiting, running or None, scheduled + due)
 
 
 def _rq(keys: _Database) -> Iterator[Sizes]:

@@ -1,4 +1,4 @@
-"""Job queue libraries, unchanged, on a real cluster.
+"""Job queue libraries on a real cluster, set up as docs/jobs.md recommends.
 
 KV_TEST_JOBS names a folder in which the libraries' environment is kept. KV_TEST_JOBS_SECONDS is how long faults go on.
 """
@@ -7,10 +7,12 @@ import json
 import os
 import random
 import shutil
+import signal
 import subprocess
 import sys
 import time
 from collections import Counter
+from contextlib import closing
 from itertools import count
 from pathlib import Path
 
@@ -123,11 +125,6 @@ class Nemesis:
         self.wait(2)
 
 
-def lost_by_the_library(app):
-    """The jobs that the library has dropped after it had received them. It does that with Redis, too: see below."""
-    return app.jobs("dropped") | (app.jobs("hanging") if app.library == "huey" else set())
-
-
 def test_every_acknowledged_job_runs_and_each_repetition_has_a_fault_as_its_cause(cluster, apps, tmp_path):
     nemesis = Nemesis(cluster, apps)
     for app in apps.values():
@@ -145,7 +142,8 @@ def test_every_acknowledged_job_runs_and_each_repetition_has_a_fault_as_its_caus
     acknowledged = {library: app.jobs("acknowledged") for library, app in apps.items()}
 
     def missing():
-        jobs = {name: acknowledged[name] - app.jobs("ran") - lost_by_the_library(app) for name, app in apps.items()}
+        """Only Celery reports dropped jobs: those that it popped and then failed to record (celery_app.py)."""
+        jobs = {name: acknowledged[name] - app.jobs("ran") - app.jobs("dropped") for name, app in apps.items()}
         return {library: sorted(each) for library, each in jobs.items() if each}
 
     until(lambda: not missing(), nemesis.supervise, missing)
@@ -172,6 +170,7 @@ def test_what_a_library_loses_it_loses_with_redis_too(library, place, programs, 
     command = ["redis-server", "--port", "0", "--unixsocket", socket, "--save", ""]
     scheme = "redis+socket" if library == "celery" else "unix"
     app = Application(library, programs, f"{scheme}://{socket}", tmp_path / library)
+    app.environment["JOBS_PLAIN_HUEY"] = "1"
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as server:
         try:
             until(socket.exists)
@@ -213,11 +212,35 @@ def test_kv_jobs_counts_the_waiting_and_running_jobs(library, programs, node, tm
         app.kill_worker()
         (queue,) = kv_jobs(node)
         if library in ("huey", "rq"):
-            assert (queue["waiting"], queue["running"]) == (2, 1 if library == "rq" else None)
+            assert (queue["waiting"], queue["running"]) == (2, 1)
         else:  # the worker may have prefetched the other jobs, or run them
             assert 1 <= queue["running"] <= 3 - queue["waiting"]
     finally:
         app.close()
+
+
+def test_plain_huey_runs_scheduled_and_queued_jobs(programs, node, tmp_path):
+    with closing(Application("huey", programs, f"redis://{node.redis}/1", tmp_path / "huey")) as app:
+        app.environment["JOBS_PLAIN_HUEY"] = "1"
+        app.produce("result")
+        until(lambda: app.producer.poll() is not None, app.supervise)
+        assert app.log("producer").split() == ["42"]
+        app.produce(10, 0)
+        until(lambda: len(app.jobs("ran")) == 11, app.supervise)
+
+
+@pytest.mark.parametrize("stop", [signal.SIGKILL, signal.SIGTERM], ids=lambda stop: stop.name)
+@pytest.mark.parametrize("worker_type", ["thread", "process"])
+def test_reliable_huey_repeats_the_job_of_a_stopped_consumer(worker_type, stop, programs, node, tmp_path):
+    command = f"{WORKERS['huey']} --workers 2 --worker-type {worker_type}"
+    with closing(Application("huey", programs, f"redis://{node.redis}/1", tmp_path / "huey")) as app:
+        app.environment["JOBS_TIMEOUT"] = "2"
+        app.hang("in-job")
+        app.produce(3, 0)
+        until(lambda: app.jobs("hanging") and len(app.jobs("ran")) >= 2, lambda: app.supervise(command))
+        os.killpg(app.worker.pid, stop)
+        app.worker.wait(PATIENCE_S)
+        until(lambda: len(app.jobs("ran")) == 3, lambda: app.supervise(command))
 
 
 def test_every_strategy_of_limits_works(programs, node):

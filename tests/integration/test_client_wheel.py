@@ -19,7 +19,8 @@ sys.path.insert(0, sys.argv[1])
 import kvstore
 from kvstore.client import Client, Put
 for module in pkgutil.walk_packages(kvstore.__path__, "kvstore."):
-    importlib.import_module(module.name)
+    if module.name != "kvstore.huey":  # for applications that have huey
+        importlib.import_module(module.name)
 with Client(sys.argv[2], timeout_s=60) as kv:
     kv.batch([Put("config/color", "blue")])
     print(kv.mirror("config/")["color"], kv.increment("n"))
@@ -39,6 +40,7 @@ def test_the_client_wheel_works_alone(served: Served, tmp_path: Path) -> None:
         archive.extractall(site)
         assert sum(file.file_size for file in archive.infolist()) < 1 << 20
     assert (site / "kvstore" / "py.typed").exists()
+    assert (site / "kvstore" / "huey.py").exists()
     assert "Apache" in next(site.glob("*.dist-info/licenses/LICENSE")).read_text(encoding="utf-8")
 
     declared = dependencies(ROOT / "client-wheel")

@@ -23,7 +23,7 @@ KEYS = {
         'HSET unacked 1 [{"a":{}},"","mail"] 2 [{},"tasks","urgent"] 3 [{},"","other"] 4 nonsense',
     ],
     "dramatiq": ["HSET dramatiq:mail.msgs a 1 b 2 c 3", "RPUSH dramatiq:mail a b", "HSET dramatiq:mail.DQ.msgs d 4"],
-    "huey": ["RPUSH huey.redis.mail a b", "ZADD huey.schedule.mail 1 c"],
+    "huey": ["RPUSH huey.redis.mail a b", "ZADD huey.schedule.mail 1 c", "RPUSH huey.running.mail d"],
     "rq": [
         "SADD rq:queues rq:queue:mail",
         "RPUSH rq:queue:mail a b",
@@ -40,7 +40,7 @@ SIZES = {
     "bullmq": (b"mail", 2, 1, 0, 1),
     "celery": (b"mail", 3, 2, None, None),
     "dramatiq": (b"mail", 2, 1, 1, 0),
-    "huey": (b"mail", 2, None, 1, None),
+    "huey": (b"mail", 2, 1, 1, None),
     "rq": (b"mail", 2, 1, 0, 1),
     "taskiq": (b"taskiq", 2, 1, None, None),
 }

@@ -67,7 +67,8 @@ class Application:
     def __init__(self, library, programs, url, folder):
         folder.mkdir()
         self.library, self.programs, self.url, self.folder = library, programs, url, folder
-        self.environment = {"JOBS_URL": url, "JOBS_DIR": str(folder), "PYTHONPATH": str(APPS), "HOME": str(folder)}
+        self.environment = {"JOBS_URL": url, "JOBS_DIR": str(folder), "HOME": str(folder)}
+        self.environment["PYTHONPATH"] = f"{APPS}{os.pathsep}{ROOT}"  # ROOT for kvstore.huey
         self.environment |= {"PYTHONDONTWRITEBYTECODE": "1", "PATH": os.environ["PATH"]}
         self.worker = self.producer = None
         self.starts = 0

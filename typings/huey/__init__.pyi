@@ -1,0 +1,1 @@
+"""What kvstore.huey uses of huey, which ships no types."""
