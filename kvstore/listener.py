@@ -1,4 +1,4 @@
-"""The listening socket of a client protocol (HTTP, Redis, etcd): TLS, connection limits, and draining at shutdown.
+"""The listening socket of a node's protocol (HTTP, Redis, etcd) or an agent's API: TLS, connection limits, draining.
 
 A connection calls `admit` from `connection_made` and `release` from `connection_lost`. To shut down, a server calls
 `stop_accepting`, ends its connections in the way of its protocol while it awaits `drained`, and then calls `close`.

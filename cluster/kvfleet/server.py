@@ -24,6 +24,7 @@ from kvfleet.controller import Controller
 from kvfleet.deploy_api import DeployApi
 from kvfleet.deployed import DeployedServices
 from kvfleet.firewall import Firewall
+from kvfleet.http_server import HttpServer
 from kvfleet.load import LoadMeter
 from kvfleet.proxy import TASK as PROXY_TASK
 from kvfleet.proxy import Proxy
@@ -251,14 +252,13 @@ async def _http(stack: AsyncExitStack, application: web.Application, setting: st
     address = listener(setting, text)
     if address is None:
         raise WrongSettings(f"{setting}: the agent needs one")
-    runner = web.AppRunner(application, shutdown_timeout=1.0)
-    await runner.setup()
-    stack.push_async_callback(runner.cleanup)
+    server = HttpServer(application, (address.host, address.port))
+    stack.push_async_callback(server.close)
     try:
-        await web.TCPSite(runner, address.host, address.port).start()
+        await server.start()
     except OSError as failed:
         raise WrongSettings(f"{setting}: {address}: {failed.strerror or failed}") from None
-    return f"{address.host}:{runner.addresses[0][1]}"
+    return f"{address.host}:{server.listener.address[1]}"
 
 
 async def _dns(stack: AsyncExitStack, agent: Agent, settings: Settings) -> str:

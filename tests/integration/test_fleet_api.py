@@ -13,6 +13,7 @@ from kvfleet.agent import Agent
 from kvfleet.api import Api
 from kvfleet.client import AgentClient, Fleet, NoAgent
 from kvfleet.consul import ConsulApi, duration_s
+from kvfleet.http_server import HttpServer
 from kvfleet.rows import Roles, hosts_of
 from kvstore import limits
 from kvstore.client import AsyncClient
@@ -33,14 +34,18 @@ async def agent(house: House, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
         await agent.end()
 
 
+async def _serve(application: web.Application) -> HttpServer:
+    server = HttpServer(application, ("127.0.0.1", 0), drain_s=0, shutdown_s=0.1)
+    await server.start()
+    return server
+
+
 @pytest.fixture
 async def at(agent: Agent) -> AsyncIterator[str]:
     """The address of its API."""
-    runner = web.AppRunner(Api(agent).application, shutdown_timeout=0.1)
-    await runner.setup()
-    await web.TCPSite(runner, "127.0.0.1", 0).start()
-    yield f"http://127.0.0.1:{runner.addresses[0][1]}"
-    await runner.cleanup()
+    server = await _serve(Api(agent).application)
+    yield f"http://127.0.0.1:{server.listener.address[1]}"
+    await server.close()
 
 
 async def _up(_request: web.Request) -> web.Response:
@@ -123,10 +128,8 @@ async def test_who_looks_for_consul_finds_services(at: str, agent: Agent, port: 
         await own.register("a", {"service_name": "shop", "port": port, "tags": ["blue"], "check": {"tcp": True}})
         # The service gets one more index when the store confirms the row, which would end the long poll below.
         await until(lambda: "one" in agent._placed and agent._placed["one"].row.instances[0].healthy)
-        runner = web.AppRunner(ConsulApi(agent, "dc1").application, shutdown_timeout=0.1)
-        await runner.setup()
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
-        consul = f"http://127.0.0.1:{runner.addresses[0][1]}/v1"
+        server = await _serve(ConsulApi(agent, "dc1").application)
+        consul = f"http://127.0.0.1:{server.listener.address[1]}/v1"
         assert await _json(http, f"{consul}/catalog/services") == {"shop": ["blue"]}
         async with http.get(f"{consul}/health/service/shop?passing=1&tag=blue&dc=dc1&stale=") as answer:
             (found,) = await answer.json()
@@ -150,15 +153,13 @@ async def test_who_looks_for_consul_finds_services(at: str, agent: Agent, port: 
         ):
             async with http.get(f"{consul}/{wrong}") as answer:
                 assert answer.status == 400
-        await runner.cleanup()
+        await server.close()
 
 
 async def test_the_first_instance_ever_is_news_to_who_looks_for_consul(at: str, agent: Agent, port: int) -> None:
     """Its clients take an answer under the index that they know for the one that they have."""
-    runner = web.AppRunner(ConsulApi(agent, "dc1").application, shutdown_timeout=0.1)
-    await runner.setup()
-    await web.TCPSite(runner, "127.0.0.1", 0).start()
-    url = f"http://127.0.0.1:{runner.addresses[0][1]}/v1/health/service/shop"
+    server = await _serve(ConsulApi(agent, "dc1").application)
+    url = f"http://127.0.0.1:{server.listener.address[1]}/v1/health/service/shop"
     async with AgentClient(at) as own, aiohttp.ClientSession() as http:
         async with http.get(f"{url}?index=0&wait=30s") as answer:
             assert await answer.json() == []
@@ -169,7 +170,7 @@ async def test_the_first_instance_ever_is_news_to_who_looks_for_consul(at: str, 
         async with await waiting as answer:
             assert len(await answer.json()) == 1
             assert int(answer.headers["X-Consul-Index"]) > int(index)
-    await runner.cleanup()
+    await server.close()
 
 
 async def test_without_an_agent_it_says_so() -> None:

@@ -1,0 +1,88 @@
+"""The HTTP server of an agent: an aiohttp application behind the listener that the store's protocols use."""
+
+import asyncio
+from typing import cast
+
+import msgspec
+from aiohttp import web
+
+from kvstore import limits
+from kvstore.errors import Overloaded
+from kvstore.listener import Listener
+
+
+class HttpServer:
+    """Serves `application` at `listen`, a host and a port (0 for a free one), within a node's limits on connections."""
+
+    def __init__(
+        self,
+        application: web.Application,
+        listen: tuple[str, int],
+        *,
+        per_address: int = limits.HTTP_CONNECTIONS_PER_ADDRESS_MAX,
+        drain_s: float = limits.HTTP_DRAIN_S_MAX,
+        shutdown_s: float = limits.FLEET_SHUTDOWN_S_MAX,
+    ) -> None:
+        self.listener = Listener("http", self, listen, None, per_address)
+        self.closing = False
+        self._runner = web.AppRunner(application, shutdown_timeout=shutdown_s)
+        self._drain_s = drain_s
+
+    async def start(self) -> None:
+        """Listens. Raises OSError if the address cannot be bound."""
+        await self._runner.setup()
+        manager = self._runner.server
+        assert manager is not None
+        await self.listener.start(lambda: _Connection(self, manager))
+
+    async def close(self) -> None:
+        """Stops listening. For `drain_s` every response ends its connection; then idle connections are closed, and
+        requests in progress are cancelled unless they finish within twice `shutdown_s`.
+        """
+        self.closing = True
+        await self.listener.stop_accepting()
+        await self.listener.drained(self._drain_s)
+        await self._runner.cleanup()
+        await self.listener.close()
+
+    def too_many_connections(self, limit: int, *, of_address: bool) -> bytes:
+        """See `kvstore.listener.Refusals`."""
+        detail = f"{limit} connections{' of this address' if of_address else ''} are open already"
+        body = msgspec.json.encode(Overloaded(detail, retry_after_s=1.0).to_problem())
+        return (
+            b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: application/problem+json\r\nRetry-After: 1\r\n"
+            b"Connection: close\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+        )
+
+    def not_tls(self) -> bytes:
+        """See `kvstore.listener.Refusals`. An agent's API has no TLS."""
+        return b""
+
+
+class _Connection(web.RequestHandler):
+    """aiohttp's connection, counted by the listener."""
+
+    __slots__ = ("_admitted", "_server")
+
+    _admitted: asyncio.Transport
+
+    def __init__(self, server: HttpServer, manager: web.Server) -> None:
+        super().__init__(manager, loop=asyncio.get_running_loop(), keepalive_timeout=limits.HTTP_IDLE_S_MAX)
+        self._server = server
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        transport = cast(asyncio.Transport, transport)
+        if self._server.listener.admit(transport):
+            self._admitted = transport
+            super().connection_made(transport)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        super().connection_lost(exc)
+        self._server.listener.release(self._admitted)
+
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
+        if self._server.closing:
+            resp.force_close()
+        return await super().finish_response(request, resp, start_time)

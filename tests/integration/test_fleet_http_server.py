@@ -1,0 +1,112 @@
+"""The agent's HTTP server: limits on connections, and draining."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+from aiohttp import web
+
+from kvfleet.http_server import HttpServer
+from kvstore import limits
+from tests.integration.deploying import until
+from tests.integration.house import Wire
+
+LONG_S = 600.0
+
+
+class Served:
+    """A server whose route /held responds once `release` is set."""
+
+    def __init__(self, **options) -> None:
+        self.entered, self.release = asyncio.Event(), asyncio.Event()
+        application = web.Application()
+        application.add_routes([web.get("/", self._at_once), web.get("/held", self._held)])
+        self.server = HttpServer(application, ("127.0.0.1", 0), **options)
+        self.wires: list[Wire] = []
+
+    async def _at_once(self, _request: web.Request) -> web.Response:
+        return web.Response(text="ok")
+
+    async def _held(self, _request: web.Request) -> web.Response:
+        self.entered.set()
+        await self.release.wait()
+        return web.Response(text="released")
+
+    async def connect(self) -> Wire:
+        self.wires.append(Wire(*await asyncio.open_connection(*self.server.listener.address)))
+        return self.wires[-1]
+
+    async def admitted(self) -> Wire:
+        wire = await self.connect()
+        assert (await wire.ask("GET", "/")).status == 200
+        return wire
+
+    async def holding(self) -> Wire:
+        wire = await self.connect()
+        await wire.send(b"GET /held HTTP/1.1\r\nHost: x\r\n\r\n")
+        await self.entered.wait()
+        return wire
+
+
+@asynccontextmanager
+async def serving(**options) -> AsyncIterator[Served]:
+    served = Served(**options)
+    await served.server.start()
+    try:
+        async with asyncio.timeout(60):
+            yield served
+    finally:
+        served.release.set()
+        for wire in served.wires:
+            wire.writer.close()
+        await served.server.close()
+
+
+@pytest.mark.parametrize(
+    ("in_all", "per_address", "detail"),
+    [(2, 9, "2 connections are open already"), (9, 2, "2 connections of this address are open already")],
+)
+async def test_a_connection_beyond_a_limit_is_refused_until_another_ends(
+    monkeypatch: pytest.MonkeyPatch, in_all: int, per_address: int, detail: str
+) -> None:
+    monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", in_all)
+    async with serving(per_address=per_address) as served:
+        first, _ = await served.admitted(), await served.admitted()
+        refusal = await (await served.connect()).reply()
+        assert (refusal.status, refusal.headers["Retry-After"]) == (429, "1")
+        assert (refusal.json["code"], refusal.json["detail"]) == ("overloaded", detail)
+        first.writer.close()
+        await until(lambda: served.server.listener.connections == 1)
+        await served.admitted()
+
+
+async def test_while_draining_each_connection_gets_one_more_response() -> None:
+    async with serving(drain_s=LONG_S) as served:
+        idle, busy = await served.admitted(), await served.holding()
+        closed = asyncio.create_task(served.server.close())
+        await until(lambda: served.server.closing)
+        served.release.set()
+        for wire, response, body in (
+            (idle, await idle.ask("GET", "/"), b"ok"),
+            (busy, await busy.reply(), b"released"),
+        ):
+            assert (response.status, response.body, response.headers["Connection"]) == (200, body, "close")
+            assert await wire.reader.read() == b""
+        await closed
+
+
+async def test_idle_connections_and_endless_requests_do_not_keep_it_from_closing() -> None:
+    async with serving(drain_s=0, shutdown_s=0.01) as served:
+        wires = await served.admitted(), await served.holding()
+        await served.server.close()
+        assert [await wire.reader.read() for wire in wires] == [b"", b""]
+        await until(lambda: served.server.listener.connections == 0)
+
+
+async def test_a_port_in_use_is_an_error_of_start() -> None:
+    async with serving() as served:
+        second = HttpServer(web.Application(), served.server.listener.address)
+        with pytest.raises(OSError, match=r"(?i)address already in use"):
+            await second.start()
+        await second.close()
