@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import structlog
 
 from kvstore import limits, write_failures
-from kvstore.errors import InternalError, KvError, NotAVoter, Overloaded, from_problem
+from kvstore.errors import DeadlineExceeded, InternalError, KvError, NotAVoter, Overloaded, from_problem
 from kvstore.limits import ALARMS_MAX, PEER_SILENCE_S_MAX
 from kvstore.model.membership import majority
 from kvstore.model.primitives import Level
@@ -34,7 +34,7 @@ class Deadlines:
     """Fails futures at their deadline, at most `bucket_s` late."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, bucket_s: float = 0.05) -> None:
-        self._loop = loop
+        self.loop = loop
         self._bucket_s = bucket_s
         # In order of arrival, so that they also fail in that order.
         self._buckets: dict[int, dict[Any, None]] = {}
@@ -57,7 +57,7 @@ class Deadlines:
         """Makes sure that a sweep runs when bucket `number` is due. One that is overdue already gets `bucket_s`, in
         which the last step of a request mostly completes.
         """
-        due, now = number * self._bucket_s, self._loop.time()
+        due, now = number * self._bucket_s, self.loop.time()
         if due <= now:
             due = now + self._bucket_s
         if self._timer is not None:
@@ -65,7 +65,7 @@ class Deadlines:
                 return
             self._timer.cancel()
         self._timer_at = min(due, now + _SWEEP_S_MAX)
-        self._timer = self._loop.call_later(self._timer_at - now + _TIMER_RESOLUTION_S, self._sweep)
+        self._timer = self.loop.call_later(self._timer_at - now + _TIMER_RESOLUTION_S, self._sweep)
 
     async def wait(self, future: "asyncio.Future[Any]", at: float) -> Any:
         """The result of `future`, which fails with Expired at loop time `at`."""
@@ -81,7 +81,7 @@ class Deadlines:
 
     def _sweep(self) -> None:
         self._timer = None
-        now = int(self._loop.time() / self._bucket_s)
+        now = int(self.loop.time() / self._bucket_s)
         for number in [number for number, bucket in self._buckets.items() if number <= now or not bucket]:
             for future in list(self._buckets.pop(number)):
                 if not future.done():
@@ -530,6 +530,9 @@ class NodeContext(NamedTuple):
         return self.loop.time() + seconds
 
 
+NOT_CAUGHT_UP: Final = "this node did not catch up in time"
+
+
 class AppliedWaits:
     """Futures that wait until the state machine has applied an index, or reached a revision."""
 
@@ -544,15 +547,23 @@ class AppliedWaits:
         self._count += 1
         heapq.heappush(self.waiting, (position, self._count, future))
 
-    async def wait(self, site: NodeContext, position: int, at: float) -> None:
+    async def wait(self, deadlines: Deadlines, position: int, at: float) -> None:
         """Return once `position` is reached. Raises Expired at loop time `at`."""
-        future: asyncio.Future[None] = site.loop.create_future()
+        future: asyncio.Future[None] = deadlines.loop.create_future()
         self.add(position, future)
         try:
-            await site.deadlines.wait(future, at)
+            await deadlines.wait(future, at)
         except Expired:
             self.forget()
             raise
+
+    async def catch_up(self, deadlines: Deadlines, wanted: int, present: int, at: float) -> None:
+        """For a read: returns once `wanted` is reached, at once if `present` has. Raises DeadlineExceeded."""
+        if wanted > present:
+            try:
+                await self.wait(deadlines, wanted, at)
+            except Expired:
+                raise DeadlineExceeded(NOT_CAUGHT_UP, read=True) from None
 
     def __len__(self) -> int:
         return len(self.waiting)

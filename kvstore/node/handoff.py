@@ -115,7 +115,7 @@ class Forwarder:
 
     async def _until_applied(self, index: int) -> None:
         if index > self._site.engine.applied_index:
-            await self._applied.wait(self._site, index, self._site.in_s(RESPONSE_S_MAX))
+            await self._applied.wait(self._site.deadlines, index, self._site.in_s(RESPONSE_S_MAX))
 
     async def _pause(self) -> None:
         """Wait for a change of leadership, or a short pause."""
@@ -244,7 +244,7 @@ class Drains:
         while True:
             epoch, position = self._intents.epoch, self._intents.last_position
             if position > self._intents.drained_position:
-                await self._drained.wait(self._site, position, at)
+                await self._drained.wait(self._site.deadlines, position, at)
             if epoch == self._intents.epoch:  # otherwise they were moved behind that position
                 return
 

@@ -19,6 +19,7 @@ from kvstore.model.commands import Op
 from kvstore.model.membership import Configuration, majority
 from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ClusterView, Receipt
+from kvstore.node.applied import AppliedState
 from kvstore.node.catch_up import CatchUp
 from kvstore.node.clock import ClockWatch, resume_clock
 from kvstore.node.context import Alarms, AppliedWaits, Calls, Deadlines, Expired, Fence, LeaderWatch, NodeContext
@@ -35,9 +36,9 @@ from kvstore.node.reads import AllReads, QuorumReads, Reads
 from kvstore.node.removal import RemovalCheck
 from kvstore.node.snapshots import Backup, Backups, Compaction, KeyRotation, Offload
 from kvstore.node.steady_clock import SteadyClock
-from kvstore.node.store import CollectionsListener, Written
-from kvstore.node.streams import StreamWaits, claim_refusal
-from kvstore.node.watches import Watch, Watched, Watches
+from kvstore.node.store import Written
+from kvstore.node.streams import claim_refusal
+from kvstore.node.watches import Watch, Watched
 from kvstore.node.writes import Writes, write_one
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.core import REGULAR
@@ -80,8 +81,10 @@ class InitialState(NamedTuple):
     intents: list[tuple[bytes, Pending]]
 
 
-class Node:
+class Node(AppliedState):
     """Implements `NodeStore`, `kvstore.raft.interfaces.Host` and `TransportEvents`."""
+
+    _leases_seen: int
 
     def __init__(
         self,
@@ -104,23 +107,16 @@ class Node:
         """`synced`, `intents_synced` and `committed` receive durations in seconds: of a journal sync, of a hint log
         sync, and from the creation of an entry on the leader until it is applied there.
         """
+        super().__init__(loop, Deadlines(loop), opened.machine)
         self.name = opened.identity.name
         self.trace = ProtocolTrace(self.name, clock.wall_ms)
-        self._loop = loop
         self._wall_ms = clock.wall_ms
-        self._leases_seen = 0
-        self._set_machine(opened.machine)
         self._on_failure = on_failure
         self._on_members = on_members
         self._applied_waits = AppliedWaits()
         self._revision_waits = AppliedWaits()
         self._drained_waits = AppliedWaits()
-        self._auth_waits = AppliedWaits()
-        self._auth_revision = opened.machine.auth.revision
-        self._auth_listeners: list[Callable[[], None]] = []
-        self._collections_listeners: list[CollectionsListener] = []
         self._subscribers: tuple[Subscriber, ...] = ()
-        self.deadlines = Deadlines(loop)
         self.engine = RaftNode(
             name=self.name,
             settings=settings,
@@ -139,20 +135,20 @@ class Node:
         self._calls = Calls(
             loop, self.deadlines, self.engine.send, first_id=rng.getrandbits(60), traces=self._traces, slow=slow
         )
-        self._catch_up = CatchUp(self.engine, clock, lambda: self._machine)
+        self._catch_up = CatchUp(self.engine, clock, lambda: self.machine)
         self.alarms = Alarms()
-        self.quota = Quota(self.name, lambda: self._machine, self.alarms)
+        self.quota = Quota(self.name, lambda: self.machine, self.alarms)
         self.fence = Fence(self.name, loop, self.alarms)
         self._leaders = LeaderWatch(
             loop, self.deadlines, self.engine, self.fence, patience_s=2 * settings.election_s_max
         )
         site = self._site = NodeContext(loop, self.deadlines, self.engine, self._calls, self._leaders, self.fence)
-        steady = self.clock = SteadyClock(clock, lambda: self._machine.clock_drift_ms_max)
+        steady = self.clock = SteadyClock(clock, lambda: self.machine.clock_drift_ms_max)
         self._clock = HybridClock(steady, self.name, steady.drift_ms_max)
         resume_clock(self._clock, opened)
         self.stamp = self._clock.highest
-        features = Features(site, lambda: self._machine)
-        self._log_clock = LogClock(site, steady, self._clock, features, opened.journal.entries, lambda: self._machine)
+        features = Features(site, lambda: self.machine)
+        self._log_clock = LogClock(site, steady, self._clock, features, opened.journal.entries, lambda: self.machine)
         self._proposals = Proposals(
             loop, self.engine, self._log_clock.next_stamp, self._log_clock.now_ms, clock.monotonic, committed
         )
@@ -163,7 +159,7 @@ class Node:
             rng=rng,
             loop=loop,
             clock=self._clock,
-            machine=lambda: self._machine,
+            machine=lambda: self.machine,
             wake=lambda: self.forwarder.wake(),
             on_failure=self.failed,
             monotonic=clock.monotonic,
@@ -173,13 +169,13 @@ class Node:
         )
         self._intents.settle(opened.machine.applied_index, opened.journal.durable_commit)
         self.forwarder = Forwarder(
-            site, self._proposals, self._intents, self._applied_waits, lambda: self._machine.mark(self.name)[0]
+            site, self._proposals, self._intents, self._applied_waits, lambda: self.machine.mark(self.name)[0]
         )
         self._drains = Drains(site, self._intents, self._drained_waits)
         self._retirement = Retirement(site, self._drains, self._intents)
         committed_then = self.engine.configuration_at(opened.journal.commit_index)
         self._status = VoterStatus(site, opened, self._retirement, committed_then)
-        local = LocalWrites(self.name, self._intents, self._status, lambda: self._machine)
+        local = LocalWrites(self.name, self._intents, self._status, lambda: self.machine)
         self._writes = Writes(
             site,
             self._proposals,
@@ -187,15 +183,15 @@ class Node:
             self._clock,
             features,
             local,
-            lambda op: claim_refusal(self._machine, op),
+            lambda op: claim_refusal(self.machine, op),
         )
         self.read_index = QuorumReads(site)
         all_reads = AllReads(
-            site, self._drains, self.read_index, self._applied_waits, self.alarms, lambda: self._machine
+            site, self._drains, self.read_index, self._applied_waits, self.alarms, lambda: self.machine
         )
         self.reads = Reads(
             site,
-            self._machine,
+            self.machine,
             self._intents,
             self._status,
             self.read_index,
@@ -205,17 +201,15 @@ class Node:
             self._revision_waits,
         )
         catch_up = self.reads.catch_up
-        self.leases = LeaseKeeper(site, self._proposals, lambda: self._machine, catch_up)
-        self.streams = StreamWaits(loop, self.deadlines, lambda: self._machine)
+        self.leases = LeaseKeeper(site, self._proposals, lambda: self.machine, catch_up)
         # The part of NodeStore that the services implement themselves.
         self.submit, self.view, self.read = self._writes.submit, self.reads.view, self.reads.read
         self.freshen, self.read_now, self.record_now = self.reads.wait, self.reads.read_now, self.reads.record_now
-        self.keep_alive, self.lease, self.wait_for_events = self.leases.keep_alive, self.leases.lease, self.streams.wait
+        self.keep_alive, self.lease = self.leases.keep_alive, self.leases.lease
         self.observe_stamp = self._clock.observe
-        self.watches = Watches(loop, self.deadlines, lambda: self._machine)
-        self._receipts = Receipts(site, self._intents, lambda: self._machine, catch_up)
+        self._receipts = Receipts(site, self._intents, lambda: self.machine, catch_up)
         self.clock_watch = ClockWatch(
-            site, clock, steady, self._clock, self._log_clock, self._intents, self.alarms, lambda: self._machine
+            site, clock, steady, self._clock, self._log_clock, self._intents, self.alarms, lambda: self.machine
         )
         self.membership = Membership(site, self._applied_waits, self._retirement, opened.identity.identity)
         self.removal = RemovalCheck(site)
@@ -238,13 +232,13 @@ class Node:
             intents=self._intents,
             snapshots=opened.snapshots,
             compaction=self.compaction,
-            machine=lambda: self._machine,
+            machine=lambda: self.machine,
             on_failure=self.failed,
         )
         self._disk_recovery = DiskRecovery(
-            loop, self.engine, self._proposals, opened.snapshots, self.compaction, lambda: self._machine
+            loop, self.engine, self._proposals, opened.snapshots, self.compaction, lambda: self.machine
         )
-        self.backups = Backups(site, self.compaction, offload, lambda: self._machine, catch_up)
+        self.backups = Backups(site, self.compaction, offload, lambda: self.machine, catch_up)
         self._journal = opened.journal
         self._snapshots = opened.snapshots
         self._compaction_step_bytes = self._bytes_applied = settings.snapshot_log_bytes // 64
@@ -293,8 +287,7 @@ class Node:
 
     async def close(self) -> None:
         """Stops. Requests that still wait end with an unknown outcome."""
-        self.watches.close()
-        self.streams.wake_all()
+        self._end_waits()
         self.leases.close()
         self.membership.close()
         self.clock_watch.close()
@@ -334,7 +327,7 @@ class Node:
         on a full disk. Raises OSError, CorruptData.
         """
         snapshot, entries = self._snapshots.latest(), self._journal.entries
-        first, last = (1 if snapshot is None else snapshot.index) + 1, self._machine.applied_index
+        first, last = (1 if snapshot is None else snapshot.index) + 1, self.machine.applied_index
         after = entries[first - entries[0][1] : last + 1 - entries[0][1]]
         frames = None if snapshot is None else self._snapshots.frames(snapshot)
         self._subscribers += (subscriber,)
@@ -347,20 +340,6 @@ class Node:
         others = tuple(each for each in self._subscribers if each is not subscriber)
         self._subscribers = others
         self._intents.overlay.subscribers = others
-
-    # -- users and roles
-
-    def on_auth_changed(self, listener: Callable[[], None]) -> None:
-        """See NodeStore."""
-        self._auth_listeners.append(listener)
-
-    def on_collections_changed(self, listener: CollectionsListener) -> None:
-        """See NodeStore."""
-        self._collections_listeners.append(listener)
-
-    async def auth_reached(self, auth_revision: int, *, timeout_s: float) -> None:
-        """See NodeStore."""
-        await self.reads.reach(self._auth_waits, auth_revision, self.auth.revision, self._site.in_s(timeout_s))
 
     # -- watches
 
@@ -377,12 +356,8 @@ class Node:
         self.fence.check(read=True, level=Level.QUORUM)
         if start is None:
             await self.reads.fresh(Level.QUORUM, self._site.in_s(timeout_s))
-            start = self._machine.revision + 1
+            start = self.machine.revision + 1
         return self.watches.open(Watched(key, prefix, within), start)
-
-    def end_watches(self) -> None:
-        """See NodeStore."""
-        self.watches.close()
 
     # -- the cluster
 
@@ -432,11 +407,6 @@ class Node:
         if len(voters) - len(missing) < majority(len(voters)):
             return f"no quorum: {', '.join(missing)} cannot be reached"
         return "no leader is known"
-
-    @property
-    def machine(self) -> Machine:
-        """The applied state."""
-        return self._machine
 
     @property
     def intents_pending(self) -> int:
@@ -493,59 +463,42 @@ class Node:
         """Applies one log entry."""
         try:
             decoded = commands.decode(command)
-            results = self._machine.apply(index, term, decoded)
+            results = self.machine.apply(index, term, decoded)
         except Exception as error:
             shown = commands.shown_command(command)
             raise ApplyFailed(f"log index {index}, term {term}: {error!r}; the command is {shown}") from error
         for subscriber in self._subscribers:
             subscriber.on_entry(index, term, command)
-        # Most entries concern none of these, so each is tested before it is called.
-        if self.auth.revision != self._auth_revision:
-            self._auth_changed()
+        self._notify_applied()
         if index % DIGEST_EVERY == 0:
-            self._overview.digests.note(self._machine)
-        if self.watches.live:
-            self.watches.applied()  # entry by entry: the next one may compact the changes of this one
+            self._overview.digests.note(self.machine)
         if self._granted.next_id != self._leases_seen:
             self._leases_seen = self._granted.next_id
             self.leases.applied()
-        if self._machine.streams.appended:
-            self.streams.applied()
-        if (collections := self._machine.collections).filled or collections.published:
-            collections.notify(self._collections_listeners)
         self._bytes_applied += len(command)
         origin = decoded.origin
         if origin is not None and origin.node == self.name:
             self._intents.due = True
-            if self._machine.mark(self.name) == (0, 0):
+            if self.machine.mark(self.name) == (0, 0):
                 self._intents.forgotten()
         return results
 
     def _set_machine(self, machine: Machine) -> None:
-        """Makes `machine` the state of this node."""
-        self._machine = machine
-        self.auth = machine.auth
+        super()._set_machine(machine)
         self._granted = machine.leases
         self._leases_seen = 0
 
-    def _auth_changed(self) -> None:
-        """Notifies the listeners, which must check permissions again before any later response is sent."""
-        self._auth_revision = self.auth.revision
-        for listener in self._auth_listeners:
-            listener()
-        self._auth_waits.reached(self._auth_revision)
-
     def skip(self, index: int, term: int) -> None:
         """An entry without effect on the state."""
-        self._machine.skip(index, term)
+        self.machine.skip(index, term)
         for subscriber in self._subscribers:
             subscriber.on_entry(index, term, None)
         if index % DIGEST_EVERY == 0:
-            self._overview.digests.note(self._machine)
+            self._overview.digests.note(self.machine)
 
     def applied(self, index: int) -> None:
         """Wakes the requests that waited for `index`, and starts a snapshot if one is due."""
-        time = self._machine.last_time
+        time = self.machine.last_time
         self._clock.resume(*time)
         if self.engine.leadership is None:
             self._log_clock.applied(time)
@@ -555,10 +508,10 @@ class Node:
         if self._applied_waits.waiting:
             self._applied_waits.reached(index)
         if self._revision_waits.waiting:
-            self._revision_waits.reached(self._machine.revision)
+            self._revision_waits.reached(self.machine.revision)
         if self._bytes_applied >= self._compaction_step_bytes:
             self._bytes_applied = 0
-            self.compaction.consider(self._machine)
+            self.compaction.consider(self.machine)
 
     def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalDone]]:
         """The entries to append next."""
@@ -574,15 +527,11 @@ class Node:
         for frame in frames:
             loader.add(frame)
         self._set_machine(loader.finish())
-        self._overview.machine = self.reads.machine = self._machine
+        self._overview.machine = self.reads.machine = self.machine
         self._intents.due = True
         self._overview.digests.clear()
-        self.watches.applied()
-        self.streams.wake_all()
-        for listener in self._collections_listeners:
-            listener(None, ())
-        self._auth_changed()
-        self.compaction.installed(self._machine.applied_index)
+        self._notify_replaced()
+        self.compaction.installed(self.machine.applied_index)
 
     def configuration_changed(self) -> None:
         """The members have changed."""

@@ -22,6 +22,7 @@ from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ReadAnswer, Record
 from kvstore.node.context import (
     DIVERGENCE,
+    NOT_CAUGHT_UP,
     Alarm,
     Alarms,
     AppliedWaits,
@@ -253,11 +254,9 @@ class AllReads:
         if index <= self._site.engine.applied_index:
             return
         try:
-            await self._applied.wait(self._site, index, at)
+            await self._applied.wait(self._site.deadlines, index, at)
         except Expired:
-            raise MembersUnreachable(
-                "this node did not catch up in time", read=True, missing=(self._site.engine.name,)
-            ) from None
+            raise MembersUnreachable(NOT_CAUGHT_UP, read=True, missing=(self._site.engine.name,)) from None
 
     async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
         match body:
@@ -405,7 +404,7 @@ class Reads:
         self.open -= 1
         if pending.count:
             self._applied.forget()
-        self._fail(pending, DeadlineExceeded(_NOT_APPLIED if pending.count else _NOT_CONFIRMED, read=True))
+        self._fail(pending, DeadlineExceeded(NOT_CAUGHT_UP if pending.count else _NOT_CONFIRMED, read=True))
 
     def _fail(self, pending: Pending, error: KvError) -> None:
         try:
@@ -456,12 +455,13 @@ class Reads:
                 raise refused
             await self._admitted(level, self._until_fresh(level, at, staleness_s_max))
         if min_revision is not None and min_revision > self.machine.revision:
-            await self._admitted(level, self.reach(self._revisions, min_revision, self.machine.revision, at))
+            reached = self._revisions.catch_up(self._site.deadlines, min_revision, self.machine.revision, at)
+            await self._admitted(level, reached)
 
     async def catch_up(self, at: float) -> None:
         """Returns once everything acknowledged before this call has been applied."""
         index = await self._read_index.index(at)
-        await self.reach(self._applied, index, self.machine.applied_index, at)
+        await self._applied.catch_up(self._site.deadlines, index, self.machine.applied_index, at)
 
     async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
         """See `kvstore.node.store.DataStore`."""
@@ -514,18 +514,6 @@ class Reads:
         if level is Level.QUORUM or not self._status.acts_alone:
             await self.catch_up(at)
             return
-        await self.reach(self._applied, self._status.serves_from, self.machine.applied_index, at)
+        await self._applied.catch_up(self._site.deadlines, self._status.serves_from, self.machine.applied_index, at)
         if staleness_s_max is not None:
             await self._freshness.wait(staleness_s_max, at)
-
-    async def reach(self, waits: AppliedWaits, wanted: int, present: int, at: float) -> None:
-        """Returns once `waits` have reached `wanted`. Raises DeadlineExceeded."""
-        if wanted <= present:
-            return
-        try:
-            await waits.wait(self._site, wanted, at)
-        except Expired:
-            raise DeadlineExceeded(_NOT_APPLIED, read=True) from None
-
-
-_NOT_APPLIED: Final = "this node did not catch up in time"

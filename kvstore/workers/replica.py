@@ -15,7 +15,7 @@ import msgspec
 import structlog
 
 from kvstore import limits
-from kvstore.errors import DeadlineExceeded, KvError
+from kvstore.errors import KvError
 from kvstore.model import commands
 from kvstore.model.commands import OP_CHECKED, OP_DELETE, Op
 from kvstore.model.membership import Configuration
@@ -23,12 +23,11 @@ from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import ZERO_STAMP, Level, Stamp
 from kvstore.model.results import ClusterView, LeaseAnswer, OpResult, ReadAnswer, Receipt, Record
 from kvstore.node import hints
-from kvstore.node.context import AppliedWaits, Expired
+from kvstore.node.applied import AppliedState
 from kvstore.node.queries import Query, State
 from kvstore.node.reads import Fresh
-from kvstore.node.store import NO_ENTRY, CollectionsListener, Entry, Pending, Result, Written
-from kvstore.node.streams import StreamWaits
-from kvstore.node.watches import Watch, Watched, Watches
+from kvstore.node.store import NO_ENTRY, Entry, Pending, Result, Written
+from kvstore.node.watches import Watch, Watched
 from kvstore.node.writes import SAME_DEADLINE_S, parts, write_one
 from kvstore.raft.interfaces import Status
 from kvstore.state.machine import Machine, MachineLoader
@@ -108,28 +107,19 @@ class _Backup:
             self._link.notify("close_backup", self._number)
 
 
-class Replica:
+class Replica(AppliedState):
     """Implements `NodeStore` once `loaded` is done, until the link closes."""
 
     def __init__(self, name: str, link: Link, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(loop, link.deadlines, Machine())
         self.name = name
         self.link = link
         self.loaded: asyncio.Future[None] = loop.create_future()
-        self.machine = Machine()
-        self.auth = self.machine.auth
         self.consensus = ConsensusView(name, lambda: self.machine.applied_index)
-        self.watches = Watches(loop, link.deadlines, lambda: self.machine)
         self.failed_write_bytes = 0
-        self._loop = loop
         self._loader: MachineLoader | None = None
         self._overlay = hints.Overlay()
         self._stamp = ZERO_STAMP
-        self._streams = StreamWaits(loop, link.deadlines, lambda: self.machine)
-        self.wait_for_events = self._streams.wait
-        self._auth_revision = self.auth.revision
-        self._auth_waits = AppliedWaits()
-        self._auth_listeners: list[Callable[[], None]] = []
-        self._collections_listeners: list[CollectionsListener] = []
         # The requests of this loop iteration, by what they must have in common to be sent as one.
         self._reads: dict[tuple[Level, int], list[Pending]] = {}
         self._writes: dict[tuple[Level, int, int, bool, int], list[Pending]] = {}
@@ -160,30 +150,16 @@ class Replica:
 
     def _install_snapshot(self) -> None:
         assert self._loader is not None
-        self.machine, self._loader = self._loader.finish(), None
-        self.auth = self.machine.auth
-        self._auth_changed()
+        self._set_machine(self._loader.finish())
+        self._loader = None
+        self._notify_replaced()
 
     def _apply(self, index: int, term: int, command: bytes | None) -> None:
-        machine = self.machine
         if command is None:
-            machine.skip(index, term)
-            return
-        machine.apply(index, term, commands.decode(command))
-        if self.auth.revision != self._auth_revision:
-            self._auth_changed()
-        if self.watches.live:
-            self.watches.applied()
-        if machine.streams.appended:
-            self._streams.applied()
-        if (collections := machine.collections).filled or collections.published:
-            collections.notify(self._collections_listeners)
-
-    def _auth_changed(self) -> None:
-        self._auth_revision = self.auth.revision
-        for listener in self._auth_listeners:
-            listener()
-        self._auth_waits.reached(self._auth_revision)
+            self.machine.skip(index, term)
+        else:
+            self.machine.apply(index, term, commands.decode(command))
+            self._notify_applied()
 
     def _add_intent(self, key: bytes, intent: Sequence[Any]) -> None:
         position, stamp, value, once = intent
@@ -207,8 +183,7 @@ class Replica:
     def _on_closed(self, _closed: object) -> None:
         self._timer.cancel()
         self.consensus.outdate()
-        self.watches.close()
-        self._streams.wake_all()
+        self._end_waits()
 
     # -- writes
 
@@ -342,31 +317,6 @@ class Replica:
         else:
             await self.link.call("check_fence", timeout_s=timeout_s)
         return self.watches.open(Watched(key, prefix, within), start)
-
-    def end_watches(self) -> None:
-        """See NodeStore."""
-        self.watches.close()
-
-    # -- listeners
-
-    def on_auth_changed(self, listener: Callable[[], None]) -> None:
-        """See NodeStore."""
-        self._auth_listeners.append(listener)
-
-    def on_collections_changed(self, listener: CollectionsListener) -> None:
-        """See NodeStore."""
-        self._collections_listeners.append(listener)
-
-    async def auth_reached(self, auth_revision: int, *, timeout_s: float) -> None:
-        """See NodeStore."""
-        if auth_revision > self.auth.revision:
-            reached: asyncio.Future[None] = self._loop.create_future()
-            self._auth_waits.add(auth_revision, reached)
-            try:
-                await self.link.deadlines.wait(reached, self._loop.time() + timeout_s)
-            except Expired:
-                self._auth_waits.forget()
-                raise DeadlineExceeded("this node did not catch up in time", read=True) from None
 
     # -- state that is not replicated
 

@@ -1,0 +1,78 @@
+"""The applied state of a process, and everything that is notified when it changes."""
+
+import asyncio
+from collections.abc import Callable
+
+from kvstore.node.context import AppliedWaits, Deadlines
+from kvstore.node.store import CollectionsListener
+from kvstore.node.streams import StreamWaits
+from kvstore.node.watches import Watches
+from kvstore.state.machine import Machine
+
+
+class AppliedState:
+    """The part of `NodeStore` that a node and a worker's replica have in common. They call `_notify_applied` after each
+    entry that they apply to `machine`, and `_notify_replaced` after `_set_machine` with the state of a snapshot.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, deadlines: Deadlines, machine: Machine) -> None:
+        self._loop = loop
+        self.deadlines = deadlines
+        self._set_machine(machine)
+        self.watches = Watches(loop, deadlines, lambda: self.machine)
+        self.end_watches = self.watches.close
+        self._stream_waits = StreamWaits(loop, deadlines, lambda: self.machine)
+        self.wait_for_events = self._stream_waits.wait
+        self._auth_revision = machine.auth.revision
+        self._auth_waits = AppliedWaits()
+        self._auth_listeners: list[Callable[[], None]] = []
+        self._collections_listeners: list[CollectionsListener] = []
+
+    def on_auth_changed(self, listener: Callable[[], None]) -> None:
+        """See NodeStore."""
+        self._auth_listeners.append(listener)
+
+    def on_collections_changed(self, listener: CollectionsListener) -> None:
+        """See NodeStore."""
+        self._collections_listeners.append(listener)
+
+    async def auth_reached(self, auth_revision: int, *, timeout_s: float) -> None:
+        """See NodeStore."""
+        at = self._loop.time() + timeout_s
+        await self._auth_waits.catch_up(self.deadlines, auth_revision, self.auth.revision, at)
+
+    def _set_machine(self, machine: Machine) -> None:
+        self.machine = machine
+        self.auth = machine.auth
+        self._streams = machine.streams
+        self._collections = machine.collections
+
+    def _notify_applied(self) -> None:
+        # Most entries concern none of these, so each is tested before it is called.
+        if self.auth.revision != self._auth_revision:
+            self._notify_auth_changed()
+        if self.watches.live:
+            self.watches.applied()  # entry by entry: the next one may compact the changes of this one
+        if self._streams.appended:
+            self._stream_waits.applied()
+        if self._collections.filled or self._collections.published:
+            self._collections.notify(self._collections_listeners)
+
+    def _notify_replaced(self) -> None:
+        self.watches.applied()
+        self._stream_waits.wake_all()
+        for listener in self._collections_listeners:
+            listener(None, ())
+        self._notify_auth_changed()
+
+    def _notify_auth_changed(self) -> None:
+        """The listeners must check permissions again before any later response is sent."""
+        self._auth_revision = self.auth.revision
+        for listener in self._auth_listeners:
+            listener()
+        self._auth_waits.reached(self._auth_revision)
+
+    def _end_waits(self) -> None:
+        """No more entries will be applied."""
+        self.watches.close()
+        self._stream_waits.wake_all()
