@@ -3,9 +3,13 @@
 import signal
 import sys
 
+from kvstore.early_imports import import_libraries
+
 # Before the slow imports. A terminal sends these to every process of the node, and the main process acts on them.
 for number in (signal.SIGINT, signal.SIGHUP):
     signal.signal(number, lambda *_: None)
+
+import_libraries()
 
 from kvstore.workers.process import run  # noqa: E402
 
