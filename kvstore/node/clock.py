@@ -15,8 +15,7 @@ from kvstore.model.features import CLOCK_STEPS
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.context import CLOCK_DRIFT, Alarm, Alarms, Expired, NodeContext, NotSent, PeerGone
 from kvstore.node.directory import Opened
-from kvstore.node.log_clock import LogClock
-from kvstore.node.steady_clock import SteadyClock
+from kvstore.node.log_clock import LogClock, SteadyClock
 from kvstore.raft.core import REGULAR
 from kvstore.state.machine import Machine
 

@@ -1,4 +1,5 @@
-"""Log time on the leader: the clock that stamps entries, and by which idempotency keys, sessions and events age.
+"""Log time on the leader, and the steady wall clock that it follows. Log time stamps entries, and idempotency keys,
+sessions and events age by it.
 
 A new leader continues from the last entry of its log and advances by its monotonic clock, so a wall clock that jumps
 does not move log time. While its wall clock is within the allowed drift of that, it uses the wall clock. A larger gap
@@ -18,13 +19,13 @@ from typing import Any, Final
 import structlog
 
 from kvstore import limits
+from kvstore.clock import Clock
 from kvstore.errors import KvError
 from kvstore.model import commands
 from kvstore.model.features import CLOCK_STEPS
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.context import NodeContext
 from kvstore.node.proposals import Features
-from kvstore.node.steady_clock import SteadyClock
 from kvstore.raft.core import REGULAR
 from kvstore.raft.interfaces import ProposalDone
 from kvstore.state.machine import Machine
@@ -32,6 +33,40 @@ from kvstore.state.machine import Machine
 log = structlog.get_logger()
 
 _POLL_S: Final = 0.01
+
+
+class SteadyClock:
+    """A wall clock that ignores short jumps.
+
+    It follows the wall clock of `clock` as long as that keeps pace with the monotonic clock. After a jump of more than
+    `drift_ms_max()` it continues by the monotonic clock, until the wall clock returns or has kept its new time for
+    `limits.CLOCK_JUMP_ACCEPTED_S`. It must be read at short intervals to notice either.
+    """
+
+    def __init__(self, clock: Clock, drift_ms_max: Callable[[], int]) -> None:
+        self.monotonic: Callable[[], float] = clock.monotonic
+        self.drift_ms_max = drift_ms_max
+        self._clock = clock
+        self.offset_ms = clock.wall_ms() - clock.monotonic() * 1000
+        """This clock minus the monotonic clock, at the last reading."""
+        self._jump: tuple[float, float] | None = None  # when it was noticed, and the offset since then
+
+    @property
+    def jumped(self) -> bool:
+        """Whether the wall clock was being ignored at the last reading."""
+        return self._jump is not None
+
+    def wall_ms(self) -> int:
+        """Milliseconds since the Unix epoch."""
+        wall_ms, now_s, drift_ms = self._clock.wall_ms(), self.monotonic(), self.drift_ms_max()
+        offset_ms = wall_ms - now_s * 1000
+        if abs(offset_ms - self.offset_ms) > drift_ms:
+            if self._jump is None or abs(offset_ms - self._jump[1]) > drift_ms:
+                self._jump = (now_s, offset_ms)
+            if now_s - self._jump[0] < limits.CLOCK_JUMP_ACCEPTED_S:
+                return int(now_s * 1000 + self.offset_ms)
+        self.offset_ms, self._jump = offset_ms, None
+        return wall_ms
 
 
 class LogClock:
@@ -76,10 +111,11 @@ class LogClock:
 
     def now_ms(self) -> int:
         """Log time."""
-        wall_ms, monotonic_ms = self._wall.wall_ms(), self._wall.monotonic() * 1000
-        if abs(wall_ms - monotonic_ms - self._offset_ms) > self._wall.drift_ms_max():
-            return int(monotonic_ms + self._offset_ms)
-        self._offset_ms = wall_ms - monotonic_ms
+        wall = self._wall
+        wall_ms = wall.wall_ms()
+        if abs(wall.offset_ms - self._offset_ms) > wall.drift_ms_max():
+            return int(wall.monotonic() * 1000 + self._offset_ms)
+        self._offset_ms = wall.offset_ms
         return wall_ms
 
     def next_stamp(self) -> Stamp:

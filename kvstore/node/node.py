@@ -28,14 +28,13 @@ from kvstore.node.disk_recovery import DiskRecovery
 from kvstore.node.handoff import Drains, Forwarder, LocalWrites, Receipts, Retirement, VoterStatus
 from kvstore.node.hints import HintLog, OverlaySubscriber, Pending
 from kvstore.node.leases import LeaseKeeper
-from kvstore.node.log_clock import LogClock
+from kvstore.node.log_clock import LogClock, SteadyClock
 from kvstore.node.members import DIGEST_EVERY, Membership, Overview
 from kvstore.node.proposals import Features, Proposals
 from kvstore.node.quota import Quota
 from kvstore.node.reads import AllReads, QuorumReads, Reads
 from kvstore.node.removal import RemovalCheck
 from kvstore.node.snapshots import Backup, Backups, Compaction, KeyRotation, Offload
-from kvstore.node.steady_clock import SteadyClock
 from kvstore.node.store import Written
 from kvstore.node.streams import claim_refusal
 from kvstore.node.watches import Watch, Watched

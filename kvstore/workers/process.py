@@ -20,7 +20,7 @@ from kvstore.auth import Authenticator, Caller
 from kvstore.clock import SystemClock
 from kvstore.config import ServerConfig
 from kvstore.errors import LocalError
-from kvstore.node.steady_clock import SteadyClock
+from kvstore.node.log_clock import SteadyClock
 from kvstore.telemetry.audit import AuditSink
 from kvstore.telemetry.logging import dropped_lines
 from kvstore.telemetry.logging import set_up as set_up_logging
