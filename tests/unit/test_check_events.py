@@ -9,6 +9,7 @@ from tests.support.histories import history, op
 
 FIRST = op("publish", 1, (0, 1), shown="5-0")
 SECOND = op("publish", 2, (2, 3), shown="5-1")
+REFUSED_ACKNOWLEDGEMENT = op("acknowledge", ["5-0"], (12, 13), fail="overloaded")
 
 
 def take(began: int, *shown: tuple[str, int, int], client: str = "a") -> Operation:
@@ -57,7 +58,9 @@ def test_events_are_given_until_they_are_acknowledged() -> None:
         ("unexpected", (FIRST, op("publish", 2, (2, 3), fail="overloaded"), ALL)),
         ("order", (FIRST, op("publish", 2, (2, 3), shown="4-9"))),
         ("order", (FIRST, SECOND, take(10, ("5-1", 2, 1)), take(12, ("5-0", 1, 1)))),
-        ("never given", (FIRST, SECOND, take(10, ("5-0", 1, 1)), take(80, client=FINAL))),
+        ("never given", (FIRST, SECOND, take(10, ("5-0", 1, 1)), done(12, "5-0"), take(80, client=FINAL))),
+        ("forgotten", (FIRST, take(10, ("5-0", 1, 1)), take(80, client=FINAL))),
+        ("forgotten", (FIRST, take(10, ("5-0", 1, 1)), REFUSED_ACKNOWLEDGEMENT, take(80, client=FINAL))),
         ("given again", (FIRST, take(10, ("5-0", 1, 1)), done(12, "5-0"), take(14, ("5-0", 1, 2)))),
         ("never sent", (FIRST, SECOND, came(("5-1", 2)))),
         ("disorder", (FIRST, SECOND, came(("5-1", 2), ("5-0", 1)))),
@@ -78,6 +81,7 @@ def test_what_is_broken_is_told(kind: str, operations: tuple[Operation, ...]) ->
         (op("publish", 1, (0, 9), shown="5-0"), op("publish", 2, (2, 3), shown="4-9")),  # at the same time
         (FIRST, take(10)),  # others may have asked in vain before it was there
         (FIRST, take(10, ("5-0", 1, 1)), op("acknowledge", ["5-0"], (12, None)), take(14, ("5-0", 1, 2))),
+        (FIRST, take(10, ("5-0", 1, 1)), op("acknowledge", ["5-0"], (12, None)), take(80, client=FINAL)),
         (FIRST, SECOND, take(10, ("5-1", 2, 1)), take(12, ("5-0", 1, 2))),  # the first answer was lost
         (FIRST, SECOND, came(("5-0", 1), ("5-1", 2), ("5-0", 1), ("5-1", 2))),  # another agent begins again
     ],

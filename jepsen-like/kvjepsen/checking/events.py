@@ -9,6 +9,7 @@ the receiver of the stream's webhook, in that order. Ids are compared as [millis
     unexpected   there, though it was refused or never published
     order        one that was published when another's publishing began has a later id, or was first given later
     never given  published, and nobody was given it, though consumers polled until nothing was left
+    forgotten    given, and not given again, though no consumer acknowledged it and they polled until nothing was left
     given again  though it had been acknowledged when the consumer polled
     never sent   published, and it never came to the receiver
     disorder     it came to the receiver for the first time behind a later one
@@ -50,9 +51,7 @@ def check(history: History) -> Events:
         _check_order([(take, min(places), max(places)) for take, places in fresh if places], found)
         seen = {each[1] for take in takes for each in take.shown}
         if any(take.client == FINAL and not take.shown for take in takes):
-            for op in sure:
-                if op.value not in seen:
-                    found.note("never given", f"event {op.value} was published, and no consumer was given it", op)
+            _check_drained(sure, seen, operations, found)
         _check_acknowledged(takes, done, found)
         for receipt in [op for op in operations if op.f == "receive" and op.outcome == "ok"]:
             _check_received(publishes, sure, receipt, found)
@@ -97,6 +96,16 @@ def _check_reads(
             publish = publishes.get(number)
             if publish is None or publish.outcome == "fail":
                 found.note("unexpected", f"event {number} is there, and was refused or never published", publish, read)
+
+
+def _check_drained(sure: Iterable[Operation], seen: set[Any], operations: Iterable[Operation], found: Findings) -> None:
+    """Once nothing is left to take, each event was given, and an acknowledgement of it may have been applied."""
+    acknowledged = {each for op in operations if op.f == "acknowledge" and op.outcome != "fail" for each in op.value}
+    for op in sure:
+        if op.value not in seen:
+            found.note("never given", f"event {op.value} was published, and no consumer was given it", op)
+        elif op.shown not in acknowledged:
+            found.note("forgotten", f"event {op.value} was never acknowledged, and is no longer given", op)
 
 
 def _check_received(
