@@ -1,6 +1,7 @@
 """What a cluster of three costs with many keys: each step of tests/bench/scale.py, on a cluster that runs."""
 
 import asyncio
+import statistics
 import subprocess
 import sys
 import time
@@ -22,6 +23,7 @@ from tests.bench.work import VALUE_BYTES, Work
 PROBE_EVERY_S: Final = 0.005
 PROBE_IDLE_S: Final = 2.0
 JOINER: Final = "n4"
+RESTARTS: Final = 5
 
 _PATIENCE_S: Final = 900.0
 _POLL_S: Final = 0.02
@@ -139,14 +141,19 @@ def late(found_ms: list[float]) -> dict[str, float]:
 
 
 def restart(cluster: Cluster) -> dict[str, Any]:
-    """Seconds from the start of a follower that was killed until it is ready."""
+    """Seconds from the start of a follower that was killed until it is ready: the median, and each round."""
+    each_s = [round(_restart_s(cluster), 3) for _ in range(RESTARTS)]
+    return {"restart_seconds": statistics.median(each_s), "restart_seconds_each": each_s}
+
+
+def _restart_s(cluster: Cluster) -> float:
     leading = leader(cluster).name
     name = next(name for name in cluster.topology.names if name != leading)
     cluster.kill(name)
     begun = time.monotonic()
     cluster.start(name)
     cluster.wait_ready([name], _PATIENCE_S)
-    return {"restart_seconds": round(time.monotonic() - begun, 3)}
+    return time.monotonic() - begun
 
 
 def join(cluster: Cluster, directory: Path) -> dict[str, Any]:
