@@ -100,6 +100,12 @@ tier() {
         "${processes[@]}" -m "$wanted" "${folders[@]}" 2>&1 | tee "$scratch/$name.pytest"
 }
 
+# An hour of CPU time, taken from what the other stages leave idle.
+campaigns() {
+    renice -n 19 -p "$BASHPID" >/dev/null
+    tier campaigns
+}
+
 # A process that still names our scratch folder was started by a test and not stopped.
 nothing_left_behind() {
     local process line left=0
@@ -147,14 +153,15 @@ stage "ruff check" "$KV_VENV/bin/ruff" check .
 stage "ruff format" "$KV_VENV/bin/ruff" format --check .
 stage "import layers" "$KV_VENV/bin/lint-imports"
 beside "$KV_VENV/bin/mypy"
+[ "$long" = no ] || beside campaigns
 stage "tests: unit, property" tier unit property golden docs
 stage "mypy --strict" joined mypy
 stage "$newest" newest_python && stages[-1]=$newest
 beside tier sim
 stage "tests: integration, e2e" tier integration e2e regressions
 stage "tests: simulation" joined tier
-[ "$long" = no ] || stage "tests: simulated campaigns" tier campaigns
 stage "tests: browser" tier browser
+[ "$long" = no ] || stage "tests: simulated campaigns" joined campaigns
 [ "$long" = no ] || [ ! -d tests/bench ] || [ -z "$(find tests/bench -name 'test_*.py')" ] || stage "tests: bench" tier bench
 [ "$long" = no ] || stage "fuzzing" fuzz
 [ "$long" = no ] || { stage "audit of locked versions" audit && stages[-1]=$audited; }

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -120,9 +121,12 @@ def test_all_promises_hold_while_members_come_and_go(seeds: range) -> None:
 
 @pytest.mark.long
 @pytest.mark.both_cores
-def test_all_promises_hold_for_ten_thousand_seeds():
-    assert problems(list(campaign(range(100_000, 110_000), jobs=2))) == {}
-    assert problems(list(campaign(range(20_000, 20_300), jobs=2, members=True))) == {}
+def test_all_promises_hold_for_ten_thousand_fresh_seeds(capsys):
+    """Members change in a third of them. `kv chaos simulate --members --seed SEED` repeats one."""
+    first = random.SystemRandom().randrange(10**9, 10**12)
+    with capsys.disabled():
+        print(f"\nkv chaos simulate --members --seed {first} --seeds 10000")
+    assert problems(list(campaign(range(first, first + 10_000), jobs=2, members=True))) == {}
 
 
 # Seeds whose plans found a fault, and still draw the same plan.
