@@ -55,7 +55,6 @@ from kvjepsen.simulator.machines import STOP_S, Machine, SimRunner, with_proxy_r
 from kvjepsen.simulator.run import Result
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
-from kvstore.node import members
 from kvstore.raft.context import RaftSettings
 from kvstore.testing.loop import EPOCH_MS
 
@@ -305,7 +304,8 @@ class _Run:
             machine.reap()
         if (ready := self._ready()) < self._least:
             raise Violation(f"{ready} instances of {SHOP} are ready, of {self._least}")
-        staying = sum(machine.serving(SHOP, staying=True) for machine in machines.values())
+        # What runs on a silent host may have been replaced or removed meanwhile, and ends when that host returns.
+        staying = sum(machines[host].serving(SHOP, staying=True) for host in self.hosts.connected)
         self._steady_s = self._steady_s + 1 if staying >= 3 and self._counts_serving else 0
         if self._least < 3 and self._steady_s >= _KNOWN_S and SHOP not in self._removing and self._complete():
             self._least = 3
@@ -365,12 +365,11 @@ async def _rows(name: str, deployments: Deployments) -> list[str]:
 
 @contextmanager
 def simulated_agents(seed: int, *writers: ModuleType) -> Iterator[Path]:
-    """As `simulated`; nor does anything need keys, users or a real store's members."""
+    """As `simulated`; nor does anything need keys or users."""
     with simulated(seed, agents, local_state, host_keys, *writers) as directory, ExitStack() as stack:
         stack.enter_context(mock.patch.object(host_keys, "load_or_make", return_value=None))
         stack.enter_context(mock.patch.object(preparation, "task_of"))
         stack.enter_context(mock.patch.object(Assignments, "check_store", mock.AsyncMock()))
-        stack.enter_context(mock.patch.object(members, "CHECK_EVERY_S", 20 * members.CHECK_EVERY_S))  # see _SLOW_STORE
         yield directory
 
 

@@ -60,6 +60,7 @@ class Hosts:
         self.agents: dict[str, Agent] = {}
         """Those that run, by their hosts."""
         self.clients: dict[str, AsyncClient] = {}
+        self._cut_off: set[str] = set()
         self._directory = directory
         self._loops: dict[str, SimLoop] = {}
         self._servers: list[tuple[SimLoop, HttpServer]] = []
@@ -77,6 +78,11 @@ class Hosts:
     def last_index(self) -> int:
         """Of the longest log."""
         return max(watch.journal.entries[-1][1] for watch in self.cluster.watches.values())
+
+    @property
+    def connected(self) -> set[str]:
+        """The hosts whose agents run and are not cut off."""
+        return self.agents.keys() - self._cut_off
 
     def address(self, _host: str) -> str:
         """The IP address of a host."""
@@ -154,12 +160,14 @@ class Hosts:
 
     def cut_off(self, host: str) -> None:
         """Nothing gets from the host to the store, nor back."""
+        self._cut_off.add(host)
         for node in self.cluster.first_names:
             self.cluster.network.block(host, _http_host(node))
             self.cluster.network.block(_http_host(node), host)
 
     def connect(self, host: str) -> None:
-        """The end of that."""
+        """Ends `cut_off`."""
+        self._cut_off.discard(host)
         for node in self.cluster.first_names:
             self.cluster.network.heal(host, _http_host(node))
             self.cluster.network.heal(_http_host(node), host)
