@@ -182,7 +182,7 @@ def node(metrics: Metrics, node: Node, transport: PeerTransport, cluster_id: str
         ("kv_writes_pending", lambda: node.writes_pending[0]),
         ("kv_writes_pending_bytes", lambda: node.writes_pending[1]),
         ("kv_proposals_waiting", lambda: node.proposals_waiting),
-        ("kv_reads_pending", lambda: node.reads_pending),
+        ("kv_reads_pending", lambda: node.reads.open),
         ("kv_peer_calls_pending", lambda: node.calls_pending),
         ("kv_peer_bad_frames_total", lambda: stats.bad_frames),
         ("kv_peer_truncated_frames_total", lambda: stats.truncated_frames),

@@ -3,8 +3,10 @@
 import asyncio
 import copy
 import heapq
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import structlog
@@ -420,6 +422,8 @@ class Fence:
 # A request that finds no leader waits for one as long as an election may take. It is refused at once if a majority
 # cannot be reached: too few voters are connected, or too few have sent a message since the leader was lost.
 
+_RETRY_PAUSE_S: Final = 0.05
+
 
 class LeaderWatch:
     """Tracks the leader and the time without one, and wakes the requests that wait for a change."""
@@ -513,6 +517,11 @@ class LeaderWatch:
             ) from None
         finally:
             self._changed.pop(future, None)
+
+    async def pause(self, at: float = math.inf) -> None:
+        """Before a retry: return when role, term or leader changes, or after a moment, by loop time `at`."""
+        with suppress(KvError):
+            await self.wait_change(min(at, self._loop.time() + _RETRY_PAUSE_S), read=True)
 
 
 class NodeContext(NamedTuple):

@@ -44,7 +44,6 @@ log = structlog.get_logger()
 
 CALL_INTENTS: Final = "intents"
 RESPONSE_S_MAX: Final = 5.0
-PAUSE_S: Final = 0.05
 
 
 class Forwarder:
@@ -80,14 +79,14 @@ class Forwarder:
                     await self._until_applied(index)
                 except (KvError, NotSent, PeerGone, NotProposed, Expired) as failed:
                     log.debug("intents_wait", pending=len(self._intents), why=repr(failed))
-                    await self._pause()
+                    await self._site.leaders.pause()
                 except Exception:
                     log.exception("intents_wait", pending=len(self._intents))  # forwarding must survive any failure
-                    await self._pause()
+                    await self._site.leaders.pause()
                 else:
                     if self._intents.batch()[:1] == batch[:1]:
                         self._intents.refused()
-                        await self._pause()  # refused, or not fully applied locally yet
+                        await self._site.leaders.pause()  # refused, or not fully applied locally yet
         finally:
             self._task = None
 
@@ -116,13 +115,6 @@ class Forwarder:
     async def _until_applied(self, index: int) -> None:
         if index > self._site.engine.applied_index:
             await self._applied.wait(self._site.deadlines, index, self._site.in_s(RESPONSE_S_MAX))
-
-    async def _pause(self) -> None:
-        """Wait for a change of leadership, or a short pause."""
-        try:
-            await self._site.leaders.wait_change(self._site.in_s(PAUSE_S), read=False)
-        except KvError:
-            return
 
     async def _serve(self, peer: str, body: list[Any]) -> list[Any]:
         ops, origin = parse_intents_call(peer, body)
@@ -201,12 +193,7 @@ class Drains:
                 return voters
             if missing and self._site.loop.time() + ROUND_S_MAX > at:
                 raise self._refusal("unreachable, or busy with writes at level one", missing, read)
-            await self._pause(at)
-
-    async def _pause(self, at: float) -> None:
-        """Wait for a change of leadership, or a short pause: a voter may refuse immediately each time."""
-        with suppress(KvError):
-            await self._site.leaders.wait_change(min(at, self._site.in_s(PAUSE_S)), read=True)
+            await self._site.leaders.pause(at)  # a voter may refuse immediately each time
 
     def _refusal(self, how: str, missing: tuple[str, ...], read: bool) -> KvError:
         voters = len(self._site.engine.configuration.voters)

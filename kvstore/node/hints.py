@@ -255,13 +255,9 @@ class HintLog:
         """The position of the newest pending write; `drained_position` if none is pending."""
         return self._pending[-1].position if self._pending else self.drained_position
 
-    async def add(self, kind: int, key: bytes, value: bytes, once: bytes | None) -> Hint:
-        """Make a write durable locally. Raises Overloaded, StorageFull, IdempotencyConflict; nothing is stored then."""
-        return await self.enter(kind, key, value, once)
-
     def enter(self, kind: int, key: bytes, value: bytes, once: bytes | None) -> "asyncio.Future[Hint]":
-        """Accept a write; the future is done once it is durable. The call and the future may raise the errors of
-        `add`.
+        """Accept a write; the future is done once it is durable. The call and the future may raise Overloaded,
+        StorageFull or IdempotencyConflict; nothing is stored then.
         """
         if once is not None and (known := self._by_once.get(once)) is not None:
             done: asyncio.Future[Hint] = self._loop.create_future()

@@ -198,12 +198,9 @@ class Membership:
 
     async def _more_applied(self, at: float) -> bool:
         """Wait until this node has applied another entry; every temporary objection ends with one."""
-        future: asyncio.Future[None] = self._site.loop.create_future()
-        self._applied.add(self._engine.applied_index + 1, future)
         try:
-            await self._site.deadlines.wait(future, at)
+            await self._applied.wait(self._site.deadlines, self._engine.applied_index + 1, at)
         except Expired:
-            self._applied.forget()
             return False
         return True
 

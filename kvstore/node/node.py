@@ -451,11 +451,6 @@ class Node(AppliedState):
         """The size of all writes of this node's clients that were refused or timed out."""
         return self._writes.failed_bytes_total
 
-    @property
-    def reads_pending(self) -> int:
-        """How many reads of this node's clients wait for a state that is fresh enough."""
-        return self.reads.open
-
     # -- the host of the engine
 
     def apply(self, index: int, term: int, command: bytes) -> Any:

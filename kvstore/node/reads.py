@@ -96,16 +96,9 @@ class QuorumReads:
                 if self._site.loop.time() >= at:
                     raise DeadlineExceeded("no leader confirmed the read in time", read=True) from None
                 if self._engine.leader is not None and not self._engine.leads:
-                    await self._pause(at)
+                    await self._site.leaders.pause(at)
             else:
                 return index
-
-    async def _pause(self, at: float) -> None:
-        """Wait for a change of leadership, or a moment."""
-        try:
-            await self._site.leaders.wait_change(min(at, self._site.in_s(0.05)), read=True)
-        except KvError:
-            return
 
     async def _request_from_leader(self) -> None:
         """Sends one request to the leader for all waiting reads, until none is left."""

@@ -4,7 +4,7 @@ shows what a test says, a disk in memory.
 
 import asyncio
 import random
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from typing import Any, cast
 
 from kvstore.model.commands import OP_DELETE, OP_PUT, Op
@@ -131,13 +131,7 @@ class OpenLog:
         refused, or known already. Raises what it is refused with.
         """
         kind = OP_DELETE if value is None else OP_PUT
-        asked: Generator[Any, None, Hint] = self.log.add(kind, key, value or b"", once).__await__()
-        try:
-            future: asyncio.Future[Hint] = next(asked)
-        except StopIteration as known:
-            future = self.loop.create_future()
-            future.set_result(known.value)
-        return future
+        return self.log.enter(kind, key, value or b"", once)
 
     def add(self, key: bytes, value: bytes | None = b"v", once: bytes | None = None) -> Hint:
         """The same in a turn of its own, acknowledged."""
