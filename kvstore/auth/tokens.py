@@ -84,7 +84,6 @@ def _bytes(text: str) -> bytes:
 # A token names its key (`kid`), user (`sub`), audience (`aud`) and expiry (`exp`); `nbf` is honoured if present. The
 # key decides the algorithm, never the token.
 
-ALGORITHMS: Final = ("HS256", "EdDSA")
 _SECRET_BYTES_MIN: Final = 32
 
 

@@ -29,8 +29,6 @@ HEAD: Final = encoded(_HEAD)
 FINE: Final = encoded([(b"grpc-status", b"0")])
 """That behind the answer to a call that did not fail."""
 
-_NO_CALL: Final = encoded([(b":status", b"415"), (b"content-length", b"0")])
-
 # In front of each message: whether it is compressed, and how long it is.
 _PREFIX: Final = struct.Struct(">BI")
 _UNPRINTABLE: Final = re.compile(rb"[^ -$&-~]")
@@ -46,10 +44,10 @@ class Grpc:
     other call runs to its end even if its client disconnects, as in the other protocols.
     """
 
-    def __init__(self, services: Services, ordinary: Serve | None = None) -> None:
+    def __init__(self, services: Services, ordinary: Serve) -> None:
         """`ordinary` answers requests that are no calls."""
         self._services = services
-        self._ordinary = ordinary or _refuse
+        self._ordinary = ordinary
         self._lasting: set[_Lasting] = set()
 
     async def serve(self, stream: Stream) -> None:
@@ -250,7 +248,3 @@ def failure(error: EtcdError, *, answering: bool = False) -> bytes:
     if error.code == Code.UNIMPLEMENTED:
         fields.append((b"grpc-accept-encoding", b"identity"))
     return encoded(fields if answering else [*_HEAD, *fields])
-
-
-async def _refuse(stream: Stream) -> None:
-    await stream.send(head=_NO_CALL, trailers=b"")

@@ -10,12 +10,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import ClassVar, Final
 
-import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore import limits
 from kvstore.errors import KvError
-from kvstore.etcd.errors import INTERNAL, TIMED_OUT, EtcdError, of_error
+from kvstore.etcd.errors import TIMED_OUT, EtcdError
 from kvstore.etcd.grpc import FINE, HEAD, failure, framed, seconds, token_of
 from kvstore.etcd.proto.rpc_pb2 import (
     Compare,
@@ -27,7 +26,7 @@ from kvstore.etcd.proto.rpc_pb2 import (
 )
 from kvstore.etcd.records import key_value, lease_of, span
 from kvstore.etcd.service import Call, undecided
-from kvstore.etcd.services import Services
+from kvstore.etcd.services import Services, of_exception
 from kvstore.etcd.transactions import check_put
 from kvstore.http2.headers import Headers
 from kvstore.http2.stream import Stream
@@ -40,8 +39,6 @@ from kvstore.node.refusals import refusal
 from kvstore.node.store import Entry, Pending, Result
 from kvstore.request_context import RequestContext, context_of
 from kvstore.service import Store
-
-_log = structlog.get_logger("kvstore.etcd")
 
 _TIMEOUT_S: Final = limits.TIMEOUT_MS_DEFAULT / 1000
 _PREFIX_BYTES: Final = 5
@@ -141,20 +138,17 @@ class _KeyCall(Pending):
             if services.gate.enabled and not self.known:  # since a moment ago; see Services.unary
                 raise EtcdError(*TIMED_OUT)
             message = make()
-        except (KvError, EtcdError) as error:
-            self.on_error(error)
         except Exception as error:
-            _log.error("call_failed", method=self.NAME, exc_info=error)
-            self.on_error(EtcdError(*INTERNAL))
+            self.on_error(error)
         else:
             services.measure(self.NAME, "OK", self.began)
             self.stream.answer(framed(message), head=HEAD, trailers=FINE)
 
-    def on_error(self, error: KvError | EtcdError) -> None:
+    def on_error(self, error: Exception) -> None:
         if undecided(error):
             self.fall_back()  # a task can wait for a leader
             return
-        status = of_error(error)
+        status = of_exception(self.NAME, error)
         self.services.measure(self.NAME, status.code.name, self.began)
         self.stream.answer(trailers=failure(status))
 
@@ -244,11 +238,8 @@ class _Put(_KeyCall):
     async def _once_applied(self, revision: int, message: Callable[[], bytes]) -> None:
         try:
             await self.services.applied(revision, max(self.until - asyncio.get_running_loop().time(), 0.001))
-        except EtcdError as error:
-            self.on_error(error)
         except Exception as error:
-            _log.error("call_failed", method=self.NAME, exc_info=error)
-            self.on_error(EtcdError(*INTERNAL))
+            self.on_error(error)
         else:
             self.answer(message)
 

@@ -74,7 +74,7 @@ class Services(Auths, Maintenance, Watches, Locks):
             failed = EtcdError(*CANCELLED)
             raise
         except Exception as error:
-            failed = _error_of(method, error)
+            failed = of_exception(method.path, error)
             raise failed from None
         finally:
             code = failed.code.name if failed else "OK"
@@ -102,7 +102,7 @@ class Services(Auths, Maintenance, Watches, Locks):
             finally:
                 await answers.aclose()
         except Exception as error:
-            failed = _error_of(method, error)
+            failed = of_exception(method.path, error)
             raise failed from None
         finally:
             self.meter.done(method.short, failed.code.name if failed else "OK", time.perf_counter() - began)
@@ -115,10 +115,11 @@ class Services(Auths, Maintenance, Watches, Locks):
         return carry_out
 
 
-def _error_of(method: Method, error: Exception) -> EtcdError:
+def of_exception(method: str, error: Exception) -> EtcdError:
+    """The status of a call that has raised `error`. An unexpected exception is logged."""
     if isinstance(error, (EtcdError, KvError)):
         return of_error(error)
-    _log.error("call_failed", method=method.path, exc_info=error)
+    _log.error("call_failed", method=method, exc_info=error)
     return EtcdError(*INTERNAL)
 
 

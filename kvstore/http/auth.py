@@ -6,7 +6,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from kvstore import limits
-from kvstore.auth.authenticator import Authenticator, signing_key
+from kvstore.auth.authenticator import signing_key
 from kvstore.errors import (
     AuthNotFound,
     AuthRefused,
@@ -120,7 +120,7 @@ GET_AUTH: Final = Operation(parse.NOTHING, {200: stamped(AuthBody, "How it is on
 async def get_auth(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Whether auth is enabled, and who the caller is."""
     parse.no_options(query)
-    auth = gate_of(services).store.auth
+    auth = services.gate.store.auth
     user = None if services.caller is None else services.caller.user
     known = None if user is None else auth.users.get(user)
     body = AuthBody(auth.enabled, auth.revision, user, [] if known is None else list(known.roles))
@@ -169,7 +169,7 @@ async def get_token(services: Services, request: Request, raw_key: str, query: s
     """A token for a user and a password. Body: {"user", "password"}."""
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, LoginBody, timeout_s=timeout_s)
-    token, expires_s = await gate_of(services).login(
+    token, expires_s = await services.gate.login(
         body.user, body.password, client_address(request.transport), timeout_s - took_s
     )
     return structured_answer(services, request, 200, TokenBody(token, body.user, expires_s))
@@ -180,18 +180,13 @@ async def changed(
 ) -> Answer:
     """Changes users, roles or keys, and responds once this node has applied the change."""
     revision = (await services.store.write(commands.auth(action, *arguments), timeout_s=timeout_s)).result.revision
-    await gate_of(services).store.auth_reached(revision, timeout_s=timeout_s)
+    await services.gate.store.auth_reached(revision, timeout_s=timeout_s)
     return structured_answer(services, request, 200, AuthChangedBody(revision))
 
 
 async def new_record(services: Services, request: Request, user: str, password: str | None) -> bytes:
     """The record of a new password; empty without one."""
-    return await gate_of(services).new_record(services.caller, user, password, client_address(request.transport))
-
-
-def gate_of(services: Services) -> Authenticator:
-    """The authenticator."""
-    return services.gate
+    return await services.gate.new_record(services.caller, user, password, client_address(request.transport))
 
 
 def name_of(raw_key: str, what: str) -> str:

@@ -7,13 +7,12 @@ is executed. A fault of one operation (a key that is too long, a condition at le
 from typing import Annotated, Any, Final
 
 import msgspec
-from aiohttp import hdrs
 from msgspec import UNSET, Meta, UnsetType
 
 from kvstore import limits
 from kvstore.errors import BadRequest, Forbidden, KeyTooLong, KvError, TooLarge
 from kvstore.http import parse
-from kvstore.http.answer import JSON, MSGPACK, Answer, ProblemBody, RecordBody, WriteBody, content_type, encode
+from kvstore.http.answer import JSON, MSGPACK, Answer, ProblemBody, RecordBody, WriteBody
 from kvstore.http.leases import Seconds
 from kvstore.http.operations import BODY_ERRORS, STAMP, WRITE_ERRORS, Operation, Schema, ref, stamped
 from kvstore.http.request import (
@@ -24,16 +23,13 @@ from kvstore.http.request import (
     once_headers,
     plain_bytes,
     read_body,
-    stamp_header,
+    structured_answer,
 )
 from kvstore.model import commands
 from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, NO_LEASE, Once
 from kvstore.model.primitives import Level
 from kvstore.model.results import Record, WriteAnswer
 from kvstore.service.batch import BatchItem, BatchResult, execute_batch
-
-_OFFERS: Final = (JSON, MSGPACK)
-_TYPE: Final = {offer: content_type(offer) for offer in _OFFERS}
 
 _Number = Annotated[int, Meta(ge=1, le=limits.REVISION_MAX)]
 
@@ -140,7 +136,6 @@ async def post_batch(services: Services, request: Request, raw_key: str, query: 
     if once_headers(request):
         raise BadRequest("a batch is named operation by operation: idempotency_key, or session, floor and sequence")
     observe_stamp(services, request)
-    offer = parse.preferred(request.headers.get(hdrs.ACCEPT, JSON), _OFFERS)
     with services.bodies.held() as held:
         body, took_s = await read_body(request, limits.BATCH_BODY_BYTES_MAX, held, timeout_s)
         batch = _decoded(body, media_type(request))
@@ -159,7 +154,8 @@ async def post_batch(services: Services, request: Request, raw_key: str, query: 
     results_body = BatchAnswerBody(
         [_result_body(item, result, level) for item, result in zip(batch.ops, results, strict=True)],
     )
-    answered = Answer(200, _TYPE[offer] + stamp_header(services), encode(results_body, offer), level.value)
+    answered = structured_answer(services, request, 200, results_body)
+    answered.level = level.value
     if services.audited:
         refused = [op.key for op, each in zip(ops, answers, strict=True) if isinstance(each, Forbidden)]
         answered.about = {"keys": [op.key for op in ops], "refused": refused}

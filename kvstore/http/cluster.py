@@ -11,7 +11,7 @@ from kvstore import limits
 from kvstore.config import NAME, parse_address, parse_name
 from kvstore.errors import BadRequest, MembershipRefused, StorageFull, Unavailable, UpgradeIncomplete
 from kvstore.http import parse
-from kvstore.http.answer import JSON, MSGPACK, NDJSON, OCTETS, Answer, StreamAnswer, cluster_body, content_type, encode
+from kvstore.http.answer import JSON, NDJSON, OCTETS, Answer, StreamAnswer, cluster_body, content_type, encode
 from kvstore.http.operations import (
     APPLIED_INDEX,
     BODY_ERRORS,
@@ -25,14 +25,13 @@ from kvstore.http.operations import (
     structured,
 )
 from kvstore.http.parse import Opaque, Parameter
-from kvstore.http.request import Request, Services, read_body_as, structured_answer
+from kvstore.http.request import Request, Services, read_body_as, structured_answer, structured_offer
 from kvstore.model import commands
 from kvstore.model.results import ClusterView, MemberView
 from kvstore.model.settings import CHANGEABLE
 from kvstore.node import queries
 from kvstore.node.store import Backup
 
-_OFFERS: Final = (JSON, MSGPACK)
 _PLAIN: Final = content_type("text/plain; charset=utf-8")
 _PAGE: Final = content_type("text/html; charset=utf-8")
 
@@ -117,7 +116,7 @@ async def transfer_leader(services: Services, request: Request, raw_key: str, qu
 
 
 def _view(request: Request, view: ClusterView, **more: int | None) -> Answer:
-    offer = parse.preferred(request.headers.get(hdrs.ACCEPT, JSON), _OFFERS)
+    offer = structured_offer(request)
     return Answer(200, content_type(offer), encode(cluster_body(view) | more, offer))
 
 
@@ -205,12 +204,9 @@ RECENT_METRICS: Final = Operation(
 async def recent_metrics(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """This node's metrics for the charts of the web page, every ten seconds for fifteen minutes."""
     parse.no_options(query)
-    offer = parse.preferred(request.headers.get(hdrs.ACCEPT, JSON), _OFFERS)
-    return Answer(
-        200,
-        content_type(offer),
-        encode(RecentMetrics([MetricsSample(*each) for each in await services.metrics.recent_samples()]), offer),
-    )
+    samples = [MetricsSample(*each) for each in await services.metrics.recent_samples()]
+    offer = structured_offer(request)
+    return Answer(200, content_type(offer), encode(RecentMetrics(samples), offer))
 
 
 # Handlers of the replicated settings.

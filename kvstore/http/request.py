@@ -511,10 +511,12 @@ def plain_bytes(name: str, plain: Any, encoded: Any) -> bytes:
     raise BadRequest(f'give "{name}", which is text, or "{name}_base64"')
 
 
-_OFFERS: Final = (JSON, MSGPACK)
+def structured_offer(request: Request) -> str:
+    """JSON or msgpack, whichever the client prefers."""
+    return parse.preferred(request.headers.get(hdrs.ACCEPT, JSON), (JSON, MSGPACK))
 
 
 def structured_answer(services: Services, request: Request, status: int, body: msgspec.Struct) -> Answer:
     """A response with a structured body, in the media type that the client prefers."""
-    offer = parse.preferred(request.headers.get(hdrs.ACCEPT, JSON), _OFFERS)
+    offer = structured_offer(request)
     return Answer(status, content_type(offer) + stamp_header(services), encode(body, offer))

@@ -175,7 +175,7 @@ def unpack_fields(packed: bytes) -> tuple[bytes, ...]:
 
 
 class Delivered(NamedTuple):
-    """What a consumer was given: events, or ids where those alone were asked for or the event is gone. `gone` are ids
+    """What a consumer was given: events, or ids where only those were requested or the event is gone. `gone` are ids
     that were pending without an event, and are not any more; `next_id` is where to go on, FIRST_ID at the end. `times`:
     how often each of `events` was delivered so far; nothing if it is the first time for all.
     """
