@@ -16,13 +16,13 @@ from tests.support.lab import Lab
 
 
 @pytest.fixture(scope="module")
-def found(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
+def observed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
     answer: dict[str, dict[str, object]] = published("elections", tmp_path_factory.mktemp("elections"))
     return answer
 
 
-def test_a_published_node_that_comes_back_deposes_the_leader(found: dict[str, dict[str, object]]) -> None:
-    isolated = found["isolated"]
+def test_a_published_node_that_comes_back_deposes_the_leader(observed: dict[str, dict[str, object]]) -> None:
+    isolated = observed["isolated"]
     assert isolated["leader_deposed_at_return"]
     assert isinstance(isolated["terms_raised_alone"], int)
     assert isolated["terms_raised_alone"] >= 2
@@ -38,9 +38,11 @@ def test_here_it_raises_no_term_and_the_leader_stays() -> None:
     assert {node.member.term for node in lab.nodes.values()} == {term}
 
 
-def test_a_published_leader_alone_goes_on_for_30_s_and_reads_stale_values(found: dict[str, dict[str, object]]) -> None:
-    assert found["alone_25_s"] == {"leads": True, "newer_acknowledged": True, "reads": "old"}
-    assert not found["alone_35_s"]["leads"]
+def test_a_published_leader_alone_goes_on_for_30_s_and_reads_stale_values(
+    observed: dict[str, dict[str, object]],
+) -> None:
+    assert observed["alone_25_s"] == {"leads": True, "newer_acknowledged": True, "reads": "old"}
+    assert not observed["alone_35_s"]["leads"]
 
 
 def test_here_it_steps_down_within_one_election_timeout_and_confirms_no_read() -> None:
@@ -55,8 +57,8 @@ def test_here_it_steps_down_within_one_election_timeout_and_confirms_no_read() -
     assert refused == [True, True]
 
 
-def test_a_published_candidate_is_elected_by_one_stranger(found: dict[str, dict[str, object]]) -> None:
-    assert found["votes"]["leads_by_one_stranger"]
+def test_a_published_candidate_is_elected_by_one_stranger(observed: dict[str, dict[str, object]]) -> None:
+    assert observed["votes"]["leads_by_one_stranger"]
 
 
 def asking(lab: Lab, *, pre: bool) -> int:
@@ -90,8 +92,8 @@ def test_here_one_voice_counts_once_and_a_stranger_not_at_all() -> None:
     assert candidate.leads
 
 
-def test_a_published_leader_is_not_told_of_a_higher_term(found: dict[str, dict[str, object]]) -> None:
-    assert found["higher_term"] == {"term_of_leader": 1, "term_of_follower": 9}
+def test_a_published_leader_is_not_told_of_a_higher_term(observed: dict[str, dict[str, object]]) -> None:
+    assert observed["higher_term"] == {"term_of_leader": 1, "term_of_follower": 9}
 
 
 def test_here_any_reply_of_a_higher_term_ends_a_leadership() -> None:

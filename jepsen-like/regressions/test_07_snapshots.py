@@ -16,20 +16,20 @@ from tests.support.crash_disk import LOST, CrashDisk
 
 
 @pytest.fixture(scope="module")
-def found(tmp_path_factory: pytest.TempPathFactory) -> dict[str, object]:
+def observed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, object]:
     answer: dict[str, object] = published("dumps", tmp_path_factory.mktemp("dumps"))
     return answer
 
 
-def test_the_published_engine_forks_with_threads_and_syncs_nothing(found: dict[str, object]) -> None:
-    assert found["threads_at_fork"] == [2]
-    assert found["synced"] == []
+def test_the_published_engine_forks_with_threads_and_syncs_nothing(observed: dict[str, object]) -> None:
+    assert observed["threads_at_fork"] == [2]
+    assert observed["synced"] == []
 
 
-def test_the_published_engine_starts_empty_on_a_damaged_dump(found: dict[str, object]) -> None:
-    assert found["acknowledged"] == 10
-    assert found["starts_and_leads"]
-    assert found["keys_after_restart"] == 0
+def test_the_published_engine_starts_empty_on_a_damaged_dump(observed: dict[str, object]) -> None:
+    assert observed["acknowledged"] == 10
+    assert observed["starts_and_leads"]
+    assert observed["keys_after_restart"] == 0
 
 
 class NotedDisk(CrashDisk):

@@ -17,19 +17,19 @@ from tests.support.lab import Lab
 
 
 @pytest.fixture(scope="module")
-def found(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
+def observed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
     answer: dict[str, dict[str, object]] = published("late_snapshot", tmp_path_factory.mktemp("late"))
     return answer
 
 
-def test_a_published_follower_goes_back_to_the_snapshot(found: dict[str, dict[str, object]]) -> None:
-    case = found["second_snapshot"]
+def test_a_published_follower_goes_back_to_the_snapshot(observed: dict[str, dict[str, object]]) -> None:
+    case = observed["second_snapshot"]
     assert case["acknowledged"] == 20
     assert case["applied_index_and_keys"] == [[2, 0], [12, 10], [22, 20], [12, 10], [22, 20]]
 
 
-def test_a_published_node_starts_without_its_dump_and_has_nothing(found: dict[str, dict[str, object]]) -> None:
-    case = found["dump_is_gone"]
+def test_a_published_node_starts_without_its_dump_and_has_nothing(observed: dict[str, dict[str, object]]) -> None:
+    case = observed["dump_is_gone"]
     assert case["acknowledged"] == 10
     assert case["log_begins_at"] != 1
     assert case["starts_and_leads"]

@@ -9,7 +9,7 @@ from regressions.stock.bench import Bench, verdict
 bench = Bench("a", "b", "c", directory=sys.argv[1])
 
 
-def ask(candidate: str) -> None:
+def request_vote(candidate: str) -> None:
     request = {"type": "request_vote", "term": 5, "last_log_index": 1, "last_log_term": 0}
     bench.wires[candidate, "a"].append(request)
     bench.deliver((candidate, "a"))
@@ -19,9 +19,9 @@ def votes(candidate: str) -> int:
     return sum(message["type"] == "response_vote" for message in bench.wires["a", candidate])
 
 
-ask("b")
+request_vote("b")
 first = votes("b")
 again = bench.start("a")
 term = again.raftCurrentTerm
-ask("c")
+request_vote("c")
 verdict(version=VERSION, first_vote=first, term_after_restart=term, second_vote_in_the_same_term=votes("c"))
