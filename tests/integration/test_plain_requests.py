@@ -25,7 +25,7 @@ from kvstore.telemetry.metrics import Metrics
 from tests.integration.accounts import KEY, RECORD
 from tests.integration.house import House
 from tests.integration.test_auth_http import Guarded
-from tests.unit.test_identity import Clocks, key_set, made, oct_key
+from tests.unit.test_authenticator import Clocks, key_set, made, oct_key
 
 RID = b"X-Request-Id: r\r\n"
 PLAIN = [
