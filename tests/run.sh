@@ -2,10 +2,10 @@
 # Everything that must hold before a change goes in: style, types, layers, then the tests from quick to slow.
 #
 #   ./tests/run.sh            without the tests marked `long`
-#   ./tests/run.sh --long     all of them, and the measurements
+#   ./tests/run.sh --long     all of them, the measurements and the fuzzing: two hours on two cores
 #
 # Needs git, Python 3.11+ with venv, nothing else; makes .venv and installs the locked versions if they are not there.
-# Stops at the first stage that fails, with a status other than zero. Temporary files are removed unless a stage failed.
+# Fails with the first stage that does; --long runs the other stages first. Temporary files are kept only after a failure.
 set -uo pipefail
 
 usage() { sed -n '2,8s/^# \{0,1\}//p' "$0"; }
@@ -28,7 +28,7 @@ export TMPDIR=$scratch
 unset PYTHONPATH PYTHONUNBUFFERED
 # Hundreds of processes are started: what one has compiled, the others need not.
 unset PYTHONDONTWRITEBYTECODE
-stages=() seconds=()
+stages=() seconds=() failed=0
 declare -A beside=()
 
 finish() {
@@ -62,7 +62,9 @@ stage() {
     "$@" || status=$?
     stages+=("$name$([ "$status" -eq 0 ] || echo ": FAILED")")
     seconds+=($((SECONDS - started)))
-    [ "$status" -eq 0 ] || exit "$status"
+    [ "$status" -eq 0 ] || failed=$status
+    [ "$failed" -eq 0 ] || [ "$long" = yes ] || exit "$failed"
+    return "$status"
 }
 
 # What needs no clock takes the time that others leave: `beside CMD...`, then a stage, then `joined CMD` as a stage.
@@ -146,6 +148,7 @@ fuzz() {
 }
 
 stage "set-up" setup_venv dev
+[ "$failed" -eq 0 ] || exit "$failed"
 beside tests/newest_python.sh # it downloads, so it starts while the authorities are still trusted
 # No test asks a public authority for anything, and to load all of them takes a tenth of each process's start.
 export SSL_CERT_FILE=/nonexistent SSL_CERT_DIR=/nonexistent
@@ -161,8 +164,9 @@ beside tier sim
 stage "tests: integration, e2e" tier integration e2e regressions
 stage "tests: simulation" joined tier
 stage "tests: browser" tier browser
-[ "$long" = no ] || stage "tests: simulated campaigns" joined campaigns
 [ "$long" = no ] || [ ! -d tests/bench ] || [ -z "$(find tests/bench -name 'test_*.py')" ] || stage "tests: bench" tier bench
 [ "$long" = no ] || stage "fuzzing" fuzz
 [ "$long" = no ] || { stage "audit of locked versions" audit && stages[-1]=$audited; }
+[ "$long" = no ] || stage "tests: simulated campaigns" joined campaigns
 stage "nothing left behind" nothing_left_behind
+exit "$failed"
