@@ -19,9 +19,6 @@ KEYS: Final = 200
 BARRIER: Final = PREFIX + b"barrier"
 SEEN_S_MAX: Final = 60.0
 
-LIVES_S_MAX: Final = 15.0
-"""Longer than the times to live that are asked for (5 s), on a busy machine."""
-
 Allowed = Callable[[bytes], bool]
 
 
@@ -42,7 +39,6 @@ class Ledger:
         self._acknowledged_at: float | None = None
         self.allowed: Allowed = lambda _key: False
         self.phase = "start"
-        self._put_at: dict[bytes, float] = {}  # by whoever was allowed to; what has a time to live ends a little later
 
     def wrote(self, value: bytes, level: str) -> None:
         """One more write was acknowledged. At level ONE a later one may take its place, so that nobody sees it."""
@@ -59,10 +55,9 @@ class Ledger:
         key = event.key
         if not key.startswith(PREFIX):
             self.foreign[self.phase] += 1
-            now = time.monotonic()
-            if self.allowed(key):
-                self._put_at[key] = now
-            elif event.value is not None or now - self._put_at.get(key, 0.0) > LIVES_S_MAX:
+            # A lease can end in any later phase: each change of leaders restarts it.
+            expired = event.record is None and event.previous is not None and event.previous.lease
+            if not self.allowed(key) and not expired:
                 self._unasked(event, "nobody may write this key now")
             return
         value = event.value
@@ -136,7 +131,7 @@ class Load:
             await self._moved.wait_for(lambda: value in self.ledger.seen)
 
     async def _watch(self, begun: asyncio.Event) -> None:
-        async with self._client(self._endpoints) as client, client.watch(prefix=b"") as watch:
+        async with self._client(self._endpoints) as client, client.watch(prefix=b"", previous=True) as watch:
             begun.set()
             async for event in watch:
                 self.ledger.saw(event)

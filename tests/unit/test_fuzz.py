@@ -118,6 +118,13 @@ def test_the_ledger_finds_what_nobody_asked_for_and_what_was_lost() -> None:
     assert ledger.lost() == {b"2"}
 
 
+def test_only_a_key_with_a_lease_may_be_deleted_after_its_phase() -> None:
+    ledger = Ledger()
+    for lease, unrequested in ((7, 0), (0, 1)):
+        ledger.saw(WatchEvent("delete", b"other", 2, None, Record(b"1", 1, 1, 1, lease, None)))
+        assert ledger.unasked_total == unrequested
+
+
 def test_a_run_is_a_success_only_if_all_is_well() -> None:
     arm = {"odd_total": 0, "odd": [], "ends": {"bad": 3}}
     load = {"changes_unasked_for": 0, "acknowledged_and_lost": 0, "writes_acknowledged": 9, "longest_gap_s": 0.1}
