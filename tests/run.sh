@@ -23,6 +23,7 @@ done
 cd "$KV_ROOT" || exit 1
 
 scratch=$(mktemp -d)
+chmod 711 "$scratch" # PostgreSQL runs as a user of its own, in a folder below
 export TMPDIR=$scratch
 # As people have it: what a terminal or a build machine sets must decide nothing.
 unset PYTHONPATH PYTHONUNBUFFERED
