@@ -18,7 +18,7 @@ from tests.bench.table import markdown
 
 COMMANDS: Final = {
     "Python": (sys.executable, "-c", "pass"),
-    "Python with its libraries": (sys.executable, "-c", "import asyncio, click, msgpack"),
+    "Python with its libraries": (sys.executable, "-c", "import asyncio, click, httptools"),
     "`kv get`": (str(Path(sys.executable).with_name("kv")), "get", "key"),
 }
 
