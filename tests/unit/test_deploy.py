@@ -14,6 +14,7 @@ import pytest
 import yaml
 from prometheus_client import ProcessCollector
 
+from kvcli import exit_codes
 from kvstore.config import SETTINGS
 from kvstore.telemetry.metrics import AGENT_ROWS, ROWS
 from tests.alerts.rules import DEPLOY, ROOT, RULES, hastened, rules, seconds
@@ -149,6 +150,11 @@ def test_the_unit_starts_a_command_that_there_is_with_settings_that_there_are() 
     assert set(re.findall(r"KV_[A-Z_]*[A-Z]", unit)) <= VARIABLES
     assert re.search(r"^RestartPreventExitStatus=2 7$", unit, re.MULTILINE)
     assert "\nReadWritePaths=-/var/backups/kvstore\n" in unit
+
+
+@pytest.mark.parametrize("name", ["kvstore@.service", "kv-agent.service"])
+def test_a_unit_that_is_stopped_while_it_starts_has_not_failed(name: str) -> None:
+    assert f"\nSuccessExitStatus={exit_codes.INTERRUPTED}\n" in (DEPLOY / "systemd" / name).read_text()
 
 
 def test_the_unit_hides_nothing_that_metrics_of_the_process_need(tmp_path: Path) -> None:
