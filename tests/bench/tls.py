@@ -38,6 +38,7 @@ MEASURED = (("http", 16), ("http", 64), ("redis", 16))
 PIPELINE = 16
 PASSWORD = "password of nobody"
 HANDSHAKES = 50
+SECONDS_MAX = 30
 
 Line = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -112,6 +113,8 @@ class Side:
         scheme, requests = "http" if self.context is None else "https", self._requests[operation]
         work = Work("", "put" if operation == "PUT" else "get", clients)
         told = wrk.run(work, self._leader, operation, requests, max(1, round(seconds)), scheme, *shown)
+        if not told.errors and not told.operations and seconds < SECONDS_MAX:  # the handshakes took all the time
+            return self._by_wrk(operation, clients, 2 * max(1, seconds))
         if told.errors or not told.operations:
             raise SystemExit(f"{told.operations} requests were answered, {told.errors} failed: {told.error}")
         return Figure(told.operations / told.seconds, (self._cpu_s() - begun_cpu) / told.total * 1e6)
