@@ -14,7 +14,7 @@ import pytest
 import yaml
 from prometheus_client import ProcessCollector
 
-from kvcli import exit_codes
+from kvcli.exit_codes import Exit
 from kvstore.config import SETTINGS
 from kvstore.telemetry.metrics import AGENT_ROWS, ROWS
 from tests.alerts.rules import DEPLOY, ROOT, RULES, hastened, rules, seconds
@@ -154,7 +154,7 @@ def test_the_unit_starts_a_command_that_there_is_with_settings_that_there_are() 
 
 @pytest.mark.parametrize("name", ["kvstore@.service", "kv-agent.service"])
 def test_a_unit_that_is_stopped_while_it_starts_has_not_failed(name: str) -> None:
-    assert f"\nSuccessExitStatus={exit_codes.INTERRUPTED}\n" in (DEPLOY / "systemd" / name).read_text()
+    assert f"\nSuccessExitStatus={Exit.INTERRUPTED.value}\n" in (DEPLOY / "systemd" / name).read_text()
 
 
 def test_the_unit_hides_nothing_that_metrics_of_the_process_need(tmp_path: Path) -> None:
