@@ -129,6 +129,13 @@ def test_all_promises_hold_for_ten_thousand_fresh_seeds(capsys):
     assert problems(list(campaign(range(first, first + 10_000), jobs=2, members=True))) == {}
 
 
+@pytest.mark.long
+@pytest.mark.xfail(raises=AssertionError, reason="a removal counts on voters that have never received the log (M6)")
+def test_a_removal_leaves_a_majority_that_can_vote() -> None:
+    """n3 loses power before its first entry, n1 is removed, and n2 restarts: n3 never votes for it."""
+    assert simulate(134642900793, members=True).problem is None
+
+
 # Seeds whose plans found a fault, and still draw the same plan.
 FAILED_ONCE = [301630, 305700, 504055, 505552, 506993, 902344, 903919]
 FAILED_ONCE_WITH_COPIES = [20582, 282214348, 282215170, 215443764, 215446403, 215444565, 215444614, 864150300]
