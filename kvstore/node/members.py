@@ -46,6 +46,7 @@ TRANSFER: Final = "transfer"
 FORCE: Final = "force"
 RETIRE_S_MAX: Final = 2.0
 CHECK_EVERY_S: Final = 0.05
+CHECK_MARGIN_EVERY_S: Final = 0.005
 CHECK_SETTLED_EVERY_S: Final = 0.5  # while every member votes and has an identity: only addresses can change
 
 
@@ -125,11 +126,10 @@ class Membership:
             return True, 0
         if verb != REMOVE:
             raise BadRequest(f"no such change of members: {verb!r}")
+        await self._await_margin(name, at)
         if name == self._engine.name:
-            self._check_margin(name)
             await self._transfer(None, at)
             return False, None
-        self._without(self._engine.configuration, name)
         lost = await self._unreplicated_writes(name, at, force=detail == FORCE)
         # The removal must be committed before the member's retirement ends.
         await self._change(lambda now: self._without(now, name), min(at, self._site.in_s(RETIRED_S / 2)))
@@ -158,23 +158,50 @@ class Membership:
         return left
 
     def _without(self, now: Configuration, name: str) -> tuple[Member, ...]:
-        if now.member(name) is None:
-            raise MembershipRefused(f"{name} is not a member")
         self._check_margin(name)
         return membership.without(now, name)
 
+    async def _await_margin(self, name: str, at: float) -> None:
+        """`_check_margin`, once its result is known. A new leader needs up to an election timeout to distinguish a
+        voter that has yet to respond from one that is down.
+        """
+        while (
+            self._engine.leads
+            and not self._leaves_majority(name, self._not_replicating())
+            and self._leaves_majority(name, self._engine.unreachable())
+            and self._site.in_s(2 * CHECK_MARGIN_EVERY_S) < at
+        ):
+            await asyncio.sleep(CHECK_MARGIN_EVERY_S)
+        self._check_margin(name)
+
     def _check_margin(self, name: str) -> None:
-        """Refuse a removal that would leave no reachable majority."""
+        """Refuse the removal of `name` unless a majority of the remaining voters replicates the log."""
+        if not self._engine.leads:
+            raise NoLeader("this node stopped leading before the change had begun")
+        if self._engine.configuration.member(name) is None:
+            raise MembershipRefused(f"{name} is not a member")
         left = [voter for voter in self._engine.configuration.voters if voter != name]
-        missing = [voter for voter in self._engine.unreachable() if voter != name]
         if not left:
             raise MembershipRefused(f"{name} is the only voter")
-        if len(left) - len(missing) < majority(len(left)):
+        missing = [voter for voter in self._not_replicating() if voter != name]
+        if not self._leaves_majority(name, missing):
             raise MembershipRefused(
-                f"without {name}, {len(left)} voters are left and {', '.join(missing)} cannot be reached: "
-                "there would be no majority",
+                f"without {name}, {len(left)} voters are left and {', '.join(missing)} cannot be reached or cannot "
+                "vote yet: there would be no majority",
                 missing=tuple(missing),
             )
+
+    def _leaves_majority(self, name: str, unavailable: list[str]) -> bool:
+        left = set(self._engine.configuration.voters) - {name}
+        return len(left.difference(unavailable)) >= majority(len(left))
+
+    def _not_replicating(self) -> list[str]:
+        """The other voters that do not respond to this leader, or have acknowledged no entry to it. Entry 1 is in
+        every new log, and a voter that has nothing else may not vote (M6).
+        """
+        match = self._engine.status().match
+        others = [voter for voter in self._engine.configuration.voters if voter != self._engine.name]
+        return [voter for voter in others if not self._engine.answers(voter) or match.get(voter, 0) <= 1]
 
     async def _change(self, wanted: Callable[[Configuration], tuple[Member, ...]], at: float) -> None:
         """Make the change as soon as it can start, and wait until it is committed. `wanted` is evaluated again after

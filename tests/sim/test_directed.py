@@ -7,12 +7,13 @@ import pytest
 
 from kvjepsen.mutants.rules import MUTANTS
 from kvstore import limits
-from kvstore.errors import KvError, MembersUnreachable, NotAVoter
+from kvstore.errors import KvError, MembershipRefused, MembersUnreachable, NotAVoter
 from kvstore.model.primitives import Level
 from kvstore.raft import membership, rules
 from kvstore.testing import InvariantBroken, SimCluster
 from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
 from kvstore.transport.messages import Append, Call, SnapshotChunk
+from tests.support.sim_levels import leader_and_followers
 
 NODES = ("n1", "n2", "n3")
 
@@ -212,6 +213,58 @@ def test_the_last_voter_commits_a_change_only_once_it_is_durable(cluster):
         cluster.run(cluster.call(leader, lambda node, name=name: node.membership.remove(name, 2.0)))
     assert members(cluster, leader).voters == (leader,)
     assert cluster.run(put(cluster, leader, b"k")).revision == 1
+
+
+def run_until(cluster: SimCluster, condition) -> None:
+    for _ in range(50_000):
+        if condition():
+            return
+        cluster.run_for(0.0002)
+    raise AssertionError("not within 10 s")
+
+
+def transfer_and_remove(cluster: SimCluster, successor: str, name: str, *, force: bool = False):
+    """The removal of `name`, requested in the first moment of `successor`'s leadership."""
+    cluster.call(cluster.leader(), lambda node: node.membership.transfer(successor, 2.0))
+    run_until(cluster, lambda: cluster.node(successor).engine.leads)
+    return cluster.call(successor, lambda node: node.membership.remove(name, 2.0, force=force))
+
+
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize("removed", ["the old leader", "itself"])
+def test_a_new_leader_does_not_count_on_a_voter_that_has_lost_power(cluster, removed, force):
+    """Its connection to that voter still looks open, and no response is overdue yet."""
+    old, successor, dead = leader_and_followers(cluster)
+    cluster.power_off(dead)
+    removal = transfer_and_remove(cluster, successor, successor if removed == "itself" else old, force=force)
+    with pytest.raises(MembershipRefused, match=f"{dead} cannot be reached"):
+        cluster.run(removal)
+    assert members(cluster, successor).voters == NODES
+    assert cluster.run(put(cluster, successor, b"k")).revision == 1
+
+
+def test_a_new_leader_waits_for_the_first_responses_before_it_removes_a_member(cluster):
+    old, successor, _ = leader_and_followers(cluster)
+    cluster.run(transfer_and_remove(cluster, successor, old))
+    assert old not in members(cluster, successor).names
+
+
+def test_a_removal_does_not_count_on_a_voter_that_has_no_log(monkeypatch):
+    """That voter responds, but has no room for entries. It would not vote for the leader after a restart (M6)."""
+    silence_logs()
+    cluster = SimCluster(NODES, seed=1)
+    cluster.start_all()
+    run_until(cluster, lambda: any(cluster.node(name) and cluster.node(name).engine.leads for name in NODES))
+    leader, other, empty = leader_and_followers(cluster)
+    for check in ("ample", "room", "fits"):
+        monkeypatch.setattr(cluster.node(empty).engine._journal, check, lambda *_, **__: False)
+    cluster.run_for(1.0)
+    assert cluster.node(leader).engine.answers(empty)
+    assert not cluster.node(empty).engine.has_log
+    with pytest.raises(MembershipRefused, match=f"{empty} cannot be reached or cannot vote yet"):
+        cluster.run(cluster.call(leader, lambda node: node.membership.remove(other, 2.0)))
+    assert members(cluster, leader).voters == NODES
+    cluster.close()
 
 
 def test_a_learner_that_has_fallen_silent_is_not_promoted(monkeypatch):

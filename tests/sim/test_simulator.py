@@ -129,13 +129,6 @@ def test_all_promises_hold_for_ten_thousand_fresh_seeds(capsys):
     assert problems(list(campaign(range(first, first + 10_000), jobs=2, members=True))) == {}
 
 
-@pytest.mark.long
-@pytest.mark.xfail(raises=AssertionError, reason="a removal counts on voters that have never received the log (M6)")
-def test_a_removal_leaves_a_majority_that_can_vote() -> None:
-    """n3 loses power before its first entry, n1 is removed, and n2 restarts: n3 never votes for it."""
-    assert simulate(134642900793, members=True).problem is None
-
-
 # Seeds whose plans found a fault, and still draw the same plan.
 FAILED_ONCE = [301630, 305700, 504055, 505552, 506993, 902344, 903919]
 FAILED_ONCE_WITH_COPIES = [20582, 282214348, 282215170, 215443764, 215446403, 215444565, 215444614, 864150300]
@@ -143,6 +136,7 @@ FAILED_ONCE_WITH_MEMBERS = [600087, 600170, 600258, 600386, 600477, 600568, 6010
 
 FAILED_ONCE_WITH_EVENTS = [31415953, 488105280, 848638794, 848639175, 848640311]
 FAILED_ONCE_WITH_MEMBERS_AND_EVENTS = [815722981, 210001386]
+FAILED_ONCE_WITH_EVERYTHING = [134642900793]
 
 
 def test_what_failed_once_holds_now() -> None:
@@ -153,6 +147,7 @@ def test_what_failed_once_holds_now() -> None:
     assert problems([replay(seed) for seed in FAILED_ONCE_WITH_EVENTS]) == {}
     assert problems([replay(seed, members=True) for seed in FAILED_ONCE_WITH_MEMBERS_AND_EVENTS]) == {}
     assert problems([replay(seed, ttls=False, members=True, events=False) for seed in FAILED_ONCE_WITH_MEMBERS]) == {}
+    assert problems([simulate(seed, members=True) for seed in FAILED_ONCE_WITH_EVERYTHING]) == {}
 
 
 def test_a_node_that_takes_longer_to_stop_than_it_was_to_be_away_comes_back() -> None:
