@@ -109,13 +109,13 @@ campaigns() {
     tier campaigns
 }
 
-# A process that still names our scratch folder was started by a test and not stopped.
+# A process that still names our scratch folder, or works in it, was started by a test and not stopped.
 nothing_left_behind() {
     local process line left=0
     for process in /proc/[0-9]*; do
         [ "${process#/proc/}" != "$$" ] || continue
         line=$(tr '\0' ' ' 2>/dev/null <"$process/cmdline") || continue
-        case $line in
+        case "$line $(readlink "$process/cwd" 2>/dev/null)" in
             *"$scratch"*) echo "left behind: ${process#/proc/} $line" && left=1 ;;
         esac
     done

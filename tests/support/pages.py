@@ -15,7 +15,7 @@ _NOT_RUN: Final = "norun: "
 _BLOCK: Final = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 
 _PRELUDE: Final = """set -euo pipefail -m
-trap 'kill -9 $(jobs -p) 2>/dev/null || true' EXIT
+trap 'for group in $(jobs -p); do kill -9 -- "-$group" 2>/dev/null || true; done' EXIT
 """
 
 
