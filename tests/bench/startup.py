@@ -23,7 +23,7 @@ COMMANDS: Final = {
 }
 
 
-def cpu_s(command: tuple[str, ...], environment: dict[str, str]) -> float:
+def run_cpu_s(command: tuple[str, ...], environment: dict[str, str]) -> float:
     """User and system time of one run."""
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     subprocess.run(command, env=environment, stdout=subprocess.DEVNULL, check=True)
@@ -43,8 +43,8 @@ def main() -> None:
                 client.put("key", "value")
             environment = {**os.environ, "KV_ENDPOINTS": cluster.endpoints[0]}
             environment.pop("PYTHONDONTWRITEBYTECODE", None)
-            cpu_s(COMMANDS["`kv get`"], environment)  # compiles what an installation has compiled
-            rounds = [[cpu_s(command, environment) for command in COMMANDS.values()] for _ in range(options.rounds)]
+            run_cpu_s(COMMANDS["`kv get`"], environment)  # compiles what an installation has compiled
+            rounds = [[run_cpu_s(command, environment) for command in COMMANDS.values()] for _ in range(options.rounds)]
         finally:
             lifecycle.end(directory, keep=False)
     rows = [

@@ -112,12 +112,12 @@ class Side:
         shown = () if self._token is None else (f"Authorization: Bearer {self._token}",)
         scheme, requests = "http" if self.context is None else "https", self._requests[operation]
         work = Work("", "put" if operation == "PUT" else "get", clients)
-        told = wrk.run(work, self._leader, operation, requests, max(1, round(seconds)), scheme, *shown)
-        if not told.errors and not told.operations and seconds < SECONDS_MAX:  # the handshakes took all the time
+        result = wrk.run(work, self._leader, operation, requests, max(1, round(seconds)), scheme, *shown)
+        if not result.errors and not result.operations and seconds < SECONDS_MAX:  # the handshakes took all the time
             return self._by_wrk(operation, clients, 2 * max(1, seconds))
-        if told.errors or not told.operations:
-            raise SystemExit(f"{told.operations} requests were answered, {told.errors} failed: {told.error}")
-        return Figure(told.operations / told.seconds, (self._cpu_s() - begun_cpu) / told.total * 1e6)
+        if result.errors or not result.operations:
+            raise SystemExit(f"{result.operations} requests were answered, {result.errors} failed: {result.error}")
+        return Figure(result.operations / result.seconds, (self._cpu_s() - begun_cpu) / result.total * 1e6)
 
     async def _commands(self, line: Line, operation: str, turn: int) -> int:
         keys = [b"bench%d" % ((turn + number) % KEYS) for number in range(PIPELINE)]
@@ -221,12 +221,12 @@ def main() -> int:
         for side in ("plain", "tls"):
             cluster = bring_up(Path(name) / side, 3, redis=True, tls=side == "tls")
             ending.callback(cluster.down)
-            name_of_leader = wait_for("an election", cluster.leader)  # later it is told to nobody without a token
+            name_of_leader = wait_for("an election", cluster.leader)  # later this needs a token
             leader = next(node for node in cluster.topology.nodes if node.name == name_of_leader)
             token = _token(cluster) if side == "tls" and not options.no_token else None
             sides[side] = Side(cluster, f"{HOST}:{leader.http_port}", token)
-        told = uvloop.run(_run(sides, options.rounds, options.seconds))
-    print("\n".join(_table(*told, "TLS" if options.no_token else "TLS, token")))
+        results = uvloop.run(_run(sides, options.rounds, options.seconds))
+    print("\n".join(_table(*results, "TLS" if options.no_token else "TLS, token")))
     return 0
 
 
