@@ -94,6 +94,7 @@ class LogClock:
         self._step: asyncio.Future[int | None] | None = None
         self._offset_ms = 0.0  # log time minus the monotonic clock
         self._applied_time = machine().last_time
+        self._inherited_index = 0  # the last stamped entry that was not applied when this node became the leader
         self.holding = False
         self.set(self._applied_time[0])
 
@@ -137,7 +138,8 @@ class LogClock:
         """This node has become the leader. If log time needs a correction, writes wait for `release`."""
         machine = self._machine()
         unapplied = self._entries[max(machine.applied_index + 1 - self._entries[0][1], 0) :]
-        last = next((command for command, _, _ in reversed(unapplied) if command[:1] == REGULAR), None)
+        stamped = ((command, index) for command, index, _ in reversed(unapplied) if command[:1] == REGULAR)
+        last, self._inherited_index = next(stamped, (None, 0))
         founding = last is None and not machine.last_time[0]
         if last is not None:
             self.set(commands.decode(last[1:]).stamp.ms)
@@ -195,7 +197,10 @@ class LogClock:
 
     def _gap_ms(self) -> int:
         """How far the wall clock is ahead of log time. Writes at level ONE may have carried stamps a little further."""
-        return self._wall.wall_ms() - max(self.now_ms(), self._machine().last_time[0] - self._wall.drift_ms_max())
+        machine, log_ms = self._machine(), self.now_ms()
+        if machine.applied_index >= self._inherited_index:  # before that, a step back may still be applied
+            log_ms = max(log_ms, machine.last_time[0] - self._wall.drift_ms_max())
+        return self._wall.wall_ms() - log_ms
 
     async def _close_gap(self) -> None:
         task = asyncio.current_task()

@@ -17,6 +17,7 @@ from tests.support.sim_levels import (
     leader_and_followers,
     others,
     receipt,
+    run_until,
     running,
     value,
     write,
@@ -99,6 +100,25 @@ def test_keys_events_and_the_past_survive_a_jump(cluster, ms, count, seconds):
     cluster.run_for(2.5)
     write(cluster, cluster.leader(), b"cfg", b"mistake")
     assert machine(cluster).revision_at(then) == right
+
+
+def test_a_leader_that_inherits_a_step_back_returns_to_its_clock_by_another_step(cluster):
+    """Its state has the time before the step, near its own clock. Without a second step, six hours would pass."""
+    pay(cluster)
+    old, successor, third = leader_and_followers(cluster)
+    jump(cluster, (old, third), -HOURS_6)
+    before = running(cluster, old).engine.status().last_index
+    run_until(cluster, lambda: running(cluster, old).engine.status().last_index > before)
+    cluster.kill(third)
+    run_until(cluster, lambda: running(cluster, successor).engine.status().last_index > before)
+    cluster.kill(old)
+    assert running(cluster, successor).machine.applied_index == before
+    cluster.jump_clock(third, HOURS_6)
+    cluster.start(third)
+    cluster.run_for(3.0)
+    assert cluster.leader() == successor
+    assert abs(log_time_off_ms(cluster)) < 1_500
+    assert pay(cluster) == 1
 
 
 def test_a_short_jump_of_all_clocks_leaves_no_trace(cluster):

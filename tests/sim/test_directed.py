@@ -13,7 +13,7 @@ from kvstore.raft import membership, rules
 from kvstore.testing import InvariantBroken, SimCluster
 from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
 from kvstore.transport.messages import Append, Call, SnapshotChunk
-from tests.support.sim_levels import leader_and_followers
+from tests.support.sim_levels import leader_and_followers, run_until
 
 NODES = ("n1", "n2", "n3")
 
@@ -213,14 +213,6 @@ def test_the_last_voter_commits_a_change_only_once_it_is_durable(cluster):
         cluster.run(cluster.call(leader, lambda node, name=name: node.membership.remove(name, 2.0)))
     assert members(cluster, leader).voters == (leader,)
     assert cluster.run(put(cluster, leader, b"k")).revision == 1
-
-
-def run_until(cluster: SimCluster, condition) -> None:
-    for _ in range(50_000):
-        if condition():
-            return
-        cluster.run_for(0.0002)
-    raise AssertionError("not within 10 s")
 
 
 def transfer_and_remove(cluster: SimCluster, successor: str, name: str, *, force: bool = False):

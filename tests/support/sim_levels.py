@@ -1,5 +1,6 @@
 """What directed schedules of the levels ask of a simulated cluster, in few words."""
 
+from collections.abc import Callable
 from typing import Any
 
 from kvstore.model import commands
@@ -24,6 +25,14 @@ def three_nodes(seed: int = 1) -> SimCluster:
     cluster.start_all()
     cluster.run_for(2.0)
     return cluster
+
+
+def run_until(cluster: SimCluster, condition: Callable[[], bool]) -> None:
+    """Run in steps shorter than any message's delay, until `condition` holds."""
+    deadline = cluster.time.now + 10.0
+    while not condition():
+        assert cluster.time.now < deadline, "the condition did not hold within 10 s"
+        cluster.run_for(0.0002)
 
 
 def others(*names: str) -> tuple[str, ...]:
