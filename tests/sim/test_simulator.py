@@ -124,9 +124,15 @@ def test_all_promises_hold_while_members_come_and_go(seeds: range) -> None:
 def test_all_promises_hold_for_ten_thousand_fresh_seeds(capsys):
     """Members change in a third of them. `kv chaos simulate --members --seed SEED` repeats one."""
     first = random.SystemRandom().randrange(10**9, 10**12)
+    results = []
     with capsys.disabled():
-        print(f"\nkv chaos simulate --members --seed {first} --seeds 10000")
-    assert problems(list(campaign(range(first, first + 10_000), jobs=2, members=True))) == {}
+        print(f"\nkv chaos simulate --members --seed {first} --seeds 10000", flush=True)
+        for result in campaign(range(first, first + 10_000), jobs=2, members=True):
+            results.append(result)
+            if result.problem is not None:  # at once: the campaign can take more than an hour
+                print(f"seed {result.seed}: {result.problem}", flush=True)
+    assert len(results) == 10_000
+    assert problems(results) == {}
 
 
 # Seeds whose plans found a fault, and still draw the same plan.
