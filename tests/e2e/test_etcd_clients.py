@@ -21,6 +21,7 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, free_ports
 from tests.support.commands import kv
 from tests.support.etcd import Clients, Etcd, Stub, channel
+from tests.support.proxied import until
 
 pytestmark = pytest.mark.long
 
@@ -76,6 +77,8 @@ def test_an_election_has_one_leader_while_nodes_die(kv_cluster: ClusterFactory, 
     ]
     led = []
     try:
+        # etcdctl exits if its node dies during the write that enters the election: it repeats no write.
+        until(lambda: len(etcdctl(ends, "get", "who/", "--prefix", "--keys-only").stdout.split()) == len(candidates))
         for node in cluster.topology.nodes:
             value = leader_of(ends)
             assert value not in led  # and nobody leads again who has stepped down
@@ -95,13 +98,8 @@ def test_an_election_has_one_leader_while_nodes_die(kv_cluster: ClusterFactory, 
 
 def leader_of(endpoints: list[str]) -> str:
     """Who leads; there may be nobody for a moment."""
-    until = time.monotonic() + 30
-    while time.monotonic() < until:
-        first = etcdctl(endpoints, "get", "who/", "--prefix", "--sort-by=CREATE", "--limit=1", "--print-value-only")
-        if first.stdout:
-            return first.stdout.strip()
-        time.sleep(0.1)
-    raise TimeoutError("nobody leads")
+    first = ("get", "who/", "--prefix", "--sort-by=CREATE", "--limit=1", "--print-value-only")
+    return until(lambda: etcdctl(endpoints, *first).stdout.strip())
 
 
 def test_the_keys_of_a_running_etcd_come_along(
@@ -153,9 +151,9 @@ def test_traefik_routes_by_keys_and_follows_a_change(kv_cluster: ClusterFactory,
         return False
 
     def until_it_says(word: bytes) -> None:
-        until = time.monotonic() + 20
+        deadline = time.monotonic() + 20
         while not says(word):
-            assert time.monotonic() < until, word
+            assert time.monotonic() < deadline, word
             time.sleep(0.1)
 
     with answers(b"one") as one, answers(b"two") as two:
