@@ -106,8 +106,8 @@ class Elections:
         """The leader hands over (dissertation 3.10): no pre-vote, and the vote requests say that it is a transfer."""
         if self._context.name in self._context.voters:
             self._transfer_term = self._context.core.term + 1
-            self._pre_vote_won = True
             self._context.core.call_election()
+            self._context.core.tick()  # now: an append later in the same step would postpone the election
 
     def wished_by_leader(self, term: int) -> bool:
         """Whether the election in `term` is one that the leader requested."""

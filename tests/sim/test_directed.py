@@ -12,7 +12,7 @@ from kvstore.model.primitives import Level
 from kvstore.raft import membership, rules
 from kvstore.testing import InvariantBroken, SimCluster
 from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
-from kvstore.transport.messages import Append, Call, SnapshotChunk
+from kvstore.transport.messages import NO_MESSAGE, Append, Call, SnapshotChunk, TimeoutNow
 from tests.support.sim_levels import leader_and_followers, run_until
 
 NODES = ("n1", "n2", "n3")
@@ -204,6 +204,21 @@ def test_a_transfer_to_a_member_that_is_removed_meanwhile_is_given_up(cluster):
     outcomes = cluster.run(asyncio.wait_for(_outcomes([transfer, removal]), 5.0))
     assert all(outcome is None or isinstance(outcome, KvError) for outcome in outcomes)
     assert cluster.run(put(cluster, cluster.leader(), b"k")).revision == 1
+
+
+def test_the_target_of_a_transfer_campaigns_although_an_append_follows_in_the_same_read(cluster):
+    """A busy process reads the request to campaign together with the commit notice that was sent after it."""
+    leader, target, _ = leader_and_followers(cluster)
+    engine = cluster.node(target).engine
+    term, last = engine.term, engine.status().last_index
+
+    def read() -> None:
+        engine.peer_message(leader, TimeoutNow(term), more=True)
+        engine.peer_message(leader, Append(term, NO_MESSAGE, last, term, last, False, False, []))
+
+    cluster.processes[target].loop.call_soon(read)
+    cluster.run_for(0.1)
+    assert cluster.leader() == target
 
 
 def test_the_last_voter_commits_a_change_only_once_it_is_durable(cluster):
