@@ -17,13 +17,15 @@ from kvfleet.settings import load
 from tests.support.pages import blocks, run_commands
 
 PATIENCE_S = 30.0
+# A million lines at full speed, then under 100 kB a second: however slow the test is, no log file is discarded.
+COUNT = "i=0; while :; do i=$((i+1)); echo $i; [ $((i < 1000000 || i % 100)) = 1 ] || sleep 0.01; done"
 CONFIG = f"""
 [agent]
 listen = "127.0.0.1:0"
 address = "127.0.0.1"
 user = "{"root" if os.geteuid() == 0 else ""}"
 [service.printer]
-command = "echo begins; [ $SERVICE_ID = printer-1 ] || exec sleep 1000; i=0; while :; do i=$((i+1)); echo $i; done"
+command = "echo begins; [ $SERVICE_ID = printer-1 ] || exec sleep 1000; {COUNT}"
 log_mib = 1
 log_files = 100
 """
