@@ -12,7 +12,7 @@ import structlog
 from kvstore import limits, protocols
 from tests.support.stall_proof_loop import StallProofLoop
 
-pytest_plugins = ["kvcluster.pytest_plugin", "tests.support.stalls"]
+pytest_plugins = ["kvcluster.pytest_plugin", "tests.support.early_failures", "tests.support.stalls"]
 
 # In these folders clients and servers share the test's event loop.
 IN_PROCESS = ("unit", "property", "integration")
