@@ -471,7 +471,7 @@ class History:
                 reads.setdefault(answered.revision, []).append(answered)
         machine = Machine()
         written: Written = {}
-        self._compare(machine, reads.pop(0, []))
+        wrong = self._compare(machine, _keys_shown(reads.pop(0, [])))
         for command, index, term in committed:
             if command[:1] != REGULAR:
                 machine.skip(index, term)
@@ -484,22 +484,30 @@ class History:
                 writes = op[0] in (OP_PUT, OP_DELETE, OP_PUT_TTL)
                 if result.status == APPLIED and writes and before < result.revision <= machine.revision:
                     written.setdefault(result.revision, (op[1], None if op[0] == OP_DELETE else op[2]))
-            if machine.revision in reads:
-                self._compare(machine, reads.pop(machine.revision))
+            if machine.revision > before:
+                _raise_first(wrong)
+                wrong = self._compare(machine, _keys_shown(reads.pop(machine.revision, [])))
+            elif decoded.kind == KIND_CLOCK:
+                # A step back keeps the revision, and may let a pending write win (rule C4 of the steps of log time).
+                wrong = self._compare(machine, [(answered, key) for answered, key, _ in wrong])
+        _raise_first(wrong)
         for unexplained in reads.values():
             raise Broken(f"a read of a state that the store never had: {unexplained[0]}")
         return machine, written
 
-    def _compare(self, machine: Machine, reads: list[Answered]) -> None:
-        for answered in reads:
-            for key, record in answered.shown.items():
-                expected: Any = machine.get(key)
-                if answered.level == "one":
-                    why = self.ones.shown_wrongly(answered, key, record, expected, machine)
-                else:
-                    why = None if record == expected else "the log says something else"
-                if why is not None:
-                    raise Broken(f"a read showed {record}, the log says {expected}; {why}: {answered}")
+    def _compare(self, machine: Machine, shown: list[tuple[Answered, bytes]]) -> list[tuple[Answered, bytes, str]]:
+        """Those of `shown` that contradict `machine`, each with the reason."""
+        wrong = []
+        for answered, key in shown:
+            record = answered.shown[key]
+            expected: Any = machine.get(key)
+            if answered.level == "one":
+                why = self.ones.shown_wrongly(answered, key, record, expected, machine)
+            else:
+                why = None if record == expected else "the log says something else"
+            if why is not None:
+                wrong.append((answered, key, f"a read showed {record}, the log says {expected}; {why}: {answered}"))
+        return wrong
 
     def counts(self) -> dict[str, int]:
         """How many answers of each kind there were."""
@@ -510,6 +518,15 @@ class History:
             if answered.outcome == "ok" and answered.kind in ("put", "delete"):
                 counts["acknowledged"] += 1
         return dict(counts)
+
+
+def _keys_shown(reads: list[Answered]) -> list[tuple[Answered, bytes]]:
+    return [(answered, key) for answered in reads for key in answered.shown]
+
+
+def _raise_first(wrong: list[tuple[Answered, bytes, str]]) -> None:
+    if wrong:
+        raise Broken(wrong[0][2])
 
 
 def _check_writes(answers: list[Answered], written: Written) -> None:
