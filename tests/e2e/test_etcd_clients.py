@@ -99,7 +99,7 @@ def test_an_election_has_one_leader_while_nodes_die(kv_cluster: ClusterFactory, 
 def leader_of(endpoints: list[str]) -> str:
     """Who leads; there may be nobody for a moment."""
     first = ("get", "who/", "--prefix", "--sort-by=CREATE", "--limit=1", "--print-value-only")
-    return until(lambda: etcdctl(endpoints, *first).stdout.strip())
+    return until(lambda: etcdctl(endpoints, *first).stdout.strip(), within_s=30)
 
 
 def test_the_keys_of_a_running_etcd_come_along(

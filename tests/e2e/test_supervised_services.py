@@ -17,7 +17,7 @@ from kvfleet.settings import load
 from tests.support.pages import blocks, run_commands
 
 PATIENCE_S = 30.0
-# A million lines at full speed, then under 100 kB a second: however slow the test is, no log file is discarded.
+# A million lines at full speed, then under 100 kB a second: the 100 MiB that are kept last a quarter of an hour.
 COUNT = "i=0; while :; do i=$((i+1)); echo $i; [ $((i < 1000000 || i % 100)) = 1 ] || sleep 0.01; done"
 CONFIG = f"""
 [agent]
