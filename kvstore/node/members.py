@@ -180,7 +180,7 @@ class Membership:
             raise NoLeader("this node stopped leading before the change had begun")
         if self._engine.configuration.member(name) is None:
             raise MembershipRefused(f"{name} is not a member")
-        left = [voter for voter in self._engine.configuration.voters if voter != name]
+        left = self._voters_without(name)
         if not left:
             raise MembershipRefused(f"{name} is the only voter")
         missing = [voter for voter in self._not_replicating() if voter != name]
@@ -192,8 +192,11 @@ class Membership:
             )
 
     def _leaves_majority(self, name: str, unavailable: list[str]) -> bool:
-        left = set(self._engine.configuration.voters) - {name}
+        left = self._voters_without(name)
         return len(left.difference(unavailable)) >= majority(len(left))
+
+    def _voters_without(self, name: str) -> set[str]:
+        return set(self._engine.configuration.voters) - {name}
 
     def _not_replicating(self) -> list[str]:
         """The other voters that do not respond to this leader, or have acknowledged no entry to it. Entry 1 is in
