@@ -140,7 +140,7 @@ def marked(stored: Path) -> Any:
     """The long run opens all. Every change opens the single nodes of all releases, and the clusters of the first and
     the last two, except `encrypted-cluster`: `encrypted-hinted` is what that one has become.
     """
-    releases = sorted({path.parent for path in DIRECTORIES})
+    releases = sorted({path.parent for path in DIRECTORIES}, key=lambda folder: [*map(int, folder.name.split("."))])
     cluster = stored.name.endswith(("cluster", "hinted"))
     long = stored.name == "encrypted-cluster" or (cluster and stored.parent in releases[1:-2])
     return pytest.param(stored, marks=[pytest.mark.long] if long else [])
