@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvcluster.lifecycle import bring_up
+from kvcluster.topology import free_ports
 
 SOURCE = os.environ.get("KV_TEST_REDIS_SOURCE")
 pytestmark = [
@@ -34,6 +35,10 @@ proc ::redis::__dispatch__ {id method args} {
 }
 """
 
+# Blocked clients are served after the reply to a push, not before. These tests of lists check what the blocked clients
+# did, so they are made to wait for them after their push.
+AWAIT_BLOCKED_CLIENTS = ["Linked LMOVEs", "Circular BRPOPLPUSH", "PUSH resulting from BRPOPLPUSH affect WATCH"]
+
 # Reason -> patterns of the names of the tests that are skipped for it.
 SKIPPED = {
     "the command is not supported": [
@@ -43,7 +48,6 @@ SKIPPED = {
     ],
     "FLUSHALL and XREAD cannot be queued": ["Flushall while watching", "Blocking commands ignores the timeout"],
     "a script is stopped by its bound, and never makes the server busy": ["script timeout", "Timedout|timedout"],
-    "a blocked client is served after the reply to the push, not before": ["Circular BRPOPLPUSH"],
     "keyspace notifications are always on, and only for strings": ["Keyspace notifications"],
     "it needs a round trip below a millisecond": ["with 0.001 timeout"],
     "it makes thousands of writes, one after the other": [
@@ -77,13 +81,25 @@ def address(tmp_path_factory):
     cluster.kill("n1")
 
 
+def copy_suite(tests: Path) -> None:
+    shutil.copytree(Path(SOURCE) / "tests", tests)
+    with (tests / "support" / "redis.tcl").open("a") as client:
+        client.write(WITHOUT_TUNING)
+    with (tests / "support" / "util.tcl").open("a") as util:  # suites that run at once would choose the same port
+        util.write(f"\nproc find_available_port args {{ return {free_ports(1)[0]} }}\n")
+    scripting = tests / "unit" / "scripting.tcl"  # runs its tests with FCALL, and again with EVAL
+    scripting.write_text(scripting.read_text().replace("foreach is_eval {0 1}", "foreach is_eval {1}"))
+    lists = tests / "unit" / "type" / "list.tcl"
+    for name in AWAIT_BLOCKED_CLIENTS:
+        through_push = re.compile(rf'test "{name}".*?r [lr]push [^\n]*\n', re.DOTALL)
+        text, found = through_push.subn(r"\g<0>wait_for_blocked_clients_count 0 3000\n", lists.read_text())
+        assert found == 1, name
+        lists.write_text(text)
+
+
 @pytest.mark.parametrize("unit", UNITS)
 def test_a_unit_of_the_suite_passes(unit, address, tmp_path):
-    shutil.copytree(Path(SOURCE) / "tests", tmp_path / "tests")
-    with (tmp_path / "tests" / "support" / "redis.tcl").open("a") as client:
-        client.write(WITHOUT_TUNING)
-    scripting = tmp_path / "tests" / "unit" / "scripting.tcl"  # runs its tests with FCALL, and again with EVAL
-    scripting.write_text(scripting.read_text().replace("foreach is_eval {0 1}", "foreach is_eval {1}"))
+    copy_suite(tmp_path / "tests")
     skips = [word for patterns in SKIPPED.values() for pattern in patterns for word in ("--skiptest", f"/{pattern}")]
     command = [
         *("tclsh", "tests/test_helper.tcl", "--host", address[0], "--port", address[1], "--single", f"unit/{unit}"),
