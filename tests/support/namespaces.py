@@ -22,8 +22,8 @@ PATIENCE_S = 60.0
 _TOOLS: Final = ("unshare", "nsenter", "setpriv", "ip", "mount")
 _KINDS: Final = ("--mount", "--uts", "--ipc", "--net", "--pid", "--time")
 _SUBNET: Final = "10.80.0"
-# Where a host has its own directory: any that is there, and that every user may enter.
-DISK: Final = "/srv"
+# The mount point of a host's own directory: one that exists, is open to every user, and does not hide this checkout.
+DISK: Final = "/media" if Path(__file__).resolve().is_relative_to("/srv") else "/srv"
 # A machine is up for so long before its services start.
 _UPTIME_S: Final = 10
 # Whatever has lost its parent is this one's, which asks for nobody's end.
