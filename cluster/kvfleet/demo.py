@@ -37,15 +37,27 @@ _LOOK_S: Final = 3.0
 
 
 class Requests:
-    """Clients that ask one address, each without pause, while the block runs."""
+    """Clients that send requests to one address, each without pause, while the block runs.
+
+    `cut` counts responses that broke off when `kill` ended their instance. No proxy can retry a request whose response
+    has begun, so the client does.
+    """
 
     def __init__(self, url: str) -> None:
         self.answered = 0
         self.failed: list[str] = []
+        self.cut = 0
         self._url = url
+        self._kills = 0
+
+    def kill(self, pid: int) -> None:
+        """Kill an instance."""
+        os.kill(pid, signal.SIGKILL)
+        self._kills += 1
 
     async def _request(self, session: aiohttp.ClientSession) -> None:
         while True:
+            kills = self._kills
             try:
                 async with session.get(self._url) as answer:
                     await answer.read()
@@ -53,6 +65,9 @@ class Requests:
                         self.failed.append(f"{answer.status} {answer.reason}")
                     self.answered += answer.status == 200
             except aiohttp.ClientError as failed:
+                if isinstance(failed, aiohttp.ClientPayloadError) and self._kills > kills:
+                    self.cut += 1
+                    continue
                 self.failed.append(str(failed) or type(failed).__name__)
             await asyncio.sleep(_PAUSE_S)
 
@@ -101,9 +116,11 @@ async def run(say: Callable[[str], None]) -> bool:
                     tell(f"http://{place.proxy}/ gets continuous requests from {_CLIENTS} clients from now on")
                     for version, requirements in zip(versions[1:], locked[1:], strict=True):
                         await _deploy(client, version, requirements, tell)
-                    os.kill(await _pid(place), signal.SIGKILL)
+                    requests.kill(await _pid(place))
                     tell("one of the three instances is killed")
                     await asyncio.sleep(_LOOK_S)
+                    if requests.cut:
+                        tell(f"    responses that it had begun broke off; the clients retried them: {requests.cut}")
                     await asyncio.to_thread(cluster.kill, cluster.topology.names[0])
                     tell("the store is killed")
                     await asyncio.sleep(_LOOK_S)

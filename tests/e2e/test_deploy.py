@@ -276,7 +276,7 @@ def test_the_demo_fails_no_request_and_leaves_nothing(tmp_path: Path) -> None:
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=5 * PATIENCE_S)
     if "find" in done.stderr and "datasette" in done.stderr:
         pytest.skip("no index of packages can be reached")
-    assert done.returncode == 0, (done.stdout, done.stderr)
+    assert done.returncode == 0, done.stdout + done.stderr
     assert "kv deploy datasette==0.65.5: success" in done.stdout
     assert "kv deploy datasette==0.65.1: failed" in done.stdout
     assert done.stdout.splitlines()[-1].endswith("requests were made, and none failed")

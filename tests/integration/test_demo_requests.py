@@ -1,0 +1,38 @@
+"""The clients of `kv demo` retry a response that broke off only if the demo killed its instance."""
+
+import asyncio
+import subprocess
+
+import pytest
+
+from kvfleet.demo import Requests
+
+HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\n"
+
+
+@pytest.mark.parametrize(("kill", "cut", "failed"), [("before", 0, 1), ("during", 1, 0), ("never", 0, 1)])
+async def test_a_broken_response_fails_unless_it_was_under_way_at_the_kill(kill, cut, failed):
+    broken = False
+
+    async def respond(reader, writer):
+        nonlocal broken
+        try:
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(HEAD + (b"ok" if broken else b""))
+            if not broken and kill == "during":
+                requests.kill(instance.pid)
+            broken = True
+        except (asyncio.IncompleteReadError, ConnectionError):  # the clients have stopped
+            pass
+        finally:
+            writer.close()
+
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as instance:
+        async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+            requests = Requests(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/")
+            if kill == "before":
+                requests.kill(instance.pid)
+            async with requests.running(), asyncio.timeout(60):
+                while not (requests.answered and (requests.cut or requests.failed)):
+                    await asyncio.sleep(0.01)
+    assert (requests.cut, len(requests.failed)) == (cut, failed)
