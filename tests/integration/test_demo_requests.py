@@ -6,6 +6,7 @@ import subprocess
 import pytest
 
 from kvfleet.demo import Requests
+from tests.support.steady import eventually
 
 HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\n"
 
@@ -32,7 +33,6 @@ async def test_a_broken_response_fails_unless_it_was_under_way_at_the_kill(kill,
             requests = Requests(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/")
             if kill == "before":
                 requests.kill(instance.pid)
-            async with requests.running(), asyncio.timeout(60):
-                while not (requests.answered and (requests.cut or requests.failed)):
-                    await asyncio.sleep(0.01)
+            async with requests.running():
+                await eventually(lambda: requests.answered and (requests.cut or requests.failed))
     assert (requests.cut, len(requests.failed)) == (cut, failed)
