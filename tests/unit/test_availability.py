@@ -38,6 +38,11 @@ LEVELS = ("one", "quorum", "all")
 CHANCES = (0.0, 1e-300, 1e-9, 0.001, 0.01, 0.1, 0.3, 0.5, 0.7, 0.999, 1 - 1e-9, 1.0)
 
 
+def within_rounding(expected):
+    """NumPy's vector instructions round the last bits differently from scalar code, and from processor to processor."""
+    return pytest.approx(expected, rel=1e-13, abs=0)
+
+
 def close(exact: Fraction, rel: float = 1e-12) -> object:
     return pytest.approx(float(exact), rel=rel, abs=5e-324)
 
@@ -110,12 +115,12 @@ class TestSurvival:
         for function in (documented_survival, raft_survival, documented_failure, raft_failure, overstatement):
             several = function(4, p)
             assert several.shape == p.shape
-            assert several.tolist() == [[function(4, float(each)) for each in row] for row in p]
+            assert several.ravel() == within_rounding([function(4, float(each)) for each in p.flat])
         for client in Client:
             several = level_availability("quorum", 5, p, client)
-            assert several.tolist() == [
-                [level_availability("quorum", 5, float(each), client) for each in row] for row in p
-            ]
+            assert several.shape == p.shape
+            expected = [level_availability("quorum", 5, float(each), client) for each in p.flat]
+            assert several.ravel() == within_rounding(expected)
 
     @pytest.mark.parametrize("p", [-0.1, 1.1, math.nan, math.inf, np.array([0.5, math.nan])])
     def test_what_is_no_probability_is_refused(self, p: float) -> None:
