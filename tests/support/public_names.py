@@ -55,8 +55,14 @@ MODULES: dict[str, tuple[str, ...] | None] = {
     "kvstore.balancing": None,
     "kvstore.availability": None,
     "kvstore.testing": None,
-    "kvcluster.faults": ("heal", "partition"),
-    "kvcluster.pytest_plugin": ("ClusterFactory", "kv_cluster"),
+    "kvstore.client.tables": None,
+    "kvstore.huey": None,
+    "kvcluster.faults": None,
+    "kvcluster.pytest_plugin": None,
+    "kvfleet.client": None,
+    "kvfleet.deployments": None,
+    "kvfleet.releases": None,
+    "kvfleet.scaling": None,
     "kvjepsen.records": None,
     "kvjepsen.formats": None,
     "kvjepsen.checker": None,
@@ -76,7 +82,7 @@ HANDED_OUT = (
     "kvjepsen.checker.Linearizability.verdict",
     *(f"kvjepsen.checking.{name}.check()" for name in CHECKERS),
 )
-PACKAGES = ("kvstore", "kvcli", "kvcluster", "kvjepsen")
+PACKAGES = ("kvstore", "kvcli", "kvcluster", "kvfleet", "kvjepsen")
 # Methods that are called by how something is written: `with`, `for`, `await`, comparisons, ...
 SPELT = {
     f"__{name}__"

@@ -5,6 +5,7 @@ names may come, and new words; what was there stays. A name that is no longer li
 """
 
 import ast
+import re
 import runpy
 import sys
 import warnings
@@ -12,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.public_names import TABLES, Table, parse, released, text
+from tests.support import pages
+from tests.support.public_names import MODULES, TABLES, Table, parse, released, text
 
 ROOT = Path(__file__).resolve().parents[2]
 ADVICE = "A released name must stay as an alias, and be used as before; do not change tests/golden/public/ instead."
@@ -191,23 +193,36 @@ def test_everything_that_was_released_is_there_and_used_as_before(kind: str) -> 
     assert not problems, "\n".join([ADVICE, *problems])
 
 
-@pytest.mark.parametrize(
-    ("module", "arguments", "told"),
-    [
-        ("kvstore.config", [], "# Configuration"),
-        ("kvstore.telemetry", [], "kv_node_info"),
-        ("kvstore.redis", [], "| `GET"),
-        ("kvcli", ["--help"], "Usage: "),
-        ("kvcli.reference", [], "# The command line"),
-        ("kvjepsen.crashloop", ["--help"], "--kills"),
-        ("kvjepsen.figure8", ["--help"], "--times"),
-    ],
-)
+# Each module that the manual runs with `python -m`: arguments, and a part of its output.
+RUNNABLE = {
+    "kvstore.config": ([], "# Configuration"),
+    "kvstore.telemetry": ([], "kv_node_info"),
+    "kvstore.redis": ([], "| `GET"),
+    "kvstore.write_failures": ([], "| "),
+    "kvcli": (["--help"], "Usage: "),
+    "kvcli.quickstart": (["--help"], "quickstart"),
+    "kvcli.reference": ([], "# The command line"),
+    "kvjepsen.crashloop": (["--help"], "--kills"),
+    "kvjepsen.figure8": (["--help"], "--times"),
+}
+
+
+@pytest.mark.parametrize("module", RUNNABLE)
 def test_modules_that_people_start_can_be_started(
-    module: str, arguments: list[str], told: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+    module: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
+    arguments, output = RUNNABLE[module]
     _start(module, arguments, monkeypatch)
-    assert told in capfd.readouterr().out
+    assert output in capfd.readouterr().out
+
+
+def test_every_module_that_the_manual_imports_or_runs_is_guarded() -> None:
+    examples = [path.read_text(encoding="utf-8") for path in (ROOT / "docs/examples").rglob("*.py")]
+    manual = "\n".join([*map(pages.read, pages.names()), *examples])
+    imported = set(re.findall(r"(?m)^(?:>>> |\s*)(?:from|import) (kv[a-z]+[\w.]*)", manual))
+    started = set(re.findall(r"python -m (kv[a-z]+[\w.]*\w)", manual))
+    assert {"kvstore.client", "kvfleet.deployments"} <= imported <= MODULES.keys()
+    assert {"kvjepsen.figure8"} <= started <= {*RUNNABLE, "kvstore.http"}  # the next test runs that one
 
 
 def test_the_table_of_calls_is_put_into_a_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
