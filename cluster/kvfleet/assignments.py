@@ -22,6 +22,7 @@ import structlog
 from kvfleet import installers
 from kvfleet.agent import Agent
 from kvfleet.applications import is_member
+from kvfleet.errors import WrongSettings
 from kvfleet.host_keys import HostKeys
 from kvfleet.local_state import StateFile
 from kvfleet.log_streams import LogFollowers
@@ -43,7 +44,6 @@ from kvfleet.remote_logs import LogAnswers
 from kvfleet.routes import route_metadata
 from kvfleet.rows import ServiceInstance, hosts_of
 from kvfleet.runner import Assignment, Runner
-from kvfleet.settings import WrongSettings
 from kvfleet.task_reports import TaskReports
 from kvfleet.trust import check_store
 from kvstore import limits

@@ -23,6 +23,7 @@ from kvfleet.certificates import Certificates
 from kvfleet.controller import Controller
 from kvfleet.deploy_api import DeployApi
 from kvfleet.deployed import DeployedServices
+from kvfleet.errors import WrongSettings
 from kvfleet.firewall import Firewall
 from kvfleet.http_server import HttpServer
 from kvfleet.load import LoadMeter
@@ -35,7 +36,6 @@ from kvfleet.schedules import Schedules
 from kvfleet.settings import (
     OwnService,
     Settings,
-    WrongSettings,
     address_towards,
     frontend_of,
     instance_of,

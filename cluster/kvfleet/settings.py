@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from kvfleet import env_files
+from kvfleet.errors import WrongSettings
 from kvfleet.haproxy_config import Frontend
 from kvfleet.program import Program, checked_program, procfile
 from kvfleet.rows import Check, ServiceInstance, checked_service
@@ -28,16 +29,10 @@ from kvfleet.runner import Assignment
 from kvstore import limits
 from kvstore.config import Address
 from kvstore.config.settings import parse_address
-from kvstore.errors import BadRequest, LocalError
+from kvstore.errors import BadRequest
 from kvstore.text_files import NotText, text_of
 
 _LISTEN: Final = "127.0.0.1:8490"
-
-
-class WrongSettings(LocalError):
-    """The file or a flag cannot be used; says which and why."""
-
-    exit_code = 2
 
 
 class OwnService(Program, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -27,6 +27,7 @@ from kvfleet.controller import Controller
 from kvfleet.deploy_api import DeployApi
 from kvfleet.deployments import Deployments, service_of
 from kvfleet.environments import CannotInstall, Environment, Environments, lock
+from kvfleet.errors import WrongSettings
 from kvfleet.logs import last_lines
 from kvfleet.metrics import values
 from kvfleet.preparation import _write_private
@@ -53,7 +54,7 @@ from kvfleet.request_counts import RequestCounts
 from kvfleet.rows import Check
 from kvfleet.runner import Assignment, Runner
 from kvfleet.sealing import CannotOpen, load_or_make
-from kvfleet.settings import OwnService, WrongSettings, started
+from kvfleet.settings import OwnService, started
 from kvfleet.trust import check_user
 from kvstore import limits
 from kvstore.client import AsyncClient

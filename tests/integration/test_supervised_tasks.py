@@ -15,10 +15,11 @@ import pytest
 
 from kvcluster import processes
 from kvfleet import shim
+from kvfleet.errors import WrongSettings
 from kvfleet.logs import Reader, files, last_lines
 from kvfleet.procfiles import ReleaseFailed, run_release
 from kvfleet.program import Program, procfile, task_of
-from kvfleet.settings import OwnService, WrongSettings, of_commands, started
+from kvfleet.settings import OwnService, of_commands, started
 from kvfleet.supervisor import Supervisor
 from kvstore.errors import BadRequest
 
