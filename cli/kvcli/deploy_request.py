@@ -7,10 +7,11 @@ import click
 import msgspec
 
 from kvcli import output
-from kvfleet import lock_files, projects, service_files
-from kvfleet.deployments import Deployments, service_of
-from kvfleet.releases import SHARED_FIELDS, ServiceSpec, checked_spec
-from kvfleet.service_files import SOURCE
+from kvfleet.build import lock_files
+from kvfleet.deploy import projects, service_files
+from kvfleet.deploy.deployments import Deployments, service_of
+from kvfleet.deploy.releases import SHARED_FIELDS, ServiceSpec, checked_spec
+from kvfleet.deploy.service_files import SOURCE
 from kvstore.errors import NotFound
 
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 def set_up(user: str, give_roles: "Callable[[AsyncClient, str | None], Awaitable[list[str]]]") -> None:
     """Calls `give_roles` with the password for a new user: KV_NEW_PASSWORD, or a random one, which is printed."""
-    from kvfleet.access import has_user
+    from kvfleet.agent.access import has_user
 
     chosen = os.environ.get("KV_NEW_PASSWORD")
 

@@ -11,11 +11,11 @@ from kvcli import output
 from kvcli.commands.logs import OF_RELEASE, directories, write
 from kvcli.exit_codes import Exit
 from kvcli.options import settings
-from kvfleet.checks import wall_ms
 from kvfleet.client import AgentClient, NoAgent
-from kvfleet.deployments import Deployments
-from kvfleet.log_streams import follow_logs
-from kvfleet.logs import Reader
+from kvfleet.deploy.deployments import Deployments
+from kvfleet.deploy.log_streams import follow_logs
+from kvfleet.process.logs import Reader
+from kvfleet.registry.checks import wall_ms
 from kvstore.errors import KvError, LocalError, NotFound
 
 _POLL_S: Final = 0.1

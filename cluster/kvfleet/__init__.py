@@ -1,1 +1,5 @@
-"""Which services run on which hosts: the agent of a host, and what it tells others."""
+"""The platform for services: agents that discover, deploy and scale them, built on the store's client.
+
+Programs import `client`, `deployments`, `releases` and `scaling`. The packages are internal; `pyproject.toml` lists
+their layers.
+"""

@@ -22,7 +22,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from kvfleet.rows import Check, ServiceInstance
+from kvfleet.registry.rows import Check, ServiceInstance
 from kvstore import limits
 from kvstore.client.calls import JSON, Calls, query
 from kvstore.client.retry import refused
@@ -54,7 +54,7 @@ class FoundInstance(ServiceInstance, frozen=True):
 
 
 class AgentClient(Calls):
-    """The HTTP API of an agent (`kvfleet.api`), with the retries and errors of the store's client. `agent`: its
+    """The HTTP API of an agent (`kvfleet.agent.api`), with the retries and errors of the store's client. `agent`: its
     address, by default KV_AGENT or http://127.0.0.1:8490. `token`: of the user who deploys through it.
     """
 

@@ -311,7 +311,7 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
 
 ROWS: Final = {row.name: row for _, rows in GROUPS for row in rows}
 
-# The metrics of a host's agent (`kvfleet.metrics`).
+# The metrics of a host's agent (`kvfleet.agent.metrics`).
 AGENT_ROWS: Final = {
     row.name: row
     for row in (

@@ -175,7 +175,7 @@ async function loadSpec(name, release) {
   }
 }
 
-// As `figures_of` in kvfleet.scaling.
+// As `figures_of` in kvfleet.deploy.scaling.
 function highestFigure({ scaling, memory_mib: memoryMib }, loads) {
   const policy = { ...SCALING_DEFAULTS, ...scaling };
   const mean = (field, weight) => {

@@ -17,9 +17,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvcluster.lifecycle import bring_up, purge
-from kvfleet import agent as fleet_agent
-from kvfleet.agent import Agent
-from kvfleet.rows import ServiceInstance
+from kvfleet.registry import agent as fleet_agent
+from kvfleet.registry.agent import Agent
+from kvfleet.registry.rows import ServiceInstance
 from kvstore.client import AsyncClient
 
 INSTANCES = 10

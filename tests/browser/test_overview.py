@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvfleet import releases, rows
-from kvfleet.releases import (
+from kvfleet.deploy import releases
+from kvfleet.deploy.releases import (
     Deployment,
     DeploymentStatus,
     HostStatus,
@@ -18,11 +18,12 @@ from kvfleet.releases import (
     ServiceSpec,
     TaskStatus,
 )
-from kvfleet.reports import Load
-from kvfleet.rows import HealthState, HealthStatus, Host, HostInstances, Roles, ServiceInstance
-from kvfleet.scaling import ScalingPolicy
-from kvfleet.schedules import Run, RunState, Schedule
-from kvfleet.traffic import Phase, Traffic
+from kvfleet.deploy.reports import Load
+from kvfleet.deploy.scaling import ScalingPolicy
+from kvfleet.deploy.traffic import Phase, Traffic
+from kvfleet.events.schedules import Run, RunState, Schedule
+from kvfleet.registry import rows
+from kvfleet.registry.rows import HealthState, HealthStatus, Host, HostInstances, Roles, ServiceInstance
 from kvstore.client import Client
 from tests.support.web_page import VIEWS, Watched
 

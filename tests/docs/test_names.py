@@ -8,8 +8,8 @@ import click
 import pytest
 
 from kvcli.main import cli
-from kvfleet.api import ROUTES as OF_AGENT
-from kvfleet.deploy_api import ROUTES as OF_DEPLOYMENTS
+from kvfleet.agent.api import ROUTES as OF_AGENT
+from kvfleet.agent.deploy_api import ROUTES as OF_DEPLOYMENTS
 from kvstore.config import SETTINGS
 from kvstore.config.loading import FILE_ENV
 from kvstore.http.routes import ROUTES

@@ -6,8 +6,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from kvfleet.releases import ServiceSpec, checked_spec
-from kvfleet.settings import frontend_of, load
+from kvfleet.agent.settings import frontend_of, load
+from kvfleet.deploy.releases import ServiceSpec, checked_spec
 from tests.support.pages import blocks
 
 

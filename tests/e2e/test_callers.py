@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from kvcluster.topology import free_ports
-from kvfleet.certificates import Certificates
-from kvfleet.checks import Probe
-from kvfleet.haproxy import program
-from kvfleet.haproxy_config import Backend, Frontend, Server, configuration
-from kvfleet.routes import Route
+from kvfleet.deploy.routes import Route
+from kvfleet.proxy.certificates import Certificates
+from kvfleet.proxy.haproxy import program
+from kvfleet.proxy.haproxy_config import Backend, Frontend, Server, configuration
+from kvfleet.registry.checks import Probe
 from kvstore.config import Address
 from tests.support.commands import environment
 from tests.support.namespaces import Host, Network, missing

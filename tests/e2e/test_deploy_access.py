@@ -11,17 +11,26 @@ import pytest
 from aiohttp import web
 
 from kvcluster.pytest_plugin import ClusterFactory
-from kvfleet import access
-from kvfleet.agent import Agent
-from kvfleet.api import Api
-from kvfleet.assignments import Assignments
+from kvfleet.agent import access
+from kvfleet.agent.api import Api
+from kvfleet.agent.deploy_api import DeployApi
 from kvfleet.client import AgentClient
-from kvfleet.configuration import Value
-from kvfleet.controller import Controller
-from kvfleet.deploy_api import DeployApi
-from kvfleet.deployments import Deployments
-from kvfleet.releases import Assigned, DeploymentStatus, HostRun, HostStatus, Release, Service, ServiceSpec, remove_host
-from kvfleet.runner import Runner
+from kvfleet.controller.controller import Controller
+from kvfleet.deploy.configuration import Value
+from kvfleet.deploy.deployments import Deployments
+from kvfleet.deploy.releases import (
+    Assigned,
+    DeploymentStatus,
+    HostRun,
+    HostStatus,
+    Release,
+    Service,
+    ServiceSpec,
+    remove_host,
+)
+from kvfleet.host.assignments import Assignments
+from kvfleet.process.runner import Runner
+from kvfleet.registry.agent import Agent
 from kvstore.client import AsyncClient
 from kvstore.errors import Forbidden, KvError, Unauthenticated
 

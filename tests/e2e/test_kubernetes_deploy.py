@@ -11,9 +11,9 @@ import msgspec
 import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
+from kvfleet.deploy.releases import ServiceSpec
 from kvfleet.kubernetes.kubectl import as_list
 from kvfleet.kubernetes.manifest import Workload, objects_of
-from kvfleet.releases import ServiceSpec
 from tests.support.commands import environment
 from tests.support.kubernetes import WAIT_S, ControlPlane, FakeKubelet, wait_for
 from tests.support.pages import blocks

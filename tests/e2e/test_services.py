@@ -15,7 +15,7 @@ import pytest
 from kvcli.shapes import ELSEWHERE
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
-from kvfleet.settings import load
+from kvfleet.agent.settings import load
 from tests.support.hosts import PATIENCE_S, Host, until
 from tests.support.pages import blocks, run_commands
 from tests.support.shapes import shape_of

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from kvfleet.logs import files
-from kvfleet.settings import load
+from kvfleet.agent.settings import load
+from kvfleet.process.logs import files
 from tests.support.pages import blocks, run_commands
 
 PATIENCE_S = 30.0

@@ -24,7 +24,7 @@ check = {http = "/"}
 command = "exec python3 -m http.server $PORT"
 """
 # What runs of the agent's services, by pid; not the `sleep` of the clock, which is another one each second.
-SERVICES = "exec pgrep -f 'kvfleet/shim.py|while date|http.server'"
+SERVICES = "exec pgrep -f 'kvfleet/process/shim.py|while date|http.server'"
 
 
 def until(condition: Callable[[], object]) -> None:

@@ -16,7 +16,8 @@ import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
-from kvfleet import installers, shim
+from kvfleet.build import installers
+from kvfleet.process import shim
 from tests.support.commands import with_kv
 from tests.support.example_projects import DJANGO, FASTAPI, commit, migration
 from tests.support.pages import blocks

@@ -9,18 +9,18 @@ from pathlib import Path
 
 import pytest
 
-from kvfleet.agent import Agent
-from kvfleet.assignments import Assignments
-from kvfleet.controller import Controller
-from kvfleet.deployments import Deployments
-from kvfleet.logs import last_lines
-from kvfleet.releases import (
+from kvfleet.controller.controller import Controller
+from kvfleet.deploy.deployments import Deployments
+from kvfleet.deploy.releases import (
     DeploymentStatus,
     DeploymentStrategy,
     ServiceSpec,
 )
-from kvfleet.rows import Check
-from kvfleet.runner import Assignment, Runner
+from kvfleet.host.assignments import Assignments
+from kvfleet.process.logs import last_lines
+from kvfleet.process.runner import Assignment, Runner
+from kvfleet.registry.agent import Agent
+from kvfleet.registry.rows import Check
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.state.keyspace import record_of
@@ -85,7 +85,7 @@ async def hosts(client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyP
     ):
         monkeypatch.setattr(limits, name, value)
     monkeypatch.setattr(limits, "FLEET_CRASHES_MAX", 1)
-    monkeypatch.setattr("kvfleet.assignments._HAND_ON_S", 0.1)
+    monkeypatch.setattr("kvfleet.host.assignments._HAND_ON_S", 0.1)
     running: list[Host] = []
 
     async def start(

@@ -7,18 +7,19 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvfleet import bundles, remote_run
-from kvfleet.applications import is_member
-from kvfleet.bundles import Bundle
-from kvfleet.configuration import Configuration, Value, opened
-from kvfleet.deployments import Deployments
-from kvfleet.installers import CannotInstall
-from kvfleet.program import Program
-from kvfleet.projects import Code
-from kvfleet.releases import DeploymentStatus, Release, Rollout, releases_of, rollouts_of
-from kvfleet.scheduled_runs import ScheduledRuns
-from kvfleet.schedules import Run, RunState, Schedule, runs_of, schedules_of
-from kvfleet.sealing import CannotOpen
+from kvfleet.build import bundles
+from kvfleet.build.bundles import Bundle
+from kvfleet.build.installers import CannotInstall
+from kvfleet.deploy import remote_run
+from kvfleet.deploy.applications import is_member
+from kvfleet.deploy.configuration import Configuration, Value, opened
+from kvfleet.deploy.deployments import Deployments
+from kvfleet.deploy.projects import Code
+from kvfleet.deploy.releases import DeploymentStatus, Release, Rollout, releases_of, rollouts_of
+from kvfleet.deploy.sealing import CannotOpen
+from kvfleet.events.scheduled_runs import ScheduledRuns
+from kvfleet.events.schedules import Run, RunState, Schedule, runs_of, schedules_of
+from kvfleet.process.program import Program
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from kvfleet.demo import Requests
+from kvfleet.agent.demo import Requests
 from tests.support.steady import eventually
 
 HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\n"

@@ -18,23 +18,17 @@ import pytest
 from aiohttp import web
 from structlog.testing import capture_logs
 
-from kvfleet import installers
-from kvfleet import rows as registered
-from kvfleet.api import Api
+from kvfleet.agent.api import Api
+from kvfleet.agent.deploy_api import DeployApi
+from kvfleet.agent.metrics import values
+from kvfleet.agent.settings import OwnService, started
+from kvfleet.build import installers
+from kvfleet.build.environments import CannotInstall, Environment, Environments, lock
 from kvfleet.client import AgentClient
-from kvfleet.configuration import Value
-from kvfleet.controller import Controller
-from kvfleet.deploy_api import DeployApi
-from kvfleet.deployments import Deployments, service_of
-from kvfleet.environments import CannotInstall, Environment, Environments, lock
-from kvfleet.errors import WrongSettings
-from kvfleet.logs import last_lines
-from kvfleet.metrics import values
-from kvfleet.preparation import _write_private
-from kvfleet.program import Program, User, user_of
-from kvfleet.proxy import Proxy
-from kvfleet.registry import Registry
-from kvfleet.releases import (
+from kvfleet.controller.controller import Controller
+from kvfleet.deploy.configuration import Value
+from kvfleet.deploy.deployments import Deployments, service_of
+from kvfleet.deploy.releases import (
     Assigned,
     DeploymentStatus,
     DeploymentStrategy,
@@ -49,13 +43,19 @@ from kvfleet.releases import (
     runs_of,
     statuses_of,
 )
-from kvfleet.remote_logs import bounded, read_logs
-from kvfleet.request_counts import RequestCounts
-from kvfleet.rows import Check
-from kvfleet.runner import Assignment, Runner
-from kvfleet.sealing import CannotOpen, load_or_make
-from kvfleet.settings import OwnService, started
-from kvfleet.trust import check_user
+from kvfleet.deploy.remote_logs import bounded, read_logs
+from kvfleet.deploy.sealing import CannotOpen, load_or_make
+from kvfleet.errors import WrongSettings
+from kvfleet.host.preparation import _write_private
+from kvfleet.process.logs import last_lines
+from kvfleet.process.program import Program, User, user_of
+from kvfleet.process.runner import Assignment, Runner
+from kvfleet.process.trust import check_user
+from kvfleet.proxy.proxy import Proxy
+from kvfleet.proxy.request_counts import RequestCounts
+from kvfleet.registry import rows as registered
+from kvfleet.registry.registry import Registry
+from kvfleet.registry.rows import Check
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, MembershipRefused, NotFound, PreconditionFailed, Unavailable
@@ -223,8 +223,8 @@ async def test_what_could_not_be_started_leaves_nothing(
 def test_a_new_instance_gets_no_port_of_one_that_is_starting_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvfleet.ports.free_ports", Mock(side_effect=[[7], [8]]))
-    monkeypatch.setattr("kvfleet.ports.is_free", Mock(return_value=True))
+    monkeypatch.setattr("kvfleet.process.ports.free_ports", Mock(side_effect=[[7], [8]]))
+    monkeypatch.setattr("kvfleet.process.ports.is_free", Mock(return_value=True))
     runner = Runner(Mock(instances=[Mock(port=7, configured=False)]), tmp_path)
     assert runner._port("shop-1-1", Assignment("shop", Program()), None, runner.supervisor.status("shop-1-1")) == 8
 
@@ -254,7 +254,7 @@ async def test_an_installer_of_another_user_reads_what_it_is_told() -> None:
 
 async def test_pip_locks_what_is_in_a_folder_of_wheels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     wheels.shop(tmp_path, "1.0")
-    monkeypatch.setattr("kvfleet.installers.uv", lambda: None)
+    monkeypatch.setattr("kvfleet.build.installers.uv", lambda: None)
     monkeypatch.setenv("PIP_NO_INDEX", "1")
     monkeypatch.setenv("PIP_FIND_LINKS", str(tmp_path))
     digest = hashlib.sha256((tmp_path / "shop-1.0-py3-none-any.whl").read_bytes()).hexdigest()
@@ -496,7 +496,7 @@ async def test_an_instance_that_crashes_on_one_host_alone_goes_to_another(
 async def test_a_controller_without_a_store_says_each_thing_once(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvfleet.controller._RETRY_S", 0.001)
+    monkeypatch.setattr("kvfleet.controller.controller._RETRY_S", 0.001)
     tries = Mock(side_effect=(Unavailable(f"n{number % 2} has no leader") for number in range(1000)))
     monkeypatch.setattr(client, "elect", tries)
     controller = Controller(client, "one", Registry(lambda: 0.0))

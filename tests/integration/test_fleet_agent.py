@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
-from kvfleet.agent import Agent
-from kvfleet.checks import Checker
-from kvfleet.rows import Check, HealthState, ServiceInstance, edit_instance, instances_of
+from kvfleet.registry.agent import Agent
+from kvfleet.registry.checks import Checker
+from kvfleet.registry.rows import Check, HealthState, ServiceInstance, edit_instance, instances_of
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Forbidden, KvError, NotFound, RouteNotFound, StreamFull, UpgradeIncomplete
@@ -78,7 +78,7 @@ async def test_what_is_registered_on_one_host_is_known_on_the_others_once_it_is_
 
 
 async def test_a_service_that_listens_on_loopback_alone_is_told_so(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvfleet.checks._LOOPBACK_S_MAX", 60.0)
+    monkeypatch.setattr("kvfleet.registry.checks._LOOPBACK_S_MAX", 60.0)
     checker = Checker()
     elsewhere = msgspec.structs.replace(instance("shop", port), host="127.0.0.2")
     told = f"listens at 127.0.0.1:{port} alone, which other hosts do not reach, and not at 127.0.0.2:{port}"
@@ -143,7 +143,9 @@ async def test_a_disk_that_was_full_stops_nothing(agents: Callable, port: int, m
     shop = await one.register(instance("shop", port))
     await until(lambda: len(other.registry.service("shop").healthy) == 1)
     with monkeypatch.context() as full:
-        full.setattr("kvfleet.agent.write_atomically", Mock(side_effect=OSError(errno.ENOSPC, "the disk is full")))
+        full.setattr(
+            "kvfleet.registry.agent.write_atomically", Mock(side_effect=OSError(errno.ENOSPC, "the disk is full"))
+        )
         one.fail(shop.id, "its process has ended")
         await until(lambda: "the disk is full" in str(one.problems))
     await one.deregister(shop.id)

@@ -9,12 +9,12 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
-from kvfleet.agent import Agent
-from kvfleet.api import Api
+from kvfleet.agent.api import Api
+from kvfleet.agent.consul import ConsulApi, duration_s
+from kvfleet.agent.http_server import HttpServer
 from kvfleet.client import AgentClient, Fleet, NoAgent
-from kvfleet.consul import ConsulApi, duration_s
-from kvfleet.http_server import HttpServer
-from kvfleet.rows import Roles, hosts_of
+from kvfleet.registry.agent import Agent
+from kvfleet.registry.rows import Roles, hosts_of
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Forbidden, NotFound

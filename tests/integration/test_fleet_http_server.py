@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 from aiohttp import web
 
-from kvfleet.http_server import HttpServer
+from kvfleet.agent.http_server import HttpServer
 from kvstore import limits
 from tests.integration.deploying import until
 from tests.integration.house import Wire

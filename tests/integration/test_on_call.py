@@ -7,12 +7,12 @@ from contextlib import aclosing
 import pytest
 from msgspec.structs import replace
 
-from kvfleet import drains
-from kvfleet.autoscaler import Autoscaler
-from kvfleet.deployments import Deployments
-from kvfleet.log_streams import follow_logs
-from kvfleet.releases import Deployment, DeploymentStatus, Rollout, in_force, rollouts_of, scaling_policy, wanted
-from kvfleet.scaling import Scaled, ScalingPolicy
+from kvfleet.controller.autoscaler import Autoscaler
+from kvfleet.deploy import drains
+from kvfleet.deploy.deployments import Deployments
+from kvfleet.deploy.log_streams import follow_logs
+from kvfleet.deploy.releases import Deployment, DeploymentStatus, Rollout, in_force, rollouts_of, scaling_policy, wanted
+from kvfleet.deploy.scaling import Scaled, ScalingPolicy
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
 from tests.integration.deploying import SLEEPER, client, hosts, known, outcome, until, written

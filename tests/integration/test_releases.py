@@ -15,19 +15,20 @@ from msgspec.structs import replace
 
 from kvcli.doctor.service_checks import services
 from kvcluster.topology import free_ports
-from kvfleet import installers, rows
-from kvfleet.agent import Agent
-from kvfleet.checks import Checker, Health
-from kvfleet.configuration import Value
-from kvfleet.deployments import Deployments
-from kvfleet.local_state import StateFile
-from kvfleet.overview import Overview, overview
-from kvfleet.ports import PortInUse
-from kvfleet.program import Program
-from kvfleet.releases import Deployment, DeploymentStatus, Release, Rollout, ServiceSpec, rollouts_of
-from kvfleet.rows import Check, HealthStatus, HostInstances, ServiceInstance
-from kvfleet.runner import Assignment, Runner
-from kvfleet.supervisor import Status
+from kvfleet.build import installers
+from kvfleet.deploy.configuration import Value
+from kvfleet.deploy.deployments import Deployments
+from kvfleet.deploy.overview import Overview, overview
+from kvfleet.deploy.releases import Deployment, DeploymentStatus, Release, Rollout, ServiceSpec, rollouts_of
+from kvfleet.host.local_state import StateFile
+from kvfleet.process.ports import PortInUse
+from kvfleet.process.program import Program
+from kvfleet.process.runner import Assignment, Runner
+from kvfleet.process.supervisor import Status
+from kvfleet.registry import rows
+from kvfleet.registry.agent import Agent
+from kvfleet.registry.checks import Checker, Health
+from kvfleet.registry.rows import Check, HealthStatus, HostInstances, ServiceInstance
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
@@ -171,7 +172,7 @@ async def test_a_full_disk_on_one_host_and_restarts_are_reported(
     monkeypatch.setattr(
         full.assignments._file, "path", Mock(**{"with_name.side_effect": OSError(errno.ENOSPC, "full")})
     )
-    monkeypatch.setattr("kvfleet.local_state.write_atomically", lambda path, *_, **__: path.with_name("x"))
+    monkeypatch.setattr("kvfleet.host.local_state.write_atomically", lambda path, *_, **__: path.with_name("x"))
     deployments = Deployments(client)
     assert await outcome(deployments, "shop", await deployments.deploy("shop", replace(SLEEPER, replicas=2))) is SUCCESS
     assert (len(full.pids()), len(other.pids())) == (0, 2)
@@ -235,7 +236,7 @@ async def test_a_save_that_is_cancelled_does_not_overwrite_the_next(
 ) -> None:
     file, slow_disk = StateFile(tmp_path), threading.Event()
     write = Mock(side_effect=lambda *_, **__: slow_disk.wait(60))
-    monkeypatch.setattr("kvfleet.local_state.write_atomically", write)
+    monkeypatch.setattr("kvfleet.host.local_state.write_atomically", write)
     saving = asyncio.create_task(file.save())
     await until(lambda: write.called)
     saving.cancel()

@@ -11,11 +11,9 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pytest
 
-from kvfleet import job, scheduled_runs, schedules
-from kvfleet.program import Program
-from kvfleet.rows import Host, Roles, hosts_of
-from kvfleet.scheduled_runs import ScheduledRuns
-from kvfleet.schedules import (
+from kvfleet.events import scheduled_runs, schedules
+from kvfleet.events.scheduled_runs import ScheduledRuns
+from kvfleet.events.schedules import (
     SCHEDULES,
     Run,
     RunState,
@@ -28,6 +26,9 @@ from kvfleet.schedules import (
     schedules_of,
     why_not_run,
 )
+from kvfleet.process import job
+from kvfleet.process.program import Program
+from kvfleet.registry.rows import Host, Roles, hosts_of
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest

@@ -14,13 +14,13 @@ from unittest.mock import Mock
 import pytest
 
 from kvcluster import processes
-from kvfleet import shim
+from kvfleet.agent.settings import OwnService, of_commands, started
 from kvfleet.errors import WrongSettings
-from kvfleet.logs import Reader, files, last_lines
-from kvfleet.procfiles import ReleaseFailed, run_release
-from kvfleet.program import Program, procfile, task_of
-from kvfleet.settings import OwnService, of_commands, started
-from kvfleet.supervisor import Supervisor
+from kvfleet.process import shim
+from kvfleet.process.logs import Reader, files, last_lines
+from kvfleet.process.procfiles import ReleaseFailed, run_release
+from kvfleet.process.program import Program, procfile, task_of
+from kvfleet.process.supervisor import Supervisor
 from kvstore.errors import BadRequest
 
 ME = "root" if os.geteuid() == 0 else ""
@@ -85,8 +85,8 @@ def test_another_supervisor_finds_it_and_starts_no_second_one(supervisor: Superv
 DIES = """
 import os, signal, subprocess, sys
 from pathlib import Path
-from kvfleet.program import Program, task_of
-from kvfleet.supervisor import Supervisor
+from kvfleet.process.program import Program, task_of
+from kvfleet.process.supervisor import Supervisor
 if sys.argv[3] == "before it has told everything":
     subprocess.Popen.__init__ = lambda self, *a, _init=subprocess.Popen.__init__, **b: (
         _init(self, *a, **b), os.kill(os.getpid(), signal.SIGKILL))
@@ -228,7 +228,7 @@ def test_a_procfile_is_read(tmp_path: Path) -> None:
 
 def test_a_later_version_takes_what_runs_for_what_it_wants(monkeypatch: pytest.MonkeyPatch) -> None:
     """By this digest an agent knows that nothing has changed; another one would restart every service."""
-    monkeypatch.setattr("kvfleet.program._account", lambda _: pwd.getpwuid(os.geteuid()))
+    monkeypatch.setattr("kvfleet.process.program._account", lambda _: pwd.getpwuid(os.geteuid()))
     program = Program(command="exec shop --port $PORT", env={"B": "1", "A": "2"}, memory_mib=300)
     task = task_of(program, {"PORT": "8000", "SERVICE_ID": "shop-1"}, user="www", version="shop/3")
     assert task.digest == "42923379794840792d46845fc4dc9cd8dbca563016ae164f023897eb3a04aaa7"

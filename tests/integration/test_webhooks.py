@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from kvfleet import webhooks
-from kvfleet.webhooks import Networks, Sender, Webhook, Webhooks, checked, group_of, signed, webhooks_of
+from kvfleet.events import webhooks
+from kvfleet.events.webhooks import Networks, Sender, Webhook, Webhooks, checked, group_of, signed, webhooks_of
 from kvstore import limits
 from kvstore.client import AsyncClient, Event
 from kvstore.errors import BadRequest, LeaseLost

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvfleet import agent as agents
+from kvfleet.registry import agent as agents
 from kvjepsen.simulator.fleet import MUTANTS, Hosts, simulate_services
 from kvstore.testing.loop import EPOCH_MS, SimLoop, VirtualTime
 

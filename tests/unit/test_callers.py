@@ -6,13 +6,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from kvfleet import firewall
-from kvfleet.backends import caller_tokens, current_route
-from kvfleet.deployed import Deployed
-from kvfleet.firewall import Firewall, NoFirewall, ruleset
-from kvfleet.haproxy import parse_refusals
-from kvfleet.program import Program
-from kvfleet.releases import (
+from kvfleet.deploy.deployed import Deployed
+from kvfleet.deploy.releases import (
     Deployment,
     DeploymentStatus,
     HostStatus,
@@ -22,10 +17,15 @@ from kvfleet.releases import (
     ServiceSpec,
     checked_spec,
 )
-from kvfleet.request_counts import RequestCounts
-from kvfleet.routes import route_metadata, route_of
-from kvfleet.rows import Host, ServiceInstance
-from kvfleet.runner import Assignment, Runner
+from kvfleet.deploy.routes import route_metadata, route_of
+from kvfleet.process.program import Program
+from kvfleet.process.runner import Assignment, Runner
+from kvfleet.proxy import firewall
+from kvfleet.proxy.backends import caller_tokens, current_route
+from kvfleet.proxy.firewall import Firewall, NoFirewall, ruleset
+from kvfleet.proxy.haproxy import parse_refusals
+from kvfleet.proxy.request_counts import RequestCounts
+from kvfleet.registry.rows import Host, ServiceInstance
 from kvstore.errors import BadRequest
 
 SPEC = ServiceSpec(command="true", route="/", callers=("billing",))

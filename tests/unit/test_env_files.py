@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvfleet.env_files import parse, render
+from kvfleet.build.env_files import parse, render
 from kvstore.errors import BadRequest
 
 

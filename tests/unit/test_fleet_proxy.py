@@ -13,20 +13,20 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from structlog.testing import capture_logs
 
-from kvfleet import releases
-from kvfleet.backends import Resolver, common_probe, current_route, members_of, registered_route
-from kvfleet.certificates import Certificates
-from kvfleet.checks import Checker, Probe, probe_of
-from kvfleet.deployed import Deployed
-from kvfleet.haproxy import NoProxy, Stats, command_lines, parse_stats
-from kvfleet.haproxy_config import Backend, Frontend, Server, configuration, fill_slots, slot_commands
-from kvfleet.proxy import TASK, CheckResults, Proxy
-from kvfleet.registry import Placed, Service
-from kvfleet.releases import ServiceSpec, checked_spec
-from kvfleet.reports import ProxyStatus, proxy_objection
-from kvfleet.routes import Route
-from kvfleet.rows import Check, HealthState, HealthStatus, ServiceInstance
-from kvfleet.supervisor import Status
+from kvfleet.deploy import releases
+from kvfleet.deploy.deployed import Deployed
+from kvfleet.deploy.releases import ServiceSpec, checked_spec
+from kvfleet.deploy.reports import ProxyStatus, proxy_objection
+from kvfleet.deploy.routes import Route
+from kvfleet.process.supervisor import Status
+from kvfleet.proxy.backends import Resolver, common_probe, current_route, members_of, registered_route
+from kvfleet.proxy.certificates import Certificates
+from kvfleet.proxy.haproxy import NoProxy, Stats, command_lines, parse_stats
+from kvfleet.proxy.haproxy_config import Backend, Frontend, Server, configuration, fill_slots, slot_commands
+from kvfleet.proxy.proxy import TASK, CheckResults, Proxy
+from kvfleet.registry.checks import Checker, Probe, probe_of
+from kvfleet.registry.registry import Placed, Service
+from kvfleet.registry.rows import Check, HealthState, HealthStatus, ServiceInstance
 from kvstore.config import Address
 from kvstore.errors import BadRequest
 from tests.support.pki import Pki
@@ -156,9 +156,9 @@ def test_haproxy_takes_every_kind_of_route(tmp_path: Path) -> None:
 async def test_that_haproxy_does_not_run_is_no_news_while_it_is_started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvfleet.proxy.program", lambda: "haproxy")
-    monkeypatch.setattr("kvfleet.proxy._POLL_S", 0.001)
-    monkeypatch.setattr("kvfleet.proxy._RETRY_S", 0.001)
+    monkeypatch.setattr("kvfleet.proxy.proxy.program", lambda: "haproxy")
+    monkeypatch.setattr("kvfleet.proxy.proxy._POLL_S", 0.001)
+    monkeypatch.setattr("kvfleet.proxy.proxy._RETRY_S", 0.001)
     runner = Mock(problems={})
     runner.supervisor.status.return_value = Status("ended")
     proxy = Proxy(Mock(), runner, tmp_path, Frontend(Address("127.0.0.1", 80)), Mock(), Mock())

@@ -1,4 +1,4 @@
-"""Which instances are told to whoever asks: the rules of kvfleet.registry, and DNS on it."""
+"""Which instances are told to whoever asks: the rules of kvfleet.registry.registry, and DNS on it."""
 
 import asyncio
 import socket
@@ -6,9 +6,9 @@ import socket
 import pytest
 from dnslib import EDNS0, QTYPE, RCODE, DNSQuestion, DNSRecord
 
-from kvfleet.dns import DnsServer, Names
-from kvfleet.registry import Registry
-from kvfleet.rows import HealthState, HealthStatus, Host, HostInstances, ServiceInstance
+from kvfleet.registry.dns import DnsServer, Names
+from kvfleet.registry.registry import Registry
+from kvfleet.registry.rows import HealthState, HealthStatus, Host, HostInstances, ServiceInstance
 from kvstore import limits
 
 HEALTHY, UNHEALTHY = HealthStatus(HealthState.HEALTHY), HealthStatus(HealthState.UNHEALTHY)

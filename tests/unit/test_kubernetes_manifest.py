@@ -10,8 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 from kvcli.main import cli
+from kvfleet.deploy.releases import ServiceSpec
 from kvfleet.kubernetes.manifest import Workload, objects_of, unmapped_fields
-from kvfleet.releases import ServiceSpec
 from kvstore.errors import BadRequest
 
 LOCKED = "shop==1.4 --hash=sha256:00\n"

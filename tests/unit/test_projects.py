@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from kvcli.deploy_request import parse
-from kvfleet import bundles, installers, lock_files, projects, service_files
-from kvfleet.environments import lock
-from kvfleet.installers import CannotInstall
-from kvfleet.releases import HostStatus, Release, ServiceSpec
+from kvfleet.build import bundles, installers, lock_files
+from kvfleet.build.environments import lock
+from kvfleet.build.installers import CannotInstall
+from kvfleet.deploy import projects, service_files
+from kvfleet.deploy.releases import HostStatus, Release, ServiceSpec
 from kvstore import limits
 from tests.support import wheels
 

@@ -6,7 +6,8 @@ from dataclasses import dataclass, field
 import msgspec
 import pytest
 
-from kvfleet.releases import (
+from kvfleet.controller.rollout import Host, releases_needed, step
+from kvfleet.deploy.releases import (
     Deployment,
     DeploymentStatus,
     DeploymentStrategy,
@@ -22,8 +23,7 @@ from kvfleet.releases import (
     TaskStatus,
     in_force,
 )
-from kvfleet.reports import ProxyStatus
-from kvfleet.rollout import Host, releases_needed, step
+from kvfleet.deploy.reports import ProxyStatus
 from kvstore import limits
 
 SUCCESS, FAILED = DeploymentStatus.SUCCESS, DeploymentStatus.FAILED

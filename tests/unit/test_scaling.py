@@ -7,11 +7,10 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from kvfleet.autoscaler import Autoscaler, scaling_events
-from kvfleet.deployed import Deployed
-from kvfleet.haproxy import Stats
-from kvfleet.load import LoadMeter, Usage, read_usage
-from kvfleet.releases import (
+from kvfleet.controller.autoscaler import Autoscaler, scaling_events
+from kvfleet.controller.rollout import Host
+from kvfleet.deploy.deployed import Deployed
+from kvfleet.deploy.releases import (
     Deployment,
     DeploymentStatus,
     HostRun,
@@ -24,11 +23,12 @@ from kvfleet.releases import (
     service_for,
     wanted,
 )
-from kvfleet.reports import Load, ProxyStatus
-from kvfleet.request_counts import RequestCounts
-from kvfleet.rollout import Host
-from kvfleet.scaling import DemandHistory, Observation, Scaled, ScalingPolicy, decide, figures_of, more
-from kvfleet.supervisor import Status
+from kvfleet.deploy.reports import Load, ProxyStatus
+from kvfleet.deploy.scaling import DemandHistory, Observation, Scaled, ScalingPolicy, decide, figures_of, more
+from kvfleet.host.load import LoadMeter, Usage, read_usage
+from kvfleet.process.supervisor import Status
+from kvfleet.proxy.haproxy import Stats
+from kvfleet.proxy.request_counts import RequestCounts
 from kvstore.errors import BadRequest
 
 POLICY = ScalingPolicy(2, 10, response_time_threshold_ms=1000)

@@ -3,9 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from kvfleet.backends import with_shares
-from kvfleet.haproxy_config import Server
-from kvfleet.releases import (
+from kvfleet.deploy.releases import (
     DeploymentStatus,
     DeploymentStrategy,
     HostRun,
@@ -14,10 +12,12 @@ from kvfleet.releases import (
     StrategyType,
     checked_spec,
 )
-from kvfleet.reports import ProxyStatus, Trial
-from kvfleet.routes import Route
-from kvfleet.rows import ServiceInstance
-from kvfleet.traffic import Judge, Phase, Tally, Traffic, verdict, weights
+from kvfleet.deploy.reports import ProxyStatus, Trial
+from kvfleet.deploy.routes import Route
+from kvfleet.deploy.traffic import Judge, Phase, Tally, Traffic, verdict, weights
+from kvfleet.proxy.backends import with_shares
+from kvfleet.proxy.haproxy_config import Server
+from kvfleet.registry.rows import ServiceInstance
 from kvstore.errors import BadRequest
 from tests.unit.test_rollout import Fleet
 

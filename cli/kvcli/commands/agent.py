@@ -11,7 +11,7 @@ from kvcli.output import visible
 from kvcli.pages import group
 
 if TYPE_CHECKING:
-    from kvfleet.rows import ServiceInstance
+    from kvfleet.registry.rows import ServiceInstance
     from kvstore.client import AsyncClient
 
 _POLL_S: Final = 0.5
@@ -59,9 +59,9 @@ def agent(
     import dataclasses
     from pathlib import Path
 
-    from kvfleet.procfiles import RELEASE, run_release
-    from kvfleet.server import serve, stop
-    from kvfleet.settings import load, of_commands, started
+    from kvfleet.agent.server import serve, stop
+    from kvfleet.agent.settings import load, of_commands, started
+    from kvfleet.process.procfiles import RELEASE, run_release
     from kvstore.client import AsyncClient
     from kvstore.telemetry.logging import set_up
 
@@ -75,7 +75,7 @@ def agent(
         asyncio.run(run_release(release, started(lines), Path(chosen.data_dir), chosen.user))
     services |= lines | of_commands(None, commands)
     if dev:
-        from kvfleet.dev import run as run_dev
+        from kvfleet.agent.dev import run as run_dev
 
         def write(*lines: str) -> None:
             for line in lines:
@@ -107,8 +107,8 @@ def remove(host: str) -> None:
     """Forget HOST, whose agent is gone for good, and print what ran there. What was deployed there is started on other
     hosts. Refused while its agent is alive.
     """
-    from kvfleet.releases import remove_host
-    from kvfleet.rows import whole
+    from kvfleet.deploy.releases import remove_host
+    from kvfleet.registry.rows import whole
 
     async def run(client: "AsyncClient") -> "tuple[ServiceInstance, ...]":
         return await remove_host(client, host)
@@ -131,7 +131,7 @@ def admit(host: str, no_controller: bool) -> None:
     for its environment. The password is random, or KV_NEW_PASSWORD. An existing user keeps its own.
     """
     from kvcli.fleet_users import set_up
-    from kvfleet import access
+    from kvfleet.agent import access
 
     set_up(
         access.agent_user(host),
@@ -150,7 +150,7 @@ def drain(host: str, detach: bool) -> int:
     import asyncio
 
     from kvcli.commands.deploy import reporting_delays
-    from kvfleet import drains
+    from kvfleet.deploy import drains
 
     async def run(client: "AsyncClient") -> None:
         async def waiting() -> list[str]:
@@ -176,7 +176,7 @@ def drain(host: str, detach: bool) -> int:
 @global_options
 def undrain(host: str) -> None:
     """Let HOST run deployed instances again. Some move back to it, until each service is spread evenly."""
-    from kvfleet import drains
+    from kvfleet.deploy import drains
 
     run_with_client(lambda client: drains.undrain(client, host))
     output.write_answer({"host": host}, visible(f"{host} is back in service"), settings().output)

@@ -15,7 +15,7 @@ from kvcli.output import Mode, visible
 from kvcli.pages import group
 
 if TYPE_CHECKING:
-    from kvfleet.configuration import Configuration, Value
+    from kvfleet.deploy.configuration import Configuration, Value
 
 _SECRET: Final = "(secret)"
 
@@ -50,7 +50,7 @@ def set_(
     Secrets are typed. Without a terminal one is read from standard input, and several from the environment variables of
     their names. The values of --env-file are secrets, except those that the service has as plain settings already.
     """
-    from kvfleet.configuration import Value
+    from kvfleet.deploy.configuration import Value
     from kvstore.text_files import NotText, text_of
 
     values: dict[str, Value | None] = {} if env_file is None else {**_of_env_file(name, env_file)}
@@ -69,8 +69,8 @@ def set_(
 
 
 def _of_env_file(name: str, path: str) -> "dict[str, Value]":
-    from kvfleet import env_files
-    from kvfleet.configuration import Value
+    from kvfleet.build import env_files
+    from kvfleet.deploy.configuration import Value
     from kvstore.errors import NotFound
 
     variables = env_files.parse(sys.stdin.read(), "standard input") if path == "-" else env_files.read(Path(path))
@@ -129,7 +129,7 @@ def token(name: str, detach: bool) -> int:
     """Make a new token for a service, as its secret SERVICE_TOKEN. With the header 'Authorization: Bearer TOKEN' its
     requests reach the services that have it among their 'callers'. An earlier token ends with its last instance.
     """
-    from kvfleet.configuration import TOKEN, new_token
+    from kvfleet.deploy.configuration import TOKEN, new_token
 
     return _changed(name, {TOKEN: new_token()}, detach)
 
@@ -169,7 +169,7 @@ def export(name: str, number: int | None) -> None:
     """Print the settings of a service as lines that --env-file, honcho and python-dotenv read. Secrets are named in
     comments, without their values: only the service's hosts can open them.
     """
-    from kvfleet import env_files
+    from kvfleet.build import env_files
 
     values = _version(name, number).values
     for line in env_files.render({setting: each.value for setting, each in values.items() if not each.encrypted}):

@@ -13,7 +13,7 @@ def demo() -> int:
     """
     import asyncio
 
-    from kvfleet.demo import run
+    from kvfleet.agent.demo import run
 
     def report(text: str) -> None:
         output.write_line(text)

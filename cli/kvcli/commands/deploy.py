@@ -15,9 +15,9 @@ from kvcli.output import Mode, visible
 from kvcli.pages import Group, command, group
 
 if TYPE_CHECKING:
-    from kvfleet.deployments import Deployments
-    from kvfleet.overview import ServiceOverview
-    from kvfleet.releases import Deployment
+    from kvfleet.deploy.deployments import Deployments
+    from kvfleet.deploy.overview import ServiceOverview
+    from kvfleet.deploy.releases import Deployment
     from kvstore.client import AsyncClient
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ def with_deployments(action: "Callable[[Deployments], Coroutine[Any, Any, T]]") 
     """Runs `action` with the client that the options describe."""
 
     async def run(client: "AsyncClient") -> T:
-        from kvfleet.deployments import Deployments
+        from kvfleet.deploy.deployments import Deployments
 
         return await action(Deployments(client))
 
@@ -122,8 +122,8 @@ async def reporting_delays(reasons: Callable[[], Awaitable[list[str]]]) -> Async
 
 def report(name: str, number: int, detach: bool) -> int:
     """What becomes of the release; the exit code."""
-    from kvfleet.deployments import shown
-    from kvfleet.releases import NEW_KEY, DeploymentStatus
+    from kvfleet.deploy.deployments import shown
+    from kvfleet.deploy.releases import NEW_KEY, DeploymentStatus
 
     if detach:
         output.write_answer(
@@ -176,7 +176,7 @@ def status() -> None:
     """Print every deployed service: what serves, how many instances are ready, their restarts, and the state of its
     newest release. Problems follow on standard error, each with what to do.
     """
-    from kvfleet.overview import overview
+    from kvfleet.deploy.overview import overview
 
     fleet = run_with_client(overview)
     if settings().output is Mode.JSON:
@@ -210,7 +210,7 @@ def _status_row(name: str, service: "ServiceOverview") -> list[str]:
 @global_options
 def history(name: str) -> None:
     """Print the last deployments of a service, the newest last: who made each, what it changed, and why it failed."""
-    from kvfleet.deployments import shown
+    from kvfleet.deploy.deployments import shown
 
     entries = with_deployments(lambda deployments: deployments.history(name))
     if settings().output is Mode.JSON:
@@ -258,7 +258,7 @@ def grant(grantee: str, names: tuple[str, ...]) -> None:
     created, and its KV_USER and KV_PASSWORD are printed. The password is random, or KV_NEW_PASSWORD.
     """
     from kvcli.fleet_users import set_up
-    from kvfleet import access
+    from kvfleet.agent import access
 
     set_up(grantee, lambda client, password: access.grant(client, grantee, names, password))
 

@@ -132,7 +132,7 @@ def _source(
     name: str | None, path: str | None, image: str | None, secrets: str | None
 ) -> "tuple[str, Workload, dict[str, str] | None]":
     """The service's name, its workload, and its secrets if they are given."""
-    from kvfleet import env_files
+    from kvfleet.build import env_files
     from kvfleet.kubernetes.manifest import unmapped_fields
 
     variables = None if secrets is None else env_files.read(Path(secrets))
@@ -150,8 +150,8 @@ def _source(
 def _from_file(path: str, name: str | None, image: str | None) -> "tuple[str, Workload]":
     import asyncio
 
-    from kvfleet import service_files
-    from kvfleet.environments import PYTHON, lock
+    from kvfleet.build.environments import PYTHON, lock
+    from kvfleet.deploy import service_files
     from kvfleet.kubernetes.manifest import Workload
 
     tables = service_files.read(Path(path)).tables
@@ -171,11 +171,11 @@ async def _from_store(client: "AsyncClient", name: str, image: str | None, secre
     """The release that serves, with its locked versions and its plain settings."""
     import msgspec
 
-    from kvfleet.configuration import configurations_of
-    from kvfleet.deployments import Deployments
-    from kvfleet.environments import PYTHON
+    from kvfleet.build.environments import PYTHON
+    from kvfleet.deploy.configuration import configurations_of
+    from kvfleet.deploy.deployments import Deployments
+    from kvfleet.deploy.releases import find_release, in_force, release_key, serving_row, with_range
     from kvfleet.kubernetes.manifest import Workload
-    from kvfleet.releases import find_release, in_force, release_key, serving_row, with_range
     from kvstore.errors import NotFound
 
     missing = NotFound(f"{name!r} is not deployed; give its table with -f")

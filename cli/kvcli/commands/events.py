@@ -200,7 +200,7 @@ def dead(stream: str, limit: int) -> int:
     """List the dead letters of STREAM, newest first: event ID, group, number of attempts and reason. They are kept in
     the stream STREAM.dead. Retry one with 'kv events replay STREAM GROUP ID'.
     """
-    from kvfleet.webhooks import DEAD
+    from kvfleet.events.webhooks import DEAD
 
     letters = run_with_client(lambda client: client.events(stream + DEAD, limit=limit, reverse=True))
     if settings().output is Mode.JSON:
@@ -247,7 +247,7 @@ def add_webhook(
     If NAME exists, it gets the new URL and keeps its secret unless a new one is given.
     """
     from kvcli.credentials import read_secret
-    from kvfleet.webhooks import Webhook, checked, set_webhook
+    from kvfleet.events.webhooks import Webhook, checked, set_webhook
 
     secret = read_secret(secret_file, "--secret-file") if secret_file else secret
     hook, begin = checked(Webhook(stream, url, structured, secret, tries)), _after(after)
@@ -264,7 +264,7 @@ def add_webhook(
 @global_options
 def list_webhooks() -> None:
     """List all webhooks with their waiting and pending events."""
-    from kvfleet.webhooks import group_of, webhooks_of
+    from kvfleet.events.webhooks import group_of, webhooks_of
     from kvstore.errors import StreamNotFound
 
     async def run(client: "AsyncClient") -> list[dict[str, Any]]:
@@ -293,7 +293,7 @@ def list_webhooks() -> None:
 @global_options
 def remove_webhook(name: str) -> int:
     """Remove the webhook NAME and drop its undelivered events. Exit code 1 if it does not exist."""
-    from kvfleet.webhooks import group_of, webhooks_of
+    from kvfleet.events.webhooks import group_of, webhooks_of
     from kvstore.errors import StreamNotFound
 
     async def run(client: "AsyncClient") -> bool:

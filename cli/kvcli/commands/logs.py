@@ -29,7 +29,7 @@ def logs(names: tuple[str, ...], follow: bool, lines: int, timestamps: bool, che
     services that are named, also those on other hosts. Files are read with your own permissions. Exit code 1 if there
     is nothing.
     """
-    from kvfleet.logs import last_lines
+    from kvfleet.process.logs import last_lines
 
     if follow:
         import asyncio
@@ -84,7 +84,7 @@ def _elsewhere(names: tuple[str, ...], lines: int) -> dict[str, list[str]]:
     hosts are named in a message.
     """
     from kvfleet.client import NoAgent
-    from kvfleet.remote_logs import read_logs
+    from kvfleet.deploy.remote_logs import read_logs
     from kvstore.errors import KvError, LocalError
 
     services = {OF_RELEASE.sub("", name) for name in names}

@@ -21,7 +21,7 @@ def run(name: str) -> int:
     settings and secrets. Its output is printed, and its exit code is this one's. It has no standard input. Ctrl-C ends
     it.
     """
-    from kvfleet import remote_run
+    from kvfleet.deploy import remote_run
 
     if not (words := child_command()):
         raise click.UsageError(f"say what to run: kv run {name} -- COMMAND")

@@ -14,7 +14,7 @@ from kvcli.pages import group
 from kvstore import limits
 
 if TYPE_CHECKING:
-    from kvfleet.rows import Host
+    from kvfleet.registry.rows import Host
     from kvstore.client import AsyncClient
 
 
@@ -53,11 +53,11 @@ def add(
     """
     import msgspec
 
-    from kvfleet.checks import wall_ms
-    from kvfleet.compatibility import require_current_agents
-    from kvfleet.deployments import Deployments
-    from kvfleet.program import Program
-    from kvfleet.schedules import Schedule, checked, due_after, schedules_of, why_not_run
+    from kvfleet.deploy.compatibility import require_current_agents
+    from kvfleet.deploy.deployments import Deployments
+    from kvfleet.events.schedules import Schedule, checked, due_after, schedules_of, why_not_run
+    from kvfleet.process.program import Program
+    from kvfleet.registry.checks import wall_ms
 
     command = child_command()
     program = Program(command=tuple(command), user=user) if command else None
@@ -90,7 +90,7 @@ def add(
 
 async def _hosts(client: "AsyncClient") -> "list[Host] | None":
     """The hosts that are alive; None if the caller cannot read them."""
-    from kvfleet.rows import hosts_of
+    from kvfleet.registry.rows import hosts_of
     from kvstore.client.tables import NotARow
     from kvstore.errors import Forbidden
 
@@ -110,8 +110,8 @@ def _shown(ms: int) -> str:
 @global_options
 def list_() -> None:
     """Print every schedule: when it is due next, when it was last, where that ran, and how it ended."""
-    from kvfleet.checks import wall_ms
-    from kvfleet.schedules import due_after, runs_of, schedules_of, why_not_run
+    from kvfleet.events.schedules import due_after, runs_of, schedules_of, why_not_run
+    from kvfleet.registry.checks import wall_ms
 
     async def run(client: "AsyncClient") -> list[dict[str, Any]]:
         runs = {entry.key: entry.row async for entry in runs_of(client).scan()}
@@ -148,7 +148,7 @@ def list_() -> None:
 @global_options
 def remove(name: str) -> int:
     """Remove the schedule NAME. A command of it that runs goes on. Exit code 1 if there is none."""
-    from kvfleet.schedules import runs_of, schedules_of
+    from kvfleet.events.schedules import runs_of, schedules_of
 
     async def run(client: "AsyncClient") -> bool:
         if await schedules_of(client).get(name) is None:

@@ -13,7 +13,7 @@ from kvcli.pages import group
 
 if TYPE_CHECKING:
     from kvfleet.client import AgentClient, FoundInstance
-    from kvfleet.rows import ServiceInstance
+    from kvfleet.registry.rows import ServiceInstance
 
 T = TypeVar("T")
 
@@ -60,7 +60,7 @@ def show(name: str) -> int:
     """
     result = _with_agent(lambda agent: agent.service(name))
     if settings().output is Mode.JSON:
-        from kvfleet.rows import whole
+        from kvfleet.registry.rows import whole
 
         output.write_json([whole(each) for each in result])
     elif result:
@@ -166,12 +166,12 @@ def maintenance(instance_id: str, reason: str, end: bool, host: str | None) -> N
 def _edit(
     host: str, instance_id: str, change: "Callable[[ServiceInstance], ServiceInstance | None]"
 ) -> "ServiceInstance | None":
-    from kvfleet.rows import edit_instance
+    from kvfleet.registry.rows import edit_instance
 
     return run_with_client(lambda client: edit_instance(client, host, instance_id, change))
 
 
 def _print_result(instance: "ServiceInstance", done: str) -> None:
-    from kvfleet.rows import whole
+    from kvfleet.registry.rows import whole
 
     output.write_answer(whole(instance), f"{visible(instance.id)} is {done}", settings().output)

@@ -14,7 +14,7 @@ async def services(client: "AsyncClient") -> Outcome | None:
     try:
         if not [each async for each in client.scan(prefix="fleet/status/", limit=1)]:
             return None
-        from kvfleet.overview import overview
+        from kvfleet.deploy.overview import overview
 
         fleet = await overview(client)
     except (KvError, LocalError):

@@ -1,1 +1,4 @@
-"""Kubernetes as a target of deployments: `manifest` makes the objects, `releases` applies them with `kubectl`."""
+"""Kubernetes as a target of deployments: `manifest` makes the objects, `releases` applies them with `kubectl`.
+
+May import `deploy` and the packages below it.
+"""

@@ -13,10 +13,10 @@ from typing import Any, Final
 
 import msgspec
 
-from kvfleet.checks import probe_of
-from kvfleet.releases import ServiceSpec, checked_spec
-from kvfleet.rows import Check, ServiceInstance, checked_route
-from kvfleet.scaling import ScalingPolicy
+from kvfleet.deploy.releases import ServiceSpec, checked_spec
+from kvfleet.deploy.scaling import ScalingPolicy
+from kvfleet.registry.checks import probe_of
+from kvfleet.registry.rows import Check, ServiceInstance, checked_route
 from kvstore.errors import BadRequest
 
 Object = dict[str, Any]

@@ -11,11 +11,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from kvfleet.deploy.releases import DeploymentStatus
 from kvfleet.kubernetes import manifest
 from kvfleet.kubernetes.kubectl import Kubectl, KubectlFailed
 from kvfleet.kubernetes.manifest import TEMPLATE_LABEL, Object, Workload, labels_of
-from kvfleet.releases import DeploymentStatus
-from kvfleet.rows import checked_service
+from kvfleet.registry.rows import checked_service
 from kvstore import limits
 from kvstore.errors import BadRequest, NotFound
 

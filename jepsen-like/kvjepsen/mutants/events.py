@@ -5,7 +5,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 from unittest import mock
 
-from kvfleet.webhooks import Refused, Sender
+from kvfleet.events.webhooks import Refused, Sender
 from kvstore.model.commands import OP_STREAM
 from kvstore.model.results import OpResult
 from kvstore.model.streams import CONSUME_NEW

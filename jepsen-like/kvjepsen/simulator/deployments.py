@@ -28,28 +28,25 @@ from unittest import mock
 
 import msgspec
 
-from kvfleet import agent as agents
-from kvfleet import (
-    assignments,
-    checks,
-    configuration,
-    controller,
-    deployments,
-    host_keys,
-    local_state,
-    ports,
-    preparation,
-    release_store,
-    rollout,
-    runner,
-    task_reports,
+from kvfleet.controller import controller, rollout
+from kvfleet.controller.controller import Controller
+from kvfleet.deploy import configuration, deployments, release_store
+from kvfleet.deploy.deployments import Deployments
+from kvfleet.deploy.releases import (
+    DeploymentStatus,
+    DeploymentStrategy,
+    ServiceSpec,
+    find_release,
+    in_force,
+    release_key,
 )
-from kvfleet.agent import Agent
-from kvfleet.assignments import Assignments
-from kvfleet.controller import Controller
-from kvfleet.deployments import Deployments
-from kvfleet.releases import DeploymentStatus, DeploymentStrategy, ServiceSpec, find_release, in_force, release_key
-from kvfleet.runner import Runner
+from kvfleet.host import assignments, host_keys, local_state, preparation, task_reports
+from kvfleet.host.assignments import Assignments
+from kvfleet.process import ports, runner
+from kvfleet.process.runner import Runner
+from kvfleet.registry import agent as agents
+from kvfleet.registry import checks
+from kvfleet.registry.agent import Agent
 from kvjepsen.simulator.fleet import NODES, Hosts, Violation, simulated
 from kvjepsen.simulator.machines import STOP_S, Machine, SimRunner, with_proxy_report
 from kvjepsen.simulator.run import Result

@@ -21,11 +21,11 @@ from types import ModuleType
 from typing import Any, Final
 from unittest import mock
 
-from kvfleet import agent as agents
-from kvfleet import checks
-from kvfleet.agent import Agent
-from kvfleet.registry import Registry
-from kvfleet.rows import Check, ServiceInstance, edit_instance, instances_of
+from kvfleet.registry import agent as agents
+from kvfleet.registry import checks
+from kvfleet.registry.agent import Agent
+from kvfleet.registry.registry import Registry
+from kvfleet.registry.rows import Check, ServiceInstance, edit_instance, instances_of
 from kvjepsen.simulator.run import Result
 from kvstore import limits
 from kvstore.client import AsyncClient

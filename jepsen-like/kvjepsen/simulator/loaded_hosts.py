@@ -19,24 +19,24 @@ from pathlib import Path
 from typing import Any, Final, cast
 from unittest import mock
 
-from kvfleet import agent as agents
-from kvfleet import firewall, proxy
-from kvfleet.agent import Agent
-from kvfleet.assignments import Assignments
-from kvfleet.backends import Resolver
-from kvfleet.certificates import Certificates
-from kvfleet.checks import Checker
-from kvfleet.controller import Controller
-from kvfleet.deployed import DeployedServices
-from kvfleet.firewall import Firewall, NoFirewall
-from kvfleet.haproxy import NoProxy, Stats
-from kvfleet.haproxy_config import Frontend, Server, read_slots, structure
-from kvfleet.load import LoadMeter, Usage
-from kvfleet.program import Task
-from kvfleet.proxy import Proxy
-from kvfleet.rows import ServiceInstance
-from kvfleet.runner import Assignment, Runner
-from kvfleet.supervisor import Status
+from kvfleet.controller.controller import Controller
+from kvfleet.deploy.deployed import DeployedServices
+from kvfleet.host.assignments import Assignments
+from kvfleet.host.load import LoadMeter, Usage
+from kvfleet.process.program import Task
+from kvfleet.process.runner import Assignment, Runner
+from kvfleet.process.supervisor import Status
+from kvfleet.proxy import firewall, proxy
+from kvfleet.proxy.backends import Resolver
+from kvfleet.proxy.certificates import Certificates
+from kvfleet.proxy.firewall import Firewall, NoFirewall
+from kvfleet.proxy.haproxy import NoProxy, Stats
+from kvfleet.proxy.haproxy_config import Frontend, Server, read_slots, structure
+from kvfleet.proxy.proxy import Proxy
+from kvfleet.registry import agent as agents
+from kvfleet.registry.agent import Agent
+from kvfleet.registry.checks import Checker
+from kvfleet.registry.rows import ServiceInstance
 from kvjepsen.simulator.deployments import DeployingHosts, simulated_agents, use_virtual_time
 from kvjepsen.simulator.fleet import Hosts
 from kvstore import limits
@@ -101,7 +101,9 @@ class Instance:
 
 @dataclass(slots=True)
 class SimHAProxy:
-    """As `kvfleet.haproxy.RuntimeApi`. A new structure in its file is loaded at once, and restarts the counters."""
+    """As `kvfleet.proxy.haproxy.RuntimeApi`. A new structure in its file is loaded at once, and restarts the
+    counters.
+    """
 
     hosts: "LoadedHosts"
     file: Path
@@ -183,7 +185,7 @@ class SimHAProxy:
 
 
 class _Supervisor:
-    """As `kvfleet.supervisor.Supervisor`, for the processes of one host."""
+    """As `kvfleet.process.supervisor.Supervisor`, for the processes of one host."""
 
     def __init__(self, hosts: "LoadedHosts", host: str, directory: Path) -> None:
         self._hosts, self._host, self._directory = hosts, host, directory
@@ -274,7 +276,7 @@ class LoadedHosts(DeployingHosts):
         return agent
 
     async def _begin(self, agent: Agent) -> None:
-        """In the order of `kvfleet.server`."""
+        """In the order of `kvfleet.agent.server`."""
         client, home, requests = self.clients[agent.name], self._homes / agent.name, None
         runner, deployed = _Runner(self, agent, home), DeployedServices(client, agent.registry)
         services = ("*",) * (agent.name in WORKERS)
@@ -312,7 +314,7 @@ class LoadedHosts(DeployingHosts):
         return instance if instance is not None and instance.ready_s <= self.now_s else None
 
     async def check(self, instance: ServiceInstance) -> str | None:
-        """As `kvfleet.checks.Checker.problem`."""
+        """As `kvfleet.registry.checks.Checker.problem`."""
         return None if self.listener(instance.host, instance.port) else "nothing listens"
 
     def _usage(self, host: str, pid: int, _with_memory: bool) -> Usage:
@@ -335,7 +337,7 @@ class LoadedHosts(DeployingHosts):
     # -- nftables
 
     async def nft(self, *arguments: str, text: str = "") -> str:
-        """As `kvfleet.firewall.nft`. The name of the table says on which host."""
+        """As `kvfleet.proxy.firewall.nft`. The name of the table says on which host."""
         host = next(each for each in WORKERS if each.replace("-", "_") in (text or arguments[-1]))
         await asyncio.sleep(_NFT_S)
         if text:

@@ -20,12 +20,12 @@ from typing import Final
 
 import msgspec
 
-from kvfleet import ports
-from kvfleet.releases import HostStatus
-from kvfleet.reports import ProxyStatus
-from kvfleet.rows import HealthState, HealthStatus, ServiceInstance
-from kvfleet.runner import Assignment
-from kvfleet.supervisor import Status
+from kvfleet.deploy.releases import HostStatus
+from kvfleet.deploy.reports import ProxyStatus
+from kvfleet.process import ports
+from kvfleet.process.runner import Assignment
+from kvfleet.process.supervisor import Status
+from kvfleet.registry.rows import HealthState, HealthStatus, ServiceInstance
 from kvstore.testing.loop import EPOCH_MS
 
 STOP_S: Final = 2.0
@@ -141,7 +141,7 @@ def with_proxy_report(machines: Iterable[Machine], status: HostStatus) -> HostSt
 
 
 class SimRunner:
-    """As `kvfleet.runner.Runner`, for a simulated machine."""
+    """As `kvfleet.process.runner.Runner`, for a simulated machine."""
 
     def __init__(self, machine: Machine, directory: Path) -> None:
         self.problems: dict[str, str] = {}

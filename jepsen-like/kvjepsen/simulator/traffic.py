@@ -35,13 +35,12 @@ from unittest import mock
 
 from msgspec.structs import replace
 
-from kvfleet import deployments, release_store, rollout, scaling, traffic, trials
-from kvfleet.configuration import TOKEN, Value
-from kvfleet.deployed import DeployedServices
-from kvfleet.deployments import Deployments
-from kvfleet.events import DEPLOYMENTS
-from kvfleet.firewall import Firewall
-from kvfleet.releases import (
+from kvfleet.controller import rollout, trials
+from kvfleet.deploy import deployments, release_store, scaling, traffic
+from kvfleet.deploy.configuration import TOKEN, Value
+from kvfleet.deploy.deployed import DeployedServices
+from kvfleet.deploy.deployments import Deployments
+from kvfleet.deploy.releases import (
     DeploymentStatus,
     DeploymentStrategy,
     Rollout,
@@ -50,7 +49,9 @@ from kvfleet.releases import (
     StrategyType,
     service_for,
 )
-from kvfleet.scaling import ScalingPolicy
+from kvfleet.deploy.scaling import ScalingPolicy
+from kvfleet.proxy.firewall import Firewall
+from kvfleet.registry.events import DEPLOYMENTS
 from kvjepsen.simulator.fleet import NODES, Violation
 from kvjepsen.simulator.loaded_hosts import PROXIES, REQUESTS_PER_S, SHOP, STRANGER, WORKERS, LoadedHosts, loaded_hosts
 from kvjepsen.simulator.run import Result

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from kvfleet.webhooks import Webhook, group_of, webhooks_of
+from kvfleet.events.webhooks import Webhook, group_of, webhooks_of
 from kvjepsen.checking import events
 from kvjepsen.receiver import Receiver
 from kvjepsen.records import FINAL, History

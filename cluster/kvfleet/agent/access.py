@@ -1,0 +1,77 @@
+"""The users and roles of a fleet, for a store with auth: what `kv agent admit` and `kv deploy grant` set up.
+
+Everything here can be repeated, and adds only what is missing. The caller needs the permission `admin`.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from kvfleet.build.bundles import BUNDLES
+from kvfleet.deploy.configuration import CONFIGURATIONS, KEYS
+from kvfleet.deploy.releases import CONTROLLER, RELEASES, ROLLOUTS, RUNS, SERVICES, STATUSES
+from kvfleet.deploy.remote_logs import LOGS
+from kvfleet.deploy.remote_run import JOBS
+from kvfleet.registry.events import DEPLOYMENTS, ensure_bounded
+from kvfleet.registry.events import SERVICES as SERVICE_EVENTS
+from kvfleet.registry.rows import HOSTS, INSTANCES, checked_host, checked_service
+from kvstore.client import AsyncClient
+
+Permissions = dict[str, tuple[str, ...]]
+"""Verbs by key, or by prefix if that ends in a slash."""
+
+_READ: Final[Permissions] = {"fleet/": ("read", "watch")}
+_WRITE: Final = ("write", "delete")
+_LEASE: Final = ("write", "delete", "lease")
+_PUBLISH: Final = ("read", "write")
+
+
+def agent_user(host: str) -> str:
+    """The name of the user of a host's agent. Raises BadRequest."""
+    return f"agent-{checked_host(host)}"
+
+
+async def has_user(client: AsyncClient, name: str) -> bool:
+    """Whether the store has this user."""
+    return any(user["name"] == name for user in await client.users())
+
+
+async def admit(client: AsyncClient, host: str, password: str | None, *, controller: bool) -> list[str]:
+    """Lets the agent of `host` register and run services, and with `controller` direct deployments; its roles.
+    `password`: of a user that is new, None for one that exists.
+    """
+    roles = {
+        "agents": _READ | {SERVICE_EVENTS: _PUBLISH},
+        agent_user(host): {HOSTS + host: _LEASE, INSTANCES + host: _WRITE, STATUSES + host: _WRITE},
+    }
+    if controller:
+        roles["controllers"] = {RUNS: _WRITE, ROLLOUTS: _WRITE, f"{CONTROLLER}/": _LEASE, DEPLOYMENTS: _PUBLISH}
+    for stream in (SERVICE_EVENTS, DEPLOYMENTS):  # agents may not set their bounds
+        await ensure_bounded(client, stream)
+    return await _set_up(client, agent_user(host), password, roles)
+
+
+async def grant(client: AsyncClient, user: str, services: Sequence[str], password: str | None) -> list[str]:
+    """Lets a user deploy `services`, change their settings, read their logs and events, and run commands; the roles."""
+    roles = {
+        f"deploys-{checked_service(name)}": _READ
+        | {f"{table}{name}": _WRITE for table in (SERVICES, KEYS, LOGS)}
+        | {f"{table}{name}/": _WRITE for table in (RELEASES, CONFIGURATIONS, BUNDLES)}
+        | {f"{JOBS}{name}/": _LEASE, DEPLOYMENTS: ("read",)}
+        for name in services
+    }
+    return await _set_up(client, user, password, roles)
+
+
+async def _set_up(client: AsyncClient, user: str, password: str | None, roles: dict[str, Permissions]) -> list[str]:
+    existing = {role["name"] for role in await client.roles()}
+    for role, permissions in roles.items():
+        if role not in existing:
+            await client.add_role(role)
+        for name, verbs in permissions.items():
+            key, prefix = (None, name) if name.endswith("/") else (name, None)
+            await client.grant_permission(role, verbs, key=key, prefix=prefix)
+    if password is not None:  # late: a failure before this leaves no user with a password that was never shown
+        await client.add_user(user, password)
+    for role in roles:
+        await client.grant_role(user, role)
+    return [*roles]

@@ -1,0 +1,384 @@
+"""The HTTP API of an agent: what runs on its host, and every service of the fleet from the agent's memory.
+
+    GET    /v1/services                        names, with how many instances each has
+    GET    /v1/services/NAME                   its instances; ?healthy=true, ?tag=TAG
+    GET    /v1/hosts                           hosts, alive or silent
+    GET    /v1/agent                           this agent, and what is wrong with it
+    GET    /v1/watch                           every service that changes, as server-sent events; all of them first
+    GET    /v1/targets                         for Prometheus (http_sd); ?service=NAME, ?tag=TAG
+    GET    /metrics                            for Prometheus
+    GET    /v1/instances                       what is registered on this host
+    PUT    /v1/instances/ID                    register
+    DELETE /v1/instances/ID                    deregister
+    POST   /v1/instances/ID/heartbeat          of an instance that is checked by them
+    PUT    /v1/instances/ID/maintenance        no requests for it, for a reason; DELETE ends that
+
+Answers about services say in `KV-Age-Ms` how old they may be, and in `KV-Index` which state they show: with
+`?index=N&wait=SECONDS` the next one comes when there is another. Errors have the shape of the store's.
+An agent that has never reached the store responds with 503 rather than with nothing. Only programs of this host may
+register.
+"""
+
+import asyncio
+import ipaddress
+import socket
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from fnmatch import fnmatchcase
+from typing import Any, Final, TypeVar
+
+import msgspec
+import structlog
+from aiohttp import hdrs, web
+from aiohttp.typedefs import Handler, Middleware
+
+from kvfleet.agent.metrics import values
+from kvfleet.registry.agent import Agent
+from kvfleet.registry.registry import Placed, Service
+from kvfleet.registry.rows import Check, ServiceInstance, whole
+from kvstore import limits
+from kvstore.errors import (
+    BadRequest,
+    Forbidden,
+    InternalError,
+    KvError,
+    MethodNotAllowed,
+    Overloaded,
+    RouteNotFound,
+    TooLarge,
+    Unavailable,
+)
+from kvstore.telemetry.metrics import agent_exposition
+
+log = structlog.get_logger("kvfleet")
+
+_JSON: Final = "application/json"
+_WATCH_PROGRESS_S: Final = 5.0
+_POLL_S: Final = 0.02
+
+T = TypeVar("T")
+
+
+class Registration(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of a PUT of an instance. Without `host` it is reached where the agent's host is."""
+
+    service_name: str
+    port: int
+    host: str = ""
+    tags: tuple[str, ...] = ()
+    weight: int = 1
+    metadata: dict[str, str] = {}
+    check: Check = Check()
+
+
+class Maintenance(msgspec.Struct, forbid_unknown_fields=True):
+    """Why an instance gets no requests."""
+
+    reason: str
+
+
+class Heartbeat(msgspec.Struct, forbid_unknown_fields=True):
+    """What an instance says of itself; without a `problem` it is well."""
+
+    problem: str | None = None
+
+
+def guard(agent: Agent, allowed_hosts: Iterable[str]) -> Middleware:
+    """Formats errors as the store does. Refuses web pages, also after DNS rebinding, and changes from other hosts."""
+    known = {name.lower() for name in (*allowed_hosts, agent.name, agent.address, socket.gethostname(), "localhost")}
+
+    @web.middleware
+    async def guarded(request: web.Request, handler: Handler) -> web.StreamResponse:
+        try:
+            if hdrs.ORIGIN in request.headers or request.headers.get("Sec-Fetch-Site", "none") != "none":
+                raise Forbidden("the request comes from a web page; the agent's API is for programs")
+            if not _is_allowed_host(request.host, known):
+                raise Forbidden(f"{request.host!r} is not a name of this host: add it to 'allowed_hosts' of the agent")
+            if request.method != "GET" and not _is_loopback(request.remote):
+                raise Forbidden("only programs of this host may change what is registered on it")
+            return await handler(request)
+        except KvError as error:
+            return _problem(error, request)
+        except web.HTTPRequestEntityTooLarge:
+            return _problem(TooLarge(f"a body has at most {limits.FLEET_BODY_BYTES_MAX:,} bytes"), request)
+        except web.HTTPMethodNotAllowed as wrong:
+            allowed = ", ".join(sorted(wrong.allowed_methods))
+            return _problem(MethodNotAllowed(f"{request.path} takes {allowed}"), request)
+        except web.HTTPNotFound:
+            return _problem(RouteNotFound(f"there is no {request.path}"), request)
+        except (ConnectionError, web.HTTPException):
+            raise
+        except Exception as fault:
+            log.exception("fault", path=request.path)
+            return _problem(InternalError(f"a fault of the agent: {type(fault).__name__}"), request)
+
+    return guarded
+
+
+def _is_allowed_host(host: str, known: set[str]) -> bool:
+    """Any IP address is allowed, a name only if it matches a known one."""
+    name = host.lower() if host.endswith("]") or ":" not in host else host.lower().rpartition(":")[0]
+    try:
+        ipaddress.ip_address(name.removeprefix("[").removesuffix("]"))
+    except ValueError:
+        return any(fnmatchcase(name.removesuffix("."), pattern) for pattern in known)
+    return True
+
+
+async def wait_until_informed(agent: Agent) -> None:
+    """Gives an agent that has just started a moment to reach the store. Raises Unavailable if it never has: clients
+    would take an empty response for the truth, and drop the instances that they know.
+    """
+    deadline = asyncio.get_running_loop().time() + limits.FLEET_FIRST_CONTACT_S
+    while not agent.informed:
+        if asyncio.get_running_loop().time() >= deadline:
+            raise Unavailable(
+                f"the agent has not reached the store yet: {next(iter(agent.problems.values()), 'no reply')}"
+            )
+        await asyncio.sleep(_POLL_S)
+
+
+class Api:
+    """Serves an agent; `application` is aiohttp's."""
+
+    def __init__(self, agent: Agent, allowed_hosts: Iterable[str] = ()) -> None:
+        self._agent = agent
+        self._waiting = 0
+        self.application = web.Application(
+            middlewares=[guard(agent, allowed_hosts)],
+            client_max_size=limits.FLEET_BODY_BYTES_MAX,
+            handler_args={"access_log": None},
+        )
+        for method, path, handler in ROUTES:
+            self.application.router.add_route(method, path, handler.__get__(self))
+
+    # -- services
+
+    async def _get_services(self, request: web.Request) -> web.Response:
+        registry = self._agent.registry
+        if not self._agent.instances:
+            await wait_until_informed(self._agent)
+        await self._wait(request, "", registry.index)
+        body = {
+            name: {"instances": len(service.instances), "healthy": len(service.healthy)}
+            for name in registry.names()
+            for service in (registry.service(name),)
+        }
+        return self._respond({"services": body}, registry.index)
+
+    async def _get_service(self, request: web.Request) -> web.Response:
+        name = request.match_info["name"]
+        if all(each.service_name != name for each in self._agent.instances):
+            await wait_until_informed(self._agent)
+        await self._wait(request, name, self._agent.registry.service(name).index)
+        service = self._agent.registry.service(name)
+        healthy = _truth(request, "healthy")
+        instances = service.healthy if healthy else service.instances
+        if (tag := request.query.get("tag")) is not None:
+            instances = tuple(each for each in instances if tag in each.instance.tags)
+        return self._respond(
+            {"service": name, "instances": [shape(each, service) for each in instances]}, service.index
+        )
+
+    async def _get_hosts(self, _request: web.Request) -> web.Response:
+        registry = self._agent.registry
+        alive = {name: {"connected": True, **whole(host)} for name, host in registry.hosts.items()}
+        silent = {name: {"connected": False} for name in registry.silent}
+        return self._respond({"hosts": dict(sorted((alive | silent).items()))}, registry.index)
+
+    async def _get_agent(self, _request: web.Request) -> web.Response:
+        agent, registry = self._agent, self._agent.registry
+        body = {
+            "name": agent.name,
+            "address": agent.address,
+            "problems": [*agent.problems.values(), *(part.problem for part in agent.parts if part.problem)],
+            "silent_hosts": registry.silent,
+            "widespread": registry.widespread,
+        }
+        return self._respond(body, registry.index)
+
+    async def _get_targets(self, request: web.Request) -> web.Response:
+        """Instances that may be down are among them: that they are is what one wants to see."""
+        await wait_until_informed(self._agent)
+        wanted, tag = request.query.get("service"), request.query.get("tag")
+        registry = self._agent.registry
+        body = [
+            {
+                "targets": [_address(each.instance)],
+                "labels": {
+                    "service": name,
+                    "instance_id": each.instance.id,
+                    "host": each.host_name,
+                    "tags": f",{','.join(each.instance.tags)}," if each.instance.tags else "",
+                },
+            }
+            for name in ([wanted] if wanted is not None else registry.names())
+            for each in registry.service(name).instances
+            if tag is None or tag in each.instance.tags
+        ]
+        return self._respond(body, registry.index)
+
+    async def _get_watch(self, request: web.Request) -> web.StreamResponse:
+        """Each event is a service as its GET returns it, all instances; `progress` says how old the whole is."""
+        registry = self._agent.registry
+        with self._counted():
+            response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})
+            await response.prepare(request)
+            sent: dict[str, int] = {}
+            while True:
+                index = registry.index
+                for name in {*sent, *registry.names()}:
+                    service = registry.service(name)
+                    if sent.get(name) != service.index:
+                        sent[name] = service.index
+                        instances = [shape(each, service) for each in service.instances]
+                        await response.write(_event("service", {"service": name, "instances": instances}))
+                await response.write(_event("progress", {"index": index, "age_ms": self._age_ms()}))
+                await registry.wait("", index, _WATCH_PROGRESS_S)
+
+    async def _get_metrics(self, request: web.Request) -> web.Response:
+        body, kind = agent_exposition(values(self._agent), request.headers.get(hdrs.ACCEPT, ""))
+        return web.Response(body=body, headers={hdrs.CONTENT_TYPE: kind})
+
+    # -- this host
+
+    async def _get_instances(self, _request: web.Request) -> web.Response:
+        return self._respond({"instances": [whole(each) for each in self._agent.instances]}, self._agent.registry.index)
+
+    async def _put_instance(self, request: web.Request) -> web.Response:
+        body = await body_of(request, Registration)
+        host = body.host or self._agent.address
+        instance = ServiceInstance(
+            request.match_info["id"],
+            body.service_name,
+            host,
+            body.port,
+            0,
+            body.tags,
+            body.weight,
+            body.metadata,
+            body.check,
+        )
+        return json_answer(whole(await self._agent.register(instance)))
+
+    async def _delete_instance(self, request: web.Request) -> web.Response:
+        await self._agent.deregister(request.match_info["id"])
+        return json_answer({"id": request.match_info["id"]})
+
+    async def _post_heartbeat(self, request: web.Request) -> web.Response:
+        body = await body_of(request, Heartbeat) if request.can_read_body else Heartbeat()
+        self._agent.beat(request.match_info["id"], body.problem)
+        return json_answer({"id": request.match_info["id"]})
+
+    async def _put_maintenance(self, request: web.Request) -> web.Response:
+        body = await body_of(request, Maintenance)
+        if not body.reason:
+            raise BadRequest("a reason is missing; DELETE ends a maintenance")
+        return json_answer(whole(await self._agent.maintain(request.match_info["id"], body.reason)))
+
+    async def _delete_maintenance(self, request: web.Request) -> web.Response:
+        return json_answer(whole(await self._agent.maintain(request.match_info["id"], "")))
+
+    # -- what they share
+
+    def _age_ms(self) -> int:
+        return _age_ms(self._agent)
+
+    def _respond(self, body: Any, index: int) -> web.Response:
+        return json_answer(body, {"KV-Index": str(index), "KV-Age-Ms": str(self._age_ms())})
+
+    async def _wait(self, request: web.Request, name: str, index: int) -> None:
+        """A blocking query: returns when the state is no longer `index`."""
+        if "index" not in request.query or _number(request, "index") != index:
+            return
+        with self._counted():
+            wait_s = min(_number(request, "wait", 60), limits.FLEET_WAIT_S_MAX)
+            await self._agent.registry.wait(name, index, wait_s)
+
+    @contextmanager
+    def _counted(self) -> Iterator[None]:
+        """Around a request that waits: so many at once at most."""
+        if self._waiting >= limits.FLEET_WAITING_MAX:
+            raise Overloaded(f"{limits.FLEET_WAITING_MAX:,} requests are waiting here already", read=True)
+        self._waiting += 1
+        try:
+            yield
+        finally:
+            self._waiting -= 1
+
+
+ROUTES: Final = (
+    ("GET", "/v1/services", Api._get_services),
+    ("GET", "/v1/services/{name}", Api._get_service),
+    ("GET", "/v1/hosts", Api._get_hosts),
+    ("GET", "/v1/agent", Api._get_agent),
+    ("GET", "/v1/watch", Api._get_watch),
+    ("GET", "/v1/targets", Api._get_targets),
+    ("GET", "/metrics", Api._get_metrics),
+    ("GET", "/v1/instances", Api._get_instances),
+    ("PUT", "/v1/instances/{id}", Api._put_instance),
+    ("DELETE", "/v1/instances/{id}", Api._delete_instance),
+    ("POST", "/v1/instances/{id}/heartbeat", Api._post_heartbeat),
+    ("PUT", "/v1/instances/{id}/maintenance", Api._put_maintenance),
+    ("DELETE", "/v1/instances/{id}/maintenance", Api._delete_maintenance),
+)
+
+
+def _age_ms(agent: Agent) -> int:
+    """-1: it has never reached the store."""
+    age_s = agent.age_s()
+    return -1 if age_s == float("inf") else int(1000 * age_s)
+
+
+def shape(placed: Placed, service: Service) -> dict[str, Any]:
+    """An instance as responses show it. `healthy`: whether it should get requests, with all that the registry knows."""
+    return {
+        **whole(placed.instance),
+        "host_name": placed.host_name,
+        "connected": placed.connected,
+        "healthy": placed in service.healthy,
+    }
+
+
+def _address(instance: ServiceInstance) -> str:
+    return f"[{instance.host}]:{instance.port}" if ":" in instance.host else f"{instance.host}:{instance.port}"
+
+
+def _event(name: str, body: Any) -> bytes:
+    return b"event: %b\ndata: %b\n\n" % (name.encode(), msgspec.json.encode(body))
+
+
+def json_answer(body: Any, headers: dict[str, str] | None = None) -> web.Response:
+    """An answer of the API."""
+    return web.Response(body=msgspec.json.encode(body), content_type=_JSON, headers=headers)
+
+
+def _problem(error: KvError, request: web.Request) -> web.Response:
+    body = error.to_problem() | ({"outcome": None} if request.method == "GET" else {})
+    return web.Response(status=error.status, body=msgspec.json.encode(body), content_type="application/problem+json")
+
+
+async def body_of(request: web.Request, kind: type[T]) -> T:
+    """The body of a request. Raises BadRequest."""
+    try:
+        return msgspec.json.decode(await request.read(), type=kind)
+    except msgspec.DecodeError as wrong:
+        raise BadRequest(str(wrong)) from None
+
+
+def _number(request: web.Request, name: str, default: int = 0) -> int:
+    text = request.query.get(name, str(default))
+    if not (text.isascii() and text.isdecimal() and len(text) < 20):
+        raise BadRequest(f"{name} is a whole number")
+    return int(text)
+
+
+def _truth(request: web.Request, name: str) -> bool:
+    text = request.query.get(name, "false")
+    if text not in ("true", "false"):
+        raise BadRequest(f"{name} is true or false")
+    return text == "true"
+
+
+def _is_loopback(remote: str | None) -> bool:
+    return remote is not None and ipaddress.ip_address(remote.partition("%")[0]).is_loopback

@@ -1,0 +1,186 @@
+"""`kv demo`: a service under constant load while its versions change, one of them fails, and things are killed.
+Nothing of it stays.
+"""
+
+import asyncio
+import os
+import pwd
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final, NamedTuple
+
+import aiohttp
+
+from kvcluster.lifecycle import bring_up, purge
+from kvcluster.topology import free_ports
+from kvfleet.agent.server import end_tasks
+from kvfleet.build.environments import lock
+from kvfleet.client import AgentClient, NoAgent
+from kvfleet.deploy.deployments import Deployments
+from kvfleet.deploy.releases import DeploymentStrategy, ServiceSpec
+from kvfleet.proxy.haproxy import program
+from kvstore.client import AsyncClient
+
+_PACKAGE: Final = "datasette"
+_GOOD: Final = ("0.65.2", "0.65.5")
+_BAD: Final = "0.65.1"  # needs what an environment of today does not have by itself
+_CLIENTS: Final = 8
+_PAUSE_S: Final = 0.02
+_BEGIN_S: Final = 30.0
+_LOOK_S: Final = 3.0
+
+
+class Requests:
+    """Clients that send requests to one address, each without pause, while the block runs.
+
+    `cut` counts responses that broke off when `kill` ended their instance. No proxy can retry a request whose response
+    has begun, so the client does.
+    """
+
+    def __init__(self, url: str) -> None:
+        self.answered = 0
+        self.failed: list[str] = []
+        self.cut = 0
+        self._url = url
+        self._kills = 0
+
+    def kill(self, pid: int) -> None:
+        """Kill an instance."""
+        os.kill(pid, signal.SIGKILL)
+        self._kills += 1
+
+    async def _request(self, session: aiohttp.ClientSession) -> None:
+        while True:
+            kills = self._kills
+            try:
+                async with session.get(self._url) as answer:
+                    await answer.read()
+                    if answer.status != 200:
+                        self.failed.append(f"{answer.status} {answer.reason}")
+                    self.answered += answer.status == 200
+            except aiohttp.ClientError as failed:
+                if isinstance(failed, aiohttp.ClientPayloadError) and self._kills > kills:
+                    self.cut += 1
+                    continue
+                self.failed.append(str(failed) or type(failed).__name__)
+            await asyncio.sleep(_PAUSE_S)
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """The block is what they see."""
+        async with aiohttp.ClientSession() as session:
+            clients = [asyncio.create_task(self._request(session)) for _ in range(_CLIENTS)]
+            try:
+                yield
+            finally:
+                for client in clients:
+                    client.cancel()
+                await asyncio.gather(*clients, return_exceptions=True)
+
+
+class _Place(NamedTuple):
+    """Where everything is found."""
+
+    store: str
+    agent: str
+    proxy: str
+
+
+async def run(say: Callable[[str], None]) -> bool:
+    """Tells `say` what happens; whether no request failed. Raises NoProxy, CannotInstall."""
+    program()
+    began = time.monotonic()
+
+    def tell(text: str) -> None:
+        say(f"{time.monotonic() - began:4.0f} s  {text}")
+
+    versions = (*_GOOD, _BAD)
+    tell(f"{_PACKAGE} {', '.join(versions)}, and all that they need, are looked up")
+    locked = await asyncio.gather(*(lock(f"{_PACKAGE}=={version}") for version in versions))
+    with TemporaryDirectory(prefix="kv-demo-") as name:
+        directory = Path(name)
+        directory.chmod(0o755)  # HAProxy and the services may run as somebody else
+        cluster = await asyncio.to_thread(bring_up, directory / "store", 1)
+        try:
+            async with _agent(directory, cluster.endpoints[0]) as place, AsyncClient([place.store]) as client:
+                tell(f"a store, an agent and HAProxy run here; to look at them: {place.store}/ui#/services")
+                requests = Requests(f"http://{place.proxy}/-/versions.json")
+                await _deploy(client, _GOOD[0], locked[0], tell)
+                async with requests.running():
+                    tell(f"http://{place.proxy}/ gets continuous requests from {_CLIENTS} clients from now on")
+                    for version, requirements in zip(versions[1:], locked[1:], strict=True):
+                        await _deploy(client, version, requirements, tell)
+                    requests.kill(await _pid(place))
+                    tell("one of the three instances is killed")
+                    await asyncio.sleep(_LOOK_S)
+                    if requests.cut:
+                        tell(f"    responses that it had begun broke off; the clients retried them: {requests.cut}")
+                    await asyncio.to_thread(cluster.kill, cluster.topology.names[0])
+                    tell("the store is killed")
+                    await asyncio.sleep(_LOOK_S)
+        finally:
+            await asyncio.to_thread(purge, cluster)
+    for problem in dict.fromkeys(requests.failed):
+        say(f"        failed: {problem}")
+    failed = len(requests.failed)
+    tell(f"{requests.answered + failed:,} requests were made, and {f'{failed:,} of them' if failed else 'none'} failed")
+    return not failed
+
+
+async def _deploy(client: AsyncClient, version: str, requirements: str, tell: Callable[[str], None]) -> None:
+    spec = ServiceSpec(
+        package=f"{_PACKAGE}=={version}",
+        command="exec datasette --port $PORT",
+        health="/-/versions.json",
+        route="/",
+        replicas=3,
+        strategy=DeploymentStrategy(min_ready_s=1.0),
+    )
+    deployments = Deployments(client)
+    number = await deployments.deploy(_PACKAGE, spec, requirements=requirements)
+    latest = [each async for each in deployments.follow(_PACKAGE, number)][-1]
+    tell(f"kv deploy {latest.version}: {latest.status}" + (f", {latest.reason}" if latest.reason else ""))
+    lines = [line for line in latest.log if not line.startswith("[agent]")]
+    if lines:
+        tell(f"    {lines[-1]}")
+
+
+@asynccontextmanager
+async def _agent(directory: Path, store: str) -> AsyncIterator[_Place]:
+    """An agent that may run everything, with HAProxy; in the end all that it has started ends with it."""
+    agent, proxy = (f"127.0.0.1:{port}" for port in free_ports(2))
+    config, data = directory / "agent.toml", directory / "agent"
+    user = pwd.getpwuid(os.geteuid()).pw_name
+    config.write_text(
+        f'[agent]\nlisten = "{agent}"\nlisten_proxy = "{proxy}"\naddress = "127.0.0.1"\n'
+        f'data_dir = "{data}"\nservices = ["{_PACKAGE}"]\nuser = "{user}"\n'
+    )
+    command = [sys.executable, "-m", "kvcli", "--endpoints", store, "agent", "--config", str(config)]
+    with (directory / "agent.log").open("wb") as log:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+    try:
+        async with AgentClient(f"http://{agent}") as client:
+            deadline = time.monotonic() + _BEGIN_S
+            while time.monotonic() < deadline:
+                with suppress(NoAgent):
+                    await client.ask("GET", "/v1/agent")
+                    break
+                await asyncio.sleep(0.1)
+        yield _Place(store, f"http://{agent}", proxy)
+    finally:
+        process.kill()  # it would wait for the store
+        await asyncio.to_thread(process.wait)
+        await end_tasks(data)
+
+
+async def _pid(place: _Place) -> int:
+    """That of one instance."""
+    async with AgentClient(place.agent) as client:
+        tasks = (await client.ask("GET", "/v1/tasks"))["tasks"]
+    return next(int(each["pid"]) for each in tasks if each["service"] == _PACKAGE and each["pid"] is not None)

@@ -1,0 +1,163 @@
+"""The routes of an agent's HTTP API for what is started, for deployments, and for hosts that are gone.
+
+    GET    /v1/tasks                           what this host runs or has run, with the directories of its logs
+    GET    /v1/deployments                     every service that is deployed, and how its newest release is
+    GET    /v1/deployments/NAME                its deployments, the newest last
+    POST   /v1/deployments/NAME                a new release: the fields of [service.NAME]; at once, with its number
+    POST   /v1/deployments/NAME/rollback       an earlier release again: {"release": N}, or the last complete one
+    PUT    /v1/deployments/NAME/replicas       {"replicas": N}
+    DELETE /v1/deployments/NAME                removes the service for good; at once, while its instances end
+    DELETE /v1/hosts/NAME                      forgets a host that does not come back; what ran there
+
+The store is read and written as the caller, by the `Authorization` of the request: the agent never lends its own
+permissions.
+"""
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+import msgspec
+from aiohttp import hdrs, web
+
+from kvfleet.agent.api import body_of, json_answer
+from kvfleet.build.environments import PYTHON, CannotInstall, lock
+from kvfleet.deploy.deployments import Deployments, shown
+from kvfleet.deploy.overview import overview
+from kvfleet.deploy.releases import ServiceSpec, checked_spec, remove_host
+from kvfleet.host.assignments import Assignments
+from kvfleet.process.program import user_of
+from kvfleet.process.runner import Runner
+from kvfleet.process.trust import check_user
+from kvfleet.registry.rows import whole
+from kvstore.client import AsyncClient
+from kvstore.errors import BadRequest, Unauthenticated
+
+_BEARER: Final = "Bearer "
+
+
+class Rollback(msgspec.Struct, forbid_unknown_fields=True):
+    """To which release."""
+
+    release: int | None = None
+
+
+class Scale(msgspec.Struct, forbid_unknown_fields=True):
+    """How many instances."""
+
+    replicas: int
+
+
+class DeployApi:
+    """Adds its routes to an agent's application, which has the guard and the shape of errors."""
+
+    def __init__(
+        self, runner: Runner, assignments: Assignments, user: str, client_of: Callable[[str | None], AsyncClient]
+    ) -> None:
+        """`client_of`: a client of the store for the holder of a token. `user`: the one that resolves packages."""
+        self._runner = runner
+        self._assignments = assignments
+        self._user = user
+        self._client_of = client_of
+
+    def add_to(self, application: web.Application) -> None:
+        """Before the application is served."""
+        for method, path, handler in ROUTES:
+            application.router.add_route(method, path, handler.__get__(self))
+
+    @asynccontextmanager
+    async def _client(self, request: web.Request) -> AsyncIterator[AsyncClient]:
+        header = request.headers.get(hdrs.AUTHORIZATION)
+        if header is not None and not header.startswith(_BEARER):
+            raise Unauthenticated("the agent takes tokens only: Authorization: Bearer TOKEN ('kv token')")
+        async with self._client_of(None if header is None else header.removeprefix(_BEARER).strip()) as client:
+            yield client
+
+    @asynccontextmanager
+    async def _deployments(self, request: web.Request) -> AsyncIterator[Deployments]:
+        async with self._client(request) as client:
+            yield Deployments(client)
+
+    async def _get_tasks(self, _request: web.Request) -> web.Response:
+        return json_answer({"tasks": tasks(self._runner)})
+
+    async def _get_deployments(self, request: web.Request) -> web.Response:
+        async with self._client(request) as client:
+            return json_answer({"deployments": (await overview(client)).to_json()})
+
+    async def _get_deployment(self, request: web.Request) -> web.Response:
+        async with self._deployments(request) as deployments:
+            history = await deployments.history(request.match_info["name"])
+        return json_answer({"deployments": [shown(each) for each in history]})
+
+    async def _post_deployment(self, request: web.Request) -> web.Response:
+        name, spec = request.match_info["name"], await body_of(request, ServiceSpec)
+        checked_spec(name, spec)
+        async with self._deployments(request) as deployments:
+            # Before packages are resolved, which may run code of packages.
+            await self._assignments.check_store()
+            await deployments.check(name)
+            check_user(spec, self._user)
+            try:
+                requirements = (
+                    await lock(spec.package, user_of(spec, self._user), spec.python or PYTHON) if spec.package else ""
+                )
+            except CannotInstall as failed:
+                raise BadRequest(str(failed).partition("\n")[0]) from None
+            number = await deployments.deploy(name, spec, requirements=requirements)
+        return json_answer({"service": name, "release": number})
+
+    async def _post_rollback(self, request: web.Request) -> web.Response:
+        name = request.match_info["name"]
+        body = await body_of(request, Rollback) if request.can_read_body else Rollback()
+        async with self._deployments(request) as deployments:
+            return json_answer({"service": name, "release": await deployments.rollback(name, body.release)})
+
+    async def _delete_deployment(self, request: web.Request) -> web.Response:
+        name = request.match_info["name"]
+        async with self._deployments(request) as deployments:
+            await deployments.remove(name)
+        return json_answer({"service": name})
+
+    async def _delete_host(self, request: web.Request) -> web.Response:
+        name = request.match_info["name"]
+        async with self._client(request) as client:
+            ran = await remove_host(client, name)
+        return json_answer({"host": name, "instances": [whole(each) for each in ran]})
+
+    async def _put_replicas(self, request: web.Request) -> web.Response:
+        name, body = request.match_info["name"], await body_of(request, Scale)
+        async with self._deployments(request) as deployments:
+            await deployments.scale(name, body.replicas)
+        return json_answer({"service": name, "replicas": body.replicas})
+
+
+ROUTES: Final = (
+    ("GET", "/v1/tasks", DeployApi._get_tasks),
+    ("GET", "/v1/deployments", DeployApi._get_deployments),
+    ("GET", "/v1/deployments/{name}", DeployApi._get_deployment),
+    ("POST", "/v1/deployments/{name}", DeployApi._post_deployment),
+    ("DELETE", "/v1/deployments/{name}", DeployApi._delete_deployment),
+    ("POST", "/v1/deployments/{name}/rollback", DeployApi._post_rollback),
+    ("PUT", "/v1/deployments/{name}/replicas", DeployApi._put_replicas),
+    ("DELETE", "/v1/hosts/{name}", DeployApi._delete_host),
+)
+
+
+def tasks(runner: Runner) -> list[dict[str, Any]]:
+    """Every task of the host, as the API returns it."""
+    return [
+        {
+            "id": task_id,
+            "service": task_id.rpartition("-")[0] if instance is None else instance.service_name,
+            "state": status.state,
+            "health": None if instance is None else instance.health_status.status,
+            "port": None if instance is None else instance.port,
+            "pid": status.pid,
+            "since_ms": status.since_ms,
+            "exits": status.exits,
+            "problem": runner.problems.get(task_id) or status.last,
+            "directory": str(runner.supervisor.home(task_id)),
+        }
+        for task_id, (status, instance) in runner.tasks().items()
+    ]

@@ -1,0 +1,80 @@
+"""`kv agent --dev`: a store, an agent and two example services on this machine, to try it out. Nothing is kept."""
+
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+import msgspec
+
+from kvcluster.lifecycle import bring_up, purge
+from kvcluster.topology import free_ports
+from kvfleet.agent.server import end_tasks, serve
+from kvfleet.agent.settings import OwnService, Settings
+from kvfleet.registry.rows import Check
+from kvstore.client import AsyncClient
+
+_LOOPBACK: Final = "127.0.0.1"
+_EXAMPLES: Final = ("shop", "news")
+
+
+async def run(settings: Settings, services: dict[str, OwnService], write: Callable[..., None]) -> None:
+    """Runs until SIGINT or SIGTERM; `write` receives how to reach all of it. `settings` are as for an agent that
+    stays, but for its directory; a listener for DNS or Consul's API that they do not name is where Consul has it.
+    Raises WrongSettings.
+    """
+    with TemporaryDirectory(prefix="kv-agent-") as directory, _store(Path(directory)) as endpoint, ExitStack() as stack:
+        chosen = msgspec.structs.replace(
+            settings,
+            data_dir=f"{directory}/agent",
+            address=settings.address or _LOOPBACK,
+            listen_dns=settings.listen_dns or f"{_LOOPBACK}:8600",
+            listen_consul=settings.listen_consul or f"{_LOOPBACK}:8500",
+        )
+        ports = free_ports(len(_EXAMPLES))
+        for name, port in zip(_EXAMPLES, ports, strict=True):
+            stack.enter_context(_example(Path(directory) / name, port))
+        check = Check(http="/", interval_s=1.0)
+        examples = {name: OwnService(port=port, check=check) for name, port in zip(_EXAMPLES, ports, strict=True)}
+
+        def ready(listeners: dict[str, str]) -> None:
+            host, port = listeners["dns"].rsplit(":", 1)
+            write(
+                f"{_EXAMPLES[0]} and {_EXAMPLES[1]} are found in these ways, until Ctrl-C:",
+                f"    {endpoint}/ui#/services",
+                f"    dig @{host} -p {port} {_EXAMPLES[0]}.service.consul SRV",
+                f"    curl http://{listeners['http']}/v1/services/{_EXAMPLES[0]}",
+                f"    KV_AGENT=http://{listeners['http']} kv service show {_EXAMPLES[0]}",
+            )
+
+        try:
+            async with AsyncClient([endpoint]) as client:
+                await serve(client, chosen, examples | services, ready)
+        finally:
+            await end_tasks(Path(chosen.data_dir))
+
+
+@contextmanager
+def _store(directory: Path) -> Iterator[str]:
+    """A node of its own; its endpoint."""
+    cluster = bring_up(directory / "store", 1)
+    try:
+        yield cluster.endpoints[0]
+    finally:
+        purge(cluster)
+
+
+@contextmanager
+def _example(directory: Path, port: int) -> Iterator[None]:
+    """A web server with one page."""
+    directory.mkdir()
+    (directory / "index.html").write_text(f"<!doctype html><title>{directory.name}</title>This is {directory.name}.\n")
+    command = [sys.executable, "-m", "http.server", str(port), "--bind", _LOOPBACK, "--directory", str(directory)]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+        try:
+            yield
+        finally:
+            process.terminate()

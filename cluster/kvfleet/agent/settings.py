@@ -1,0 +1,216 @@
+"""The settings of an agent: its file, a table [agent] and a table [service.NAME] for each service of the host.
+
+[agent]
+name = "web-1"                        # this machine's name without it
+address = "10.0.0.7"                  # where other hosts reach this one
+
+[service.shop]
+port = 8000
+check = {http = "/up"}
+"""
+
+import ipaddress
+import os
+import socket
+import tomllib
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+import msgspec
+
+from kvfleet.build import env_files
+from kvfleet.errors import WrongSettings
+from kvfleet.process.program import Program, checked_program, procfile
+from kvfleet.process.runner import Assignment
+from kvfleet.proxy.haproxy_config import Frontend
+from kvfleet.registry.rows import Check, ServiceInstance, checked_service
+from kvstore import limits
+from kvstore.config import Address
+from kvstore.config.settings import parse_address
+from kvstore.errors import BadRequest
+from kvstore.text_files import NotText, text_of
+
+_LISTEN: Final = "127.0.0.1:8490"
+
+
+class OwnService(Program, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A service of this host, as the file has it. It may be checked by a command. One with a command is started, in as
+    many instances as `replicas` says, at `port` and those after it; 0: at any that are free.
+    """
+
+    port: int = 0
+    replicas: int = 1
+    route: str = ""
+    host: str = ""
+    tags: tuple[str, ...] = ()
+    weight: int = 1
+    metadata: dict[str, str] = {}
+    check: Check = Check()
+
+
+class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The table [agent]. Listeners are HOST:PORT, "" for none; `dns_domain` and `datacenter` as Consul has them.
+    `user`: as whom programs are started that name nobody. `services`: patterns of the services that the store may have
+    this host run. `controller`: whether it may carry deployments through; one that runs services may. `listen_proxy`:
+    where HAProxy takes requests for services that have a route. `events`: whether it may send events to webhooks and
+    look at schedules. `webhook_networks`: into which it may send them. `schedules`: patterns of the names of those
+    whose commands it runs. `allowed_hosts`: patterns of further names by which clients address its HTTP listeners.
+
+    `listen_proxy_tls`: where HAProxy takes HTTPS, with the files of `proxy_certificate`; `proxy_client_ca` signs the
+    certificates of callers. `proxy_trusted`: networks of proxies whose X-Forwarded headers are kept. `proxy_acme`:
+    where certbot or lego listens for challenges. `firewall`: who may connect to the instances of services with
+    `callers`.
+    """
+
+    name: str = ""
+    address: str = ""
+    data_dir: str = "./kv-agent"
+    listen: str = _LISTEN
+    allowed_hosts: tuple[str, ...] = ()
+    listen_dns: str = ""
+    listen_consul: str = ""
+    dns_domain: str = "consul"
+    datacenter: str = "dc1"
+    user: str = ""
+    services: tuple[str, ...] = ()
+    labels: dict[str, str] = {}
+    controller: bool | None = None
+    listen_proxy: str = ""
+    listen_proxy_tls: str = ""
+    proxy_certificate: str | tuple[str, ...] = ()
+    proxy_client_ca: str = ""
+    proxy_trusted: tuple[str, ...] = ()
+    proxy_acme: str = ""
+    proxy_access_log: bool = True
+    firewall: tuple[str, ...] = ()
+    events: bool = False
+    webhook_networks: tuple[str, ...] = ()
+    schedules: tuple[str, ...] = ()
+
+
+class _File(msgspec.Struct, forbid_unknown_fields=True):
+    agent: Settings = Settings()
+    service: dict[str, OwnService] = {}
+
+
+def load(path: str | None, flags: dict[str, Any]) -> tuple[Settings, dict[str, OwnService]]:
+    """The file, if there is one, with `flags` over it: those that are None were not given. Raises WrongSettings."""
+    file = _File()
+    if path is not None:
+        try:
+            file = msgspec.convert(tomllib.loads(text_of(Path(path).read_bytes())), _File)
+        except OSError as failed:
+            raise WrongSettings(f"{path}: {failed.strerror or failed}") from None
+        except (NotText, tomllib.TOMLDecodeError, msgspec.ValidationError) as wrong:
+            raise WrongSettings(f"{path}: {wrong}") from None
+    given = {name: value for name, value in flags.items() if value is not None}
+    return msgspec.structs.replace(file.agent, **given), file.service
+
+
+def started(services: dict[str, OwnService]) -> dict[str, Assignment]:
+    """The instances that this host is to start, by their ids. Raises WrongSettings."""
+    found = {}
+    for name, own in services.items():
+        if not own.command and not own.port:
+            raise WrongSettings(f"[service.{name}] needs a 'command' to start, or the 'port' of what runs already")
+        if not own.command:
+            continue
+        try:
+            checked_program(own)
+            checked_service(name)
+            if not 1 <= own.replicas <= limits.FLEET_REPLICAS_MAX:
+                raise BadRequest(f"replicas is 1 to {limits.FLEET_REPLICAS_MAX}")
+        except BadRequest as wrong:
+            raise WrongSettings(f"[service.{name}]: {wrong}") from None
+        program = Program(**{field: getattr(own, field) for field in Program.__struct_fields__})
+        check = own.check if own.check.kind != "none" else Check(tcp=True) if own.port or own.route else None
+        metadata = own.metadata | ({"route": own.route} if own.route else {})
+        for number in range(own.replicas):
+            port = own.port and own.port + number
+            found[f"{name}-{number + 1}"] = Assignment(
+                name, program, port, check, own.tags, own.weight, metadata, version=own.host, host=own.host
+            )
+    return found
+
+
+def of_commands(path: str | None, commands: Iterable[str]) -> dict[str, OwnService]:
+    """Services out of a Procfile, with the variables of the `.env` beside it, and out of `commands`, NAME=COMMAND each.
+    Raises WrongSettings.
+    """
+    found: dict[str, OwnService] = {}
+    try:
+        directory = os.path.dirname(os.path.abspath(path)) if path is not None else ""
+        env = env_files.read(Path(directory, ".env")) if directory and Path(directory, ".env").is_file() else {}
+        port = env.pop("PORT", "")  # as in honcho, that of the first line; each further one has 100 more
+        for name, command in (procfile(path) if path is not None else {}).items():
+            own = {"PORT": str(int(port) + 100 * len(found.keys() - {"release"}))} if port.isdecimal() else {}
+            listens = int(own["PORT"]) if own and name == "web" else 0
+            found[name] = OwnService(command=command, directory=directory, env=env | own, port=listens)
+    except OSError as failed:
+        raise WrongSettings(f"{failed.filename or path}: {failed.strerror or failed}") from None
+    except BadRequest as wrong:
+        raise WrongSettings(str(wrong)) from None
+    for each in commands:
+        name, _, command = each.partition("=")
+        if not command.strip():
+            raise WrongSettings(f"{each!r} is not NAME=COMMAND")
+        found[name] = OwnService(command=command)
+    return found
+
+
+def address_towards(endpoint: str) -> str:
+    """The address by which this host goes to a node of the store, where the others are as well. Nothing is sent."""
+    parts = urlsplit(endpoint)
+    try:
+        family, _, _, _, there = socket.getaddrinfo(parts.hostname, parts.port or 80, type=socket.SOCK_DGRAM)[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect(there)
+            return str(probe.getsockname()[0])
+    except OSError:
+        return "127.0.0.1"
+
+
+def listener(setting: str, text: str) -> Address | None:
+    """The address of a listener, None for none. Raises WrongSettings."""
+    if not text:
+        return None
+    try:
+        return parse_address(text, port_min=0)
+    except ValueError as wrong:
+        raise WrongSettings(f"{setting}: {wrong}") from None
+
+
+def frontend_of(settings: Settings) -> Frontend | None:
+    """How HAProxy takes requests; None if this host runs none. Raises WrongSettings."""
+    plain, secure, acme = (
+        listener(name, getattr(settings, name)) for name in ("listen_proxy", "listen_proxy_tls", "proxy_acme")
+    )
+    if (secure is None) != (not settings.proxy_certificate):
+        raise WrongSettings("'listen_proxy_tls' and 'proxy_certificate' need each other")
+    if settings.proxy_client_ca and secure is None:
+        raise WrongSettings("'proxy_client_ca' needs 'listen_proxy_tls'")
+    try:
+        trusted = tuple(str(ipaddress.ip_network(each)) for each in settings.proxy_trusted)
+    except ValueError as wrong:
+        raise WrongSettings(f"proxy_trusted: {wrong}") from None
+    if plain is None and secure is None:
+        return None
+    return Frontend(plain, secure, trusted, acme, settings.proxy_access_log)
+
+
+def instance_of(name: str, service: OwnService, settings: Settings) -> ServiceInstance:
+    """The instance that a table [service.NAME] means."""
+    return ServiceInstance(
+        f"{name}-{service.port}",
+        name,
+        service.host or settings.address,
+        service.port,
+        0,
+        service.tags,
+        service.weight,
+        service.metadata,
+        service.check,
+        configured=True,
+    )

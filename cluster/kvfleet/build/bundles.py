@@ -1,0 +1,135 @@
+"""Bundles: the files of a project and the wheels built from it, as a zip archive that reaches hosts through the store.
+
+    fleet/bundle/NAME/index/DIGEST    empty; written first, so that an interrupted upload is found and deleted too
+    fleet/bundle/NAME/DIGEST/N        the archive, in parts
+
+A release names its bundle by the SHA-256 of the archive, which hosts verify.
+"""
+
+import hashlib
+import io
+import os
+import stat
+import zipfile
+from collections.abc import Container, Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from kvfleet.build.installers import CannotInstall
+from kvfleet.process.program import User
+from kvstore import limits
+from kvstore.client import AsyncClient, txn
+from kvstore.errors import PreconditionFailed
+
+BUNDLES: Final = "fleet/bundle/"
+FILES: Final = "app"
+WHEELS: Final = "wheels"
+
+_PART_BYTES: Final = 512 << 10
+
+
+class Bundle(msgspec.Struct, frozen=True):
+    """An archive of `size` bytes. `label`: what people call it, such as "shop@3f2a1c9"."""
+
+    digest: str
+    size: int
+    label: str
+
+    @classmethod
+    def of(cls, archive: bytes, label: str) -> "Bundle":
+        """The description of `archive`."""
+        return cls(hashlib.sha256(archive).hexdigest(), len(archive), label)
+
+
+def pack(files: Mapping[str, Path]) -> bytes:
+    """An archive of `files`, by their names in it; the same for the same contents. Raises CannotInstall, OSError."""
+    sizes = {name: path.stat().st_size for name, path in files.items()}
+    buffer = io.BytesIO()
+    if fits := sum(sizes.values()) <= limits.FLEET_BUNDLE_UNPACKED_BYTES_MAX:
+        with zipfile.ZipFile(buffer, "w") as archive:
+            for name, path in sorted(files.items()):
+                entry = zipfile.ZipInfo(name)
+                entry.external_attr = (stat.S_IFREG | (0o755 if path.stat().st_mode & stat.S_IXUSR else 0o644)) << 16
+                archive.writestr(entry, path.read_bytes(), zipfile.ZIP_DEFLATED)
+    if not fits or buffer.tell() > limits.FLEET_BUNDLE_BYTES_MAX:
+        largest = sorted(sizes, key=sizes.__getitem__, reverse=True)[:3]
+        named = ", ".join(f"{name.partition('/')[2]!r} ({sizes[name] >> 10:,} KiB)" for name in largest)
+        raise CannotInstall(
+            f"the project is larger than {limits.FLEET_BUNDLE_BYTES_MAX >> 20} MiB compressed, or "
+            f"{limits.FLEET_BUNDLE_UNPACKED_BYTES_MAX >> 20} MiB in all; its largest files are {named}. "
+            "What git ignores is left out"
+        )
+    return buffer.getvalue()
+
+
+def unpack(data: bytes, directory: Path, user: User | None) -> None:
+    """Extracts an archive into a new directory. FILES and WHEELS in it then belong to `user`, and only this user reads
+    them. Raises CannotInstall, OSError.
+    """
+    directory.mkdir(mode=0o700)
+    try:
+        with zipfile.ZipFile(io.BytesIO(data)) as archive:
+            if sum(each.file_size for each in archive.infolist()) > limits.FLEET_BUNDLE_UNPACKED_BYTES_MAX:
+                raise CannotInstall("the bundle is too large")
+            for entry in archive.infolist():
+                top, _, rest = entry.filename.partition("/")
+                if top not in (FILES, WHEELS) or {"", ".", ".."} & {*rest.split("/")}:
+                    raise CannotInstall(f"the bundle has a file outside its folders: {entry.filename!r}")
+                # zipfile creates only regular files, so no link can lead a later entry elsewhere.
+                os.chmod(archive.extract(entry, directory), 0o755 if entry.external_attr >> 16 & 0o100 else 0o644)
+    except zipfile.BadZipFile as wrong:
+        raise CannotInstall(f"the bundle is damaged: {wrong}") from None
+    for top in (FILES, WHEELS):
+        (directory / top).mkdir(exist_ok=True)
+        (directory / top).chmod(0o700)
+    if user is not None:
+        for path in directory.rglob("*"):
+            os.chown(path, user.uid, user.gid)
+    directory.chmod(0o711)  # last: until now the user could not reach, and replace, any of it
+
+
+def is_stored(name: str, bundle: Bundle) -> txn.Comparison:
+    """For a transaction: the bundle has not been deleted."""
+    return txn.exists(_index(name, bundle.digest))
+
+
+async def upload(client: AsyncClient, name: str, bundle: Bundle, archive: bytes) -> None:
+    """Stores a bundle of the service `name`, unless it is stored already. Raises PreconditionFailed."""
+    offsets = range(0, bundle.size, _PART_BYTES)
+    if (await client.txn([txn.exists(_part(name, bundle, offsets[-1]))])).succeeded:
+        return
+    await client.put(_index(name, bundle.digest), b"")
+    for offset in offsets:
+        part = txn.Put(_part(name, bundle, offset), archive[offset : offset + _PART_BYTES])
+        if not (await client.txn([is_stored(name, bundle)], [part])).succeeded:
+            raise PreconditionFailed(f"somebody else deploys {name!r} at the same time; try again")
+
+
+async def download(client: AsyncClient, name: str, bundle: Bundle) -> bytes:
+    """The archive. Raises CannotInstall."""
+    parts = []
+    for offset in range(0, min(bundle.size, limits.FLEET_BUNDLE_BYTES_MAX), _PART_BYTES):
+        record = await client.get(_part(name, bundle, offset))
+        parts.append(b"" if record is None else record.value)
+    if Bundle.of(archive := b"".join(parts), bundle.label) != bundle:
+        raise CannotInstall(f"the bundle {bundle.label!r} is missing from the store, or damaged: deploy it again")
+    return archive
+
+
+async def deletions(client: AsyncClient, name: str, kept: Container[str]) -> list[txn.Step]:
+    """The steps that delete the bundles of a service, or the first few, except those with the `kept` digests."""
+    stored = [key.decode().rpartition("/")[2] async for key, _ in client.scan(prefix=_index(name, ""))]
+    steps: list[txn.Step] = []
+    for digest in [each for each in stored if each not in kept][: limits.FLEET_BUNDLES_KEPT]:
+        steps += [txn.Delete(_index(name, digest)), txn.DeleteRange(prefix=f"{BUNDLES}{name}/{digest}/")]
+    return steps
+
+
+def _index(name: str, digest: str) -> str:
+    return f"{BUNDLES}{name}/index/{digest}"
+
+
+def _part(name: str, bundle: Bundle, offset: int) -> str:
+    return f"{BUNDLES}{name}/{bundle.digest}/{offset // _PART_BYTES}"

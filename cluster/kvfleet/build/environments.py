@@ -1,0 +1,190 @@
+"""Packages for a release: versions locked with their hashes once, and an environment with just these on each host.
+
+`uv` does both if it is installed, else pip. They find packages by their own configuration.
+"""
+
+import asyncio
+import hashlib
+import json
+import os
+import shutil
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from urllib.parse import unquote, urlsplit
+
+from kvfleet.build import installers
+from kvfleet.build.installers import PYTHON, CannotInstall, without_credentials
+from kvfleet.process.program import User
+from kvstore import limits
+
+__all__ = ["BUNDLED", "PYTHON", "CannotInstall", "Environment", "Environments", "lock", "resolve"]
+
+BUNDLED: Final = "bundle:"
+"""In requirements, in place of the URL of the folder with the wheels of a release's bundle."""
+
+_CACHE: Final = "cache-"
+_PYTHONS: Final = "python-"
+_READY: Final = "ready"
+
+
+async def lock(package: str, user: User | None = None, python: str = PYTHON) -> str:
+    """The exact versions that `package` means today, each with its hashes, as requirements for pip. Resolving may run
+    code of packages: that is done as `user`. Raises CannotInstall.
+    """
+    if package.strip().startswith("-") or len(package.splitlines()) != 1:  # options of the installer
+        raise CannotInstall(f"{package!r} is not a package")
+    if "git+" in package:
+        raise CannotInstall("a git URL has no hash that hosts could verify: deploy it with 'kv deploy --from URL'")
+    if without_credentials(package) != package:
+        raise CannotInstall("the URL of the package has credentials, which every reader of the store would see")
+    return await resolve([package], python, user)
+
+
+async def resolve(lines: Sequence[str], python: str, user: User | None = None) -> str:
+    """As `lock`, for the lines of a requirements file."""
+    text = "".join(f"{line}\n" for line in lines)
+    if uv := installers.uv():
+        command = [uv, "pip", "compile", "-", "--generate-hashes", "--no-header", "--no-annotate", "--quiet"]
+        command += ["--no-emit-index-url", "--python-version", python]
+        command += [] if sys.platform == "linux" else ["--python-platform", "linux"]
+        return await installers.run(command, stdin=text, user=user)
+    if (interpreter := installers.pythons().get(python)) is None:
+        raise CannotInstall(f"packages for Python {python} cannot be resolved here: install it, or uv")
+    options = ["--dry-run", "--ignore-installed", "--quiet", "--report", "-", "-r", "/dev/stdin"]
+    report = await installers.run([*installers.pip(interpreter), "install", *options], stdin=text, user=user)
+    return "".join(f"{_locked(each)}\n" for each in json.loads(report or "{}").get("install", ()))
+
+
+def _locked(item: Mapping[str, Any]) -> str:
+    name, download = item["metadata"]["name"], item["download_info"]
+    digest = download.get("archive_info", {}).get("hashes", {}).get("sha256")
+    if digest is None and (path := _local(download["url"])) is not None:  # pip reports none for a folder of wheels
+        digest = hashlib.sha256(path.read_bytes()).hexdigest()
+    if digest is None:
+        origin = without_credentials(download["url"])
+        raise CannotInstall(f"{name} comes from {origin}, which has no hash; build a wheel of it")
+    what = f"{name} @ {download['url']}" if item["is_direct"] else f"{name}=={item['metadata']['version']}"
+    return f"{what} --hash=sha256:{digest}"
+
+
+def _local(url: str) -> Path | None:
+    """The file that a URL means; None for a directory and for another machine."""
+    parts = urlsplit(url)
+    path = Path(unquote(parts.path))
+    return path if parts.scheme == "file" and path.is_file() else None
+
+
+class Environment(NamedTuple):
+    """What identifies a virtual environment: its locked packages, its owner (None: the agent), its Python."""
+
+    requirements: str
+    user: User | None
+    python: str = PYTHON
+
+
+class Environments:
+    """The environments of one host, below one directory."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory.absolute()
+        self._turn = asyncio.Lock()
+
+    def home(self, environment: Environment) -> Path:
+        """Where the environment is, or will be."""
+        requirements, user, python = environment
+        # Not `sys.version`: what runs must not end because the system's Python got a patch release.
+        identity = f"{python}\n{None if user is None else user.uid}\n{requirements}"
+        return self._directory / hashlib.sha256(identity.encode()).hexdigest()[:16]
+
+    def is_complete(self, environment: Environment) -> bool:
+        """Whether `make` has finished it."""
+        return (self.home(environment) / _READY).exists()
+
+    async def make(
+        self, environment: Environment, wheels: Path | None = None, indexes: Mapping[str, str] | None = None
+    ) -> Path:
+        """The directory of its commands, once it is complete; an incomplete one is begun anew. `wheels`: those of the
+        release's bundle. `indexes`: variables for the installer. Raises CannotInstall.
+        """
+        async with self._turn:  # one after the other: they would only wait for the same disk and network
+            home = self.home(environment)
+            if (home / _READY).exists():
+                os.utime(home / _READY)
+                return home / "bin"
+            self._directory.mkdir(parents=True, exist_ok=True)
+            if self._free() < limits.FLEET_DISK_FREE_BYTES_MIN:  # downloads can be repeated
+                for cache in self._directory.glob(f"{_CACHE}*"):
+                    await asyncio.to_thread(shutil.rmtree, cache, ignore_errors=True)
+            if (free := self._free()) < limits.FLEET_DISK_FREE_BYTES_MIN:
+                raise CannotInstall(f"no room: {free >> 20} MiB are free at {self._directory}")
+            await asyncio.to_thread(shutil.rmtree, home, ignore_errors=True)
+            try:
+                await self._install(home, environment, wheels, indexes or {})
+                # The service's user can write in this directory, so no link is followed.
+                os.close(os.open(home / _READY, os.O_CREAT | os.O_EXCL, 0o644))
+            except BaseException:
+                await asyncio.to_thread(shutil.rmtree, home, ignore_errors=True)
+                raise
+            return home / "bin"
+
+    def _free(self) -> int:
+        return shutil.disk_usage(self._directory).free
+
+    async def _install(
+        self, home: Path, environment: Environment, wheels: Path | None, indexes: Mapping[str, str]
+    ) -> None:
+        """As the service's user: building a package runs its code, which root must not do."""
+        requirements, user, _ = environment
+        cache = self._owned(home.with_name(f"{_CACHE}{os.geteuid() if user is None else user.uid}"), user)
+        env = {"HOME": str(cache), "UV_CACHE_DIR": str(cache), "PIP_CACHE_DIR": str(cache)}
+        await self._create(self._owned(home, user), environment, env)
+        if not requirements.strip():
+            return
+        if wheels is not None:
+            requirements = requirements.replace(f" @ {BUNDLED}", f" @ {wheels.as_uri()}/")
+        python = str(home / "bin" / "python")
+        options = ["--require-hashes", "--no-deps", "--no-compile", "--quiet", "-r", "/dev/stdin"]
+        if uv := installers.uv():
+            command = [uv, "pip", "install", "--python", python, *options]
+        else:
+            command = [*installers.pip(python), "install", "--no-input", *options]
+        await installers.run(command, "/", stdin=requirements, user=user, env=env | dict(indexes))
+
+    async def _create(self, home: Path, environment: Environment, env: dict[str, str]) -> None:
+        """An empty environment. uv finds another Python than the agent's, or downloads it."""
+        _, user, python = environment
+        installed, uv = installers.pythons(), installers.uv()
+        if python != PYTHON and uv:
+            downloads = home.with_name(f"{_PYTHONS}{os.geteuid() if user is None else user.uid}")
+            env = {"UV_PYTHON_INSTALL_DIR": str(self._owned(downloads, user))} | env
+            command = [uv, "venv", "--quiet", "--no-project", "--allow-existing", "--python", python, str(home)]
+        else:
+            command = [installed.get(python, f"python{python}"), "-I", "-m", "venv", "--without-pip", str(home)]
+        try:
+            await installers.run(command, "/", user=user, env=env)
+        except (CannotInstall, FileNotFoundError) as failed:
+            if python == PYTHON:
+                raise
+            others = ", ".join(each for each in installed if each != python)
+            raise CannotInstall(f"Python {python} is not available, only {others}: {failed}") from None
+
+    @staticmethod
+    def _owned(directory: Path, user: User | None) -> Path:
+        directory.mkdir(exist_ok=True)
+        if user is not None:
+            os.chown(directory, user.uid, user.gid)
+        return directory
+
+    async def forget_old(self, used: Sequence[Path]) -> None:
+        """Removes incomplete environments, and all but the newest few whose commands are not `used`."""
+        async with self._turn:
+            await asyncio.to_thread(self._forget_old, used)
+
+    def _forget_old(self, used: Sequence[Path]) -> None:
+        ready = sorted(self._directory.glob(f"*/{_READY}"), key=lambda path: path.lstat().st_mtime, reverse=True)
+        unused = [path.parent for path in ready if path.parent / "bin" not in used]
+        begun = {each for each in self._directory.iterdir() if not each.name.startswith((_CACHE, _PYTHONS))}
+        for home in (*unused[limits.FLEET_ENVIRONMENTS_KEPT :], *(begun - {path.parent for path in ready})):
+            shutil.rmtree(home, ignore_errors=True)

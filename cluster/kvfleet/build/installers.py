@@ -1,0 +1,118 @@
+"""Runs uv, pip and git: without the agent's own secrets, within a time limit, with no credentials in errors."""
+
+import asyncio
+import os
+import re
+import shutil
+import signal
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from kvfleet.process.program import User
+from kvstore import limits
+from kvstore.errors import LocalError
+
+PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
+_CREDENTIALS: Final = re.compile(r"(?<=://)[^/\s]+@")
+_INDEX_VARIABLE: Final = re.compile(r"UV_(DEFAULT_|EXTRA_)?INDEX(_\w+)?|PIP_(EXTRA_)?INDEX_URL")
+_PYTHON_COMMAND: Final = re.compile(r"python(3\.\d+)")
+
+
+class CannotInstall(LocalError):
+    """Packages that cannot be found, built or installed together; with the installer's last lines."""
+
+    exit_code = 4
+
+
+def uv() -> str | None:
+    """The path of uv, if it is installed."""
+    beside = Path(sys.executable).with_name("uv")
+    return str(beside) if beside.exists() else shutil.which("uv")
+
+
+def pip(python: str = sys.executable) -> list[str]:
+    """The command of this installation's pip, for the interpreter `python`."""
+    return [sys.executable, "-I", "-m", "pip", *(() if python == sys.executable else ("--python", python))]
+
+
+def pythons() -> dict[str, str]:
+    """The interpreter of each version that is on the PATH, such as "3.12", and this one."""
+    paths = [path for folder in reversed(os.get_exec_path()) for path in Path(folder).glob("python3.*")]
+    named = {match[1]: str(path) for path in paths if (match := _PYTHON_COMMAND.fullmatch(path.name))}
+    return dict(sorted((named | {PYTHON: sys.executable}).items(), key=lambda each: int(each[0][2:])))
+
+
+def without_credentials(text: str) -> str:
+    """The text with the user and password of each URL replaced."""
+    return _CREDENTIALS.sub("***@", text)
+
+
+def index_variables(settings: Mapping[str, str]) -> dict[str, str]:
+    """Those of a service's settings that name package indexes, with pip's also under the names that uv reads."""
+    chosen = {name: value for name, value in settings.items() if _INDEX_VARIABLE.fullmatch(name)}
+    aliases = {"PIP_INDEX_URL": "UV_DEFAULT_INDEX", "PIP_EXTRA_INDEX_URL": "UV_EXTRA_INDEX_URL"}
+    return {alias: chosen[name] for name, alias in aliases.items() if name in chosen} | chosen
+
+
+async def run(
+    command: Sequence[str],
+    directory: str | Path | None = None,
+    *,
+    stdin: str = "",
+    user: User | None = None,
+    env: Mapping[str, str] | None = None,
+    inherit: bool = True,
+) -> str:
+    """The standard output of a command. `inherit`: it gets this process's variables beside `env`. Raises CannotInstall
+    with the end of its standard error.
+    """
+    # The installer's own settings are variables; ours may be secret, and what it builds would see them.
+    inherited = {name: value for name, value in os.environ.items() if inherit and not name.startswith("KV_")}
+    # uv trusts the system's certificates, as pip does. Before uv 0.11 the variable was UV_NATIVE_TLS.
+    variables = {"UV_SYSTEM_CERTS": "1", "UV_NATIVE_TLS": "1"} | index_variables(inherited) | inherited
+    # Not a pipe: pip and uv open /dev/stdin by its name, which only the owner of a pipe may.
+    with tempfile.TemporaryFile() as source:
+        os.fchmod(source.fileno(), 0o644)
+        source.write(stdin.encode())
+        source.seek(0)
+        process = await asyncio.create_subprocess_exec(
+            *command,
+            stdin=source,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+            cwd=directory,
+            env=variables | dict(env or {}),
+            start_new_session=True,
+            user=None if user is None else user.uid,
+            group=None if user is None else user.gid,
+            extra_groups=None if user is None else user.groups,
+        )
+    try:
+        async with asyncio.timeout(limits.FLEET_INSTALL_S_MAX):
+            output, errors = await process.communicate()
+    except TimeoutError:
+        raise CannotInstall(f"{Path(command[0]).name} took longer than {limits.FLEET_INSTALL_S_MAX:g} s") from None
+    finally:
+        if process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            await process.wait()
+    if process.returncode:
+        raise CannotInstall(_summary((errors or output).decode(errors="replace"), command[0], process.returncode))
+    return output.decode(errors="replace")
+
+
+def _summary(text: str, program: str, code: int) -> str:
+    """The most telling line, then the last ones."""
+    lines = [line for line in without_credentials(text).splitlines() if line.strip()]
+    lines = [line for line in lines if not line.lower().startswith(("warning", "[notice]"))]
+    errors = [at for at, line in enumerate(lines) if line.lower().startswith(("error", "fatal"))]
+    first = f"{program} ended with status {code}" if not lines else lines[-1]
+    if errors:  # uv explains an error in the indented lines below it
+        causes = [line.strip() for line in lines[errors[-1] + 1 :] if line.startswith(" ")]
+        first = " ".join([lines[errors[-1]], *causes])
+    return "\n".join([first, *(lines[-limits.FLEET_LOG_LINES_TOLD :] if len(lines) > 1 else ())])

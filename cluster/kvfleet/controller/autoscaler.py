@@ -1,0 +1,93 @@
+"""Scaling in the controller: applies the rule of `kvfleet.deploy.scaling` to the rows of the store."""
+
+from collections.abc import Mapping
+
+import msgspec
+
+from kvfleet.controller.rollout import Host
+from kvfleet.deploy.releases import DeploymentStatus, Rollout, Service, ServiceSpec, in_force, scaling_policy
+from kvfleet.deploy.scaling import RESPONSE, DemandHistory, Figure, Observation, Scaled, decide, figures_of
+from kvfleet.deploy.traffic import Traffic
+from kvfleet.registry.events import DEPLOYMENTS
+from kvstore.client import txn
+
+
+class Autoscaler:
+    """For one term of a controller."""
+
+    def __init__(self) -> None:
+        self.figures: dict[str, Mapping[str, Figure]] = {}
+        """The load of each service that is scaled."""
+        self._histories: dict[str, DemandHistory] = {}
+
+    def step(
+        self,
+        name: str,
+        service: Service,
+        rollout: Rollout,
+        spec: ServiceSpec,
+        hosts: Mapping[str, Host],
+        now_ms: int,
+        *,
+        frozen: bool,
+    ) -> Rollout:
+        """The rollout with the number of instances as it should be now. `spec`: of the release that serves. `frozen`:
+        so many hosts are silent that the number stays.
+        """
+        if (policy := scaling_policy(service, rollout, spec)) is None:
+            self.forget(name)
+            return msgspec.structs.replace(rollout, scaled=None)
+        replicas = in_force(service, rollout)[1]
+        scaled = rollout.scaled or Scaled(replicas)
+        if scaled.replicas != replicas:
+            scaled = Scaled(replicas, now_ms, f"the range is {policy.min_replicas}-{policy.max_replicas}")
+        loads = [host.status.load[name] for host in hosts.values() if host.alive and name in host.status.load]
+        figures = self.figures[name] = figures_of(policy, spec.memory_mib, loads)
+        if rollout.good and not frozen:
+            silent_proxy = any(host.status.proxy is not None and not host.alive for host in hosts.values())
+            blind = policy.response_time_threshold_ms and (RESPONSE not in figures or silent_proxy)
+            seen = Observation(
+                figures,
+                measured=sum(each.instances for each in loads),
+                serving=_serving(name, rollout, hosts),
+                requests_per_s=sum(each.requests_per_s for each in loads),
+                may_shrink=_is_settled(service, rollout) and not blind,
+            )
+            scaled = decide(policy, scaled, seen, self._histories.setdefault(name, DemandHistory()), now_ms)
+        return msgspec.structs.replace(rollout, scaled=scaled)
+
+    def forget(self, name: str) -> None:
+        """The service is removed, or no longer scaled."""
+        self.figures.pop(name, None)
+        self._histories.pop(name, None)
+
+
+def _serving(name: str, rollout: Rollout, hosts: Mapping[str, Host]) -> int:
+    """The instances that were ready at their host's last report. One that never starts takes no load."""
+    traffic = rollout.traffic or Traffic(0)
+    return sum(
+        task.service_name == name and task.ready and task_id in host.run.tasks and not traffic.is_idle(task.release)
+        for host in hosts.values()
+        if not host.lost
+        for task_id, task in host.status.tasks.items()
+    )
+
+
+def _is_settled(service: Service, rollout: Rollout) -> bool:
+    latest = rollout.latest
+    return latest.release == service.release and latest.status in (DeploymentStatus.SUCCESS, DeploymentStatus.FAILED)
+
+
+def scaling_events(name: str, service: Service, before: Rollout, after: Rollout) -> list[txn.Append]:
+    """The event for a change of the number, or for the change that a dry run would make."""
+    if (now := after.scaled) is None:
+        return []
+    last = before.scaled or Scaled(in_force(service, before)[1])
+    if now.replicas != last.replicas:
+        kind, target = "scaled", now.replicas
+    elif now.would and now.would != last.would:
+        kind, target = "would_scale", now.would
+    else:
+        return []
+    fields = {"type": f"deployment.{kind}", "subject": name, "from": str(last.replicas), "to": str(target)}
+    return [txn.Append(DEPLOYMENTS, fields | {"reason": now.reason})]

@@ -1,0 +1,652 @@
+"""The rollout of a service from one release to the next, one step at a time.
+
+Pure: `step` receives the rows of the store and returns them as they should be. Its caller can be replaced between any
+two steps, because all state is in the rows.
+
+1. Every host that will run a release prepares it first. A host that cannot is skipped, and the others carry its share.
+   If none can, the deployment fails before anything has changed.
+2. An old instance ends only when the wanted number is ready without it (`max_unavailable` fewer). Ready means that its
+   agent, and for a service with a route every HAProxy, finds it healthy. So an instance that never gets ready costs
+   none that is. Nor does an instance on a silent host count: it may still respond, but that is unknown. The exception
+   is an old instance that holds the only port that its successor can use; these are replaced one at a time.
+3. A failed instance, repeated crashes or the deadline fail the deployment: the last complete release is completed
+   again, by the same rules. That is reported within another deadline, and continues afterwards if it has to. Repeated
+   crashes count until `FLEET_PROBATION_S` after the deployment was complete.
+4. The instances of a lost host are replaced elsewhere, and end when it returns. Where only one instance may run, its
+   host has ended it by then (`kvfleet.process.shim`, rule 5).
+5. An instance that crashes repeatedly while others of its release are stable is replaced on another host, by rule 2.
+   Until the next deployment no host is tried twice, so a release that fails everywhere finally stays where it is.
+6. While hosts run a release that is newer than any in the store, which was restored from a backup, nothing changes
+   until the next deployment.
+7. A canary or blue-green release is first on trial beside the old one (`kvfleet.controller.trials`).
+8. The release command runs on one host, after preparation and before any instance starts; never beside that of an
+   earlier release. If its host is lost the deployment fails, because the command may have run.
+9. The instances of a draining host are replaced on others, by rule 2. When it returns to service, instances move to it
+   from hosts that have at least two more (`kvfleet.deploy.drains`).
+
+The services of an application also wait for each other (`kvfleet.deploy.applications`).
+"""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from kvfleet.controller import trials
+from kvfleet.deploy import applications
+from kvfleet.deploy.releases import (
+    Assigned,
+    Deployment,
+    DeploymentStatus,
+    HostRun,
+    HostStatus,
+    JobStatus,
+    Release,
+    Rollout,
+    Service,
+    Stage,
+    TaskStatus,
+    in_force,
+    nobody_runs,
+    release_key,
+    wanted,
+)
+from kvfleet.deploy.reports import proxy_objection
+from kvstore import limits
+
+_UNREPORTED: Final = TaskStatus("", 0)
+_ACTIVE: Final = (DeploymentStatus.PENDING, DeploymentStatus.IN_PROGRESS)
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    """A host as the controller sees it. `alive`: its agent is; `lost`: it has been silent for so long that others take
+    over. `heard`: it has received its current `run`. `draining`, `returning`: see rule 9.
+    """
+
+    run: HostRun
+    status: HostStatus
+    alive: bool = True
+    lost: bool = False
+    heard: bool = True
+    draining: bool = False
+    returning: bool = False
+
+    @property
+    def removed(self) -> bool:
+        """Whether no status allows it any service: it was removed from the fleet, or runs only HAProxy."""
+        return not self.status.services
+
+
+class Task(NamedTuple):
+    """An instance that is assigned to a host. `ready`: it is, and its host is alive."""
+
+    task_id: str
+    host: str
+    release: int
+    status: TaskStatus
+    ready: bool
+
+    @property
+    def silent(self) -> bool:
+        """Whether it was ready in the last report of a host that is silent now."""
+        return self.status.ready and not self.ready
+
+    @property
+    def stable(self) -> bool:
+        """Whether it is ready and has not crashed lately."""
+        return self.ready and not self.status.failed and not self.status.crashes
+
+
+class Goal(NamedTuple):
+    """A number of instances of one release; release 0 is none at all. `held`: the number that serves meanwhile."""
+
+    release: int
+    replicas: int
+    held: int
+
+
+class Failure(NamedTuple):
+    """Why a deployment has failed, with the last lines of output that explain it."""
+
+    reason: str
+    log: tuple[str, ...] = ()
+
+
+@dataclass(slots=True)
+class _Plan:
+    """The changes of one step to the rows of hosts. `skipped`: hosts that could not prepare the newest release."""
+
+    name: str
+    hosts: Mapping[str, Host]
+    runs: dict[str, HostRun] = field(default_factory=dict)
+    given_up: Mapping[str, str] = field(default_factory=dict)
+    skipped: Mapping[str, str] = field(default_factory=dict)
+    peers: applications.Peers = field(default_factory=dict)
+
+    def run(self, host: str) -> HostRun:
+        return self.runs.get(host, self.hosts[host].run)
+
+    def eligible(self, release: Release) -> list[str]:
+        """The hosts that are alive and may run `release`."""
+        return [
+            name
+            for name, host in self.hosts.items()
+            if host.alive and not host.status.refuses(name, self.name, release)
+        ]
+
+    def start(self, host: str, release: int) -> None:
+        taken = {
+            task_id
+            for name, each in self.hosts.items()
+            for task_id in (*self.run(name).tasks, *each.status.tasks, *each.status.taken)
+        } | self.given_up.keys()
+        number = next(n for n in range(1, len(taken) + 2) if f"{self.name}-{release}-{n}" not in taken)
+        tasks = self.run(host).tasks | {f"{self.name}-{release}-{number}": Assigned(self.name, release)}
+        self.runs[host] = msgspec.structs.replace(self.run(host), tasks=tasks)
+
+    def end(self, task: Task) -> None:
+        tasks = {task_id: each for task_id, each in self.run(task.host).tasks.items() if task_id != task.task_id}
+        self.runs[task.host] = msgspec.structs.replace(self.run(task.host), tasks=tasks)
+
+    def end_lost(self, *, removed: bool = False) -> None:
+        """A host that returns must not continue what others have taken over. `removed`: only on removed hosts."""
+        for host_name, host in self.hosts.items():
+            if host.lost and (host.removed or not removed):
+                self.clear(host_name)
+
+    def clear(self, host: str) -> None:
+        """Ends every instance of the service on a host."""
+        tasks = self.run(host).tasks
+        kept = {task_id: each for task_id, each in tasks.items() if each.service_name != self.name}
+        if kept != tasks:
+            self.runs[host] = msgspec.structs.replace(self.run(host), tasks=kept)
+
+    def prepare(self, chosen: Iterable[str], key: str) -> None:
+        """Has only the `chosen` hosts prepare a release of the service, and only `key`."""
+        chosen = set(chosen)
+        for host in self.hosts:
+            run = self.run(host)
+            others = tuple(each for each in run.prepare if each.rpartition("/")[0] != self.name)
+            prepare = (*others, key) if host in chosen else others
+            if {*prepare} != {*run.prepare}:
+                self.runs[host] = msgspec.structs.replace(run, prepare=prepare)
+
+    def assign_job(self, chosen: str, key: str) -> None:
+        """Has only the `chosen` host, or none for "", run a release command of the service, and only that of `key`."""
+        for host in self.hosts:
+            run = self.run(host)
+            others = tuple(each for each in run.jobs if each.rpartition("/")[0] != self.name)
+            if {*(jobs := (*others, key) if host == chosen else others)} != {*run.jobs}:
+                self.runs[host] = msgspec.structs.replace(run, jobs=jobs)
+
+
+def releases_needed(service: Service, rollout: Rollout, now_ms: int) -> set[int]:
+    """The releases that `step` may pass to `release_of`."""
+    previous = rollout.previous if _on_probation(service, rollout, now_ms) else 0
+    return {service.release, rollout.good, previous} - {0}
+
+
+def step(
+    name: str,
+    service: Service,
+    rollout: Rollout,
+    release_of: Callable[[int], Release],
+    hosts: Mapping[str, Host],
+    now_ms: int,
+    peers: applications.Peers | None = None,
+) -> tuple[Rollout, dict[str, HostRun]]:
+    """The rollout as it should be now, and the rows of those hosts that change."""
+    plan, release = _Plan(name, hosts, peers=peers or {}), release_of(service.release)
+    routed = {number for number in releases_needed(service, rollout, now_ms) if release_of(number).spec.route}
+    tasks = _tasks(name, hosts, routed)
+    if not rollout.deployments or rollout.deployments[-1].release != service.release:
+        rollout = _begin(rollout, service.release, release, now_ms)
+        rollout = trials.begin(service, rollout, release, rollout.good in routed, {task.release for task in tasks})
+    elif any(task.release > service.release for task in tasks):  # rule 6
+        return rollout, {}
+    if rollout.latest.status in _ACTIVE:
+        rollout = _skip_hosts(rollout, release, plan, now_ms)
+    if target := _goals(service, rollout, release)[0].release:
+        plan.skipped = rollout.latest.skipped if target == service.release else {}
+        rollout = _give_up(rollout, target, release_of(target), tasks, plan)
+    if (failure := _failure(service, rollout, release, tasks, plan, now_ms)) is not None:
+        rollout, plan.skipped = _become(trials.abort(rollout), DeploymentStatus.ROLLBACK, now_ms, *failure), {}
+        if rollout.good == service.release:  # the caller has not loaded the previous release; the next step has it
+            return msgspec.structs.replace(rollout, good=rollout.previous, previous=0), {}
+    if rollout.latest.status is DeploymentStatus.PENDING:
+        rollout = _advance_pending(rollout, release, wanted(service, rollout), plan, now_ms)
+    pending = rollout.latest.status is DeploymentStatus.PENDING
+    plan.assign_job(rollout.latest.job_host if pending else "", release_key(name, service.release))
+    if pending:
+        return rollout, plan.runs
+    if rollout.latest.status is not DeploymentStatus.IN_PROGRESS:
+        plan.prepare((), "")
+    ready = sum(task.ready and task.release == service.release for task in tasks)
+    rollout = trials.advance(service, rollout, release, ready, _proxies(plan), now_ms)
+    tasks = _end_excluded(service, rollout, tasks, plan)
+    complete = _converge_all(_goals(service, rollout, release), release_of, tasks, plan) and not rollout.on_trial
+    if complete:
+        plan.end_lost(removed=True)
+    return _conclude(rollout, release, complete, plan, now_ms), plan.runs
+
+
+def remove(name: str, hosts: Mapping[str, Host]) -> tuple[bool, dict[str, HostRun]]:
+    """Whether all instances of a removed service have ended, and the rows of hosts that still name it, without it. A
+    lost host ends its instances when it returns.
+    """
+    plan = _Plan(name, hosts)
+    plan.prepare((), "")
+    plan.assign_job("", "")
+    waits = False
+    for host_name, host in hosts.items():
+        if host.removed and not host.lost and any(each.service_name == name for each in host.run.tasks.values()):
+            waits = True  # it may still run on this host, which does not report
+        else:
+            plan.clear(host_name)
+            waits = waits or not (host.heard or host.lost)
+    return not waits and not plan.runs and not _still_runs(plan), plan.runs
+
+
+# -- the states of a deployment
+
+
+def _begin(rollout: Rollout, number: int, release: Release, now_ms: int) -> Rollout:
+    if rollout.deployments and rollout.latest.status in _ACTIVE:
+        rollout = _become(rollout, DeploymentStatus.FAILED, now_ms, f"release {number} came before it was complete")
+    begun = Deployment.of(number, release, DeploymentStatus.PENDING, now_ms)
+    kept = rollout.deployments[-limits.FLEET_DEPLOYMENTS_KEPT + 1 :]
+    return msgspec.structs.replace(rollout, deployments=(*kept, begun), given_up={}, previous=0)
+
+
+def _become(
+    rollout: Rollout, status: DeploymentStatus, now_ms: int, reason: str = "", log: tuple[str, ...] = ()
+) -> Rollout:
+    """The rollout with its newest deployment in another state."""
+    return _update(rollout, status=status, updated_at_ms=now_ms, reason=reason, log=log)
+
+
+def _update(rollout: Rollout, **fields: Any) -> Rollout:
+    """The rollout with other `fields` in its newest deployment."""
+    changed = msgspec.structs.replace(rollout.latest, **fields)
+    return msgspec.structs.replace(rollout, deployments=(*rollout.deployments[:-1], changed))
+
+
+def _conclude(rollout: Rollout, release: Release, complete: bool, plan: _Plan, now_ms: int) -> Rollout:
+    """Ends the newest deployment, if its goals are `complete` or its rollback is overdue."""
+    latest = rollout.latest
+    if latest.status is DeploymentStatus.IN_PROGRESS:
+        if not complete and latest.stage is Stage.COMPLETE:  # scaled up, say, while it waited: a new deadline begins
+            return _update(rollout, stage=Stage.PREPARED, updated_at_ms=now_ms)
+        if not complete or not applications.all_complete(plan.peers):
+            return _update(rollout, stage=Stage.COMPLETE if complete else Stage.PREPARED) if plan.peers else rollout
+        rollout = msgspec.structs.replace(rollout, good=latest.release, previous=rollout.good)
+        return _become(rollout, DeploymentStatus.SUCCESS, now_ms, trials.remark(rollout))
+    overdue = now_ms - latest.updated_at_ms >= 1000 * release.spec.strategy.deadline_s
+    if latest.status is DeploymentStatus.ROLLBACK and (complete or overdue):
+        reason = latest.reason if complete else f"{latest.reason}; nor is release {rollout.good} complete again"
+        return _become(rollout, DeploymentStatus.FAILED, now_ms, reason, latest.log)
+    return rollout
+
+
+def _on_probation(service: Service, rollout: Rollout, now_ms: int) -> bool:
+    """Whether the newest release was completed so recently that crashes bring back the previous one."""
+    if not rollout.previous or rollout.good != service.release:
+        return False
+    return now_ms - rollout.latest.updated_at_ms < 1000 * limits.FLEET_PROBATION_S
+
+
+def _goals(service: Service, rollout: Rollout, release: Release) -> list[Goal]:
+    """What should run now, the newest release first. The last one replaces all others."""
+    serving, held = in_force(service, rollout)
+    if rollout.on_trial:
+        return [Goal(service.release, trials.replicas(service, rollout, release), 0), Goal(serving, held, held)]
+    if rollout.latest.status in _ACTIVE:
+        return [Goal(service.release, wanted(service, rollout), held)]
+    return [Goal(serving, held, held)]
+
+
+def _proxies(plan: _Plan) -> trials.Proxies:
+    proxies = {name: host.status.proxy for name, host in sorted(plan.hosts.items()) if host.status.proxy is not None}
+    return trials.Proxies(
+        {name: each.trials[plan.name] for name, each in proxies.items() if plan.name in each.trials},
+        [name for name in proxies if not plan.hosts[name].alive],
+    )
+
+
+def _end_excluded(service: Service, rollout: Rollout, tasks: list[Task], plan: _Plan) -> list[Task]:
+    """Ends the instances that get no requests any more, if enough others are ready; the remaining ones."""
+    excluded = () if rollout.traffic is None else rollout.traffic.excluded
+    kept = [task for task in tasks if task.release not in excluded]
+    if sum(task.ready for task in kept) < in_force(service, rollout)[1]:
+        return tasks
+    for task in tasks:
+        if task.release in excluded:
+            plan.end(task)
+    return kept
+
+
+def _tasks(name: str, hosts: Mapping[str, Host], routed: set[int]) -> list[Task]:
+    """The instances of the service, except on lost hosts. Those of the `routed` releases need HAProxy's consent."""
+    proxies = {host_name: host.status.proxy for host_name, host in hosts.items() if host.alive}
+    tasks = []
+    for host_name, host in sorted(hosts.items()):
+        for task_id, each in sorted(host.run.tasks.items()):
+            if host.lost or each.service_name != name:
+                continue
+            status = host.status.tasks.get(task_id, _UNREPORTED)
+            checked = host.alive and status.ready and each.release in routed
+            if checked and (objection := proxy_objection(task_id, proxies)):
+                status = msgspec.structs.replace(status, ready=False, problem=objection)
+            tasks.append(Task(task_id, host_name, each.release, status, host.alive and status.ready))
+    return tasks
+
+
+# -- preparation
+
+
+def _skip_hosts(rollout: Rollout, release: Release, plan: _Plan, now_ms: int) -> Rollout:
+    """Rule 1: records the hosts that cannot prepare the release, or need half the deadline when another is done."""
+    latest, key = rollout.latest, release_key(plan.name, rollout.latest.release)
+    results = {name: host.status.prepared.get(key) for name, host in sorted(plan.hosts.items()) if host.alive}
+    skipped = {name: problem.partition("\n")[0] for name, problem in results.items() if problem}
+    patience_s = release.spec.strategy.deadline_s / 2
+    overdue = latest.status is DeploymentStatus.PENDING and now_ms - latest.created_at_ms >= 1000 * patience_s
+    if overdue and not latest.skipped and "" in results.values():
+        slow = [name for name, problem in results.items() if problem is None and key in plan.run(name).prepare]
+        skipped |= dict.fromkeys(slow, f"not done within {patience_s:g} s")
+    return _update(rollout, skipped=skipped | latest.skipped)
+
+
+def _advance_pending(rollout: Rollout, release: Release, replicas: int, plan: _Plan, now_ms: int) -> Rollout:
+    """Rules 1 and 8: the deployment is in progress once both are done."""
+    latest, key = rollout.latest, release_key(plan.name, rollout.latest.release)
+    has_job = bool(release.spec.release) and not release.repeated and release.owner(plan.name) == plan.name
+    if not _prepare(latest.release, release, max(replicas, has_job), plan):
+        return _update(rollout, stage=Stage.WORKING)
+    if plan.peers:
+        rollout = _update(rollout, stage=Stage.PREPARED)
+    if not applications.may_start(plan.name, release, plan.peers):
+        return rollout
+    if has_job and not latest.job_host:
+        jobs = [each for host in plan.hosts.values() if not host.lost for each in host.status.jobs.items()]
+        if any(re.fullmatch(rf"{plan.name}/\d+", name) and not job.ended for name, job in jobs):
+            return rollout
+        return _update(rollout, job_host=_choose(release, 1, plan, ())[0], updated_at_ms=now_ms)
+    if has_job and _job(latest.job_host, key, plan).code != 0:
+        return rollout
+    return _become(rollout, DeploymentStatus.IN_PROGRESS, now_ms)
+
+
+def _job(host: str, key: str, plan: _Plan) -> JobStatus:
+    """The release command of `key` on `host`."""
+    job = plan.hosts[host].status.jobs.get(key, JobStatus()) if host in plan.hosts else JobStatus()
+    if not job.ended and (host not in plan.hosts or plan.hosts[host].lost):
+        return JobStatus(problem="may or may not have run: the host is lost")
+    return job
+
+
+def _prepare(number: int, release: Release, replicas: int, plan: _Plan) -> bool:
+    """Has the hosts that will run the release prepare it; True when all of them have."""
+    chosen, key = _choose(release, replicas, plan, ()), release_key(plan.name, number)
+    if len(plan.skipped) < limits.FLEET_PREPARE_FAILURES_MAX or any(
+        host.status.prepared.get(key) == "" for host in plan.hosts.values()
+    ):  # otherwise it is probably broken, and no further host tries
+        plan.prepare(chosen, key)
+    return len(chosen) == replicas and all(plan.hosts[each].status.prepared.get(key) == "" for each in chosen)
+
+
+# -- failures
+
+
+def _failure(
+    service: Service, rollout: Rollout, release: Release, tasks: list[Task], plan: _Plan, now_ms: int
+) -> Failure | None:
+    """Rule 3."""
+    latest = rollout.latest
+    new = [task for task in tasks if task.release == service.release and task.task_id not in plan.given_up]
+    undecided = latest.status in _ACTIVE or _on_probation(service, rollout, now_ms)
+    if undecided and (reason := trials.failure(rollout, release, _proxies(plan), now_ms)):
+        return Failure(reason)
+    if latest.status in (*_ACTIVE, DeploymentStatus.SUCCESS) and (
+        among_peers := applications.failure_among(plan.peers)
+    ):
+        return Failure(*among_peers)
+    if latest.status not in _ACTIVE:
+        return _crash_loop(new) if _on_probation(service, rollout, now_ms) else None
+    if failure := _failed_job(latest, release, plan, now_ms):
+        return failure
+    new = [task for task in new if task.host not in plan.skipped]
+    if failure := _unprepared(release_key(plan.name, service.release), release, plan) or _crash_loop(new):
+        return failure
+    for task in new:
+        if task.status.crashing and not _may_be_its_host(task, new):
+            return _failure_of(task)
+    waited_s = (now_ms - latest.updated_at_ms - trials.watched_ms(rollout, now_ms)) / 1000
+    deadline_s = release.spec.strategy.deadline_s
+    if wanted(service, rollout) and not plan.eligible(release) and waited_s >= limits.FLEET_LEASE_S:
+        alive = [(name, host.status) for name, host in plan.hosts.items() if host.alive and not host.removed]
+        return Failure(nobody_runs(plan.name, release, alive))
+    if _waits_for_peers(latest, release, plan):  # they have deadlines of their own
+        return None
+    if waited_s < deadline_s + release.spec.strategy.min_ready_s * (1 + sum(task.ready for task in new)):
+        return None
+    if (waiting := next((task for task in new if not task.ready), None)) is None:
+        return Failure(f"not ready within {deadline_s:g} s")
+    reason, log = _failure_of(waiting)
+    return Failure(f"not ready within {deadline_s:g} s: {reason}", log)
+
+
+def _waits_for_peers(latest: Deployment, release: Release, plan: _Plan) -> bool:
+    if not plan.peers or None in plan.peers.values():
+        return False
+    if latest.status is DeploymentStatus.PENDING:
+        return latest.stage is Stage.PREPARED and not applications.may_start(plan.name, release, plan.peers)
+    return latest.stage is Stage.COMPLETE
+
+
+def _failed_job(latest: Deployment, release: Release, plan: _Plan, now_ms: int) -> Failure | None:
+    """Rule 8."""
+    if latest.status is not DeploymentStatus.PENDING or not latest.job_host:
+        return None
+    job = _job(latest.job_host, release_key(plan.name, latest.release), plan)
+    problem = job.problem or (f"ended with status {job.code}" if job.code else "")
+    deadline_s = release.spec.strategy.deadline_s
+    if job.code is None and now_ms - latest.updated_at_ms >= 1000 * deadline_s:
+        problem = f"has not ended within {deadline_s:g} s"
+    return Failure(f"the release command on {latest.job_host} {problem}", job.log) if problem else None
+
+
+def _failure_of(task: Task) -> Failure:
+    return Failure(f"{task.task_id} on {task.host}: {task.status.problem or 'is not ready'}", task.status.log)
+
+
+def _unprepared(key: str, release: Release, plan: _Plan) -> Failure | None:
+    """A release that no host is left to prepare, or that several could not prepare before any could."""
+    if not plan.skipped:
+        return None
+    results = {name: plan.hosts[name].status.prepared.get(key) for name in plan.eligible(release)}
+    remaining = [problem for name, problem in results.items() if name not in plan.skipped]
+    failed = {name: problem for name, problem in results.items() if problem}
+    if remaining and ("" in remaining or len(plan.skipped) < limits.FLEET_PREPARE_FAILURES_MAX):
+        return None
+    if any(key in plan.run(name).prepare for name in results if name not in plan.skipped):
+        return None  # a host is still working on it, and may succeed
+    host = min(failed or plan.skipped)
+    first, *log = (failed.get(host) or plan.skipped[host]).splitlines()
+    return Failure(f"{host} cannot prepare it: {first}", tuple(log))
+
+
+def _crash_loop(tasks: Sequence[Task]) -> Failure | None:
+    """A release whose instances keep crashing, and of which none is stable."""
+    down = [task for task in tasks if task.status.crashes and not task.status.ready]
+    crashes = sum(task.status.crashes for task in tasks)
+    if not down or crashes < limits.FLEET_CRASHES_MAX or any(task.stable for task in tasks):
+        return None
+    worst = max(down, key=lambda task: task.status.crashes)
+    if _may_be_its_host(worst, tasks):
+        return None
+    reason = f"{worst.task_id} on {worst.host}: {worst.status.last_exit or worst.status.problem}"
+    return Failure(reason, worst.status.log)
+
+
+def _may_be_its_host(task: Task, tasks: Sequence[Task]) -> bool:
+    """Whether instances on other hosts are still starting, and will show if the release or the host is at fault."""
+    others = [each for each in tasks if each.host != task.host]
+    return any(not each.status.ready for each in others) and not any(
+        each.status.crashes or each.status.failed for each in others
+    )
+
+
+def _give_up(rollout: Rollout, target: int, release: Release, tasks: list[Task], plan: _Plan) -> Rollout:
+    """Rule 5. Whether the only instance of a service is stable elsewhere is unknown until that was tried."""
+    given_up = dict(rollout.given_up)
+    current = [task for task in tasks if task.release == target and task.task_id not in given_up]
+    eligible = {*plan.eligible(release)} - plan.skipped.keys()
+    for task in [each for each in current if each.status.crashing and plan.hosts[each.host].alive]:
+        others = [each for each in current if each.host != task.host]
+        alone = not others and rollout.good == target
+        if (alone or any(each.stable for each in others)) and eligible - {task.host, *given_up.values()}:
+            given_up[task.task_id] = task.host
+    plan.given_up = given_up
+    return msgspec.structs.replace(rollout, given_up=given_up)
+
+
+# -- placement
+
+
+def _choose(release: Release, count: int, plan: _Plan, tasks: Iterable[Task]) -> list[str]:
+    """The hosts of `count` new instances, beside `tasks` of the same release. Preferred are hosts that are not
+    draining, then where none was given up, with the fewest of the release, with its fixed port free, and with the
+    fewest of other services.
+    """
+    eligible = plan.eligible(release)
+    own = dict.fromkeys([host for host in eligible if host not in plan.skipped] or eligible, 0)
+    assigned = {host: Counter(each.service_name == plan.name for each in plan.run(host).tasks.values()) for host in own}
+    for task in tasks:
+        if task.host in own:
+            own[task.host] += 1
+    avoided = {*plan.given_up.values()}
+
+    def rank(host: str) -> tuple[bool, bool, int, bool, int, str]:
+        port_held = release.spec.exact_port and assigned[host][True] > 0
+        return plan.hosts[host].draining, host in avoided, own[host], port_held, assigned[host][False], host
+
+    chosen: list[str] = []
+    for _ in range(count if own else 0):
+        chosen.append(min(own, key=rank))
+        own[chosen[-1]] += 1
+    return chosen
+
+
+def _most_crowded_first(candidates: Iterable[Task], tasks: Iterable[Task]) -> list[Task]:
+    """The order in which `candidates` end so that the rest of `tasks` stays spread: unready ones first."""
+    counts, left, ordered = Counter(task.host for task in tasks), [*candidates], []
+    while left:
+        task = min(left, key=lambda each: (each.ready, each.silent, -counts[each.host], each.host, each.task_id))
+        counts[task.host] -= 1
+        left.remove(task)
+        ordered.append(task)
+    return ordered
+
+
+def _converge_all(goals: list[Goal], release_of: Callable[[int], Release], tasks: list[Task], plan: _Plan) -> bool:
+    """Each goal governs the instances of its release, and the last one all others too. True if all are reached."""
+    reached = []
+    for goal in goals:
+        governed = [task for task in tasks if task.release == goal.release or goal is goals[-1]]
+        tasks = [task for task in tasks if task.release != goal.release]
+        reached.append(_converge(goal, release_of, governed, plan))
+    return all(reached)
+
+
+def _converge(goal: Goal, release_of: Callable[[int], Release], tasks: list[Task], plan: _Plan) -> bool:
+    """Rule 2: replaces `tasks` by the instances of `goal`. True if there is nothing left to do."""
+    target, replicas, held = goal
+    if not target:  # no release of this service was ever complete
+        for task in tasks:
+            plan.end(task)
+        return not tasks
+    release = release_of(target)
+    for task in _misplaced(target, release, tasks, plan):
+        plan.end(task)
+        tasks = [each for each in tasks if each is not task]
+    moving = {*plan.given_up, *_displaced(target, release, tasks, plan)}
+    new = [task for task in tasks if task.release == target and task.task_id not in moving]
+    old = [task for task in tasks if task.release != target or task.task_id in moving]
+    strategy = release.spec.strategy
+    if release.spec.single:
+        plan.end_lost()
+    if release.spec.one_at_a_time:
+        for task in old:
+            plan.end(task)
+        if old or _still_runs(plan):
+            return False
+        more, least = replicas - len(new), 0
+    else:
+        enough = sum(task.ready for task in new) >= replicas
+        most = replicas if enough else max(replicas, held)
+        more, least = min(replicas - len(new), most + strategy.max_surge - len(tasks)), most - strategy.max_unavailable
+    for host in _choose(release, more, plan, new):
+        plan.start(host, target)
+    surplus = _most_crowded_first(new, new)[: max(0, len(new) - replicas)] if len(new) > replicas else []
+    for task in _dispensable(old, surplus, tasks, least) or _port_holders(old, new):
+        plan.end(task)
+    return not old and len(new) == replicas and all(task.ready for task in new)
+
+
+def _displaced(target: int, release: Release, tasks: list[Task], plan: _Plan) -> list[str]:
+    """Rule 9: the ids of the instances that should move to another host."""
+    usable = [host for host in plan.eligible(release) if host not in plan.skipped and not plan.hosts[host].draining]
+    if usable and (drained := [task.task_id for task in tasks if plan.hosts[task.host].draining]):
+        return drained
+    returning = [host for host in usable if plan.hosts[host].returning and host not in plan.given_up.values()]
+    if not returning or any(task.release != target for task in tasks):
+        return []
+    ready = [task for task in tasks if task.ready]  # only these, so that the choice holds while its successor starts
+    counts = Counter(task.host for task in ready)
+    crowded = _most_crowded_first(ready, ready)[:1]
+    return [task.task_id for task in crowded if counts[task.host] - min(counts[host] for host in returning) >= 2]
+
+
+def _dispensable(old: list[Task], surplus: list[Task], tasks: list[Task], least: int) -> list[Task]:
+    """Those of `old` and `surplus` that can end now, with `least` of `tasks` staying ready."""
+    leaving = [*_most_crowded_first(old, tasks), *surplus]
+    starting = sum(not task.ready for task in tasks if task not in leaving)
+    unready = sorted((task for task in old if not task.status.ready), key=lambda task: not task.status.crashing)
+    ending = unready[: max(0, len(tasks) - len(surplus) - least - starting)]  # the others may be about to get ready
+    ending += [task for task in surplus if not task.status.ready]
+    if (spare := sum(task.ready for task in tasks) - least) >= 0:
+        ending += [task for task in leaving if task.silent]
+        ending += [task for task in leaving if task.ready][:spare]
+    return ending
+
+
+def _port_holders(old: list[Task], new: list[Task]) -> list[Task]:
+    """The exception of rule 2: one old instance, once every new one is either ready or waiting for such a port."""
+    holders = {(task.host, task.task_id): task for task in old}
+    waiting = [holders.get((task.host, task.status.blocked_by)) for task in new if not task.ready]
+    return [] if None in waiting else [task for task in waiting[:1] if task is not None]
+
+
+def _misplaced(target: int, release: Release, tasks: list[Task], plan: _Plan) -> list[Task]:
+    """The instances that do not run because their host refuses or cannot prepare them, while another host could."""
+    refusing = plan.skipped.keys() | {
+        name for name, host in plan.hosts.items() if not host.removed and host.status.refuses(name, plan.name, release)
+    }
+    if not {*plan.eligible(release)} - refusing:
+        return []
+    return [task for task in tasks if task.release == target and not task.status.ready and task.host in refusing]
+
+
+def _still_runs(plan: _Plan) -> bool:
+    """Whether a host reports a process of the service that is no longer assigned to it."""
+    return any(
+        task.service_name == plan.name and task_id not in plan.run(host_name).tasks
+        for host_name, host in plan.hosts.items()
+        if not host.lost
+        for task_id, task in host.status.tasks.items()
+    )

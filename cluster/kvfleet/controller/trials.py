@@ -1,0 +1,107 @@
+"""Canary and blue-green in the controller: a new release is on trial beside the old one, which stays whole. Pure.
+
+    phase       canary                                  blue_green
+    starting    `share` of the instances start, and     as many instances as the old release has start,
+                get that share of the requests          and get no requests
+    watching    the same, for `watch_s`                 they get all requests, for `watch_s`
+    replacing   a rolling update                        the old instances end
+
+1. The verdict of any HAProxy fails the deployment.
+2. While an agent beside HAProxy is silent the watch stands still, for `deadline_s` at most.
+3. A candidate that fails or is superseded during its trial gets no more requests.
+"""
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from kvfleet.deploy.releases import Release, Rollout, Service, StrategyType, wanted
+from kvfleet.deploy.reports import Trial
+from kvfleet.deploy.traffic import Phase, Traffic
+
+
+class Proxies(NamedTuple):
+    """The reports of HAProxy's hosts on one service, and those of the hosts that are silent."""
+
+    trials: Mapping[str, Trial]
+    silent: Sequence[str]
+
+
+def begin(service: Service, rollout: Rollout, release: Release, routed: bool, running: Collection[int]) -> Rollout:
+    """The shares for a new deployment. `routed`: there is a complete release with a route to compare it with."""
+    last, strategy = abort(rollout).traffic, release.spec.strategy
+    excluded = () if last is None else tuple(each for each in last.excluded if each in running)
+    if not strategy.has_trial or not routed or service.promoted == service.release or not wanted(service, rollout):
+        return replace(rollout, traffic=Traffic(service.release, excluded=excluded) if excluded else None)
+    share = strategy.share if strategy.strategy_type is StrategyType.CANARY else 0.0
+    traffic = Traffic(service.release, share, excluded, Phase.STARTING, watch_ms=round(1000 * strategy.watch_s))
+    return replace(rollout, traffic=traffic)
+
+
+def abort(rollout: Rollout) -> Rollout:
+    """Rule 3. After its trial a candidate keeps its requests until it is replaced: the old release is not whole."""
+    if (traffic := rollout.traffic) is None:
+        return rollout
+    excluded = (*traffic.excluded, traffic.candidate) if traffic.on_trial else traffic.excluded
+    return replace(rollout, traffic=Traffic(traffic.candidate, excluded=excluded))
+
+
+def replicas(service: Service, rollout: Rollout, release: Release) -> int:
+    """The number of instances on trial."""
+    strategy = release.spec.strategy
+    share = strategy.share if strategy.strategy_type is StrategyType.CANARY else 1
+    return math.ceil(round(share * wanted(service, rollout), 6))
+
+
+def advance(service: Service, rollout: Rollout, release: Release, ready: int, proxies: Proxies, now_ms: int) -> Rollout:
+    """The next phase, if it is due. `ready`: instances of the candidate."""
+    if (traffic := rollout.traffic) is None or not traffic.on_trial:
+        return rollout
+    canary = release.spec.strategy.strategy_type is StrategyType.CANARY
+    if traffic.phase is Phase.STARTING:
+        if ready >= replicas(service, rollout, release):
+            traffic = replace(traffic, phase=Phase.WATCHING, since_ms=now_ms, share=traffic.share if canary else 1.0)
+    elif service.promoted == traffic.candidate or not (proxies.silent or traffic.left_ms(now_ms)):
+        observed = any(each.release == traffic.candidate for each in proxies.trials.values())
+        traffic = Traffic(
+            traffic.candidate,
+            None if canary else 1.0,
+            traffic.excluded,
+            watch_ms=now_ms - traffic.since_ms,
+            unobserved=not observed,
+        )
+    elif proxies.silent:
+        traffic = replace(traffic, silent_since_ms=traffic.silent_since_ms or now_ms)
+    elif traffic.silent_since_ms:
+        traffic = replace(traffic, paused_ms=traffic.paused_ms + now_ms - traffic.silent_since_ms, silent_since_ms=0)
+    return replace(rollout, traffic=traffic)
+
+
+def failure(rollout: Rollout, release: Release, proxies: Proxies, now_ms: int) -> str:
+    """Rules 1 and 2; "" if the trial has not failed."""
+    if (traffic := rollout.traffic) is None:
+        return ""
+    for host, trial in proxies.trials.items():
+        if trial.release == traffic.candidate and trial.verdict:
+            return f"rejected by HAProxy on {host}: {trial.verdict}"
+    deadline_s = release.spec.strategy.deadline_s
+    if proxies.silent and traffic.silent_since_ms and now_ms - traffic.silent_since_ms >= 1000 * deadline_s:
+        host = proxies.silent[0]
+        remedy = f"if it is gone for good: 'kv agent remove {host}'"
+        return f"no verdict for {deadline_s:g} s: {host} runs HAProxy and is silent; {remedy}"
+    return ""
+
+
+def watched_ms(rollout: Rollout, now_ms: int) -> int:
+    """The time of the watch so far, which does not count towards the deadline."""
+    if (traffic := rollout.traffic) is None or traffic.phase is Phase.STARTING:
+        return 0
+    return now_ms - traffic.since_ms if traffic.on_trial else traffic.watch_ms
+
+
+def remark(rollout: Rollout) -> str:
+    """For a deployment that is complete."""
+    unobserved = rollout.traffic is not None and rollout.traffic.unobserved
+    return "it got no requests while it was watched" if unobserved else ""

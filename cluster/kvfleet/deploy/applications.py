@@ -1,0 +1,57 @@
+"""Applications: several services with one code, one set of settings and secrets, and one outcome of each deployment.
+
+An application is named after its first service, whose rows hold the settings, the key and the bundles. A deployment
+writes a release for every service in one transaction; each names the application and the numbers of all (`members`).
+
+1. No service starts an instance before all have their release prepared, and the release command has succeeded.
+2. None is a success before all are complete. If one fails, all go back.
+3. A host gives a service the application's settings only if the first service's release names it: otherwise anybody who
+   may deploy one service could read the secrets of another.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from kvfleet.deploy.releases import Deployment, DeploymentStatus, Release, Stage, find_release, release_key
+from kvstore.client import AsyncClient
+
+Peers = Mapping[str, Deployment | None]
+"""The other services of an application, each with its part of the same deployment; None before that has begun."""
+
+_FAILED: Final = (DeploymentStatus.ROLLBACK, DeploymentStatus.FAILED)
+_PEER_FAILED: Final = "service "
+
+
+async def is_member(client: AsyncClient, key: str, release: Release) -> bool:
+    """Rule 3, for the release under `key`; True for a service that stands alone or is the first."""
+    name, _, number = key.rpartition("/")
+    if release.owner(name) == name:
+        return True
+    first = await find_release(client, release_key(release.app, release.members.get(release.app, 0)))
+    return first is not None and str(first.members.get(name)) == number
+
+
+def failure_among(peers: Peers) -> tuple[str, tuple[str, ...]] | None:
+    """Rule 2: the reason and the last lines of the service that has failed first."""
+    failed = {name: each for name, each in peers.items() if each is not None and each.status in _FAILED}
+    if not failed:
+        return None
+    name = min(failed, key=lambda each: (failed[each].reason.startswith(_PEER_FAILED), each))
+    reason = failed[name].reason
+    return reason if reason.startswith(_PEER_FAILED) else f"{_PEER_FAILED}{name}: {reason}", failed[name].log
+
+
+def may_start(name: str, release: Release, peers: Peers) -> bool:
+    """Rule 1, for a prepared service: the first waits for the others, and they wait until it has started."""
+    if (owner := release.owner(name)) == name:
+        return all(each is not None and each.stage is not Stage.WORKING for each in peers.values())
+    first = peers.get(owner)
+    return first is not None and first.status is not DeploymentStatus.PENDING
+
+
+def all_complete(peers: Peers) -> bool:
+    """Rule 2."""
+    return all(
+        each is not None and (each.stage is Stage.COMPLETE or each.status is DeploymentStatus.SUCCESS)
+        for each in peers.values()
+    )

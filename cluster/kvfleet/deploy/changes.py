@@ -1,0 +1,50 @@
+"""The difference between two releases, as `kv deploy history` and `kv deploy rollback` print it."""
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from kvfleet.deploy.configuration import Configuration
+from kvfleet.deploy.releases import Release, ServiceSpec
+from kvfleet.registry.checks import shortened
+
+_NAMES_MAX: Final = 4
+
+
+def same_code(one: Release, other: Release) -> bool:
+    """Whether two releases differ at most in their settings and their number of instances."""
+    spec = msgspec.structs.replace(one.spec, replicas=other.spec.replicas, scaling=other.spec.scaling)
+    same_packages = (one.requirements, one.python) == (other.requirements, other.python)
+    return same_packages and spec == other.spec and _digest(one) == _digest(other)
+
+
+def describe(before: Release, after: Release, old: Configuration | None, new: Configuration | None) -> str:
+    """One line, such as "packages: django 5.1 -> 5.2; command; settings: PASSWORD". `old` and `new` are the settings
+    of the two releases; their values are never shown. Empty if nothing differs.
+    """
+    pins = before.pinned, after.pinned
+    packages = [
+        f"{name} {pins[0].get(name, 'none')} -> {pins[1].get(name, 'none')}"
+        for name in sorted({*pins[0], *pins[1]})
+        if pins[0].get(name) != pins[1].get(name)
+    ]
+    fields = [
+        name
+        for name in ServiceSpec.__struct_fields__
+        if getattr(before.spec, name) != getattr(after.spec, name) and not (name == "package" and packages)
+    ]
+    values = [{} if each is None else each.values for each in (old, new)]
+    settings = [name for name in sorted({*values[0], *values[1]}) if values[0].get(name) != values[1].get(name)]
+    code = f"code: {before.version} -> {after.version}" if _digest(before) != _digest(after) else ""
+    parts = (code, _listed("packages: ", packages), _listed("", fields), _listed("settings: ", settings))
+    return shortened("; ".join(filter(None, parts)))
+
+
+def _digest(release: Release) -> str:
+    return "" if release.bundle is None else release.bundle.digest
+
+
+def _listed(title: str, names: Sequence[str]) -> str:
+    more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
+    return f"{title}{', '.join(names[:_NAMES_MAX])}{more}" if names else ""

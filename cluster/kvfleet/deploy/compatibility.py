@@ -1,0 +1,44 @@
+"""What agents of earlier versions cannot run. They refuse a whole release for one field that they do not know, so
+`kv deploy` refuses such a release first, while one of them is alive.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from kvfleet.deploy.releases import Release
+from kvfleet.registry.rows import hosts_of
+from kvstore.client import AsyncClient
+from kvstore.errors import BadRequest
+
+_SINCE: Final = (0, 7)
+# The fields of a table [service.NAME] up to 0.6.
+_KNOWN: Final = frozenset(
+    """command directory env user memory_mib open_files stop_s log_mib log_files package replicas port health tags
+    weight metadata route balance errors_max drain_s hosts labels single check check.http check.tcp check.ttl_s
+    check.command check.interval_s check.timeout_s check.rise check.fall strategy strategy.strategy_type
+    strategy.max_surge strategy.max_unavailable strategy.min_ready_s strategy.deadline_s""".split()  # noqa: SIM905
+)
+_KNOWN_STRATEGIES: Final = ("rolling_update", "recreate")
+
+
+def new_features(release: Release) -> list[str]:
+    """The names of what a release uses that came after 0.6."""
+    spec: Mapping[str, Any] = msgspec.to_builtins(release.spec)
+    names = [*spec, *(f"{table}.{name}" for table in ("check", "strategy") for name in spec.get(table, ()))]
+    features = [name for name in names if name not in _KNOWN]
+    if (strategy := release.spec.strategy.strategy_type) not in _KNOWN_STRATEGIES:
+        features.append(str(strategy))
+    return features + ["--from"] * (release.bundle is not None) + ["[app]"] * bool(release.app)
+
+
+async def require_current_agents(client: AsyncClient, feature: str) -> None:
+    """Raises BadRequest, which names `feature`, while an agent from before 0.7 is alive."""
+    async for entry in hosts_of(client).scan():
+        if tuple(int(part) for part in re.findall(r"\d+", entry.row.version)[:2]) < _SINCE:
+            raise BadRequest(
+                f"{feature!r} needs agents of version 0.7 or later, and {entry.key!r} runs {entry.row.version}: "
+                "upgrade every agent first"
+            )

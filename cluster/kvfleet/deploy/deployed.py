@@ -1,0 +1,139 @@
+"""The deployed services as an agent needs them for HAProxy and for measuring load: rows and releases, from memory."""
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import structlog
+
+from kvfleet.deploy.releases import (
+    Release,
+    Rollout,
+    Service,
+    ServiceSpec,
+    checked_spec,
+    find_release,
+    release_key,
+    rollouts_of,
+    services_of,
+)
+from kvfleet.deploy.traffic import Traffic, release_number
+from kvfleet.registry.registry import Registry
+from kvstore.client import AsyncClient
+from kvstore.client.tables import Cache
+from kvstore.errors import BadRequest, Forbidden, KvError, LocalError
+
+log = structlog.get_logger("kvfleet")
+
+_RETRY_S: Final = 1.0
+_FORBIDDEN_RETRY_S: Final = 60.0
+
+
+class Deployed(NamedTuple):
+    """One service. `releases`: the newest, the last complete one and those that run, as far as they are valid."""
+
+    service: Service
+    rollout: Rollout
+    releases: Mapping[int, Release]
+
+    @property
+    def traffic(self) -> Traffic:
+        """The shares of its releases."""
+        return self.rollout.traffic or Traffic(0)
+
+    @property
+    def serving(self) -> ServiceSpec | None:
+        """The spec of the last complete release, or else of the first."""
+        release = self.releases.get(self.rollout.good or self.service.release)
+        return None if release is None else release.spec
+
+    @property
+    def routed(self) -> ServiceSpec | None:
+        """The spec whose route applies: a release changes the route once it is complete, unless there was none."""
+        specs = (
+            self.releases[each].spec for each in (self.rollout.good, self.service.release) if each in self.releases
+        )
+        return next((each for each in specs if each.route), None)
+
+
+class DeployedServices:
+    """Follows the store between `begin` and `end`. Without the store `services` stays as it is."""
+
+    def __init__(self, client: AsyncClient, registry: Registry) -> None:
+        self.services: dict[str, Deployed] = {}
+        self.changes = 0
+        """Grows whenever `services` changes."""
+        self.loaded = False
+        """Whether `services` has been read once, or this agent may not read it."""
+        self.problem = ""
+        self._client = client
+        self._registry = registry
+        self._services = services_of(client).cache()
+        self._rollouts = rollouts_of(client).cache()
+        self._releases: dict[tuple[int, str], Release | None] = {}  # by the revision that created the service, too
+        self._changed = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    async def begin(self) -> None:
+        """Returns at once, whether the store can be reached or not."""
+        for cache in (self._services, self._rollouts):
+            cache.on_change(lambda _: self._changed.set())
+        self._task = asyncio.create_task(self._run())
+
+    async def end(self) -> None:
+        """Harmless when repeated."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+        await self._services.end()
+        await self._rollouts.end()
+
+    def running(self, name: str) -> set[int]:
+        """The releases of a service that have instances."""
+        return {release_number(each.instance) for each in self._registry.service(name).instances}
+
+    async def _run(self) -> None:
+        unread: list[Cache[Any]] = [self._services, self._rollouts]
+        while True:
+            try:
+                while unread:
+                    await unread[0].begin()
+                    del unread[0]
+                self._changed.clear()
+                await self._refresh()
+                self.loaded, self.problem = True, ""
+                await self._changed.wait()
+            except Forbidden as refused:
+                self.loaded, self.problem = True, str(refused)
+                log.warning("cannot read deployed services", problem=self.problem)
+                await asyncio.sleep(_FORBIDDEN_RETRY_S)
+            except (KvError, LocalError):  # the agent reports that the store cannot be reached
+                await asyncio.sleep(_RETRY_S)
+
+    async def _refresh(self) -> None:
+        services, used = {}, set()
+        for name, entry in [*self._services.items()]:
+            rollout = self._rollouts[name].row if name in self._rollouts else Rollout()
+            releases = {}
+            # The tokens of earlier releases are needed until their last instance has ended.
+            earlier = {each.release for each in rollout.deployments} & self.running(name)
+            for number in {entry.row.release, rollout.good, *earlier} - {0}:
+                used.add(key := (entry.created_revision, release_key(name, number)))
+                if key not in self._releases:
+                    self._releases[key] = await self._fetch(name, number)
+                if (release := self._releases[key]) is not None:
+                    releases[number] = release
+            services[name] = Deployed(entry.row, rollout, releases)
+        self._releases = {key: self._releases[key] for key in used}
+        if services != self.services:
+            self.services = services
+            self.changes += 1
+
+    async def _fetch(self, name: str, number: int) -> Release | None:
+        """None if it is missing or invalid: its writer may not have used `kv deploy`."""
+        if (release := await find_release(self._client, release_key(name, number))) is not None:
+            with suppress(BadRequest):
+                checked_spec(name, release.spec)
+                return release
+        return None

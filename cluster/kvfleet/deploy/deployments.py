@@ -1,0 +1,475 @@
+"""`Deployments`: new versions of services, for Python programs; `kv deploy` and the agent's HTTP API are made of it.
+
+```python
+async with AsyncClient() as client:
+    deployments = Deployments(client)
+    number = await deployments.deploy("shop", ServiceSpec(package="shop==1.4", command="shop --port $PORT", replicas=3))
+    async for deployment in deployments.follow("shop", number):
+        print(deployment.status, deployment.reason)
+```
+
+A deployment is one write; hosts and the controller do the rest, whether the caller stays or not. Writing the keys of a
+service (`kvfleet.deploy.releases`) is the permission to deploy it. A change to one service of an application is a
+deployment of all of them (`kvfleet.deploy.applications`).
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from kvfleet.build.bundles import BUNDLES
+from kvfleet.build.environments import PYTHON, lock
+from kvfleet.deploy.changes import same_code
+from kvfleet.deploy.compatibility import require_current_agents
+from kvfleet.deploy.configuration import Configuration, ServiceKey, Value, changed, new_key
+from kvfleet.deploy.projects import Code
+from kvfleet.deploy.release_store import (
+    CONCURRENT,
+    DELETIONS_MAX,
+    NOT_DEPLOYED,
+    Group,
+    NewSettings,
+    ReleaseStore,
+    with_size,
+)
+from kvfleet.deploy.releases import (
+    CONTROLLER,
+    NEW_KEY,
+    SHARED_FIELDS,
+    Deployment,
+    DeploymentStatus,
+    Release,
+    Rollout,
+    Service,
+    ServiceSpec,
+    checked_spec,
+    find_release,
+    find_statuses,
+    in_force,
+    package_name,
+    release_key,
+    runs_of,
+    serving_row,
+    wanted,
+    with_range,
+)
+from kvfleet.deploy.remote_logs import LOGS
+from kvfleet.registry.checks import wall_ms
+from kvfleet.registry.rows import checked_service, hosts_of
+from kvstore import limits
+from kvstore.client import AsyncClient, txn
+from kvstore.errors import BadRequest, Forbidden, NotFound, PreconditionFailed
+
+_POLL_S: Final = 5.0
+_ACTIVE: Final = (DeploymentStatus.PENDING, DeploymentStatus.IN_PROGRESS)
+DONE: Final = (DeploymentStatus.SUCCESS, DeploymentStatus.FAILED)
+
+
+class Deployments:
+    """Deployments through one client, with its permissions. Errors are the client's."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+        self._store = ReleaseStore(client)
+
+    # -- code
+
+    async def deploy(
+        self, name: str, spec: ServiceSpec, *, requirements: str | None = None, code: Code | None = None
+    ) -> int:
+        """A new release of a service, which may be new itself; its number. Its packages are locked now, unless they are
+        given as `requirements`, or as `code` from `kvfleet.deploy.projects.build`. Raises BadRequest, CannotInstall.
+        """
+        checked_spec(name, spec)
+        code = code or await code_of(spec, requirements)
+        current = await self._store.current_or_empty(name)
+        if not any(release.app for release in current.values()):
+            return (await self._deploy("", {name: spec}, code))[name]
+        shared = {field: getattr(spec, field) for field in SHARED_FIELDS}
+        specs = {each: msgspec.structs.replace(release.spec, **shared) for each, release in current.items()}
+        return (await self._deploy(next(iter(specs)), specs | {name: spec}, code))[name]
+
+    async def deploy_application(self, specs: Mapping[str, ServiceSpec], code: Code | None = None) -> dict[str, int]:
+        """New releases of several services that change together; their numbers. The first service names the
+        application. Raises BadRequest, CannotInstall.
+        """
+        if not specs:
+            raise BadRequest("an application needs at least one service")
+        app, first = next(iter(specs.items()))
+        for name, spec in specs.items():
+            checked_spec(name, spec)
+            if differing := [field for field in SHARED_FIELDS if getattr(spec, field) != getattr(first, field)]:
+                raise BadRequest(f"{differing[0]!r} is the same for all services of an application: set it in [app]")
+        return await self._deploy(app, specs, code or await code_of(first))
+
+    async def _deploy(self, app: str, specs: Mapping[str, ServiceSpec], code: Code) -> dict[str, int]:
+        owner, first = next(iter(specs.items()))
+        if first.build and code.bundle is None:
+            raise BadRequest("'build' needs the files of a project: deploy it with --from")
+        config = await self.configured(owner)
+        release = Release(first, 0, code.requirements, code.python, config, bundle=code.bundle, app=app)
+        group = {name: msgspec.structs.replace(release, spec=spec) for name, spec in specs.items()}
+        return await self._store.write(group, archive=code.archive)
+
+    async def check(self, name: str) -> None:
+        """Raises Forbidden unless the caller may deploy the service; nothing is changed."""
+        exists = txn.exists(self._store.services.key(name))
+        steps = [
+            self._store.services.step(name, Service(0, 0)),
+            self._store.releases.step(release_key(name, 0), Release(ServiceSpec(), 0)),
+        ]
+        await self._client.txn([exists, ~exists], steps)
+
+    async def spec(self, name: str) -> ServiceSpec:
+        """That of the newest release, or of the one that runs if the newest has failed, with the number of instances
+        that is wanted. Raises NotFound.
+        """
+        return (await self._store.base(name)).spec
+
+    async def code(self, name: str) -> Code:
+        """That of the same release as `spec`. Raises NotFound."""
+        release = await self._store.base(name)
+        return Code(release.requirements, release.python, release.bundle)
+
+    async def rollback(self, name: str, number: int | None = None) -> int:
+        """Deploys an earlier release again, under a new number: `number` with the settings that it had, or the last
+        complete one with other code than the newest, with today's settings. The release command runs only for a release
+        that was never complete. Raises NotFound.
+        """
+        await self._store.service(name)
+        target = await self._earlier_code(name) if number is None else number
+        group = await self._store.group(name, await self._store.release(name, target))
+        if number is None:
+            group = _changed(group, config=await self.configured(name))
+        for member, release in group.items():
+            service, rollout = (await self._store.service(member)).row, await self._store.rollout(member)
+            group[member] = with_size(release, serving_row(service, rollout), rollout)
+        repeated = group[name].repeated or _was_complete(await self._store.rollout(name), target)
+        return (await self._store.write(group, cause=f"rollback to {target}", repeated=repeated, promoted=True))[name]
+
+    async def _earlier_code(self, name: str) -> int:
+        """Raises NotFound."""
+        service, rollout = (await self._store.service(name)).row, await self._store.rollout(name)
+        newest = await self._store.newest(name)
+        now = {} if newest is None else await self._store.group(name, newest)
+        complete = {each.release for each in rollout.deployments if each.status is DeploymentStatus.SUCCESS}
+        earlier = sorted((complete | {rollout.good}) - {0, service.release}, reverse=True)
+        for number in earlier:
+            if (release := await find_release(self._client, release_key(name, number))) is not None:
+                then = await self._store.group(name, release)
+                if then.keys() != now.keys() or not all(same_code(then[each], now[each]) for each in now):
+                    return number
+        if earlier:
+            raise NotFound(
+                f"no recent release of {name!r} has other code: go back to earlier settings with 'kv config rollback', "
+                "or name a release with --to"
+            )
+        raise NotFound(f"no earlier release of {name} was ever complete")
+
+    # -- settings and secrets
+
+    async def configure(self, name: str, given: Mapping[str, Value | None]) -> tuple[int, int]:
+        """Changes settings of a service: `given` in clear, None to remove one. The version of the settings, and the
+        release that deploys them: 0 if nothing is deployed yet. Raises BadRequest, CannotOpen.
+        """
+        store, owner = self._store, await self._store.owner(checked_service(name))
+        group = {} if await store.services.get(name) is None else await store.current(name)
+        versions = await store.versions(owner)
+        current = versions.get(await self.configured(owner))
+        before = {} if current is None else current.values
+        public, steps = await self._public_key(owner, group, before, given)
+        configuration = changed(owner, before, given, public)
+        number = max(versions, default=0) + 1
+        steps.append(store.configurations.step(release_key(owner, number), configuration))
+        unused = [~txn.exists(store.configurations.key(release_key(owner, number)))]
+        if group:
+            settings = NewSettings(configuration, unused, steps)
+            numbers = await store.write(_changed(group, config=number), settings=settings)
+            return number, numbers[name]
+        old = [*versions][: 1 - limits.FLEET_RELEASES_KEPT][:DELETIONS_MAX]
+        steps += [txn.Delete(store.configurations.key(release_key(owner, each))) for each in old]
+        if not (await self._client.txn(unused, steps)).succeeded:
+            raise PreconditionFailed(CONCURRENT.format(name))
+        return number, 0
+
+    async def _public_key(
+        self, owner: str, group: Group, before: Mapping[str, Value], given: Mapping[str, Value | None]
+    ) -> tuple[str | None, list[txn.Step]]:
+        """The key that the secrets among `given` are sealed with, and the step that writes it if it is new."""
+        if not any(value is not None and value.encrypted for value in given.values()):
+            return None, []
+        key = await self._store.keys.get(owner)
+        if key is not None and not await self._is_lost(owner, key.row, group):
+            return key.row.public, []
+        if left := [each for each, value in before.items() if value.encrypted and each not in given]:
+            raise BadRequest(
+                f"no host that is alive can open the secrets of {owner}: give all of them anew in one call, or "
+                f"take them away first ({', '.join(left)})"
+            )
+        readers = await self._store.readers(owner, group)
+        known = {host: each.key for host, each in readers.items() if each.key == each.known}
+        if readers and not known:
+            raise BadRequest(f"{min(readers)} {NEW_KEY.format(name=owner, host=min(readers))}")
+        row = new_key(owner, known)
+        return row.public, [self._store.keys.step(owner, row)]
+
+    async def _is_lost(self, owner: str, key: ServiceKey, group: Group) -> bool:
+        """Whether hosts that may run the group are alive, and no host that is alive has its key."""
+        alive = {each.key async for each in hosts_of(self._client).scan()}
+        if any(
+            host in alive and (key.public in each.service_keys or key.readers.get(host) == each.public_key)
+            for host, each in (await find_statuses(self._client)).items()
+        ):
+            return False
+        return not alive.isdisjoint(await self._store.readers(owner, group))
+
+    async def configurations(self, name: str) -> Mapping[int, Configuration]:
+        """All versions of its settings that are kept, the newest last."""
+        return await self._store.versions(await self._store.owner(name))
+
+    async def configured(self, name: str) -> int:
+        """The version of the settings that runs or is being deployed; the newest if nothing is deployed, 0 for none."""
+        for release in (await self._store.current_or_empty(name)).values():
+            return release.config
+        return max(await self.configurations(name), default=0)
+
+    async def reconfigure(self, name: str, number: int) -> int:
+        """An earlier version of the settings again; the release that deploys it. Raises NotFound."""
+        if number not in await self.configurations(name):
+            raise NotFound(f"{name} has no version {number} of its settings")
+        group = _changed(await self._store.current(name), config=number)
+        repeated = await self._store.is_released(name)
+        return (await self._store.write(group, cause=f"rollback to settings {number}", repeated=repeated))[name]
+
+    async def trust(self, name: str, host: str) -> int:
+        """Confirms that a host was installed anew, and may read the secrets of the service again; the release that
+        brings them to it. Raises NotFound, BadRequest.
+        """
+        group = await self._store.current(name)
+        if host not in await self.changed_hosts(name):
+            raise BadRequest(f"{host} has no other key than at the last deployment of {name}")
+        repeated = await self._store.is_released(name)
+        return (await self._store.write(group, trusted=host, cause=f"trusts {host}", repeated=repeated))[name]
+
+    async def changed_hosts(self, name: str) -> list[str]:
+        """Hosts that cannot read the secrets of the service because they have another key than before; see `trust`."""
+        release = await self._store.newest(name)
+        if release is None or not (known := release.readers):
+            return []
+        return [
+            host
+            for host, each in (await find_statuses(self._client)).items()
+            if each.public_key and known.get(host, each.public_key) != each.public_key
+        ]
+
+    # -- instances
+
+    async def scale(self, name: str, replicas: int) -> None:
+        """From now on so many instances run. Raises NotFound, BadRequest."""
+        release = await self._store.release(name, (await self._store.service(name)).row.release)
+        checked_spec(name, msgspec.structs.replace(release.spec, replicas=replicas))
+        fixed = {"replicas": replicas, "held": 0, "min_replicas": 0, "max_replicas": 0, "stopped": False}
+        await self._store.services.update(name, lambda row: msgspec.structs.replace(row, **fixed))
+
+    async def restart(self, name: str) -> int:
+        """Deploys what runs once more, so that every instance is replaced; the release. A release that is still being
+        deployed keeps its trial, and its release command if that is due. Raises NotFound.
+        """
+        store = self._store
+        group, service, rollout = await store.current(name), (await store.service(name)).row, await store.rollout(name)
+        ended = any(each.release == service.release and each.status not in _ACTIVE for each in rollout.deployments)
+        promoted, repeated = ended or service.promoted == service.release, await store.is_released(name)
+        return (await store.write(group, cause="restart", repeated=repeated, promoted=promoted))[name]
+
+    async def stop(self, name: str) -> None:
+        """No instance runs until `start`, `scale` or `autoscale`. Raises NotFound, BadRequest."""
+        await self._store.service(name)
+        await require_current_agents(self._client, "kv stop")
+        rollout = await self._store.rollout(name)  # it forgets the number of a scaled service that is stopped
+
+        def stopped(row: Service) -> Service:
+            row = row.started()
+            held = row.held and in_force(row, rollout)[1]
+            return msgspec.structs.replace(row, replicas=wanted(row, rollout), held=held, stopped=True)
+
+        await self._store.services.update(name, stopped)
+
+    async def start(self, name: str) -> int:
+        """Ends `stop`; the number of instances that are wanted. Raises NotFound, BadRequest."""
+        if not (replicas := (await self.spec(name)).replicas):
+            raise BadRequest(f"{name!r} was scaled to 0 instances: say how many, with 'kv scale {name} N'")
+        await self._store.services.update(name, Service.started)
+        return replicas
+
+    async def is_stopped(self, name: str) -> bool:
+        """Whether `stop` holds for a service."""
+        entry = await self._store.services.get(name)
+        return entry is not None and entry.row.stopped
+
+    async def autoscale(self, name: str, min_replicas: int, max_replicas: int) -> None:
+        """From now on the load decides the number of instances, within this range. Raises NotFound, BadRequest."""
+        if min_replicas < 1:
+            raise BadRequest(f"a range begins at 1 or more; 'kv scale {name} 0' stops the service")
+        spec, rollout = await self.spec(name), await self._store.rollout(name)
+        bounds: dict[str, Any] = {"min_replicas": min_replicas, "max_replicas": max_replicas}
+        checked_spec(name, with_range(spec, Service(0, 0, **bounds)))
+        await require_current_agents(self._client, "scaling")
+        await self._store.services.update(
+            name,
+            lambda row: msgspec.structs.replace(
+                row.started(), replicas=in_force(row.started(), rollout)[1], held=0, **bounds
+            ),
+        )
+
+    async def promote(self, name: str) -> int:
+        """Ends the watch of a canary or blue-green release; its number. Raises NotFound, BadRequest."""
+        service, rollout = await self._store.service(name), await self._store.rollout(name)
+        if rollout.traffic is None or not rollout.on_trial or rollout.traffic.candidate != service.row.release:
+            raise BadRequest(f"no release of {name!r} is on trial: see 'kv deploy status'")
+        await self._store.services.update(name, lambda row: msgspec.structs.replace(row, promoted=service.row.release))
+        return service.row.release
+
+    async def remove(self, name: str) -> None:
+        """Removes a service for good, with its releases, bundles, settings and secrets. Its instances end as those of
+        an old release do; see `ended`. Raises NotFound, and BadRequest for the first of an application's services.
+        """
+        store, key = self._store, self._store.services.key(checked_service(name))
+        first, *others = await store.current_or_empty(name) or [name]
+        if first == name and others:
+            raise BadRequest(f"{name!r} holds the settings of its application: first remove {', '.join(others)}")
+        with suppress(Forbidden, NotFound):  # a caller who may not read logs may deploy all the same
+            await self._client.delete(LOGS + name)
+        while True:  # by the records, so that a damaged row is deleted too
+            record = await self._client.get(key)
+            steps: list[txn.Step] = [txn.Delete(key), txn.DeleteRange(prefix=store.releases.key(f"{name}/"))]
+            # Only what exists: each needs a permission of its own.
+            for prefix in (store.configurations.key(f"{name}/"), f"{BUNDLES}{name}/".encode()):
+                steps += [txn.DeleteRange(prefix=prefix) async for _ in self._client.scan(prefix=prefix, limit=1)]
+            if await self._client.get(store.keys.key(name)) is not None:
+                steps.append(txn.Delete(store.keys.key(name)))
+            unchanged = txn.mod_revision(key) == (0 if record is None else record.mod_revision)
+            done = await self._client.txn([unchanged], steps)
+            if not done.succeeded:
+                continue
+            deleted = any(isinstance(each, txn.DeleteDone) and each.deleted for each in done.results)
+            if not deleted and not await store.is_being_removed(name):
+                raise NotFound(NOT_DEPLOYED.format(name))
+            return
+
+    async def ending(self, name: str) -> list[str]:
+        """The instances of a removed service that have not ended yet, each with its host."""
+        left = set[tuple[str, str]]()
+        async for entry in runs_of(self._client).scan():
+            left |= {(entry.key, task_id) for task_id, each in entry.row.tasks.items() if each.service_name == name}
+        for host, status in (await find_statuses(self._client)).items():
+            left |= {(host, task_id) for task_id, task in status.tasks.items() if task.service_name == name}
+        return [f"{task_id} on {host}" for host, task_id in sorted(left)]
+
+    async def ended(self, name: str) -> None:
+        """Returns when all instances of a removed service have ended: then it can be deployed anew."""
+        key = self._store.rollouts.key(name)
+        async with self._client.watch(key) as changes:
+            if await self._client.get(key) is not None:
+                async for event in changes:
+                    if event.record is None:
+                        return
+
+    # -- progress
+
+    async def services(self) -> Mapping[str, tuple[Service, Rollout]]:
+        """Every service that is deployed, with its rollout."""
+        return await self._store.every()
+
+    async def history(self, name: str) -> tuple[Deployment, ...]:
+        """Its deployments, the newest last. Raises NotFound."""
+        await self._store.service(name)
+        return (await self._store.rollout(name)).deployments
+
+    async def follow(self, name: str, number: int) -> AsyncIterator[Deployment]:
+        """The deployment of a release, after each change, until it is complete or has failed; also because a newer one
+        came before it had begun, or the service was removed.
+        """
+        rollouts, last = self._store.rollouts, None
+        async with self._client.watch(rollouts.key(name)) as changes:
+            entry = await rollouts.get(name)
+            while True:
+                every = () if entry is None else entry.row.deployments
+                now = next((each for each in every if each.release == number), None)
+                if now is None and every and every[-1].release > number:
+                    release, reason = await self._store.release(name, number), "came before it had begun"
+                    reason = f"release {every[-1].release} {reason}"
+                    now = Deployment.of(number, release, DeploymentStatus.FAILED, every[-1].created_at_ms, reason)
+                if now is not None and now != last:
+                    last = now
+                    yield now
+                if now is not None and now.status in DONE:
+                    return
+                try:
+                    async with asyncio.timeout(_POLL_S):
+                        event = await anext(changes)
+                    removed = event.record is None
+                    entry = None if event.record is None else rollouts.entry(event.key, event.record)
+                except TimeoutError:  # a deployment that never began leaves no trace
+                    removed = entry is None and await self._client.get(self._store.services.key(name)) is None
+                if removed:
+                    at_ms, version = wall_ms(), "" if last is None else last.version
+                    yield Deployment(number, version, DeploymentStatus.FAILED, at_ms, at_ms, "the service was removed")
+                    return
+
+    async def waits_for(self, name: str, number: int) -> list[str]:
+        """The instances of a release, and of those deployed with it, that are not ready, each with its host and why;
+        and its watch.
+        """
+        traffic = (await self._store.rollout(name)).traffic
+        watch = "" if traffic is None or traffic.candidate != number else traffic.watch()
+        release = await find_release(self._client, release_key(name, number))
+        releases = {(name, number), *(() if release is None else release.members.items())}
+        return [f"the watch: {watch}; 'kv deploy promote {name}' ends it"] * bool(watch) + [
+            f"{task_id} on {host}: {task.problem}"
+            for host, status in sorted((await find_statuses(self._client)).items())
+            for task_id, task in sorted(status.tasks.items())
+            if (task.service_name, task.release) in releases and task.problem
+        ]
+
+    async def leader(self) -> str:
+        """The host whose agent is the controller now, "" for none."""
+        leader = await self._client.elect(CONTROLLER).leader()
+        return "" if leader is None else leader.value.decode(errors="replace")
+
+
+async def code_of(spec: ServiceSpec, requirements: str | None = None) -> Code:
+    """The code of a service without a bundle: its package, locked now unless it is in `requirements`. Raises
+    CannotInstall.
+    """
+    if requirements is None:
+        requirements = await lock(spec.package, python=spec.python or PYTHON) if spec.package else ""
+    return Code(requirements, spec.python or (PYTHON if requirements else ""))
+
+
+def _was_complete(rollout: Rollout, number: int) -> bool:
+    """A release from before the history that is kept counts as complete: later migrations have run since."""
+    if number < rollout.good and all(number < each.release for each in rollout.deployments):
+        return True
+    complete = (each.release for each in rollout.deployments if each.status is DeploymentStatus.SUCCESS)
+    return number in (rollout.good, *complete)
+
+
+def _changed(group: Group, **fields: Any) -> dict[str, Release]:
+    return {name: msgspec.structs.replace(release, **fields) for name, release in group.items()}
+
+
+def service_of(package: str) -> str:
+    """The name of a service that is called like its package: shop of "shop[fast]==1.4". Raises BadRequest."""
+    if not (name := package_name(package)):
+        raise BadRequest(f"{package!r} is not a package")
+    return name
+
+
+def shown(deployment: Deployment) -> dict[str, Any]:
+    """The fields of a deployment in JSON output."""
+    return {
+        name: getattr(deployment, name) for name in deployment.__struct_fields__ if name not in ("stage", "job_host")
+    }

@@ -1,0 +1,60 @@
+"""Hosts that are drained for maintenance: their instances move to others, and some move back afterwards.
+
+fleet/drain/HOST    written by an operator, read by the controller (`kvfleet.controller.rollout`, rule 9)
+"""
+
+from typing import Final
+
+import msgspec
+
+from kvfleet.deploy.compatibility import require_current_agents
+from kvfleet.deploy.releases import DRAINS, find_statuses, runs_of
+from kvfleet.registry.checks import wall_ms
+from kvfleet.registry.rows import checked_host, hosts_of
+from kvstore import limits
+from kvstore.client import AsyncClient
+from kvstore.client.tables import Table
+from kvstore.errors import NotFound
+
+_DRAINING: Final = 0
+
+
+class Drain(msgspec.Struct, frozen=True):
+    """`ended_at_ms`: when the host was put back into service, 0 until then."""
+
+    ended_at_ms: int = _DRAINING
+
+    @property
+    def active(self) -> bool:
+        """Whether the host should run no instances."""
+        return self.ended_at_ms == _DRAINING
+
+    def is_returning(self, now_ms: int) -> bool:
+        """Whether instances should move back to the host."""
+        return not self.active and now_ms - self.ended_at_ms < 1000 * limits.FLEET_RETURN_S
+
+
+def drains_of(client: AsyncClient) -> Table[Drain]:
+    """By the host's name."""
+    return Table(client, DRAINS, Drain)
+
+
+async def drain(client: AsyncClient, host: str) -> None:
+    """Begins to move the deployed instances of a host to others. Raises NotFound, BadRequest."""
+    if checked_host(host) not in await find_statuses(client):
+        raise NotFound(f"no host {host!r} runs deployed services")
+    await require_current_agents(client, "kv agent drain")
+    await drains_of(client).put(host, Drain())
+
+
+async def undrain(client: AsyncClient, host: str) -> None:
+    """Puts a host back into service. Raises NotFound."""
+    if await drains_of(client).update(checked_host(host), lambda _: Drain(wall_ms())) is None:
+        raise NotFound(f"{host!r} is not drained")
+
+
+async def remaining(client: AsyncClient, host: str) -> list[str]:
+    """The deployed instances that are assigned to a host, or still end on it."""
+    run, status = await runs_of(client).get(host), (await find_statuses(client)).get(host)
+    alive = await hosts_of(client).get(host) is not None
+    return sorted({*(() if run is None else run.row.tasks), *(status.tasks if status is not None and alive else ())})

@@ -1,0 +1,138 @@
+"""`kv logs -f` for other hosts: new lines of a deployed service, through the store, as in `kvfleet.deploy.remote_logs`.
+
+1. The caller repeats its request; a host stops following when it has not been repeated for a while.
+2. A host has the newest batch of lines in its status, sealed for the caller, who receives every change of that row.
+3. Batches are bounded. Lines that do not fit are counted, and a batch that is missed is noticed by its number.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from kvfleet.deploy.releases import STATUSES, Assigned, statuses_of
+from kvfleet.deploy.remote_logs import PURPOSE, LogRequest, bounded, requests_of, sealed
+from kvfleet.deploy.sealing import CannotOpen, PrivateKey
+from kvfleet.process.logs import Reader
+from kvfleet.registry.checks import wall_ms
+from kvstore import limits
+from kvstore.client import AsyncClient
+from kvstore.client.tables import NotARow
+
+_REPEAT_S: Final = 10.0
+_EXPIRES_S: Final = 3 * _REPEAT_S
+_FOLLOWERS_MAX: Final = 4
+
+
+class Batch(msgspec.Struct, frozen=True):
+    """Lines by instance, read at `at_ms`; 0 for the first batch, which has earlier ones. `dropped`: lines left out."""
+
+    number: int
+    at_ms: int
+    lines: dict[str, list[str]]
+    dropped: int = 0
+
+
+class Received(NamedTuple):
+    """A batch of a host. `gap`: one before it is missing."""
+
+    host: str
+    batch: Batch
+    gap: bool
+
+
+@dataclass(slots=True)
+class _Follower:
+    service: str
+    lines: int
+    expires_at: float
+    readers: dict[str, Reader] = field(default_factory=dict)
+    batches: int = 0
+    box: str = ""
+
+
+class LogFollowers:
+    """The callers that follow logs of one host, by their public keys."""
+
+    def __init__(self) -> None:
+        self._followers: dict[str, _Follower] = {}
+
+    def on_request(self, service: str, request: LogRequest) -> None:
+        """Rule 1."""
+        expires_at = asyncio.get_running_loop().time() + _EXPIRES_S
+        if request.public_key in self._followers:
+            self._followers[request.public_key].expires_at = expires_at
+        elif len(self._followers) < _FOLLOWERS_MAX:
+            lines = min(max(0, request.lines), limits.FLEET_LOG_LINES_ASKED_MAX)
+            self._followers[request.public_key] = _Follower(service, lines, expires_at)
+
+    def batches(self, tasks: Mapping[str, Assigned], home: Callable[[str], Path]) -> dict[str, str]:
+        """Rule 2, for `HostStatus.said`. `tasks`: the deployed instances; `home`: the directory of each."""
+        now = asyncio.get_running_loop().time()
+        for public, follower in [*self._followers.items()]:
+            if now >= follower.expires_at:
+                self._drop(public)
+                continue
+            own = {task_id: home(task_id) for task_id, each in tasks.items() if each.service_name == follower.service}
+            if (batch := _next_batch(follower, own)) is not None:
+                follower.box = sealed(public, msgspec.json.encode(batch), follower.service).get(public, "")
+        return {_key(public): each.box for public, each in self._followers.items() if each.box}
+
+    def close(self) -> None:
+        """Closes their files."""
+        for public in [*self._followers]:
+            self._drop(public)
+
+    def _drop(self, public: str) -> None:
+        for reader in self._followers.pop(public).readers.values():
+            reader.close()
+
+
+def _next_batch(follower: _Follower, homes: Mapping[str, Path]) -> Batch | None:
+    first = not follower.batches
+    follower.readers |= {
+        key: Reader(homes[key], from_start=not first) for key in homes.keys() - follower.readers.keys()
+    }
+    raw = {key: each.last(follower.lines) if first else each.lines() for key, each in sorted(follower.readers.items())}
+    for task_id in follower.readers.keys() - homes.keys():  # after its last lines were read
+        follower.readers.pop(task_id).close()
+    lines = {task_id: [line.decode(errors="replace") for line in each] for task_id, each in raw.items() if each}
+    follower.batches += first or bool(lines)
+    if not lines:
+        return None
+    count, kept = sum(map(len, lines.values())), bounded(lines)
+    return Batch(follower.batches, 0 if first else wall_ms(), kept, count - sum(map(len, kept.values())))
+
+
+def _key(public: str) -> str:
+    """Not the key itself, under which an agent from before 0.7 answers once."""
+    return f"{public} follow"
+
+
+async def follow_logs(client: AsyncClient, name: str, lines: int, *, but: str = "") -> AsyncIterator[Received]:
+    """The last `lines` of each instance of a service on every host except `but`, then every new one. Raises Forbidden,
+    and CannotOpen without the library.
+    """
+    key, loop, numbers = PrivateKey(), asyncio.get_running_loop(), dict[str, int]()
+    async with client.watch(prefix=STATUSES) as changes:
+        while True:
+            await requests_of(client).put(name, LogRequest(key.public, lines, follow=True))
+            repeat_at = loop.time() + _REPEAT_S
+            while loop.time() < repeat_at:
+                try:
+                    async with asyncio.timeout_at(repeat_at):
+                        event = await anext(changes)
+                except TimeoutError:
+                    break
+                host, batch = event.key.decode(errors="replace").removeprefix(STATUSES), None
+                if event.record is not None and host != but:
+                    with suppress(NotARow, CannotOpen, KeyError, msgspec.DecodeError):
+                        box = statuses_of(client).entry(event.key, event.record).row.said[_key(key.public)]
+                        batch = msgspec.json.decode(key.open(box, PURPOSE.format(name)), type=Batch)
+                if batch is not None and batch.number != numbers.get(host):
+                    gap, numbers[host] = batch.number > numbers.get(host, 1) + 1, batch.number
+                    yield Received(host, batch, gap)

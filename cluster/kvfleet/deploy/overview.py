@@ -1,0 +1,180 @@
+"""The state of every deployed service at a glance, for `kv deploy status`, `kv doctor` and the agent's API."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from kvfleet.deploy.deployments import shown
+from kvfleet.deploy.release_store import ReleaseStore
+from kvfleet.deploy.releases import (
+    Deployment,
+    DeploymentStatus,
+    HostStatus,
+    Rollout,
+    Service,
+    TaskStatus,
+    find_release,
+    find_statuses,
+    in_force,
+    release_key,
+    scaling_policy,
+    serving_row,
+    wanted,
+)
+from kvfleet.deploy.scaling import figures_of
+from kvfleet.registry.checks import wall_ms
+from kvfleet.registry.rows import hosts_of
+from kvstore.client import AsyncClient
+
+
+class Problem(NamedTuple):
+    """Something that is wrong with a service, and what to do about it."""
+
+    service: str
+    detail: str
+    remedy: str
+
+
+class Instance(NamedTuple):
+    """An instance as its host reports it."""
+
+    task_id: str
+    host: str
+    status: TaskStatus
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceOverview:
+    """`good`: the last complete release, 0 for none, and `serving`: its version. `instances`: on live hosts.
+    `scaling`: the range and the load of a scaled service, as "(2-10) cpu 0.91 of 0.8". `watch`: the state of a
+    release on trial.
+    """
+
+    replicas: int
+    good: int
+    serving: str
+    latest: Deployment
+    instances: list[Instance]
+    scaling: str = ""
+    watch: str = ""
+
+    @property
+    def ready(self) -> int:
+        """The number of instances that are ready, of any release."""
+        return sum(each.status.ready for each in self.instances)
+
+    @property
+    def restarts(self) -> int:
+        """How often the processes of its present instances have ended by themselves."""
+        return sum(each.status.restarts for each in self.instances)
+
+
+class Overview(NamedTuple):
+    """Every service whose first deployment has begun, and all problems."""
+
+    services: dict[str, ServiceOverview]
+    problems: list[Problem]
+
+    def to_json(self) -> dict[str, Any]:
+        """The services by name, each with its newest deployment and its problems."""
+        return {
+            name: {
+                "replicas": each.replicas,
+                "scaling": each.scaling,
+                "watch": each.watch,
+                "good": each.good,
+                "serving": each.serving,
+                "ready": each.ready,
+                "restarts": each.restarts,
+                "problems": [problem.detail for problem in self.problems if problem.service == name],
+                **shown(each.latest),
+            }
+            for name, each in self.services.items()
+        }
+
+
+async def overview(client: AsyncClient) -> Overview:
+    """Reads the store. Errors are the client's."""
+    alive = {entry.key async for entry in hosts_of(client).scan()}
+    statuses = {host: status for host, status in (await find_statuses(client)).items() if host in alive}
+    store = ReleaseStore(client)
+    rows, instances = await store.every(), _instances(statuses)
+    services: dict[str, ServiceOverview] = {}
+    problems: list[Problem] = []
+    for name, (service, rollout) in rows.items():
+        if rollout.deployments:
+            serving, own = await _version(client, name, rollout), instances.get(name, [])
+            replicas, scaling = _replicas(service, rollout), await _scaling(client, name, service, rollout, statuses)
+            watch = "" if rollout.traffic is None else rollout.traffic.watch(wall_ms())
+            services[name] = ServiceOverview(replicas, rollout.good, serving, rollout.latest, own, scaling, watch)
+            problems += _problems(name, service, services[name])
+    for name in sorted(instances.keys() - rows.keys()):
+        if not await store.is_being_removed(name):
+            problems.append(_restored(name, instances[name], 0))
+    return Overview(services, problems)
+
+
+def _replicas(service: Service, rollout: Rollout) -> int:
+    """After a failed deployment, the number from before it."""
+    return (
+        in_force(service, rollout)[1] if rollout.latest.status is DeploymentStatus.FAILED else wanted(service, rollout)
+    )
+
+
+async def _scaling(
+    client: AsyncClient, name: str, service: Service, rollout: Rollout, statuses: Mapping[str, HostStatus]
+) -> str:
+    key = release_key(name, rollout.good or service.release)
+    release = await find_release(client, key) if serving_row(service, rollout).max_replicas else None
+    if release is None or (policy := scaling_policy(service, rollout, release.spec)) is None:
+        return ""
+    loads = [status.load[name] for status in statuses.values() if name in status.load]
+    highest = max(figures_of(policy, release.spec.memory_mib, loads).values(), key=lambda each: each.ratio, default="")
+    would = f", would be {rollout.scaled.would}" if rollout.scaled is not None and rollout.scaled.would else ""
+    return f"({policy.min_replicas}-{policy.max_replicas}{', dry run' * policy.dry_run}{would}) {highest}".strip()
+
+
+def _instances(statuses: Mapping[str, HostStatus]) -> dict[str, list[Instance]]:
+    instances: dict[str, list[Instance]] = {}
+    for host, status in sorted(statuses.items()):
+        for task_id, task in sorted(status.tasks.items()):
+            instances.setdefault(task.service_name, []).append(Instance(task_id, host, task))
+    return instances
+
+
+async def _version(client: AsyncClient, name: str, rollout: Rollout) -> str:
+    release = await find_release(client, release_key(name, rollout.good)) if rollout.good else None
+    return "" if release is None else release.version
+
+
+def _problems(name: str, service: Service, state: ServiceOverview) -> Iterator[Problem]:
+    if ahead := [each for each in state.instances if each.status.release > service.release]:
+        yield _restored(name, ahead, state.good)
+        return
+    inspect = f"see 'kv logs {name}'; 'kv deploy rollback {name}' goes back to earlier code"
+    crashed = [each for each in state.instances if each.status.crashes and each.status.restarts]
+    if repeated := [each for each in crashed if each.status.crashes > 1 or not each.status.ready]:
+        task_id, host, status = max(repeated, key=lambda each: each.status.restarts)
+        detail = f"{name!r} crashes: {task_id} on {host} {status.last_exit} (restarts: {status.restarts})"
+        yield Problem(name, detail, inspect)
+    settled = state.latest.status in (DeploymentStatus.SUCCESS, DeploymentStatus.FAILED)
+    if settled and state.good and state.ready < state.replicas and not repeated:
+        reasons = [
+            f": {each.task_id} on {each.host}: {each.status.problem}" for each in state.instances if each.status.problem
+        ]
+        detail = f"{name!r} has {state.ready} of {state.replicas} instances ready{''.join(reasons[:1])}"
+        yield Problem(name, detail, f"see 'kv service show {name}' and 'kv logs {name}'")
+    if state.latest.status is DeploymentStatus.SUCCESS:
+        for host, reason in state.latest.skipped.items():
+            detail = f"{name!r} does not run on {host!r}, which could not prepare it: {reason}"
+            yield Problem(name, detail, "mend the host; the next deployment tries it again")
+
+
+def _restored(name: str, ahead: list[Instance], good: int) -> Problem:
+    release, hosts = max(each.status.release for each in ahead), sorted({each.host for each in ahead})
+    detail = (
+        f"{name!r} runs release {release} on {', '.join(hosts)}, which the store does not have: "
+        "it was probably restored from an older backup. Until the next deployment no instance is moved or replaced"
+    )
+    back = f", or go back to what the store has with 'kv deploy rollback {name} --to {good}'" if good else ""
+    return Problem(name, detail, f"repeat the last 'kv deploy' and any later 'kv config set'{back}")

@@ -1,0 +1,394 @@
+"""The releases of services in the store: what a change starts from, and the one transaction that writes it.
+
+It works on groups: the releases of one deployment by their services. A group has one service, or all of an application
+(`kvfleet.deploy.applications`). Its first service is the owner of settings, key and bundles.
+"""
+
+import getpass
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import msgspec
+
+from kvfleet.build import bundles
+from kvfleet.deploy.changes import describe
+from kvfleet.deploy.compatibility import new_features, require_current_agents
+from kvfleet.deploy.configuration import Configuration, configurations_of, has_secrets, keys_of, token_sha256
+from kvfleet.deploy.releases import (
+    DeploymentStatus,
+    Release,
+    Rollout,
+    Service,
+    ServiceSpec,
+    find_release,
+    find_statuses,
+    release_key,
+    releases_of,
+    rollouts_of,
+    service_for,
+    services_of,
+    serving_row,
+    wanted,
+    with_range,
+)
+from kvfleet.registry.checks import shortened, wall_ms
+from kvfleet.registry.rows import checked_route, hosts_of, instances_of
+from kvstore import limits
+from kvstore.client import AsyncClient, txn
+from kvstore.client.tables import Entry, NotARow
+from kvstore.errors import BadRequest, Forbidden, NotFound, PreconditionFailed
+
+Group = Mapping[str, Release]
+
+CONCURRENT: Final = "somebody else changes {} at the same time; look at what it is now"
+NOT_DEPLOYED: Final = "no service {!r} is deployed"
+DELETIONS_MAX: Final = 50  # in one transaction, which has a limited number of steps
+
+_ENDING: Final = "{} was removed, and its instances are still ending; deploy it when they have ended"
+_FAILED: Final = (DeploymentStatus.ROLLBACK, DeploymentStatus.FAILED)
+
+
+class Reader(NamedTuple):
+    """The public key of a host, and the one that it had when it was last allowed to read the secrets of a service."""
+
+    key: str
+    known: str
+
+
+class NewSettings(NamedTuple):
+    """A version of the settings that is written together with the releases that name it."""
+
+    configuration: Configuration
+    compare: Sequence[txn.Comparison]
+    steps: Sequence[txn.Step]
+
+
+class ReleaseStore:
+    """The rows of services, through one client."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+        self.services = services_of(client)
+        self.releases = releases_of(client)
+        self.rollouts = rollouts_of(client)
+        self.configurations = configurations_of(client)
+        self.keys = keys_of(client)
+
+    # -- reading
+
+    async def service(self, name: str) -> Entry[Service]:
+        """Raises NotFound."""
+        if (entry := await self.services.get(name)) is None:
+            raise NotFound(NOT_DEPLOYED.format(name))
+        return entry
+
+    async def rollout(self, name: str) -> Rollout:
+        """An empty one before the first deployment has begun."""
+        entry = await self.rollouts.get(name)
+        return Rollout() if entry is None else entry.row
+
+    async def release(self, name: str, number: int) -> Release:
+        """Raises NotFound, NotARow."""
+        if (entry := await self.releases.get(release_key(name, number))) is None:
+            raise NotFound(f"{name} has no release {number}")
+        return entry.row
+
+    async def newest(self, name: str) -> Release | None:
+        """None if the service is not deployed, or its newest release cannot be read."""
+        entry = await self.services.get(name)
+        return None if entry is None else await find_release(self._client, release_key(name, entry.row.release))
+
+    async def every(self) -> dict[str, tuple[Service, Rollout]]:
+        """Every service with its rollout."""
+        rollouts = {entry.key: entry.row async for entry in self.rollouts.scan()}
+        return {entry.key: (entry.row, rollouts.get(entry.key, Rollout())) async for entry in self.services.scan()}
+
+    async def versions(self, owner: str) -> dict[int, Configuration]:
+        """All versions of the settings that are kept, the newest last."""
+        rows = {_number(entry.key): entry.row async for entry in self.configurations.scan(f"{owner}/")}
+        return dict(sorted(rows.items()))
+
+    async def base(self, name: str) -> Release:
+        """What a change starts from: the newest release, or the one that serves if the newest has failed, with the
+        number of instances that is wanted now. Raises NotFound, NotARow.
+        """
+        number, service, rollout = await self._base_rows(name)
+        return with_size(await self.release(name, number), service, rollout)
+
+    async def _base_rows(self, name: str) -> tuple[int, Service, Rollout]:
+        """The number of the `base` release, and the rows that give its size. Raises NotFound, NotARow."""
+        service, rollout = (await self.service(name)).row, await self.rollout(name)
+        failed = any(each.release == service.release and each.status in _FAILED for each in rollout.deployments)
+        if failed and rollout.good:
+            return rollout.good, serving_row(service, rollout), rollout
+        return service.release, service, rollout
+
+    async def is_released(self, name: str) -> bool:
+        """Whether the release command of a service's `current` group is no longer due. Raises NotFound, NotARow."""
+        owner = await self.owner(name)
+        number, rollout = (await self.service(owner)).row.release, await self.rollout(owner)
+        status = next((each.status for each in rollout.deployments if each.release == number), DeploymentStatus.PENDING)
+        due = status is DeploymentStatus.PENDING or (status in _FAILED and not rollout.good)
+        return not due or (await self.base(owner)).repeated
+
+    async def owner(self, name: str) -> str:
+        """The name of a service's application, or its own."""
+        with suppress(NotFound, NotARow):
+            return (await self.base(name)).owner(name)
+        return name
+
+    async def current(self, name: str) -> dict[str, Release]:
+        """The group of a service, as `base` has it. Raises NotFound, NotARow."""
+        owner = await self.owner(name)
+        return await self.group(owner, await self.base(owner))
+
+    async def current_or_empty(self, name: str) -> dict[str, Release]:
+        """As `current`; empty for a service that is new, or whose release was deleted or damaged."""
+        with suppress(NotFound, NotARow):
+            return await self.current(name)
+        return {}
+
+    async def group(self, name: str, release: Release) -> dict[str, Release]:
+        """A release with those that were deployed together with it, except of services that have left since, each with
+        the number of instances that is wanted now. Raises NotFound, NotARow.
+        """
+        owner, group = release.owner(name), {}
+        for member in sorted(release.members or [name], key=lambda each: each != owner):
+            if member == name or await self.owner(member) == owner:
+                own = release if member == name else await self.release(member, release.members[member])
+                group[member] = own
+                with suppress(NotFound, NotARow):
+                    _, service, rollout = await self._base_rows(member)
+                    group[member] = with_size(own, service, rollout)
+        return group
+
+    async def readers(self, owner: str, group: Group) -> dict[str, Reader]:
+        """The hosts that can have secrets and may run a service of `group`, or `owner` if that is empty."""
+        known: dict[str, str] = {}
+        if await self.services.get(owner) is not None:
+            key, newest = await self.keys.get(owner), await self.newest(owner)
+            known = ({} if key is None else key.row.readers) | ({} if newest is None else newest.readers)
+        releases = {name: msgspec.structs.replace(each, readers={}) for name, each in group.items()}
+        releases = releases or {owner: Release(ServiceSpec(), 0)}
+        return {
+            host: Reader(status.public_key, known.get(host, status.public_key))
+            for host, status in (await find_statuses(self._client)).items()
+            if status.public_key and not all(status.refuses(host, name, each) for name, each in releases.items())
+        }
+
+    # -- writing
+
+    async def write(
+        self,
+        group: Group,
+        *,
+        settings: NewSettings | None = None,
+        archive: bytes = b"",
+        trusted: str = "",
+        cause: str = "",
+        repeated: bool = False,
+        promoted: bool = False,
+    ) -> dict[str, int]:
+        """Writes the releases under their next numbers, which it returns, and makes them the wanted ones. `archive`:
+        that of a new bundle. `trusted`: a host whose new key is accepted. `cause`: why releases are deployed again that
+        were before. `repeated`: their release command is skipped. `promoted`: they get no trial. Raises BadRequest,
+        PreconditionFailed.
+        """
+        owner, first = next(iter(group.items()))
+        before, replaced = {name: await self.services.get(name) for name in group}, await self.current_or_empty(owner)
+        await self._check(group, replaced)
+        configuration = await self._configuration(owner, first) if settings is None else settings.configuration
+        readers = await self.readers(owner, group) if has_secrets(configuration) else {}
+        numbers = await self._next_numbers(before)
+        shared = {
+            "created_at_ms": wall_ms(),
+            "readers": {host: each.key if host == trusted else each.known for host, each in readers.items()},
+            "deployed_by": await self._caller(),
+            "members": numbers if first.app else {},
+            "repeated": repeated,
+        }
+        compare, steps = ([], []) if settings is None else ([*settings.compare], [*settings.steps])
+        for name, release in group.items():
+            change = await self._change(owner, replaced.get(name), release, configuration, cause)
+            token = token_sha256(configuration) if name == owner else ""  # an application calls others by its name
+            written = msgspec.structs.replace(release, change=change, token_sha256=token, **shared)
+            compare += self._unchanged(name, before[name])
+            steps += await self._steps(name, numbers[name], written, before[name], promoted)
+        steps += await self._deletions(numbers, first, with_settings=settings is not None)
+        if first.bundle is not None:
+            if archive:
+                await bundles.upload(self._client, owner, first.bundle, archive)
+            compare.append(bundles.is_stored(owner, first.bundle))
+        if not (await self._client.txn(compare, steps)).succeeded:
+            for name in group:
+                if before[name] is None and await self.is_being_removed(name):
+                    raise PreconditionFailed(_ENDING.format(name))
+            raise PreconditionFailed(CONCURRENT.format(owner))
+        return numbers
+
+    async def is_being_removed(self, name: str) -> bool:
+        """Whether a service was removed, and its instances are still ending."""
+        exists = txn.exists(self.rollouts.key(name)), ~txn.exists(self.services.key(name))
+        return (await self._client.txn(exists)).succeeded
+
+    async def _check(self, group: Group, replaced: Group) -> None:
+        """Raises BadRequest."""
+        owner = next(iter(group))
+        if len(group) > limits.FLEET_APP_SERVICES_MAX:
+            raise BadRequest(f"an application has at most {limits.FLEET_APP_SERVICES_MAX} services")
+        for name, release in group.items():
+            for feature in new_features(release)[:1]:
+                await require_current_agents(self._client, feature)
+            if (other := await self.owner(name)) not in (name, owner):
+                raise BadRequest(
+                    f"{name!r} is a service of the application {other!r}: deploy it with that, or remove it"
+                )
+            if name != owner and other == name and len(await self.current_or_empty(name)) > 1:
+                raise BadRequest(f"{name!r} is the first service of an application, and has to stay the first")
+        if missing := [name for name in replaced if name not in group]:
+            raise BadRequest(
+                f"{missing[0]!r} is a service of {owner!r} and would be left behind: "
+                f"include it, or remove it first with 'kv deploy remove {missing[0]}'"
+            )
+        moved = [name for name in group if name not in replaced or replaced[name].spec.route != group[name].spec.route]
+        if routed := [name for name in moved if group[name].spec.route]:
+            routes = [each for each in await self._routes() if each[0] not in group]
+            routes += [(name, release.spec.route) for name, release in group.items()]
+            for name in routed:
+                _check_route(name, group[name].spec.route, routes)
+
+    async def _routes(self) -> list[tuple[str, str]]:
+        """Each service with its route: those that are registered, those that serve and those being deployed."""
+        routes = [
+            (each.service_name, each.metadata.get("route", ""))
+            async for entry in instances_of(self._client).scan()
+            for each in entry.row.instances
+            if "release" not in each.metadata
+        ]
+        for name, (service, rollout) in (await self.every()).items():
+            failed = {each.release for each in rollout.deployments if each.status is DeploymentStatus.FAILED}
+            keys = [release_key(name, number) for number in {rollout.good, service.release} - failed - {0}]
+            releases = [await find_release(self._client, key) for key in keys]
+            routes += [(name, release.spec.route) for release in releases if release is not None]
+        return routes
+
+    async def _configuration(self, owner: str, release: Release) -> Configuration | None:
+        entry = await self.configurations.get(release_key(owner, release.config)) if release.config else None
+        return None if entry is None else entry.row
+
+    async def _change(
+        self, owner: str, replaced: Release | None, release: Release, configuration: Configuration | None, cause: str
+    ) -> str:
+        if replaced is None:
+            return cause or "first release"
+        difference = describe(replaced, release, await self._configuration(owner, replaced), configuration)
+        if not cause and not difference:
+            return "no change" if (await self.rollout(owner)).good else "first release, again"
+        return shortened(": ".join(filter(None, (cause, difference))))
+
+    async def _caller(self) -> str:
+        """The user of the store, or without auth the login name on this machine."""
+        with suppress(NotFound, Forbidden):
+            if user := (await self._client.auth_status()).get("user"):
+                return str(user)
+        with suppress(OSError, KeyError):
+            return getpass.getuser()
+        return ""
+
+    async def _next_numbers(self, services: Mapping[str, Entry[Service] | None]) -> dict[str, int]:
+        """Above every release that runs: after a restore from a backup, hosts have some that the store has lost."""
+        alive = {entry.key async for entry in hosts_of(self._client).scan()}
+        statuses = [status for host, status in (await find_statuses(self._client)).items() if host in alive]
+        highest = {name: 0 if entry is None else entry.row.release for name, entry in services.items()}
+        for task in (task for status in statuses for task in status.tasks.values() if task.service_name in highest):
+            highest[task.service_name] = max(highest[task.service_name], task.release)
+        return {name: number + 1 for name, number in highest.items()}
+
+    def _unchanged(self, name: str, before: Entry[Service] | None) -> list[txn.Comparison]:
+        if before is None:
+            return [~txn.exists(self.services.key(name)), ~txn.exists(self.rollouts.key(name))]
+        return [self.services.unchanged(before)]
+
+    async def _steps(
+        self, name: str, number: int, release: Release, before: Entry[Service] | None, promoted: bool
+    ) -> list[txn.Step]:
+        if len(msgspec.json.encode(release)) > limits.VALUE_BYTES_MAX:
+            raise BadRequest("the release is too large: it has too many packages, or too long a command")
+        rollout = await self.rollout(name)
+        last = Service(0, 0) if before is None else serving_row(before.row, rollout)
+        service = msgspec.structs.replace(
+            service_for(number, release.spec, wanted(last.started(), rollout)),
+            held_range=(last.min_replicas, last.max_replicas),
+            promoted=number if promoted else 0,
+            stopped=last.stopped,
+        )
+        return [self.releases.step(release_key(name, number), release), self.services.step(name, service)]
+
+    async def _deletions(self, numbers: Mapping[str, int], first: Release, *, with_settings: bool) -> list[txn.Step]:
+        """Deletes old releases, and the bundles that only these had. `with_settings`, for a caller who may: also the
+        versions of the settings that no remaining release names, but not the newest, so that no number is used twice.
+        """
+        owner, keys = next(iter(numbers)), list[bytes]()
+        kept: list[Release] = []
+        for name, number in reversed([*numbers.items()]):  # the owner last
+            if number <= limits.FLEET_RELEASES_KEPT and first.bundle is None:
+                continue
+            stored = await self._stored(name)
+            old = _outdated(stored | {number: first}, (await self.rollout(name)).good)
+            keys[:0] = [self.releases.key(release_key(name, each)) for each in old]
+            kept = [first, *(release for each, release in stored.items() if each not in old)] if name == owner else []
+        if not kept:
+            return [txn.Delete(key) for key in keys[:DELETIONS_MAX]]
+        if with_settings:
+            unused = [*await self.versions(owner)][:-1]
+            unused = [number for number in unused if number not in {release.config for release in kept}]
+            keys += [self.configurations.key(release_key(owner, number)) for number in unused]
+        digests = {release.bundle.digest for release in kept if release.bundle is not None}
+        return [*map(txn.Delete, keys[:DELETIONS_MAX]), *await bundles.deletions(self._client, owner, digests)]
+
+    async def _stored(self, name: str) -> dict[int, Release]:
+        """The releases of a service that can be read."""
+        stored = {}
+        async for key, record in self._client.scan(prefix=self.releases.key(f"{name}/")):
+            with suppress(NotARow, ValueError):
+                stored[_number(key.decode())] = self.releases.entry(key, record).row
+        return stored
+
+
+def with_size(release: Release, service: Service, rollout: Rollout) -> Release:
+    """The release with the number of instances and the range of these rows."""
+    spec = msgspec.structs.replace(with_range(release.spec, service), replicas=wanted(service.started(), rollout))
+    return msgspec.structs.replace(release, spec=spec)
+
+
+def _number(key: str) -> int:
+    return int(key.rpartition("/")[2])
+
+
+def _outdated(releases: Mapping[int, Release], good: int) -> list[int]:
+    """The releases before the newest hundred, or with a bundle before the newest few; never the `good` one."""
+    numbers = sorted(releases, reverse=True)
+    recent = [*dict.fromkeys(releases[number].bundle for number in numbers if releases[number].bundle is not None)]
+    kept = {None, *recent[: limits.FLEET_BUNDLES_KEPT]}
+    return [
+        number
+        for number in reversed(numbers)
+        if number != good and (number <= numbers[0] - limits.FLEET_RELEASES_KEPT or releases[number].bundle not in kept)
+    ]
+
+
+def _check_route(name: str, route: str, routes: Sequence[tuple[str, str]]) -> None:
+    """Raises BadRequest if another service has the same route: HAProxy would send every request to one of them."""
+    for other, taken in routes:
+        if other != name and taken and _normalized(taken) == _normalized(route):
+            raise BadRequest(f"the route {route!r} belongs to the service {other!r}: change one of them first")
+
+
+def _normalized(route: str) -> tuple[str, str] | None:
+    """Equal for routes that match the same requests; None for what is no route."""
+    try:
+        host, path = checked_route(route)
+    except BadRequest:
+        return None
+    return "" if host == "*" else host, path.rstrip("/")

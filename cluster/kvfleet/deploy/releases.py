@@ -1,0 +1,633 @@
+"""What the store says of deployments, and under which keys.
+
+    fleet/service/NAME      which release of a service is wanted, and how often; by who may deploy it
+    fleet/release/NAME/N    a release, with its locked versions; never changed
+    fleet/run/HOST          what a host is to run; by the controller
+    fleet/status/HOST       what a host may run, and how far it is; by its agent
+    fleet/rollout/NAME      what has become of each deployment; by the controller
+    fleet/controller/...    which agent is the controller (an election)
+
+A host needs two of them to run something: the assignment, and the release. So permission for only one of them is not
+enough to run code on a host.
+
+Removing a service deletes all rows that its deployer has written, in one transaction. A rollout without its service
+is what is left of it: the controller ends the instances, and deletes that row last.
+"""
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from enum import StrEnum
+from fnmatch import fnmatchcase
+from typing import Final, Literal
+
+import msgspec
+
+from kvfleet.build.bundles import Bundle
+from kvfleet.deploy.reports import Load, ProxyStatus
+from kvfleet.deploy.scaling import Scaled, ScalingPolicy, check_policy
+from kvfleet.deploy.traffic import Traffic
+from kvfleet.process.program import Program, checked_program
+from kvfleet.registry.events import SERVICES as SERVICE_EVENTS
+from kvfleet.registry.events import EventWriter
+from kvfleet.registry.rows import (
+    Check,
+    HostInstances,
+    ServiceInstance,
+    change_events,
+    checked,
+    checked_host,
+    checked_route,
+    checked_service,
+    hosts_of,
+    instances_of,
+)
+from kvstore import limits
+from kvstore.client import AsyncClient, txn
+from kvstore.client.tables import NotARow, Table
+from kvstore.errors import BadRequest, MembershipRefused, NotFound
+
+SERVICES: Final = "fleet/service/"
+RELEASES: Final = "fleet/release/"
+RUNS: Final = "fleet/run/"
+STATUSES: Final = "fleet/status/"
+ROLLOUTS: Final = "fleet/rollout/"
+DRAINS: Final = "fleet/drain/"
+CONTROLLER: Final = "fleet/controller"
+
+NO_FIREWALL: Final = "set 'firewall' in the agent's file"
+NEW_KEY: Final = "has a new key (if it was installed anew: 'kv config trust {name} {host}')"
+
+SHARED_FIELDS: Final = ("package", "python", "release", "build")
+"""The fields of a spec that are the same in all services of an application."""
+
+_PYTHON: Final = re.compile(r"3\.\d{1,2}")
+_PORT_NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,30}")
+_PACKAGE: Final = re.compile(r"\s*([A-Za-z0-9][A-Za-z0-9._-]*)")
+_PINNED: Final = re.compile(r"^([A-Za-z0-9][A-Za-z0-9._-]*)(?:\[.*?\])?==([^\s;]+)", re.MULTILINE)
+_ROUTE_OPTIONS: Final = ("timeout_s", "body_mib", "sticky", "encrypted")
+
+Balance = Literal["roundrobin", "leastconn", "source"]
+
+
+class StrategyType(StrEnum):
+    """How instances of one release are replaced by those of the next."""
+
+    ROLLING_UPDATE = "rolling_update"
+    RECREATE = "recreate"
+    CANARY = "canary"
+    BLUE_GREEN = "blue_green"
+
+
+class DeploymentStrategy(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """With `max_surge` instances more than wanted, `max_unavailable` fewer. A new instance counts once it has been
+    healthy for `min_ready_s`. After `deadline_s`, not counting these waits, an incomplete deployment has failed. A
+    canary gets `share` of the requests for `watch_s`; with blue-green the new release gets all of them for that time.
+    """
+
+    strategy_type: StrategyType = StrategyType.ROLLING_UPDATE
+    max_surge: int = 1
+    max_unavailable: int = 0
+    min_ready_s: float = 10.0
+    deadline_s: float = 300.0
+    share: float = 0.1
+    watch_s: float = 300.0
+
+    @property
+    def has_trial(self) -> bool:
+        """Whether the old release stays whole while the new one is watched."""
+        return self.strategy_type in (StrategyType.CANARY, StrategyType.BLUE_GREEN)
+
+
+class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown_fields=True):
+    """A table [service.NAME] of what is deployed: a program, in an environment of its own with `package` if that is
+    given, on hosts with a name like one of `hosts` that have all `labels`.
+
+    `health`: short for a check by a GET. `route`: HOST/PATH of the requests that it gets, either part alone too; how
+    they are spread is `balance`. An instance that answers with `errors_max` errors in a row gets none for a while; 0:
+    as many as it likes. `drain_s`: how long it may take to answer what it has when it is to end. `single`: never two at
+    once, also where that means none.
+
+    Of the route: `timeout_s`, how long an instance may be silent (0: a minute); `body_mib`, the largest request body
+    (0: any); `sticky`, a cookie keeps a client on its instance; `encrypted`, HTTPS only; `callers`, the only
+    services that get in (None: everybody); `callers_dry_run`, others are only counted.
+
+    `python`: its version, such as "3.12". `build`: a command that each host runs in the files of a release before it
+    starts an instance; `release`: one that a single host runs before any instance starts. `ports`: names of further
+    free ports, which an instance finds in PORT_NAME.
+    """
+
+    package: str = ""
+    image: str = ""  # for Kubernetes only (kvfleet.kubernetes)
+    replicas: int = 1
+    port: int = 0
+    health: str = ""
+    check: Check = Check()
+    tags: tuple[str, ...] = ()
+    weight: int = 1
+    metadata: dict[str, str] = {}
+    route: str = ""
+    balance: Balance = "roundrobin"
+    errors_max: int = 0
+    timeout_s: int = 0
+    body_mib: int = 0
+    sticky: bool = False
+    encrypted: bool = False
+    callers: tuple[str, ...] | None = None
+    callers_dry_run: bool = False
+    python: str = ""
+    build: str = ""
+    release: str = ""
+    ports: tuple[str, ...] = ()
+    drain_s: float = 30.0
+    hosts: tuple[str, ...] = ("*",)
+    labels: dict[str, str] = {}
+    single: bool = False
+    strategy: DeploymentStrategy = DeploymentStrategy()
+    scaling: ScalingPolicy | None = None
+
+    @property
+    def wanted_check(self) -> Check | None:
+        """How an instance is checked; None: by its process alone."""
+        if self.health:
+            return Check(http=self.health, interval_s=2.0)
+        if self.check.kind == "none":
+            return Check(tcp=True, interval_s=2.0) if self.port or self.route else None
+        return self.check
+
+    @property
+    def exact_port(self) -> bool:
+        """Whether an instance needs `port` itself: clients connect to it directly, or the command names it. Behind
+        HAProxy an instance takes the first free port from `port` upwards, so that it can start beside the old one.
+        """
+        command = self.command if isinstance(self.command, str) else " ".join(self.command)
+        named = re.search(rf"(?<![\w.]){self.port}(?![\w.])", " ".join((command, *self.env.values())))
+        return bool(self.port) and (not self.route or named is not None)
+
+    @property
+    def restricted(self) -> bool:
+        """Whether only its `callers` get in."""
+        return self.callers is not None and not self.callers_dry_run
+
+    @property
+    def one_at_a_time(self) -> bool:
+        """Whether all of the old release has to end first."""
+        return self.single or self.strategy.strategy_type is StrategyType.RECREATE
+
+
+class Release(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A release: its spec, and the packages that this means, locked with their hashes, for a `python` of this
+    version. `config`: the version of its settings, 0 for none; `readers`: the public keys of the hosts that may read
+    the secrets among them, if there are any. `change`: how it differs from the release that it replaces.
+    `token_sha256`: of the token that identifies its instances as callers.
+
+    `bundle`: its files, if it was built from a project. `app`: its application, and `members`: the releases of all its
+    services in this deployment. `repeated`: it has run before, as in a rollback, and skips the release command.
+    """
+
+    spec: ServiceSpec
+    created_at_ms: int
+    requirements: str = ""
+    python: str = ""
+    config: int = 0
+    readers: dict[str, str] = {}
+    deployed_by: str = ""
+    change: str = ""
+    token_sha256: str = ""
+    bundle: Bundle | None = None
+    app: str = ""
+    members: dict[str, int] = {}
+    repeated: bool = False
+
+    def owner(self, name: str) -> str:
+        """For a release of the service `name`: the service whose rows have its settings, key and bundle."""
+        return self.app or name
+
+    def is_same(self, other: "Release") -> bool:
+        """Whether both are one release; an agent of an earlier version has kept only the fields that it knew."""
+        return (self.created_at_ms, self.spec, self.requirements, self.config) == (
+            other.created_at_ms,
+            other.spec,
+            other.requirements,
+            other.config,
+        )
+
+    @property
+    def pinned(self) -> dict[str, str]:
+        """The version of each locked package, by its normalized name."""
+        return {package_name(name): version for name, version in _PINNED.findall(self.requirements)}
+
+    @property
+    def version(self) -> str:
+        """What people call it: its package, in the version that was locked."""
+        if self.bundle is not None:
+            return self.bundle.label
+        if not self.spec.package:
+            return "command"
+        name = package_name(self.spec.package)
+        return f"{name}=={self.pinned[name]}" if name in self.pinned else self.spec.package
+
+
+class Service(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Which release is wanted: the newest. `held` and `held_range`: the number of instances and its range from before
+    it, which stay if it fails; `held` is 0 once `kv scale` has set them. With `max_replicas` the controller chooses the
+    number, beginning with `replicas`. `promoted`: a release that is not to be watched any longer. `stopped`: no
+    instance runs, and the numbers are those for its next start.
+    """
+
+    release: int
+    replicas: int
+    held: int = 0
+    min_replicas: int = 0
+    max_replicas: int = 0
+    promoted: int = 0
+    stopped: bool = False
+    held_range: tuple[int, int] = (0, 0)
+
+    def started(self) -> "Service":
+        """The row as it is when the service is not stopped."""
+        return msgspec.structs.replace(self, stopped=False)
+
+
+class Assigned(msgspec.Struct, frozen=True):
+    """An instance that a host is to run."""
+
+    service_name: str
+    release: int
+
+    @property
+    def key(self) -> str:
+        """The name of the row of its release."""
+        return release_key(self.service_name, self.release)
+
+
+class HostRun(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a host is to run, by the ids of the instances; and for which releases, NAME/N, it is to get ready.
+    `jobs`: the releases whose release command it is to run.
+    """
+
+    tasks: dict[str, Assigned] = {}
+    prepare: tuple[str, ...] = ()
+    jobs: tuple[str, ...] = ()
+
+
+class TaskStatus(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How far an instance is. `ready`: healthy for long enough. `problem`: why it is not, and with `failed` never will
+    be; `log` has its last lines then. `crashes`: how often it has ended by itself since it last ran well for a while,
+    `restarts`: in all, and `last_exit`: how. `blocked_by`: the instance that still holds its port.
+    """
+
+    service_name: str
+    release: int
+    ready: bool = False
+    failed: bool = False
+    problem: str = ""
+    log: tuple[str, ...] = ()
+    crashes: int = 0
+    restarts: int = 0
+    last_exit: str = ""
+    blocked_by: str = ""
+
+    @property
+    def crashing(self) -> bool:
+        """Whether it has failed so often that another host may do better."""
+        return not self.ready and (self.failed or self.crashes >= limits.FLEET_CRASHES_MAX)
+
+
+class JobStatus(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A command that runs once. It has ended if it has an exit `code` or a `problem`. `log`: the last lines of a
+    release command that has failed. `output`: for `kv run`, a sealed part that begins at `offset`.
+    """
+
+    code: int | None = None
+    problem: str = ""
+    log: tuple[str, ...] = ()
+    offset: int = 0
+    output: str = ""
+
+    @property
+    def ended(self) -> bool:
+        """Whether it no longer runs."""
+        return self.code is not None or bool(self.problem)
+
+
+class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a host runs, and may run: services whose names match one of `services`, with a `python` of this version.
+    `prepared`: releases that it could start at once, or why not. `service_keys`: the public parts of those that it has;
+    `handed`: these keys, sealed for other hosts. `taken`: ids of its own instances that a release could have, too.
+    `said`: responses to requests for logs (`kvfleet.deploy.remote_logs`). `heard`: the revision of its `HostRun`.
+    `proxy`: what its HAProxy reports, if it runs one. `load`: by service, of those that are scaled.
+    `no_firewall`: why it cannot close the ports of services with `callers`.
+    `pythons`: all versions on its PATH; with `uv` it may get others. `jobs`: see `kvfleet.host.one_offs`.
+    """
+
+    services: tuple[str, ...] = ()
+    labels: dict[str, str] = {}
+    python: str = ""
+    public_key: str = ""
+    prepared: dict[str, str] = {}
+    tasks: dict[str, TaskStatus] = {}
+    taken: tuple[str, ...] = ()
+    service_keys: tuple[str, ...] = ()
+    handed: dict[str, dict[str, str]] = {}
+    said: dict[str, str] = {}
+    heard: int = 0
+    proxy: ProxyStatus | None = None
+    load: dict[str, Load] = {}
+    no_firewall: str = ""
+    pythons: tuple[str, ...] = ()
+    uv: bool = False
+    jobs: dict[str, JobStatus] = {}
+
+    def refuses(self, host: str, name: str, release: Release) -> str:
+        """Why this host, by its name, does not run a service; "" if it does."""
+        if not any(fnmatchcase(name, pattern) for pattern in self.services):
+            return "may not run it"
+        if not any(fnmatchcase(host, pattern) for pattern in release.spec.hosts):
+            return "is none of its hosts"
+        if missing := [f"{key}={value}" for key, value in release.spec.labels.items() if self.labels.get(key) != value]:
+            return f"has no label {missing[0]}"
+        if release.spec.restricted and self.no_firewall:
+            return f"cannot close its ports to others than its callers: {self.no_firewall}"
+        if release.python and release.python not in (self.python, *self.pythons) and not self.uv:
+            return f"has Python {', '.join(self.pythons) or self.python or '?'}, not {release.python}"
+        if release.readers and not self.public_key:
+            return "cannot read its secrets without the package cryptography"
+        if release.readers and (known := release.readers.get(host)) != self.public_key:
+            if known is None:
+                return "cannot read its secrets before the next deployment"
+            return NEW_KEY.format(name=name, host=host)
+        return ""
+
+
+class DeploymentStatus(StrEnum):
+    """What has become of a deployment. `rollback`: it has failed, and what ran before is completed again."""
+
+    PENDING = "pending"
+    IN_PROGRESS = "in_progress"
+    SUCCESS = "success"
+    ROLLBACK = "rollback"
+    FAILED = "failed"
+
+
+class Stage(StrEnum):
+    """How far one service is with its part of a deployment, for the other services of its application."""
+
+    WORKING = "working"
+    PREPARED = "prepared"
+    COMPLETE = "complete"
+
+
+class Deployment(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One release on its way, or the end of it. `skipped`: the hosts that could not prepare it, with the reason.
+    `job_host`: where its release command runs, or ran.
+    """
+
+    release: int
+    version: str
+    status: DeploymentStatus
+    created_at_ms: int
+    updated_at_ms: int
+    reason: str = ""
+    log: tuple[str, ...] = ()
+    deployed_by: str = ""
+    change: str = ""
+    skipped: dict[str, str] = {}
+    stage: Stage = Stage.WORKING
+    job_host: str = ""
+
+    @classmethod
+    def of(cls, number: int, release: Release, status: DeploymentStatus, at_ms: int, reason: str = "") -> "Deployment":
+        """The deployment of a release that begins at `at_ms`."""
+        return cls(number, release.version, status, at_ms, at_ms, reason, (), release.deployed_by, release.change)
+
+
+class Rollout(msgspec.Struct, frozen=True, omit_defaults=True):
+    """All that a service has seen, the newest last; and `good`, the last release that was complete. `given_up`: the
+    instances that were replaced since then because they crashed again and again, with their hosts. `previous`: the
+    release that was complete before `good`, until the next deployment. `scaled`: the number of instances of a scaled
+    service. `traffic`: the shares of requests, if they are not even.
+    """
+
+    good: int = 0
+    deployments: tuple[Deployment, ...] = ()
+    given_up: dict[str, str] = {}
+    previous: int = 0
+    scaled: Scaled | None = None
+    traffic: Traffic | None = None
+
+    @property
+    def on_trial(self) -> bool:
+        """Whether the newest release runs beside the last complete one, and does not replace it yet."""
+        return self.traffic is not None and self.traffic.on_trial
+
+    @property
+    def latest(self) -> Deployment:
+        """The newest deployment. Raises IndexError before the first."""
+        return self.deployments[-1]
+
+
+def wanted(service: Service, rollout: Rollout) -> int:
+    """How many instances of the newest release should run."""
+    if service.stopped:
+        return 0
+    if not service.max_replicas:
+        return service.replicas
+    replicas = service.replicas if rollout.scaled is None else rollout.scaled.replicas
+    return max(service.min_replicas, min(replicas, service.max_replicas))
+
+
+def serving_row(service: Service, rollout: Rollout) -> Service:
+    """The row with the number and range of the release that serves: those of a new one apply once it is complete."""
+    if not service.held or rollout.good in (0, service.release):
+        return service
+    least, most = service.held_range
+    return msgspec.structs.replace(service, replicas=service.held, min_replicas=least, max_replicas=most)
+
+
+def scaling_policy(service: Service, rollout: Rollout, spec: ServiceSpec) -> ScalingPolicy | None:
+    """The thresholds of the release that serves, with the current range; None if the number is fixed."""
+    service = serving_row(service, rollout)
+    return with_range(spec, service).scaling if service.max_replicas and not service.stopped else None
+
+
+def with_range(spec: ServiceSpec, service: Service) -> ServiceSpec:
+    """`spec` with the range that `kv scale` may have changed since."""
+    unscaled = ScalingPolicy(0, 0)
+    bounds = {"min_replicas": service.min_replicas, "max_replicas": service.max_replicas}
+    policy = msgspec.structs.replace(spec.scaling or unscaled, **bounds)
+    return msgspec.structs.replace(spec, scaling=None if policy == unscaled else policy)
+
+
+def service_for(number: int, spec: ServiceSpec, running: int) -> Service:
+    """The row for a new release, where `running` instances were wanted before it. A scaled service keeps its number."""
+    if spec.scaling is None or not spec.scaling.max_replicas:
+        return Service(number, spec.replicas, running)
+    return Service(number, running or spec.replicas, running, spec.scaling.min_replicas, spec.scaling.max_replicas)
+
+
+def in_force(service: Service, rollout: Rollout) -> tuple[int, int]:
+    """The last complete release, and how many instances of it should run."""
+    return rollout.good, wanted(serving_row(service, rollout), rollout)
+
+
+def services_of(client: AsyncClient) -> Table[Service]:
+    """The services that are deployed, by name."""
+    return Table(client, SERVICES, Service)
+
+
+def releases_of(client: AsyncClient) -> Table[Release]:
+    """Releases, by NAME/N."""
+    return Table(client, RELEASES, Release)
+
+
+def runs_of(client: AsyncClient) -> Table[HostRun]:
+    """What each host is to run, by the host's name."""
+    return Table(client, RUNS, HostRun)
+
+
+def statuses_of(client: AsyncClient) -> Table[HostStatus]:
+    """What each host says of itself, by its name."""
+    return Table(client, STATUSES, HostStatus)
+
+
+async def find_statuses(client: AsyncClient) -> dict[str, HostStatus]:
+    """What every host says of itself now. Each writes its own row: one that cannot be read is left out."""
+    table, statuses = statuses_of(client), {}
+    async for key, record in client.scan(prefix=STATUSES):
+        with suppress(NotARow):
+            entry = table.entry(key, record)
+            statuses[entry.key] = entry.row
+    return statuses
+
+
+async def remove_host(client: AsyncClient, host: str) -> tuple[ServiceInstance, ...]:
+    """Forgets a host that does not come back; what ran there. What the store had it run is started elsewhere, and ends
+    there if it does come back. Raises MembershipRefused while its agent is alive, NotFound.
+    """
+    checked_host(host)
+    alive, writer = hosts_of(client).key(host), EventWriter(client, SERVICE_EVENTS, quiet=True)
+    instances, statuses = instances_of(client), statuses_of(client)
+    while True:
+        if await client.get(alive) is not None:
+            raise MembershipRefused(f"the agent of {host} is alive; end it first, there, with 'kv agent --stop'")
+        record = await client.get(instances.key(host))
+        if record is None and await client.get(statuses.key(host)) is None:
+            raise NotFound(f"no host {host!r} is known")
+        ran = HostInstances(())
+        with suppress(NotARow):
+            ran = ran if record is None else instances.entry(instances.key(host), record).row
+        unchanged = txn.mod_revision(instances.key(host)) == (0 if record is None else record.mod_revision)
+        deletions = [txn.Delete(table.key(host)) for table in (instances, statuses)]
+        deletions += [] if await client.get(DRAINS + host) is None else [txn.Delete(DRAINS + host)]
+        if (
+            await writer.write([~txn.exists(alive), unchanged], deletions, change_events(host, ran, HostInstances(())))
+        ).succeeded:
+            return ran.instances
+
+
+async def find_release(client: AsyncClient, key: str) -> Release | None:
+    """The release NAME/N, None if there is none, or none that can be read."""
+    with suppress(NotARow):
+        entry = await releases_of(client).get(key)
+        return None if entry is None else entry.row
+    return None
+
+
+def rollouts_of(client: AsyncClient) -> Table[Rollout]:
+    """What has become of deployments, by the service's name."""
+    return Table(client, ROLLOUTS, Rollout)
+
+
+def release_key(name: str, number: int) -> str:
+    """The name of a row of `releases_of`."""
+    return f"{name}/{number}"
+
+
+def package_name(requirement: str) -> str:
+    """The normalized name in a requirement: "my-shop" for "My_Shop[fast]==1.4"; "" if it begins with none."""
+    match = _PACKAGE.match(requirement)
+    return "" if match is None else re.sub(r"[._-]+", "-", match[1]).lower()
+
+
+def is_task_id(task_id: str, assigned: Assigned) -> bool:
+    """Whether it is one that the controller gives an instance: SERVICE-RELEASE-N."""
+    number = task_id.removeprefix(f"{assigned.service_name}-{assigned.release}-")
+    return number != task_id and number.isascii() and number.isdecimal() and "/" not in task_id
+
+
+def checked_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
+    """Raises BadRequest for what no host could run."""
+    checked_service(name)
+    checked_program(spec)
+    if spec.health and spec.check.kind != "none":
+        raise BadRequest("health and check say the same; give one of them")
+    checked_route(spec.route)
+    if spec.python and not _PYTHON.fullmatch(spec.python):
+        raise BadRequest(f'python is a version such as "3.12", not {spec.python!r}')
+    if "\0" in spec.build + spec.release:
+        raise BadRequest("no text of a program may hold a zero byte")
+    if len(spec.ports) > limits.FLEET_EXTRA_PORTS_MAX or not all(map(_PORT_NAME.fullmatch, spec.ports)):
+        raise BadRequest(f'ports has at most {limits.FLEET_EXTRA_PORTS_MAX} names in lower case, as in ["metrics"]')
+    if not spec.route and (options := [name for name in _ROUTE_OPTIONS if getattr(spec, name)]):
+        raise BadRequest(f"{options[0]!r} needs a 'route'")
+    _check_callers(spec)
+    if spec.scaling is not None:
+        check_policy(spec.scaling)
+        if spec.single and spec.scaling.max_replicas:
+            raise BadRequest("a 'single' service cannot be scaled")
+        if spec.scaling.response_time_threshold_ms and not spec.route:
+            raise BadRequest("'response_time_threshold_ms' needs a 'route': HAProxy measures it")
+    check = spec.wanted_check or Check()
+    if check.command:
+        raise BadRequest("a check by a command stands in the configuration of the agent, not in a deployment")
+    checked(ServiceInstance("a", name, "", spec.port or 1, 0, spec.tags, spec.weight, spec.metadata, check))
+    strategy = spec.strategy
+    for field, value, least, most in (
+        ("replicas", spec.replicas, 0, 1 if spec.single else limits.FLEET_REPLICAS_MAX),
+        ("port", spec.port, 0, 65_535),
+        ("errors_max", spec.errors_max, 0, limits.FLEET_ROUTE_ERRORS_MAX),
+        ("timeout_s", spec.timeout_s, 0, limits.FLEET_ROUTE_TIMEOUT_S_MAX),
+        ("body_mib", spec.body_mib, 0, limits.FLEET_ROUTE_BODY_MIB_MAX),
+        ("drain_s", spec.drain_s, 0, limits.FLEET_STOP_S_MAX),
+        (
+            "stop_s of a single service",
+            spec.stop_s,
+            0,
+            limits.FLEET_LEASE_S if spec.single else limits.FLEET_STOP_S_MAX,
+        ),
+        ("max_surge", strategy.max_surge, 0, limits.FLEET_REPLICAS_MAX),
+        ("max_unavailable", strategy.max_unavailable, 0, limits.FLEET_REPLICAS_MAX),
+        ("min_ready_s", strategy.min_ready_s, 0, limits.FLEET_DEADLINE_S_MAX),
+        ("share", strategy.share, 0.01, 0.99),
+        ("watch_s", strategy.watch_s, 1, limits.FLEET_DEADLINE_S_MAX),
+        ("deadline_s", strategy.deadline_s, 1, limits.FLEET_DEADLINE_S_MAX),
+    ):
+        if not least <= value <= most:
+            raise BadRequest(f"{field} is {least} to {most:,}")
+    if strategy.has_trial and (spec.single or not spec.route):
+        raise BadRequest(f"the strategy '{strategy.strategy_type}' needs a 'route', and a service that is not 'single'")
+    if not strategy.max_surge and not strategy.max_unavailable and not spec.one_at_a_time:
+        raise BadRequest("max_surge and max_unavailable are 0: nothing could ever be replaced")
+    return spec
+
+
+def _check_callers(spec: ServiceSpec) -> None:
+    if spec.callers is None:
+        if spec.callers_dry_run:
+            raise BadRequest("'callers_dry_run' needs 'callers'; an empty list counts every request")
+        return
+    if not spec.route:
+        raise BadRequest("'callers' needs a 'route': HAProxy checks them")
+    if len(spec.callers) > limits.FLEET_CALLERS_MAX:
+        raise BadRequest(f"a service has at most {limits.FLEET_CALLERS_MAX} callers")
+    for caller in spec.callers:
+        checked_service(caller)
+
+
+def nobody_runs(name: str, release: Release, hosts: Iterable[tuple[str, HostStatus]]) -> str:
+    """Why no host runs it."""
+    reasons = [f"{host} {why}" for host, status in sorted(hosts) if (why := status.refuses(host, name, release))]
+    return "no host runs it: " + (
+        "; ".join(reasons[:3]) + "; ..." * (len(reasons) > 3) if reasons else "no agent is alive"
+    )

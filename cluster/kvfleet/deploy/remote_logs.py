@@ -1,0 +1,156 @@
+"""The last lines of a deployed service from whichever hosts it runs on, requested and returned through the store.
+
+    fleet/logs/NAME    the newest request for the logs of a service; who may write it may read them
+
+1. A request has a public key that is made for it. Each host seals its answer for that key and puts it, for a moment,
+   into its own row (`HostStatus.said`). So only the caller can read it, also in the store's log and backups.
+2. A host answers only for what the store has it run, not for services of its own file.
+"""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from kvfleet.deploy.releases import Assigned, find_statuses, statuses_of
+from kvfleet.deploy.sealing import CannotOpen, PrivateKey, seal_for
+from kvfleet.process.logs import last_lines
+from kvfleet.registry.rows import hosts_of
+from kvstore import limits
+from kvstore.client import AsyncClient
+from kvstore.client.tables import Cache, Table
+
+LOGS: Final = "fleet/logs/"
+
+_RESPONSE_S: Final = 15.0
+_AT_ONCE_MAX: Final = 4
+PURPOSE: Final = "logs of {}"
+_ESCAPED_BYTES_MAX: Final = 6  # of one character, in JSON
+
+
+class LogRequest(msgspec.Struct, frozen=True):
+    """So many lines of each instance, sealed for `public_key`. `follow`: see `kvfleet.deploy.log_streams`."""
+
+    public_key: str
+    lines: int
+    follow: bool = False
+
+
+def requests_of(client: AsyncClient) -> Table[LogRequest]:
+    """The newest request for each service, by its name."""
+    return Table(client, LOGS, LogRequest)
+
+
+class LogAnswers:
+    """Answers of one host."""
+
+    def __init__(
+        self, client: AsyncClient, wake: Callable[[], None], on_follow: Callable[[str, LogRequest], None]
+    ) -> None:
+        """`wake` is called when there is something to answer, `on_follow` with a service and a request to follow it."""
+        self._requests: Cache[LogRequest] = requests_of(client).cache()
+        self._wake = wake
+        self._on_follow = on_follow
+        self._followed = False
+        self._waiting: dict[str, tuple[str, int]] = {}
+        self._responses: dict[str, tuple[float, str]] = {}
+
+    async def follow(self) -> None:
+        """From now on requests are answered; earlier ones have timed out. Raises KvError."""
+        if not self._followed:
+            await self._requests.begin()
+            self._requests.on_change(self._on_change)
+            self._followed = True
+
+    async def end(self) -> None:
+        """Harmless when repeated."""
+        await self._requests.end()
+
+    def answer(self, tasks: Mapping[str, Assigned], home: Callable[[str], Path]) -> dict[str, str]:
+        """What is to stand in the host's row now, by the keys that it is sealed for. `tasks`: what the store has this
+        host run; `home`: the directory of each.
+        """
+        now = asyncio.get_running_loop().time()
+        self._responses = {public: each for public, each in self._responses.items() if now - each[0] < _RESPONSE_S}
+        while self._waiting and len(self._responses) < _AT_ONCE_MAX:
+            public, (service, lines) = self._waiting.popitem()
+            logs = {
+                task_id: [line.decode(errors="replace") for line in last_lines(home(task_id), lines)]
+                for task_id, each in sorted(tasks.items())
+                if each.service_name == service
+            }
+            if logs:
+                text = msgspec.json.encode(bounded(logs))
+                self._responses |= {key: (now, box) for key, box in sealed(public, text, service).items()}
+        return {public: box for public, (_, box) in self._responses.items()}
+
+    def _on_change(self, changed: set[str]) -> None:
+        for name in changed & self._requests.keys():
+            request = self._requests[name].row
+            if request.follow:
+                self._on_follow(name, request)
+                continue
+            self._waiting.pop(request.public_key, None)
+            self._waiting[request.public_key] = name, min(max(0, request.lines), limits.FLEET_LOG_LINES_ASKED_MAX)
+        while len(self._waiting) > _AT_ONCE_MAX:
+            del self._waiting[next(iter(self._waiting))]
+        self._wake()
+
+
+def sealed(public: str, text: bytes, service: str) -> dict[str, str]:
+    """A box for `public`, under that key; none if it cannot be sealed."""
+    try:
+        return seal_for({public: public}, text, PURPOSE.format(service))
+    except CannotOpen:
+        return {}  # without the library this host cannot answer
+
+
+def bounded(logs: dict[str, list[str]]) -> dict[str, list[str]]:
+    """The last lines of each, as many as go into its share of an answer."""
+    share = limits.FLEET_LOG_ASKED_BYTES_MAX // len(logs)
+    for lines in logs.values():
+        room, last = share, len(lines) - 1
+        for at in range(last, -1, -1):
+            room -= len(msgspec.json.encode(lines[at])) + 1
+            if room < 0:
+                lines[: at + 1] = [lines[at][: share // _ESCAPED_BYTES_MAX]] if at == last else []
+                break
+    return logs
+
+
+async def read_logs(
+    client: AsyncClient, name: str, lines: int, *, but: str = "", within_s: float = 5.0
+) -> dict[str, dict[str, list[str]] | None]:
+    """The last lines of each instance of a service on every host but `but`, by host and id. None for a host that has
+    not answered in time. Raises Forbidden, and CannotOpen without the library.
+    """
+    key = PrivateKey()
+    alive = {each.key async for each in hosts_of(client).scan()}
+    logs: dict[str, dict[str, list[str]] | None] = {
+        host: None
+        for host, status in (await find_statuses(client)).items()
+        if host != but and any(task.service_name == name for task in status.tasks.values())
+    }
+    waited = logs.keys() & alive
+    if not waited:
+        return logs
+    async with statuses_of(client).cache() as statuses:
+        changed = asyncio.Event()
+        statuses.on_change(lambda _: changed.set())
+        await requests_of(client).put(name, LogRequest(key.public, lines))
+        try:
+            async with asyncio.timeout(within_s):
+                while waited:
+                    await changed.wait()
+                    changed.clear()
+                    for host in [each for each in waited if each in statuses and key.public in statuses[each].row.said]:
+                        waited.discard(host)
+                        with suppress(CannotOpen, msgspec.DecodeError):  # that is no answer
+                            text = key.open(statuses[host].row.said[key.public], PURPOSE.format(name))
+                            logs[host] = msgspec.json.decode(text, type=dict[str, list[str]])
+        except TimeoutError:
+            pass
+    return logs

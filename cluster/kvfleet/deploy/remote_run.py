@@ -1,0 +1,104 @@
+"""`kv run`: one command in the release that serves, on one of its hosts, with its output sent back through the store.
+
+    fleet/job/NAME/ID    a request, under the caller's lease; whoever may write it may run anything as that service
+
+1. The request names the host, which starts the command at most once, and ends it when the request is deleted.
+2. The host seals the output for a key that is made for this request, and reports it part by part in its status
+   (`HostStatus.jobs`). The caller acknowledges each part in the request.
+"""
+
+import asyncio
+import random
+import uuid
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from kvfleet.deploy.releases import HostStatus, find_statuses, rollouts_of, services_of, statuses_of
+from kvfleet.deploy.sealing import PrivateKey
+from kvfleet.registry.rows import checked_service, hosts_of
+from kvstore import limits
+from kvstore.client import AsyncClient
+from kvstore.client.tables import Table
+from kvstore.errors import LocalError, NotFound
+
+JOBS: Final = "fleet/job/"
+
+_LEASE_S: Final = 60.0
+_START_S_MAX: Final = 60.0
+
+
+class JobRequest(msgspec.Struct, frozen=True):
+    """`received`: how many bytes of the output the caller has."""
+
+    host: str
+    release: int
+    command: tuple[str, ...]
+    public_key: str
+    received: int = 0
+
+
+class JobFailed(LocalError):
+    """The command could not be started, or its exit status is unknown."""
+
+    exit_code = 4
+
+
+def jobs_of(client: AsyncClient) -> Table[JobRequest]:
+    """Requests, by NAME/ID."""
+    return Table(client, JOBS, JobRequest)
+
+
+def output_context(key: str, offset: int) -> str:
+    """What a part of the output is sealed with."""
+    return f"output of {key} at {offset}"
+
+
+async def run(client: AsyncClient, name: str, command: Sequence[str], write: Callable[[bytes], None]) -> int:
+    """Runs `command` for the service `name`, and passes its output to `write`; its exit status. Cancelling this ends
+    the command. Raises NotFound, JobFailed, CannotOpen.
+    """
+    host, release = await _choose(client, checked_service(name))
+    private, key, table = PrivateKey(), f"{name}/run-{uuid.uuid4().hex[:12]}", jobs_of(client)
+    request, loop = JobRequest(host, release, tuple(command), private.public), asyncio.get_running_loop()
+    async with client.lease(_LEASE_S) as lease, client.watch(statuses_of(client).key(host)) as changes:
+        await table.put(key, request, lease=lease.id)
+        start_by = loop.time() + _START_S_MAX
+        while True:
+            entry = await statuses_of(client).get(host)
+            job = (HostStatus() if entry is None else entry.row).jobs.get(key)
+            if job is not None and job.offset == request.received:
+                output = private.open(job.output, output_context(key, job.offset)) if job.output else b""
+                write(output)
+                if job.problem:
+                    raise JobFailed(f"the command on {host!r} {job.problem}")
+                if job.code is not None:
+                    return job.code
+                if output:
+                    request = msgspec.structs.replace(request, received=request.received + len(output))
+                    await table.put(key, request, lease=lease.id)
+            if await hosts_of(client).get(host) is None:
+                raise JobFailed(f"the agent of {host!r} is not alive any more; the command may or may not have run")
+            if job is None and loop.time() >= start_by:
+                raise JobFailed(f"{host!r} has not started the command within {_START_S_MAX:g} s; see its agent's log")
+            with suppress(TimeoutError):
+                async with asyncio.timeout(limits.FLEET_LEASE_S / 2):
+                    await anext(changes)
+
+
+async def _choose(client: AsyncClient, name: str) -> tuple[str, int]:
+    """A host that has the release that serves, and the number of that release."""
+    rollout = await rollouts_of(client).get(name)
+    if await services_of(client).get(name) is None or rollout is None or not rollout.row.good:
+        raise NotFound(f"no release of {name!r} is complete: deploy it first")
+    alive, good = {entry.key async for entry in hosts_of(client).scan()}, rollout.row.good
+    hosts = [
+        host
+        for host, status in (await find_statuses(client)).items()
+        if host in alive and status.pythons and status.prepared.get(f"{name}/{good}") == ""  # agents from 0.7 on
+    ]
+    if not hosts:
+        raise NotFound(f"no host with an agent of 0.7 or later runs release {good} of {name!r}: see 'kv deploy status'")
+    return random.choice(hosts), good

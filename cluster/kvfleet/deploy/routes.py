@@ -1,0 +1,70 @@
+"""Routes: which requests a service gets from HAProxy, and how they are handled.
+
+The options of a route are entries of an instance's metadata. For a deployed service HAProxy takes them from its
+release instead (`kvfleet.deploy.deployed`), which hosts cannot write.
+"""
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from kvfleet.deploy.releases import ServiceSpec
+from kvfleet.registry.rows import checked_route
+from kvstore import limits
+
+_BALANCES: Final = ("roundrobin", "leastconn", "source")
+_OPTIONS: Final = ("timeout_s", "body_mib", "sticky", "encrypted", "restricted")
+
+
+class Route(NamedTuple):
+    """`host` and `path` select requests; either may be "". The options are those of `ServiceSpec`."""
+
+    host: str
+    path: str
+    balance: str = _BALANCES[0]
+    errors_max: int = 0
+    timeout_s: int = limits.FLEET_ROUTE_TIMEOUT_S
+    body_mib: int = 0
+    sticky: bool = False
+    encrypted: bool = False
+    callers: tuple[str, ...] | None = None
+    callers_dry_run: bool = False
+
+
+def route_metadata(spec: ServiceSpec) -> dict[str, str]:
+    """The route of a service as metadata of its instances; empty without one."""
+    if not spec.route:
+        return {}
+    options = {name: str(value).lower() for name in _OPTIONS if (value := getattr(spec, name))}
+    return {"route": spec.route, "balance": spec.balance, "errors_max": str(spec.errors_max), **options}
+
+
+def is_restricted(metadata: Mapping[str, str]) -> bool:
+    """Whether an instance is only for the callers that its release names."""
+    return "route" in metadata and metadata.get("restricted") == "true"
+
+
+def route_of_release(spec: ServiceSpec) -> Route:
+    """The route of a deployed service that has one."""
+    return route_of(route_metadata(spec))._replace(callers=spec.callers, callers_dry_run=spec.callers_dry_run)
+
+
+def route_of(metadata: Mapping[str, str]) -> Route:
+    """The route in metadata. Other hosts write it, so a wrong option has its default. Raises BadRequest if the route
+    itself is wrong.
+    """
+
+    def number(name: str, most: int) -> int:
+        text = metadata.get(name, "")
+        return min(int(text), most) if text.isascii() and text.isdecimal() else 0
+
+    balance = metadata.get("balance", "")
+    return Route(
+        *checked_route(metadata["route"]),
+        balance if balance in _BALANCES else _BALANCES[0],
+        number("errors_max", limits.FLEET_ROUTE_ERRORS_MAX),
+        number("timeout_s", limits.FLEET_ROUTE_TIMEOUT_S_MAX) or limits.FLEET_ROUTE_TIMEOUT_S,
+        number("body_mib", limits.FLEET_ROUTE_BODY_MIB_MAX),
+        metadata.get("sticky") == "true",
+        metadata.get("encrypted") == "true",
+        () if is_restricted(metadata) else None,  # without its release nobody gets in
+    )

@@ -1,0 +1,56 @@
+"""The file of `kv deploy -f`: a table [service.NAME] for each service, and [app] if they are one application."""
+
+import tomllib
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from kvfleet.deploy.releases import ServiceSpec
+from kvstore.errors import BadRequest
+from kvstore.text_files import NotText, text_of
+
+SOURCE: Final = "from"
+
+_MERGED: Final = ("env", "strategy", "metadata", "labels")
+
+
+class ServiceFile(NamedTuple):
+    """`tables`: the fields of each service, including those that it has from [app]; `from` is an absolute path or a
+    URL. `is_application`: the file has [app].
+    """
+
+    tables: dict[str, dict[str, Any]]
+    is_application: bool
+
+
+def read(path: Path) -> ServiceFile:
+    """Other tables, such as [agent], are ignored. Raises BadRequest, OSError."""
+    try:
+        document = tomllib.loads(text_of(path.read_bytes()))
+        defaults = msgspec.convert(document.get("app", {}), dict[str, Any])
+        services = msgspec.convert(document.get("service", {}), dict[str, dict[str, Any]])
+    except (NotText, tomllib.TOMLDecodeError) as wrong:
+        raise BadRequest(f"{path}: {wrong}") from None
+    except msgspec.ValidationError:
+        raise BadRequest(f"{path}: settings belong into [app] or [service.NAME], each a table") from None
+    tables = {name: _table(defaults, own, path) for name, own in services.items()}
+    return ServiceFile(tables, "app" in document)
+
+
+def _table(defaults: dict[str, Any], own: dict[str, Any], path: Path) -> dict[str, Any]:
+    both = [name for name in _MERGED if isinstance(defaults.get(name), dict) and isinstance(own.get(name), dict)]
+    table = defaults | own | {name: defaults[name] | own[name] for name in both}
+    if not isinstance(source := table.get(SOURCE, ""), str):
+        raise BadRequest(f"{path}: {SOURCE!r} is a folder, a wheel or a git URL, in quotes")
+    if source and "git+" not in source:
+        table[SOURCE] = str((path.parent / source).resolve())
+    return table
+
+
+def spec_of(name: str, table: dict[str, Any]) -> ServiceSpec:
+    """The spec in a table, without its source. Raises BadRequest."""
+    try:
+        return msgspec.convert({key: value for key, value in table.items() if key != SOURCE}, ServiceSpec)
+    except msgspec.ValidationError as wrong:
+        raise BadRequest(f"[service.{name}]: {wrong}") from None

@@ -1,0 +1,185 @@
+"""Shares of requests between releases, and the verdict on a release that is on trial. Pure.
+
+The shares of a service are one value in its rollout, which every HAProxy follows: one write switches all of them.
+"""
+
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+import msgspec
+
+from kvfleet.deploy.reports import Trial
+from kvfleet.registry.rows import ServiceInstance
+from kvstore import limits
+
+_FAILURES_MIN: Final = 5
+_TOLERANCE: Final = 0.01
+_BUCKET_S: Final = 10.0
+_BUCKETS_MAX: Final = 360
+
+
+class Phase(StrEnum):
+    """Of a candidate: its first instances start, it is watched, it replaces the old release."""
+
+    STARTING = "starting"
+    WATCHING = "watching"
+    REPLACING = "replacing"
+
+
+class Traffic(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The release `candidate` gets `share` of the requests (None: as any other), those in `excluded` get none, and the
+    others get the rest. The watch lasts `watch_ms` from `since_ms`, plus `paused_ms`; it stands still from
+    `silent_since_ms`. `unobserved`: it ended without any request to the candidate.
+    """
+
+    candidate: int
+    share: float | None = None
+    excluded: tuple[int, ...] = ()
+    phase: Phase = Phase.REPLACING
+    since_ms: int = 0
+    watch_ms: int = 0
+    paused_ms: int = 0
+    silent_since_ms: int = 0
+    unobserved: bool = False
+
+    @property
+    def on_trial(self) -> bool:
+        """Whether the old release is kept whole."""
+        return self.phase is not Phase.REPLACING
+
+    def is_idle(self, release: int) -> bool:
+        """Whether a release is meant to get no requests."""
+        return release in self.excluded or self.share == (0 if release == self.candidate else 1)
+
+    def left_ms(self, now_ms: int) -> int:
+        """The rest of the watch."""
+        return max(0, self.since_ms + self.watch_ms + self.paused_ms - (self.silent_since_ms or now_ms))
+
+    def watch(self, now_ms: int | None = None) -> str:
+        """As "10 % for 180 s more", or without a time with its whole length; "" outside the watch."""
+        if self.phase is not Phase.WATCHING:
+            return ""
+        length = f"{self.watch_ms / 1000:g} s" if now_ms is None else f"{self.left_ms(now_ms) / 1000:.0f} s more"
+        paused = ", paused while an agent beside HAProxy is silent" if self.silent_since_ms else ""
+        return f"{100 * (self.share or 0):g} % for {length}{paused}"
+
+
+def release_number(instance: ServiceInstance) -> int:
+    """0 for an instance that was not deployed."""
+    text = instance.metadata.get("release", "")
+    return int(text) if text.isascii() and text.isdecimal() else 0
+
+
+def weights(traffic: Traffic, instances: Sequence[tuple[int, int]]) -> list[int]:
+    """HAProxy's weights for ready instances, each given as its release and its own weight. A release that should get
+    nothing gets requests if no other one can.
+    """
+    own = [0 if traffic.is_idle(release) else weight for release, weight in instances]
+    if not any(own):
+        standby = [0 if release in traffic.excluded else weight for release, weight in instances]
+        return standby if any(standby) else [weight for _, weight in instances]
+    is_candidate = [release == traffic.candidate for release, _ in instances]
+    new = sum(weight for weight, candidate in zip(own, is_candidate, strict=True) if candidate)
+    old = sum(own) - new
+    if traffic.share is None or not new or not old:
+        return own
+    per_weight = {True: traffic.share / new, False: (1 - traffic.share) / old}
+    exact = [weight * per_weight[candidate] for weight, candidate in zip(own, is_candidate, strict=True)]
+    scale = limits.FLEET_WEIGHT_MAX / max(exact)
+    return [max(1, round(each * scale)) if each else 0 for each in exact]
+
+
+class Tally(NamedTuple):
+    """Requests, and how many of them failed: with 5xx, or without a response."""
+
+    requests: int = 0
+    failures: int = 0
+
+    def plus(self, other: "Tally") -> "Tally":
+        """The sum of both."""
+        return Tally(self.requests + other.requests, self.failures + other.failures)
+
+    @property
+    def rate(self) -> float:
+        """The share of failures."""
+        return self.failures / self.requests if self.requests else 0.0
+
+
+def verdict(new: Tally, old: Tally) -> str:
+    """Why a candidate is rejected: five failures or more, at a rate above twice the old one plus 1 %. Else ""."""
+    if new.failures < _FAILURES_MIN or new.rate <= _TOLERANCE + 2 * old.rate:
+        return ""
+    return (
+        f"{new.failures} of {new.requests} requests failed, against {old.failures} of {old.requests} of the old release"
+    )
+
+
+@dataclass(slots=True)
+class _Case:
+    traffic: Traffic
+    old: Tally
+    new: Tally = Tally()  # noqa: RUF009
+    verdict: str = ""
+
+
+class Judge:
+    """Compares each candidate with the old release, by the requests of one HAProxy."""
+
+    def __init__(self) -> None:
+        self._traffic: Mapping[str, Traffic] = {}
+        self._cases: dict[str, _Case] = {}
+        self._recent: dict[str, deque[tuple[float, Tally]]] = {}
+
+    def follow(self, traffic: Mapping[str, Traffic], now_s: float) -> None:
+        """The shares of every deployed service, as the store has them."""
+        before, self._cases, self._traffic = self._cases, {}, traffic
+        self._recent = {name: each for name, each in self._recent.items() if name in traffic}
+        for name, each in traffic.items():
+            if name in before and before[name].traffic.candidate == each.candidate:
+                before[name].traffic = each  # a verdict outlasts the watch: it may not have reached the store yet
+                self._cases[name] = before[name]
+            elif each.on_trial:
+                self._cases[name] = _Case(each, self._baseline(name, each, now_s))
+
+    def observe(self, tallies: Iterable[tuple[str, int, Tally]], now_s: float) -> bool:
+        """Adds new requests, by service and release. True if a candidate is rejected now."""
+        for name, release, tally in tallies:
+            case = self._cases.get(name)
+            if case is not None and case.traffic.on_trial and release == case.traffic.candidate:
+                case.new = case.new.plus(tally)
+            elif name in self._traffic and tally.requests and release not in self._traffic[name].excluded:
+                self._remember(name, tally, now_s)
+                if case is not None:
+                    case.old = case.old.plus(tally)
+        pending = [each for each in self._cases.values() if each.traffic.on_trial and not each.verdict]
+        for case in pending:
+            case.verdict = verdict(case.new, case.old)
+        return any(each.verdict for each in pending)
+
+    def traffic(self, name: str) -> Traffic:
+        """The shares of a service at this HAProxy: those of the store, without a candidate that is rejected."""
+        traffic, case = self._traffic.get(name, Traffic(0)), self._cases.get(name)
+        if case is not None and case.verdict and traffic.on_trial:
+            return Traffic(traffic.candidate, excluded=(*traffic.excluded, traffic.candidate))
+        return traffic
+
+    def trials(self) -> dict[str, Trial]:
+        """The report for the controller."""
+        cases = self._cases.items()
+        return {name: Trial(each.traffic.candidate, each.verdict) for name, each in cases if each.new.requests}
+
+    def _remember(self, name: str, tally: Tally, now_s: float) -> None:
+        buckets = self._recent.setdefault(name, deque(maxlen=_BUCKETS_MAX))
+        if buckets and now_s - buckets[-1][0] < _BUCKET_S:
+            buckets[-1] = buckets[-1][0], buckets[-1][1].plus(tally)
+        else:
+            buckets.append((now_s, tally))
+
+    def _baseline(self, name: str, traffic: Traffic, now_s: float) -> Tally:
+        """With blue-green the old release gets no requests during the watch, so those from before it count."""
+        recent = self._recent.get(name, ()) if traffic.share in (0, 1) else ()
+        tallies = [tally for at_s, tally in recent if now_s - at_s <= traffic.watch_ms / 1000 + _BUCKET_S]
+        return Tally(sum(each.requests for each in tallies), sum(each.failures for each in tallies))

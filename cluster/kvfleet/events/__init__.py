@@ -1,0 +1,4 @@
+"""Webhooks and schedules.
+
+May import `process` and `registry`.
+"""

@@ -1,0 +1,223 @@
+"""Runs the commands of schedules on this host (`kvfleet.events.schedules`, rules S4 and S5).
+
+A command outlives the agent (`kvfleet.process.job`). The next agent adopts it: it waits for its end and reports it, and
+starts no other run of that schedule meanwhile.
+"""
+
+import asyncio
+import fcntl
+import json
+import os
+import random
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from fnmatch import fnmatchcase
+from functools import partial
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+import structlog
+
+from kvfleet.events.schedules import Run, RunState, Schedule, ended, event_of, runs_of, schedules_of
+from kvfleet.process import job
+from kvfleet.process.program import Program, Task, shown, task_of
+from kvfleet.process.trust import check_store, check_user
+from kvfleet.registry.checks import wall_ms
+from kvfleet.registry.events import SCHEDULES, EventWriter
+from kvstore.client import AsyncClient
+from kvstore.client.tables import Cache, Entry
+from kvstore.errors import BadRequest, KvError, LocalError
+
+log = structlog.get_logger("kvfleet")
+
+_RETRY_S: Final = 2.0
+_POLL_S: Final = 0.2
+_PRIVATE: Final = partial(os.open, mode=0o600)
+
+
+class Job:
+    """The files of the last run of one schedule on this host."""
+
+    def __init__(self, directory: Path, name: str) -> None:
+        self._record = directory.absolute() / f"{quote(name, safe='')}.run"
+        self._log = directory / f"{name.replace('/', '_')}.log"
+
+    async def start(self, run: Run, task: Task) -> None:
+        """Raises OSError."""
+        self._record.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for path in (self._record, self._log):
+            path.unlink(missing_ok=True)  # a daemon that the last run left behind may still hold them
+        with open(self._record, "w", opener=_PRIVATE) as record:
+            print(_label(run), file=record)
+        with open(self._record) as lock, open(self._log, "ab", opener=_PRIVATE) as output:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            process = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-I", "-S", job.__file__, str(self._record), str(lock.fileno())),
+                stdin=asyncio.subprocess.PIPE,
+                stdout=output,
+                stderr=output,
+                env={},
+                pass_fds=(lock.fileno(),),
+                start_new_session=True,
+            )
+            await process.communicate(json.dumps(shown(task)).encode())
+
+    def is_running(self) -> bool:
+        """Whether a command of the schedule runs here now."""
+        try:
+            with open(self._record) as record:
+                if record.read().count("\n") < 2:
+                    fcntl.flock(record, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except FileNotFoundError:
+            return False
+        except BlockingIOError:
+            return True
+        return False
+
+    def outcome(self, run: Run) -> tuple[RunState, str]:
+        """How a run has ended, and why."""
+        try:
+            label, reason = self._record.read_text().splitlines()
+            if label == _label(run):
+                reason = json.loads(reason)
+                return RunState.FAILED if reason else RunState.DONE, reason
+        except (OSError, ValueError):
+            pass
+        return RunState.LOST, "its result is unknown: the host or the agent was restarted while it ran"
+
+
+def _label(run: Run) -> str:
+    return f"{run.due_ms} {run.attempt}"
+
+
+class ScheduledRuns:
+    """Runs the commands of the schedules whose names match one of the patterns in `allowed`."""
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        host: str,
+        agent: Callable[[], str],
+        allowed: tuple[str, ...],
+        directory: Path,
+        user: str,
+        in_release: Callable[[str, str | Sequence[str]], Task | None] = lambda *_: None,
+    ) -> None:
+        """`agent`: the id of this host's agent. `user`: the user of commands that name none. `in_release`: a command as
+        it runs in the release of a service, if this host has one.
+        """
+        self._in_release = in_release
+        self._client = client
+        self._writer = EventWriter(client, SCHEDULES)
+        self._host = host
+        self._agent = agent
+        self._allowed = allowed
+        self._directory = directory
+        self._user = user
+        self._schedules: Cache[Schedule] = schedules_of(client).cache()
+        self._runs: Cache[Run] = runs_of(client).cache()
+        self._changed = asyncio.Event()
+        self._running: dict[str, asyncio.Task[None]] = {}
+        self._task: asyncio.Task[None] | None = None
+
+    async def begin(self) -> None:
+        """Waits for runs, whether the store can be reached or not."""
+        for cache in (self._schedules, self._runs):
+            cache.on_change(lambda _: self._changed.set())
+        self._task = asyncio.create_task(self._run())
+
+    async def end(self) -> None:
+        """Starts nothing any more. Commands that run go on. Harmless when repeated."""
+        tasks = [*self._running.values(), *([self._task] if self._task is not None else [])]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _run(self) -> None:
+        logged = ""
+        while True:
+            try:
+                await check_store(self._client)
+                async with self._schedules, self._runs:
+                    logged = ""
+                    while True:
+                        self._changed.clear()
+                        for name, entry in [*self._runs.items()]:
+                            await self._handle(name, entry)
+                        with suppress(TimeoutError):  # this host may have got the release that a due run needs
+                            async with asyncio.timeout(_RETRY_S):
+                                await self._changed.wait()
+            except (KvError, LocalError, OSError) as failed:
+                if logged != str(failed):
+                    log.warning("runs no schedules", problem=str(failed))
+                logged = str(failed)
+            except Exception:
+                log.exception("fault")
+            await asyncio.sleep(random.uniform(_RETRY_S / 2, _RETRY_S))
+
+    async def _handle(self, name: str, entry: Entry[Run]) -> None:
+        schedule, run = self._schedules.get(name), entry.row
+        if schedule is None or schedule.row.program is None or name in self._running:
+            return
+        if run.state is RunState.RUNNING and run.agent == self._agent():
+            self._running[name] = asyncio.create_task(self._supervise(name, entry, None))
+        elif Job(self._directory, name).is_running():  # it was declared lost while the agent was down
+            self._running[name] = asyncio.create_task(self._supervise(name, None, None))
+        elif run.state is RunState.DUE and any(fnmatchcase(name, each) for each in self._allowed):
+            if schedule.row.service and self._in_release(schedule.row.service, schedule.row.program.command) is None:
+                return
+            await check_store(self._client)  # auth may have been disabled meanwhile
+            table = runs_of(self._client)
+            claim = msgspec.structs.replace(
+                run, state=RunState.RUNNING, host=self._host, agent=self._agent(), changed_at_ms=wall_ms()
+            )
+            done = await self._client.txn([table.unchanged(entry)], [table.step(name, claim)])  # S4
+            if done.succeeded:
+                claimed = entry._replace(row=claim, revision=done.revision)
+                self._running[name] = asyncio.create_task(self._supervise(name, claimed, schedule.row))
+
+    async def _supervise(self, name: str, entry: Entry[Run] | None, schedule: Schedule | None) -> None:
+        """Starts the command of `schedule`, if given, waits for its end, and reports that as the end of `entry`."""
+        files, failure = Job(self._directory, name), ""
+        try:
+            if entry is not None and schedule is not None:
+                try:
+                    await files.start(entry.row, self._task_of(name, schedule, entry.row))
+                except (BadRequest, OSError) as wrong:
+                    failure = f"cannot be started: {wrong}"
+            while files.is_running():
+                await asyncio.sleep(_POLL_S)
+            if entry is not None:
+                state, reason = (RunState.FAILED, failure) if failure else files.outcome(entry.row)
+                await self._report(name, entry, ended(entry.row, state, reason, wall_ms()))
+        finally:
+            self._running.pop(name, None)
+            self._changed.set()
+
+    async def _report(self, name: str, entry: Entry[Run], run: Run) -> None:
+        """Writes the end of a run, unless it has been declared lost meanwhile."""
+        log.info("scheduled command has ended", schedule=name, state=run.state, reason=run.reason)
+        table = runs_of(self._client)
+        while True:
+            try:
+                await self._writer.write([table.unchanged(entry)], [table.step(name, run)], [event_of(name, run)])
+                break
+            except (KvError, LocalError):
+                await asyncio.sleep(_RETRY_S)
+        while (cached := self._runs.get(name)) is not None and cached.revision == entry.revision:
+            await asyncio.sleep(_POLL_S)  # or the run would be adopted again
+
+    def _task_of(self, name: str, schedule: Schedule, run: Run) -> Task:
+        program = schedule.program or Program()
+        check_user(program, self._user)
+        due = datetime.fromtimestamp(run.due_ms / 1_000, UTC).isoformat()
+        variables = {"SCHEDULE": name, "SCHEDULE_DUE": due, "SCHEDULE_ATTEMPT": str(run.attempt)}
+        if not schedule.service:
+            return task_of(program, variables, user=self._user)
+        if (task := self._in_release(schedule.service, program.command)) is None:
+            raise BadRequest(f"this host no longer runs {schedule.service!r}")
+        return msgspec.structs.replace(task, env=task.env | variables)

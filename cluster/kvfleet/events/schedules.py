@@ -1,0 +1,341 @@
+"""Schedules: at each due time an event is published, or a command run on one host.
+
+S1. One agent at a time keeps the time, elected among those that are configured to. What it does at a due time is
+    one transaction, which holds only while it leads and only if that time is later than the last one that was dealt
+    with. So each due time is begun at most once, whichever agent leads and whatever clocks do.
+S2. A due time is a moment, not a reading of a clock: one that a change of daylight saving skips comes right after it,
+    and one that it repeats comes once, as cron has it.
+S3. Of due times that passed without a leader only the last one is begun, if it is not older than SCHEDULE_LATE_S_MAX.
+    A run that no host has begun by then is lost.
+    One that comes while the run before it goes on is left out.
+S4. A command is begun by the host that writes its name under the run, of those whose own configuration allows that. It
+    is begun at most once: a host that dies in between has begun it or not, which cannot be known.
+S5. A run whose host is silent for SCHEDULE_LOST_S, or does not know of it any more, is lost: that is an event
+    of the stream `schedules`, as every end is. It is begun again only as often as `retry` says.
+S6. By S1 what a clock that is ahead has begun too early keeps back all that is due until then. So a host whose clock is
+    ahead of the store's by more than SCHEDULE_AHEAD_S_MAX starts no schedules.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable
+from datetime import UTC, datetime, tzinfo
+from enum import StrEnum
+from fnmatch import fnmatchcase
+from typing import Final
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+import msgspec
+import structlog
+from cronsim import CronSim, CronSimError
+
+from kvfleet.elected import Elected
+from kvfleet.process.program import Program, checked_program
+from kvfleet.registry.checks import wall_ms
+from kvfleet.registry.events import SCHEDULES, EventWriter
+from kvfleet.registry.rows import Host, hosts_of
+from kvstore import limits
+from kvstore.client import AsyncClient, txn
+from kvstore.client.locks import AsyncElection
+from kvstore.client.tables import Cache, Entry, Table
+from kvstore.errors import BadRequest, Forbidden, LocalError, StreamFull, TooLarge, UpgradeIncomplete
+
+log = structlog.get_logger("kvfleet")
+
+_ELECTION: Final = "fleet/schedules"
+_WRITE_S_MAX: Final = 2.0
+# What is wrong with one schedule, or the row of its last run.
+_OWN_PROBLEMS: Final = (BadRequest, Forbidden, StreamFull, TooLarge, UpgradeIncomplete, ValueError, OverflowError)
+_FIELDS: Final = 5
+_MACROS: Final = {
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+    "@monthly": "0 0 1 * *",
+    "@weekly": "0 0 * * 0",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@hourly": "0 * * * *",
+}
+_JUMP_S: Final = 1.0
+_LATE_MS_MAX: Final = int(limits.SCHEDULE_LATE_S_MAX * 1_000)
+
+
+class Schedule(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """When, as cron has it, in `timezone`; and what: an event with `fields` in `stream`, or a program. `retry`: how
+    often a run that was lost or has failed is begun again. `service`: the program runs in its release.
+    """
+
+    cron: str
+    timezone: str = "UTC"
+    stream: str = ""
+    fields: dict[str, str] = {}
+    program: Program | None = None
+    retry: int = 0
+    since_ms: int = 0
+    service: str = ""
+
+
+class RunState(StrEnum):
+    """Of the last run."""
+
+    DUE = "due"
+    RUNNING = "running"
+    DONE = "done"
+    FAILED = "failed"
+    LOST = "lost"
+
+
+class Run(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The last run of a schedule. `due_ms`: the due time that it is of; `attempt`: 1 for the first."""
+
+    due_ms: int
+    state: RunState = RunState.DUE
+    attempt: int = 1
+    host: str = ""
+    agent: str = ""
+    changed_at_ms: int = 0
+    reason: str = ""
+
+    @property
+    def ended(self) -> bool:
+        """Whether nothing of it is still to come."""
+        return self.state in (RunState.DONE, RunState.FAILED, RunState.LOST)
+
+
+def schedules_of(client: AsyncClient) -> Table[Schedule]:
+    """All schedules, by name."""
+    return Table(client, "fleet/schedule/", Schedule)
+
+
+def runs_of(client: AsyncClient) -> Table[Run]:
+    """The last run of each."""
+    return Table(client, "fleet/scheduled/", Run)
+
+
+def checked(schedule: Schedule) -> Schedule:
+    """`schedule`, with five fields in place of a macro such as @daily. Raises BadRequest for one that can never be due,
+    or has nothing to do.
+    """
+    schedule = msgspec.structs.replace(schedule, cron=_MACROS.get(schedule.cron.strip().lower(), schedule.cron))
+    if (schedule.program is None) == (not schedule.stream):
+        raise BadRequest("a schedule publishes an event or runs a command")
+    if schedule.program is not None:
+        checked_program(schedule.program)
+    if schedule.service and (schedule.program is None or schedule.program.user):
+        raise BadRequest("a schedule in the release of a service needs a command, and runs as that service's user")
+    if not 0 <= schedule.retry <= limits.SCHEDULE_RETRY_MAX:
+        raise BadRequest(f"retry is 0 to {limits.SCHEDULE_RETRY_MAX}")
+    if len(schedule.cron.split()) != _FIELDS:  # the library knows seconds, too, which 0.3.0 has let in
+        raise BadRequest(
+            f"{schedule.cron[:64]!r} is not a cron schedule: give {_FIELDS} fields, or @hourly, @daily, ..."
+        )
+    due_after(schedule, wall_ms())
+    return schedule
+
+
+def why_not_run(name: str, schedule: Schedule, hosts: Iterable[Host]) -> str:
+    """Why none of the agents that are alive runs a schedule; "" if one does, or is too old to publish its roles."""
+    roles = [host.roles for host in hosts]
+    if None in roles:
+        return ""
+    if not any(each and each.events for each in roles):
+        return "no agent runs schedules: start one with 'events = true' in its file"
+    patterns = [pattern for each in roles if each for pattern in each.schedules]
+    if schedule.program is not None and not any(fnmatchcase(name, pattern) for pattern in patterns):
+        return f"no agent may run its command: add 'schedules = [\"{name}\"]' to the file of one"
+    return ""
+
+
+def _zone(name: str) -> tzinfo:
+    try:
+        return UTC if name == "UTC" else ZoneInfo(name)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        raise BadRequest(f"{name[:64]!r} is not a time zone, such as Europe/Berlin") from None
+
+
+def due_after(schedule: Schedule, ms: int) -> int:
+    """The first due time after a moment, in milliseconds since 1970. Raises BadRequest if there is none."""
+    try:
+        at = datetime.fromtimestamp(ms / 1_000, _zone(schedule.timezone))
+    except (ValueError, OverflowError, OSError):
+        raise BadRequest(f"{ms} ms since 1970 is no time") from None
+    try:
+        for due in CronSim(schedule.cron, at):
+            found = round(due.timestamp() * 1_000)
+            if found > ms:  # where clocks are set back it can name the same moment again
+                return found
+    except CronSimError as wrong:
+        raise BadRequest(f"{schedule.cron[:64]!r} is not a cron schedule: {wrong}") from None
+    raise BadRequest(f"{schedule.cron[:64]!r} is never due")
+
+
+def last_due(schedule: Schedule, after_ms: int, now_ms: int) -> int | None:
+    """The last due time after one moment and up to another; None if there is none, or it is too long ago (S3)."""
+    begin = max(after_ms, now_ms - _LATE_MS_MAX)
+    found = None
+    while (due := due_after(schedule, begin)) <= now_ms:
+        found = begin = due
+    return found
+
+
+class Schedules(Elected):
+    """Starts what is due, whenever this host leads."""
+
+    def __init__(self, client: AsyncClient, host: str, now_ms: Callable[[], int] = wall_ms) -> None:
+        self._writer = EventWriter(client, SCHEDULES)
+        self._now_ms = now_ms
+        self._schedules: Cache[Schedule] = schedules_of(client).cache()
+        self._runs: Cache[Run] = runs_of(client).cache()
+        self._hosts: Cache[Host] = hosts_of(client).cache()
+        self._silent: dict[str, float] = {}
+        self._problems: dict[str, str] = {}
+        # When each is due next, as it was worked out for a schedule and a time: that takes a while where it is seldom.
+        self._next: dict[str, tuple[tuple[Schedule, int], int]] = {}
+        super().__init__(client, _ELECTION, host, self._schedules, self._runs, self._hosts)
+
+    def _fail(self, problem: str) -> None:
+        log.info("does not lead schedules", problem=problem)
+
+    async def _lead(self, election: AsyncElection) -> None:
+        log.info("leads schedules")
+        self._silent.clear()
+        self._problems.clear()
+        checked_s = 0.0
+        while not election.lost:
+            self._changed.clear()
+            now_ms = self._now_ms()
+            # It changes only if the clock is set, or the machine stood still.
+            began_s = now_ms / 1_000 - asyncio.get_running_loop().time()
+            if abs(began_s - checked_s) > _JUMP_S:
+                await self._check_clock(election, now_ms)
+                checked_s = began_s
+            for name in self._problems.keys() - self._schedules.keys():
+                self._set_problem(name, "")
+            for name in self._next.keys() - self._schedules.keys():
+                del self._next[name]
+            rows = [(name, entry.row) for name, entry in self._schedules.items()]
+            # All at the same time: a store that takes no event of one is retried for a while.
+            steps = (self._try_step(name, row, election, now_ms) for name, row in rows)
+            next_ms = now_ms + 1_000
+            for found in await asyncio.gather(*steps, return_exceptions=True):
+                if isinstance(found, BaseException):
+                    raise found
+                next_ms = min(next_ms, found)
+            await self._change(max(next_ms - self._now_ms(), 1) / 1_000)
+
+    async def _try_step(self, name: str, schedule: Schedule, election: AsyncElection, now_ms: int) -> int:
+        """The time of its next step."""
+        try:
+            next_ms = await self._step(name, schedule, election, now_ms)
+            self._set_problem(name, "")
+            return next_ms
+        except _OWN_PROBLEMS as wrong:  # the others go on
+            self._set_problem(name, str(wrong))
+            return now_ms + 1_000
+
+    def _set_problem(self, name: str, problem: str) -> None:
+        """Why nothing comes of a schedule, once; "" if all is well."""
+        if self._problems.get(name, "") == problem:
+            return
+        if problem:
+            log.warning("schedule cannot be used", schedule=name, problem=problem)
+            self._problems[name] = problem
+        else:
+            del self._problems[name]
+        self.problem = "; ".join(f"schedule {each}: {why}" for each, why in [*self._problems.items()][:3])
+
+    async def _check_clock(self, election: AsyncElection, now_ms: int) -> None:
+        """S6. Raises LocalError."""
+        await election.proclaim(self._host)
+        candidate = await self._client.get(election.key)
+        ahead_s = 0.0 if candidate is None else (now_ms - candidate.stamp.ms) / 1_000
+        if ahead_s > limits.SCHEDULE_AHEAD_S_MAX:
+            raise LocalError(f"the clock of this host is {ahead_s:,.0f} s ahead of the store's")
+
+    async def _step(self, name: str, schedule: Schedule, election: AsyncElection, now_ms: int) -> int:
+        """Does what is to be done for a schedule now; the time of its next step."""
+        known = self._runs.get(name)
+        if known is not None and known.row.state is RunState.RUNNING:
+            if lost := self._lost(known.row):
+                await self._write(name, known, ended(known.row, RunState.LOST, lost, now_ms), election)
+            return now_ms + 1_000
+        if known is not None and known.row.state is RunState.DUE and now_ms - known.row.changed_at_ms > _LATE_MS_MAX:
+            await self._write(name, known, ended(known.row, RunState.LOST, "no host has begun it", now_ms), election)
+            return now_ms + 1
+        if known is not None and _again(schedule, known.row):
+            run = Run(known.row.due_ms, attempt=known.row.attempt + 1, changed_at_ms=now_ms)
+            await self._write(name, known, run, election)
+            return now_ms + 1_000
+        after_ms = schedule.since_ms
+        if known is not None:
+            # S3: what was due while a command ran is left out.
+            after_ms = max(after_ms, known.row.due_ms, known.row.changed_at_ms if known.row.agent else 0)
+        key = schedule, after_ms
+        if (seen := self._next.get(name)) is not None and seen[0] == key and now_ms < seen[1]:
+            return seen[1]
+        due_ms = last_due(schedule, after_ms, now_ms)
+        if due_ms is None:
+            next_ms = due_after(schedule, max(after_ms, now_ms))
+            self._next[name] = key, next_ms
+            return next_ms
+        run, before = Run(due_ms, changed_at_ms=now_ms), None
+        if known is not None and known.row.state is RunState.DUE:
+            before = ended(known.row, RunState.LOST, "no host has begun it before the next one was due", now_ms)
+        steps: list[txn.Step] = []
+        if schedule.stream:
+            run = msgspec.structs.replace(run, state=RunState.DONE, host=self._host)
+            due = datetime.fromtimestamp(due_ms / 1_000, UTC).isoformat()
+            steps.append(txn.Append(schedule.stream, {"schedule": name, "due": due, **schedule.fields}))
+        await self._write(name, known, run, election, *steps, lost=before)
+        return now_ms + 1
+
+    def _lost(self, run: Run) -> str:
+        """Why a run is lost, if it is."""
+        host = self._hosts.get(run.host)
+        if host is not None:
+            self._silent.pop(run.host, None)
+            return "" if host.row.agent == run.agent else f"{run.host} has another agent now"
+        now = asyncio.get_running_loop().time()
+        silent_s = now - self._silent.setdefault(run.host, now)
+        return f"{run.host} is silent" if silent_s >= limits.SCHEDULE_LOST_S else ""
+
+    async def _write(
+        self,
+        name: str,
+        known: Entry[Run] | None,
+        run: Run,
+        election: AsyncElection,
+        *steps: txn.Step,
+        lost: Run | None = None,
+    ) -> None:
+        """S1. The cache shows the result. `lost`: the run that this one takes the place of."""
+        table = runs_of(self._client)
+        unchanged = txn.mod_revision(table.key(name)) == (0 if known is None else known.revision)
+        events = [event_of(name, each) for each in (lost, run if run.ended and not steps else None) if each is not None]
+        done = await self._writer.write(
+            [election.guard, unchanged], [table.step(name, run), *steps], events, _WRITE_S_MAX
+        )
+        if not done.succeeded:
+            election.check()
+            return
+        log.info("schedule", schedule=name, due_ms=run.due_ms, state=run.state, attempt=run.attempt)
+        while self._runs.revision < done.revision and not election.lost:
+            await asyncio.sleep(0.01)
+
+
+def _again(schedule: Schedule, run: Run) -> bool:
+    """S5."""
+    return (
+        run.state in (RunState.LOST, RunState.FAILED) and schedule.program is not None and run.attempt <= schedule.retry
+    )
+
+
+def ended(run: Run, state: RunState, reason: str, now_ms: int) -> Run:
+    """`run`, with its end."""
+    return msgspec.structs.replace(run, state=state, reason=reason[:500], changed_at_ms=now_ms)
+
+
+def event_of(name: str, run: Run) -> txn.Append:
+    """The event for the end of a run."""
+    due = datetime.fromtimestamp(run.due_ms / 1_000, UTC)
+    fields = {"type": f"schedule.{run.state}", "subject": name, "due": due.isoformat(), "host": run.host}
+    return txn.Append(SCHEDULES, {**fields, "attempt": str(run.attempt), "reason": run.reason or "none"})

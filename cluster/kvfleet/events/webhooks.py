@@ -1,0 +1,440 @@
+"""Webhooks: the events of a stream, sent to a URL as CloudEvents over HTTP.
+
+W1. A webhook is a group of its stream, so what it was not sent yet the stream keeps. One agent at a time sends, elected
+    among those that are configured to.
+W2. Events are sent in their order, the next one when the one before it was taken (2xx). What is sent again has the same
+    id: a receiver that remembers ids works on each event once.
+W3. After a failure it is sent again, later each time. When that has been tried as often as the webhook says, it becomes
+    a dead letter: an event of the stream STREAM.dead, appended in the transaction that acknowledges it.
+W4. Acknowledgements hold only while the agent leads. So a leader that was paused loses no event.
+W5. Who may add a webhook makes this host connect to addresses that only it may reach. So redirects are not followed,
+    bodies are not read, and the address that a name has is checked when the connection is made (`Networks`).
+W6. After the status 410 (Gone) nothing more is sent until the webhook is added again (CloudEvents webhooks, 2.2). Its
+    events stay in the stream.
+"""
+
+import asyncio
+import base64
+import hashlib
+import hmac
+import ipaddress
+import random
+import socket
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
+from functools import partial
+from http import HTTPStatus
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+import aiohttp
+import msgspec
+import structlog
+
+from kvfleet.elected import Elected
+from kvfleet.registry.events import ensure_bounded
+from kvstore import __version__, limits
+from kvstore.client import AsyncClient, Event, txn
+from kvstore.client.locks import AsyncElection
+from kvstore.client.tables import Cache, Entry, Table
+from kvstore.cloudevents import of_event, to_binary, to_structured
+from kvstore.errors import (
+    BadRequest,
+    EventNotPending,
+    Forbidden,
+    GroupExists,
+    KvError,
+    LocalError,
+    StreamFull,
+    StreamNotFound,
+    TooLarge,
+)
+from kvstore.model.streams import parse_id
+
+log = structlog.get_logger("kvfleet")
+
+DEAD: Final = ".dead"
+_ELECTION: Final = "fleet/events"
+_BASE64_PREFIX: Final = "whsec_"
+_AT_ONCE: Final = 100
+_WAIT_S: Final = 10.0
+_BEGIN_AGAIN_S: Final = 2.0
+
+
+class Webhook(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Where the events of `stream` go. `structured`: everything in one JSON object, else attributes in headers.
+    `secret`: signs each request, as Standard Webhooks says (https://www.standardwebhooks.com). As it is stored, it is
+    base64 behind "whsec_", or else text; `set_webhook` adds the prefix to base64 without it.
+    """
+
+    stream: str
+    url: str
+    structured: bool = False
+    secret: str = ""
+    tries: int = limits.WEBHOOK_TRIES_DEFAULT
+    timeout_s: float = 10.0
+
+    @property
+    def signs_with_text(self) -> bool:
+        """Whether its key is the secret's text, which the libraries of Standard Webhooks do not expect."""
+        return bool(self.secret) and not self.secret.startswith(_BASE64_PREFIX)
+
+    def __repr__(self) -> str:
+        """Without the secret, wherever it is shown."""
+        return f"Webhook({self.stream!r}, {self.url!r})"
+
+
+def webhooks_of(client: AsyncClient) -> Table[Webhook]:
+    """All webhooks, by name."""
+    return Table(client, "fleet/webhook/", Webhook)
+
+
+def group_of(name: str) -> str:
+    """The group of a webhook on its stream."""
+    return f"webhook/{name}"
+
+
+def checked(webhook: Webhook) -> Webhook:
+    """`webhook`. Raises BadRequest for one that cannot be served."""
+    try:
+        parts = urlsplit(webhook.url)
+        good = parts.scheme in ("http", "https") and parts.hostname and "@" not in parts.netloc and parts.port != 0
+    except ValueError:  # a port or an IPv6 address that is none
+        good = False
+    if not good:
+        raise BadRequest("the URL of a webhook is http:// or https://, and holds no password")
+    try:
+        signed(webhook.secret, "", b"", 0)
+    except ValueError:
+        raise BadRequest("a secret that begins with whsec_ goes on in base64") from None
+    if not webhook.stream:
+        raise BadRequest("a webhook needs a stream")
+    if not 1 <= webhook.tries <= limits.WEBHOOK_TRIES_MAX:
+        raise BadRequest(f"tries is 1 to {limits.WEBHOOK_TRIES_MAX}")
+    if not 0 < webhook.timeout_s <= limits.WEBHOOK_S_MAX:
+        raise BadRequest(f"timeout_s is up to {limits.WEBHOOK_S_MAX:g}")
+    return webhook
+
+
+async def set_webhook(client: AsyncClient, name: str, webhook: Webhook, after: str | datetime | None = None) -> Webhook:
+    """Adds or changes a webhook; the row as it is stored. It begins behind `after`; without that with the next event,
+    or goes on where it is. Without a secret, or with the same one, it signs as before.
+    """
+    webhooks, before = webhooks_of(client), await webhooks_of(client).get(name)
+    try:
+        await client.add_group(webhook.stream, group_of(name), after=after)
+    except GroupExists:
+        if after is not None:
+            await client.move_group(webhook.stream, group_of(name), after=after)
+    if before is not None and webhook.secret in ("", before.row.secret):
+        webhook = msgspec.structs.replace(webhook, secret=before.row.secret)
+    elif _is_base64(webhook.secret):
+        webhook = msgspec.structs.replace(webhook, secret=_BASE64_PREFIX + webhook.secret)
+    await webhooks.put(name, webhook)
+    if before is not None and before.row.stream != webhook.stream:
+        # The old stream would keep its events for ever.
+        with suppress(StreamNotFound):
+            await client.delete_group(before.row.stream, group_of(name))
+    return webhook
+
+
+def _is_base64(secret: str) -> bool:
+    try:
+        return bool(base64.b64decode(secret, validate=True))
+    except ValueError:
+        return False
+
+
+class Gone(Exception):
+    """The receiver has responded with 410."""
+
+
+class Refused(Exception):
+    """An event was not taken. `after_s`: when the receiver wants it again, if it says so."""
+
+    def __init__(self, why: str, after_s: float = 0.0) -> None:
+        super().__init__(why)
+        self.after_s = after_s
+
+
+class Networks:
+    """Where events may be sent to (W5): into these networks, as 10.0.0.0/8; without any, everywhere but to link-local
+    addresses, at which clouds set_problem a machine its secrets.
+    """
+
+    def __init__(self, networks: Sequence[str] = ()) -> None:
+        """Raises ValueError for what is no network."""
+        self._networks = [ipaddress.ip_network(each) for each in networks]
+
+    def has(self, address: str) -> bool:
+        """Whether events may be sent to this address."""
+        found = ipaddress.ip_address(address.partition("%")[0])
+        found = getattr(found, "ipv4_mapped", None) or found
+        if self._networks:
+            return any(found in network for network in self._networks)
+        return not (found.is_link_local or found.is_multicast or found.is_unspecified)
+
+    def socket_to(self, address: tuple[Any, ...]) -> socket.socket:
+        """A socket for an address as `getaddrinfo` returns it. Raises OSError."""
+        family, kind, protocol, _, place = address
+        if not self.has(place[0]):
+            raise PermissionError(f"this host sends no events to {place[0]}")
+        return socket.socket(family, kind, protocol)
+
+
+class Webhooks(Elected):
+    """Sends, whenever this host leads."""
+
+    def __init__(self, client: AsyncClient, host: str, networks: Networks | None = None) -> None:
+        self.problems: dict[str, str] = {}
+        """Why events of a webhook do not arrive."""
+        self._networks = networks or Networks()
+        self._webhooks: Cache[Webhook] = webhooks_of(client).cache()
+        super().__init__(client, _ELECTION, host, self._webhooks)
+
+    def _fail(self, problem: str) -> None:
+        log.info("sends no events", problem=problem)
+
+    async def _lead(self, election: AsyncElection) -> None:
+        log.info("sends events")
+        sending: dict[str, tuple[Entry[Webhook], asyncio.Task[None]]] = {}
+        async with _session(self._networks) as session:
+            try:
+                while not election.lost:
+                    self._changed.clear()
+                    wanted = self._usable()
+                    for name, (entry, task) in list(sending.items()):
+                        if wanted.get(name) != entry:
+                            task.cancel()
+                            await asyncio.gather(task, return_exceptions=True)
+                            del sending[name]
+                            self._set_problem(name, "")
+                    for name, entry in wanted.items():
+                        if name not in sending:
+                            sender = Sender(
+                                self._client, session, election, name, entry.row, self._host, self._set_problem
+                            )
+                            sending[name] = entry, asyncio.create_task(sender.run())
+                    await self._change(1.0)
+            finally:
+                for _, task in sending.values():
+                    task.cancel()
+                await asyncio.gather(*(task for _, task in sending.values()), return_exceptions=True)
+                self.problems.clear()
+                self.problem = ""
+
+    def _usable(self) -> dict[str, Entry[Webhook]]:
+        """The webhooks, without invalid ones."""
+        found = {}
+        for name in self.problems.keys() - self._webhooks.keys():
+            self._set_problem(name, "")
+        for name, entry in self._webhooks.items():
+            try:
+                checked(entry.row)
+                found[name] = entry
+            except BadRequest as wrong:
+                self._set_problem(name, str(wrong))
+        return found
+
+    def _set_problem(self, name: str, problem: str) -> None:
+        """Why events of a webhook do not arrive; "" if they do."""
+        if self.problems.get(name, "") == problem:
+            return
+        if problem:
+            if name not in self.problems:
+                log.warning("events do not arrive", webhook=name, problem=problem)
+            self.problems[name] = problem
+        else:
+            del self.problems[name]
+        first = next(iter(self.problems.items()), None)
+        more = f" ({len(self.problems)} webhooks have problems)" if len(self.problems) > 1 else ""
+        self.problem = "" if first is None else f"webhook {first[0]}: {first[1]}{more}"
+
+
+def _session(networks: Networks) -> aiohttp.ClientSession:
+    """Without a bound on connections, of which each webhook has one: receivers that hang would keep back the others."""
+    return aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(limit=0, socket_factory=networks.socket_to),
+        timeout=aiohttp.ClientTimeout(total=None, sock_connect=limits.WEBHOOK_CONNECT_S_MAX),
+        headers={"User-Agent": f"kvstore/{__version__}"},
+        auto_decompress=False,
+    )
+
+
+class Sender:
+    """Sends the events of one webhook."""
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        session: aiohttp.ClientSession,
+        election: AsyncElection,
+        name: str,
+        webhook: Webhook,
+        host: str,
+        set_problem: Callable[[str, str], None],
+    ) -> None:
+        """`set_problem`: is given the name, and why events do not arrive."""
+        self._client = client
+        self._session = session
+        self._election = election
+        self._name = name
+        self._webhook = webhook
+        self._group = group_of(name)
+        self._host = host
+        self._set_problem = partial(set_problem, name)
+        self._bounded = False
+
+    async def run(self) -> None:
+        """Until it is cancelled, or W6."""
+        faults = 0
+        while True:
+            try:
+                await self._send(await self._next())
+                faults = 0
+            except Gone:
+                self._set_problem(
+                    "the receiver responded with 410 (Gone); add the webhook again to resume, or remove it"
+                )
+                return
+            except (KvError, LocalError) as failed:
+                self._set_problem(str(failed))
+                await asyncio.sleep(random.uniform(_BEGIN_AGAIN_S / 2, _BEGIN_AGAIN_S))
+            except Exception as fault:
+                log.exception("fault", webhook=self._name)
+                self._set_problem(f"a fault of the agent: {type(fault).__name__}")
+                faults += 1
+                await asyncio.sleep(pause_s(faults))
+
+    async def _next(self) -> list[Event]:
+        """What is to be sent next, in its order: nothing that is pending is older. What a previous leader left comes
+        first, and what this one was given by an answer that was lost.
+        """
+        stream = self._webhook.stream
+        consume = partial(self._client.consume, stream, self._group, self._host, limit=_AT_ONCE, idle_s=0.0)
+        events = await consume(wait_s=_WAIT_S)
+        if events and all(event.deliveries == 1 for event in events):
+            groups = (await self._client.stream(stream))["groups"]
+            if any(each["name"] == self._group and each["pending"] > len(events) for each in groups):
+                events = await consume()
+        return sorted(events, key=lambda event: parse_id(event.id))
+
+    async def _send(self, events: list[Event]) -> None:
+        """Sends them in their order."""
+        taken: list[str] = []
+        for event in events:
+            deliveries = event.deliveries
+            while True:
+                # W4: the current leader may have sent it already, and later ones.
+                self._election.check()
+                try:
+                    await self._post(event)
+                    self._set_problem("")
+                    taken.append(event.id)
+                    break
+                except Gone:
+                    await self._acknowledge(taken)
+                    raise
+                except Refused as refused:
+                    await self._acknowledge(taken)
+                    taken = []
+                    self._set_problem(f"{event.id}: {refused}")
+                    log.info("event not taken", webhook=self._name, id=event.id, tries=deliveries, why=str(refused))
+                    if deliveries >= self._webhook.tries:
+                        await self._bury(event, str(refused), deliveries)
+                        break
+                    await asyncio.sleep(max(pause_s(deliveries), min(refused.after_s, limits.WEBHOOK_PAUSE_S_MAX)))
+                    self._election.check()
+                    # Counts the attempt in the store, for the next leader.
+                    claimed = await self._client.consume(self._webhook.stream, self._group, self._host, ids=[event.id])
+                    if not claimed:
+                        break  # it was deleted meanwhile
+                    deliveries = claimed[0].deliveries
+        await self._acknowledge(taken)
+
+    async def _acknowledge(self, ids: list[str]) -> None:
+        """W4."""
+        if ids:
+            await self._step([txn.Acknowledge(self._webhook.stream, self._group, ids)])
+
+    async def _bury(self, event: Event, why: str, tries: int) -> None:
+        """W3."""
+        if not self._bounded:
+            with suppress(Forbidden, StreamFull):  # then the letter reports it
+                await ensure_bounded(self._client, self._webhook.stream + DEAD)
+            self._bounded = True
+        about = {"deadid": event.id, "deadgroup": self._group, "deadreason": why[:500], "deadtries": str(tries)}
+        done = txn.Acknowledge(self._webhook.stream, self._group, [event.id])
+        letter: dict[str, str | bytes] = {**event.fields, **about}
+        while True:
+            self._election.check()
+            try:
+                await self._step([txn.Append(self._webhook.stream + DEAD, letter), done])
+                break
+            except TooLarge:  # the event has no room for more; it is in its stream, and the letter has its id
+                letter = {**about}
+            except StreamFull as full:  # the receiver is left alone meanwhile
+                self._set_problem(f"{event.id}: no room for its dead letter: {full}")
+                await asyncio.sleep(_BEGIN_AGAIN_S)
+        log.warning("dead letter", webhook=self._name, id=event.id, why=why)
+
+    async def _step(self, steps: list[txn.Step]) -> None:
+        try:
+            done = await self._client.txn([self._election.guard], steps)
+        except EventNotPending:
+            return  # an answer was lost, and it was done before
+        if not done.succeeded:
+            self._election.check()
+
+    async def _post(self, event: Event) -> None:
+        webhook = self._webhook
+        made = of_event(event.fields, event.id, webhook.stream)
+        headers, body = to_structured(made) if webhook.structured else to_binary(made)
+        if webhook.secret:
+            headers |= signed(webhook.secret, made.attributes["id"], body, int(time.time()))
+        try:
+            async with asyncio.timeout(webhook.timeout_s):
+                answer = await self._session.post(webhook.url, data=body, headers=headers, allow_redirects=False)
+                answer.release()
+        except TimeoutError:
+            raise Refused(f"no answer within {webhook.timeout_s:g} s") from None
+        except aiohttp.ClientConnectorError as failed:
+            raise Refused(f"cannot be reached: {failed.os_error.strerror or failed.os_error}") from None
+        except (aiohttp.ClientError, OSError, ValueError) as failed:
+            # Not its text: that can hold the URL, and so what only the receiver is to know.
+            raise Refused(f"invalid response: {type(failed).__name__}") from None
+        if answer.status == HTTPStatus.GONE:
+            raise Gone
+        if not 200 <= answer.status < 300:
+            raise Refused(
+                f"answered {answer.status}", retry_after_s(answer.headers.get("Retry-After", ""), time.time())
+            )
+
+
+def pause_s(deliveries: int) -> float:
+    """How long to wait after so many deliveries that failed: doubled each time, with jitter, up to a bound."""
+    longest = min(limits.WEBHOOK_PAUSE_S_MIN * 2.0 ** min(deliveries - 1, 30), limits.WEBHOOK_PAUSE_S_MAX)
+    return random.uniform(longest / 2, longest)
+
+
+def signed(secret: str, event_id: str, body: bytes, now_s: int) -> dict[str, str]:
+    """The headers that show who has sent `body`, and when."""
+    key = secret.removeprefix(_BASE64_PREFIX)
+    raw = base64.b64decode(key) if key != secret else secret.encode()
+    digest = hmac.digest(raw, f"{event_id}.{now_s}.".encode() + body, hashlib.sha256)
+    signature = f"v1,{base64.b64encode(digest).decode()}"
+    return {"webhook-id": event_id, "webhook-timestamp": str(now_s), "webhook-signature": signature}
+
+
+def retry_after_s(header: str, now_s: float) -> float:
+    """The pause that Retry-After asks for, in seconds or as a date (RFC 9110, 10.2.3); 0 if it is neither."""
+    if header.isascii() and header.isdecimal():
+        return float(header)
+    try:
+        date = parsedate_to_datetime(header)
+        return max(0.0, date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now_s)
+    except (ValueError, OverflowError):
+        return 0.0

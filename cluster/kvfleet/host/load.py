@@ -1,0 +1,162 @@
+"""The load of scaled services on this host: processes from /proc, requests from HAProxy.
+
+Means of the last 30 s stay in memory. The host's status changes only when a figure has moved by a tenth of its
+threshold, so a quiet fleet writes nothing to the log.
+"""
+
+import asyncio
+import os
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from statistics import fmean
+from typing import Final, NamedTuple
+
+import msgspec
+import structlog
+
+from kvfleet.deploy.deployed import DeployedServices
+from kvfleet.deploy.releases import HostStatus, scaling_policy
+from kvfleet.deploy.reports import Load
+from kvfleet.deploy.scaling import RESPONSE, ScalingPolicy, figures_of
+from kvfleet.deploy.traffic import release_number
+from kvfleet.process import shim
+from kvfleet.process.runner import Runner
+from kvfleet.proxy.request_counts import RequestCounts
+from kvstore import limits
+
+log = structlog.get_logger("kvfleet")
+
+_MOVED: Final = 0.1
+_REQUESTS_MIN: Final = 20  # HAProxy's mean spans 1,024 requests: after fewer new ones it describes the past
+
+
+class Usage(NamedTuple):
+    """Of a process and its descendants: CPU time since their start, and memory."""
+
+    cpu_s: float
+    memory_mib: float
+
+
+def read_usage(pid: int, with_memory: bool) -> Usage:
+    """From /proc. Children that have ended count through their parents; shared memory counts once."""
+    ticks = 0
+    for each in shim.descendants(pid):
+        with suppress(OSError, ValueError):  # it has just ended
+            ticks += sum(map(int, Path(f"/proc/{each}/stat").read_bytes().rpartition(b")")[2].split()[11:15]))
+    return Usage(ticks / os.sysconf("SC_CLK_TCK"), shim.memory_bytes(pid, 0) / (1 << 20) if with_memory else 0.0)
+
+
+class _Sample(NamedTuple):
+    """`total`: CPU seconds of an instance, or requests of a service, so far."""
+
+    at_s: float
+    total: float
+    memory_mib: float = 0.0
+
+
+class LoadMeter:
+    """Measures between `begin` and `end`."""
+
+    def __init__(
+        self,
+        runner: Runner,
+        deployed: DeployedServices,
+        requests: RequestCounts | None,
+        usage: Callable[[int, bool], Usage] = read_usage,
+    ) -> None:
+        """`requests`: those of this host's HAProxy, if it has one."""
+        self._runner = runner
+        self._deployed = deployed
+        self._requests = requests
+        self._usage = usage
+        self._windows: dict[tuple[str, int], deque[_Sample]] = {}  # by service and pid; 0 for its requests
+        self._loads: dict[str, Load] = {}
+        self._task: asyncio.Task[None] | None = None
+
+    def report(self, status: HostStatus) -> HostStatus:
+        """The host's status with the load of each scaled service."""
+        return msgspec.structs.replace(status, load=self._loads)
+
+    async def begin(self) -> None:
+        """Instances are unknown until a whole window has been measured."""
+        self._task = asyncio.create_task(self._run())
+
+    async def end(self) -> None:
+        """Harmless when repeated."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                self.measure(asyncio.get_running_loop().time())
+            except OSError as failed:  # no figures are better than old ones
+                log.warning("cannot measure the load", problem=str(failed))
+                self._loads = {}
+            await asyncio.sleep(limits.FLEET_LOAD_SAMPLE_S)
+
+    def measure(self, now_s: float) -> None:
+        """Takes one sample of everything."""
+        scaled = {
+            name: (policy, spec.memory_mib)
+            for name, each in self._deployed.services.items()
+            if (spec := each.serving) is not None
+            and (policy := scaling_policy(each.service, each.rollout, spec)) is not None
+        }
+        size = round(limits.FLEET_LOAD_WINDOW_S / limits.FLEET_LOAD_SAMPLE_S) + 1
+        samples = self._sample(scaled, now_s) if scaled else {}
+        self._windows = {key: deque([*self._windows.get(key, ()), each], size) for key, each in samples.items()}
+        loads = {}
+        for name, (policy, memory_mib) in scaled.items():
+            full = {
+                pid: each for (service, pid), each in self._windows.items() if service == name and len(each) == size
+            }
+            if full:
+                load, last = self._load(name, full), self._loads.get(name)
+                loads[name] = load if last is None or _has_moved(policy, memory_mib, last, load) else last
+        self._loads = loads
+
+    def _sample(self, scaled: Mapping[str, tuple[ScalingPolicy, int]], now_s: float) -> dict[tuple[str, int], _Sample]:
+        samples = {}
+        for status, instance in self._runner.tasks().values():
+            if (
+                not status.pid
+                or instance is None
+                or not instance.healthy
+                or (name := instance.service_name) not in scaled
+            ):
+                continue
+            if not self._deployed.services[name].traffic.is_idle(release_number(instance)):
+                samples[name, status.pid] = _Sample(now_s, *self._usage(status.pid, bool(scaled[name][1])))
+        for name, (policy, _) in scaled.items():
+            if policy.response_time_threshold_ms and self._requests is not None and name in self._requests.current:
+                samples[name, 0] = _Sample(now_s, self._requests.total(name))
+        return samples
+
+    def _load(self, name: str, windows: dict[int, deque[_Sample]]) -> Load:
+        requests, load = windows.pop(0, None), Load()
+        if windows:
+            memory_mib = fmean(sample.memory_mib for each in windows.values() for sample in each)
+            load = Load(len(windows), round(fmean(map(_rate, windows.values())), 4), round(memory_mib, 1))
+        if requests is not None and self._requests is not None:
+            recent = requests[-1].total - requests[0].total >= _REQUESTS_MIN
+            response_ms = self._requests.current[name].response_ms if recent else 0
+            load = msgspec.structs.replace(load, response_ms=response_ms, requests_per_s=round(_rate(requests), 2))
+        return load
+
+
+def _rate(window: deque[_Sample]) -> float:
+    return max(0.0, window[-1].total - window[0].total) / (window[-1].at_s - window[0].at_s)
+
+
+def _has_moved(policy: ScalingPolicy, memory_mib: int, last: Load, load: Load) -> bool:
+    before, after = (figures_of(policy, memory_mib, [each]) for each in (last, load))
+    if last.instances != load.instances or before.keys() != after.keys():
+        return True
+    slow = RESPONSE in after and after[RESPONSE].ratio > 1  # then the rate shows whether a step has helped
+    if slow and abs(load.requests_per_s - last.requests_per_s) > _MOVED * last.requests_per_s:
+        return True
+    return any(abs(after[name].ratio - before[name].ratio) >= _MOVED for name in after)

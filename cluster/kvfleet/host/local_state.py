@@ -1,0 +1,101 @@
+"""A host's copy of its assignments, on its disk: an agent that starts without the store continues from it."""
+
+import asyncio
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from kvcluster.topology import write_atomically
+from kvfleet.deploy.configuration import Configuration
+from kvfleet.deploy.releases import Assigned, HostRun, Release, release_key
+from kvstore.errors import LocalError
+
+_FILE: Final = "run.json"
+
+
+class OneOff(msgspec.Struct, frozen=True):
+    """A command that was started once, in the release with this key and time of creation."""
+
+    release: str
+    created_at_ms: int
+
+
+class State(msgspec.Struct):
+    """The host's row, at `revision`; the releases that it names, with their `revisions` and `configurations`; and the
+    instances that are no longer assigned but still `ending`. `jobs`: see `kvfleet.host.one_offs`.
+    """
+
+    run: HostRun = HostRun()
+    releases: dict[str, Release] = {}
+    ending: dict[str, Assigned] = {}
+    configurations: dict[str, Configuration] = {}
+    revisions: dict[str, int] = {}
+    revision: int = 0
+    jobs: dict[str, OneOff] = {}
+
+    @property
+    def assigned(self) -> set[str]:
+        """The releases of which an instance should run."""
+        return {each.key for each in self.run.tasks.values()}
+
+    @property
+    def needed(self) -> set[str]:
+        """The releases that should be prepared."""
+        return {*self.assigned, *self.run.prepare, *self.run.jobs}
+
+    def owner(self, key: str) -> str:
+        """See `Release.owner`."""
+        return self.releases[key].owner(key.rpartition("/")[0])
+
+    def config_key(self, key: str) -> str:
+        """The name of the row with the settings of a release."""
+        return release_key(self.owner(key), self.releases[key].config)
+
+    def configuration(self, key: str) -> Configuration | None:
+        """The settings of a release, if it has any and they were fetched."""
+        return self.configurations.get(self.config_key(key))
+
+    def prune(self) -> None:
+        """Keeps only what belongs to releases that run, end or are being prepared."""
+        used = {
+            *self.needed,
+            *(each.key for each in self.ending.values()),
+            *(each.release for each in self.jobs.values()),
+        }
+        self.releases = {key: each for key, each in self.releases.items() if key in used}
+        self.revisions = {key: each for key, each in self.revisions.items() if key in used}
+        named = {self.config_key(key) for key in self.releases}
+        self.configurations = {key: each for key, each in self.configurations.items() if key in named}
+
+
+class StateFile:
+    """The `state` of one data directory. `dirty`: the last attempt to save it has failed."""
+
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / _FILE
+        self.state = State()
+        self.dirty = False
+        self._saving = asyncio.Lock()
+
+    def load(self) -> None:
+        """Raises LocalError if the file is damaged."""
+        try:
+            self.state = msgspec.json.decode(self.path.read_bytes(), type=State)
+        except FileNotFoundError:
+            pass
+        except msgspec.DecodeError as wrong:
+            raise LocalError(f"{self.path} cannot be read: {wrong}. Move it away to begin anew") from None
+
+    async def save(self) -> None:
+        """Raises OSError."""
+        async with self._saving:  # in order, so that the last write has everything
+            self.dirty = True
+            text = msgspec.json.encode(self.state).decode()
+            write = asyncio.create_task(asyncio.to_thread(write_atomically, self.path, text, mode=0o600))
+            try:
+                await asyncio.shield(write)
+            except asyncio.CancelledError:  # the thread goes on, and could overwrite a later state
+                await asyncio.gather(write, return_exceptions=True)
+                raise
+            self.dirty = False

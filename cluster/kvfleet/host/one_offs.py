@@ -1,0 +1,171 @@
+"""The commands that a host runs once in a release: its release command, and those of `kv run`
+(`kvfleet.deploy.remote_run`).
+
+1. A command is recorded in the host's state before it is started, so that no agent starts it a second time.
+2. It has a shim of its own, and outlives the agent.
+3. A release command ends at its deployment's deadline, and not before: half a migration is worse than a late one.
+"""
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from kvfleet.deploy.releases import JobStatus, release_key
+from kvfleet.deploy.remote_run import JobRequest, jobs_of, output_context
+from kvfleet.deploy.sealing import CannotOpen, seal
+from kvfleet.host.local_state import OneOff, StateFile
+from kvfleet.host.preparation import Preparer
+from kvfleet.process.logs import LOG, last_lines
+from kvfleet.process.supervisor import Status, Supervisor
+from kvfleet.registry.checks import shortened
+from kvstore import limits
+from kvstore.client import AsyncClient
+from kvstore.client.tables import Cache
+from kvstore.errors import BadRequest
+
+_DIRECTORY: Final = "jobs"
+
+
+class OneOffs:
+    """Jobs are named as in `HostStatus.jobs`: a release command by its release's key, any other by its request's."""
+
+    def __init__(
+        self, client: AsyncClient, host: str, file: StateFile, preparer: Preparer, wake: Callable[[], None]
+    ) -> None:
+        self._host = host
+        self._file = file
+        self._preparer = preparer
+        self._supervisor = Supervisor(file.path.parent / _DIRECTORY)
+        self._requests: Cache[JobRequest] = jobs_of(client).cache()
+        self._requests.on_change(lambda _: wake())
+        self._followed = False
+        self._refused: dict[str, str] = {}
+        self._parts: dict[str, tuple[int, int, str]] = {}  # offset, length and box of the output that is reported
+
+    async def follow(self) -> None:
+        """Raises KvError."""
+        if not self._followed:
+            await self._requests.begin()
+            self._followed = True
+
+    async def end(self) -> None:
+        """Commands go on. Harmless when repeated."""
+        await self._requests.end()
+
+    async def update(self) -> None:
+        """Starts what is requested, and removes what no longer is. Raises OSError."""
+        if not self._followed:
+            return
+        state, requests = self._file.state, self._own_requests()
+        wanted = {*state.run.jobs, *requests}
+        self._refused = {key: problem for key, problem in self._refused.items() if key in wanted}
+        for key, job in [*state.jobs.items()]:
+            replaced = job.created_at_ms != state.releases[job.release].created_at_ms  # removed, and deployed anew
+            if key not in wanted or replaced:
+                await self._remove(key, job)
+        for key in state.run.jobs:
+            if key not in state.jobs and self._preparer.results.get(key) == "":
+                await self._start(key, key, state.releases[key].spec.release)
+        for key in requests.keys() - state.jobs.keys() - self._refused.keys():
+            release = release_key(key.partition("/")[0], requests[key].release)
+            if self._preparer.results.get(release) != "":
+                self._refused[key] = "was not started: the host does not have this release any more"
+            elif len(state.jobs) >= limits.FLEET_JOBS_MAX:
+                self._refused[key] = f"was not started: {len(state.jobs)} others run there already"
+            else:
+                await self._start(key, release, requests[key].command)
+
+    def _own_requests(self) -> dict[str, JobRequest]:
+        """An id is no number, so that a request is never taken for a release command."""
+        return {
+            key: entry.row
+            for key, entry in self._requests.items()
+            if entry.row.host == self._host and _is_id(key.partition("/")[2])
+        }
+
+    async def _start(self, key: str, release_name: str, command: str | Sequence[str]) -> None:
+        """Rule 1."""
+        release = self._file.state.releases[release_name]
+        job = self._file.state.jobs[key] = OneOff(release_name, release.created_at_ms)
+        try:
+            await self._file.save()
+            task = self._preparer.task(release_name, command)
+            task = msgspec.structs.replace(task, once=True, log_bytes_max=limits.FLEET_LOG_MIB_MAX << 20, log_files=2)
+            if key == release_name:  # rule 3
+                until_s = time.clock_gettime(time.CLOCK_BOOTTIME) + release.spec.strategy.deadline_s + task.stop_s
+                self._supervisor.allow_until(_task_id(key, job), until_s)
+                task = msgspec.structs.replace(task, lease=True)
+            self._supervisor.start(_task_id(key, job), task)
+        except (BadRequest, OSError) as failed:
+            self._refused[key] = shortened(f"was not started: {failed}")
+
+    async def _remove(self, key: str, job: OneOff) -> None:
+        task_id = _task_id(key, job)
+        if self._supervisor.status(task_id).state != "ended":
+            if key != job.release:
+                self._supervisor.request_end(task_id)
+            return
+        await self._supervisor.end(task_id)  # what a killed shim has left
+        if self._supervisor.forget(task_id):
+            del self._file.state.jobs[key]
+            self._parts.pop(key, None)
+            self._file.state.prune()
+            await self._file.save()
+
+    def statuses(self) -> dict[str, JobStatus]:
+        """For the host's status."""
+        statuses, requests = {}, self._own_requests()
+        for key, job in self._file.state.jobs.items():
+            process, home = self._supervisor.status(_task_id(key, job)), self._supervisor.home(_task_id(key, job))
+            if key in requests:
+                statuses[key] = self._with_output(key, requests[key], home, _result(process))
+            elif key == job.release:
+                statuses[key] = _result(process)
+                if process.state == "ended" and process.code != 0:
+                    lines = [line.decode(errors="replace") for line in last_lines(home, limits.FLEET_JOB_LINES_TOLD)]
+                    log = tuple(self._preparer.redact(key, line) for line in lines)
+                    statuses[key] = msgspec.structs.replace(statuses[key], log=log)
+        return statuses | {key: JobStatus(problem=problem) for key, problem in self._refused.items()}
+
+    def _with_output(self, key: str, request: JobRequest, home: Path, result: JobStatus) -> JobStatus:
+        """The next part of the output; the result comes with the last part."""
+        offset, data = max(0, request.received), b""
+        if offset >= limits.FLEET_JOB_OUTPUT_BYTES_MAX:
+            problem = f"was ended: it has printed more than {limits.FLEET_JOB_OUTPUT_BYTES_MAX >> 20} MiB"
+            return JobStatus(problem=problem, offset=offset)
+        with suppress(FileNotFoundError), (home / LOG).open("rb") as file:
+            file.seek(offset)
+            data = file.read(limits.FLEET_LOG_ASKED_BYTES_MAX)
+        if self._parts.get(key, ())[:2] != (offset, len(data)):  # a box is different each time, and would be written
+            try:
+                box = seal(request.public_key, data, output_context(key, offset)) if data else ""
+            except (ValueError, CannotOpen) as failed:
+                return JobStatus(problem=shortened(f"cannot send its output: {failed}"), offset=offset)
+            self._parts[key] = offset, len(data), box
+        result = result if len(data) < limits.FLEET_LOG_ASKED_BYTES_MAX else JobStatus()
+        return msgspec.structs.replace(result, offset=offset, output=self._parts[key][2])
+
+
+async def end_all(directory: Path) -> None:
+    """Ends the commands that the agent of a data directory has started."""
+    supervisor = Supervisor(directory / _DIRECTORY)
+    for task_id in supervisor.statuses():
+        await supervisor.end(task_id)
+
+
+def _result(process: Status) -> JobStatus:
+    if process.state != "ended":
+        return JobStatus()
+    return JobStatus(process.code, "was interrupted" if process.code is None else "")
+
+
+def _is_id(text: str) -> bool:
+    return text.startswith("run-") and text.isascii() and text[4:].isalnum()
+
+
+def _task_id(key: str, job: OneOff) -> str:
+    return f"{key.replace('/', '-')}-{job.created_at_ms}"

@@ -1,0 +1,297 @@
+"""Preparation of releases on one host: the host's permission, the settings and secrets, the files, the environment."""
+
+import asyncio
+import os
+import shutil
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import structlog
+
+from kvcluster.topology import write_atomically
+from kvfleet.build import bundles, installers
+from kvfleet.build.environments import CannotInstall, Environment, Environments
+from kvfleet.deploy.configuration import configurations_of, has_secrets
+from kvfleet.deploy.releases import Release, checked_spec
+from kvfleet.deploy.sealing import CannotOpen
+from kvfleet.host.folders import Folders
+from kvfleet.host.host_keys import HostKeys
+from kvfleet.host.local_state import StateFile
+from kvfleet.process.program import Program, Task, User, task_of, user_of
+from kvfleet.process.trust import check_user
+from kvfleet.registry.checks import shortened
+from kvstore import limits
+from kvstore.client import AsyncClient
+from kvstore.errors import BadRequest, KvError, LocalError, NotFound
+
+log = structlog.get_logger("kvfleet")
+
+_ENVIRONMENTS: Final = "environments"
+_FILES: Final = "files"
+_FOLDERS: Final = "releases"
+_RETRY_S: Final = 30.0
+_KEY_S_MAX: Final = 20.0
+_REDACTED: Final = "***"
+
+
+class Preparer:
+    """Prepares the releases of a host's state in the background. Releases are named by their keys, NAME/N."""
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        file: StateFile,
+        keys: HostKeys,
+        *,
+        user: str,
+        refusal: Callable[[str, Release], str],
+        on_result: Callable[[], None],
+    ) -> None:
+        """`refusal`: why this host does not run a release of a service, "" if it does."""
+        self.results: dict[str, str] = {}
+        """For each release whose preparation has ended: "" or the problem."""
+        directory = file.path.parent.absolute()
+        self._client = client
+        self._file = file
+        self._keys = keys
+        self._user = user
+        self._refusal = refusal
+        self._on_result = on_result
+        self._files = directory / _FILES
+        self._environments = Environments(directory / _ENVIRONMENTS)
+        self._folders = Folders(directory / _FOLDERS)
+        self._present: set[str] = set()
+        self._settings: dict[str, dict[str, str]] = {}
+        self._running: dict[str, asyncio.Task[None]] = {}
+        self._retry_at: dict[str, float] = {}
+        self._logged: dict[str, str] = {}
+
+    def resume(self) -> None:
+        """Finds the assigned releases that are complete on the disk, without the store."""
+        for key in self._file.state.assigned:
+            try:
+                if self._is_complete(key):
+                    self.results[key] = ""
+            except (KvError, LocalError) as failed:  # `update` tries again, and reports it
+                log.warning("cannot prepare", release=key, problem=str(failed))
+
+    async def close(self) -> None:
+        """Cancels what is under way."""
+        tasks = [*self._running.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def update(self) -> None:
+        """Begins what the state needs, retries what has failed for an assigned release, and forgets the rest."""
+        state, now = self._file.state, asyncio.get_running_loop().time()
+        needed = state.needed
+        for key in sorted(needed - self.results.keys() - self._running.keys()):
+            self._running[key] = asyncio.create_task(self._prepare(key))
+        for key, problem in [*self.results.items()]:
+            if key not in needed or (problem and key in state.assigned and now >= self._retry_at.get(key, 0.0)):
+                del self.results[key]
+                self._retry_at.pop(key, None)
+        self._settings = {key: values for key, values in self._settings.items() if key in state.releases}
+        self._logged = {key: problem for key, problem in self._logged.items() if key in state.releases}
+
+    def discard(self, key: str) -> None:
+        """Forgets a release, because another one has its number now."""
+        if (running := self._running.pop(key, None)) is not None:
+            running.cancel()
+        self.results.pop(key, None)
+        self._settings.pop(key, None)
+        self._file.state.configurations.pop(self._file.state.config_key(key), None)
+
+    # -- what a prepared release provides
+
+    def program(self, key: str, task_id: str) -> Program:
+        """The program of a task, with the settings of its release. Settings that are files are written for the task,
+        and their variables have the paths. Raises OSError.
+        """
+        release, variables = self._file.state.releases[key], dict(self._settings.get(key, {}))
+        configuration = self._file.state.configuration(key)
+        for name, value in () if configuration is None else configuration.values.items():
+            if value.file:
+                path = self._files / task_id / name
+                if not path.exists():
+                    _write_private(path, variables[name], user_of(release.spec, self._user))
+                variables[name] = str(path)
+        home, directory = self._folder(key), release.spec.directory
+        directory = directory if home is None else str(home / bundles.FILES / directory)
+        return msgspec.structs.replace(_program_of(release), env=release.spec.env | variables, directory=directory)
+
+    def task(self, key: str, command: str | Sequence[str]) -> Task:
+        """Another command than its own, as it runs in a release. Raises BadRequest, OSError."""
+        words = command if isinstance(command, str) else tuple(command)
+        program = msgspec.structs.replace(self.program(key, _job_files(key)), command=words, memory_mib=0)
+        return task_of(program, {"SERVICE_NAME": key.rpartition("/")[0]}, user=self._user, path=self.commands(key))
+
+    def commands(self, key: str) -> Path | None:
+        """The directory with the commands of its environment, if it has one."""
+        environment = self._environment(key)
+        return None if environment is None else self._environments.home(environment) / "bin"
+
+    async def remove_files(self, task_id: str) -> None:
+        """Removes what `program` has written."""
+        await asyncio.to_thread(shutil.rmtree, self._files / task_id, ignore_errors=True)
+
+    async def remove_unused(self) -> None:
+        """Removes the files of the releases that have left the state."""
+        releases = {*self._file.state.releases}
+        if releases != self._present and not self._folders.turn.locked():
+            for key in self._present - releases:
+                await self.remove_files(_job_files(key))
+            async with self._folders.turn:
+                await asyncio.to_thread(self._folders.remove_unused, self._in_use(self._folder))
+            self._present = releases
+
+    def redact(self, key: str, line: str) -> str:
+        """A line of a release's output without its secrets, short enough for a row of the store."""
+        state = self._file.state
+        if not state.releases[key].config:
+            return shortened(line)
+        settings, configuration = self._settings.get(key), state.configuration(key)
+        if settings is None or configuration is None:
+            return _REDACTED  # an agent that has just started does not open the secrets of a release that ends
+        names = [name for name, value in configuration.values.items() if value.encrypted]
+        secrets = {each for name in names for each in settings[name].splitlines() if each.strip()}
+        for secret in sorted(secrets, key=len, reverse=True):  # one may begin with another
+            line = line.replace(secret, _REDACTED)
+        return shortened(line)
+
+    # -- the work
+
+    async def _prepare(self, key: str) -> None:
+        problem = ""
+        try:
+            await self._install(key)
+        except (KvError, LocalError, OSError) as failed:
+            lines = (str(failed) or type(failed).__name__).splitlines()
+            problem = "\n".join(self.redact(key, line) if key in self._settings else shortened(line) for line in lines)
+            if self._logged.get(key) != problem:
+                log.warning("cannot prepare", release=key, problem=problem.partition("\n")[0])
+        except Exception as fault:
+            problem = f"a fault of the agent: {type(fault).__name__}"
+            if self._logged.get(key) != problem:
+                log.exception("fault", release=key)
+        self.results[key] = self._logged[key] = problem
+        self._retry_at[key] = asyncio.get_running_loop().time() + _RETRY_S
+        del self._running[key]
+        self._on_result()
+
+    async def _install(self, key: str) -> None:
+        release = self._checked(key)
+        if release.bundle is None:
+            task_of(_program_of(release), {}, user=self._user)
+        if release.config:
+            await self._configure(key, release)
+        if release.config or self._file.dirty:  # a host with a full disk must not count as prepared
+            await self._file.save()
+        if release.bundle is None or (home := self._folder(key)) is None:
+            await self._make_environment(key, None)
+            return
+        async with self._folders.turn:
+            if not (complete := self._folders.is_complete(home)):
+                archive = await bundles.download(self._client, self._file.state.owner(key), release.bundle)
+                await asyncio.to_thread(self._folders.unpack, home, archive, user_of(release.spec, self._user))
+            await self._make_environment(key, home / bundles.WHEELS)
+            task = self.task(key, release.spec.build or release.spec.command)
+            if release.spec.build and not complete:
+                await _build(task)
+            self._folders.complete(home)
+
+    async def _make_environment(self, key: str, wheels: Path | None) -> None:
+        if (environment := self._environment(key)) is not None:
+            await self._environments.make(environment, wheels, installers.index_variables(self._settings.get(key, {})))
+            await self._environments.forget_old(self._in_use(self.commands))
+
+    def _environment(self, key: str) -> Environment | None:
+        release = self._file.state.releases[key]
+        if not release.requirements and not release.python:
+            return None
+        return Environment(release.requirements, user_of(release.spec, self._user), release.python or installers.PYTHON)
+
+    def _folder(self, key: str) -> Path | None:
+        state = self._file.state
+        if (release := state.releases[key]).bundle is None:
+            return None
+        return self._folders.home(state.owner(key), release, user_of(release.spec, self._user))
+
+    def _checked(self, key: str) -> Release:
+        """The release. Raises BadRequest if this host may not run it."""
+        name, release = key.rpartition("/")[0], self._file.state.releases[key]
+        if refusal := self._refusal(name, release):
+            raise BadRequest(f"this host {refusal}")
+        checked_spec(name, release.spec)
+        check_user(release.spec, self._user)
+        return release
+
+    async def _configure(self, key: str, release: Release) -> None:
+        """Fetches the settings of a release, and the service's key if they have secrets."""
+        config_key, name = self._file.state.config_key(key), self._file.state.owner(key)
+        entry = await configurations_of(self._client).get(config_key)
+        if entry is None:
+            raise NotFound(f"there is no version {release.config} of the settings of {name}")
+        deadline = asyncio.get_running_loop().time() + _KEY_S_MAX
+        while has_secrets(entry.row) and not await self._keys.find(name):
+            if asyncio.get_running_loop().time() >= deadline:
+                raise CannotOpen(
+                    f"no host that is alive can hand on the key of {name}: give its secrets anew, with 'kv config set'"
+                )
+            await asyncio.sleep(limits.FLEET_CONTROL_S)
+        self._settings[key] = self._keys.open(name, entry.row)
+        self._file.state.configurations[config_key] = entry.row
+
+    def _is_complete(self, key: str) -> bool:
+        """Whether the disk has everything that a release needs. Raises BadRequest as `_checked` does: the release may
+        have been refused before, and the host's file may have changed since.
+        """
+        release, state = self._checked(key), self._file.state
+        if release.config:
+            if (configuration := state.configuration(key)) is None:
+                return False
+            self._settings[key] = self._keys.open(state.owner(key), configuration)
+        environment, home = self._environment(key), self._folder(key)
+        unpacked = home is None or self._folders.is_complete(home)
+        return unpacked and (environment is None or self._environments.is_complete(environment))
+
+    def _in_use(self, path_of: Callable[[str], Path | None]) -> list[Path]:
+        """The paths of all releases in the state."""
+        used = []
+        for key in self._file.state.releases:
+            with suppress(BadRequest):  # a release for a user that this host does not have has none
+                used.append(path_of(key))
+        return [path for path in used if path is not None]
+
+
+async def _build(task: Task) -> None:
+    """Raises CannotInstall."""
+    command = ["/bin/sh", "-c", 'cd "$0" && exec "$@"', task.directory, *task.command]  # as its user, not as root
+    try:
+        await installers.run(command, "/", user=task.user, env=task.env, inherit=False)
+    except CannotInstall as failed:
+        raise CannotInstall(f"the build command has failed: {failed}") from None
+
+
+def _job_files(key: str) -> str:
+    """In place of an instance's id, for the commands that run once in a release."""
+    return f"{key.replace('/', '-')}-job"
+
+
+def _program_of(release: Release) -> Program:
+    return Program(**{name: getattr(release.spec, name) for name in Program.__struct_fields__})
+
+
+def _write_private(path: Path, text: str, user: User | None) -> None:
+    """Writes a file that only `user` can read. Its directory stays the agent's: in one that the user owns, a link could
+    make root write, or give away, any other file.
+    """
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_atomically(path, text, mode=0o600)
+    if user is not None:
+        os.chmod(path.parent, 0o711)
+        os.chown(path, user.uid, user.gid)

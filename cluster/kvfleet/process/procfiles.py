@@ -1,0 +1,46 @@
+"""The `release` line of a Procfile: it runs once, to its end, before the agent starts the other lines."""
+
+import asyncio
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from kvfleet.process.logs import last_lines
+from kvfleet.process.program import Program, task_of
+from kvfleet.process.runner import TASKS
+from kvfleet.process.supervisor import Supervisor
+from kvstore import limits
+from kvstore.errors import LocalError
+
+RELEASE: Final = "release"
+_DIRECTORY: Final = "procfile"
+_POLL_S: Final = 0.05
+
+
+class ReleaseFailed(LocalError):
+    """The release command has not ended with status 0; the message has its last lines."""
+
+    exit_code = 4
+
+
+async def run_release(program: Program, others: Iterable[str], directory: Path, user: str) -> None:
+    """Runs `program`, unless one of the tasks `others` is running: then only the agent is restarting. `directory`: the
+    agent's. Raises ReleaseFailed, BadRequest.
+    """
+    if any(Supervisor(directory / TASKS).status(task_id).state != "ended" for task_id in others):
+        return
+    supervisor = Supervisor(directory / _DIRECTORY)
+    try:
+        if supervisor.status(RELEASE).state == "ended":  # otherwise an agent was killed while it waited for it
+            supervisor.forget(RELEASE)
+            supervisor.start(RELEASE, msgspec.structs.replace(task_of(program, {}, user=user), once=True))
+        while (status := supervisor.status(RELEASE)).state != "ended":
+            await asyncio.sleep(_POLL_S)
+    finally:
+        await supervisor.end(RELEASE)
+    if status.code != 0:
+        tail = last_lines(supervisor.home(RELEASE), limits.FLEET_LOG_LINES_TOLD)
+        first = f"the Procfile's release command {status.last or 'was interrupted'}, so nothing was started"
+        raise ReleaseFailed("\n".join([first, *(line.decode(errors="replace") for line in tail)]))

@@ -1,0 +1,310 @@
+"""What this host is to run, made true: processes are started and ended, and stand in the registry as they are.
+
+1. An instance has a directory before it is registered, and is registered, with its port, before its process is started;
+   so an agent that starts again finds all that was begun.
+2. A process whose assignment is as it was is left alone, whichever agent has started it.
+3. What is to end gets no new requests first, and then has its time for those that it has.
+4. A process is started only on a port that is free, so that its check reaches no other process.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import structlog
+
+from kvfleet.process import ports
+from kvfleet.process.program import Program, Task, task_of
+from kvfleet.process.supervisor import Status, Supervisor
+from kvfleet.registry.agent import Agent
+from kvfleet.registry.checks import wall_ms
+from kvfleet.registry.rows import Check, ServiceInstance
+from kvstore import limits
+from kvstore.errors import KvError, LocalError, NotFound
+
+log = structlog.get_logger("kvfleet")
+
+TASKS: Final = "tasks"
+_ENDED: Final = Status("ended")
+_DRAIN_S: Final = 10.0
+_POLL_S: Final = 0.05
+_PUBLISH_S_MAX: Final = 2.0
+_BEAT_S: Final = 5.0
+_TTL_S: Final = 30.0
+_ENDS: Final = "ends"
+_PORT_RELEASED_S: Final = 0.2
+
+
+class Assignment(msgspec.Struct, frozen=True):
+    """One instance that this host is to run. `port` 0: any that is free; without `exact_port`: the first free one
+    from `port` upwards. `drain_s`: how long it may take to answer the
+    requests that it has. `path`: the commands of its release, `version`: which one. `lease`: only for as long as
+    `Supervisor.allow_until` says. `extra_ports`: names of further free ports, which its metadata has as port_NAME.
+    """
+
+    service_name: str
+    program: Program
+    port: int = 0
+    check: Check | None = None
+    tags: tuple[str, ...] = ()
+    weight: int = 1
+    metadata: dict[str, str] = {}
+    drain_s: float = _DRAIN_S
+    path: Path | None = None
+    version: str = ""
+    lease: bool = False
+    host: str = ""
+    exact_port: bool = True
+    extra_ports: tuple[str, ...] = ()
+
+
+class Runner:
+    """Runs between `begin` and `end`; what it has started goes on afterwards."""
+
+    def __init__(self, agent: Agent, directory: Path, *, user: str = "") -> None:
+        """`user`: the user of programs that name none."""
+        self.supervisor = Supervisor(directory / TASKS)
+        self.problems: dict[str, str] = {}
+        """Why something does not run that should."""
+        self.blocked: dict[str, str] = {}
+        """For an instance that waits for its port: the instance of the same service that holds it."""
+        self.problem = ""
+        """Why it cannot supervise anything."""
+        self.restarts: Counter[str] = Counter()
+        """How often processes of each service have ended by themselves, as far as this agent has seen."""
+        self.before_start: Callable[[ServiceInstance, list[int]], Awaitable[None]] | None = None
+        """Called with a registered instance and its ports before its process starts; an error prevents the start."""
+        self._agent = agent
+        self._user = user
+        self._wanted: dict[str, Assignment] = {}
+        self._turns: dict[str, asyncio.Task[None]] = {}
+        self._kept: dict[str, Assignment] = {}
+        self._exits: dict[str, int] = {}
+        self._beaten: dict[str, float] = {}
+        self._awake = asyncio.Event()
+        self._running: asyncio.Task[None] | None = None
+
+    async def begin(self, wanted: Mapping[str, Assignment]) -> None:
+        """Goes on with what runs already, as far as it is `wanted`."""
+        self.want(wanted)
+        self._running = asyncio.create_task(self._run())
+
+    async def end(self) -> None:
+        """Harmless when repeated."""
+        tasks = [*self._turns.values(), *([self._running] if self._running is not None else [])]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def finish(self) -> None:
+        """Ends everything that runs, and returns when the store has been updated, if it can be reached."""
+        self.want({})
+        while self._turns or any(status.state != "ended" or instance for status, instance in self.tasks().values()):
+            await asyncio.sleep(_POLL_S)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_PUBLISH_S_MAX):
+                while self._agent.name in self._agent.registry.hosts and not self._agent.is_published:
+                    await asyncio.sleep(_POLL_S)
+
+    def want(self, wanted: Mapping[str, Assignment]) -> None:
+        """From now on this runs here, and nothing else."""
+        self._wanted = dict(wanted)
+        self._awake.set()
+
+    def runs(self, task_id: str) -> bool:
+        """Whether its shim is alive."""
+        return self.supervisor.status(task_id).state != "ended"
+
+    def tasks(self) -> dict[str, tuple[Status, ServiceInstance | None]]:
+        """Everything that runs here or has run, with what the registry has of it."""
+        instances = {each.id: each for each in self._agent.instances}
+        return {task_id: (status, instances.get(task_id)) for task_id, status in self.supervisor.statuses().items()}
+
+    async def _run(self) -> None:
+        while True:
+            self._awake.clear()
+            try:
+                self._reconcile()
+                self.problem = ""
+            except Exception as failed:  # a disk that is full for a while must not be the last that this sees
+                fault = f"a fault of the agent: {type(failed).__name__}"
+                problem = str(failed) if isinstance(failed, OSError) else fault
+                if problem != self.problem:
+                    log.exception("cannot supervise", problem=problem)
+                self.problem = problem
+            try:
+                async with asyncio.timeout(limits.FLEET_LOOK_S):
+                    await self._awake.wait()
+            except TimeoutError:
+                pass
+
+    def _reconcile(self) -> None:
+        """Begins what is to be done now. Raises OSError."""
+        tasks = self.tasks()
+        for task_id, (status, instance) in tasks.items():
+            if task_id not in self._wanted and (status.state != "ended" or instance is not None):
+                self._take_turn(task_id, partial(self._finish, task_id, status, instance))
+        for task_id, assignment in self._wanted.items():
+            status, instance = tasks.get(task_id, (_ENDED, None))
+            settled = status.state != "ended" and self._kept.get(task_id) == assignment
+            if settled and instance is not None and task_id not in self._turns:
+                self._update_health(instance, status)
+                if self._has_lost_port(instance, status):
+                    log.warning("port taken by another program", task=task_id, port=instance.port)
+                    self._take_turn(task_id, partial(self._finish, task_id, status, instance))
+            else:
+                self._take_turn(task_id, partial(self._ensure_running, task_id, assignment))
+        for task_id in self.problems.keys() - self._wanted.keys() - self._turns.keys():
+            del self.problems[task_id]
+            self.blocked.pop(task_id, None)
+        self._forget_old(tasks)
+
+    def _take_turn(self, task_id: str, action: Callable[[], Awaitable[None]]) -> None:
+        """One thing at a time is done to each task; what is still to do is done in a later pass."""
+        if task_id in self._turns:
+            return
+
+        async def turn() -> None:
+            try:
+                await action()
+                self.problems.pop(task_id, None)
+            except (KvError, LocalError, OSError) as failed:
+                if self.problems.get(task_id) != str(failed):
+                    log.warning("cannot run", task=task_id, problem=str(failed))
+                self.problems[task_id] = str(failed)
+            except Exception as fault:
+                log.exception("fault", task=task_id)
+                self.problems[task_id] = f"a fault of the agent: {type(fault).__name__}"
+            finally:
+                del self._turns[task_id]
+
+        self._turns[task_id] = asyncio.create_task(turn())
+
+    async def _ensure_running(self, task_id: str, assignment: Assignment) -> None:
+        """Rules 1 and 2."""
+        before = next((each for each in self._agent.instances if each.id == task_id), None)
+        status = self.supervisor.status(task_id)
+        try:
+            port = self._port(task_id, assignment, before, status)
+        except ports.PortInUse:
+            if before is not None:  # its check would reach the other program
+                await self._agent.deregister(task_id)
+            raise
+        extra = self._extra_ports(assignment, port, before, status)
+        task = self._task(task_id, assignment, port, extra)
+        if status.state in ("running", "waiting") and status.digest != task.digest:
+            log.info("has changed", task=task_id)
+            await self._finish(task_id, status, before)
+            return
+        check, host = assignment.check or Check(ttl_s=_TTL_S), assignment.host or self._agent.address
+        registration = (assignment.tags, assignment.weight, assignment.metadata | extra, check)
+        self.supervisor.home(task_id).mkdir(mode=0o700, parents=True, exist_ok=True)
+        wanted = ServiceInstance(task_id, assignment.service_name, host, port, 0, *registration)
+        instance = await self._agent.register(wanted, trusted=True)
+        if instance.maintenance == _ENDS:  # the agent was killed while it was to end
+            await self._agent.maintain(task_id, "")
+        if status.state == "ended":
+            if self.before_start is not None:
+                await self.before_start(instance, [port, *map(int, extra.values())])
+            log.info("starts", task=task_id, port=port)
+            self.supervisor.start(task_id, task)
+        self._kept[task_id] = assignment
+
+    def _port(self, task_id: str, assignment: Assignment, before: ServiceInstance | None, status: Status) -> int:
+        """Rule 4. An instance keeps its port if it can. Raises PortInUse."""
+        self.blocked.pop(task_id, None)
+        exact = assignment.port if assignment.exact_port else 0
+        own = exact or (0 if before is None else before.port)
+        if own and (status.state != "ended" or self.supervisor.orphan(task_id) is not None):
+            return own
+        # The port of an instance that is between two starts is free for the kernel, but not for another instance.
+        holders = {each.port: each for each in self._agent.instances if each.id != task_id and not each.configured}
+        if not exact:
+            return ports.choose(assignment.port, False, own, lambda port: port not in holders and ports.is_free(port))
+        holder = holders.get(exact)
+        if holder is not None and holder.service_name == assignment.service_name and self.runs(holder.id):
+            self.blocked[task_id] = holder.id
+        address = assignment.host or self._agent.address
+        try:
+            return ports.choose(
+                exact, True, 0, lambda port: task_id not in self.blocked and ports.is_free(port, address)
+            )
+        except ports.PortInUse as held:
+            raise ports.PortInUse(f"{held} by {'another program' if holder is None else holder.id}") from None
+
+    def _extra_ports(
+        self, assignment: Assignment, port: int, before: ServiceInstance | None, status: Status
+    ) -> dict[str, str]:
+        """By their names in the metadata. Those of a process that runs stay."""
+        names, known = [f"port_{name}" for name in assignment.extra_ports], {} if before is None else before.metadata
+        if status.state != "ended" and all(name in known for name in names):
+            return {name: known[name] for name in names}
+        taken = {str(port)} | {
+            each for other in self._agent.instances for each in (str(other.port), *other.metadata.values())
+        }
+        extra: dict[str, str] = {}
+        for name in names:
+            extra[name] = str(ports.choose(0, False, 0, lambda each: str(each) not in taken and ports.is_free(each)))
+            taken.add(extra[name])
+        return extra
+
+    def _has_lost_port(self, instance: ServiceInstance, status: Status) -> bool:
+        """Whether another program listens at the port of an instance that is waiting for its next start."""
+        waiting = status.state == "waiting" and wall_ms() - status.since_ms >= 1000 * _PORT_RELEASED_S
+        if not waiting or not ports.listens(instance.port) or ports.is_free(instance.port, instance.host):
+            return False
+        return self.supervisor.status(instance.id) == status
+
+    def _task(self, task_id: str, assignment: Assignment, port: int, extra: Mapping[str, str]) -> Task:
+        variables = {"PORT": str(port), "SERVICE_NAME": assignment.service_name, "SERVICE_ID": task_id}
+        variables |= {name.upper(): number for name, number in extra.items()}
+        path, version = assignment.path, assignment.version
+        task = task_of(assignment.program, variables, user=self._user, path=path, version=version)
+        return msgspec.structs.replace(task, lease=assignment.lease)
+
+    def _update_health(self, instance: ServiceInstance, status: Status) -> None:
+        """An instance whose process has ended is not healthy until a check passes again. One without a check is
+        healthy while its process runs.
+        """
+        if (more := status.exits - self._exits.setdefault(instance.id, status.exits)) > 0:
+            self.restarts[instance.service_name] += more
+            self._agent.fail(instance.id, f"its process {status.last}", status.exits)
+        self._exits[instance.id] = status.exits
+        steady = status.state == "running" and wall_ms() - status.since_ms >= 1000 * limits.FLEET_STEADY_S
+        now = asyncio.get_running_loop().time()
+        if instance.check.kind == "ttl" and steady and now - self._beaten.get(instance.id, 0.0) >= _BEAT_S:
+            self._agent.beat(instance.id)
+            self._beaten[instance.id] = now
+
+    async def _finish(self, task_id: str, status: Status, instance: ServiceInstance | None) -> None:
+        """Rule 3."""
+        kept = self._kept.pop(task_id, None)
+        if status.state == "running" and instance is not None and instance.check.kind != "ttl":
+            await self._agent.maintain(task_id, _ENDS)
+            await self._drain(instance.port, _DRAIN_S if kept is None else kept.drain_s)
+        if status.state != "ended":
+            log.info("ends", task=task_id)
+        await self.supervisor.end(task_id)
+        self._exits.pop(task_id, None)
+        self._beaten.pop(task_id, None)
+        with suppress(NotFound):
+            await self._agent.deregister(task_id)
+
+    async def _drain(self, port: int, longest_s: float) -> None:
+        """Waits until no client is connected, after proxies have had time to learn of the maintenance."""
+        deadline = asyncio.get_running_loop().time() + longest_s
+        await asyncio.sleep(min(limits.FLEET_DRAIN_S_MIN, longest_s))
+        while ports.connections(port) and asyncio.get_running_loop().time() < deadline:
+            await asyncio.sleep(0.1)
+
+    def _forget_old(self, tasks: Mapping[str, tuple[Status, ServiceInstance | None]]) -> None:
+        """The logs of what has ended are kept for a while."""
+        ended = [(status.since_ms, task_id) for task_id, (status, _) in tasks.items() if status.state == "ended"]
+        for _, task_id in sorted(ended)[: -limits.FLEET_ENDED_KEPT_MAX]:
+            if task_id not in self._wanted and task_id not in self._turns:
+                self.supervisor.forget(task_id)

@@ -1,0 +1,170 @@
+"""What runs on this host under supervision: one directory and one shim (`kvfleet.process.shim`) for each task.
+
+Everything is read from the directories, so that an agent that starts goes on with what it finds: processes, their
+restarts and their logs are the shims'. A task is known by its id; where it is unknown whether a shim was started,
+another one is harmless.
+"""
+
+import asyncio
+import fcntl
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from functools import partial
+from pathlib import Path
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from kvcluster import processes
+from kvcluster.processes import Process
+from kvfleet.process import shim
+from kvfleet.process.logs import LOG
+from kvfleet.process.program import Task, shown
+
+_LOCK: Final = "lock"
+_STATUS: Final = "status"
+_LEASE: Final = "lease"
+_POLL_S: Final = 0.05
+
+
+class Status(NamedTuple):
+    """A task as it is now. `state`: its shim is "starting", its process "running", or "waiting" to be started again; or
+    the task has "ended". `exits`: how often its process has ended by itself, `last`: how. `code`: the exit status of a
+    task that runs once, as a shell has it.
+    """
+
+    state: Literal["starting", "running", "waiting", "ended"]
+    digest: str = ""
+    pid: int | None = None
+    since_ms: int = 0
+    exits: int = 0
+    last: str = ""
+    code: int | None = None
+
+
+class _Written(msgspec.Struct):
+    """The status file of a shim; also one of another version, so that nothing here may be renamed."""
+
+    task: str
+    shim: Process
+    process: Process | None
+    since_ms: int
+    exits: int
+    last: str
+    code: int | None = None
+
+
+class Supervisor:
+    """The tasks below one directory."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory.absolute()
+        self._children: dict[str, subprocess.Popen[bytes]] = {}
+
+    def statuses(self) -> dict[str, Status]:
+        """Every task that has a directory, also those that have ended."""
+        return {task_id: self.status(task_id) for task_id in self._ids()}
+
+    def status(self, task_id: str) -> Status:
+        """The task as it is now."""
+        child = self._children.get(task_id)
+        if child is not None and child.poll() is not None:
+            del self._children[task_id]
+            child = None
+        written = self._written(task_id)
+        if written is None or processes.state(written.shim) == "dead":
+            state: Literal["starting", "ended"] = "ended" if child is None else "starting"
+            if written is None:
+                return Status(state)
+            return Status(state, written.task, None, written.since_ms, written.exits, written.last, written.code)
+        process = written.process
+        history = (written.since_ms, written.exits, written.last)
+        if process is None:
+            return Status("waiting", written.task, None, *history)
+        return Status("running", written.task, process.pid, *history)
+
+    def start(self, task_id: str, task: Task) -> None:
+        """Starts the shim of a task, which starts the task unless another shim has it already. Raises OSError."""
+        home = self.home(task_id)
+        home.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with open(home / LOG, "ab", opener=partial(os.open, mode=0o600)) as faults:
+            child = subprocess.Popen(
+                [sys.executable, "-I", "-S", shim.__file__, str(home)],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                stderr=faults,
+                cwd="/",
+                env={},
+                start_new_session=True,
+            )
+        self._children[task_id] = child
+        assert child.stdin is not None
+        try:
+            with child.stdin:
+                child.stdin.write(json.dumps(shown(task)).encode())
+        except BrokenPipeError:
+            pass  # it has ended already; `status` will show that
+
+    def request_end(self, task_id: str) -> bool:
+        """Signals the shim of a task to end it; False if there is none."""
+        written = self._written(task_id)
+        return written is not None and processes.send(written.shim, signal.SIGTERM)
+
+    async def end(self, task_id: str) -> None:
+        """Ends a task, and returns when nothing of it runs any more."""
+        while self.status(task_id).state != "ended":
+            self.request_end(task_id)
+            await asyncio.sleep(_POLL_S)
+        if self.orphan(task_id) is not None:
+            await asyncio.to_thread(shim.end_left_behind, str(self.home(task_id)), time.sleep)
+
+    def orphan(self, task_id: str) -> Process | None:
+        """The process of a task whose shim was killed, if it still runs."""
+        written = self._written(task_id)
+        if written is None or written.process is None or processes.state(written.shim) != "dead":
+            return None
+        return None if processes.state(written.process) == "dead" else written.process
+
+    def forget(self, task_id: str) -> bool:
+        """Removes the directory of a task that has ended, its logs with it. False if a shim has it."""
+        try:
+            lock = os.open(self.home(task_id) / _LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+        except FileNotFoundError:
+            return True
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # a shim that is just beginning finds it taken, and ends
+            shutil.rmtree(self.home(task_id), ignore_errors=True)
+        except BlockingIOError:
+            return False
+        finally:
+            os.close(lock)
+        return True
+
+    def allow_until(self, task_id: str, boot_s: float) -> None:
+        """A task with a lease may run until then, by the clock that counts from the machine's start."""
+        path = self.home(task_id) / _LEASE
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        temporary = path.with_name(f"{_LEASE}.new")
+        temporary.write_text(repr(boot_s))
+        temporary.replace(path)
+
+    def home(self, task_id: str) -> Path:
+        """The directory of a task, with its logs."""
+        return self._directory / task_id
+
+    def _ids(self) -> list[str]:
+        try:
+            return sorted(each.name for each in self._directory.iterdir() if each.is_dir())
+        except FileNotFoundError:
+            return []
+
+    def _written(self, task_id: str) -> _Written | None:
+        try:
+            return msgspec.json.decode((self.home(task_id) / _STATUS).read_bytes(), type=_Written)
+        except (OSError, msgspec.DecodeError):
+            return None  # nothing yet, or what a loss of power has left of it

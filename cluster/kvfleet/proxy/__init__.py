@@ -1,0 +1,4 @@
+"""HAProxy on one host: its configuration, backends, certificates and firewall.
+
+May import `deploy` and the packages below it.
+"""

@@ -1,0 +1,159 @@
+"""From a service of the registry to a backend of HAProxy.
+
+1. The last instances of a service are never removed because all of its checks fail: then HAProxy's own checks decide.
+2. HAProxy has one check for a whole backend. While instances differ in theirs, as in a deployment that changes the
+   path, it only connects: each instance is still checked in its own way by its agent.
+"""
+
+import asyncio
+import ipaddress
+import re
+import socket
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from typing import Final
+
+from kvfleet.deploy.deployed import Deployed
+from kvfleet.deploy.releases import DeploymentStatus
+from kvfleet.deploy.routes import Route, route_of, route_of_release
+from kvfleet.deploy.traffic import Traffic, release_number, weights
+from kvfleet.proxy.haproxy_config import Server
+from kvfleet.registry.checks import Probe, probe_of
+from kvfleet.registry.registry import Service
+from kvfleet.registry.rows import URL_PATH, Check, ServiceInstance, checked
+from kvstore import limits
+from kvstore.errors import BadRequest
+
+_ADDRESS: Final = re.compile(r"[A-Za-z0-9._:-]+")
+_SHA256: Final = re.compile(r"[0-9a-f]{64}")
+
+Members = dict[Server, ServiceInstance]
+"""The servers of a backend, each with its instance."""
+
+
+def _is_valid(instance: ServiceInstance) -> bool:
+    """Whether an agent would have registered it. Other hosts write their rows themselves, and a line break in a name
+    or an address would add a line to the configuration.
+    """
+    try:
+        checked(instance)
+    except BadRequest:
+        return False
+    return _ADDRESS.fullmatch(instance.host) is not None
+
+
+def _takes_requests(instance: ServiceInstance) -> bool:
+    """A deployment that adds or removes the route has instances of a release without one."""
+    deployed = {"release", "version"} <= instance.metadata.keys() and instance.id.startswith(
+        f"{instance.service_name}-"
+    )
+    return _is_valid(instance) and (not deployed or "route" in instance.metadata)
+
+
+def registered_route(service: Service) -> Route | None:
+    """The route of the newest instance that has one; None if there is none, or it is invalid."""
+    routed = [each.instance for each in service.instances if each.instance.metadata.get("route")]
+    newest = max(filter(_is_valid, routed), key=lambda instance: instance.created_at_ms, default=None)
+    with suppress(BadRequest):
+        return None if newest is None else route_of(newest.metadata)
+    return None
+
+
+def current_route(service: Service, deployed: Deployed | None) -> Route | None:
+    """The route of a deployed service is that of its release."""
+    if deployed is None or not deployed.releases:
+        return registered_route(service)
+    return None if deployed.routed is None else route_of_release(deployed.routed)
+
+
+def caller_tokens(services: Mapping[str, Deployed], running: Callable[[str], Collection[int]]) -> dict[str, str]:
+    """The service of each valid token, by its SHA-256. `running`: the releases of a service that have instances."""
+    tokens = {}
+    for name, each in sorted(services.items()):
+        latest = each.rollout.deployments[-1:]
+        failed = {last.release for last in latest if last.status is DeploymentStatus.FAILED}
+        for number, release in sorted(each.releases.items()):
+            current = number in {each.rollout.good, each.service.release} - failed
+            if _SHA256.fullmatch(release.token_sha256) and (current or number in running(name)):
+                tokens[release.token_sha256] = name
+    return tokens
+
+
+def members_of(service: Service, route: Route, resolve: Callable[[str], str | None]) -> Members:
+    """The instances that get requests, and those that are drained; rule 1. `resolve`: the IP address of a host."""
+    valid = [each.instance for each in service.instances if _takes_requests(each.instance)]
+    ready = [each.instance for each in service.healthy if _takes_requests(each.instance)]
+    ready = ready or [each for each in valid if not each.maintenance and each.health_status.since_ms]
+    by_address: dict[tuple[str, int], tuple[Server, ServiceInstance]] = {}
+    draining = "maint" if route.sticky else "drain"  # a server in "drain" still gets the clients that have its cookie
+    for state, instances in ((draining, [each for each in valid if each.maintenance]), ("ready", ready)):
+        for each in instances:
+            if (address := resolve(each.host)) is not None:
+                by_address[address, each.port] = Server(address, each.port, each.weight, state), each
+    return dict(by_address.values())
+
+
+def with_shares(members: Members, traffic: Traffic, route: Route) -> Members:
+    """The members with the weights that give each release its share of the requests."""
+    ready = {server: release_number(instance) for server, instance in members.items() if server.state == "ready"}
+    shared = dict(zip(ready, weights(traffic, [(number, each.weight) for each, number in ready.items()]), strict=True))
+    changed = {}
+    for server, instance in members.items():
+        weight = shared.get(server, server.weight)
+        # Cookies outrank a weight of 0. Nobody has one for a release that is still to get its first request.
+        retired = server.weight and not weight and (ready[server] != traffic.candidate or traffic.share != 0)
+        changed[server._replace(weight=weight, state="maint" if route.sticky and retired else server.state)] = instance
+    return changed
+
+
+def common_probe(instances: Iterable[ServiceInstance]) -> Probe:
+    """The check that HAProxy sends to all of them; rule 2."""
+    probes = {probe_of(each) for each in instances}
+    timeout_s = max((each.timeout_s for each in probes), default=Check().timeout_s)
+    if len(requests := {(each.path, each.host) for each in probes}) == 1:
+        path, host = requests.pop()
+        if host and URL_PATH.fullmatch(path.replace("?", "/")):
+            return Probe(path, host, timeout_s)
+    return Probe("", "", timeout_s)
+
+
+class Resolver:
+    """The IP addresses of instances that are registered by name: HAProxy's runtime API takes no names. A name that
+    stops resolving keeps its last address.
+    """
+
+    def __init__(self) -> None:
+        self.changes = 0
+        self._addresses: dict[str, str] = {}
+        self._lookups: dict[str, asyncio.Task[None]] = {}
+        self._used: set[str] = set()
+
+    def resolve(self, host: str) -> str | None:
+        """Never waits: None until the name has been resolved in the background."""
+        with suppress(ValueError):
+            return str(ipaddress.ip_address(host))
+        self._used.add(host)
+        if host not in self._lookups:
+            self._lookups[host] = asyncio.create_task(self._refresh(host))
+        return self._addresses.get(host)
+
+    async def close(self) -> None:
+        """Ends its lookups."""
+        lookups = [*self._lookups.values()]
+        for lookup in lookups:
+            lookup.cancel()
+        await asyncio.gather(*lookups, return_exceptions=True)
+
+    async def _refresh(self, host: str) -> None:
+        while host in self._used:
+            self._used.discard(host)
+            with suppress(OSError, ValueError):  # ValueError: not a name
+                results = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+                # IPv4 first: most services listen at 0.0.0.0.
+                addresses = [str(each[4][0]) for each in sorted(results, key=lambda each: each[0] != socket.AF_INET)]
+                if self._addresses.get(host) not in addresses:
+                    self._addresses[host] = addresses[0]
+                    self.changes += 1
+            await asyncio.sleep(limits.FLEET_RESOLVE_S)
+        self._addresses.pop(host, None)
+        del self._lookups[host]

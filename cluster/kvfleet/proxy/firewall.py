@@ -1,0 +1,193 @@
+"""The firewall that closes the way around HAProxy to the instances of services with `callers`.
+
+1. It is one nftables table of this agent, which is replaced in one step. Other ports and tables are never touched.
+2. A port is closed before its process starts. If that fails, the process does not start. Only ports that the runner
+   has chosen count: a registration cannot close or open any.
+3. The table is checked every few seconds and restored if something has flushed it. It outlives the agent.
+4. A host that may connect keeps its last address while its agent is silent: its HAProxy goes on.
+"""
+
+import asyncio
+import ipaddress
+import os
+import re
+import shutil
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import structlog
+
+from kvcluster.topology import write_atomically
+from kvfleet.deploy.releases import NO_FIREWALL, HostStatus
+from kvfleet.deploy.routes import is_restricted
+from kvfleet.proxy.backends import Resolver
+from kvfleet.registry.agent import Agent
+from kvfleet.registry.rows import ServiceInstance, checked_host
+from kvstore import limits
+from kvstore.errors import BadRequest, LocalError
+
+log = structlog.get_logger("kvfleet")
+
+_STATE: Final = "firewall.json"
+_EXTERNAL: Final = "*"
+_NFT_S_MAX: Final = 30.0
+
+
+class NoFirewall(LocalError):
+    """Ports cannot be closed on this host."""
+
+
+class _State(msgspec.Struct, frozen=True):
+    """On the disk: the closed ports by instance, and the last address of each name that may connect."""
+
+    ports: dict[str, tuple[int, ...]] = {}
+    addresses: dict[str, str] = {}
+
+
+def ruleset(table: str, ports: Iterable[int], sources: Iterable[str]) -> str:
+    """The input of `nft -f` that replaces the table. `sources`: addresses or networks. Raises ValueError."""
+    rules = ["type filter hook input priority -10; policy accept;"]
+    if closed := ", ".join(map(str, sorted({*ports}))):
+        match = f"tcp dport {{ {closed} }}"
+        networks = [ipaddress.ip_network(each.partition("%")[0]) for each in sorted({*sources})]
+        rules.append(f'{match} iif "lo" accept')
+        rules += [f"{match} {'ip' if each.version == 4 else 'ip6'} saddr {each} accept" for each in networks]
+        rules.append(f"{match} reject with tcp reset")
+    chain = "".join(f"        {rule}\n" for rule in rules)
+    return (
+        f"table inet {table}\ndelete table inet {table}\ntable inet {table} {{\n    chain input {{\n{chain}    }}\n}}\n"
+    )
+
+
+async def nft(*arguments: str, text: str = "") -> str:
+    """The output of nft. Raises NoFirewall."""
+    program = shutil.which("nft", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
+    if program is None:
+        raise NoFirewall("nftables is not installed (apt-get install nftables)")
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(program, *arguments, stdin=pipe, stdout=pipe, stderr=pipe)
+    try:
+        output, errors = await asyncio.wait_for(process.communicate(text.encode()), _NFT_S_MAX)
+    except TimeoutError:
+        process.kill()
+        raise NoFirewall("nft does not respond") from None
+    if process.returncode:
+        reason = errors.decode(errors="replace").strip().partition("\n")[0]
+        raise NoFirewall(f"nft fails (it needs root or CAP_NET_ADMIN): {reason}")
+    return output.decode(errors="replace")
+
+
+def _is_network(text: str) -> bool:
+    try:
+        ipaddress.ip_network(text)
+    except ValueError:
+        return False
+    return True
+
+
+class Firewall:
+    """Keeps the table between `begin` and `end`."""
+
+    def __init__(self, agent: Agent, directory: Path, allowed: Sequence[str], runs: Callable[[str], bool]) -> None:
+        """`allowed`: hosts of the fleet, other names, addresses and networks that may connect; ["*"] if the network
+        does the filtering. `runs`: whether an instance has a process. Raises BadRequest.
+        """
+        self.problem = ""
+        self._agent = agent
+        self._file = directory / _STATE
+        self._runs = runs
+        self._configured = bool(allowed)
+        self._allowed = () if _EXTERNAL in allowed else allowed
+        self._names = [each for each in self._allowed if not _is_network(each)]
+        for name in self._names:
+            try:
+                checked_host(name)
+            except BadRequest:
+                raise BadRequest(f"{name!r} is neither a host, an address nor a network such as 10.0.0.0/8") from None
+        self._table = f"kv_agent_{re.sub('[^A-Za-z0-9]', '_', agent.name)[:200]}"
+        self._state = _State()
+        self._resolver = Resolver()
+        self._loaded = self._listed = ""
+        self._lock = asyncio.Lock()
+        self._task: asyncio.Task[None] | None = None
+
+    def report(self, status: HostStatus) -> HostStatus:
+        """The host's status with the reason why it cannot run services with `callers`."""
+        return msgspec.structs.replace(status, no_firewall=self.problem if self._configured else NO_FIREWALL)
+
+    async def begin(self) -> None:
+        """When this returns, `problem` says whether the firewall works."""
+        with suppress(OSError, msgspec.DecodeError):
+            self._state = msgspec.json.decode(self._file.read_bytes(), type=_State)
+        if self._allowed:
+            await self._update()
+            self._task = asyncio.create_task(self._run())
+
+    async def end(self) -> None:
+        """The ports of instances that go on stay closed. Harmless when repeated."""
+        if (task := self._task) is not None:
+            self._task = None
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+            await self._update()
+            await self._resolver.close()
+
+    async def before_start(self, instance: ServiceInstance, ports: Sequence[int]) -> None:
+        """Rule 2, for an instance that is registered. It also reopens reused ports. Raises NoFirewall, OSError."""
+        restricted = is_restricted(instance.metadata)
+        if restricted:
+            self._save(_State(self._closed() | {instance.id: tuple(ports)}, self._state.addresses))
+        if self._allowed:
+            await self._update()
+        if restricted and (problem := self.report(HostStatus()).no_firewall):
+            raise NoFirewall(f"its port cannot be closed: {problem}")
+
+    def _closed(self) -> dict[str, tuple[int, ...]]:
+        registered = {each.id for each in self._agent.instances}
+        return {key: ports for key, ports in self._state.ports.items() if key in registered or self._runs(key)}
+
+    def _save(self, state: _State) -> None:
+        if state != self._state:
+            write_atomically(self._file, msgspec.json.encode(state).decode())
+            self._state = state
+
+    async def _run(self) -> None:
+        while True:
+            await asyncio.sleep(limits.FLEET_FIREWALL_CHECK_S)
+            await self._update()
+
+    async def _update(self) -> None:
+        async with self._lock:
+            try:
+                ports = [port for each in self._closed().values() for port in each]
+                await self._load(ruleset(self._table, ports, self._sources()))
+                self.problem = ""
+            except (NoFirewall, OSError, ValueError) as failed:
+                if self.problem != str(failed):
+                    log.warning("firewall", problem=str(failed))
+                self.problem = str(failed)
+
+    async def _load(self, text: str) -> None:
+        if text == self._loaded:
+            with suppress(NoFirewall):
+                if await nft("list", "table", "inet", self._table) == self._listed:
+                    return
+            log.warning("the firewall's table was changed by something else, and is restored", table=self._table)
+        self._loaded = ""
+        await nft("-f", "-", text=text)
+        self._listed, self._loaded = await nft("list", "table", "inet", self._table), text
+
+    def _sources(self) -> list[str]:
+        """Rule 4."""
+        addresses, hosts = {}, self._agent.registry.hosts
+        for name in self._names:
+            silent = name in self._agent.registry.silent
+            current = None if silent else self._resolver.resolve(hosts[name].address if name in hosts else name)
+            if address := current or self._state.addresses.get(name):
+                addresses[name] = address
+        with suppress(OSError):  # a full disk must not keep the table from being loaded
+            self._save(_State(self._closed(), addresses))
+        return [*addresses.values(), *(each for each in self._allowed if each not in self._names)]

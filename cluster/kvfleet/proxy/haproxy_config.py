@@ -1,0 +1,290 @@
+"""HAProxy's configuration file. Pure: backends in, text out.
+
+1. Each backend has slots for servers, which are filled and drained through the runtime API. Everything else is the
+   file's structure, and needs a reload.
+2. A request is sent again, to another instance, if the connection to the first failed; a GET, HEAD or OPTIONS also if
+   the connection ended without a response.
+3. Headers that describe the client are set here. A client's own are dropped, unless it is a trusted proxy.
+4. A caller is identified by its certificate, or else by its token. The token never reaches a service.
+
+Names of our own contain a dot, which those of services cannot.
+"""
+
+import hashlib
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from kvfleet.deploy.routes import Route
+from kvfleet.proxy.certificates import TlsFiles
+from kvfleet.proxy.haproxy import REFUSALS
+from kvfleet.registry.checks import Probe
+from kvstore import limits
+from kvstore.config import Address
+
+SLOTS_MIN: Final = 8
+CHECK_INTERVAL_S: Final = 1
+_NOWHERE: Final = ("127.0.0.1", 1)
+_SETTINGS: Final = """# Written by kv agent, again with each change.
+global
+    stats socket unix@haproxy.sock mode 600 level admin expose-fd listeners
+    description -
+    hard-stop-after 5m
+    log stdout format raw daemon {log_level}{user}
+defaults
+    mode http
+    timeout connect 2s
+    timeout client 60s
+    timeout server 60s
+    timeout tunnel {tunnel_s}s
+    timeout client-fin 30s
+    timeout http-request 10s
+    timeout queue 10s
+    option clitcpka
+    option srvtcpka
+    srvtcpka-idle 5s
+    srvtcpka-intvl 1s
+    srvtcpka-cnt 5
+    retries 3
+    option redispatch 1
+    option http-server-close
+    option idle-close-on-response
+    option dontlognull
+"""
+_ACCESS_LOG: Final = (
+    "%tr %ci %HM %{+Q,+E}[var(txn.host)] %{+Q,+E}HPO status=%ST bytes=%B ms=%Ta service=%b instance=%si:%sp end=%ts"
+    " caller=%[var(txn.caller)]"
+)
+_OWN_BACKENDS: Final = f"""backend kv.nothing
+    http-request return status 404 content-type text/plain string "no service has this route"
+backend {REFUSALS}
+    stick-table type string len 160 size 1k store http_req_cnt
+"""
+_HTTPS_PORT: Final = 443
+_SERVER: Final = re.compile(r"    server s\d+ (\S+):(\d+) weight (\d+)( disabled)?")
+
+
+class Server(NamedTuple):
+    """A slot of a backend: its address, and whether new requests go there."""
+
+    host: str = _NOWHERE[0]
+    port: int = _NOWHERE[1]
+    weight: int = 1
+    state: str = "maint"
+
+    @property
+    def address(self) -> tuple[str, int]:
+        return self.host, self.port
+
+
+class Frontend(NamedTuple):
+    """How this host takes requests: the settings of its agent (`kvfleet.agent.settings`), and the files of TLS. `user`:
+    of HAProxy's workers, "" to stay as it is. `tokens`: the names of callers, by the SHA-256 of their tokens.
+    """
+
+    listen: Address | None
+    listen_tls: Address | None = None
+    trusted: tuple[str, ...] = ()
+    acme: Address | None = None
+    access_log: bool = True
+    user: str = ""
+    tls: TlsFiles = TlsFiles()
+    tokens: Mapping[str, str] = MappingProxyType({})
+
+
+class Backend(NamedTuple):
+    """A service that has a route."""
+
+    name: str
+    route: Route
+    probe: Probe
+
+
+def fill_slots(before: list[Server], wanted: Mapping[tuple[str, int], Server]) -> list[Server]:
+    """The slots as they should be: a server keeps its slot, a new one gets a free slot."""
+    after = [wanted.get(each.address, Server()) for each in before]
+    present = {each.address for each in before}
+    new = [server for address, server in wanted.items() if address not in present]
+    # A slot that becomes free now may still have requests; the others first.
+    free = sorted(
+        (at for at, each in enumerate(after) if each.address == _NOWHERE), key=lambda at: before[at].address != _NOWHERE
+    )
+    while len(free) < len(new):
+        free += range(len(after), len(after) + max(len(after), SLOTS_MIN))
+        after += [Server()] * max(len(after), SLOTS_MIN)
+    for at, server in zip(free, new, strict=False):
+        after[at] = server
+    return after
+
+
+def slot_commands(slot: str, server: Server) -> Iterator[str]:
+    """The commands of the runtime API that put a server into the slot BACKEND/sN."""
+    if server.address == _NOWHERE or server.state != "ready":
+        yield f"set server {slot} state {server.state}"
+    yield f"set server {slot} addr {server.host} port {server.port}"
+    yield f"set server {slot} weight {server.weight}"
+    if server.state == "ready":
+        yield f"set server {slot} state ready"
+
+
+def configuration(frontend: Frontend, backends: Iterable[Backend], slots: Mapping[str, list[Server]]) -> str:
+    """The whole file. Of two routes that match, the one with a host wins, and of these the longer path."""
+    user, level = f"\n    user {frontend.user}" if frontend.user else "", "info" if frontend.access_log else "notice"
+    ordered = sorted(backends, key=_precedence)
+    text = [
+        _SETTINGS.format(user=user, log_level=level, tunnel_s=limits.FLEET_TUNNEL_IDLE_S),
+        _section("frontend kv.requests", _frontend(frontend, ordered)),
+        _OWN_BACKENDS,
+    ]
+    if (acme := frontend.acme) is not None:
+        text.append(_section("backend kv.acme", [f"server client {_address(acme.host, acme.port)}"]))
+    text += [_section(f"backend {each.name}", _backend(frontend, each, slots[each.name])) for each in ordered]
+    whole = "".join(text)
+    return whole.replace("description -", f"description {structure(whole)}", 1)
+
+
+def read_slots(text: str) -> dict[str, list[Server]]:
+    """The slots of each backend in a file."""
+    slots: dict[str, list[Server]] = {}
+    servers: list[Server] = []
+    for line in text.splitlines():
+        if line.startswith("backend "):
+            servers = slots.setdefault(line.removeprefix("backend "), [])
+        elif match := _SERVER.fullmatch(line):
+            host = match[1].removeprefix("[").removesuffix("]")
+            servers.append(Server(host, int(match[2]), int(match[3]), "maint" if match[4] else "ready"))
+    return slots
+
+
+def structure(text: str) -> str:
+    """A digest of everything in a file that only a reload changes."""
+    return hashlib.sha256(re.sub(r"(?m)^(    server s\d+|    description) .*", r"\1", text).encode()).hexdigest()[:16]
+
+
+def _precedence(backend: Backend) -> tuple[bool, bool, int, str]:
+    route = backend.route
+    return not route.host, route.host.startswith("*"), -len(route.path), backend.name
+
+
+def _address(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _condition(route: Route) -> str:
+    host, path = route.host, route.path.rstrip("/")
+    if host.startswith("*"):
+        flags = "-m end --" if host.startswith("*-") else "-m end"  # HAProxy takes "-api.example" for a flag
+        host = f"{{ req.hdr(host),host_only,lower {flags} {host[1:]} }}" if host[1:] else ""
+    elif host:
+        host = f"{{ req.hdr(host),host_only,lower -m str {host} }}"
+    paths = [f"{{ path -m str {path} }}", f"{{ path -m beg {path}/ }}"] if path else [""]
+    return " || ".join(f"{host} {each}".strip() or "TRUE" for each in paths)
+
+
+def _section(head: str, lines: Iterable[str]) -> str:
+    return f"{head}\n" + "".join(f"    {line}\n" for line in lines)
+
+
+def _frontend(frontend: Frontend, backends: list[Backend]) -> Iterator[str]:
+    if (plain := frontend.listen) is not None:
+        yield f"bind {_address(plain.host, plain.port)}"
+    if (secure := frontend.listen_tls) is not None and (tls := frontend.tls).certificate_list:
+        files = f"crt-list {tls.certificate_list}"
+        clients = f" ca-file {tls.client_ca} verify optional" if tls.client_ca else ""
+        yield f"bind {_address(secure.host, secure.port)} ssl {files}{clients} alpn h2,http/1.1 ssl-min-ver TLSv1.2"
+        yield f"# certificates {tls.digest}"
+    elif plain is None:
+        yield "bind unix@no-certificate.sock mode 600"  # a frontend needs a listener
+    yield "log global"
+    yield f"log-format '{_ACCESS_LOG}'"
+    yield "http-request set-var(txn.host) req.hdr(host),host_only"
+    yield from _forwarded_headers(frontend.trusted)
+    yield from _identity(frontend.tokens)
+    if frontend.acme is not None:
+        yield "use_backend kv.acme if { path -m beg /.well-known/acme-challenge/ }"
+    for each in backends:
+        yield f"use_backend {each.name} if {_condition(each.route)}"
+    yield "default_backend kv.nothing"
+
+
+def _forwarded_headers(trusted: tuple[str, ...]) -> Iterator[str]:
+    """Rule 3. With underscores too: WSGI makes the same variable of both."""
+    yield from (f"acl trusted src {each}" for each in trusted)
+    unless_trusted = " unless trusted" if trusted else ""
+    yield f"http-request del-header ^(forwarded$|x[-_]forwarded[-_]|x[-_]real[-_]ip$) -m reg{unless_trusted}"
+    yield "option forwardfor"
+    for name, value in (("Proto", "%[ssl_fc,iif(https,http)]"), ("Host", "%[req.hdr(host)]"), ("Port", "%[dst_port]")):
+        yield f"http-request set-header X-Forwarded-{name} {value} unless {{ req.hdr(X-Forwarded-{name}) -m found }}"
+
+
+def _identity(tokens: Mapping[str, str]) -> Iterator[str]:
+    """Rule 4."""
+    yield "http-request del-header ^x[-_]service[-_]caller$ -m reg"
+    if tokens:
+        yield "http-request set-var(txn.token) http_auth_bearer,sha2(256),hex,lower"
+        for digest, name in tokens.items():
+            yield f"http-request set-var(txn.caller) str({name}) if {{ var(txn.token) -m str {digest} }}"
+        yield "http-request del-header Authorization if { var(txn.caller) -m found }"
+    yield "http-request set-var(txn.caller) ssl_c_s_dn(CN) if { ssl_c_used } { ssl_c_verify 0 }"
+    yield "http-request set-header X-Service-Caller %[var(txn.caller)] if { var(txn.caller) -m found }"
+
+
+def _only_callers(name: str, callers: tuple[str, ...], dry_run: bool) -> Iterator[str]:
+    yield from (f"acl caller var(txn.caller) -m str {each}" for each in callers)
+    refused = "!caller" if callers else "TRUE"
+    yield f"http-request track-sc0 str({name}/),concat(,txn.caller) table {REFUSALS} if {refused}"
+    if not dry_run:
+        yield _deny(403, f"only the callers that {name} names may send requests to it", refused)
+
+
+def _backend(frontend: Frontend, backend: Backend, servers: list[Server]) -> Iterator[str]:
+    route = backend.route
+    yield f"balance {route.balance}"
+    if route.balance == "source":
+        yield "hash-type consistent"
+    if route.sticky:  # its value is a hash of the instance's address, the same on every host
+        secure = " secure" if route.encrypted else ""
+        yield f"cookie kv-{backend.name} insert indirect nocache httponly{secure} dynamic attr SameSite=Lax"
+        yield f"dynamic-cookie-key {backend.name}"
+    yield f"timeout server {route.timeout_s}s"
+    yield "retry-on conn-failure empty-response"
+    if route.encrypted:
+        yield from _only_https(frontend.listen_tls)
+    if route.callers is not None:
+        yield from _only_callers(backend.name, route.callers, route.callers_dry_run)
+    if route.body_mib:
+        yield from _body_limit(route.body_mib)
+    yield "http-request disable-l7-retry unless METH_GET or { method OPTIONS }"
+    yield from _checks(backend.probe, route.errors_max)
+    for number, each in enumerate(servers, 1):
+        state = "" if each.state == "ready" else " disabled"
+        yield f"server s{number} {_address(each.host, each.port)} weight {each.weight}{state}"
+
+
+def _deny(status: int, reason: str, condition: str) -> str:
+    return f'http-request deny status {status} content-type text/plain string "{reason}\\n" if {condition}'
+
+
+def _only_https(listen_tls: Address | None) -> Iterator[str]:
+    """Only GET and HEAD are redirected: a client that has sent a body in clear should notice it."""
+    port = "" if listen_tls is None or listen_tls.port == _HTTPS_PORT else f":{listen_tls.port}"
+    plain = "!{ req.hdr(X-Forwarded-Proto) -m str -i https }"
+    yield f"http-request redirect location https://%[var(txn.host)]{port}%[pathq] code 308 if {plain} METH_GET"
+    yield _deny(403, "this service takes HTTPS only", plain)
+
+
+def _body_limit(mib: int) -> Iterator[str]:
+    """HAProxy cannot stop a body while it streams, so its length must be declared."""
+    yield _deny(413, f"the request body is larger than {mib} MiB", f"{{ req.hdr_val(content-length) gt {mib << 20} }}")
+    streamed = "{ fc_http_major 2 } { method POST PUT PATCH } !{ req.hdr(content-length) -m found }"
+    yield _deny(411, "the request needs a Content-Length", f"{{ req.hdr(transfer-encoding) -m found }} || {streamed}")
+
+
+def _checks(probe: Probe, errors_max: int) -> Iterator[str]:
+    if probe.path:
+        yield "option httpchk"
+        yield f"http-check send meth GET uri {probe.path} ver HTTP/1.1 hdr Host {probe.host}"
+    yield f"timeout check {round(1000 * probe.timeout_s)}ms"
+    observe = f" observe layer7 error-limit {errors_max} on-error mark-down" if errors_max else ""
+    yield f"default-server check inter {CHECK_INTERVAL_S}s downinter 2s fall 2 rise 1 tcp-ut 10s{observe}"

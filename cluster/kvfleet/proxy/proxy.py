@@ -1,0 +1,318 @@
+"""HAProxy on this host, kept in step with the registry.
+
+1. Instances come and go without a reload. Only other routes or certificates, or more slots, need one.
+2. The file on disk is always current, so that an HAProxy that restarts goes on with it, also without an agent or a
+   store.
+3. The results of HAProxy's own checks are reported (`report`): a deployment waits for them.
+4. A release on trial that fails too many requests gets no more of them at once, also without the store.
+"""
+
+import asyncio
+import os
+import pwd
+import signal
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+import structlog
+
+from kvcluster.topology import write_atomically
+from kvfleet.deploy.deployed import DeployedServices
+from kvfleet.deploy.releases import HostStatus
+from kvfleet.deploy.reports import ProxyStatus
+from kvfleet.deploy.traffic import Judge, release_number
+from kvfleet.process.program import Program
+from kvfleet.process.runner import Assignment, Runner
+from kvfleet.proxy.backends import (
+    Members,
+    Resolver,
+    caller_tokens,
+    common_probe,
+    current_route,
+    members_of,
+    with_shares,
+)
+from kvfleet.proxy.certificates import Certificates
+from kvfleet.proxy.haproxy import NoProxy, RuntimeApi, Stats, program, worker_user
+from kvfleet.proxy.haproxy_config import (
+    CHECK_INTERVAL_S,
+    SLOTS_MIN,
+    Backend,
+    Frontend,
+    Server,
+    configuration,
+    fill_slots,
+    read_slots,
+    slot_commands,
+    structure,
+)
+from kvfleet.proxy.request_counts import RequestCounts
+from kvfleet.registry.agent import Agent
+from kvfleet.registry.checks import wall_ms
+from kvfleet.registry.rows import Check, ServiceInstance
+from kvstore import limits
+from kvstore.errors import LocalError
+
+log = structlog.get_logger("kvfleet")
+
+TASK: Final = "haproxy-1"
+_MISSING_S: Final = 3.0
+_STARTS_S: Final = 5.0
+_POLL_S: Final = 0.1
+_RETRY_S: Final = 0.5
+_RELOADS_MAX: Final = 10
+
+Slot = tuple[str, str]
+"""The names of a backend and of a server in it."""
+
+
+class _Occupant(NamedTuple):
+    instance_id: str
+    since_s: float
+    check: str | None = None
+
+
+class CheckResults:
+    """What HAProxy's checks say of the instance in each slot. A slot keeps the result of its previous instance until
+    the next check, so a result counts only once that check is due.
+    """
+
+    def __init__(self) -> None:
+        self._slots: dict[Slot, _Occupant] = {}
+
+    def place(self, instances: Mapping[Slot, ServiceInstance], now_s: float) -> None:
+        """These are the instances that get requests now."""
+        before, self._slots = self._slots, {}
+        for slot, instance in instances.items():
+            stays = slot in before and before[slot].instance_id == instance.id
+            self._slots[slot] = before[slot] if stays else _Occupant(instance.id, now_s)
+
+    def observe(self, stats: Iterable[Stats], now_s: float) -> None:
+        """Takes the results from statistics that were requested at `now_s`."""
+        for each in stats:
+            occupant = self._slots.get((each.backend, each.server))
+            if occupant is not None and each.check is not None and now_s - occupant.since_s > 1.2 * CHECK_INTERVAL_S:
+                self._slots[each.backend, each.server] = occupant._replace(check=each.check)
+
+    def status(self) -> ProxyStatus:
+        """The results by instance."""
+        up = sorted(each.instance_id for each in self._slots.values() if each.check == "")
+        return ProxyStatus(tuple(up), {each.instance_id: each.check for each in self._slots.values() if each.check})
+
+
+class Proxy:
+    """The HAProxy of this host: a task of the runner, which this keeps up to date between `begin` and `end`."""
+
+    def __init__(
+        self,
+        agent: Agent,
+        runner: Runner,
+        directory: Path,
+        frontend: Frontend,
+        deployed: DeployedServices,
+        certificates: Certificates,
+    ) -> None:
+        """Raises NoProxy if HAProxy is not installed."""
+        self.problem = ""
+        self.reloads = self.failures = 0
+        self.requests = RequestCounts()
+        self._agent = agent
+        self._registry = agent.registry
+        self._runner = runner
+        self._directory = directory.absolute()
+        self._file = self._directory / "haproxy.cfg"
+        self._api = RuntimeApi(self._directory)
+        self._deployed = deployed
+        self._certificates = certificates
+        self._program = program()
+        self._frontend = frontend._replace(user=worker_user() if os.geteuid() == 0 else "")
+        self._text = self._file.read_text() if self._file.exists() else ""
+        self._slots = read_slots(self._text)
+        self._loaded = ""
+        self._resolver = Resolver()
+        self._results = CheckResults()
+        self._judge = Judge()
+        self._releases: dict[Slot, int] = {}
+        self._missing: dict[tuple[str, str, int], float] = {}
+        self._task: asyncio.Task[None] | None = None
+
+    def assignment(self) -> Assignment:
+        """The task, which finds its configuration when it starts."""
+        if not self._text:
+            self._write(self._configuration((), {}))
+        wanted = Program(
+            command=(self._program, "-W", "-db", "-f", str(self._file)),
+            user=pwd.getpwuid(os.geteuid()).pw_name,
+            directory=str(self._directory),
+        )
+        listen = self._frontend.listen or self._frontend.listen_tls
+        assert listen is not None
+        host = "" if listen.host in ("0.0.0.0", "::") else listen.host
+        return Assignment("haproxy", wanted, listen.port, Check(tcp=True), host=host)
+
+    def report(self, status: HostStatus) -> HostStatus:
+        """Rule 3. An HAProxy that does not run has no requests to lose, and must not hold up deployments."""
+        runs = self._runner.supervisor.status(TASK).state == "running"
+        own = msgspec.structs.replace(self._results.status(), trials=self._judge.trials())
+        return msgspec.structs.replace(status, proxy=own if runs else None)
+
+    async def begin(self) -> None:
+        """From now on it follows the registry."""
+        self._task = asyncio.create_task(self._run())
+
+    async def end(self) -> None:
+        """HAProxy goes on as it is. Harmless when repeated."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+        await self._resolver.close()
+
+    async def _run(self) -> None:
+        clock = asyncio.get_running_loop().time
+        everything = True  # the previous agent may have written the file, and not updated HAProxy
+        applied, update_at = (0, 0, 0), 0.0
+        while True:
+            if not self._agent.up_to_date or (self._agent.informed and not self._deployed.loaded):  # rule 2
+                await asyncio.sleep(_POLL_S)
+                continue
+            inputs = self._registry.index, self._resolver.changes, self._deployed.changes
+            try:
+                if everything or inputs != applied or clock() >= update_at:
+                    await self._update(everything)
+                    applied, update_at = inputs, clock() + _MISSING_S
+                await self._measure()
+                everything, self.problem = False, ""
+            except (LocalError, OSError) as failed:
+                everything = True
+                await asyncio.sleep(_POLL_S if self._is_starting() else self._fail(str(failed)))
+                continue
+            except Exception as fault:  # HAProxy must not be left with old servers for ever
+                everything, problem = True, f"a fault of the agent: {type(fault).__name__}"
+                if problem != self.problem:
+                    log.exception("fault")
+                await asyncio.sleep(self._fail(problem))
+                continue
+            await self._registry.wait("", inputs[0], limits.FLEET_PROXY_POLL_S)
+
+    def _fail(self, problem: str) -> float:
+        """Records a problem; the pause before the next attempt."""
+        self.failures += 1
+        self.requests.current = {}
+        if self.problem != problem:
+            log.warning("haproxy", problem=problem)
+        self.problem = problem
+        return _RETRY_S
+
+    def _is_starting(self) -> bool:
+        """Whether HAProxy is being started for the first time."""
+        status = self._runner.supervisor.status(TASK)
+        started = status.state == "running" and wall_ms() - status.since_ms >= 1000 * _STARTS_S
+        return TASK not in self._runner.problems and not status.exits and not started
+
+    async def _measure(self) -> None:
+        now = asyncio.get_running_loop().time()
+        worker, stats, refusals = await self._api.stats()
+        self._results.observe(stats, now)
+        tallies = self.requests.observe(worker, stats, refusals)
+        handled = [(slot[0], self._releases[slot], each) for slot, each in tallies.items() if slot in self._releases]
+        if self._judge.observe(handled, now):
+            await self._update(everything=False)
+
+    async def _update(self, everything: bool) -> None:
+        backends: list[Backend] = []
+        slots: dict[str, list[Server]] = {}
+        instances: dict[Slot, ServiceInstance] = {}
+        deployed = self._deployed.services
+        self._judge.follow({name: each.traffic for name, each in deployed.items()}, asyncio.get_running_loop().time())
+        for name in self._registry.names():
+            service = self._registry.service(name)
+            if (route := current_route(service, deployed.get(name))) is None:
+                continue
+            self.requests.routes[name] = route.host + route.path or "/"
+            members = members_of(service, route, self._resolver.resolve)
+            members = with_shares(members, self._judge.traffic(name), route)
+            checked = members.values() or [each.instance for each in service.instances]
+            backends.append(Backend(name, route, common_probe(checked)))
+            slots[name] = self._fill(name, members)
+            for number, server in enumerate(slots[name], 1):
+                if server.state == "ready" and server in members:
+                    instances[name, f"s{number}"] = members[server]
+        await self._apply(self._configuration(backends, slots), slots, everything)
+        self._releases = {slot: release_number(each) for slot, each in instances.items()}
+        self._results.place(instances, asyncio.get_running_loop().time())
+
+    def _configuration(self, backends: Iterable[Backend], slots: Mapping[str, list[Server]]) -> str:
+        tokens = caller_tokens(self._deployed.services, self._deployed.running)
+        return configuration(self._frontend._replace(tls=self._certificates.refresh(), tokens=tokens), backends, slots)
+
+    def _fill(self, name: str, members: Members) -> list[Server]:
+        """A server that disappears without being drained stays for a moment: a restored store soon has it again."""
+        now = asyncio.get_running_loop().time()
+        before = self._slots.get(name) or [Server()] * SLOTS_MIN
+        wanted = {each.address: each for each in members}
+        for server in before:
+            key = name, *server.address
+            if server.state != "ready" or server.address in wanted:
+                self._missing.pop(key, None)
+            elif now - self._missing.setdefault(key, now) < _MISSING_S:
+                wanted[server.address] = server
+            else:
+                del self._missing[key]
+        return fill_slots(before, wanted)
+
+    async def _apply(self, text: str, slots: dict[str, list[Server]], everything: bool) -> None:
+        """The file first, then HAProxy: one that starts meanwhile reads the file."""
+        if text == self._text and not everything:
+            return
+        if (digest := structure(text)) != structure(self._text):
+            await self._validate(text)
+        self._write(text)
+        before, self._slots = self._slots, slots
+        if everything or digest != self._loaded:
+            await self._reload(digest)
+        await self._api.execute(
+            command
+            for name, servers in slots.items()
+            for at, server in enumerate(servers)
+            if everything or [server] != before.get(name, [])[at : at + 1]
+            for command in slot_commands(f"{name}/s{at + 1}", server)
+        )
+
+    async def _reload(self, digest: str) -> None:
+        """Has HAProxy read its file, unless it has. The old workers finish their requests, the new one takes over their
+        sockets. Raises NoProxy, OSError.
+        """
+        for _ in range(_RELOADS_MAX):
+            if f"description: {digest}" in await self._api.query("show info"):
+                self._loaded = digest
+                return
+            pid = self._runner.supervisor.status(TASK).pid
+            if pid is not None:
+                log.info("haproxy reloads")
+                self.reloads += 1
+                os.kill(pid, signal.SIGUSR2)  # one that arrives during a reload is lost
+            await asyncio.sleep(_RETRY_S)
+        raise NoProxy("HAProxy does not reload; its log says why ('kv logs haproxy')")
+
+    def _write(self, text: str) -> None:
+        self._directory.mkdir(parents=True, exist_ok=True)
+        write_atomically(self._file, text, mode=0o600)
+        self._text = text
+
+    async def _validate(self, text: str) -> None:
+        """Raises NoProxy for a file that HAProxy would reject."""
+        new = self._file.with_suffix(".new")
+        write_atomically(new, text, mode=0o600)
+        process = await asyncio.create_subprocess_exec(
+            *(self._program, "-c", "-f", str(new)),
+            cwd=self._directory,
+            stdout=asyncio.subprocess.DEVNULL,
+            stderr=asyncio.subprocess.PIPE,
+        )
+        _, errors = await process.communicate()
+        if process.returncode:
+            lines = errors.decode(errors="replace").splitlines()
+            reason = next((line for line in lines if "ALERT" in line), " ".join(lines)).rpartition(") : ")[2]
+            raise NoProxy(f"HAProxy rejects its configuration: {reason[:500]}")

@@ -1,0 +1,48 @@
+"""The requests that this host's HAProxy has handled, added up across its reloads."""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+
+from kvfleet.deploy.traffic import Tally
+from kvfleet.proxy.haproxy import STATUS_CLASSES, Stats
+
+
+class RequestCounts:
+    """`responses`: by service and class of status, such as "2xx". `refusals`: by service and caller. `current`: the
+    last statistics of each service. `routes`: the last route of each service.
+    """
+
+    def __init__(self) -> None:
+        self.responses: Counter[tuple[str, str]] = Counter()
+        self.refusals: Counter[tuple[str, str]] = Counter()
+        self._last_refusals: Mapping[tuple[str, str], int] = {}
+        self.current: dict[str, Stats] = {}
+        self.routes: dict[str, str] = {}
+        self._worker: str | None = None
+        self._last: dict[tuple[str, str], Stats] = {}
+
+    def total(self, service: str) -> int:
+        """All responses of a service."""
+        return sum(self.responses[service, each] for each in STATUS_CLASSES)
+
+    def observe(
+        self, worker: str, stats: Iterable[Stats], refusals: Mapping[tuple[str, str], int]
+    ) -> dict[tuple[str, str], Tally]:
+        """Adds what has happened since the last call, and returns it for each backend and server. A new `worker`
+        process has started counting at 0.
+        """
+        last, first = self._last if worker == self._worker else {}, self._worker is None
+        self.refusals += Counter(refusals) - Counter(self._last_refusals if worker == self._worker else {})
+        self._worker, self._last_refusals = worker, refusals
+        self._last = {(each.backend, each.server): each for each in stats if "." not in each.backend}
+        self.current = {name: each for (name, server), each in self._last.items() if server == "BACKEND"}
+        tallies = {}
+        for (name, server), now in self._last.items():
+            before = last.get((name, server)) or Stats(name, server)
+            added = [max(0, count - old) for count, old in zip(now.responses, before.responses, strict=True)]
+            errors = max(0, now.errors - before.errors)
+            if server == "BACKEND":
+                self.responses.update({(name, status): n for status, n in zip(STATUS_CLASSES, added, strict=True)})
+            elif not first:  # what an earlier agent has left may belong to other instances
+                tallies[name, server] = Tally(sum(added) + errors, added[-1] + errors)
+        return tallies

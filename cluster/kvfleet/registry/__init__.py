@@ -1,0 +1,4 @@
+"""The service registry: instances, their health checks, and discovery by DNS.
+
+May import the store's client, and nothing else of the platform.
+"""

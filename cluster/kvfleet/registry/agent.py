@@ -1,0 +1,518 @@
+"""The agent of one host: what is registered on it, its health, and what is published to the store.
+
+1. A registration or deregistration is acknowledged once it is on this host's disk. It is published as soon as the
+   store can be reached, as the state at that moment, not as each step on the way.
+2. The host's row is written only if it has changed, at most five times a second, and on two conditions: the lease of
+   this host is this agent's, and the row is as this agent left it. So an agent that was replaced, or stood still,
+   overwrites nothing.
+3. If the row differs, it was edited while this agent was down: instances that it lacks were deregistered and stay so,
+   and its maintenance marks apply.
+4. The lease outlives the agent: one that restarts in time keeps it, without any change in the store.
+"""
+
+import asyncio
+import random
+import time
+import uuid
+from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Final, Protocol
+
+import msgspec
+import structlog
+
+from kvcluster.topology import write_atomically
+from kvfleet.registry.checks import Checker, Health, is_own_address, shortened, wall_ms
+from kvfleet.registry.events import SERVICES, EventWriter
+from kvfleet.registry.registry import Registry
+from kvfleet.registry.rows import (
+    HealthState,
+    HealthStatus,
+    Host,
+    HostInstances,
+    Roles,
+    ServiceInstance,
+    change_events,
+    checked,
+    checked_host,
+    hosts_of,
+    instances_of,
+)
+from kvstore import __version__, limits
+from kvstore.client import AsyncClient, txn
+from kvstore.client.tables import Cache, Entry, Row
+from kvstore.errors import BadRequest, KvError, LocalError, NotFound, Overloaded
+
+log = structlog.get_logger("kvfleet")
+
+_STATE: Final = "agent.json"
+_REGISTRY: Final = "registry.json"
+_SAVE_REGISTRY_S = 10.0
+_RETRY_S: Final = 1.0
+
+
+class Published(msgspec.Struct, frozen=True):
+    """What this agent wrote last: the revision of the row, and which instances were in it, each with its creation and
+    its maintenance.
+    """
+
+    revision: int = 0
+    instances: dict[str, tuple[int, str]] = {}
+
+    @classmethod
+    def of(cls, revision: int, row: HostInstances) -> "Published":
+        """The row at its revision."""
+        return cls(revision, {each.id: (each.created_at_ms, each.maintenance) for each in row.instances})
+
+
+class State(msgspec.Struct):
+    """What is on the disk of this host."""
+
+    agent: str
+    lease: int = 0
+    published: Published = Published()
+    instances: dict[str, ServiceInstance] = {}
+
+
+class Remembered(msgspec.Struct, frozen=True):
+    """The registry as it was last, for an agent that starts while the store cannot be reached."""
+
+    hosts: dict[str, Host]
+    placed: dict[str, HostInstances]
+    revision: int
+    at_ms: int
+
+
+class Part(Protocol):
+    """Something that runs beside the agent."""
+
+    problem: str
+
+
+class Agent:
+    """Runs between `begin` and `end`. `registry` answers at any time."""
+
+    def __init__(
+        self, client: AsyncClient, directory: Path, *, name: str, address: str, roles: Roles | None = None
+    ) -> None:
+        """`address`: where other hosts reach this one. Raises BadRequest for a name that is none."""
+        self.name = checked_host(name)
+        self.address = address
+        self._roles = roles or Roles()
+        self.problems: dict[str, str] = {}
+        """Why the store does not know this host as it is now, or this agent the others; empty if all is well."""
+        self.alive_until_boot_s = 0.0
+        """Until then the store takes this host to be alive, by the clock that counts from the machine's start."""
+        self.name_conflict = ""
+        """Set while another agent is alive under this host's name; nothing can be registered then."""
+        self.parts: list[Part] = []
+        """What else this host does, each with its problem, if any."""
+        self.redact: Callable[[ServiceInstance, str], str] = _without_details
+        """Removes secrets from the reason why an instance is unhealthy, before that is kept or published."""
+        self._client = client
+        self._directory = directory
+        self._writer = EventWriter(client, SERVICES)
+        self._state = State(uuid.uuid4().hex)
+        self._health: dict[str, Health] = {}
+        self._checks: dict[str, asyncio.Task[None]] = {}
+        self._beats: dict[str, asyncio.Event] = {}
+        self._checker = Checker()
+        self._changed = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._disk = ThreadPoolExecutor(1)  # one after the other, also for callers that were cancelled
+        self._hosts: Cache[Host] = hosts_of(client).cache()
+        self._placed: Cache[HostInstances] = instances_of(client).cache()
+        self._remembered = self._remembered_ms = 0
+        self._followed = False
+        self._unsaved = False
+        self._started_ms = wall_ms()
+        self.registry = Registry(lambda: asyncio.get_running_loop().time())
+
+    @property
+    def id(self) -> str:
+        """The same for as long as its directory is there."""
+        return self._state.agent
+
+    # -- its life
+
+    async def begin(self) -> None:
+        """Goes on with what is on the disk, and begins to talk to the store, whether it can be reached or not."""
+        self._directory.mkdir(parents=True, exist_ok=True)
+        self._state = _read(self._directory / _STATE, State) or self._state
+        if (remembered := _read(self._directory / _REGISTRY, Remembered)) is not None:
+            self._remembered_ms = remembered.at_ms
+            hosts, placed = remembered.hosts, remembered.placed
+            self.registry.update(hosts, placed, remembered.revision, {*hosts, *placed})
+        for instance in self._state.instances.values():
+            self._start_check(instance)
+        self._hosts.on_change(self._on_change)
+        self._placed.on_change(self._on_change)
+        for work, every_s in (
+            (self._follow, limits.FLEET_FORGET_S / 60),
+            (self._stay_known, limits.FLEET_LEASE_S / 3),
+            (self._publish, limits.FLEET_PUBLISH_S_MIN),
+            (self._remember, _SAVE_REGISTRY_S),
+        ):
+            self._tasks.append(asyncio.create_task(self._repeat(work, every_s)))
+
+    async def end(self) -> None:
+        """Stops, and leaves everything as it is: what runs here goes on, and the lease has its time. Harmless when
+        repeated.
+        """
+        if not self._tasks:
+            return
+        tasks, self._tasks = [*self._tasks, *self._checks.values()], []
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._hosts.end()
+        await self._placed.end()
+        await self._checker.close()
+        await self._save()
+        await self._remember()
+        self._disk.shutdown()
+
+    async def _repeat(self, work: Callable[[], Coroutine[None, None, None]], every_s: float) -> None:
+        """Does `work` with pauses of up to `every_s`, shorter ones where it failed."""
+        while True:
+            try:
+                await work()
+                self.problems.pop(work.__name__, None)
+                await asyncio.sleep(every_s * random.uniform(0.8, 1.0))  # not all hosts at once
+            except Exception as failed:  # a disk that is full is not so for ever, and a fault here ends nothing else
+                problem = str(failed)
+                if not isinstance(failed, KvError | LocalError | OSError):
+                    problem = f"a fault of the agent: {type(failed).__name__}"
+                    if self.problems.get(work.__name__) != problem:
+                        log.exception("fault")
+                self.problems[work.__name__] = problem
+                await asyncio.sleep(random.uniform(_RETRY_S / 2, _RETRY_S))
+
+    # -- what runs here
+
+    @property
+    def instances(self) -> list[ServiceInstance]:
+        """What is registered on this host, each as it is now."""
+        return [
+            msgspec.structs.replace(each, health_status=self._health[each.id].status)
+            for each in self._state.instances.values()
+        ]
+
+    @property
+    def lease(self) -> int:
+        """That of this host, 0 before there was one."""
+        return self._state.lease
+
+    @property
+    def is_published(self) -> bool:
+        """Whether the store has the instances that are registered now."""
+        return self._state.published.instances.keys() == self._state.instances.keys()
+
+    async def register(self, instance: ServiceInstance, *, trusted: bool = False) -> ServiceInstance:
+        """Registers an instance, in place of one with the same id; as it is then. `trusted`: it is from this host's own
+        configuration, and may be checked by a command. Raises BadRequest, Overloaded.
+        """
+        checked(instance)
+        if self.name_conflict and not trusted:
+            raise BadRequest(self.name_conflict)
+        if instance.check.command and not trusted:
+            raise BadRequest("a check by a command stands in the configuration of the agent, not in a request")
+        if not is_own_address(instance.host):
+            raise BadRequest(f"{instance.host} is not an address of this host")
+        before = self._state.instances.get(instance.id)
+        if before is None and len(self._state.instances) >= limits.FLEET_INSTANCES_MAX:
+            raise Overloaded(f"{limits.FLEET_INSTANCES_MAX} instances are registered on this host already")
+        if before is not None and _same(before, instance):
+            if self._unsaved:
+                await self._save()
+            return next(each for each in self.instances if each.id == instance.id)
+        same_address = before is not None and (before.host, before.port) == (instance.host, instance.port)
+        instance = msgspec.structs.replace(
+            instance,
+            created_at_ms=wall_ms(),
+            health_status=self._health[instance.id].status if same_address else HealthStatus(),
+            maintenance="" if before is None else before.maintenance,
+            restarts=0 if before is None else before.restarts,
+        )
+        # In one go: an instance that is missing for a moment gets no requests for as long.
+        self._state.instances[instance.id] = instance
+        if before is None or not same_address or before.check != instance.check:
+            self._stop_check(instance.id)
+            self._start_check(instance, anew=True)
+        await self._save()
+        self._changed.set()
+        return instance
+
+    async def deregister(self, instance_id: str) -> None:
+        """Raises NotFound."""
+        if instance_id not in self._state.instances:
+            raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
+        self._forget(instance_id)
+        await self._save()
+        self._changed.set()
+
+    async def maintain(self, instance_id: str, reason: str) -> ServiceInstance:
+        """In maintenance for `reason`, so that it gets no requests; or not any more, for "". Raises NotFound."""
+        instance = self._state.instances.get(instance_id)
+        if instance is None:
+            raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
+        self._state.instances[instance_id] = msgspec.structs.replace(instance, maintenance=reason)
+        await self._save()
+        self._changed.set()
+        return next(each for each in self.instances if each.id == instance_id)
+
+    def beat(self, instance_id: str, problem: str | None = None) -> None:
+        """A heartbeat of an instance that is checked by them, or its own report of a problem. Raises
+        NotFound, BadRequest.
+        """
+        instance = self._state.instances.get(instance_id)
+        if instance is None:
+            raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
+        if instance.check.kind != "ttl":
+            raise BadRequest(f"{instance_id} is not checked by heartbeats")
+        self._record(instance_id, problem)
+        self._beats[instance_id].set()
+
+    def fail(self, instance_id: str, problem: str, restarts: int = 0) -> None:
+        """The process of an instance has ended: from now on it is like a new one, healthy once a check has said so."""
+        self._stop_check(instance_id)
+        health = HealthStatus(HealthState.UNKNOWN, wall_ms(), shortened(problem))
+        instance = msgspec.structs.replace(self._state.instances[instance_id], health_status=health, restarts=restarts)
+        self._state.instances[instance_id] = instance
+        self._start_check(instance)
+        self._changed.set()
+
+    def _start_check(self, instance: ServiceInstance, *, anew: bool = False) -> None:
+        """`anew`: nothing has checked it in this way before, so that the first success is enough."""
+        health = self._health[instance.id] = Health(instance.check, instance.health_status, wall_ms, anew=anew)
+        if instance.check.kind == "none":
+            health.note(None)
+            return
+        self._beats[instance.id] = asyncio.Event()
+        waiting = self._await_heartbeats(instance) if instance.check.kind == "ttl" else self._probe(instance, health)
+        self._checks[instance.id] = asyncio.create_task(waiting)
+
+    def _stop_check(self, instance_id: str) -> None:
+        if (check := self._checks.pop(instance_id, None)) is not None:
+            check.cancel()
+
+    async def _probe(self, instance: ServiceInstance, health: Health) -> None:
+        while True:
+            self._record(instance.id, await self._checker.problem(instance))
+            await asyncio.sleep(health.pause_s * random.uniform(0.9, 1.0))
+
+    async def _await_heartbeats(self, instance: ServiceInstance) -> None:
+        beat = self._beats[instance.id]
+        while True:
+            try:
+                async with asyncio.timeout(instance.check.ttl_s):
+                    await beat.wait()
+                beat.clear()
+            except TimeoutError:
+                for _ in range(instance.check.fall):  # the TTL is the grace period already
+                    self._record(instance.id, f"no heartbeat for {instance.check.ttl_s:g} s")
+
+    def _record(self, instance_id: str, problem: str | None) -> None:
+        if problem:
+            problem = self.redact(self._state.instances[instance_id], problem)
+        if self._health[instance_id].note(problem):
+            self._changed.set()
+
+    def _forget(self, instance_id: str) -> None:
+        self._stop_check(instance_id)
+        self._state.instances.pop(instance_id, None)
+        self._health.pop(instance_id, None)
+        self._beats.pop(instance_id, None)
+
+    # -- publishing
+
+    async def _stay_known(self) -> None:
+        """Keeps the host's lease, or gets another one, with the row that says that this agent is alive."""
+        table, lease = hosts_of(self._client), self._state.lease
+        sent_s = time.clock_gettime(time.CLOCK_BOOTTIME)
+        alive = lease in (await self._client.keep_alive([lease])).leases if lease else False
+        if alive:
+            self.alive_until_boot_s = sent_s + limits.FLEET_LEASE_S
+        row = self._hosts.get(self.name)
+        if alive and self._is_current(row):
+            return
+        known = await table.get(self.name)
+        if alive and self._is_current(known):
+            return
+        if known is not None and known.row.agent != self._state.agent:
+            conflict = f"another agent is alive by the name {self.name}, at {known.row.address}"
+            if not self.name_conflict:
+                log.error("name in use", problem=f"{conflict}; no other host sees what runs here")
+            self.name_conflict = f"{conflict}: give one of them another name"
+            raise LocalError(self.name_conflict)
+        self.name_conflict = ""
+        if not alive:
+            lease = await self._client.grant(limits.FLEET_LEASE_S)
+        unchanged = txn.mod_revision(table.key(self.name)) == (0 if known is None else known.revision)
+        if (await self._client.txn([unchanged], [table.step(self.name, self._host(), lease=lease)])).succeeded:
+            self._state.lease = lease
+            self.alive_until_boot_s = sent_s + limits.FLEET_LEASE_S
+            await self._save()
+            self._changed.set()
+
+    def _is_current(self, entry: Entry[Host] | None) -> bool:
+        """Whether the store's row describes this agent. After a restart it may have another version or other roles."""
+        if entry is None or entry.lease != self._state.lease:
+            return False
+        return msgspec.structs.replace(entry.row, started_at_ms=self._started_ms) == self._host()
+
+    async def _publish(self) -> None:
+        """Rule 2."""
+        await self._changed.wait()
+        self._changed.clear()
+        self._update_registry({}, {}, {self.name})
+        if not self._followed or not self._state.lease:
+            return  # both will set it again
+        published, entry = self._state.published, self._placed.get(self.name)
+        if self._placed.revision < published.revision:
+            return  # the cache has not seen yet what was written last; it sets it when it has
+        row = self._row()
+        if entry is None and not row.instances:
+            return
+        if entry is not None and entry.revision == published.revision and entry.row == row:
+            return
+        table = instances_of(self._client)
+        mine = txn.lease(hosts_of(self._client).key(self.name)) == self._state.lease
+        unchanged = txn.mod_revision(table.key(self.name)) == published.revision
+        try:
+            events = change_events(self.name, None if entry is None else entry.row, row)
+            done = await self._writer.write([mine, unchanged], [table.step(self.name, row)], events)
+        except (KvError, LocalError):
+            self._changed.set()
+            raise
+        if done.succeeded:
+            self._state.published = Published.of(done.revision, row)
+        else:
+            await self._adopt()
+            self._changed.set()
+        await self._save()
+
+    def _host(self) -> Host:
+        return Host(self.address, self._state.agent, __version__, self._started_ms, self._roles)
+
+    def _row(self) -> HostInstances:
+        return HostInstances(tuple(sorted(self.instances, key=lambda each: each.id)))
+
+    async def _adopt(self) -> None:
+        """Rule 3. A row that is gone, or older than what was written, is that of a store that was restored: nothing
+        was deregistered.
+        """
+        entry = await instances_of(self._client).get(self.name)
+        published, row = self._state.published, HostInstances(()) if entry is None else entry.row
+        stored = {each.id: each for each in row.instances}
+        edited = entry is not None and entry.revision > published.revision
+        for instance_id, (created_ms, maintenance) in published.instances.items() if edited else ():
+            instance = self._state.instances.get(instance_id)
+            if instance is None or instance.created_at_ms != created_ms:
+                continue
+            if instance_id not in stored:
+                log.info("deregistered elsewhere", instance=instance_id)
+                self._forget(instance_id)
+            elif (wanted := stored[instance_id].maintenance) != maintenance:
+                self._state.instances[instance_id] = msgspec.structs.replace(instance, maintenance=wanted)
+        self._state.published = Published.of(0 if entry is None else entry.revision, row)
+
+    # -- following the other hosts
+
+    @property
+    def up_to_date(self) -> bool:
+        """False from the start of an agent until it has reached the store: what it remembers may lack the last changes
+        that the previous agent had received.
+        """
+        return self._followed or not self._state.lease
+
+    @property
+    def informed(self) -> bool:
+        """Whether `registry` has ever come from the store. Until then it has only this host's instances."""
+        return self._followed or bool(self._remembered_ms)
+
+    def age_s(self) -> float:
+        """How old the answers of `registry` may be."""
+        if self._followed:
+            return max(self._hosts.age_s(), self._placed.age_s())
+        return max(0.0, (wall_ms() - self._remembered_ms) / 1000) if self._remembered_ms else float("inf")
+
+    async def _follow(self) -> None:
+        if not self._followed:
+            await self._hosts.begin()
+            try:
+                await self._placed.begin()
+            except BaseException:
+                await self._hosts.end()
+                raise
+            self._followed = True
+            if self._placed.revision < self._state.published.revision:
+                self._state.published = Published()  # another store, or one that was put back
+            self._on_change({*self.registry.hosts, *self.registry.silent, *self._hosts, *self._placed, self.name})
+        for host in self.registry.forget_old():
+            log.warning("host forgotten", host=host, silent_s=limits.FLEET_FORGET_S)
+
+    def _on_change(self, changed: set[str]) -> None:
+        if not self._followed:
+            return
+        hosts = {name: self._hosts[name].row for name in changed if name in self._hosts}
+        placed = {name: self._placed[name].row for name in changed if name in self._placed}
+        self._update_registry(hosts, placed, changed)
+        if self.name in changed:
+            self._changed.set()
+
+    def _update_registry(self, hosts: dict[str, Host], placed: dict[str, HostInstances], changed: set[str]) -> None:
+        """Of its own host the agent goes by what it knows itself, which the store may not have yet."""
+        if self.name in changed:
+            hosts[self.name], placed[self.name] = self._host(), self._row()
+        self.registry.update(hosts, placed, max(self._hosts.revision, self._placed.revision), changed)
+
+    # -- the disk
+
+    async def _save(self) -> None:
+        """The state is on the disk when this returns."""
+        self._state.instances = {each.id: each for each in self.instances}
+        self._unsaved = True
+        await self._write(_STATE, self._state)
+        self._unsaved = False
+
+    async def _remember(self) -> None:
+        if not self._followed or self.registry.index == self._remembered:
+            return
+        self._remembered = self.registry.index
+        snapshot = Remembered(
+            {name: entry.row for name, entry in self._hosts.items()},
+            {name: entry.row for name, entry in self._placed.items()},
+            max(self._hosts.revision, self._placed.revision),
+            wall_ms() - int(1000 * self.age_s()),
+        )
+        await self._write(_REGISTRY, snapshot)
+
+    async def _write(self, name: str, content: msgspec.Struct) -> None:
+        write = partial(write_atomically, self._directory / name, msgspec.json.encode(content).decode(), mode=0o600)
+        await asyncio.get_running_loop().run_in_executor(self._disk, write)
+
+
+def _without_details(instance: ServiceInstance, problem: str) -> str:
+    """Checks resume before the secrets of deployed instances are known again."""
+    return "fails its health check" if {"release", "version"} <= instance.metadata.keys() else problem
+
+
+def _same(before: ServiceInstance, now: ServiceInstance) -> bool:
+    """Whether a registration only repeats the present one: then its state stays, and nothing is published."""
+    same = msgspec.structs.replace(
+        now, created_at_ms=before.created_at_ms, health_status=before.health_status, maintenance=before.maintenance
+    )
+    return msgspec.structs.replace(same, restarts=before.restarts) == before
+
+
+def _read(path: Path, kind: type[Row]) -> Row | None:
+    """What is on the disk; None if nothing is. Raises LocalError for a file that cannot be read."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=kind)
+    except FileNotFoundError:
+        return None
+    except msgspec.DecodeError as wrong:
+        raise LocalError(f"{path} cannot be read: {wrong}. Move it away to begin anew") from None

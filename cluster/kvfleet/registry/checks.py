@@ -1,0 +1,194 @@
+"""Health checks: the request that is sent to an instance, and the state that its results add up to."""
+
+import asyncio
+import errno
+import os
+import signal
+import socket
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import aiohttp
+import msgspec
+
+from kvfleet.registry.rows import Check, HealthState, HealthStatus, ServiceInstance, checked_route
+from kvstore import limits
+from kvstore.errors import BadRequest
+
+_OUTPUT_BYTES_MAX: Final = 4_096
+_STARTING_S: Final = 1.0
+_LOOPBACK: Final = "127.0.0.1"
+_LOOPBACK_S_MAX: Final = 1.0
+
+
+class Probe(NamedTuple):
+    """The request of a check, the same from the agent and from HAProxy: a GET of `path` in HTTP/1.1 with `host` as its
+    Host header, which passes with a status from 200 to 399 within `timeout_s`. Without a path, a connection.
+    """
+
+    path: str
+    host: str
+    timeout_s: float
+
+
+def probe_of(instance: ServiceInstance) -> Probe:
+    """The Host is that of the route, because applications refuse others (Django's ALLOWED_HOSTS): "www.example" for
+    "*.example", "localhost" for a route that is only a path, and "" (the instance's address) without a route.
+    """
+    host = ""
+    if route := instance.metadata.get("route"):
+        with suppress(BadRequest):
+            host = checked_route(route)[0]
+            host = "localhost" if host in ("", "*") else host.replace("*", "www")
+    return Probe(instance.check.http, host, instance.check.timeout_s)
+
+
+class Health:
+    """The state of one instance.
+
+    A new one is unhealthy with its first failure and healthy with its first success: it is still starting. From then on
+    it takes `fall` failures in a row, and `rise` successes. One that gets another check stays as it is until that has
+    spoken: `anew`, for which the first success is enough, too.
+    """
+
+    def __init__(self, check: Check, status: HealthStatus, now_ms: Callable[[], int], *, anew: bool = False) -> None:
+        self.status = status
+        self._check = check
+        self._now_ms = now_ms
+        self._in_a_row = 0
+        self._starting = status.status is not HealthState.HEALTHY if anew else status.status is HealthState.UNKNOWN
+
+    @property
+    def pause_s(self) -> float:
+        """How long to wait before the next check."""
+        return min(self._check.interval_s, _STARTING_S) if self._starting else self._check.interval_s
+
+    def note(self, problem: str | None) -> bool:
+        """The outcome of a check, None for a success; whether the state is another one now."""
+        wanted = HealthState.HEALTHY if problem is None else HealthState.UNHEALTHY
+        if self.status.status is wanted:
+            self._in_a_row = 0
+            message = shortened(problem or "")
+            # Not for the body of a response alone, which may differ each time: every change is a write to the store.
+            if message.split(": ")[:2] == self.status.error_message.split(": ")[:2]:
+                return False
+            self.status = msgspec.structs.replace(self.status, error_message=message)
+            return True
+        self._in_a_row += 1
+        if not self._starting and self._in_a_row < (self._check.rise if problem is None else self._check.fall):
+            return False
+        self._in_a_row = 0
+        self._starting = self._starting and problem is not None
+        self.status = HealthStatus(wanted, self._now_ms(), shortened(problem or ""))
+        return True
+
+
+class Checker:
+    """Runs checks: a bounded number at once, and only against the instance's own address."""
+
+    def __init__(self) -> None:
+        self._turns = asyncio.Semaphore(limits.FLEET_CHECKS_AT_ONCE_MAX)
+        self._http: aiohttp.ClientSession | None = None
+
+    async def close(self) -> None:
+        """Ends its connections."""
+        if self._http is not None:
+            await self._http.close()
+
+    async def problem(self, instance: ServiceInstance) -> str | None:
+        """What is wrong with the instance, None if nothing is."""
+        check = instance.check
+        async with self._turns:
+            try:
+                async with asyncio.timeout(check.timeout_s):
+                    if check.kind == "http":
+                        return await self._get(instance)
+                    if check.kind == "tcp":
+                        await _connect(instance)
+                        return None
+                    return await _run(instance)
+            except TimeoutError:
+                return f"no answer within {check.timeout_s:g} s"
+            except (OSError, aiohttp.ClientError, ValueError) as failed:  # ValueError: what is no name, or no argument
+                wrong = failed.errno if isinstance(failed, OSError) else None
+                if wrong == errno.ECONNREFUSED:
+                    return await _refused(instance)
+                return os.strerror(wrong) if wrong is not None else str(failed) or type(failed).__name__
+
+    async def _get(self, instance: ServiceInstance) -> str | None:
+        if self._http is None:
+            # A connection that is kept would go on to an instance that takes no new ones any more.
+            self._http = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
+        host = f"[{instance.host}]" if ":" in instance.host else instance.host
+        probe = probe_of(instance)
+        url, headers = f"http://{host}:{instance.port}{probe.path}", {"Host": probe.host} if probe.host else {}
+        async with self._http.get(url, headers=headers, allow_redirects=False) as response:
+            if 200 <= response.status < 400:
+                return None
+            text = (await response.content.read(_OUTPUT_BYTES_MAX)).decode(errors="replace")
+            return f"GET {instance.check.http}: {response.status} {response.reason}: {text}"
+
+
+async def _connect(instance: ServiceInstance) -> None:
+    _, writer = await asyncio.open_connection(instance.host, instance.port)
+    writer.close()
+
+
+async def _refused(instance: ServiceInstance) -> str:
+    """Many programs listen on loopback by default, where other hosts cannot reach them."""
+    where = f"{instance.host}:{instance.port}"
+    try:
+        async with asyncio.timeout(_LOOPBACK_S_MAX):
+            await _connect(msgspec.structs.replace(instance, host=_LOOPBACK))
+    except (OSError, TimeoutError):
+        return f"nothing listens at {where}"
+    return f"listens at {_LOOPBACK}:{instance.port} alone, which other hosts do not reach, and not at {where}"
+
+
+async def _run(instance: ServiceInstance) -> str | None:
+    """The command, in a process group of its own, which is killed when its time is over."""
+    process = await asyncio.create_subprocess_exec(
+        *instance.check.command,
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+        start_new_session=True,
+        env=os.environ | {"SERVICE_HOST": instance.host, "SERVICE_PORT": str(instance.port)},
+    )
+    assert process.stdout is not None
+    try:
+        output = b""
+        while piece := await process.stdout.read(_OUTPUT_BYTES_MAX):
+            output = (output + piece)[-_OUTPUT_BYTES_MAX:]
+        status = await process.wait()
+    finally:
+        if process.returncode is None:
+            os.killpg(process.pid, signal.SIGKILL)
+            await process.wait()
+    return (
+        None if status == 0 else f"{instance.check.command[0]} ended with {status}: {output.decode(errors='replace')}"
+    )
+
+
+def shortened(text: str) -> str:
+    """One line that fits into a row."""
+    line = "".join(each if each.isprintable() else " " for each in text.strip())
+    return line if len(line) <= limits.FLEET_TEXT_CHARS_MAX else line[: limits.FLEET_TEXT_CHARS_MAX - 1] + "…"
+
+
+def is_own_address(host: str) -> bool:
+    """Whether `host` is an address of this machine: no other is checked."""
+    try:
+        family, kind, protocol, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind, protocol) as probe:
+            probe.bind(address)
+    except (OSError, ValueError):  # ValueError: a name that is none
+        return False
+    return True
+
+
+def wall_ms() -> int:
+    """Milliseconds since the Unix epoch."""
+    return time.time_ns() // 1_000_000

@@ -1,0 +1,256 @@
+"""Services by DNS, under Consul's names. DOMAIN is "consul" by default; the datacenter may stand before it.
+
+    NAME.service.DOMAIN, TAG.NAME.service.DOMAIN     A, AAAA: addresses of healthy instances; SRV: with their ports
+    _NAME._tcp.service.DOMAIN, _NAME._TAG...         the same, as in RFC 2782
+    HOST.node.DOMAIN                                 the address of a host
+
+Responses have TTL 0 and a random order. One that is too large has the records that fit, always the same ones, and the
+flag TC. Queries for other domains are refused, so that a resolver goes on to its next server.
+"""
+
+import asyncio
+import bisect
+import hashlib
+import ipaddress
+import random
+import socket
+import struct
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from dnslib import AAAA, CNAME, EDNS0, QTYPE, RCODE, RR, SOA, SRV, A, DNSError, DNSHeader, DNSLabel, DNSRecord
+
+from kvfleet.registry.registry import Registry
+from kvstore import limits
+
+_TTL: Final = 0
+_UDP_BYTES: Final = 512
+_UDP_BYTES_MAX: Final = 8_192
+_TCP_BYTES_MAX: Final = 0x3FFF  # as far as a compressed name can point
+_RECORD_BYTES_MIN: Final = 16
+_ORDERS: Final = 8
+_CACHED_MAX: Final = 1_000
+_TCP_IDLE_S: Final = 10.0
+_ID_BYTES: Final = 2
+_PORT_TRIES: Final = 5
+_BADVERS: Final = 1  # the upper bits of response code 16
+_IP_PKTINFO: Final = 8  # Linux; the module socket has it from Python 3.12 on
+_PKTINFO_BYTES_MAX: Final = 64
+
+
+class Target(NamedTuple):
+    """An instance, or with port 0 a host. `host` is an IP address or a name."""
+
+    host: str
+    port: int = 0
+    weight: int = 1
+
+
+class _Records(NamedTuple):
+    """An answer, and the additional record that must not be separated from it."""
+
+    answer: RR
+    additional: RR | None = None
+
+
+class Names:
+    """Answers queries from a registry. Packets in, packets out: no sockets here."""
+
+    def __init__(
+        self, registry: Registry, domain: str, datacenter: str = "dc1", informed: Callable[[], bool] = lambda: True
+    ) -> None:
+        """`informed`: whether the registry has ever come from the store."""
+        self._registry = registry
+        self._zone = domain.lower().strip(".")
+        self._domain = tuple(self._zone.split("."))
+        self._datacenter = datacenter.lower()
+        self._informed = informed
+        self._state = (-1, False)
+        self._cache: dict[bytes, list[bytes]] = {}
+
+    def answer(self, packet: bytes, *, udp: bool) -> bytes | None:
+        """The response, None if the packet is no query. A response is encoded a few times, each in another order, and
+        cached until something changes.
+        """
+        state = self._registry.index, self._informed()
+        if self._state != state or len(self._cache) > _CACHED_MAX:
+            self._state = state
+            self._cache.clear()
+        cached = self._cache.setdefault(packet[_ID_BYTES:] + (b"u" if udp else b"t"), [])
+        if len(cached) >= _ORDERS:
+            return packet[:_ID_BYTES] + random.choice(cached)
+        try:
+            query = DNSRecord.parse(packet)
+            if query.header.qr or len(query.questions) != 1:
+                return None
+            response = self._respond(query, udp=udp)
+        except (DNSError, ValueError, struct.error):
+            return None
+        cached.append(response[_ID_BYTES:])
+        return response
+
+    def _respond(self, query: DNSRecord, *, udp: bool) -> bytes:
+        reply = DNSRecord(DNSHeader(id=query.header.id, qr=1, aa=1, rd=query.header.rd), q=query.q)
+        edns = next((each for each in query.ar if each.rtype == QTYPE.OPT), None)
+        size = _UDP_BYTES if edns is None else min(max(edns.edns_len, _UDP_BYTES), _UDP_BYTES_MAX)
+        if edns is not None and edns.edns_ver:
+            return _pack(reply, [], [EDNS0(udp_len=_UDP_BYTES_MAX, ext_rcode=_BADVERS)])
+        options: list[RR] = [] if edns is None else [EDNS0(udp_len=_UDP_BYTES_MAX)]
+        if query.header.opcode:
+            reply.header.opcode, reply.header.rcode = query.header.opcode, RCODE.NOTIMP
+            return _pack(reply, [], options)
+        return _fit(reply, self._resolve(reply), options, size if udp else _TCP_BYTES_MAX)
+
+    def _resolve(self, reply: DNSRecord) -> list[_Records]:
+        """The records for the question of `reply`, in a stable order. Sets its response code."""
+        labels = tuple(label.decode("latin-1").lower() for label in reply.q.qname.label)
+        if labels[-len(self._domain) :] != self._domain:
+            reply.header.rcode = RCODE.REFUSED
+            return []
+        targets = self._targets(labels[: -len(self._domain)])
+        if not targets and not self._informed():
+            reply.header.rcode = RCODE.SERVFAIL
+            return []
+        if targets is None:
+            reply.header.rcode = RCODE.NXDOMAIN
+        # By hash: an instance that comes or goes displaces at most one other from a truncated response.
+        ordered = sorted(set(targets or ()), key=lambda each: hashlib.sha256(repr(each[:2]).encode()).digest())
+        records = self._records(reply.q.qname, reply.q.qtype, ordered)
+        if not records:  # its last number says how long resolvers may cache that: not at all
+            origin = SOA(f"ns.{self._zone}", f"hostmaster.{self._zone}", (1, 1, 1, 1, 0))
+            reply.add_auth(RR(self._zone, QTYPE.SOA, ttl=_TTL, rdata=origin))
+        return records
+
+    def _targets(self, labels: tuple[str, ...]) -> list[Target] | None:
+        """None if the name does not exist."""
+        if labels[-1:] == (self._datacenter,):
+            labels = labels[:-1]
+        match labels:
+            case () | ("service" | "node" | "addr",):
+                return []
+            case (*host, "node"):
+                hosts = {name.lower(): each for name, each in self._registry.hosts.items()}
+                return [Target(hosts[name].address)] if (name := ".".join(host)) in hosts else None
+            case (encoded, "addr"):
+                with suppress(ValueError):
+                    return [Target(str(ipaddress.ip_address(bytes.fromhex(encoded))))]
+            case (name, tag, "service") | (name, tag) if name.startswith("_") and tag.startswith("_"):
+                return self._instances(name[1:], "" if tag == "_tcp" else tag[1:])
+            case (*tags, name, "service"):
+                return self._instances(name, ".".join(tags))
+        return None
+
+    def _instances(self, name: str, tag: str) -> list[Target] | None:
+        service = self._registry.service(name)
+        healthy = (each.instance for each in service.healthy)
+        tagged = [each for each in healthy if not tag or tag in map(str.lower, each.tags)]
+        return [Target(each.host, each.port, each.weight) for each in tagged] if service.instances else None
+
+    def _records(self, name: DNSLabel, kind: int, targets: list[Target]) -> list[_Records]:
+        if kind == QTYPE.SRV:
+            return [self._service_records(name, each) for each in targets if each.port]
+        hosts = [*dict.fromkeys(each.host for each in targets)]
+        addresses = [record for host in hosts if (record := _address_record(name, host)) is not None]
+        if hosts and not addresses and kind in (QTYPE.A, QTYPE.AAAA, QTYPE.CNAME, QTYPE.ANY):
+            return [_Records(RR(name, QTYPE.CNAME, ttl=_TTL, rdata=CNAME(hosts[0])))]
+        return [_Records(each) for each in addresses if kind in (each.rtype, QTYPE.ANY)]
+
+    def _service_records(self, name: DNSLabel, target: Target) -> _Records:
+        host = target.host
+        with suppress(ValueError):  # an instance that is registered by name
+            host = f"{ipaddress.ip_address(host).packed.hex()}.addr.{self._zone}"
+        answer = RR(name, QTYPE.SRV, ttl=_TTL, rdata=SRV(1, target.weight, target.port, host))
+        return _Records(answer, _address_record(host, target.host))
+
+
+def _address_record(name: str | DNSLabel, host: str) -> RR | None:
+    """None if `host` is not an IP address."""
+    try:
+        version = ipaddress.ip_address(host).version
+    except ValueError:
+        return None
+    kind, data = (QTYPE.A, A(host)) if version == 4 else (QTYPE.AAAA, AAAA(host))
+    return RR(name, kind, ttl=_TTL, rdata=data)
+
+
+def _fit(reply: DNSRecord, records: list[_Records], options: list[RR], size: int) -> bytes:
+    """The response with the first records that fit into `size` bytes (RFC 6891, section 7)."""
+    count = min(len(records), size // _RECORD_BYTES_MIN)
+    if len(_pack(reply, records[:count], options)) > size:
+        count = bisect.bisect(range(1, count), size, key=lambda first: len(_pack(reply, records[:first], options)))
+    reply.header.tc = int(count < len(records))
+    return _pack(reply, random.sample(records[:count], count), options)
+
+
+def _pack(reply: DNSRecord, records: list[_Records], options: list[RR]) -> bytes:
+    additional = {each.additional.rname: each.additional for each in records if each.additional is not None}
+    reply.rr, reply.ar = [each.answer for each in records], [*additional.values(), *options]
+    return bytes(reply.pack())
+
+
+class DnsServer:
+    """UDP and TCP at one address."""
+
+    def __init__(self, names: Names) -> None:
+        self._names = names
+        self._udp: socket.socket | None = None
+        self._tcp: asyncio.Server | None = None
+        self._connections = 0
+
+    async def start(self, host: str, port: int) -> int:
+        """The port. Raises OSError."""
+        for _ in range(_PORT_TRIES - 1 if port == 0 else 0):  # one that is free for TCP may be taken for UDP
+            try:
+                return await self._listen(host, port)
+            except OSError:
+                await self.close()
+        return await self._listen(host, port)
+
+    async def _listen(self, host: str, port: int) -> int:
+        self._tcp = await asyncio.start_server(self._serve, host, port)
+        listener = self._tcp.sockets[0]
+        self._udp = socket.socket(listener.family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        if listener.family == socket.AF_INET:
+            self._udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+        else:
+            self._udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+        self._udp.bind(listener.getsockname())
+        asyncio.get_running_loop().add_reader(self._udp, self._on_datagram, self._udp)
+        return int(listener.getsockname()[1])
+
+    async def close(self) -> None:
+        """Ends both."""
+        if self._udp is not None:
+            asyncio.get_running_loop().remove_reader(self._udp)
+            self._udp.close()
+            self._udp = None
+        if self._tcp is not None:
+            self._tcp.close()
+
+    def _on_datagram(self, udp: socket.socket) -> None:
+        """Responds from the address that the query was sent to: resolvers drop others (RFC 2181, section 4.1)."""
+        with suppress(OSError):  # the client sends its query again
+            packet, destination, _, client = udp.recvmsg(_UDP_BYTES_MAX, _PKTINFO_BYTES_MAX)
+            if udp.family == socket.AF_INET:  # without the interface, which the routing table chooses
+                destination = [(level, kind, bytes(4) + data[4:]) for level, kind, data in destination]
+            if (response := self._names.answer(packet, udp=True)) is not None:
+                udp.sendmsg([response], destination, 0, client)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Queries one after the other, each behind its length."""
+        self._connections += 1
+        try:
+            while self._connections <= limits.FLEET_WAITING_MAX:
+                async with asyncio.timeout(_TCP_IDLE_S):
+                    (size,) = struct.unpack("!H", await reader.readexactly(2))
+                    response = self._names.answer(await reader.readexactly(size), udp=False)
+                    if response is None:
+                        return
+                    writer.write(struct.pack("!H", len(response)) + response)
+                    await writer.drain()
+        except (asyncio.IncompleteReadError, TimeoutError, ConnectionError):
+            return
+        finally:
+            self._connections -= 1
+            writer.close()

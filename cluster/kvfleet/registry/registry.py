@@ -1,0 +1,197 @@
+"""Which instances of a service are returned to clients: from memory, also while the store cannot be reached.
+
+1. An instance is returned if its host last reported it healthy, and the host's agent is alive.
+2. Agents that are silent must not take a service away: if fewer than half of the instances that were healthy are left,
+   those of silent hosts are returned, too, marked as such.
+3. If two hosts or more, and a third of all, are silent, more is wrong than these hosts: rule 2 holds for everything.
+4. What was on a host that is silent for an hour is no longer returned.
+
+That an agent is silent is known by the end of its lease, which is an entry of the store's log. So while the store has
+no majority no host is silent, and every response stays as it is.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from sortedcontainers import SortedKeyList
+
+from kvfleet.registry.rows import Host, HostInstances, ServiceInstance
+from kvstore import limits
+
+_SILENT_HOSTS_MIN: Final = 2
+_SILENT_SHARE: Final = 3
+_LOCAL_STEPS: Final = 1_000
+
+
+class Placed(NamedTuple):
+    """An instance, the name of its host, and whether that host's agent is alive."""
+
+    instance: ServiceInstance
+    host_name: str
+    connected: bool
+
+    def order(self) -> tuple[str, str]:
+        """By the id."""
+        return self.instance.id, self.host_name
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """A service: all its instances, in the order of their ids, and those that should get requests. `index` grows
+    whenever either changes.
+    """
+
+    index: int
+    instances: tuple[Placed, ...]
+    healthy: tuple[Placed, ...]
+
+
+_NOTHING: Final = Service(0, (), ())
+
+
+class Registry:
+    """All services, out of the rows of all hosts."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        """`now`: seconds of any clock that goes on steadily."""
+        self.index = 0
+        """Grows with every change: the store's revision times 1,000, plus the changes that the store has not confirmed.
+        So agents that see a change give it the same index, and a new agent reuses none for another state.
+        """
+        self._now = now
+        self._hosts: dict[str, Host] = {}
+        self._at: dict[str, dict[tuple[str, str], Placed]] = {}  # of each host, by service and id
+        self._by_service: dict[str, SortedKeyList[Placed]] = {}
+        self._silent_since: dict[str, float] = {}
+        self._widespread = False
+        self._services: dict[str, Service] = {}  # as of their last query
+        self._changed: dict[str, int] = {}  # the index of those that have changed since
+        self._revision = 0
+        self._unconfirmed: set[str] = set()  # services whose index is no revision
+        self._waiting: dict[str, set[asyncio.Future[None]]] = {}
+
+    # -- queries
+
+    @property
+    def hosts(self) -> Mapping[str, Host]:
+        """Those whose agents are alive."""
+        return self._hosts
+
+    @property
+    def silent(self) -> list[str]:
+        """Hosts on which something runs, or ran, and whose agents are not alive."""
+        return sorted(self._silent_since)
+
+    @property
+    def widespread(self) -> bool:
+        """Rule 3."""
+        return self._widespread
+
+    def names(self) -> list[str]:
+        """The services that have an instance."""
+        return sorted(name for name, placed in self._by_service.items() if placed)
+
+    def service(self, name: str) -> Service:
+        """A service; one that has no instance has an empty answer."""
+        index = self._changed.pop(name, 0)
+        if index:  # put together only now: most agents are never queried for most services
+            instances = tuple(self._by_service[name])
+            self._services[name] = Service(index, instances, self._usable(instances))
+        return self._services.get(name, _NOTHING)
+
+    async def wait(self, name: str, index: int, timeout_s: float) -> None:
+        """Returns once `service(name)`, or for "" anything, has another index than `index`, or the time is over."""
+        if (self.service(name).index if name else self.index) != index:
+            return
+        changed = asyncio.get_running_loop().create_future()
+        waiting = self._waiting.setdefault(name, set())
+        waiting.add(changed)
+        try:
+            async with asyncio.timeout(timeout_s):
+                await changed
+        except TimeoutError:
+            pass
+        finally:
+            waiting.discard(changed)
+
+    # -- updates
+
+    def update(
+        self, hosts: Mapping[str, Host], placed: Mapping[str, HostInstances], revision: int, changed: Iterable[str]
+    ) -> None:
+        """The rows of the store at `revision`; those of the hosts in `changed` are others than before."""
+        names: set[str] = set()
+        hosts_changed = False
+        for host in changed:
+            hosts_changed |= self._hosts.get(host) != hosts.get(host)
+            if host in hosts:
+                self._hosts[host] = hosts[host]
+            else:
+                self._hosts.pop(host, None)
+            names |= self._place(host, placed.get(host))
+            if host in self._at and host not in self._hosts:
+                self._silent_since.setdefault(host, self._now())
+            else:
+                self._silent_since.pop(host, None)
+        self._advance(names, revision, hosts_changed=hosts_changed)
+
+    def forget_old(self) -> list[str]:
+        """Rule 4, to be called now and then: the hosts that are forgotten now."""
+        if self._widespread:
+            return []
+        old = [host for host, since in self._silent_since.items() if self._now() - since >= limits.FLEET_FORGET_S]
+        names: set[str] = set()
+        for host in old:
+            names |= self._place(host, None)
+            del self._silent_since[host]
+        self._advance(names, 0)
+        return old
+
+    def _place(self, host: str, row: HostInstances | None) -> set[str]:
+        """Replaces what runs on a host; the services of which something has changed."""
+        before, now, connected = self._at.pop(host, {}), {}, host in self._hosts
+        if row is not None:
+            now = {(each.service_name, each.id): Placed(each, host, connected) for each in row.instances}
+            self._at[host] = now
+        changed = [key for key in before.keys() | now.keys() if before.get(key) != now.get(key)]
+        for key in changed:
+            name = key[0]
+            if name not in self._by_service:
+                self._by_service[name] = SortedKeyList(key=Placed.order)
+            if key in before:
+                self._by_service[name].remove(before[key])
+            if key in now:
+                self._by_service[name].add(now[key])
+        return {name for name, _ in changed}
+
+    def _advance(self, names: set[str], revision: int, *, hosts_changed: bool = False) -> None:
+        """Gives the services that have changed a new index, and wakes the requests that wait for them."""
+        silent = len(self._silent_since)
+        known = silent + len(self._hosts)
+        widespread = silent >= _SILENT_HOSTS_MIN and silent * _SILENT_SHARE >= known
+        if widespread is not self._widespread:
+            self._widespread = widespread
+            names |= {name for host in self._silent_since for name, _ in self._at[host]}
+        if revision > self._revision:
+            self._revision = revision
+            names, self._unconfirmed = names | self._unconfirmed, set()
+        else:
+            self._unconfirmed |= names
+        if not names and not hosts_changed:
+            return
+        self.index = max(revision * _LOCAL_STEPS, self.index + 1)
+        self._changed |= dict.fromkeys(names, self.index)
+        for name in (*names, ""):
+            for future in self._waiting.pop(name, ()):
+                if not future.done():
+                    future.set_result(None)
+
+    def _usable(self, instances: Sequence[Placed]) -> tuple[Placed, ...]:
+        """Rules 1 to 3."""
+        healthy = [each for each in instances if each.instance.healthy]
+        connected = [each for each in healthy if each.connected]
+        if self._widespread or 2 * len(connected) < len(healthy):
+            return tuple(healthy)
+        return tuple(connected)

@@ -1,0 +1,250 @@
+"""What the registry keeps in the store, and under which keys.
+
+    fleet/up/HOST    a host whose agent is alive: the key ends with the agent's lease
+    fleet/at/HOST    every instance of that host, in one value: watchers receive a host's changes as a whole
+
+Times that would change without anything happening (a last check, a last heartbeat) are in no row: a quiet fleet writes
+nothing to the log.
+"""
+
+import re
+from collections.abc import Callable
+from enum import StrEnum
+from typing import Any, Final, Literal
+
+import msgspec
+
+from kvfleet.registry.events import SERVICES, EventWriter
+from kvstore import limits
+from kvstore.client import AsyncClient, txn
+from kvstore.client.tables import Table
+from kvstore.errors import BadRequest, NotFound
+
+HOSTS: Final = "fleet/up/"
+INSTANCES: Final = "fleet/at/"
+
+# Names of services are labels of the DNS, and names of hosts are those of machines.
+_LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_HOST: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
+_ROUTED: Final = re.compile(r"[A-Za-z0-9*]([A-Za-z0-9.-]*[A-Za-z0-9])?")
+URL_PATH: Final = re.compile(r"/[A-Za-z0-9._~!$&()*+,;=:@%/-]*")
+_ID: Final = re.compile(r"[A-Za-z0-9_.:@-]{1,128}")
+_PORT_MAX: Final = 65_535
+_EVENTS_MAX: Final = 100  # the rest of the transaction has its place beside them
+
+
+class HealthState(StrEnum):
+    """What the last checks of an instance say."""
+
+    HEALTHY = "healthy"
+    UNHEALTHY = "unhealthy"
+    UNKNOWN = "unknown"
+
+
+class HealthStatus(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The state of an instance, since when, and why, where a check has said why."""
+
+    status: HealthState = HealthState.UNKNOWN
+    since_ms: int = 0
+    error_message: str = ""
+
+
+class Check(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """How an instance is checked: by a GET of the path `http`, by a connection (`tcp`), by heartbeats that it sends
+    itself (`ttl_s`), or by a command. Without any of them it counts as healthy.
+
+    It becomes unhealthy after `fall` failures in a row, and healthy again after `rise` successes; the first success of
+    a new instance is enough.
+    """
+
+    http: str = ""
+    tcp: bool = False
+    ttl_s: float = 0.0
+    command: tuple[str, ...] = ()
+    interval_s: float = 10.0
+    timeout_s: float = 2.0
+    rise: int = 2
+    fall: int = 3
+
+    @property
+    def kind(self) -> Literal["http", "tcp", "ttl", "command", "none"]:
+        """Which of them it is."""
+        if self.http:
+            return "http"
+        if self.tcp:
+            return "tcp"
+        if self.ttl_s:
+            return "ttl"
+        return "command" if self.command else "none"
+
+
+class ServiceInstance(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One running instance of a service: where it listens, and how it is. `created_at_ms` distinguishes it from an
+    earlier one of the same id. `maintenance`: why it gets no requests although it may be healthy. `configured`: by the
+    file of its host's agent, without which it ends. `restarts`: how often its process has ended by itself.
+    """
+
+    id: str
+    service_name: str
+    host: str
+    port: int
+    created_at_ms: int
+    tags: tuple[str, ...] = ()
+    weight: int = 1
+    metadata: dict[str, str] = {}
+    check: Check = Check()
+    health_status: HealthStatus = HealthStatus()
+    maintenance: str = ""
+    configured: bool = False
+    restarts: int = 0
+
+    @property
+    def healthy(self) -> bool:
+        """Whether it should get requests, by the last report of its host."""
+        return self.health_status.status is HealthState.HEALTHY and not self.maintenance
+
+
+class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The settings of an agent that others need to know."""
+
+    labels: dict[str, str] = {}
+    events: bool = False
+    schedules: tuple[str, ...] = ()
+
+
+class Host(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A host whose agent is alive. `agent`: a name that only this agent has, in case two hosts are given one name.
+    `roles`: None from an agent before 0.7.0.
+    """
+
+    address: str
+    agent: str
+    version: str
+    started_at_ms: int
+    roles: Roles | None = None
+
+
+class HostInstances(msgspec.Struct, frozen=True):
+    """Everything that runs on one host."""
+
+    instances: tuple[ServiceInstance, ...]
+
+
+def whole(row: msgspec.Struct) -> dict[str, Any]:
+    """Every field of a row: in the store those are left out that have their default."""
+    fields = zip(row.__struct_encode_fields__, row.__struct_fields__, strict=True)
+    values = ((name, getattr(row, field)) for name, field in fields)
+    return {name: whole(each) if isinstance(each, msgspec.Struct) else each for name, each in values}
+
+
+def hosts_of(client: AsyncClient) -> Table[Host]:
+    """The hosts whose agents are alive, by name."""
+    return Table(client, HOSTS, Host)
+
+
+def instances_of(client: AsyncClient) -> Table[HostInstances]:
+    """What runs on each host, by the host's name."""
+    return Table(client, INSTANCES, HostInstances)
+
+
+async def edit_instance(
+    client: AsyncClient, host: str, instance_id: str, change: Callable[[ServiceInstance], ServiceInstance | None]
+) -> ServiceInstance | None:
+    """Changes an instance by the row of its host, whose agent may be gone: if it comes back, it does as the row says.
+    None for an instance takes it out. Raises NotFound.
+    """
+    table, writer = instances_of(client), EventWriter(client, SERVICES, quiet=True)
+    while (known := await table.get(host)) is not None:
+        before = known.row
+        instance = next((each for each in before.instances if each.id == instance_id), None)
+        if instance is None:
+            raise NotFound(f"no instance {instance_id!r} is registered on {host}")
+        changed = change(instance)
+        others = [each for each in before.instances if each is not instance]
+        kept = [each for each in (*others, changed) if each is not None]
+        row = HostInstances(tuple(sorted(kept, key=lambda each: each.id)))
+        if row == before:
+            return changed
+        events = change_events(host, before, row)
+        if (await writer.write([table.unchanged(known)], [table.step(host, row)], events)).succeeded:
+            return changed
+    raise NotFound(f"nothing is registered on {host}")
+
+
+def change_events(host: str, before: HostInstances | None, now: HostInstances) -> list[txn.Append]:
+    """The events for a change of a host's row, as many as fit into its transaction."""
+    was = {} if before is None else {each.id: each for each in before.instances}
+    changes: list[tuple[str, ServiceInstance, str]] = []
+    for instance in now.instances:
+        old = was.pop(instance.id, None)
+        if old is None or old.created_at_ms != instance.created_at_ms:
+            changes.append(("registered", instance, ""))
+        if (health := _health(instance)) and (old is None or health != _health(old)):
+            changes.append((health, instance, instance.health_status.error_message))
+    changes[:0] = [("deregistered", each, "") for each in was.values()]
+    events = []
+    for what, each, why in changes[:_EVENTS_MAX]:
+        fields = {"type": f"service.{what}", "subject": each.service_name, "instance": each.id, "host": host}
+        events.append(txn.Append(SERVICES, {**fields, "reason": why or "none"}))
+    return events
+
+
+def _health(instance: ServiceInstance) -> str:
+    """As events name it: "" before the first check, and unhealthy also if its process has ended."""
+    status = instance.health_status
+    if status.status is HealthState.HEALTHY:
+        return "healthy"
+    return "unhealthy" if status.status is HealthState.UNHEALTHY or status.error_message else ""
+
+
+def checked_route(route: str) -> tuple[str, str]:
+    """Host, in lower case, and path of a route, each "" if the route leaves it out. Raises BadRequest."""
+    host, slash, path = route.partition("/")
+    if (host and not _ROUTED.fullmatch(host)) or (slash and not URL_PATH.fullmatch(slash + path)):
+        raise BadRequest(f"{route!r} is not a route: HOST, /PATH or both, as in shop.example/api")
+    return host.lower(), slash + path
+
+
+def checked_host(name: str) -> str:
+    """The name of a host. Raises BadRequest."""
+    if not _HOST.fullmatch(name):
+        raise BadRequest(f"{name!r} is not the name of a host: letters, digits, and . _ - between them")
+    return name
+
+
+def checked_service(name: str) -> str:
+    """The name of a service. Raises BadRequest."""
+    if not _LABEL.fullmatch(name):
+        raise BadRequest(f"{name!r} is not the name of a service: 1 to 63 of a-z and 0-9, with - between them")
+    return name
+
+
+def checked(instance: ServiceInstance) -> ServiceInstance:
+    """An instance that is to be registered. Raises BadRequest for what no client of the registry could use."""
+    checked_service(instance.service_name)
+    if not _ID.fullmatch(instance.id):
+        raise BadRequest(f"{instance.id!r} is not an id: 1 to 128 letters, digits and _ . : @ -")
+    if not 0 < instance.port <= _PORT_MAX:
+        raise BadRequest(f"{instance.port} is not a port")
+    if not 0 <= instance.weight <= limits.FLEET_WEIGHT_MAX:
+        raise BadRequest(f"{instance.weight} is not a weight from 0 to {limits.FLEET_WEIGHT_MAX}")
+    texts = (*instance.tags, *instance.metadata, *instance.metadata.values(), instance.check.http)
+    if wrong := [each for each in texts if len(each) > limits.FLEET_TEXT_CHARS_MAX or not each.isprintable()]:
+        raise BadRequest(f"{wrong[0][:20]!r}... is not printable text of {limits.FLEET_TEXT_CHARS_MAX} characters")
+    if len(instance.tags) > limits.FLEET_TAGS_MAX or len(instance.metadata) > limits.FLEET_METADATA_MAX:
+        raise BadRequest(f"an instance has at most {limits.FLEET_TAGS_MAX} tags, and as many entries of metadata")
+    _check_times(instance.check)
+    return instance
+
+
+def _check_times(check: Check) -> None:
+    kinds = [name for name in ("http", "tcp", "ttl_s", "command") if getattr(check, name)]
+    if len(kinds) > 1:
+        raise BadRequest(f"a check is one of {', '.join(kinds)}, not both")
+    if check.http and not check.http.startswith("/"):
+        raise BadRequest(f"{check.http!r} is not a path of the service itself, which begins with /")
+    times = (check.interval_s, check.timeout_s, *([check.ttl_s] if check.ttl_s else []))
+    if not all(limits.FLEET_CHECK_S_MIN <= each <= limits.FLEET_CHECK_S_MAX for each in times):
+        raise BadRequest(f"times of a check are {limits.FLEET_CHECK_S_MIN:g} to {limits.FLEET_CHECK_S_MAX:g} s")
+    if not all(1 <= each <= limits.FLEET_CHECK_TIMES_MAX for each in (check.rise, check.fall)):
+        raise BadRequest(f"rise and fall are 1 to {limits.FLEET_CHECK_TIMES_MAX}")
