@@ -20,34 +20,43 @@ from typing import Any
 import structlog
 import uvloop
 
-from kvstore import limits, memory, monitoring, protocols
+from kvstore import limits
 from kvstore.auth import Authenticator
 from kvstore.client import AsyncClient, Tls
-from kvstore.clock import SystemClock
 from kvstore.config import Address, ConfigError, ServerConfig
 from kvstore.encryption.envelope import NO_KEYS, KeyReloader, Vault, open_vault
 from kvstore.encryption.keys import KeySource
 from kvstore.errors import KvError, LocalError, StorageFull
 from kvstore.http.server import HttpServer
-from kvstore.monitoring import Monitor
-from kvstore.node.backup_schedule import Schedule, ScheduledBackups
 from kvstore.node.context import CERTIFICATES, ENCRYPTION_KEYS, Alarm
-from kvstore.node.directory import Bootstrap, Identity, Opened, bootstrap_of, has_identity, hold, open_directory
-from kvstore.node.members import Connections
+from kvstore.node.membership.members import Connections
 from kvstore.node.node import Node
-from kvstore.open_files import raise_limit
+from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups
+from kvstore.node.recovery.directory import (
+    Bootstrap,
+    Identity,
+    Opened,
+    bootstrap_of,
+    has_identity,
+    hold,
+    open_directory,
+)
 from kvstore.raft.context import RaftSettings
 from kvstore.redis import RedisServer
+from kvstore.runtime import memory, monitoring, protocols
+from kvstore.runtime.monitoring import Monitor
+from kvstore.runtime.open_files import raise_limit
 from kvstore.storage.disk import DiskThread, OsDisk
 from kvstore.storage.segments import NO_ROOM
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.logging import set_up as set_up_logging
 from kvstore.telemetry.metrics import Metrics, Recording
-from kvstore.text_files import NotText, first_line, read_by_everybody
 from kvstore.tls.listener import CertificateReloader
 from kvstore.transport.connection import PeerTls
 from kvstore.transport.messages import Peer
 from kvstore.transport.peers import PeerTransport
+from kvstore.util.clock import SystemClock
+from kvstore.util.text_files import NotText, first_line, read_by_everybody
 from kvstore.workers.metrics import MainMetrics
 from kvstore.workers.pool import Pool
 
@@ -75,7 +84,7 @@ MISSING_ADVICE = (
 
 def run(config: ServerConfig, etcd_socket: socket.socket | None = None) -> int:
     """Serve until SIGTERM or SIGINT. Returns the exit code: 0, 3 (an address is taken), 7 (corrupt, in use), 8.
-    `etcd_socket` listens at `listen_etcd` already; see kvstore.early_listener.
+    `etcd_socket` listens at `listen_etcd` already; see kvstore.runtime.early_listener.
     """
     set_up_logging(level=config.log_level, format=config.log_format)
     # SIGHUP must not end a node that is still starting. Not SIG_IGN, which child processes would inherit.

@@ -9,7 +9,8 @@ import hypothesis
 import pytest
 import structlog
 
-from kvstore import limits, protocols
+from kvstore import limits
+from kvstore.runtime import protocols
 from tests.support.stall_proof_loop import StallProofLoop
 
 pytest_plugins = ["kvcluster.pytest_plugin", "tests.support.early_failures", "tests.support.stalls"]

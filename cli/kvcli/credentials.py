@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import click
 
 from kvcli import output
-from kvstore.text_files import NotText, first_line, read_by_everybody
+from kvstore.util.text_files import NotText, first_line, read_by_everybody
 
 _FILE_BYTES_MAX: Final = 8_192
 

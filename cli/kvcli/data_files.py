@@ -19,7 +19,7 @@ from kvcli.output import printable
 from kvcli.scanner import Broken, Number, Scanner, TooLong
 from kvstore import limits
 from kvstore.client.results import bytes_field, key_json, value_field
-from kvstore.text_files import Decoder, NotText
+from kvstore.util.text_files import Decoder, NotText
 
 # The items of exports and imports in JSON: `{"key"|"key_base64", "value"|"value_base64"}`, and those of others:
 #

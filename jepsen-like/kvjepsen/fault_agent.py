@@ -35,11 +35,11 @@ from kvcluster.supervisor import PROGRAM as KV
 from kvcluster.supervisor import Cluster, NotReady
 from kvcluster.topology import write_atomically
 from kvjepsen import held_disk
-from kvstore.clock import SystemClock
 from kvstore.node.node import Node
 from kvstore.raft.leader import Leadership
 from kvstore.state.keyspace import metadata, record_of
 from kvstore.storage.disk import OsDisk, OsFile
+from kvstore.util.clock import SystemClock
 from kvstore.workers.pool import Pool, Worker
 
 PROGRAM: Final = "kvjepsen.fault_agent"

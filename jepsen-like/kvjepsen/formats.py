@@ -20,7 +20,7 @@ import msgspec
 from kvjepsen.records import UNMET, Event, History, Line, Pairing
 from kvstore import limits
 from kvstore.errors import LocalError
-from kvstore.text_files import NotText, without_mark
+from kvstore.util.text_files import NotText, without_mark
 
 _GZIP: Final = b"\x1f\x8b"
 _LZ4: Final = b"\x04\x22\x4d\x18"

@@ -25,7 +25,7 @@ from kvjepsen.nemesis import FAULTS, cannot_overlap, parts
 from kvjepsen.workloads import DOORS, HTTP, WORKLOADS, speaking, usable
 from kvstore import limits
 from kvstore.errors import LocalError
-from kvstore.text_files import text_of
+from kvstore.util.text_files import text_of
 
 SCENARIOS: Final = Path(__file__).parent / "scenarios"
 

@@ -4,7 +4,7 @@ import random
 
 from kvstore.model import commands
 from kvstore.model.primitives import Stamp
-from kvstore.node.directory import Bootstrap, Opened, open_directory
+from kvstore.node.recovery.directory import Bootstrap, Opened, open_directory
 from kvstore.storage.snapshots import SnapshotInfo
 from tests.support.crash_disk import CrashDisk
 

@@ -15,7 +15,6 @@ from kvstore import limits
 from kvstore.auth import tokens
 from kvstore.auth.passwords import LoginThrottle, Passwords
 from kvstore.auth.tokens import BadToken, KeyFile, ShortToken
-from kvstore.clock import Clock, SystemClock
 from kvstore.errors import AuthChanged, AuthRefused, Forbidden, KvError, Overloaded, Unauthenticated
 from kvstore.model import commands, permissions
 from kvstore.model.auth import ADMIN, KEY_ADD, Rights, is_name
@@ -23,6 +22,7 @@ from kvstore.model.permissions import Need
 from kvstore.node import queries
 from kvstore.node.store import NodeStore
 from kvstore.telemetry.audit import AuditSink
+from kvstore.util.clock import Clock, SystemClock
 
 
 def signing_key() -> bytes:

@@ -14,7 +14,7 @@ import structlog
 
 from kvstore import limits
 from kvstore.errors import LocalError
-from kvstore.text_files import read_by_everybody
+from kvstore.util.text_files import read_by_everybody
 
 # Short-lived tokens: a user gets one for a password, and it is valid on every node of the cluster for some minutes.
 #

@@ -20,7 +20,6 @@ from kvstore import limits
 from kvstore.balancing import ALGORITHMS, Balancer, Node
 from kvstore.client.results import decode_json
 from kvstore.client.transport import AttemptFailed, Broken, NotSent, Reply, Request, Stream, Transport
-from kvstore.clock import SystemClock
 from kvstore.errors import (
     CannotConnect,
     ConnectionLost,
@@ -41,6 +40,7 @@ from kvstore.errors import (
     UpgradeIncomplete,
     from_problem,
 )
+from kvstore.util.clock import SystemClock
 
 
 class Choice:

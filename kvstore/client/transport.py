@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple, Protocol
 
 from kvstore import limits
-from kvstore.request_context import REQUEST, REQUEST_ID, current_context
-from kvstore.request_context import traceparent as valid
+from kvstore.util.request_context import REQUEST, REQUEST_ID, current_context
+from kvstore.util.request_context import traceparent as valid
 
 # The interface between the retry loop and a transport.
 #

@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Final, Literal
 from kvstore import limits
 from kvstore.config.settings import SETTINGS, Address, Setting, token
 from kvstore.errors import LocalError
-from kvstore.text_files import NotText, first_line, text_of
+from kvstore.util.text_files import NotText, first_line, text_of
 
 # The settings of one node, checked as a whole, from flag > environment > file > default.
 

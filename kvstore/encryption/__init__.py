@@ -8,7 +8,8 @@ when the file was begun. The header names that key's number and has a fingerprin
 was changed opens nothing. So
 
 - a rotation is nothing but another active key: new files take it, old ones stay readable for as long as their key is in
-  the key file, and are gone once the log was cut and a new snapshot taken (`kvstore.node.snapshots` sees to both);
+  the key file, and are gone once the log was cut and a new snapshot taken (`kvstore.node.recovery.snapshots` sees to
+  both);
 - a file without its key, or with another key under the same number, is distinguished from a damaged one (`WrongKey`),
   before anything is believed or changed: never does a wrong key look like an empty store.
 

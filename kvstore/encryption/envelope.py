@@ -13,7 +13,7 @@ from kvstore import limits
 from kvstore.encryption.cipher import KEY_BYTES, NONCE_BYTES, TAG_BYTES, BrokenSeal, Cipher
 from kvstore.encryption.keys import PLAIN, BadKeys, KeyRing, KeySource
 from kvstore.errors import CorruptData, LocalError
-from kvstore.reloader import Reloader
+from kvstore.util.reloader import Reloader
 
 # Data keys: a random one for each file, wrapped by the master key that is active when the file is begun.
 #

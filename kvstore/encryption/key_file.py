@@ -15,7 +15,7 @@ from typing import Final
 
 from kvstore.encryption.cipher import KEY_BYTES
 from kvstore.encryption.keys import PLAIN, BadKeys, KeyRing, KeySource
-from kvstore.text_files import text_of
+from kvstore.util.text_files import text_of
 
 _SUFFIX: Final = ".new"
 PLAIN_WORD: Final = "plain"

@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from kvstore import limits
 from kvstore.encryption.cipher import KEY_BYTES, installed
 from kvstore.errors import LocalError
-from kvstore.text_files import NotText, text_of
+from kvstore.util.text_files import NotText, text_of
 
 PLAIN: Final = 0
 """Stands for "no key" where the number of a key is expected."""

@@ -15,10 +15,10 @@ from kvstore.etcd.methods import METHODS, Method
 from kvstore.etcd.proto.rpc_pb2 import RangeRequest
 from kvstore.etcd.service import Call, Parts
 from kvstore.etcd.services import Services
-from kvstore.http2.connection import Serve
-from kvstore.http2.headers import Headers, encoded
-from kvstore.http2.stream import Stream, StreamGone
-from kvstore.request_context import REQUEST
+from kvstore.net.http2.connection import Serve
+from kvstore.net.http2.headers import Headers, encoded
+from kvstore.net.http2.stream import Stream, StreamGone
+from kvstore.util.request_context import REQUEST
 
 _METHODS: Final = {path.encode(): method for path, method in METHODS.items()}
 _CONTENT_TYPE: Final = re.compile(rb"application/grpc(?:[+;].*)?")

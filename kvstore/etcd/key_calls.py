@@ -28,17 +28,17 @@ from kvstore.etcd.records import key_value, lease_of, span
 from kvstore.etcd.service import Call, undecided
 from kvstore.etcd.services import Services, of_exception
 from kvstore.etcd.transactions import check_put
-from kvstore.http2.headers import Headers
-from kvstore.http2.stream import Stream
 from kvstore.model import commands, permissions
 from kvstore.model.auth import READ
 from kvstore.model.commands import MUST_BE_ABSENT, Op
 from kvstore.model.primitives import Level
 from kvstore.model.results import PRECONDITION_FAILED, OpResult, ReadAnswer
+from kvstore.net.http2.headers import Headers
+from kvstore.net.http2.stream import Stream
 from kvstore.node.refusals import refusal
 from kvstore.node.store import Entry, Pending, Result
-from kvstore.request_context import RequestContext, context_of
 from kvstore.service import Store
+from kvstore.util.request_context import RequestContext, context_of
 
 _TIMEOUT_S: Final = limits.TIMEOUT_MS_DEFAULT / 1000
 _PREFIX_BYTES: Final = 5
@@ -71,7 +71,7 @@ _TASKS: Final[set[asyncio.Task[None]]] = set()
 
 
 class KeyCalls:
-    """Begins them; see kvstore.http2.connection.Begin."""
+    """Begins them; see kvstore.net.http2.connection.Begin."""
 
     def __init__(self, services: Services) -> None:
         self._services = services

@@ -29,17 +29,17 @@ from kvstore.http.cross_origin import CrossOrigin, Request
 from kvstore.http.request import Bodies, Waiting, read_body
 from kvstore.http.request import Request as Http1Request
 from kvstore.http.routes import KNOWN, OPEN, Permission
-from kvstore.http2.frames import PREFACE
-from kvstore.http2.headers import encoded
-from kvstore.http2.server import Http2Server
-from kvstore.http2.stream import Stream
-from kvstore.listener import Listener, client_address
+from kvstore.net.http2.frames import PREFACE
+from kvstore.net.http2.headers import encoded
+from kvstore.net.http2.server import Http2Server
+from kvstore.net.http2.stream import Stream
+from kvstore.net.listener import Listener, client_address
 from kvstore.node.store import NodeStore
-from kvstore.request_context import REQUEST
 from kvstore.service import Service
 from kvstore.telemetry.logging import SlowRequests
 from kvstore.telemetry.metrics import EtcdMeter, Metrics
 from kvstore.tls.listener import CertificateReloader
+from kvstore.util.request_context import REQUEST
 
 _log = structlog.get_logger("kvstore.etcd")
 

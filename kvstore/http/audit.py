@@ -12,10 +12,10 @@ from kvstore.http import parse
 from kvstore.http.answer import Answer
 from kvstore.http.request import TRACEPARENT, Request
 from kvstore.http.routes import ITEM_PATH, Route
-from kvstore.listener import client_address
 from kvstore.model.auth import NAMES
-from kvstore.request_context import traceparent
+from kvstore.net.listener import client_address
 from kvstore.service import Service
+from kvstore.util.request_context import traceparent
 
 _REVISION_HEADER: Final = re.compile(rb"KV-Revision: (\d{1,19})\r\n")
 _REVISION_FIELD: Final = re.compile(rb'"(?:auth_)?revision":(\d{1,19})')

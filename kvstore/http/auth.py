@@ -22,7 +22,6 @@ from kvstore.http.answer import Answer
 from kvstore.http.operations import BODY_ERRORS, READ_ERRORS, WRITE_ERRORS, Operation, stamped, structured
 from kvstore.http.parse import Parameter
 from kvstore.http.request import Base64Text, PlainText, Request, Services, plain_bytes, read_body_as, structured_answer
-from kvstore.listener import client_address
 from kvstore.model import commands
 from kvstore.model.auth import (
     AUTH_DISABLE,
@@ -45,6 +44,7 @@ from kvstore.model.auth import (
     one_key,
 )
 from kvstore.model.primitives import prefix_end
+from kvstore.net.listener import client_address
 from kvstore.node import queries
 
 # Enabling auth, tokens, and signing keys.

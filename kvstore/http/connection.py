@@ -23,7 +23,7 @@ from multidict import CIMultiDict
 from kvstore import limits
 from kvstore.http.answer import Answer, drained
 from kvstore.http.request import KeyCall, PlainRequest, Request
-from kvstore.listener import Listener
+from kvstore.net.listener import Listener
 
 _log = structlog.get_logger("kvstore.http")
 

@@ -5,13 +5,13 @@ from typing import Final
 import msgspec
 
 from kvstore import limits
-from kvstore.clock import SystemClock
 from kvstore.http import parse
 from kvstore.http.answer import Answer
 from kvstore.http.operations import READ_ERRORS, Operation, stamped
 from kvstore.http.parse import Number, Query
 from kvstore.http.request import Request, Services, structured_answer
-from kvstore.node.jobs import job_queues
+from kvstore.node.datatypes.jobs import job_queues
+from kvstore.util.clock import SystemClock
 
 _DATABASE: Final = Number("database", 0, limits.REDIS_DATABASES - 1, "Only those in this Redis database.")
 _QUERY: Final = Query(_DATABASE, parse.TIMEOUT_MS)

@@ -13,7 +13,7 @@ from kvstore import limits
 from kvstore.errors import BadRequest, KeyTooLong
 from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, Once
 from kvstore.model.primitives import Level, Stamp, prefix_end
-from kvstore.request_context import REQUEST_ID
+from kvstore.util.request_context import REQUEST_ID
 
 # The parameters of a route are declared once, as a Query: it parses them, refuses unknown ones, and describes them for
 # `/openapi.json`.

@@ -31,9 +31,9 @@ from kvstore.http.report_files import Reports
 from kvstore.model.commands import Once
 from kvstore.model.permissions import sees_any
 from kvstore.node.store import Pending
-from kvstore.request_context import REQUEST, RequestContext, context_of
 from kvstore.service import Store
 from kvstore.telemetry.metrics import Metrics
+from kvstore.util.request_context import REQUEST, RequestContext, context_of
 
 
 class Request(Protocol):

@@ -49,14 +49,14 @@ from kvstore.http.request import (
     too_large,
 )
 from kvstore.http.routes import ITEM_PATH, TEMPLATES, Route, by_path, refused_headers
-from kvstore.listener import Listener
 from kvstore.model import permissions
+from kvstore.net.listener import Listener
 from kvstore.node.store import NodeStore
-from kvstore.request_context import REQUEST, context_of
 from kvstore.service import Service
 from kvstore.telemetry.logging import SlowRequests
 from kvstore.telemetry.metrics import HttpMeter, Metrics
 from kvstore.tls.listener import CertificateReloader
+from kvstore.util.request_context import REQUEST, context_of
 
 _log = structlog.get_logger("kvstore.http")
 
@@ -391,13 +391,13 @@ class HttpServer:
         return answer
 
     def too_many_connections(self, limit: int, *, of_address: bool) -> bytes:
-        """See `kvstore.listener.Refusals`."""
+        """See `kvstore.net.listener.Refusals`."""
         detail = f"{limit} connections{' of this address' if of_address else ''} are open already"
         answer = self._refuse(Overloaded(detail, retry_after_s=1.0))
         return answer.head(body=answer.body)
 
     def not_tls(self) -> bytes:
-        """See `kvstore.listener.Refusals`. The TLS metrics count it."""
+        """See `kvstore.net.listener.Refusals`. The TLS metrics count it."""
         error = BadRequest("this port speaks TLS and nothing else: write https:// in place of http://")
         answer = self._refuse(error, counted=False)
         return answer.head(body=answer.body)

@@ -7,15 +7,6 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from kvstore import limits
-from kvstore.clock import SystemClock
-from kvstore.cloudevents import (
-    STRUCTURED,
-    VERSION,
-    NoCloudEvent,
-    from_binary,
-    from_structured,
-    is_binary,
-)
 from kvstore.errors import (
     BadRequest,
     EventIdLow,
@@ -70,8 +61,17 @@ from kvstore.model.streams import (
     unpack_delivered,
 )
 from kvstore.node import queries
-from kvstore.node.streams import idle_events, next_events
+from kvstore.node.datatypes.streams import idle_events, next_events
 from kvstore.state.stream import UNKNOWN, Group, Stream
+from kvstore.util.clock import SystemClock
+from kvstore.util.cloudevents import (
+    STRUCTURED,
+    VERSION,
+    NoCloudEvent,
+    from_binary,
+    from_structured,
+    is_binary,
+)
 
 _STREAM: Final = Key("stream", "The stream: any bytes, percent-encoded.", bytes_min=1)
 _ID: Final = r"[0-9]{1,20}(-[0-9]{1,20})?"

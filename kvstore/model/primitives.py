@@ -4,8 +4,8 @@ from collections.abc import Callable
 from enum import StrEnum
 from typing import NamedTuple
 
-from kvstore.clock import Clock
 from kvstore.limits import STAMP_COUNTER_TOLD_MAX
+from kvstore.util.clock import Clock
 
 # The levels a request may choose.
 

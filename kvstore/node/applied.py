@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable
 
 from kvstore.node.context import AppliedWaits, Deadlines
+from kvstore.node.datatypes.streams import StreamWaits
 from kvstore.node.store import CollectionsListener
-from kvstore.node.streams import StreamWaits
 from kvstore.node.watches import Watches
 from kvstore.state.machine import Machine
 

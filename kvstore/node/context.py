@@ -17,9 +17,9 @@ from kvstore.limits import ALARMS_MAX, PEER_SILENCE_S_MAX
 from kvstore.model.membership import majority
 from kvstore.model.primitives import Level
 from kvstore.raft.interfaces import Engine
-from kvstore.request_context import REQUEST, RequestContext, context_from_peer
 from kvstore.telemetry.logging import SlowRequests
 from kvstore.transport.messages import Call, Return, TracedCall
+from kvstore.util.request_context import REQUEST, RequestContext, context_from_peer
 
 # One timer serves all deadlines, because a timer for each request would cost more than the request. Waiters are kept in
 # buckets of time, and a bucket that is due fails those that are left. A waiter is a future or a `Pending`.
@@ -335,7 +335,7 @@ def odd_ones(held: Mapping[str, object], own: str) -> list[str]:
 #   it, from an older copy of a directory. Its data is kept for inspection but not served, until the member is replaced.
 # - The directory runs twice: a copy was started later, and peers that are connected to that process refuse this one.
 #   The fence lasts as long as they do.
-# - It was removed from the cluster (`kvstore.node.removal`), until it is added again.
+# - It was removed from the cluster (`kvstore.node.membership.removal`), until it is added again.
 
 LOST_ADVICE: Final = (
     "Acknowledged writes may be lost: a data directory was put back from an older copy. This node answers nothing any "

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple, Protocol
 
 import structlog
 
-from kvstore.clock import Clock
 from kvstore.errors import KvError, StorageFull
 from kvstore.model import commands
 from kvstore.model.commands import Op
@@ -20,23 +19,23 @@ from kvstore.model.membership import Configuration, majority
 from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ClusterView, Receipt
 from kvstore.node.applied import AppliedState
-from kvstore.node.catch_up import CatchUp
-from kvstore.node.clock import ClockWatch, resume_clock
+from kvstore.node.clocks.clock import ClockWatch, resume_clock
+from kvstore.node.clocks.log_clock import LogClock, SteadyClock
 from kvstore.node.context import Alarms, AppliedWaits, Calls, Deadlines, Expired, Fence, LeaderWatch, NodeContext
-from kvstore.node.directory import Bootstrap, Opened, first_configuration
-from kvstore.node.disk_recovery import DiskRecovery
-from kvstore.node.handoff import Drains, Forwarder, LocalWrites, Receipts, Retirement, VoterStatus
-from kvstore.node.hints import HintLog, OverlaySubscriber, Pending
+from kvstore.node.datatypes.streams import claim_refusal
+from kvstore.node.hinted.handoff import Drains, Forwarder, LocalWrites, Receipts, Retirement, VoterStatus
+from kvstore.node.hinted.hints import HintLog, OverlaySubscriber, Pending
 from kvstore.node.leases import LeaseKeeper
-from kvstore.node.log_clock import LogClock, SteadyClock
-from kvstore.node.members import DIGEST_EVERY, Membership, Overview
+from kvstore.node.membership.catch_up import CatchUp
+from kvstore.node.membership.members import DIGEST_EVERY, Membership, Overview
+from kvstore.node.membership.removal import RemovalCheck
 from kvstore.node.proposals import Features, Proposals
 from kvstore.node.quota import Quota
 from kvstore.node.reads import AllReads, QuorumReads, Reads
-from kvstore.node.removal import RemovalCheck
-from kvstore.node.snapshots import Backup, Backups, Compaction, KeyRotation, Offload
+from kvstore.node.recovery.directory import Bootstrap, Opened, first_configuration
+from kvstore.node.recovery.disk_recovery import DiskRecovery
+from kvstore.node.recovery.snapshots import Backup, Backups, Compaction, KeyRotation, Offload
 from kvstore.node.store import Written
-from kvstore.node.streams import claim_refusal
 from kvstore.node.watches import Watch, Watched
 from kvstore.node.writes import Writes, write_one
 from kvstore.raft.context import RaftSettings
@@ -49,6 +48,7 @@ from kvstore.storage.disk import Beside
 from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.telemetry.logging import ProtocolTrace, SlowRequests
 from kvstore.transport.messages import CALLS, Call, Message, Peer, Return, Transport
+from kvstore.util.clock import Clock
 
 log = structlog.get_logger()
 

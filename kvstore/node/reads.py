@@ -32,8 +32,8 @@ from kvstore.node.context import (
     PeerGone,
     odd_ones,
 )
-from kvstore.node.handoff import Drains, VoterStatus
-from kvstore.node.hints import HintLog
+from kvstore.node.hinted.handoff import Drains, VoterStatus
+from kvstore.node.hinted.hints import HintLog
 from kvstore.node.queries import Query, State
 from kvstore.node.store import Pending
 from kvstore.raft.interfaces import ReadDone

@@ -13,9 +13,9 @@ from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import Change, ClusterView, LeaseAnswer, OpResult, ReadAnswer, Receipt, Record
 from kvstore.model.streams import EventId
 from kvstore.node.queries import Query
-from kvstore.request_context import RequestContext, current_context
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
+from kvstore.util.request_context import RequestContext, current_context
 
 T = TypeVar("T")
 

@@ -28,7 +28,6 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvstore import limits, write_failures
-from kvstore.clock import Clock
 from kvstore.errors import NoLeader, StorageFull
 from kvstore.model.membership import Configuration
 from kvstore.model.membership import Member as Seat
@@ -47,6 +46,7 @@ from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
 from kvstore.telemetry.logging import Trace, untraced
 from kvstore.transport import messages as wire
 from kvstore.transport.messages import Peer, Transport
+from kvstore.util.clock import Clock
 
 _CALLS: Final = (wire.Call, wire.Return)
 

@@ -5,7 +5,6 @@ from functools import partial
 from typing import Any
 
 from kvstore import limits, write_failures
-from kvstore.clock import Clock
 from kvstore.errors import KvError
 from kvstore.raft.context import Context
 from kvstore.raft.core import REGULAR
@@ -13,6 +12,7 @@ from kvstore.raft.interfaces import Host, ProposalDone
 from kvstore.raft.leader import Leadership
 from kvstore.storage.disk import Beside
 from kvstore.transport.messages import AppendReply
+from kvstore.util.clock import Clock
 from kvstore.write_failures import WriteFailure
 
 # Proposals that this node has appended and whose fate is not known yet, by log index.

@@ -15,7 +15,7 @@ from kvstore import limits
 from kvstore.auth.authenticator import Caller
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level, database_prefix
-from kvstore.node.queues import Handouts, Waiters
+from kvstore.node.datatypes.queues import Handouts, Waiters
 from kvstore.redis.batching import Batcher
 from kvstore.redis.channels import Channels
 from kvstore.redis.lua import Interpreter

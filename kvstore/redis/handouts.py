@@ -10,7 +10,7 @@ import socket
 from collections.abc import Callable
 
 from kvstore import limits
-from kvstore.node.queues import Handouts
+from kvstore.node.datatypes.queues import Handouts
 
 
 class Deliveries:

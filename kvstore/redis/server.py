@@ -7,7 +7,7 @@ from typing import cast
 
 from kvstore import limits
 from kvstore.auth.authenticator import Authenticator
-from kvstore.listener import Listener
+from kvstore.net.listener import Listener
 from kvstore.node.store import NodeStore
 from kvstore.redis.command import Services, Session
 from kvstore.redis.commands import COMMANDS
@@ -62,13 +62,13 @@ class RedisServer:
         services.port = self.address[1]
 
     def too_many_connections(self, limit: int, *, of_address: bool) -> bytes:
-        """See `kvstore.listener.Refusals`."""
+        """See `kvstore.net.listener.Refusals`."""
         if of_address:
             return encode(error("OVERLOADED", "this address has as many connections open as one may"), RESP2)
         return encode(error("OVERLOADED", f"{limit} connections are open already"), RESP2)
 
     def not_tls(self) -> bytes:
-        """See `kvstore.listener.Refusals`."""
+        """See `kvstore.net.listener.Refusals`."""
         return encode(error("ERR", "this port speaks TLS and nothing else"), RESP2)
 
     async def close(self) -> None:

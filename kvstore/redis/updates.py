@@ -33,7 +33,7 @@ from kvstore.model.steps import NO_ERROR, STREAM, Guard, StepResult
 from kvstore.model.streams import GROUP_ACK, in_transaction
 from kvstore.model.transactions import EQUAL, LESS, TARGET_CHANGE, TARGET_MOD_REVISION
 from kvstore.node import queries
-from kvstore.node.runs import RunWriter
+from kvstore.node.datatypes.runs import RunWriter
 from kvstore.node.store import NodeStore
 from kvstore.redis.batching import Batcher
 from kvstore.redis.lua import ScriptAborted

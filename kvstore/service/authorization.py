@@ -22,8 +22,8 @@ from kvstore.model.results import AUTH_OLD, OpResult, ReadAnswer
 from kvstore.node import queries
 from kvstore.node.store import NO_ENTRY, Entry, NodeStore, Pending, Result
 from kvstore.node.writes import submit_future
-from kvstore.request_context import REQUEST, RequestContext
 from kvstore.state.auth import Auth
+from kvstore.util.request_context import REQUEST, RequestContext
 
 _log = structlog.get_logger("kvstore.service")
 

@@ -1,7 +1,7 @@
 """Steps of log time: how the state follows wall clocks that were set, without taking the step for time that passed.
 
 A leader advances log time by its monotonic clock. When the voters' wall clocks are elsewhere, because they were set or
-the whole cluster was down, it appends an entry of `commands.KIND_CLOCK` (`kvstore.node.log_clock`).
+the whole cluster was down, it appends an entry of `commands.KIND_CLOCK` (`kvstore.node.clocks.log_clock`).
 
 C1. Log time is that entry's stamp from then on, also if it lies before the last one. The feature level rises to 7.
 C2. Idempotency keys and sessions keep their age.

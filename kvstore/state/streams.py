@@ -11,7 +11,8 @@ E4. A stream may have bounds on its number of events, their bytes and their age.
     does what a client trims or deletes. Each group counts what it has `missed` so.
 E5. Ages are checked when log time passes into another second, whatever the entry.
 E6. All streams together are bounded in bytes, and so are their number, that of their groups and consumers, and what a
-    group has pending: what would exceed that is refused. Of claims by force nodes do that (kvstore.node.streams).
+    group has pending: what would exceed that is refused. Of claims by force nodes do that
+    (kvstore.node.datatypes.streams).
 """
 
 from __future__ import annotations  # the attribute `bytes` would hide the type since Python 3.14

@@ -17,7 +17,7 @@ from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from kvstore import limits
-from kvstore.reloader import Reloader
+from kvstore.util.reloader import Reloader
 
 # The table of metrics: every one that a node exports, with what it means. What has no row cannot be published
 # (`Metrics.watch`), and `docs/metrics.md` is made from it.

@@ -28,9 +28,9 @@ from kvstore.model import commands
 from kvstore.model.primitives import Level
 from kvstore.model.results import RangeAnswer, ReadAnswer, WriteAnswer
 from kvstore.node import queries
-from kvstore.node.directory import Bootstrap, Opened, cluster_id_of, open_directory
-from kvstore.node.members import Connections
+from kvstore.node.membership.members import Connections
 from kvstore.node.node import Node
+from kvstore.node.recovery.directory import Bootstrap, Opened, cluster_id_of, open_directory
 from kvstore.node.store import DataStore
 from kvstore.node.writes import submit_future, write_answer
 from kvstore.raft.context import RaftSettings

@@ -335,7 +335,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
 
 class SimClock:
-    """The clocks of one node (kvstore.clock.Clock). The wall clock may jump: change `jump_ms`."""
+    """The clocks of one node (kvstore.util.clock.Clock). The wall clock may jump: change `jump_ms`."""
 
     def __init__(self, loop: SimLoop, *, wall_offset_ms: int = 0) -> None:
         self.jump_ms = 0

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
 
 from kvstore import limits
 from kvstore.errors import LocalError
-from kvstore.text_files import ascii_of
+from kvstore.util.text_files import ascii_of
 
 if TYPE_CHECKING:
     from cryptography import x509

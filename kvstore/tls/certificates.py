@@ -11,9 +11,9 @@ from typing import Any, ClassVar, Final, Literal, NamedTuple
 
 from kvstore import limits
 from kvstore.errors import LocalError
-from kvstore.text_files import NotText, ascii_of, without_mark
 from kvstore.tls.expiry import explain_pem
 from kvstore.tls.reasons import EXPIRED, REASONS, reason_of
+from kvstore.util.text_files import NotText, ascii_of, without_mark
 
 # Certificates from files to contexts of the ssl module, and whether they are good for anything.
 #

@@ -12,11 +12,11 @@ import structlog
 
 from kvstore import limits
 from kvstore.errors import LocalError
-from kvstore.reloader import Reloader
-from kvstore.text_files import read_by_everybody
 from kvstore.tls.certificates import BadCertificates, Contexts, ServerFiles, expires_soon, load
 from kvstore.tls.reasons import CLOSED, CROWDED
 from kvstore.tls.stream import TlsStream
+from kvstore.util.reloader import Reloader
+from kvstore.util.text_files import read_by_everybody
 
 # Refused handshakes, counted by listener and reason, and logged: the first at once, then at most every few seconds.
 

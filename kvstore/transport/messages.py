@@ -152,7 +152,7 @@ CALLS: Final = 2
 
 
 class TracedCall(Call, frozen=True, tag=12):
-    """A Call with the context of its request (kvstore.request_context); only for peers that support it."""
+    """A Call with the context of its request (kvstore.util.request_context); only for peers that support it."""
 
     request_id: Annotated[str, msgspec.Meta(max_length=REQUEST_ID_CHARS_MAX)]
     traceparent: Annotated[str, msgspec.Meta(max_length=TRACEPARENT_CHARS_MAX)]

@@ -3,7 +3,7 @@
 import signal
 import sys
 
-from kvstore.early_imports import import_libraries
+from kvstore.runtime.early_imports import import_libraries
 
 # Before the slow imports. A terminal sends these to every process of the node, and the main process acts on them.
 for number in (signal.SIGINT, signal.SIGHUP):

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Protocol
 
 from kvstore import limits
-from kvstore.listener import Listener
+from kvstore.net.listener import Listener
 
 
 class Target(Protocol):

@@ -16,13 +16,13 @@ from kvstore.model import permissions
 from kvstore.model.commands import Op
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import AUTH_OLD, ClusterView, OpResult
-from kvstore.node import hints
+from kvstore.node.hinted import hints
 from kvstore.node.node import Node
 from kvstore.node.queries import Query
 from kvstore.node.store import NO_ENTRY, Backup, Entry, Pending, Result
 from kvstore.raft.interfaces import Status
-from kvstore.request_context import RequestContext
 from kvstore.transport.messages import Peer
+from kvstore.util.request_context import RequestContext
 from kvstore.workers.link import Link, Respond
 
 

@@ -18,7 +18,7 @@ from kvstore import limits
 from kvstore.auth import Authenticator, Caller
 from kvstore.config import ServerConfig
 from kvstore.errors import KvError
-from kvstore.listener import Listener
+from kvstore.net.listener import Listener
 from kvstore.node.node import Node
 from kvstore.workers.dispatch import Dispatcher
 from kvstore.workers.feed import Feed

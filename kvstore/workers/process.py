@@ -15,15 +15,16 @@ import structlog
 import uvloop
 
 import kvstore
-from kvstore import limits, monitoring, protocols
+from kvstore import limits
 from kvstore.auth import Authenticator, Caller
-from kvstore.clock import SystemClock
 from kvstore.config import ServerConfig
 from kvstore.errors import LocalError
-from kvstore.node.log_clock import SteadyClock
+from kvstore.node.clocks.log_clock import SteadyClock
+from kvstore.runtime import monitoring, protocols
 from kvstore.telemetry.audit import AuditSink
 from kvstore.telemetry.logging import dropped_lines
 from kvstore.telemetry.logging import set_up as set_up_logging
+from kvstore.util.clock import SystemClock
 from kvstore.workers.link import Link
 from kvstore.workers.metrics import WorkerMetrics
 from kvstore.workers.replica import Replica

@@ -22,8 +22,8 @@ from kvstore.model.membership import Configuration
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import ZERO_STAMP, Level, Stamp
 from kvstore.model.results import ClusterView, LeaseAnswer, OpResult, ReadAnswer, Receipt, Record
-from kvstore.node import hints
 from kvstore.node.applied import AppliedState
+from kvstore.node.hinted import hints
 from kvstore.node.queries import Query, State
 from kvstore.node.reads import Fresh
 from kvstore.node.store import NO_ENTRY, Entry, Pending, Result, Written

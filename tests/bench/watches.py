@@ -21,7 +21,7 @@ import numpy as np
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvstore.client import AsyncClient
-from kvstore.open_files import raise_limit
+from kvstore.runtime.open_files import raise_limit
 from tests.bench.procs import rss_mib
 
 WRITES = 500

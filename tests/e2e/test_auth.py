@@ -15,7 +15,7 @@ from kvcluster.supervisor import Cluster
 from kvstore.client import AsyncClient, Client
 from kvstore.errors import Forbidden, KvError, Unauthenticated
 from kvstore.http.routes import ROUTES
-from kvstore.node.new_cluster import verify
+from kvstore.node.recovery.new_cluster import verify
 from kvstore.storage.disk import OsDisk
 from tests.support.kv_command import Captured, Kv
 from tests.support.steady import wait_for

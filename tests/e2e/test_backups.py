@@ -13,7 +13,7 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import Topology
 from kvstore.client import AsyncClient, Client
 from kvstore.errors import Compacted
-from kvstore.node.new_cluster import verify
+from kvstore.node.recovery.new_cluster import verify
 from kvstore.state.contents import REVISIONS_SKIPPED
 from kvstore.storage.disk import OsDisk
 from tests.support.joiners import Joiners

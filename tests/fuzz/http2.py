@@ -28,7 +28,7 @@ from kvstore.etcd.proto.rpc_pb2 import (
     WatchProgressRequest,
     WatchRequest,
 )
-from kvstore.http2 import frames as f
+from kvstore.net.http2 import frames as f
 from tests.fuzz.attack import Said
 from tests.fuzz.mutations import INTERESTING, damaged
 from tests.fuzz.requests import LEAVE_S, judge_http

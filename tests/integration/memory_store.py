@@ -31,9 +31,10 @@ from kvstore.model.results import (
     Receipt,
     Record,
 )
-from kvstore.node import hints, queries
+from kvstore.node import queries
 from kvstore.node.context import Deadlines
-from kvstore.node.handoff import parse_receipt_id
+from kvstore.node.hinted import hints
+from kvstore.node.hinted.handoff import parse_receipt_id
 from kvstore.node.queries import Query, State
 from kvstore.node.store import Entry, Pending, Result, Written
 from kvstore.node.watches import Watch, Watched, Watches

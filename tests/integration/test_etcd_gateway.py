@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from kvstore.early_listener import listen_early
 from kvstore.errors import DeadlineExceeded, NoQuorum
 from kvstore.etcd.metrics import ALIASES
 from kvstore.etcd.proto.rpc_pb2 import WatchCreateRequest
@@ -16,6 +15,7 @@ from kvstore.etcd.service import Call
 from kvstore.etcd.watch import _Stream
 from kvstore.model import commands
 from kvstore.model.primitives import Level
+from kvstore.runtime.early_listener import listen_early
 from kvstore.telemetry.metrics import ROWS
 from tests.integration.etcd_house import EtcdHouse, b64
 from tests.integration.house import Reply, Wire, until

@@ -9,8 +9,8 @@ from cryptography import x509
 
 from kvstore.client import AsyncClient
 from kvstore.errors import CannotConnect
-from kvstore.monitoring import Monitor
 from kvstore.node.context import Alarms
+from kvstore.runtime.monitoring import Monitor
 from kvstore.tls.certificates import BadCertificates, load
 from kvstore.tls.expiry import CA_EXPIRED, explain_der, explain_pem
 from tests.support.pki import Pki

@@ -6,7 +6,7 @@ import pytest
 
 from kvcli import main
 from kvstore import limits
-from kvstore.node.jobs import job_queues
+from kvstore.node.datatypes.jobs import job_queues
 from tests.support.redis_connection import Server
 
 KEYS = {

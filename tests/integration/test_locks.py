@@ -12,8 +12,8 @@ import pytest
 from kvstore.client import AsyncClient, AsyncElection, AsyncLease, AsyncLock, Client, KeptAlive, Leader, LockTimeout
 from kvstore.client.retry import Pacing
 from kvstore.client.txn import Put
-from kvstore.clock import SystemClock
 from kvstore.errors import LeaseLost
+from kvstore.util.clock import SystemClock
 from tests.integration.house import House
 from tests.integration.memory_store import MS
 

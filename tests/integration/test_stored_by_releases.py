@@ -17,11 +17,11 @@ import pytest
 
 from kvcli.main import run
 from kvcluster.topology import free_ports
-from kvstore.clock import SystemClock
 from kvstore.config import load
 from kvstore.encryption.envelope import WrongKey
 from kvstore.server import Server
 from kvstore.testing.cluster import silence_logs
+from kvstore.util.clock import SystemClock
 from tests.golden.releases.make import KEYS, Door, contents, redis, until
 
 RELEASES = Path(__file__).parents[1] / "golden" / "releases"

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from kvstore.encryption.envelope import NO_KEYS, Vault, WrongKey
 from kvstore.errors import CorruptData
 from kvstore.model.membership import Configuration
-from kvstore.node.new_cluster import verify
+from kvstore.node.recovery.new_cluster import verify
 from kvstore.storage.disk import OsDisk
 from kvstore.storage.encrypted_file import check_if_sealed
 from kvstore.storage.journal import Journal

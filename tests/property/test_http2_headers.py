@@ -4,8 +4,8 @@ from hpack import Decoder, Encoder
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from kvstore.http2.frames import ConnectionFault
-from kvstore.http2.headers import TIMEOUT, HeaderCache, HeaderDecoder, MalformedRequest, encoded
+from kvstore.net.http2.frames import ConnectionFault
+from kvstore.net.http2.headers import TIMEOUT, HeaderCache, HeaderDecoder, MalformedRequest, encoded
 
 ASKS = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/a.B/C")]
 SPELLED = [encoder.encode([(TIMEOUT, b"1S")], huffman=huffman) for huffman in (True, False) for encoder in [Encoder()]]

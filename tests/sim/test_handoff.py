@@ -7,8 +7,8 @@ import pytest
 from kvjepsen.mutants.rules import MUTANTS
 from kvstore import limits
 from kvstore.errors import KvError, MembershipRefused, NoLeader, NotAVoter
-from kvstore.node import handoff
-from kvstore.node.handoff import CALL_INTENTS, RETIRED_S, Forwarder
+from kvstore.node.hinted import handoff
+from kvstore.node.hinted.handoff import CALL_INTENTS, RETIRED_S, Forwarder
 from kvstore.testing import SimCluster
 from kvstore.testing.disk import KEPT, LOST
 from tests.support.sim_levels import (

@@ -6,7 +6,7 @@ import pytest
 
 from kvjepsen.simulator.run import simulate
 from kvstore.model.steps import PUSH
-from kvstore.node.queues import Waiters
+from kvstore.node.datatypes.queues import Waiters
 from kvstore.state import steps
 
 SEEDS_WITH_QUEUES = (1, 3, 5, 9, 12, 13, 18, 21)

@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 
 from hpack import Decoder, Encoder
 
-from kvstore.http2 import frames as f
-from kvstore.http2.connection import Begin, Connection, Serve
-from kvstore.http2.server import Http2Server
+from kvstore.net.http2 import frames as f
+from kvstore.net.http2.connection import Begin, Connection, Serve
+from kvstore.net.http2.server import Http2Server
 
 ASKS = ((":method", "POST"), (":scheme", "http"), (":path", "/"), (":authority", "here"))
 TURNS = 50

@@ -10,7 +10,7 @@ from typing import Any, cast
 from kvstore.model.commands import OP_DELETE, OP_PUT, Op
 from kvstore.model.primitives import HybridClock
 from kvstore.model.results import APPLIED, OpResult
-from kvstore.node.hints import Hint, HintLog
+from kvstore.node.hinted.hints import Hint, HintLog
 from kvstore.state.machine import Machine
 from kvstore.storage.journal import Journal
 from tests.support.crash_disk import CrashDisk

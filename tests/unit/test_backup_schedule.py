@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.node.backup_schedule import Schedule, ScheduledBackups
 from kvstore.node.context import Alarms
+from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups
 from kvstore.storage.disk import OsDisk
 
 NOW_MS = 1_700_000_000_000

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from kvstore.cloudevents import NoCloudEvent, from_structured, of_event, to_binary, to_structured
+from kvstore.util.cloudevents import NoCloudEvent, from_structured, of_event, to_binary, to_structured
 
 EVENT = {"specversion": "1.0", "id": "1", "source": "/shop", "type": "order"}
 

@@ -9,7 +9,7 @@ import pytest
 from kvstore.errors import InternalError
 from kvstore.model.membership import Configuration
 from kvstore.node.context import Deadlines
-from kvstore.node.snapshots import Compaction
+from kvstore.node.recovery.snapshots import Compaction
 from kvstore.state.machine import Machine
 
 

@@ -21,7 +21,7 @@ from kvstore import errors
 from kvstore.config import Address
 from kvstore.model.membership import Configuration, Member
 from kvstore.model.results import ClusterView, MemberView
-from kvstore.node.members import Connections
+from kvstore.node.membership.members import Connections
 from kvstore.transport.connection import ANOTHER_CLUSTER
 from kvstore.transport.messages import Peer
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from kvstore import early_imports
+from kvstore.runtime import early_imports
 
 
 @pytest.mark.parametrize("configured", [None, "/etc/company.pem"])

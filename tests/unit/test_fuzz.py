@@ -5,8 +5,8 @@ import random
 import pytest
 
 from kvstore.client import WatchEvent
-from kvstore.http2 import frames
 from kvstore.model.results import Record
+from kvstore.net.http2 import frames
 from kvstore.transport import messages
 from kvstore.transport import messages as m
 from tests.fuzz import http2, requests

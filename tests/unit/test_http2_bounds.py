@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from kvstore import limits
-from kvstore.http2 import frames as f
-from kvstore.http2.bounds import Rate
-from kvstore.http2.headers import encoded
-from kvstore.http2.stream import Stream
+from kvstore.net.http2 import frames as f
+from kvstore.net.http2.bounds import Rate
+from kvstore.net.http2.headers import encoded
+from kvstore.net.http2.stream import Stream
 from tests.support.http2 import Client, data, server, turns
 
 HEAD = encoded([(b":status", b"200")])

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.memory import memory_bytes, set_default_bound
+from kvstore.runtime.memory import memory_bytes, set_default_bound
 from kvstore.state.changes import History
 from kvstore.storage.disk import OsDisk
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from kvstore import monitoring
-from kvstore.monitoring import Monitor
 from kvstore.raft.interfaces import Status
+from kvstore.runtime import monitoring
+from kvstore.runtime.monitoring import Monitor
 from kvstore.telemetry.logging import ProtocolTrace
 
 

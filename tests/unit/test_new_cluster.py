@@ -37,8 +37,8 @@ from kvstore.model.streams import (
     pack_fields,
     unpack_delivered,
 )
-from kvstore.node.directory import Bootstrap, Opened, Unfinished, open_directory
-from kvstore.node.new_cluster import NotEmpty, examine, held, inspect, recover, restore, verify
+from kvstore.node.recovery.directory import Bootstrap, Opened, Unfinished, open_directory
+from kvstore.node.recovery.new_cluster import NotEmpty, examine, held, inspect, recover, restore, verify
 from kvstore.raft.core import NO_OP, REGULAR
 from kvstore.state.contents import REVISIONS_SKIPPED
 from kvstore.state.machine import Compacted, Machine

@@ -7,7 +7,7 @@ import pytest
 
 CODE = """
 import resource, sys
-from kvstore.open_files import raise_limit
+from kvstore.runtime.open_files import raise_limit
 soft, hard, wanted = map(int, sys.argv[1:])
 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 told = raise_limit(wanted)

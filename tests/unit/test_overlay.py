@@ -5,7 +5,7 @@ import pytest
 from kvstore.model.commands import Origin, delete, put
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
-from kvstore.node.hints import Overlay, Pending, as_record
+from kvstore.node.hinted.hints import Overlay, Pending, as_record
 from kvstore.state.machine import Machine
 from tests.support.machines import apply, apply_intents, intent_delete, intent_put, small_machine
 

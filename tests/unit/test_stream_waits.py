@@ -7,7 +7,7 @@ import pytest
 from kvstore.model.commands import Op, stream
 from kvstore.model.streams import FIRST_ID, GROUP_CREATE, GROUP_DESTROY, STREAM_ADD, STREAM_REMOVE, pack_fields
 from kvstore.node.context import Deadlines
-from kvstore.node.streams import StreamWaits
+from kvstore.node.datatypes.streams import StreamWaits
 from kvstore.state.machine import Machine
 from tests.support.machines import apply
 

@@ -44,7 +44,7 @@ from kvstore.model.streams import (
     unpack_delivered,
 )
 from kvstore.model.transactions import EQUAL, TARGET_EXISTS, BadTransaction, check, transaction, unpacked
-from kvstore.node.streams import claim_refusal
+from kvstore.node.datatypes.streams import claim_refusal
 from kvstore.state.machine import Machine
 from tests.support.machines import apply, contents_of, load, with_settings
 

@@ -18,9 +18,9 @@ from kvjepsen.plan import read_scenario
 from kvstore.auth.tokens import parse as parse_token_keys
 from kvstore.config.loading import ConfigError, load
 from kvstore.encryption.keys import BadKeys, KeySource
-from kvstore.text_files import Decoder, NotText, first_line, text_of
 from kvstore.tls.authority import make_ca, make_node
 from kvstore.tls.certificates import BadCertificates, client_context
+from kvstore.util.text_files import Decoder, NotText, first_line, text_of
 
 SAVED: dict[str, Callable[[str], bytes]] = {
     "as it should be": str.encode,

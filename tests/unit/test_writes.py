@@ -24,7 +24,7 @@ from kvstore.model.membership import Configuration, Member
 from kvstore.model.primitives import ZERO_STAMP, HybridClock, Level
 from kvstore.model.results import OpResult
 from kvstore.node.context import Alarms, Calls, Deadlines, Expired, Fence, LeaderWatch, NodeContext
-from kvstore.node.handoff import Drains
+from kvstore.node.hinted.handoff import Drains
 from kvstore.node.proposals import Features, Proposals
 from kvstore.node.writes import Writes, submit_future
 from kvstore.raft.interfaces import Engine

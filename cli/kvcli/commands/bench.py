@@ -248,7 +248,7 @@ def _measure(workload: str, **options: Any) -> int:
     from kvcli.bench.fanout import FanOut
     from kvcli.bench.live import Live
     from kvcli.bench.load import Run
-    from kvstore.open_files import raise_limit
+    from kvstore.runtime.open_files import raise_limit
 
     chosen = settings()
     for protocol in ("redis", "etcd"):

@@ -51,7 +51,7 @@ def set_(
     their names. The values of --env-file are secrets, except those that the service has as plain settings already.
     """
     from kvfleet.deploy.configuration import Value
-    from kvstore.text_files import NotText, text_of
+    from kvstore.util.text_files import NotText, text_of
 
     values: dict[str, Value | None] = {} if env_file is None else {**_of_env_file(name, env_file)}
     for setting, value in map(_parted, given):

@@ -20,7 +20,7 @@ from kvstore.errors import KvError, LocalError
 
 if TYPE_CHECKING:
     from kvstore.model.results import ClusterView
-    from kvstore.node.new_cluster import Remains
+    from kvstore.node.recovery.new_cluster import Remains
 
 _LOST: dict[int | None, str] = {
     0: "",
@@ -129,8 +129,8 @@ def recover(old: str, yes: bool, without_auth: bool, config_path: str | None, **
     start it and add members (kv member add).
     """
     from kvstore.config import load
-    from kvstore.node import new_cluster
-    from kvstore.node.directory import bootstrap_of
+    from kvstore.node.recovery import new_cluster
+    from kvstore.node.recovery.directory import bootstrap_of
     from kvstore.storage.disk import OsDisk
 
     config = load(flags, os.environ, config_path)

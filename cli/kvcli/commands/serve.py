@@ -46,8 +46,8 @@ def serve(config_path: str | None, **flags: Any) -> int:
     The log goes to standard error. Each setting comes from its flag, its variable, the file or its default, in this
     order.
     """
-    from kvstore.early_imports import import_libraries
-    from kvstore.early_listener import listen_early
+    from kvstore.runtime.early_imports import import_libraries
+    from kvstore.runtime.early_listener import listen_early
 
     config = load(flags, os.environ, config_path)
     etcd_socket = None if config.listen_etcd is None else listen_early(*config.listen_etcd)

@@ -23,7 +23,7 @@ from kvstore.errors import LocalError
 if TYPE_CHECKING:
     from kvstore.client import LevelName, RangePage
     from kvstore.encryption.envelope import Vault
-    from kvstore.node.new_cluster import Backup
+    from kvstore.node.recovery.new_cluster import Backup
     from kvstore.state.machine import Machine
 
 # The settings that define a member; the others are given when it starts.
@@ -88,7 +88,7 @@ def verify(file: str, config_path: str | None, **flags: Any) -> None:
     """Read FILE as a restore would, and summarize its contents. Exit code 7 if it is damaged or its encryption key is
     missing.
     """
-    from kvstore.node.new_cluster import verify as verified
+    from kvstore.node.recovery.new_cluster import verify as verified
     from kvstore.storage.backup_files import BackupDisk
 
     _show(file, verified(BackupDisk(), file, vault_of(flags, config_path))[0])
@@ -105,7 +105,7 @@ def get(file: str, key: str, prefix: bool, config_path: str | None, **flags: Any
     node.
     """
     from kvcli.commands.get import show_pages, show_record
-    from kvstore.node.new_cluster import verify as verified
+    from kvstore.node.recovery.new_cluster import verify as verified
     from kvstore.storage.backup_files import BackupDisk
 
     name, mode = key_bytes(key), output_mode()
@@ -157,8 +157,8 @@ def restore(file: str, without_auth: bool, config_path: str | None, **flags: Any
     older watches get 410 compacted.
     """
     from kvstore.config import load
-    from kvstore.node import new_cluster
-    from kvstore.node.directory import bootstrap_of
+    from kvstore.node.recovery import new_cluster
+    from kvstore.node.recovery.directory import bootstrap_of
     from kvstore.storage.disk import OsDisk
 
     config = load(flags, os.environ, config_path)
@@ -195,7 +195,7 @@ class _Stream:
 
 def _inspect(file: str, vault: "Vault") -> "Backup | int":
     """The backup's summary; or, for an encrypted backup without keys, its key number after verifying the checksums."""
-    from kvstore.node.new_cluster import inspect
+    from kvstore.node.recovery.new_cluster import inspect
     from kvstore.storage.backup_files import BackupDisk
     from kvstore.storage.encrypted_file import check_if_sealed
 

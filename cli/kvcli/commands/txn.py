@@ -13,7 +13,7 @@ from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, printable
 from kvcli.pages import Choice, command
 from kvstore import limits
-from kvstore.text_files import without_mark
+from kvstore.util.text_files import without_mark
 
 if TYPE_CHECKING:
     from kvstore.client import LevelName

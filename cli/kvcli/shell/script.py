@@ -10,7 +10,7 @@ from kvcli.credentials import remembering
 from kvcli.exit_codes import Exit
 from kvcli.shell.session import Leave, Session, here_document
 from kvstore import limits
-from kvstore.text_files import NotText, without_mark
+from kvstore.util.text_files import NotText, without_mark
 
 
 class TooLong(Exception):

@@ -8,7 +8,7 @@ from aiohttp import web
 
 from kvstore import limits
 from kvstore.errors import Overloaded
-from kvstore.listener import Listener
+from kvstore.net.listener import Listener
 
 
 class HttpServer:
@@ -46,7 +46,7 @@ class HttpServer:
         await self.listener.close()
 
     def too_many_connections(self, limit: int, *, of_address: bool) -> bytes:
-        """See `kvstore.listener.Refusals`."""
+        """See `kvstore.net.listener.Refusals`."""
         detail = f"{limit} connections{' of this address' if of_address else ''} are open already"
         body = msgspec.json.encode(Overloaded(detail, retry_after_s=1.0).to_problem())
         return (
@@ -55,7 +55,7 @@ class HttpServer:
         )
 
     def not_tls(self) -> bytes:
-        """See `kvstore.listener.Refusals`. An agent's API has no TLS."""
+        """See `kvstore.net.listener.Refusals`. An agent's API has no TLS."""
         return b""
 
 

@@ -30,7 +30,7 @@ from kvstore import limits
 from kvstore.config import Address
 from kvstore.config.settings import parse_address
 from kvstore.errors import BadRequest
-from kvstore.text_files import NotText, text_of
+from kvstore.util.text_files import NotText, text_of
 
 _LISTEN: Final = "127.0.0.1:8490"
 

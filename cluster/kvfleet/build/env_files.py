@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.errors import BadRequest
-from kvstore.text_files import NotText, text_of
+from kvstore.util.text_files import NotText, text_of
 
 _BLANK: Final = re.compile(r"(?:\s+|#[^\n]*)*+")
 _ENTRY: Final = re.compile(

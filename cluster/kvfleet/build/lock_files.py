@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from kvfleet.build import installers
 from kvfleet.build.installers import CannotInstall
-from kvstore.text_files import NotText, text_of
+from kvstore.util.text_files import NotText, text_of
 
 NAMES: Final = ("uv.lock", "poetry.lock", "pylock.toml", "requirements.txt")
 

@@ -8,7 +8,7 @@ import msgspec
 
 from kvfleet.deploy.releases import ServiceSpec
 from kvstore.errors import BadRequest
-from kvstore.text_files import NotText, text_of
+from kvstore.util.text_files import NotText, text_of
 
 SOURCE: Final = "from"
 

@@ -40,7 +40,6 @@ from kvstore import __version__, limits
 from kvstore.client import AsyncClient, Event, txn
 from kvstore.client.locks import AsyncElection
 from kvstore.client.tables import Cache, Entry, Table
-from kvstore.cloudevents import of_event, to_binary, to_structured
 from kvstore.errors import (
     BadRequest,
     EventNotPending,
@@ -53,6 +52,7 @@ from kvstore.errors import (
     TooLarge,
 )
 from kvstore.model.streams import parse_id
+from kvstore.util.cloudevents import of_event, to_binary, to_structured
 
 log = structlog.get_logger("kvfleet")
 

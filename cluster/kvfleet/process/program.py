@@ -17,7 +17,7 @@ import msgspec
 
 from kvstore import limits
 from kvstore.errors import BadRequest
-from kvstore.text_files import NotText, text_of
+from kvstore.util.text_files import NotText, text_of
 
 # What a program gets of the agent's variables; among the others may be the agent's own password.
 _INHERITED: Final = ("PATH", "LANG", "LC_ALL", "LC_CTYPE", "TZ", "TMPDIR")

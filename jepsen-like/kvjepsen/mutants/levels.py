@@ -7,8 +7,8 @@ from unittest import mock
 
 from kvstore.errors import KvError
 from kvstore.model.primitives import HybridClock
-from kvstore.node.handoff import Drains, Forwarder
-from kvstore.node.hints import HintLog, Overlay
+from kvstore.node.hinted.handoff import Drains, Forwarder
+from kvstore.node.hinted.hints import HintLog, Overlay
 from kvstore.node.reads import QuorumReads
 from kvstore.raft.follower import Follower
 from kvstore.raft.interfaces import ReadDone

@@ -12,7 +12,7 @@ from unittest import mock
 
 from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
-from kvstore.node import directory
+from kvstore.node.recovery import directory
 from kvstore.raft import rules
 from kvstore.raft.elections import Elections
 from kvstore.raft.follower import Follower

@@ -20,7 +20,7 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED
 from kvstore.model.transactions import TARGET_CREATE_REVISION
 from kvstore.node import leases
-from kvstore.node.queues import Handouts
+from kvstore.node.datatypes.queues import Handouts
 from kvstore.node.reads import QuorumReads
 from kvstore.node.watches import Watch
 from kvstore.raft import rules

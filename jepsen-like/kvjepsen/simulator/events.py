@@ -36,8 +36,8 @@ from kvstore.model.streams import (
     unpack_delivered,
 )
 from kvstore.node import queries
+from kvstore.node.datatypes.streams import next_events
 from kvstore.node.node import Node
-from kvstore.node.streams import next_events
 from kvstore.state.machine import Machine
 from kvstore.state.stream import Stream
 from kvstore.testing import SimCluster

@@ -21,8 +21,8 @@ from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model import commands, steps
 from kvstore.model.commands import OP_RUN, Op
 from kvstore.model.steps import LIST, SORTED_SET, Step
-from kvstore.node.queues import Handouts, Waiters
-from kvstore.node.runs import RunWriter
+from kvstore.node.datatypes.queues import Handouts, Waiters
+from kvstore.node.datatypes.runs import RunWriter
 from kvstore.state.machine import Machine
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimNode

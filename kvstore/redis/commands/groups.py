@@ -5,7 +5,6 @@ from itertools import takewhile
 from typing import Any, Final, NoReturn
 
 from kvstore import limits
-from kvstore.clock import SystemClock
 from kvstore.errors import GroupExists, StreamNotFound
 from kvstore.model import commands
 from kvstore.model.commands import Op
@@ -29,7 +28,7 @@ from kvstore.model.streams import (
     unpack_delivered,
 )
 from kvstore.node import queries
-from kvstore.node.streams import next_events
+from kvstore.node.datatypes.streams import next_events
 from kvstore.redis.command import Client, Command, integer, upper
 from kvstore.redis.commands.streams import (
     NO_KEYS,
@@ -55,6 +54,7 @@ from kvstore.redis.commands.streams import (
 from kvstore.redis.replies import NIL_ARRAY, OK, CommandError, Reply, syntax_error, wrong_number
 from kvstore.redis.view import View
 from kvstore.state.stream import UNKNOWN, Group, Stream
+from kvstore.util.clock import SystemClock
 
 _COUNT_DEFAULT: Final = 100
 

@@ -5,7 +5,6 @@ from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore import limits
-from kvstore.clock import SystemClock
 from kvstore.errors import EventIdLow
 from kvstore.model import commands, steps
 from kvstore.model.commands import OP_CONSUME, Op
@@ -47,6 +46,7 @@ from kvstore.redis.view import Function, View
 from kvstore.service import Store
 from kvstore.state import work
 from kvstore.state.stream import UNKNOWN, Group, Stream
+from kvstore.util.clock import SystemClock
 
 T = TypeVar("T")
 _Reader = Callable[[Stream | None], Reply]

@@ -15,7 +15,7 @@ from kvstore.errors import DeadlineExceeded, InternalError, KvError, Overloaded,
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Level
 from kvstore.node.context import Deadlines, Expired, NodeContext
-from kvstore.node.hints import HintLog
+from kvstore.node.hinted.hints import HintLog
 from kvstore.state.machine import Machine
 from kvstore.storage.disk import File
 from kvstore.storage.journal import Journal

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from kvstore import limits
 from kvstore.auth import Authenticator, tokens
 from kvstore.auth.tokens import KeyFile
-from kvstore.clock import Clock
 from kvstore.config import ConfigError, ServerConfig
 from kvstore.http.server import HttpServer
 from kvstore.node.store import NodeStore
@@ -17,6 +16,7 @@ from kvstore.telemetry.logging import OFF, SlowRequests
 from kvstore.telemetry.metrics import Metrics
 from kvstore.tls.certificates import ServerFiles
 from kvstore.tls.listener import CertificateReloader
+from kvstore.util.clock import Clock
 
 if TYPE_CHECKING:
     from kvstore.etcd.members import Consensus

@@ -15,7 +15,7 @@ from kvstore.errors import KvError, StorageFull
 from kvstore.model import commands
 from kvstore.node.context import Expired
 from kvstore.node.proposals import NotProposed, Proposals
-from kvstore.node.snapshots import Compaction
+from kvstore.node.recovery.snapshots import Compaction
 from kvstore.raft.node import RaftNode
 from kvstore.state.machine import Machine
 from kvstore.storage.snapshots import SnapshotStore

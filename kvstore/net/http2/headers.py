@@ -14,7 +14,7 @@ from hpack import Decoder, Encoder, HPACKError
 from hpack.huffman_table import decode_huffman
 
 from kvstore import limits
-from kvstore.http2.frames import COMPRESSION_ERROR, ConnectionFault
+from kvstore.net.http2.frames import COMPRESSION_ERROR, ConnectionFault
 
 TIMEOUT: Final = b"grpc-timeout"
 

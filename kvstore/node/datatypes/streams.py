@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final
 
 from kvstore import limits
-from kvstore.clock import SystemClock
 from kvstore.errors import Overloaded, StreamFull, StreamNotFound
 from kvstore.model.commands import OP_CONSUME, Op, consume, plain
 from kvstore.model.primitives import Level
@@ -29,6 +28,7 @@ from kvstore.node.context import Deadlines, Expired
 from kvstore.node.store import DataStore
 from kvstore.state.machine import Machine
 from kvstore.state.stream import Stream
+from kvstore.util.clock import SystemClock
 
 # A consumer that waits longer reads at level QUORUM in between, in case this node is cut off.
 _WAIT_S_MAX: Final = 30.0

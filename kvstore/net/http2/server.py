@@ -6,9 +6,9 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore import limits
-from kvstore.http2.bounds import Room
-from kvstore.http2.connection import Begin, Connection, Serve
-from kvstore.http2.headers import HeaderCache
+from kvstore.net.http2.bounds import Room
+from kvstore.net.http2.connection import Begin, Connection, Serve
+from kvstore.net.http2.headers import HeaderCache
 
 _SWEEP_S: Final = 5.0
 

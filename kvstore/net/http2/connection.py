@@ -7,11 +7,11 @@ from typing import Any, Final, cast
 import structlog
 
 from kvstore import limits
-from kvstore.http2 import frames as f
-from kvstore.http2.bounds import Rate, Room
-from kvstore.http2.frames import ConnectionFault
-from kvstore.http2.headers import HeaderCache, HeaderDecoder, MalformedRequest
-from kvstore.http2.stream import Stream, StreamGone
+from kvstore.net.http2 import frames as f
+from kvstore.net.http2.bounds import Rate, Room
+from kvstore.net.http2.frames import ConnectionFault
+from kvstore.net.http2.headers import HeaderCache, HeaderDecoder, MalformedRequest
+from kvstore.net.http2.stream import Stream, StreamGone
 
 Serve = Callable[[Stream], Awaitable[None]]
 """Answers a request. An exception resets its stream."""
@@ -25,7 +25,7 @@ _log = structlog.get_logger("kvstore.http2")
 
 _OPENING: Final = f.settings(
     {
-        f.HEADER_TABLE_SIZE: 0,  # see kvstore.http2.headers
+        f.HEADER_TABLE_SIZE: 0,  # see kvstore.net.http2.headers
         f.MAX_CONCURRENT_STREAMS: limits.HTTP2_STREAMS_MAX,
         f.MAX_HEADER_LIST_SIZE: limits.HTTP2_HEADERS_BYTES_MAX,
     }

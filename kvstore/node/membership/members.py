@@ -24,13 +24,13 @@ from kvstore.node.context import (
     PeerGone,
     odd_ones,
 )
-from kvstore.node.handoff import RETIRED_S, Retirement
-from kvstore.node.hints import HintLog
+from kvstore.node.hinted.handoff import RETIRED_S, Retirement
+from kvstore.node.hinted.hints import HintLog
 from kvstore.raft import membership
-from kvstore.request_context import current_context
 from kvstore.state.machine import Machine
 from kvstore.transport.messages import Peer
 from kvstore.transport.peers import PeerTransport
+from kvstore.util.request_context import current_context
 
 # Membership changes and leadership transfers. Any node accepts them; the leader executes them.
 #

@@ -8,16 +8,16 @@ from typing import Any, Final
 import structlog
 
 from kvstore import limits
-from kvstore.clock import Clock
 from kvstore.errors import BadRequest, KvError
 from kvstore.model import commands
 from kvstore.model.features import CLOCK_STEPS
 from kvstore.model.primitives import HybridClock, Stamp
+from kvstore.node.clocks.log_clock import LogClock, SteadyClock
 from kvstore.node.context import CLOCK_DRIFT, Alarm, Alarms, Expired, NodeContext, NotSent, PeerGone
-from kvstore.node.directory import Opened
-from kvstore.node.log_clock import LogClock, SteadyClock
+from kvstore.node.recovery.directory import Opened
 from kvstore.raft.core import REGULAR
 from kvstore.state.machine import Machine
+from kvstore.util.clock import Clock
 
 
 def resume_clock(clock: HybridClock, opened: Opened) -> None:
@@ -43,7 +43,7 @@ def resume_clock(clock: HybridClock, opened: Opened) -> None:
 # Once a second, and when it is elected, the leader requests the wall clock of every voter. The difference to its own is
 # known up to half the round trip. A clock that is further from the median than the replicated drift raises an alarm.
 # If that clock is the leader's, it transfers leadership to a voter whose clock is right; otherwise it may correct log
-# time by its clock (`kvstore.node.log_clock`).
+# time by its clock (`kvstore.node.clocks.log_clock`).
 #
 # The request carries the leader's applied index and log time, so that a follower can continue log time although no
 # entry was written since it started. Versions below feature level 7 send and expect an empty request.

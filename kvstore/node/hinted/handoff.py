@@ -27,12 +27,12 @@ from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, ONCE_CONFLICT, SUPERSEDED, OpResult, Receipt
 from kvstore.node.context import AppliedWaits, Expired, NodeContext, NotSent, PeerGone
-from kvstore.node.directory import Opened
-from kvstore.node.hints import Hint, HintLog
+from kvstore.node.hinted.hints import Hint, HintLog
 from kvstore.node.proposals import NotProposed, Proposals
+from kvstore.node.recovery.directory import Opened
 from kvstore.node.store import NO_ENTRY, Entry, Pending, Result
-from kvstore.request_context import current_context
 from kvstore.state.machine import Machine
+from kvstore.util.request_context import current_context
 
 # The forwarder sends this node's acknowledged writes at level ONE through the log, in order and exactly once.
 #

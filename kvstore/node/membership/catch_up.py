@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 
-from kvstore.clock import Clock
 from kvstore.raft.node import RaftNode
 from kvstore.state.machine import Machine
+from kvstore.util.clock import Clock
 
 
 class CatchUp:

@@ -13,7 +13,7 @@ from kvstore import limits
 from kvstore.errors import KvError, NoLeader, NoQuorum
 from kvstore.model.steps import RELEASE, RETURN, Step
 from kvstore.node import queries
-from kvstore.node.runs import RunWriter
+from kvstore.node.datatypes.runs import RunWriter
 from kvstore.node.store import NodeStore
 
 T = TypeVar("T")

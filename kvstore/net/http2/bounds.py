@@ -2,7 +2,7 @@
 
 from typing import Protocol
 
-from kvstore.http2.frames import ENHANCE_YOUR_CALM, ConnectionFault
+from kvstore.net.http2.frames import ENHANCE_YOUR_CALM, ConnectionFault
 
 
 class Rate:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore import limits
-from kvstore.http2.frames import (
+from kvstore.net.http2.frames import (
     DATA,
     END_STREAM,
     FLOW_CONTROL_ERROR,
@@ -20,10 +20,10 @@ from kvstore.http2.frames import (
     rst_stream,
     window_update,
 )
-from kvstore.http2.headers import Headers
+from kvstore.net.http2.headers import Headers
 
 if TYPE_CHECKING:
-    from kvstore.http2.connection import Connection
+    from kvstore.net.http2.connection import Connection
 
 # Written at a time, before other streams have their turn.
 _TURN_BYTES: Final = 4 * FRAME_BYTES

@@ -3,7 +3,7 @@ sessions and events age by it.
 
 A new leader continues from the last entry of its log and advances by its monotonic clock, so a wall clock that jumps
 does not move log time. While its wall clock is within the allowed drift of that, it uses the wall clock. A larger gap
-is closed only when the wall clock is steady and agrees with those of a majority (`kvstore.node.clock`):
+is closed only when the wall clock is steady and agrees with those of a majority (`kvstore.node.clocks.clock`):
 
 - a gap of up to `limits.CLOCK_GAP_MS_MAX` counts as time that has passed;
 - a larger one is closed by a step, which ages nothing (`kvstore.state.clock_steps`).
@@ -19,7 +19,6 @@ from typing import Any, Final
 import structlog
 
 from kvstore import limits
-from kvstore.clock import Clock
 from kvstore.errors import KvError
 from kvstore.model import commands
 from kvstore.model.features import CLOCK_STEPS
@@ -29,6 +28,7 @@ from kvstore.node.proposals import Features
 from kvstore.raft.core import REGULAR
 from kvstore.raft.interfaces import ProposalDone
 from kvstore.state.machine import Machine
+from kvstore.util.clock import Clock
 
 log = structlog.get_logger()
 

@@ -26,7 +26,9 @@ from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import CorruptData, LocalError
 from kvstore.model import commands
 from kvstore.model.membership import Configuration
-from kvstore.node.directory import (
+from kvstore.node.hinted.hints import DIRECTORY as INTENTS
+from kvstore.node.hinted.hints import unapplied
+from kvstore.node.recovery.directory import (
     IDENTITY_FILE,
     UNFINISHED,
     Bootstrap,
@@ -39,9 +41,7 @@ from kvstore.node.directory import (
     open_directory,
     write_identity,
 )
-from kvstore.node.directory import NAME as LOCK
-from kvstore.node.hints import DIRECTORY as INTENTS
-from kvstore.node.hints import unapplied
+from kvstore.node.recovery.directory import NAME as LOCK
 from kvstore.raft.core import REGULAR
 from kvstore.state.machine import Machine, MachineLoader
 from kvstore.state.snapshot import CorruptSnapshot

@@ -26,7 +26,7 @@ from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
 # journal/          segments of the log
 # intents/          segments of this node's own writes at level ONE
 # snapshots/        the latest snapshot
-# initial_data_bytes  the size of the data at the first start with a bound (kvstore.memory)
+# initial_data_bytes  the size of the data at the first start with a bound (kvstore.runtime.memory)
 
 IDENTITY_FILE = "identity.json"
 # A marker file that exists while a restore or recovery is writing the directory (new_cluster).
