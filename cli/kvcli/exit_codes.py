@@ -81,7 +81,7 @@ def notes(error: BaseException) -> list[str]:
 
 def _explain(error: KvError | LocalError) -> str:
     if isinstance(error, CannotConnect):
-        # kvcli.connection_help adds the remedy.
+        # kvcli.help.connection_help adds the remedy.
         return f"cannot connect ({error}). Nothing was sent{', so nothing was applied' * hasattr(error, _WRITE)}."
     if isinstance(error, ConnectionLost):
         return f"the connection was lost after the write had been sent ({error}). {_unknown(error)}"
@@ -99,7 +99,7 @@ def _outcome(error: KvError) -> str:
     if isinstance(error, Divergence):
         return "No value is returned; 'kv doctor' shows the alarm."
     if isinstance(error, (NoQuorum, MembersUnreachable)):
-        # Waiting does not help here; kvcli.cluster_diagnosis names the nodes to start.
+        # Waiting does not help here; kvcli.help.cluster_diagnosis names the nodes to start.
         return "" if error.outcome is None else _NOT_APPLIED
     again = "Try again" + (f" in {error.retry_after_s:g} s." if error.retry_after_s else " in a moment.")
     if error.outcome is None:

@@ -13,13 +13,13 @@ import click
 
 from kvcli import output
 from kvcli.catalog import COMMANDS
-from kvcli.client_pool import kept_open
-from kvcli.cluster_diagnosis import diagnosis_of
+from kvcli.connection.client_pool import kept_open
+from kvcli.display.standard_streams import open_closed
 from kvcli.exit_codes import Exit, exit_code, explain, notes
+from kvcli.help.cluster_diagnosis import diagnosis_of
+from kvcli.help.pages import CONTEXT, Group
+from kvcli.help.usage_errors import restated, show_usage
 from kvcli.options import global_options, settings
-from kvcli.pages import CONTEXT, Group
-from kvcli.standard_streams import open_closed
-from kvcli.usage_errors import restated, show_usage
 from kvstore import __version__
 from kvstore.errors import CannotConnect, KvError, LocalError
 
@@ -140,7 +140,7 @@ def _dispatch(arguments: list[str], extra: Mapping[str, Any]) -> Any:
             return cli.invoke(context)
         except CannotConnect as refused:
             # The options are only available inside the context.
-            from kvcli.connection_help import advise
+            from kvcli.help.connection_help import advise
 
             advise(refused, settings().endpoints)
             raise

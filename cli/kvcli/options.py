@@ -1,7 +1,7 @@
 """Global options (`--endpoints`, `-o`, `--timeout`, TLS and credentials), allowed before or after the command's name.
 
-Precedence: the option nearest to the command, then the `KV_*` variable, then the file (kvcli.profile), then the
-default. Commands read them with `settings()`, not as parameters.
+Precedence: the option nearest to the command, then the `KV_*` variable, then the file (kvcli.connection.profile), then
+the default. Commands read them with `settings()`, not as parameters.
 """
 
 import os
@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from kvcli import profile
-from kvcli.client_pool import kept_open
-from kvcli.cluster_diagnosis import diagnose
-from kvcli.completing import files, modes
-from kvcli.credentials import Credentials, load_credentials, without_prompt
+from kvcli.connection import profile
+from kvcli.connection.client_pool import kept_open
+from kvcli.connection.credentials import Credentials, load_credentials, without_prompt
+from kvcli.help.cluster_diagnosis import diagnose
+from kvcli.help.completing import files, modes
+from kvcli.help.usage_errors import did_you_mean
 from kvcli.output import Mode
-from kvcli.usage_errors import did_you_mean
 from kvstore.errors import KvError, LocalError
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ def given_endpoints() -> tuple[str, ...]:
 
 def run_with_client(action: Callable[["AsyncClient"], Coroutine[Any, Any, T]], *, anonymous: bool = False) -> T:
     """Run `action` with a client in a new event loop. `anonymous` sends no credentials. Availability errors get a
-    diagnosis of which nodes are down (kvcli.cluster_diagnosis).
+    diagnosis of which nodes are down (kvcli.help.cluster_diagnosis).
     """
     import asyncio
 

@@ -18,9 +18,9 @@ from typing import Final
 import click
 
 from kvcli import output
-from kvcli.data_files import Tree
-from kvcli.importer import Importer
-from kvcli.progress import Progress, human_bytes
+from kvcli.display.progress import Progress, human_bytes
+from kvcli.transfer.data_files import Tree
+from kvcli.transfer.importer import Importer
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import FILE_NAME

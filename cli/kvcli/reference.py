@@ -9,11 +9,11 @@ from typing import Final
 import click
 
 from kvcli.catalog import COMMANDS
-from kvcli.examples import EXAMPLES
 from kvcli.exit_codes import MEANINGS
+from kvcli.help.examples import EXAMPLES
+from kvcli.help.pages import CONTEXT, Group, common_options, own_options
+from kvcli.help.shapes import ELSEWHERE, SHAPES, WITHOUT
 from kvcli.main import cli
-from kvcli.pages import CONTEXT, Group, common_options, own_options
-from kvcli.shapes import ELSEWHERE, SHAPES, WITHOUT
 
 _COLUMNS: Final = 140
 

@@ -15,7 +15,7 @@ from kvstore.util.text_files import NotText, first_line, text_of
 # The settings of one node, checked as a whole, from flag > environment > file > default.
 
 FILE_TABLE: Final = "serve"
-# The same file may have what kvcli.profile reads.
+# The same file may have what kvcli.connection.profile reads.
 _CLIENT_TABLE: Final = "client"
 FILE_ENV: Final = "KV_CONFIG"
 # From where on a name that is not known is taken for a slip of one that is.

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from kvcli.shapes import ELSEWHERE
+from kvcli.help.shapes import ELSEWHERE
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
 from tests.support import wheels

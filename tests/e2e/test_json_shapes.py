@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from kvcli import main
-from kvcli.shapes import ELSEWHERE, SHAPES
+from kvcli.help.shapes import ELSEWHERE, SHAPES
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import HOST, free_ports
 from kvstore.client import Client

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from kvcli.metrics_text import read
+from kvcli.metrics.metrics_text import read
 from kvcluster.supervisor import Cluster
 from tests.bench.procs import rss_mib
 

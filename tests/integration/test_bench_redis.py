@@ -7,7 +7,7 @@ import pytest
 from kvcli.bench.plan import Plan
 from kvcli.bench.protocols import Caller, open_callers
 from kvcli.bench.tally import Tally
-from kvcli.credentials import Credentials
+from kvcli.connection.credentials import Credentials
 from kvstore.errors import CannotConnect, NoQuorum
 from tests.support.redis_script import Door
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from kvcli.child import run_while_held
-from kvcli.terminal import Terminal
+from kvcli.process.child import run_while_held
+from kvcli.process.terminal import Terminal
 from tests.support.job_shell import Typist
 
 PATIENCE_S = 30.0
@@ -131,7 +131,7 @@ async def test_what_is_lost_ends_the_command_and_what_it_has_started(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Somebody else may have it: the time that there is to tidy up otherwise does not count.
-    monkeypatch.setattr("kvcli.child.CHILD_GRACE_S_MAX", 600.0)
+    monkeypatch.setattr("kvcli.process.child.CHILD_GRACE_S_MAX", 600.0)
     pid, held = tmp_path / "pid", Held(0.0)
     script = f"trap '' TERM; sleep 600 & echo $! > {pid}; wait"  # deaf to SIGTERM, both of them
     assert await run("sh", "-c", script, held=held) == 5
@@ -147,7 +147,7 @@ async def test_the_command_ends_before_somebody_else_can_have_what_is_held() -> 
 
 RUN = """
 import asyncio, sys
-from kvcli.child import run_while_held
+from kvcli.process.child import run_while_held
 from tests.integration.test_child import Held
 held = Held(float(sys.argv[1]), passing=sys.argv[1] != "60")
 sys.exit(asyncio.run(run_while_held(sys.argv[2:], {}, held, "the lock")))

@@ -25,7 +25,7 @@ import msgspec
 from click.testing import CliRunner
 
 import kvstore.redis
-from kvcli import profile
+from kvcli.connection import profile
 from kvcli.main import cli
 from kvcli.reference import walk
 from kvstore.config.settings import SETTINGS

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvcli import windows
+from kvcli.display import windows
 from kvjepsen.checker import Linearizability, check
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import Recorder

@@ -5,8 +5,9 @@ from typing import Any
 
 import pytest
 
-from kvcli import main, profile
-from kvcli.client_pool import keep_open
+from kvcli import main
+from kvcli.connection import profile
+from kvcli.connection.client_pool import keep_open
 from kvjepsen import runner
 from kvjepsen.odds import clusters
 from kvjepsen.plan import BadPlan

@@ -9,7 +9,7 @@ import pytest
 
 from kvcli import main
 from kvcli.commands.chaos_run import StatusLine, _plan, _with_mutant_defaults, run_chaos
-from kvcli.pages import COLUMNS
+from kvcli.help.pages import COLUMNS
 from kvjepsen.capabilities import probe
 from kvjepsen.mutants.rules import MUTANTS
 from kvjepsen.mutants.servers import MUTANTS as SERVER_MUTANTS

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from kvcli.cluster_diagnosis import describe, diagnose, diagnosis_of
 from kvcli.commands.status import _alarms, _fetch_status
-from kvcli.credentials import Credentials
+from kvcli.connection.credentials import Credentials
+from kvcli.help.cluster_diagnosis import describe, diagnose, diagnosis_of
 from kvcli.options import Settings
 from kvstore import errors
 from kvstore.http.answer import cluster_body
@@ -72,7 +72,7 @@ async def test_a_majority_that_is_back_is_told(monkeypatch: pytest.MonkeyPatch) 
     async def asked(*_: object) -> dict[str, ClusterView | Exception]:
         return {"http://127.0.0.1:1": view("n2", "n1", "n1 n2 n3"), "http://127.0.0.1:2": errors.CannotConnect("x")}
 
-    monkeypatch.setattr("kvcli.cluster_diagnosis.cluster_views", asked)
+    monkeypatch.setattr("kvcli.help.cluster_diagnosis.cluster_views", asked)
     error = errors.NoQuorum("1 of 3 voters is reachable")
     await diagnose(error, Settings(("http://127.0.0.1:1",), None, 1.0), Credentials())
     assert diagnosis_of(error) == ["all nodes are up now, and n1 is the leader: try again"]

@@ -11,12 +11,12 @@ import pytest
 
 from kvcli import main, reference
 from kvcli.catalog import COMMANDS
-from kvcli.examples import EXAMPLES
 from kvcli.exit_codes import MEANINGS, Exit
+from kvcli.help.examples import EXAMPLES
+from kvcli.help.pages import COLUMNS, LINES_MAX, Group
+from kvcli.help.shapes import ELSEWHERE, SHAPES, WITHOUT
+from kvcli.help.usage_errors import did_you_mean, near
 from kvcli.options import Common
-from kvcli.pages import COLUMNS, LINES_MAX, Group
-from kvcli.shapes import ELSEWHERE, SHAPES, WITHOUT
-from kvcli.usage_errors import did_you_mean, near
 
 ROOT = Path(__file__).parents[2]
 GOLDEN = ROOT / "tests" / "golden" / "cli"

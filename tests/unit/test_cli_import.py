@@ -5,11 +5,11 @@ from collections.abc import AsyncIterator, Callable, Sequence
 
 import pytest
 
-from kvcli import importer as importer_module
-from kvcli.data_files import Item, Problem
+from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
-from kvcli.importer import Importer, Summary
-from kvcli.progress import Progress
+from kvcli.transfer import importer as importer_module
+from kvcli.transfer.data_files import Item, Problem
+from kvcli.transfer.importer import Importer, Summary
 from kvstore import limits
 from kvstore.client import Put, WriteResult
 from kvstore.errors import (

@@ -12,11 +12,11 @@ import pytest
 
 from kvcli import exit_codes, main, output, reference
 from kvcli.catalog import CHANGES
+from kvcli.connection.once import idempotent
+from kvcli.display.progress import Progress, human_bytes
 from kvcli.exit_codes import Exit, explain
-from kvcli.once import idempotent
 from kvcli.options import global_options, settings
 from kvcli.output import Mode, printable
-from kvcli.progress import Progress, human_bytes
 from kvstore import errors, limits
 from kvstore.client import WriteResult
 from kvstore.client.results import LeaseView
@@ -404,7 +404,7 @@ class TestValues:
         self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
     ) -> None:
         now = 0.0
-        monkeypatch.setattr("kvcli.progress.time.monotonic", lambda: now)
+        monkeypatch.setattr("kvcli.display.progress.time.monotonic", lambda: now)
         with Progress("imported", 1_000) as progress:
             for _ in range(600):
                 now += 1 / 64

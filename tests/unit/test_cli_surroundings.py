@@ -12,8 +12,8 @@ import pytest
 
 from kvcli import main
 from kvcli.commands.export import _export
-from kvcli.examples import EXAMPLES
 from kvcli.exit_codes import Exit
+from kvcli.help.examples import EXAMPLES
 from kvcluster.topology import FILE_NAME, Topology
 from tests.support.commands import ROOT, environment
 from tests.unit.test_cli_help import TREE, kv

@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 import pytest
 
-from kvcli import profile
+from kvcli.connection import profile
 from kvcli.options import Settings, given_endpoints, global_options, settings
 from kvstore.client import Tls
 

@@ -4,9 +4,9 @@ import click
 import pytest
 
 from kvcli import main, reference
-from kvcli.client_pool import keep_open
+from kvcli.connection.client_pool import keep_open
 from kvcli.exit_codes import Exit
-from kvcli.usage_errors import CALLED_ELSEWHERE, OPTIONS_ELSEWHERE, restated
+from kvcli.help.usage_errors import CALLED_ELSEWHERE, OPTIONS_ELSEWHERE, restated
 
 Captured = pytest.CaptureFixture[str]
 

@@ -6,7 +6,7 @@ from datetime import datetime
 
 import pytest
 
-from kvcli.dates import parse_past
+from kvcli.parsing.dates import parse_past
 
 NOW = datetime(2026, 3, 30, 9, 30)  # a Monday, the day after clocks in Berlin were put forward
 

@@ -14,9 +14,9 @@ from kvcli.commands.doctor import gather
 from kvcli.doctor.report import Evidence, Report
 from kvcli.doctor.table import CHECKS, examine
 from kvcli.exit_codes import Exit
-from kvcli.metrics_text import Samples, read
+from kvcli.metrics.metrics_text import Samples, read
+from kvcli.metrics.scraping import Scrape
 from kvcli.options import Settings
-from kvcli.scraping import Scrape
 from kvstore import errors
 from kvstore.config import Address
 from kvstore.model.membership import Configuration, Member
@@ -326,7 +326,7 @@ def test_a_refused_member_gets_the_remedy_for_its_cause(refusal: str, commit_ind
 
 async def test_a_member_that_stalled_for_a_moment_is_scraped_again(monkeypatch: pytest.MonkeyPatch) -> None:
     stalled = [told(view("n1", "n1", [*THREE[:2], member("n3", reachable=False)])), *cluster()[1:]]
-    monkeypatch.setattr("kvcli.scraping.Scraper.round", AsyncMock(side_effect=[stalled, cluster()]))
+    monkeypatch.setattr("kvcli.metrics.scraping.Scraper.round", AsyncMock(side_effect=[stalled, cluster()]))
     monkeypatch.setattr(Settings, "client", Mock(side_effect=errors.CannotConnect("no settings")))
     evidence = await gather(Settings(("http://n1:1",), None, 1.0))
     assert all(each.reachable for seen in evidence.views.values() for each in seen.members)

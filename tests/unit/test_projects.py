@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvcli.deploy_request import parse
+from kvcli.fleet.deploy_request import parse
 from kvfleet.build import bundles, installers, lock_files
 from kvfleet.build.environments import lock
 from kvfleet.build.installers import CannotInstall

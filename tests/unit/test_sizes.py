@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvcli.sizes import even_size
+from kvcli.help.sizes import even_size
 
 
 def test_an_even_number_is_told_with_its_figures() -> None:

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from kvcli import dotenv
-from kvcli.data_files import Item, Problem, Renaming, Tree, decode_item, encode_line, from_file, pieces
+from kvcli.transfer import dotenv
+from kvcli.transfer.data_files import Item, Problem, Renaming, Tree, decode_item, encode_line, from_file, pieces
 from kvstore import limits
 from kvstore.client.results import record_json
 from kvstore.model.primitives import ZERO_STAMP
@@ -114,7 +114,7 @@ async def test_each_source_gives_the_same_keys_however_it_was_saved(source: str,
 @pytest.mark.parametrize("source", SOURCES)
 async def test_sources_are_read_in_pieces_of_any_size(source: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for size in (1, 7, 64):
-        monkeypatch.setattr("kvcli.data_files._PIECE_BYTES", size)
+        monkeypatch.setattr("kvcli.transfer.data_files._PIECE_BYTES", size)
         assert await read(SOURCES[source]) == (KEYS, []), size
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import click
 import pytest
 
-from kvcli import profile
-from kvcli.credentials import load_credentials, read_secret
+from kvcli.connection import profile
+from kvcli.connection.credentials import load_credentials, read_secret
 from kvcli.shell import script
 from kvjepsen.formats import BadHistory, read_history
 from kvjepsen.plan import read_scenario

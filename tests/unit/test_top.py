@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from kvcli.metrics_text import Buckets, Samples, read
-from kvcli.scraping import Scrape
+from kvcli.metrics.metrics_text import Buckets, Samples, read
+from kvcli.metrics.scraping import Scrape
 from kvcli.top.frame import Frame, frame
 from kvcli.top.picture import picture
 from kvstore import errors

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvcli.txn_language import parse
+from kvcli.parsing.txn_language import parse
 from kvstore.client import txn
 from kvstore.client.txn import Delete, DeleteRange, Get, Put, Range, Txn, body, exists, lease, parse_steps, value
 

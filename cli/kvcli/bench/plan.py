@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Literal
 
-from kvcli.credentials import Credentials
+from kvcli.connection.credentials import Credentials
 from kvstore import limits
 from kvstore.client import Tls
 

@@ -4,11 +4,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from kvcli import completing, output
+from kvcli import output
 from kvcli.exit_codes import Exit
+from kvcli.help import completing
+from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import visible
-from kvcli.pages import group
 
 if TYPE_CHECKING:
     from kvfleet.registry.rows import ServiceInstance
@@ -130,7 +131,7 @@ def admit(host: str, no_controller: bool) -> None:
     """Create the user agent-HOST with the permissions that the agent of HOST needs, and print KV_USER and KV_PASSWORD
     for its environment. The password is random, or KV_NEW_PASSWORD. An existing user keeps its own.
     """
-    from kvcli.fleet_users import set_up
+    from kvcli.fleet.fleet_users import set_up
     from kvfleet.agent import access
 
     set_up(

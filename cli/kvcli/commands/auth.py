@@ -5,10 +5,10 @@ import sys
 import click
 
 from kvcli import output
-from kvcli.credentials import new_password, password_of
+from kvcli.connection.credentials import new_password, password_of
+from kvcli.help.pages import command, group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode
-from kvcli.pages import command, group
 
 
 @group(short_help="Enable or disable authentication.")

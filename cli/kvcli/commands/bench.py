@@ -9,9 +9,9 @@ import click
 from kvcli import output
 from kvcli.bench.plan import STAMP_BYTES, Plan
 from kvcli.bench.protocols import PROTOCOLS
+from kvcli.help.pages import Choice, group
 from kvcli.options import global_options, output_mode, settings
 from kvcli.output import Mode
-from kvcli.pages import Choice, group
 from kvstore import limits
 
 if TYPE_CHECKING:

@@ -12,11 +12,11 @@ import click
 from kvcli import output
 from kvcli.commands.chaos_odds import odds
 from kvcli.commands.chaos_run import listed_mutants, report, run_chaos, run_suite
+from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
+from kvcli.help.pages import Choice, group
 from kvcli.options import global_options, output_mode
 from kvcli.output import Mode
-from kvcli.pages import Choice, group
-from kvcli.progress import Progress
 from kvstore import limits
 
 if TYPE_CHECKING:
@@ -144,7 +144,7 @@ def check(history: Path, form: str, model: str, seconds_per_key: float) -> int:
 
     Model register has read, write, compare-and-set and delete; model kv adds append.
     """
-    from kvcli.windows import WORDS, explain, to_json
+    from kvcli.display.windows import WORDS, explain, to_json
     from kvjepsen import checker
     from kvjepsen.formats import read_history
 

@@ -13,11 +13,11 @@ from click.core import ParameterSource
 
 from kvcli import output
 from kvcli.commands.chaos_run import refuse_to_attach
+from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
+from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, output_mode
 from kvcli.output import Mode
-from kvcli.pages import Choice, command
-from kvcli.progress import Progress
 from kvstore import limits
 
 if TYPE_CHECKING:

@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from click.core import ParameterSource
 
-from kvcli import output, profile
-from kvcli.client_pool import kept_open
+from kvcli import output
+from kvcli.connection import profile
+from kvcli.connection.client_pool import kept_open
 from kvcli.exit_codes import Exit
+from kvcli.help.pages import command
+from kvcli.help.usage_errors import did_you_mean
 from kvcli.options import given_endpoints, global_options, output_mode, settings
 from kvcli.output import Mode
-from kvcli.pages import command
-from kvcli.usage_errors import did_you_mean
 
 if TYPE_CHECKING:
     from kvjepsen.plan import Plan

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from kvcli import completing, output
+from kvcli import output
+from kvcli.help import completing
+from kvcli.help.pages import group
 from kvcli.options import global_options, output_mode
 from kvcli.output import Mode
-from kvcli.pages import group
 from kvstore import limits
 
 if TYPE_CHECKING:

@@ -3,9 +3,9 @@
 import click
 
 from kvcli import output
+from kvcli.help.pages import command
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode
-from kvcli.pages import command
 from kvstore import limits
 
 

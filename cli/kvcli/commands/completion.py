@@ -4,7 +4,7 @@ import click
 from click.shell_completion import get_completion_class
 
 from kvcli import output
-from kvcli.pages import Choice, command
+from kvcli.help.pages import Choice, command
 
 VARIABLE = "_KV_COMPLETE"
 

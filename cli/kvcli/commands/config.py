@@ -10,9 +10,9 @@ import click
 from kvcli import output
 from kvcli.commands.deploy import report, with_deployments
 from kvcli.exit_codes import Exit
+from kvcli.help.pages import group
 from kvcli.options import global_options, settings
 from kvcli.output import Mode, visible
-from kvcli.pages import group
 
 if TYPE_CHECKING:
     from kvfleet.deploy.configuration import Configuration, Value

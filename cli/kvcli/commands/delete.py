@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvcli import completing, output
+from kvcli import output
+from kvcli.connection.once import idempotent, write_options
 from kvcli.exit_codes import Exit
-from kvcli.once import idempotent, write_options
+from kvcli.help import completing
+from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode
-from kvcli.pages import command
 
 if TYPE_CHECKING:
     from kvstore.client import LevelName

@@ -2,7 +2,7 @@
 
 from kvcli import output
 from kvcli.exit_codes import Exit
-from kvcli.pages import command
+from kvcli.help.pages import command
 
 
 @command(short_help="Demonstrate rolling deployments under load.")

@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from kvcli import completing, output
+from kvcli import output
 from kvcli.commands import deploy_kubernetes
 from kvcli.exit_codes import Exit
+from kvcli.help import completing
+from kvcli.help.pages import Group, command, group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
-from kvcli.pages import Group, command, group
 
 if TYPE_CHECKING:
     from kvfleet.deploy.deployments import Deployments
@@ -87,7 +88,7 @@ def new(
     is complete. What is not given stays as it was. If it fails, the previous version keeps serving, the last lines of
     output are shown, and the exit code is 4.
     """
-    from kvcli import deploy_request
+    from kvcli.fleet import deploy_request
 
     options = {key: value for key, value in ({"command": program, "from": source} | more).items() if value is not None}
     request = deploy_request.parse(what, path, name, options)
@@ -257,7 +258,7 @@ def grant(grantee: str, names: tuple[str, ...]) -> None:
     """Let USER deploy these services, change their settings, read their logs and run commands in them. A new user is
     created, and its KV_USER and KV_PASSWORD are printed. The password is random, or KV_NEW_PASSWORD.
     """
-    from kvcli.fleet_users import set_up
+    from kvcli.fleet.fleet_users import set_up
     from kvfleet.agent import access
 
     set_up(grantee, lambda client, password: access.grant(client, grantee, names, password))

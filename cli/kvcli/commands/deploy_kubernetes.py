@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from kvcli import completing, output
+from kvcli import output
 from kvcli.exit_codes import Exit
+from kvcli.help import completing
+from kvcli.help.pages import command, group
 from kvcli.options import global_options, output_mode, run_with_client
 from kvcli.output import Mode, visible
-from kvcli.pages import command, group
 
 if TYPE_CHECKING:
     from kvfleet.kubernetes.manifest import Workload

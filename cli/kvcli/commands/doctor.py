@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 import click
 
 from kvcli import output
+from kvcli.help.pages import command
 from kvcli.options import Settings, global_options, settings
 from kvcli.output import Mode
-from kvcli.pages import command
 
 if TYPE_CHECKING:
     from kvcli.doctor.report import Evidence, Report
-    from kvcli.scraping import Scrape
+    from kvcli.metrics.scraping import Scrape
 
 
 @command(short_help="Look for what is wrong, and say what to do.")
@@ -68,10 +68,10 @@ def _contradictory(scrapes: "list[Scrape]") -> bool:
 
 async def gather(chosen: Settings) -> "Evidence":
     """Collect the evidence from every node."""
-    from kvcli.connection_help import remedy_for
     from kvcli.doctor.report import Evidence
     from kvcli.doctor.service_checks import services
-    from kvcli.scraping import Scraper
+    from kvcli.help.connection_help import remedy_for
+    from kvcli.metrics.scraping import Scraper
     from kvstore.errors import KvError, LocalError
 
     credentials = chosen.credentials  # prompts only once

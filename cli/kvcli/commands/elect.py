@@ -5,11 +5,11 @@ from typing import TYPE_CHECKING
 import click
 
 from kvcli import output
-from kvcli.child import WithCommand, child_command, run_while_held
 from kvcli.exit_codes import Exit
+from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
-from kvcli.pages import command
+from kvcli.process.child import WithCommand, child_command, run_while_held
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Leader

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from kvcli import output
-from kvcli.dates import parse_past
 from kvcli.exit_codes import Exit
+from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
-from kvcli.pages import group
+from kvcli.parsing.dates import parse_past
 from kvstore import limits
 
 if TYPE_CHECKING:
@@ -246,7 +246,7 @@ def add_webhook(
 
     If NAME exists, it gets the new URL and keeps its secret unless a new one is given.
     """
-    from kvcli.credentials import read_secret
+    from kvcli.connection.credentials import read_secret
     from kvfleet.events.webhooks import Webhook, checked, set_webhook
 
     secret = read_secret(secret_file, "--secret-file") if secret_file else secret

@@ -5,11 +5,12 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from kvcli import completing, output
-from kvcli.data_files import in_place
+from kvcli import output
+from kvcli.help import completing
+from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client
 from kvcli.output import printable
-from kvcli.pages import Choice, command
+from kvcli.transfer.data_files import in_place
 from kvstore.errors import LocalError
 
 if TYPE_CHECKING:
@@ -54,8 +55,8 @@ def export(file: str, prefix: str, strip_prefix: str, form: str, level: "LevelNa
 async def _export(
     client: "AsyncClient", prefix: bytes, strip: bytes, form: str, level: "LevelName", file: BinaryIO, *, quiet: bool
 ) -> int:
-    from kvcli.data_files import encode_line
-    from kvcli.progress import Progress
+    from kvcli.display.progress import Progress
+    from kvcli.transfer.data_files import encode_line
 
     def write(data: bytes) -> None:
         if on_terminal:
@@ -84,7 +85,7 @@ async def _export(
 
 
 def _variable(key: bytes, name: bytes, value: bytes) -> bytes:
-    from kvcli.dotenv import written
+    from kvcli.transfer.dotenv import written
 
     try:
         return written(name.decode(), value.decode()).encode()

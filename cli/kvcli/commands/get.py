@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvcli import completing, output
+from kvcli import output
 from kvcli.exit_codes import Exit
+from kvcli.help import completing
+from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
-from kvcli.pages import Choice, command
 from kvstore import limits
 
 if TYPE_CHECKING:
@@ -110,7 +111,7 @@ def get(
 def _revision_at(at: str, revision: int | None) -> int:
     from datetime import datetime
 
-    from kvcli.dates import parse_past
+    from kvcli.parsing.dates import parse_past
 
     if revision is not None:
         raise click.UsageError("--at and --revision cannot be combined.")

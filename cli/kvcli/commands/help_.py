@@ -7,9 +7,9 @@ import click
 
 from kvcli import output
 from kvcli.exit_codes import MEANINGS
-from kvcli.pages import Command, Context, Group, command, common_options
-from kvcli.setting_flags import notes_of
-from kvcli.usage_errors import suggest_command
+from kvcli.help.pages import Command, Context, Group, command, common_options
+from kvcli.help.usage_errors import suggest_command
+from kvcli.parsing.setting_flags import notes_of
 
 
 def _options(root: click.Context, formatter: click.HelpFormatter) -> None:

@@ -12,14 +12,14 @@ import click
 
 from kvcli import output
 from kvcli.exit_codes import Exit, explain
+from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode
-from kvcli.pages import Choice, command
 from kvstore import limits
 
 if TYPE_CHECKING:
-    from kvcli.data_files import Item, Problem
-    from kvcli.importer import Summary
+    from kvcli.transfer.data_files import Item, Problem
+    from kvcli.transfer.importer import Summary
     from kvstore.client import AsyncClient, LevelName
 
 _LISTED = 20
@@ -86,8 +86,8 @@ def import_(
         raise click.UsageError("--include requires --tree.")
     if tree is not None and form:
         raise click.UsageError("--format cannot be combined with --tree, which imports files unchanged.")
-    from kvcli.data_files import Renaming, Tree, from_file
-    from kvcli.importer import Summary
+    from kvcli.transfer.data_files import Renaming, Tree, from_file
+    from kvcli.transfer.importer import Summary
 
     renaming = Renaming(key_bytes(strip_prefix), key_bytes(prefix))
     with ExitStack() as stack:
@@ -130,7 +130,7 @@ def _can_be_read_twice(source: "BinaryIO") -> bool:
 
 async def _validate(items: "AsyncIterator[Item | Problem]") -> "tuple[int, list[Problem]]":
     """Count the keys and collect the errors."""
-    from kvcli.data_files import Problem
+    from kvcli.transfer.data_files import Problem
 
     count, problems = 0, []
     async for item in items:
@@ -153,8 +153,8 @@ async def _import(
     in_flight: int,
     give_up_s: float,
 ) -> "Summary":
-    from kvcli.importer import Importer
-    from kvcli.progress import Progress
+    from kvcli.display.progress import Progress
+    from kvcli.transfer.importer import Importer
 
     with Progress("imported", total) as progress:
         importer = Importer(client, level=level, in_flight=in_flight, give_up_s=give_up_s, progress=progress)
@@ -170,7 +170,7 @@ async def _import(
 
 
 def _print_summary(summary: "Summary", total: int | None = None) -> int:
-    from kvcli.progress import human_bytes
+    from kvcli.display.progress import human_bytes
 
     _list("skipped", [problem for problem in summary.problems if problem.by_rule])
     _list("not imported", [problem for problem in summary.problems if not problem.by_rule])

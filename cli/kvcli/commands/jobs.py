@@ -5,9 +5,9 @@ from typing import Final
 import click
 
 from kvcli import output
+from kvcli.help.pages import command
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, printable
-from kvcli.pages import command
 from kvstore import limits
 
 _COLUMNS: Final = ("database", "library", "queue", "waiting", "running", "scheduled", "failed")

@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING
 import click
 
 from kvcli import output
+from kvcli.help.pages import group
 from kvcli.options import global_options, output_mode
 from kvcli.output import Mode
-from kvcli.pages import group
 
 if TYPE_CHECKING:
     from kvstore.encryption.keys import KeyRing

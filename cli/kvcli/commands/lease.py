@@ -4,11 +4,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvcli import completing, output
+from kvcli import output
 from kvcli.exit_codes import Exit
+from kvcli.help import completing
+from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, printable
-from kvcli.pages import group
 from kvstore import limits
 
 if TYPE_CHECKING:

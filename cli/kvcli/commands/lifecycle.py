@@ -4,9 +4,9 @@ import click
 
 from kvcli import output
 from kvcli.commands.deploy import report, with_deployments
+from kvcli.help.pages import command
 from kvcli.options import global_options, settings
 from kvcli.output import visible
-from kvcli.pages import command
 
 
 @command(short_help="Replace the instances of a service.")

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from kvcli import output
-from kvcli.child import WithCommand, child_command, run_while_held
 from kvcli.exit_codes import Exit
+from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client
-from kvcli.pages import command
+from kvcli.process.child import WithCommand, child_command, run_while_held
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient

@@ -10,9 +10,9 @@ import click
 
 from kvcli import output
 from kvcli.exit_codes import Exit
+from kvcli.help.pages import command
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
-from kvcli.pages import command
 
 OF_RELEASE: Final = re.compile(r"-\d+-\d+$")
 
@@ -34,7 +34,7 @@ def logs(names: tuple[str, ...], follow: bool, lines: int, timestamps: bool, che
     if follow:
         import asyncio
 
-        from kvcli import log_following
+        from kvcli.fleet import log_following
 
         try:
             return asyncio.run(log_following.follow(names, lines, timestamps=timestamps, checks=checks))

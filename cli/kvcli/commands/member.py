@@ -6,15 +6,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvcli import completing, output
+from kvcli import output
 from kvcli.commands.status import show_cluster
 from kvcli.exit_codes import Exit
-from kvcli.keys import KEY_SETTINGS, vault_of
+from kvcli.help import completing
+from kvcli.help.pages import group
+from kvcli.help.sizes import even_size
 from kvcli.options import global_options, output_mode, run_with_client
 from kvcli.output import Mode
-from kvcli.pages import group
-from kvcli.setting_flags import setting_flags
-from kvcli.sizes import even_size
+from kvcli.parsing.keys import KEY_SETTINGS, vault_of
+from kvcli.parsing.setting_flags import setting_flags
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 

@@ -8,10 +8,10 @@ import click
 
 from kvcli import output
 from kvcli.exit_codes import Exit
+from kvcli.help.pages import command
+from kvcli.help.sizes import duration
 from kvcli.options import global_options, output_mode
 from kvcli.output import Mode
-from kvcli.pages import command
-from kvcli.sizes import duration
 from kvstore.limits import ODDS_NODES_MAX
 
 _COLUMNS: Final = ["n", "majority", "documented", "raft", "one", "quorum", "all", "nines", "down/year"]
@@ -89,7 +89,7 @@ def odds(nodes: list[int], p: Decimal, target: Decimal | None, plot: Path | None
 
     rows = [odds_row(n, float(p)) for n in nodes]
     if plot is not None:
-        from kvcli.odds_plot import draw
+        from kvcli.display.odds_plot import draw
 
         draw(plot, nodes, float(p))
     mode = output_mode()

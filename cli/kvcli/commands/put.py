@@ -5,10 +5,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvcli import completing, output
-from kvcli.once import idempotent, write_options
+from kvcli import output
+from kvcli.connection.once import idempotent, write_options
+from kvcli.help import completing
+from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
-from kvcli.pages import command
 from kvstore import limits
 
 if TYPE_CHECKING:

@@ -6,9 +6,9 @@ import click
 
 from kvcli import output
 from kvcli.exit_codes import Exit
+from kvcli.help.pages import command
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode
-from kvcli.pages import command
 
 if TYPE_CHECKING:
     from kvstore.model.results import Receipt

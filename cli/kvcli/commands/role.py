@@ -5,12 +5,13 @@ from typing import Any
 
 import click
 
-from kvcli import completing, output
+from kvcli import output
 from kvcli.commands.auth import report_change
+from kvcli.help import completing
+from kvcli.help.pages import group
+from kvcli.help.usage_errors import did_you_mean
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode
-from kvcli.pages import group
-from kvcli.usage_errors import did_you_mean
 from kvstore.model.auth import VERBS
 from kvstore.model.primitives import prefix_end
 

@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING
 import click
 
 from kvcli import output
-from kvcli.child import WithCommand, child_command
+from kvcli.help.pages import command
 from kvcli.options import global_options, run_with_client
-from kvcli.pages import command
+from kvcli.process.child import WithCommand, child_command
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient

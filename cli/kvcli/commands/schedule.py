@@ -5,12 +5,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvcli import output
-from kvcli.child import WithCommand, child_command
 from kvcli.commands.events import pairs
 from kvcli.exit_codes import Exit
+from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
-from kvcli.pages import group
+from kvcli.process.child import WithCommand, child_command
 from kvstore import limits
 
 if TYPE_CHECKING:

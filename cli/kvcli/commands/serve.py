@@ -6,8 +6,8 @@ from typing import Any, Final
 
 import click
 
-from kvcli.pages import Command, command, own_options
-from kvcli.setting_flags import setting_flags
+from kvcli.help.pages import Command, command, own_options
+from kvcli.parsing.setting_flags import setting_flags
 from kvstore.config import load
 
 # The flags needed for a first cluster; more would not fit on a screen.

@@ -7,9 +7,9 @@ import click
 
 from kvcli import output
 from kvcli.exit_codes import Exit
+from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
-from kvcli.pages import group
 
 if TYPE_CHECKING:
     from kvfleet.client import AgentClient, FoundInstance

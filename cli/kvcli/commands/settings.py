@@ -4,12 +4,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvcli import completing, output
+from kvcli import output
+from kvcli.help import completing
+from kvcli.help.pages import group
+from kvcli.help.usage_errors import did_you_mean
 from kvcli.options import global_options, run_with_client
 from kvcli.options import settings as chosen
 from kvcli.output import Mode
-from kvcli.pages import group
-from kvcli.usage_errors import did_you_mean
 from kvstore import limits
 from kvstore.errors import BadRequest
 

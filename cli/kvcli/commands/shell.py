@@ -4,8 +4,8 @@ import sys
 
 import click
 
+from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, settings
-from kvcli.pages import Choice, command
 
 
 @command(short_help="Run commands interactively, or from a script.")

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 import click
 
 from kvcli import output
-from kvcli.data_files import in_place
 from kvcli.exit_codes import Exit
-from kvcli.keys import KEY_SETTINGS, vault_of
+from kvcli.help.pages import Choice, group
 from kvcli.options import global_options, key_bytes, output_mode, run_with_client
 from kvcli.output import Mode, printable
-from kvcli.pages import Choice, group
-from kvcli.setting_flags import setting_flags
+from kvcli.parsing.keys import KEY_SETTINGS, vault_of
+from kvcli.parsing.setting_flags import setting_flags
+from kvcli.transfer.data_files import in_place
 from kvstore import limits
 from kvstore.errors import LocalError
 

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from kvcli import output
-from kvcli.cluster_diagnosis import NO_MEMBER, query_all
-from kvcli.connection_help import advice
+from kvcli.display.live import interval_option
 from kvcli.exit_codes import Exit, explain
-from kvcli.live import interval_option
+from kvcli.help.cluster_diagnosis import NO_MEMBER, query_all
+from kvcli.help.connection_help import advice
+from kvcli.help.pages import command
 from kvcli.options import Settings, global_options, run_with_client, settings
 from kvcli.output import Mode
-from kvcli.pages import command
 from kvstore import limits
 from kvstore.errors import CannotConnect, KvError, LocalError
 
@@ -82,7 +82,7 @@ def _show(document: dict[str, Any], mode: Mode) -> None:
 
 
 async def _watch(chosen: Settings, interval_s: float) -> None:
-    from kvcli.live import redraw
+    from kvcli.display.live import redraw
 
     async with chosen.client(credentials=chosen.credentials) as client:
         if sys.stdout.isatty() and chosen.output is Mode.SIMPLE:

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING
 import click
 
 from kvcli import output
+from kvcli.display.live import interval_option
 from kvcli.exit_codes import Exit
-from kvcli.live import interval_option
+from kvcli.help.pages import command
 from kvcli.options import Settings, global_options, settings
 from kvcli.output import Mode
-from kvcli.pages import command
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from kvcli.scraping import Scrape, Scraper
+    from kvcli.metrics.scraping import Scrape, Scraper
     from kvcli.top.frame import Frame
 
 _ONCE_S = 1.0
@@ -52,8 +52,8 @@ def top(interval_s: float, once: bool, count: int | None) -> int:
 
 
 async def _top(chosen: Settings, interval_s: float, frames: int | None, lines: bool, first_s: float) -> int:
-    from kvcli.live import redraw
-    from kvcli.scraping import Scraper
+    from kvcli.display.live import redraw
+    from kvcli.metrics.scraping import Scraper
     from kvcli.top.picture import picture
 
     scraper = Scraper(chosen, chosen.credentials)

@@ -9,9 +9,9 @@ import click
 
 from kvcli import output
 from kvcli.exit_codes import Exit
+from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, printable
-from kvcli.pages import Choice, command
 from kvstore import limits
 from kvstore.util.text_files import without_mark
 
@@ -49,7 +49,7 @@ def txn(level: "LevelName", idempotency_key: str | None) -> int:
     with # are comments. Input that begins with { is JSON, as for POST /v1/txn: {"compare": [...], "then": [...],
     "else": [...]}.
     """
-    from kvcli.txn_language import parse
+    from kvcli.parsing.txn_language import parse
     from kvstore.client.txn import parse_steps
 
     if sys.stdin.isatty():

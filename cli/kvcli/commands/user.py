@@ -4,12 +4,13 @@ from typing import Any
 
 import click
 
-from kvcli import completing, output
+from kvcli import output
 from kvcli.commands.auth import report_change
-from kvcli.credentials import new_password
+from kvcli.connection.credentials import new_password
+from kvcli.help import completing
+from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode
-from kvcli.pages import group
 
 _new_password_file = click.option(
     "--new-password-file",

@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvcli import completing, output
-from kvcli.child import CHILD_GRACE_S_MAX, WithCommand, child_command
+from kvcli import output
 from kvcli.exit_codes import Exit
+from kvcli.help import completing
+from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
-from kvcli.pages import command
+from kvcli.process.child import CHILD_GRACE_S_MAX, WithCommand, child_command
 from kvstore import limits
 
 if TYPE_CHECKING:

@@ -4,10 +4,10 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final
 
-from kvcli.cluster_diagnosis import NO_MEMBER, best
 from kvcli.doctor.report import Evidence, Finding, Outcome
 from kvcli.exit_codes import Exit
-from kvcli.sizes import even_size
+from kvcli.help.cluster_diagnosis import NO_MEMBER, best
+from kvcli.help.sizes import even_size
 from kvstore.model.membership import majority
 from kvstore.model.results import ClusterView, MemberView
 

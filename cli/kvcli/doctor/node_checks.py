@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping
 from statistics import median
 from typing import Final
 
+from kvcli.display.progress import human_bytes
 from kvcli.doctor.report import Evidence, Finding, Outcome
 from kvcli.exit_codes import Exit
-from kvcli.progress import human_bytes
-from kvcli.sizes import duration
+from kvcli.help.sizes import duration
 from kvstore.model.results import ClusterView
 from kvstore.tls.expiry import expired_message
 

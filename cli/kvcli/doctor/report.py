@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from kvcli.exit_codes import Exit
-from kvcli.metrics_text import Samples
-from kvcli.scraping import Scrape
+from kvcli.metrics.metrics_text import Samples
+from kvcli.metrics.scraping import Scrape
 from kvstore.model.results import ClusterView
 from kvstore.model.settings import default_settings, with_defaults
 

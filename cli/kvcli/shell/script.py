@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from typing import IO
 
 from kvcli import output
-from kvcli.client_pool import keep_open
-from kvcli.credentials import remembering
+from kvcli.connection.client_pool import keep_open
+from kvcli.connection.credentials import remembering
 from kvcli.exit_codes import Exit
 from kvcli.shell.session import Leave, Session, here_document
 from kvstore import limits

@@ -14,10 +14,10 @@ import click
 
 from kvcli import output
 from kvcli.exit_codes import Exit
+from kvcli.help.pages import Choice
+from kvcli.help.usage_errors import did_you_mean
 from kvcli.options import Settings, common_flags, parse_endpoint_list
 from kvcli.output import Mode
-from kvcli.pages import Choice
-from kvcli.usage_errors import did_you_mean
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem

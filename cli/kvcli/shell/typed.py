@@ -5,12 +5,12 @@ from collections.abc import Iterable
 from typing import Any
 
 from kvcli import output
-from kvcli.client_pool import keep_open
-from kvcli.credentials import remembering
+from kvcli.connection.client_pool import keep_open
+from kvcli.connection.credentials import remembering
 from kvcli.exit_codes import Exit
+from kvcli.help.usage_errors import needs
 from kvcli.shell import history
 from kvcli.shell.session import Leave, Session, as_typed, complete
-from kvcli.usage_errors import needs
 from kvstore.errors import LocalError
 
 try:

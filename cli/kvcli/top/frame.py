@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvcli.cluster_diagnosis import best
-from kvcli.metrics_text import Buckets, Samples
-from kvcli.scraping import Scrape
+from kvcli.help.cluster_diagnosis import best
+from kvcli.metrics.metrics_text import Buckets, Samples
+from kvcli.metrics.scraping import Scrape
 from kvstore.model.results import ClusterView, MemberView
 
 _REQUESTS: Final = "kv_http_request_seconds"

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from kvcli.progress import human_bytes
-from kvcli.sizes import duration
+from kvcli.display.progress import human_bytes
+from kvcli.help.sizes import duration
 from kvcli.top.frame import Frame
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from kvcli.bench.plan import Operation, Plan
-from kvcli.usage_errors import needs
+from kvcli.help.usage_errors import needs
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 from kvstore.etcd.proto.rpc_pb2 import PutRequest, RangeRequest

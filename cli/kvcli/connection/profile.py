@@ -15,7 +15,7 @@ from typing import Final
 
 import click
 
-from kvcli.usage_errors import did_you_mean
+from kvcli.help.usage_errors import did_you_mean
 
 VARIABLE: Final = "KV_CONFIG"
 TABLE: Final = "client"

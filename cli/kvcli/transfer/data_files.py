@@ -14,9 +14,9 @@ from contextlib import contextmanager, suppress
 from fnmatch import fnmatchcase
 from typing import Any, BinaryIO, Final, NamedTuple
 
-from kvcli import dotenv
 from kvcli.output import printable
-from kvcli.scanner import Broken, Number, Scanner, TooLong
+from kvcli.transfer import dotenv
+from kvcli.transfer.scanner import Broken, Number, Scanner, TooLong
 from kvstore import limits
 from kvstore.client.results import bytes_field, key_json, value_field
 from kvstore.util.text_files import Decoder, NotText

@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 import click
 
 from kvcli.exit_codes import of_write
+from kvcli.help.pages import Choice
 from kvcli.options import key_text
-from kvcli.pages import Choice
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError
 
 F = TypeVar("F", bound=Callable[..., Any])

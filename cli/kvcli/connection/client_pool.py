@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from kvcli.credentials import Credentials
+from kvcli.connection.credentials import Credentials
 
 if TYPE_CHECKING:
     import asyncio

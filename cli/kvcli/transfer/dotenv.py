@@ -13,7 +13,7 @@ import re
 from collections.abc import AsyncIterator
 from typing import Final
 
-from kvcli.scanner import TYPOGRAPHIC_QUOTES, Broken, Scanner
+from kvcli.transfer.scanner import TYPOGRAPHIC_QUOTES, Broken, Scanner
 from kvstore import limits
 
 NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")

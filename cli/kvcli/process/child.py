@@ -24,8 +24,8 @@ import click
 
 from kvcli import output
 from kvcli.exit_codes import Exit
-from kvcli.pages import Command
-from kvcli.terminal import Terminal, in_pipeline, runs, stop_group
+from kvcli.help.pages import Command
+from kvcli.process.terminal import Terminal, in_pipeline, runs, stop_group
 
 CHILD_GRACE_S_MAX: Final = 10.0
 # The grace period when the lock is lost without warning.
@@ -33,7 +33,7 @@ _LOST_GRACE_S: Final = 1.0
 _MARGIN: Final = 0.2
 _POLL_S: Final = 0.1
 _PATIENT_S: Final = 1.0
-_META: Final = "kvcli.child"
+_META: Final = "kvcli.process.child"
 # The exit codes that shells use.
 _NOT_RUN: Final = 126
 _NOT_FOUND: Final = 127

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-from kvcli.cluster_diagnosis import attach_diagnosis
+from kvcli.help.cluster_diagnosis import attach_diagnosis
 from kvcli.options import DEFAULT_ENDPOINT, parse_endpoint_list
 from kvstore.errors import CannotConnect, DeadlineExceeded, LocalError, Unauthenticated
 

@@ -11,9 +11,9 @@ import click
 
 from kvcli import output
 from kvcli.catalog import CHANGES
-from kvcli.examples import EXAMPLES, Example
+from kvcli.help.examples import EXAMPLES, Example
+from kvcli.help.usage_errors import did_you_mean, no_command, surplus
 from kvcli.options import Common, output_mode
-from kvcli.usage_errors import did_you_mean, no_command, surplus
 
 COLUMNS: Final = 80
 LINES_MAX: Final = 50

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import click
 
-from kvcli import completing
+from kvcli.help import completing
 from kvstore.config import SETTINGS, Setting
 
 _CONFIG: Final = click.option(

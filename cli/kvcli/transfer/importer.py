@@ -14,9 +14,9 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from kvcli.data_files import Item, Problem
+from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
-from kvcli.progress import Progress
+from kvcli.transfer.data_files import Item, Problem
 from kvstore import limits
 from kvstore.client import AsyncClient, BatchResult, LevelName, Put
 from kvstore.errors import KvError, LocalError, StorageFull

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from kvcli.usage_errors import needs
+from kvcli.help.usage_errors import needs
 from kvstore.availability import YEAR_S, documented_failure, nines, raft_failure
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ import time
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from kvcli.credentials import Credentials
-from kvcli.metrics_text import Samples, read
+from kvcli.connection.credentials import Credentials
+from kvcli.metrics.metrics_text import Samples, read
 from kvstore.errors import KvError, LocalError
 
 if TYPE_CHECKING:
