@@ -24,8 +24,8 @@ from kvcli.transfer.importer import Importer
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import FILE_NAME
-from kvjepsen.ledger import Audit, Ledger, RecordingClient, audit_by_range
-from kvjepsen.observer import Convergence, NotConverged, converge
+from kvjepsen.run.ledger import Audit, Ledger, RecordingClient, audit_by_range
+from kvjepsen.run.observer import Convergence, NotConverged, converge
 from kvstore.errors import KvError, LocalError
 
 NODES: Final = 3

@@ -11,10 +11,10 @@ from typing import Final, NoReturn
 
 import click
 
-from kvjepsen.judge import EXIT_CODES
-from kvjepsen.observer import say
-from kvjepsen.plan import Plan
-from kvjepsen.runner import run
+from kvjepsen.run.judge import EXIT_CODES
+from kvjepsen.run.observer import say
+from kvjepsen.run.plan import Plan
+from kvjepsen.run.runner import run
 from kvstore import limits
 
 _WORKLOADS: Final = ("register", "set", "counter", "levels", "mixed")

@@ -5,7 +5,7 @@ An entry of an older term must not be committed by counting copies.
     python -m kvjepsen.figure8
     python -m kvjepsen.figure8 --mutant older-term-commit     has to fail
 
-Five nodes; what leaders send is bounded by order (kvjepsen.fault_agent), so that exactly this happens:
+Five nodes; what leaders send is bounded by order (kvjepsen.programs.fault_agent), so that exactly this happens:
 
 (a) n1 leads, and gets a write to n2 only. n1 dies, n2 stands still.
 (b) One of the other three is elected. It has an entry of its own at the same place, which it sends to nobody, and dies.
@@ -30,11 +30,11 @@ import click
 
 from kvcluster import lifecycle, probe
 from kvcluster.supervisor import Cluster, NodeEnded, NotReady
-from kvjepsen import fault_agent, mutant_server
-from kvjepsen.judge import EXIT_CODES
 from kvjepsen.mutants.servers import DIRECTED
-from kvjepsen.observer import NoChange, Progress, in_thread, say
+from kvjepsen.programs import fault_agent, mutant_server
 from kvjepsen.report.results import RunVerdict
+from kvjepsen.run.judge import EXIT_CODES
+from kvjepsen.run.observer import NoChange, Progress, in_thread, say
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 
@@ -68,7 +68,9 @@ class Outcome:
 
 
 async def figure8(cluster: Cluster, *, times: int, progress: Progress = lambda line: None) -> Outcome:
-    """Against a cluster of five that is ready and runs kvjepsen.fault_agent or kvjepsen.mutant_server."""
+    """Against a cluster of five that is ready and runs kvjepsen.programs.fault_agent or
+    kvjepsen.programs.mutant_server.
+    """
     outcome = Outcome()
     try:
         for number in range(times):

@@ -25,7 +25,7 @@ from contextlib import AsyncExitStack, suppress
 from typing import Any, Final, Literal
 
 from kvcluster.supervisor import Cluster, NotReady
-from kvjepsen.observer import in_thread
+from kvjepsen.run.observer import in_thread
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError, NotFound
 

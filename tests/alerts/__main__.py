@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from kvcluster.lifecycle import bring_up, purge
-from kvjepsen import fault_agent
+from kvjepsen.programs import fault_agent
 from tests.alerts import prometheus
 from tests.alerts.lab import Lab
 from tests.alerts.rules import hastened, rules, seconds

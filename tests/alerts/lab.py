@@ -10,7 +10,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from kvcluster.supervisor import Cluster
-from kvjepsen import fault_agent
+from kvjepsen.programs import fault_agent
 from kvstore.client import Client
 from kvstore.errors import KvError, LocalError
 
@@ -40,7 +40,7 @@ class Lab:
         return [name for name in self.names if name != leader]
 
     def order(self, name: str, **what: Any) -> None:
-        """Have a node break something (kvjepsen.fault_agent)."""
+        """Have a node break something (kvjepsen.programs.fault_agent)."""
         fault_agent.order(self.cluster, name, **what)
 
     def client(self, *names: str) -> Client:

@@ -20,7 +20,7 @@ import numpy
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import NodeSpec
-from kvjepsen.observer import Connection
+from kvjepsen.run.observer import Connection
 
 VALUE = b"x" * 100
 KEYS = 1_000

@@ -23,7 +23,7 @@ from typing import Any, cast
 from kvcluster import probe
 from kvcluster.lifecycle import bring_up
 from kvcluster.topology import HOST
-from kvjepsen.observer import Connection
+from kvjepsen.run.observer import Connection
 from kvstore import limits
 
 CUT_SHARE = 0.002

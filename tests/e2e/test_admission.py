@@ -18,9 +18,9 @@ import pytest
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import NodeSpec
-from kvjepsen.fault_agent import PROGRAM, order
-from kvjepsen.ledger import Ledger, audit
-from kvjepsen.observer import Answer, Connection, converge
+from kvjepsen.programs.fault_agent import PROGRAM, order
+from kvjepsen.run.ledger import Ledger, audit
+from kvjepsen.run.observer import Answer, Connection, converge
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError

@@ -17,8 +17,8 @@ from kvcluster import probe
 from kvcluster.faults import delay, heal
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvjepsen.fault_agent import PROGRAM, order
-from kvjepsen.observer import Connection, converge, next_leader
+from kvjepsen.programs.fault_agent import PROGRAM, order
+from kvjepsen.run.observer import Connection, converge, next_leader
 from kvstore.client import AsyncClient
 from kvstore.errors import Divergence
 from tests.support.steady import put_everywhere

@@ -6,7 +6,7 @@ import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvjepsen.ledger import Audit, Ledger, RecordingClient, audit, audit_by_range
+from kvjepsen.run.ledger import Audit, Ledger, RecordingClient, audit, audit_by_range
 from kvstore.client import AsyncClient
 from kvstore.errors import NotFound, PreconditionFailed
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
-from kvjepsen import capabilities
 from kvjepsen.formats import read_history
 from kvjepsen.nemesis import parts
-from kvjepsen.plan import Plan, read_scenario
-from kvjepsen.runner import HISTORY, RESULTS, run
+from kvjepsen.run import capabilities
+from kvjepsen.run.plan import Plan, read_scenario
+from kvjepsen.run.runner import HISTORY, RESULTS, run
 from kvjepsen.workloads import WORKLOADS
 
 

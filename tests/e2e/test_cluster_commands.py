@@ -13,7 +13,7 @@ import pytest
 
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import FILE_NAME
-from kvjepsen.observer import converge
+from kvjepsen.run.observer import converge
 from tests.support import commands
 from tests.support.steady import STEADY, wait_for
 

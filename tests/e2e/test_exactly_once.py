@@ -12,7 +12,7 @@ from kvcluster import probe
 from kvcluster.faults import heal, partition
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvjepsen.observer import converge, next_leader
+from kvjepsen.run.observer import converge, next_leader
 from kvstore.client import AsyncClient
 from kvstore.errors import IdempotencyConflict, KvError, LocalError
 from tests.support.hint_ledger import HintLedger

@@ -9,8 +9,8 @@ import pytest
 from kvcluster.faults import heal, partition
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvjepsen.observer import converge, next_leader
-from kvjepsen.runner import SETTINGS
+from kvjepsen.run.observer import converge, next_leader
+from kvjepsen.run.runner import SETTINGS
 from kvstore.client import AsyncClient
 from tests.support.hint_ledger import HintLedger
 

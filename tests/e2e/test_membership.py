@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
-from kvjepsen.ledger import Ledger, audit
+from kvjepsen.run.ledger import Ledger, audit
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import CannotConnect, MembershipRefused, NotAVoter

@@ -11,7 +11,7 @@ from urllib.request import Request, urlopen
 from kvcluster.lifecycle import bring_up
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvjepsen import fault_agent
+from kvjepsen.programs import fault_agent
 from kvstore.client import Client, traced
 from kvstore.telemetry.metrics import ROWS
 from tests.support.steady import PATIENCE_S, STEADY, wait_for

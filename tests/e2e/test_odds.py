@@ -9,10 +9,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 from kvcli.main import cli
-from kvjepsen.mutant_server import PROGRAM, VARIABLE
 from kvjepsen.odds.clusters import live_benches
 from kvjepsen.odds.plan import LEVELS, Trial, exhaustive
 from kvjepsen.odds.trials import Results, run
+from kvjepsen.programs.mutant_server import PROGRAM, VARIABLE
 
 MARK = "KVJEPSEN_ODDS_TEST"
 

@@ -15,8 +15,8 @@ from kvcluster.lifecycle import bring_up
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import PROXIES
-from kvjepsen.ledger import Ledger, audit
-from kvjepsen.observer import converge
+from kvjepsen.run.ledger import Ledger, audit
+from kvjepsen.run.observer import converge
 from kvstore.client import AsyncClient
 from kvstore.errors import NoLeader, NoQuorum
 from tests.support.commands import kv

@@ -20,8 +20,8 @@ import pytest
 from kvcluster.faults import heal, partition
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvjepsen.ledger import Ledger
-from kvjepsen.observer import CHANGE_S_MAX, Connection, converge, next_leader
+from kvjepsen.run.ledger import Ledger
+from kvjepsen.run.observer import CHANGE_S_MAX, Connection, converge, next_leader
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 from tests.support.load import load

@@ -8,7 +8,7 @@ from kvcli import quickstart
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import FILE_NAME
-from kvjepsen.ledger import Ledger
+from kvjepsen.run.ledger import Ledger
 from tests.support.commands import run_module
 
 

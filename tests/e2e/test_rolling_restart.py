@@ -4,7 +4,7 @@ import asyncio
 import time
 
 from kvcluster.pytest_plugin import ClusterFactory
-from kvjepsen.ledger import Ledger, RecordingClient, audit_by_range
+from kvjepsen.run.ledger import Ledger, RecordingClient, audit_by_range
 from tests.support.steady import eventually
 
 WRITERS = 8

@@ -17,7 +17,7 @@ from redis import Redis, ResponseError
 
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import Topology
-from kvjepsen.ledger import Ledger, RecordingClient, audit
+from kvjepsen.run.ledger import Ledger, RecordingClient, audit
 from kvstore.client import AsyncClient, Client, txn
 from kvstore.errors import IdempotencyConflict, UpgradeIncomplete
 from kvstore.model.features import OF_USERS, STREAMS

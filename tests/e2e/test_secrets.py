@@ -14,9 +14,9 @@ import pytest
 from kvcluster import lifecycle
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvjepsen import access, runner
-from kvjepsen.access import Access
-from kvjepsen.plan import Plan
+from kvjepsen.run import access, runner
+from kvjepsen.run.access import Access
+from kvjepsen.run.plan import Plan
 from kvstore.client import Client
 from tests.e2e.test_auth import spellings
 from tests.support.vaults import line

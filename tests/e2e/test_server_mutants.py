@@ -6,8 +6,8 @@ import pytest
 
 from kvjepsen import directed
 from kvjepsen.mutants.servers import DIRECTED, MUTANTS
-from kvjepsen.plan import Plan
-from kvjepsen.runner import run
+from kvjepsen.run.plan import Plan
+from kvjepsen.run.runner import run
 
 SEEDS = (101, 102, 103)
 

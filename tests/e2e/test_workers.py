@@ -14,8 +14,8 @@ import pytest
 from kvcluster import probe, processes
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvjepsen.plan import read_scenario
-from kvjepsen.runner import run
+from kvjepsen.run.plan import read_scenario
+from kvjepsen.run.runner import run
 from kvstore.client import Client
 
 pytestmark = pytest.mark.long

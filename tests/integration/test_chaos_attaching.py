@@ -9,9 +9,9 @@ import pytest
 from aiohttp import web
 
 from kvcli import main
-from kvjepsen.access import OPEN
-from kvjepsen.plan import Plan
-from kvjepsen.runner import NobodyThere, announced, greet
+from kvjepsen.run.access import OPEN
+from kvjepsen.run.plan import Plan
+from kvjepsen.run.runner import NobodyThere, announced, greet
 from kvstore import limits
 from kvstore.errors import Unauthenticated
 

@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from kvcluster.privileged import Loss
-from kvjepsen.capabilities import no_nft
+from kvjepsen.run.capabilities import no_nft
 
 
 def test_where_all_packets_are_lost_nobody_connects_and_nobody_is_told() -> None:

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 
 import pytest
 
-from kvjepsen import judge
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import ABSENT, UNMET, History, Operation, Recorder
+from kvjepsen.run import judge
 from kvjepsen.workloads import WORKLOADS, redis
 from kvjepsen.workloads.redis import RedisRegister
 from kvjepsen.workloads.workload import Arena, Seen, Worker

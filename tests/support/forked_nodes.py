@@ -32,7 +32,7 @@ from kvcluster import supervisor
 from tests.support.commands import SOURCES, environment
 
 LOADED = ("kvcli.main", "kvcli.commands.serve", "kvstore.server")
-NOT_BESIDE_THEM = "kvjepsen.stock_server"
+NOT_BESIDE_THEM = "kvjepsen.programs.stock_server"
 ORIGINS = 3
 # Room for the arguments and variables of a node, where the kernel looks for them.
 ROOM_BYTES = 16_384

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final
 
-from kvjepsen.ledger import Ledger, RecordingClient
+from kvjepsen.run.ledger import Ledger, RecordingClient
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError, NotFound
 

@@ -8,9 +8,9 @@ import pytest
 from kvcli import main
 from kvcli.connection import profile
 from kvcli.connection.client_pool import keep_open
-from kvjepsen import runner
 from kvjepsen.odds import clusters
-from kvjepsen.plan import BadPlan
+from kvjepsen.run import runner
+from kvjepsen.run.plan import BadPlan
 
 THERE = "http://127.0.0.1:9"
 
@@ -33,7 +33,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
         raise BadPlan("not in this test")
 
     monkeypatch.setattr(runner, "run", instead)
-    monkeypatch.setattr("kvjepsen.runner.run", instead)
+    monkeypatch.setattr("kvjepsen.run.runner.run", instead)
     monkeypatch.setattr(clusters, "live_benches", instead)
     return seen
 

@@ -10,12 +10,12 @@ import pytest
 from kvcli import main
 from kvcli.commands.chaos_run import StatusLine, _plan, _with_mutant_defaults, run_chaos
 from kvcli.help.pages import COLUMNS
-from kvjepsen.capabilities import probe
 from kvjepsen.mutants.rules import MUTANTS
 from kvjepsen.mutants.servers import MUTANTS as SERVER_MUTANTS
 from kvjepsen.nemesis import FAULTS, parts
-from kvjepsen.plan import BadPlan, Plan, read_scenario, scenario_names
-from kvjepsen.runner import Status, _possible, plans, run
+from kvjepsen.run.capabilities import probe
+from kvjepsen.run.plan import BadPlan, Plan, read_scenario, scenario_names
+from kvjepsen.run.runner import Status, _possible, plans, run
 from kvjepsen.workloads import WORKLOADS
 
 

@@ -8,7 +8,7 @@ import pytest
 from kvcluster import probe
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import NodeSpec, Topology
-from kvjepsen.observer import NotConverged, converge
+from kvjepsen.run.observer import NotConverged, converge
 
 # What each node answers, one answer after the other, the last one for ever: its commit index, and digests by member.
 Told = dict[str, list[tuple[int, dict[str, tuple[int, str]]]]]

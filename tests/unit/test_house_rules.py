@@ -191,7 +191,7 @@ def test_only_the_adapter_knows_the_consensus_library():
         if re.search(r"(?m)^\s*(?:from|import) pysyncobj", path.read_text(encoding="utf-8"))
     ]
     # The other one is the engine as it is published, to be accused by the harness: a process without the adapter.
-    assert users == ["kvstore/raft/core.py", "jepsen-like/kvjepsen/stock_server.py"]
+    assert users == ["kvstore/raft/core.py", "jepsen-like/kvjepsen/programs/stock_server.py"]
     stock = (ROOT / users[1]).read_text(encoding="utf-8")
     assert not re.search(r"(?m)^\s*(?:from|import) kvstore\.(?:consensus|node|server)", stock)
 

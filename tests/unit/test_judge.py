@@ -4,11 +4,11 @@ import io
 
 import pytest
 
-from kvjepsen import judge
 from kvjepsen.checking.verdict import Finding, Result, Verdict
-from kvjepsen.judge import OK_PER_PHASE_MIN, Phase
 from kvjepsen.nemesis import Injury
 from kvjepsen.records import FINAL, History, Recorder
+from kvjepsen.run import judge
+from kvjepsen.run.judge import OK_PER_PHASE_MIN, Phase
 from kvjepsen.workloads import WORKLOADS
 from kvjepsen.workloads.workload import Check, Linear
 from tests.support.recorded import lines_of

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvjepsen.ledger import Ledger
+from kvjepsen.run.ledger import Ledger
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.results import Record
 

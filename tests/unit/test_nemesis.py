@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from kvjepsen import capabilities
-from kvjepsen.capabilities import Capability, Need
 from kvjepsen.nemesis import FAULTS, cannot_overlap
 from kvjepsen.nemesis import Field as RealField
 from kvjepsen.nemesis.driver import _seen, _Signs
 from kvjepsen.nemesis.fault import Sign
 from kvjepsen.nemesis.network import Bridge, Halves, Isolate, IsolateLeader, OneWay, Ring
+from kvjepsen.run import capabilities
+from kvjepsen.run.capabilities import Capability, Need
 
 
 class Field:

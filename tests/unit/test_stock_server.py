@@ -9,7 +9,7 @@ import pytest
 # The engine must not be loaded beside the adapter, which changes it: all of it happens in a process of its own.
 MACHINE = """
 import sys
-from kvjepsen.stock_server import Store
+from kvjepsen.programs.stock_server import Store
 assert not [name for name in sys.modules if name.startswith("kvstore.raft")]
 store = Store.__new__(Store)
 store.data, store.revision, store.answers = {}, 0, {}
@@ -34,7 +34,16 @@ def test_its_state_machine_has_revisions_conditions_and_deletions() -> None:
 @pytest.mark.parametrize("option", ["--listen", "--listen-peer"])
 def test_it_listens_on_loopback_only_as_it_runs_what_it_is_sent(option: str, tmp_path: Path) -> None:
     addresses = {"--listen": "127.0.0.1:1", "--listen-peer": "127.0.0.1:2", option: "0.0.0.0:3"}
-    command = [sys.executable, "-m", "kvjepsen.stock_server", "serve", "--name", "n1", "--data-dir", str(tmp_path)]
+    command = [
+        sys.executable,
+        "-m",
+        "kvjepsen.programs.stock_server",
+        "serve",
+        "--name",
+        "n1",
+        "--data-dir",
+        str(tmp_path),
+    ]
     for name, address in addresses.items():
         command += [name, address]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -14,7 +14,7 @@ from kvcli.connection import profile
 from kvcli.connection.credentials import load_credentials, read_secret
 from kvcli.shell import script
 from kvjepsen.formats import BadHistory, read_history
-from kvjepsen.plan import read_scenario
+from kvjepsen.run.plan import read_scenario
 from kvstore.auth.tokens import parse as parse_token_keys
 from kvstore.config.loading import ConfigError, load
 from kvstore.encryption.keys import BadKeys, KeySource

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from kvjepsen.observer import in_thread
+from kvjepsen.run.observer import in_thread
 
 
 async def test_what_is_cancelled_waits_for_its_thread() -> None:

@@ -20,8 +20,8 @@ from kvcli.options import given_endpoints, global_options, output_mode, settings
 from kvcli.output import Mode
 
 if TYPE_CHECKING:
-    from kvjepsen.plan import Plan
-    from kvjepsen.runner import RunResult, Status
+    from kvjepsen.run.plan import Plan
+    from kvjepsen.run.runner import RunResult, Status
 
 
 @command()
@@ -95,7 +95,7 @@ def _named_elsewhere() -> str:
 
 def check_scenario(name: str) -> None:
     """Raises click.UsageError unless `name` is a built-in scenario or a file."""
-    from kvjepsen.plan import is_file, scenario_names
+    from kvjepsen.run.plan import is_file, scenario_names
 
     known = scenario_names()
     if not is_file(name) and name not in known:
@@ -146,9 +146,9 @@ def run_chaos(scenario: str | None, mutant: str | None, out: Path | None, **opti
     With --endpoints, which must list all nodes, an existing cluster gets the load and no process faults. Keys begin
     with the workload's name. KV_ENDPOINTS is ignored. Exit code 3 if no node responds.
     """
-    from kvjepsen.access import OPEN, Access
-    from kvjepsen.judge import EXIT_CODES
-    from kvjepsen.runner import run
+    from kvjepsen.run.access import OPEN, Access
+    from kvjepsen.run.judge import EXIT_CODES
+    from kvjepsen.run.runner import run
 
     listed = _listed(scenario, mutant, options)
     if listed is not None:
@@ -209,7 +209,7 @@ def _listed(
     """The table for an option whose value is `help`, if any."""
     from kvjepsen.mutants.servers import MUTANTS
     from kvjepsen.nemesis import FAULTS
-    from kvjepsen.plan import scenario_titles
+    from kvjepsen.run.plan import scenario_titles
     from kvjepsen.workloads import WORKLOADS
 
     if options["workloads"] == "help":
@@ -250,7 +250,7 @@ def _with_mutant_defaults(mutant: str | None, options: dict[str, Any]) -> dict[s
 
 def _plan(scenario: str | None, options: dict[str, Any]) -> "Plan":
     from kvjepsen.nemesis import FAULTS
-    from kvjepsen.plan import Plan, read_scenario
+    from kvjepsen.run.plan import Plan, read_scenario
     from kvjepsen.workloads import DOORS, WORKLOADS, usable
 
     over = {name: value for name, value in options.items() if value is not None}
@@ -342,8 +342,8 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
 
     Exit code 0 if every run ended as its scenario expects, otherwise 1.
     """
-    from kvjepsen.plan import scenario_names
-    from kvjepsen.runner import plans, suite
+    from kvjepsen.run.plan import scenario_names
+    from kvjepsen.run.runner import plans, suite
 
     for name in scenarios:
         check_scenario(name)

@@ -11,8 +11,8 @@ import msgspec
 
 from kvjepsen.checking.placed import MUTATIONS
 from kvjepsen.checking.verdict import Findings, Result, first
-from kvjepsen.ledger import Ledger
 from kvjepsen.records import History, Operation
+from kvjepsen.run.ledger import Ledger
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.results import Record
 

@@ -3,7 +3,7 @@
     half-quorum     QUORUM is acknowledged when half of an even cluster is alive, as the documented formula has it
     one-by-leader   ONE is acknowledged only where a leader is known
 
-In a simulation `with MUTANTS[name]()`; on a real cluster see kvjepsen.mutant_server.
+In a simulation `with MUTANTS[name]()`; on a real cluster see kvjepsen.programs.mutant_server.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -99,8 +99,9 @@ def gets_unasked() -> Iterator[None]:
 
 # Servers with a bug: each takes one promise away from a node of `kv`, and a run of the harness has to find it.
 #
-# A mutant is a context manager that changes this process only. `kvjepsen.mutant_server` starts a node inside of one.
-# `MUTANTS` says with which workloads and faults each is looked for: those that it concerns. The seed is not chosen.
+# A mutant is a context manager that changes this process only. `kvjepsen.programs.mutant_server` starts a node inside
+# of one. `MUTANTS` says with which workloads and faults each is looked for: those that it concerns. The seed is not
+# chosen.
 
 Mutant = Callable[[], AbstractContextManager[None]]
 
@@ -120,7 +121,7 @@ class Hunt(NamedTuple):
     workloads: tuple[str, ...]
     faults: tuple[str, ...]
     nodes: int = 3
-    program: str = "kvjepsen.mutant_server"
+    program: str = "kvjepsen.programs.mutant_server"
     doors: tuple[str, ...] = (HTTP,)
     workers: int = 0
     sealed: bool = False
@@ -423,7 +424,7 @@ MUTANTS: Final[dict[str, tuple[Mutant, Hunt]]] = {
     "never-released": (never_released, Hunt(("jobs",), (), doors=(REDIS,))),
     "worker-reads-early": (worker_reads_early, Hunt(("register",), ("cut-workers", "pause-workers"), workers=1)),
     "worker-keeps-role": (worker_keeps_role, Hunt(("roles",), ("pause-workers",), workers=1, sealed=True)),
-    "stock": (stock, Hunt(("register", "set", "counter"), _STOCK_FAULTS, 3, "kvjepsen.stock_server")),
+    "stock": (stock, Hunt(("register", "set", "counter"), _STOCK_FAULTS, 3, "kvjepsen.programs.stock_server")),
 }
 
 # What whole runs have not met so far: a schedule of its own brings it about (kvjepsen.directed).

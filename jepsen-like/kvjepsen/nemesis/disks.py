@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvcluster.supervisor import NodeCorrupt, NotReady
-from kvjepsen.capabilities import Need
 from kvjepsen.nemesis import members
 from kvjepsen.nemesis.fault import FILLER_KEY, READY_S_MAX, Fault, Field, Sign, Struck
+from kvjepsen.run.capabilities import Need
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.encryption.cipher import NONCE_BYTES, Cipher
@@ -18,7 +18,8 @@ from kvstore.errors import KvError, LocalError, StorageFull
 from kvstore.storage import journal_format as form
 from kvstore.storage.journal_format import replay_sealed, sealed_group
 
-# No room on the disk of a minority, or of all. By order to `kvjepsen.fault_agent`: allocation fails with ENOSPC.
+# No room on the disk of a minority, or of all. By order to `kvjepsen.programs.fault_agent`: allocation fails with
+# ENOSPC.
 
 _ALL_SHARE: Final = 0.4
 _WRITES_MAX: Final = 80
@@ -159,7 +160,7 @@ def flip_somewhere(data: Path, rng: random.Random, vault: Vault = NO_KEYS) -> tu
     return path, offset
 
 
-# A slow disk: every fsync of some nodes takes 20 to 150 ms longer. By order to `kvjepsen.fault_agent`.
+# A slow disk: every fsync of some nodes takes 20 to 150 ms longer. By order to `kvjepsen.programs.fault_agent`.
 
 _SLOW_MS: Final = (20, 150)
 _SUM: Final = "kv_journal_sync_seconds_sum"

@@ -12,10 +12,10 @@ from typing import Any, ClassVar, Final, ParamSpec, TypeVar
 from kvcluster import privileged, probe
 from kvcluster.faults import Pair
 from kvcluster.supervisor import Cluster
-from kvjepsen import fault_agent
-from kvjepsen.capabilities import Need
-from kvjepsen.observer import Progress, in_thread
-from kvjepsen.receiver import Receiver
+from kvjepsen.programs import fault_agent
+from kvjepsen.programs.receiver import Receiver
+from kvjepsen.run.capabilities import Need
+from kvjepsen.run.observer import Progress, in_thread
 from kvstore.encryption.envelope import NO_KEYS
 
 P = ParamSpec("P")
@@ -105,7 +105,7 @@ class Field:
         return [(link.source, link.target) for link in self.cluster.topology.links]
 
     async def order(self, names: list[str], **what: Any) -> None:
-        """Have each of these nodes do it: see kvjepsen.fault_agent."""
+        """Have each of these nodes do it: see kvjepsen.programs.fault_agent."""
         for name in names:
             await self.blocking(fault_agent.order, self.cluster, name, **what)
 

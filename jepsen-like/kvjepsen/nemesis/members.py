@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
 from kvcluster.supervisor import NotReady
-from kvjepsen.capabilities import Need
 from kvjepsen.nemesis.fault import FILLER_KEY, READY_S_MAX, Fault, Field, Struck
+from kvjepsen.run.capabilities import Need
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError

@@ -4,8 +4,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from kvjepsen.capabilities import Need
 from kvjepsen.nemesis.fault import FILLER_KEY, Fault, Field, Sign, Struck
+from kvjepsen.run.capabilities import Need
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError, StorageFull
 

@@ -11,8 +11,8 @@ from kvcluster import faults, privileged
 from kvcluster.faults import Pair, cut_pairs
 from kvcluster.proxies import Link
 from kvcluster.topology import HOST
-from kvjepsen.capabilities import Need
 from kvjepsen.nemesis.fault import HELD_LONG_S, AtLeader, Fault, Field, Sign, Struck, Toggle
+from kvjepsen.run.capabilities import Need
 
 
 class _OnLinks(Toggle):

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Final
 
 from kvcluster.privileged import Image, copy_tree
-from kvjepsen.capabilities import Need
 from kvjepsen.nemesis.fault import READY_S_MAX, Fault, Field, Struck
+from kvjepsen.run.capabilities import Need
 
 _IMAGE_BYTES: Final = 256 << 20
 _ALL_SHARE: Final = 0.6

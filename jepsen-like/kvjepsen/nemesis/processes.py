@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from kvjepsen.capabilities import Need
 from kvjepsen.nemesis.fault import HELD_LONG_S, READY_S_MAX, AtLeader, Fault, Field, Sign, Struck, Toggle
-from kvjepsen.observer import Connection
+from kvjepsen.run.capabilities import Need
+from kvjepsen.run.observer import Connection
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 
@@ -145,7 +145,8 @@ class Transfer(Fault):
                     field.progress(f"{target} does not lead yet: {refused}")
 
 
-# Wall clocks that jump, or run too fast or too slow. Monotonic time is left alone. By order to `kvjepsen.fault_agent`.
+# Wall clocks that jump, or run too fast or too slow. Monotonic time is left alone. By order to
+# `kvjepsen.programs.fault_agent`.
 
 _JUMP_MS: Final = 8_000
 _SET_BY_MS: Final = (660_000, 6 * 3_600_000, 400 * 86_400_000)
@@ -207,7 +208,7 @@ class ClockDrift(_Clocks):
         return 0.0, 1.0 + field.rng.uniform(0.2, 1) * _DRIFT * field.rng.choice((-1, 1))
 
 
-# File descriptors run out at a minority: no new connections, no new files. By order to `kvjepsen.fault_agent`.
+# File descriptors run out at a minority: no new connections, no new files. By order to `kvjepsen.programs.fault_agent`.
 
 _LEFT: Final = 2
 _TRIES: Final = 6

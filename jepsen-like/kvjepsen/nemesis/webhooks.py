@@ -11,9 +11,9 @@ from typing import Final
 
 from kvcluster.proxies import Link
 from kvcluster.topology import HOST, free_ports
-from kvjepsen import receiver
 from kvjepsen.nemesis.fault import HELD_LONG_S, Fault, Field, Struck
-from kvjepsen.receiver import Receiver
+from kvjepsen.programs import receiver
+from kvjepsen.programs.receiver import Receiver
 
 _AGENT: Final = f'[agent]\nname = "webhooks"\naddress = "{HOST}"\nlisten = "{HOST}:0"\nevents = true\n'
 _CONFIG: Final = "agent.toml"

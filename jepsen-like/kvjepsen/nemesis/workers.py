@@ -24,7 +24,9 @@ async def _ready(field: Field, name: str) -> bool:
 
 
 class _OfWorkers(Toggle):
-    """Hits all workers of some nodes, even of all: the main processes go on. `orders`: see kvjepsen.fault_agent."""
+    """Hits all workers of some nodes, even of all: the main processes go on. `orders`: see
+    kvjepsen.programs.fault_agent.
+    """
 
     orders: ClassVar[tuple[str, ...]]
     """The one that starts it, and those of which one ends it."""

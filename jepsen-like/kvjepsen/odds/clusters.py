@@ -18,7 +18,6 @@ from kvjepsen.failover import Failover
 from kvjepsen.nemesis.fault import Field, Struck, Toggle
 from kvjepsen.nemesis.network import Isolate
 from kvjepsen.nemesis.processes import Kill, Pause
-from kvjepsen.observer import Answer, Connection, in_thread
 from kvjepsen.odds.plan import LEVELS, Change, Down, Fault, Lives, Trial, draw, outages
 from kvjepsen.odds.trials import (
     HEALTHY_S_MAX,
@@ -36,6 +35,7 @@ from kvjepsen.odds.trials import (
     verify,
     write,
 )
+from kvjepsen.run.observer import Answer, Connection, in_thread
 from kvstore import availability
 from kvstore.availability import nearest_rank_percentile
 from kvstore.client.results import parse_cluster

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from kvfleet.events.webhooks import Webhook, group_of, webhooks_of
 from kvjepsen.checking import events
-from kvjepsen.receiver import Receiver
+from kvjepsen.programs.receiver import Receiver
 from kvjepsen.records import FINAL, History
 from kvjepsen.workloads.workload import (
     FINAL_S_MAX,

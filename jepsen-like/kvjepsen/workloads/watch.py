@@ -11,9 +11,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvjepsen.access import Access
 from kvjepsen.checking import watches
 from kvjepsen.records import History
+from kvjepsen.run.access import Access
 from kvjepsen.workloads import etcd
 from kvjepsen.workloads.workload import (
     ETCD,

@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol
 
 from kvjepsen import checker
-from kvjepsen.access import OPEN, Access
 from kvjepsen.checking.models import MODELS, calls_of
 from kvjepsen.checking.verdict import Finding, Result, Verdict
-from kvjepsen.receiver import Receiver
+from kvjepsen.programs.receiver import Receiver
 from kvjepsen.records import ABSENT, FINAL, GONE, UNMET, History, Line, Recorder
+from kvjepsen.run.access import OPEN, Access
 from kvstore.client import AsyncClient, LevelName, WriteResult
 from kvstore.client.txn import TxnResult
 from kvstore.errors import CannotConnect, KvError, LocalError, NotFound, PreconditionFailed

@@ -1,4 +1,4 @@
-"""The receiver of webhooks in a run, a process of its own: `python -m kvjepsen.receiver PORT FILE`.
+"""The receiver of webhooks in a run, a process of its own: `python -m kvjepsen.programs.receiver PORT FILE`.
 
 It answers a request once a line in FILE says what came: so what it has taken is known, whatever becomes of it. A line
 is [path, id of the event, its fields].
@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-PROGRAM: Final = "kvjepsen.receiver"
+PROGRAM: Final = "kvjepsen.programs.receiver"
 
 
 class Receiver(NamedTuple):

@@ -12,8 +12,8 @@ from kvcluster import probe
 from kvcluster.probe import own_member
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST
-from kvjepsen.access import OPEN, Access
 from kvjepsen.records import Recorder
+from kvjepsen.run.access import OPEN, Access
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 

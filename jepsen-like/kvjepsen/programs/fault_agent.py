@@ -1,4 +1,5 @@
-"""`kv`, with faults that cannot be brought about from outside: `python -m kvjepsen.fault_agent serve ...` for a node.
+"""`kv`, with faults that cannot be brought about from outside: `python -m kvjepsen.programs.fault_agent serve ...` for
+a node.
 
 It works as it should until it is given an order: a file `order.json` in the node's working directory, and SIGUSR1. It
 answers by `done.json` with the number of the order.
@@ -42,7 +43,7 @@ from kvstore.storage.disk import OsDisk, OsFile
 from kvstore.util.clock import SystemClock
 from kvstore.workers.pool import Pool, Worker
 
-PROGRAM: Final = "kvjepsen.fault_agent"
+PROGRAM: Final = "kvjepsen.programs.fault_agent"
 
 _ORDER: Final = "order.json"
 _DONE: Final = "done.json"

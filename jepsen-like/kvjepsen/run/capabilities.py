@@ -19,7 +19,7 @@ class Need(StrEnum):
 
     PROCESSES = "processes"  # the nodes are ours to stop and start
     LINKS = "links"  # proxies stand between them
-    ORDERS = "orders"  # they run as kvjepsen.fault_agent
+    ORDERS = "orders"  # they run as kvjepsen.programs.fault_agent
     MOUNTS = "mounts"  # file systems in images can be mounted
     UNSYNCED = "unsynced"  # what is not synced can be lost: with an image, or by nodes that hold it back
     PACKETS = "packets"  # nftables can drop packets
@@ -35,7 +35,7 @@ class Capability(NamedTuple):
 
 def probe(cluster: Cluster | None, *, obeys: bool = True) -> list[Capability]:
     """What is there for `cluster`, None for one that is not ours to stop and start. `obeys`: as
-    kvjepsen.fault_agent."""
+    kvjepsen.programs.fault_agent."""
     strange = "the cluster was not started by this run" if cluster is None else ""
     no_links = strange or ("" if cluster is not None and cluster.topology.links else "a cluster of one has no links")
     no_orders = strange or ("" if obeys else "another program than kv takes no orders")

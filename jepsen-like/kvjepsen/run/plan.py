@@ -27,7 +27,7 @@ from kvstore import limits
 from kvstore.errors import LocalError
 from kvstore.util.text_files import text_of
 
-SCENARIOS: Final = Path(__file__).parent / "scenarios"
+SCENARIOS: Final = Path(__file__).parents[1] / "scenarios"
 
 DEFAULT_FAULTS: Final = (
     "kill",

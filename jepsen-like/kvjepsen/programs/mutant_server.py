@@ -1,5 +1,5 @@
-"""`kv` with a bug, and ready to be given orders: `python -m kvjepsen.mutant_server serve ...`, with KV_MUTANT naming
-it.
+"""`kv` with a bug, and ready to be given orders: `python -m kvjepsen.programs.mutant_server serve ...`, with KV_MUTANT
+naming it.
 """
 
 import os
@@ -7,11 +7,12 @@ import runpy
 import sys
 from typing import Final
 
-from kvjepsen import fault_agent, held_disk
+from kvjepsen import held_disk
 from kvjepsen.mutants import odds, servers
+from kvjepsen.programs import fault_agent
 from kvstore.workers import pool
 
-PROGRAM: Final = "kvjepsen.mutant_server"
+PROGRAM: Final = "kvjepsen.programs.mutant_server"
 VARIABLE: Final = "KV_MUTANT"
 _AS_WORKER: Final = "worker"
 

@@ -21,18 +21,20 @@ import msgspec
 
 from kvcluster import lifecycle
 from kvcluster.supervisor import Cluster
-from kvjepsen import capabilities, fault_agent, held_disk, judge, mutant_server, report
-from kvjepsen.access import OPEN, Access, Seal, secure_cluster
-from kvjepsen.capabilities import Capability, Need
+from kvjepsen import held_disk, report
 from kvjepsen.formats import read_history
-from kvjepsen.judge import Phase
 from kvjepsen.mutants.servers import MUTANTS
 from kvjepsen.nemesis import FAULTS, Fault, Field, Injury, Nemesis, parts
 from kvjepsen.nemesis.power import Power
-from kvjepsen.observer import NotConverged, Observer, converge
-from kvjepsen.plan import BadPlan, Plan, read_scenario
+from kvjepsen.programs import fault_agent, mutant_server
 from kvjepsen.records import Recorder
 from kvjepsen.report.results import HISTORY, RESULTS, RunVerdict
+from kvjepsen.run import capabilities, judge
+from kvjepsen.run.access import OPEN, Access, Seal, secure_cluster
+from kvjepsen.run.capabilities import Capability, Need
+from kvjepsen.run.judge import Phase
+from kvjepsen.run.observer import NotConverged, Observer, converge
+from kvjepsen.run.plan import BadPlan, Plan, read_scenario
 from kvjepsen.workloads import ETCD, REDIS, WORKLOADS, Arena, Workload
 from kvstore import __version__, limits
 from kvstore.encryption.envelope import NO_KEYS, Vault

@@ -1,10 +1,11 @@
 """The published engine behind as much of the HTTP API as the register, set, append and counter workloads need.
 
-`python -m kvjepsen.stock_server serve ...` takes the place of `kv serve` in a run of the harness (`kv chaos run
---mutant stock`). PySyncObj is as it comes: its default settings, its journal file on, its own network and threads. What
-is ours is a state machine as its manual shows one, with revisions, conditions and the responses to repeated requests,
-and this HTTP API. Reads at QUORUM and ALL go through the log, so that nothing is blamed on the engine that its user has
-done; reads at ONE are the node's own state. There is no level ALL: it is QUORUM. A write at ONE is refused.
+`python -m kvjepsen.programs.stock_server serve ...` takes the place of `kv serve` in a run of the harness (`kv chaos
+run --mutant stock`). PySyncObj is as it comes: its default settings, its journal file on, its own network and threads.
+What is ours is a state machine as its manual shows one, with revisions, conditions and the responses to repeated
+requests, and this HTTP API. Reads at QUORUM and ALL go through the log, so that nothing is blamed on the engine that
+its user has done; reads at ONE are the node's own state. There is no level ALL: it is QUORUM. A write at ONE is
+refused.
 
 For tests only: the engine unpickles whatever its port receives, so this listens on loopback and nowhere else. It must
 not import `kvstore.raft.core`, which changes globals of the engine.
@@ -32,7 +33,7 @@ from kvstore.errors import BadRequest, DeadlineExceeded, KvError, NoLeader, NotF
 from kvstore.model.primitives import ZERO_STAMP, Level
 from kvstore.model.results import Record
 
-PROGRAM: Final = "kvjepsen.stock_server"
+PROGRAM: Final = "kvjepsen.programs.stock_server"
 
 _TIMEOUT_MS: Final = 5_000
 _POLL_S: Final = 0.01
