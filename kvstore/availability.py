@@ -2,7 +2,7 @@
 
 Pure functions, in five parts: the chance that n independent nodes serve a level when each fails with probability p, as
 it is often documented and as it is for Raft; uptime and outages; percentiles of latencies; confidence intervals and
-p-values of a proportion; estimates from strata. docs/availability.md derives the formulas in plain words.
+p-values of a proportion; estimates from strata. docs/internals/availability.md derives the formulas in plain words.
 
 Every chance comes with its complement (`..._failure`, `..._unavailability`), and each is a sum of positive terms: a
 loss of 1e-30 is as exact as one of 0.3, while 1 - 1e-30 is 1. Arguments outside of their range are a ValueError.

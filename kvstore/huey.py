@@ -1,4 +1,4 @@
-"""`ReliableHuey`: a `RedisHuey` that keeps each job until a worker has finished it (docs/jobs.md).
+"""`ReliableHuey`: a `RedisHuey` that keeps each job until a worker has finished it (docs/guides/jobs.md).
 
 A job is always in at least one of four keys: huey's queue, huey's schedule, the list of running jobs, or the list of
 due jobs that a scheduler is about to enqueue. A job in one of the two lists gets a deadline, which its worker extends.

@@ -1,6 +1,6 @@
 """Every way in which a write can go unacknowledged, with the outcome to report and the reason for it.
 The only place where a cause is mapped to an outcome. `python -m kvstore.write_failures` prints the table as
-docs/consistency.md shows it.
+docs/internals/consistency.md shows it.
 """
 
 from typing import Any, Final, NamedTuple

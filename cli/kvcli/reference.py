@@ -1,4 +1,6 @@
-"""docs/cli.md, made from the commands: `python -m kvcli.reference > docs/cli.md`. A test says when it is old."""
+"""docs/reference/cli.md, made from the commands: `python -m kvcli.reference > docs/reference/cli.md`. A test
+says when it is old.
+"""
 
 import inspect
 import re
@@ -19,7 +21,7 @@ _COLUMNS: Final = 140
 
 _HEAD: Final = """# The command line
 
-<!-- Made by `python -m kvcli.reference > docs/cli.md` from the commands themselves; do not edit. -->
+<!-- Made by `python -m kvcli.reference > docs/reference/cli.md` from the commands themselves; do not edit. -->
 
 `kv --help` lists the commands, and `kv help put` (or `kv put --help`) explains one. `kv help` also has topics:
 options, exit codes, settings, levels, output. A mistyped word gets suggestions.

@@ -1,6 +1,6 @@
 """Files of histories: our own JSONL, and two foreign formats. One that cannot be used raises BadHistory with the line.
 
-    jsonl         docs/history-format.md
+    jsonl         docs/reference/history-format.md
     jepsen        the log lines of Jepsen's register tests: INFO jepsen.util - PROCESS :TYPE :F VALUE
     porcupine-kv  one EDN map a line with :process :type :f :key :value; get, put and append; absent is ""
 

@@ -1,4 +1,4 @@
-"""Histories: the requests of clients and their responses, in order of occurrence (docs/history-format.md).
+"""Histories: the requests of clients and their responses, in order of occurrence (docs/reference/history-format.md).
 
 A history is written as lines, one event each, and read as operations: an invocation and what became of it, paired by
 process. No file is opened here; `formats.py` does that.
@@ -37,7 +37,7 @@ GONE: Final = "lease_gone"
 
 
 class Line(msgspec.Struct):
-    """One event, as docs/history-format.md describes it. On an `invoke`, `revision` is a condition."""
+    """One event, as docs/reference/history-format.md describes it. On an `invoke`, `revision` is a condition."""
 
     i: int
     t_ns: int

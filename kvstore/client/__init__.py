@@ -1,5 +1,5 @@
 """The client library: `AsyncClient` and the blocking `Client` over HTTP, with failover between endpoints and typed
-results. docs/python-client.md describes it.
+results. docs/guides/python-client.md describes it.
 
 ```python
 async with AsyncClient(["http://127.0.0.1:8480"]) as client:

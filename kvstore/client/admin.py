@@ -15,7 +15,7 @@ from kvstore.client.transport import AttemptFailed, Broken, Request, Stream
 from kvstore.errors import BadRequest, KvError
 from kvstore.model.results import ClusterView
 
-# Users, roles and tokens, as methods of AsyncClient. See docs/security.md.
+# Users, roles and tokens, as methods of AsyncClient. See docs/operations/security.md.
 
 
 class AuthCalls(Calls):

@@ -277,12 +277,12 @@ def _check_variables(env: Mapping[str, str]) -> None:
             raise ConfigError(f"{name}: no such variable. Did you mean {near[0]}?")
 
 
-# The page docs/configuration.md, made from the table.
+# The page docs/reference/configuration.md, made from the table.
 
 _PAGE = """\
 # Configuration
 
-<!-- Made from the table in kvstore/config/ by `python -m kvstore.config > docs/configuration.md`; do not edit. -->
+<!-- Made by `python -m kvstore.config > docs/reference/configuration.md`; do not edit. -->
 
 Every setting of `kv serve` can be given as a flag, as an environment variable, or in a TOML file under `[serve]`,
 where its key is its name. The flag wins over the variable, the variable over the file, the file over the default; an
@@ -302,7 +302,7 @@ What must fit together:
 - `peers` names the other nodes only, each with an address of its own, at most {peers_max} of them.
 - `listen`, `listen_redis`, `listen_etcd` and the peer addresses are addresses of their own.
 - `tls_cert`, `tls_key` and `tls_ca` are given together or not at all. They are read again when their content changes,
-  and on SIGHUP ([security.md](security.md)).
+  and on SIGHUP ([security.md](../operations/security.md)).
 - Without TLS, `listen`, `listen_redis`, `listen_etcd` and `listen_peer` are loopback addresses unless `insecure_bind`
   is true.
 
@@ -328,7 +328,7 @@ cacert = "/etc/kv/ca.pem"
 
 
 def render_markdown() -> str:
-    """The text of docs/configuration.md."""
+    """The text of docs/reference/configuration.md."""
     rows = []
     for row in SETTINGS:
         usage = row.flag if row.is_switch else f"{row.flag} {row.kind}"

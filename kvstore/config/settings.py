@@ -349,14 +349,16 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "HOST:PORT",
         "",
         address_or_none,
-        "Address for Redis clients (docs/redis.md); off by default. Port 0 takes a free one; the log says which.",
+        "Address for Redis clients (docs/guides/redis.md); off by default. "
+        "Port 0 takes a free one; the log says which.",
     ),
     _setting(
         "listen_etcd",
         "HOST:PORT",
         "",
         address_or_none,
-        "Address for etcd 3 clients (docs/etcd.md); off by default. Port 0 takes a free one; the log says which.",
+        "Address for etcd 3 clients (docs/guides/etcd.md); off by default. "
+        "Port 0 takes a free one; the log says which.",
     ),
     _setting(
         "listen_peer",
@@ -430,7 +432,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         file_or_none,
         "This node's certificate, PEM, with intermediate ones behind it. With it every port speaks TLS and nothing "
         "else, and peers show each other theirs. Its DNS names hold the node's name, and the hosts by which clients "
-        "reach it (docs/security.md).",
+        "reach it (docs/operations/security.md).",
     ),
     _setting("tls_key", "FILE", "", file_or_none, "The certificate's key, PEM, without a passphrase."),
     _setting(
@@ -471,7 +473,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "",
         hosts,
         "Names by which browsers may ask for this node, besides `localhost` and addresses; without it no others on a "
-        "loopback address, and any elsewhere. A proxy may pass one on (docs/ui.md). Programs may use any name.",
+        "loopback address, and any elsewhere. A proxy may pass one on (docs/guides/ui.md). Programs may use any name.",
     ),
     _setting(
         "allowed_origins",
@@ -485,7 +487,8 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "N",
         900,
         whole("seconds", limits.TOKEN_S_MIN, limits.TOKEN_S_MAX),
-        "How long a token is good that this node gives for a password, while auth is enabled (docs/security.md).",
+        "How long a token is good that this node gives for a password, while auth is enabled "
+        "(docs/operations/security.md).",
         unit="s",
     ),
     _setting(
@@ -525,7 +528,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "FILE",
         "",
         file_or_none,
-        "File for the audit log (docs/security.md); none without it. It is turned over at "
+        "File for the audit log (docs/operations/security.md); none without it. It is turned over at "
         f"{limits.AUDIT_FILE_BYTES_MAX >> 20} MiB, and {limits.AUDIT_FILES_MAX} files are kept.",
     ),
     _setting(
@@ -605,8 +608,8 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "",
         file_or_none,
         "File with keys, one in a line: a number and 32 bytes in base64. What is kept in `data_dir`, and backups, is "
-        "encrypted by the first one; the others open what was written by them (docs/security.md). Only its owner may "
-        "have access to it. Looked at every 2 s. Needs the extra `encryption`.",
+        "encrypted by the first one; the others open what was written by them (docs/operations/security.md). "
+        "Only its owner may have access to it. Looked at every 2 s. Needs the extra `encryption`.",
     ),
     _setting(
         "encryption_key_command",

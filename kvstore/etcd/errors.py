@@ -149,4 +149,4 @@ def too_large(size: int, size_max: int) -> Status:
 
 def unimplemented(what: str) -> EtcdError:
     """What etcd has and this store has not."""
-    return EtcdError(Code.UNIMPLEMENTED, f"etcdserver: {what}; see docs/etcd.md")
+    return EtcdError(Code.UNIMPLEMENTED, f"etcdserver: {what}; see docs/guides/etcd.md")

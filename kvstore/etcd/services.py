@@ -111,7 +111,9 @@ class Services(Auths, Maintenance, Watches, Locks):
         carry_out = getattr(self, method.name, None)
         if carry_out is None:
             service, name = method.path.split("/")[1:]
-            raise EtcdError(Code.UNIMPLEMENTED, f"etcdserver: {name} of {service} is not there; see docs/etcd.md")
+            raise EtcdError(
+                Code.UNIMPLEMENTED, f"etcdserver: {name} of {service} is not there; see docs/guides/etcd.md"
+            )
         return carry_out
 
 

@@ -1,4 +1,4 @@
-"""Writes the table of all calls into a page: `python -m kvstore.http docs/http-api.md`."""
+"""Writes the table of all calls into a page: `python -m kvstore.http docs/reference/http-api.md`."""
 
 import sys
 from pathlib import Path

@@ -41,8 +41,8 @@ VERSION: Final = "3.1.0"
 
 _ABOUT: Final = (
     "Raw bytes in, raw bytes out; JSON where there is structure, application/msgpack where Accept asks for it. Any "
-    "node takes any request. An unknown parameter is refused. docs/http-api.md says what the levels promise, and "
-    "what an error's outcome means."
+    "node takes any request. An unknown parameter is refused. docs/reference/http-api.md says what the levels "
+    "promise, and what an error's outcome means."
 )
 # Structs that only the schemas of streams name.
 _IN_STREAMS: Final = (PutBody, DeletedBody, LineBody)
@@ -388,9 +388,12 @@ def _default(schema: Mapping[str, Any]) -> str:
     return f"; {_code(schema['default'])} if not given" if "default" in schema else ""
 
 
-# The table of all calls in docs/http-api.md, made from the route table; `python -m kvstore.http` puts it there.
+# The table of all calls in docs/reference/http-api.md, made from the route table; `python -m kvstore.http` puts it
+# there.
 
-BEGIN: Final = "<!-- Made from the route table by `python -m kvstore.http docs/http-api.md`; do not edit. -->\n"
+BEGIN: Final = (
+    "<!-- Made from the route table by `python -m kvstore.http docs/reference/http-api.md`; do not edit. -->\n"
+)
 END: Final = "<!-- End of what is made. -->\n"
 
 _HEAD: Final = "| call | meaning | takes | needs |\n|---|---|---|---|\n"

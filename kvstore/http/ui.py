@@ -23,7 +23,7 @@ from kvstore.http.request import Request, Services
 
 # `/ui`: the web page. Its files are read from the package once, so no request path touches the disk.
 #
-# The page may load and request only what this node serves, and evaluates no text as code (docs/ui.md). The one
+# The page may load and request only what this node serves, and evaluates no text as code (docs/guides/ui.md). The one
 # exception is the frame that shows reports: it has an origin of its own, and may make no requests.
 
 INDEX: Final = "index.html"

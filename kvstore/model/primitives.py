@@ -11,7 +11,7 @@ from kvstore.util.clock import Clock
 
 
 class Level(StrEnum):
-    """How much durability a write waits for, or how fresh a read must be (docs/consistency.md)."""
+    """How much durability a write waits for, or how fresh a read must be (docs/internals/consistency.md)."""
 
     ONE = "one"
     QUORUM = "quorum"

@@ -339,7 +339,7 @@ def odd_ones(held: Mapping[str, object], own: str) -> list[str]:
 
 LOST_ADVICE: Final = (
     "Acknowledged writes may be lost: a data directory was put back from an older copy. This node answers nothing any "
-    "more. Keep its directory, and replace the member: docs/operations.md"
+    "more. Keep its directory, and replace the member: docs/operations/running.md"
 )
 
 

@@ -1,4 +1,4 @@
-"""The Redis protocol: RESP2 and RESP3 to the same services and errors as HTTP (docs/redis.md).
+"""The Redis protocol: RESP2 and RESP3 to the same services and errors as HTTP (docs/guides/redis.md).
 
 Nothing outside this package knows the protocol; nothing inside knows how a node keeps its promises
 (`kvstore.node.store` is all it needs of it).

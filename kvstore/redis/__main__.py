@@ -1,4 +1,4 @@
-"""Prints the tables of docs/redis.md."""
+"""Prints the tables of docs/guides/redis.md."""
 
 from kvstore.redis.page import commands_table, errors_table, unsupported_table
 

@@ -1,4 +1,6 @@
-"""The tables of docs/redis.md, made from the table of commands and that of prefixes: `python -m kvstore.redis`."""
+"""The tables of docs/guides/redis.md, made from the table of commands and that of prefixes: `python -m
+kvstore.redis`.
+"""
 
 from kvstore.redis.commands import COMMANDS
 from kvstore.redis.commands.unsupported import UNSUPPORTED

@@ -1,4 +1,4 @@
-"""`python -m kvstore.telemetry > docs/metrics.md`."""
+"""`python -m kvstore.telemetry > docs/reference/metrics.md`."""
 
 from kvstore.telemetry.page import page
 

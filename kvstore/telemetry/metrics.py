@@ -20,7 +20,7 @@ from kvstore import limits
 from kvstore.util.reloader import Reloader
 
 # The table of metrics: every one that a node exports, with what it means. What has no row cannot be published
-# (`Metrics.watch`), and `docs/metrics.md` is made from it.
+# (`Metrics.watch`), and `docs/reference/metrics.md` is made from it.
 #
 # Names follow the conventions of Prometheus: the unit in the name, counters end in `_total`, and no label takes values
 # from clients: routes, levels, outcomes, codes and members of the cluster are few.

@@ -20,15 +20,17 @@ _AGENTS: Final = "Agents of hosts (`kv agent` has them, and `process_*`, at its 
 
 
 def page() -> str:
-    """`docs/metrics.md`."""
+    """`docs/reference/metrics.md`."""
     lines = [
         "# Metrics",
         "",
-        "Made from the table in `kvstore/telemetry/metrics.py` by `python -m kvstore.telemetry > docs/metrics.md`. "
+        "Made from the table in `kvstore/telemetry/metrics.py` by "
+        "`python -m kvstore.telemetry > docs/reference/metrics.md`. "
         "`GET /metrics` on every node, in the text",
         "format of Prometheus, or OpenMetrics on request. Alerts, a dashboard and an example of a "
         "configuration are in `cluster/deploy/`; what to do when",
-        "an alert fires, in [operations.md](operations.md#alerts). A histogram has `_bucket`, `_sum` and `_count`.",
+        "an alert fires, in [Running a cluster](../operations/running.md#alerts). "
+        "A histogram has `_bucket`, `_sum` and `_count`.",
     ]
     for title, rows in (*GROUPS, (_AGENTS, tuple(AGENT_ROWS.values()))):
         lines += ["", f"## {title}", "", "| name | type | labels | unit | meaning |", "|---|---|---|---|---|"]

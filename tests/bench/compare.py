@@ -1,6 +1,6 @@
 """This store and others on one machine: the same work, in turns, in one run.
 
-    python -m tests.bench.compare --out DIR [--page docs/benchmarks.md]
+    python -m tests.bench.compare --out DIR [--page docs/reference/benchmarks.md]
 
 All clusters run at once, each of three nodes with an fsync before it acknowledges, on loopback; one works at a time,
 the others are idle (not stopped: what they use at rest is in the table). In each round each work is done by one system

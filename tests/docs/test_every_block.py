@@ -25,24 +25,24 @@ NOTHING_TO_RUN = {"text", "diagram"}
 RUN_BY = {
     ("README.md", "sh"): "tests/e2e/test_readme.py",
     ("README.md", "python"): "tests/e2e/test_readme.py",
-    ("docs/availability.md", "python"): "tests/docs/test_pages.py",
-    ("docs/availability.md", "console"): "tests/docs/test_pages.py",
-    ("docs/cli.md", "sh"): "tests/unit/test_cli_help.py",
-    ("docs/events.md", "sh"): "tests/e2e/test_events.py",
-    ("docs/events.md", "python"): "tests/e2e/test_events.py",
-    ("docs/events.md", "toml"): "tests/e2e/test_events.py",
-    ("docs/harness.md", "console"): "tests/docs/test_pages.py",
-    ("docs/kubernetes.md", "sh"): "tests/e2e/test_kubernetes.py",
-    ("docs/kubernetes.md", "toml"): "tests/e2e/test_kubernetes_deploy.py",
-    ("docs/moving.md", "sh"): "tests/e2e/test_moving_page.py",
-    ("docs/operations.md", "sh"): "tests/e2e/test_operations_page.py",
-    ("docs/deleted-prefix.md", "sh"): "tests/e2e/test_handbook_pages.py",
-    ("docs/leaked-password.md", "sh"): "tests/e2e/test_handbook_pages.py",
-    ("docs/moving-a-cluster.md", "sh"): "tests/e2e/test_handbook_pages.py",
-    ("docs/python-client.md", "python"): "tests/e2e/test_python_client_page.py",
-    ("docs/configuration.md", "toml"): "tests/docs/test_every_block.py",
-    ("docs/http-api.md", "json"): "tests/docs/test_every_block.py",
-    ("docs/http-api.md", "sh"): "tests/integration/test_http_server.py",
+    ("docs/internals/availability.md", "python"): "tests/docs/test_pages.py",
+    ("docs/internals/availability.md", "console"): "tests/docs/test_pages.py",
+    ("docs/reference/cli.md", "sh"): "tests/unit/test_cli_help.py",
+    ("docs/guides/events.md", "sh"): "tests/e2e/test_events.py",
+    ("docs/guides/events.md", "python"): "tests/e2e/test_events.py",
+    ("docs/guides/events.md", "toml"): "tests/e2e/test_events.py",
+    ("docs/internals/harness.md", "console"): "tests/docs/test_pages.py",
+    ("docs/operations/kubernetes.md", "sh"): "tests/e2e/test_kubernetes.py",
+    ("docs/operations/kubernetes.md", "toml"): "tests/e2e/test_kubernetes_deploy.py",
+    ("docs/guides/moving.md", "sh"): "tests/e2e/test_moving_page.py",
+    ("docs/operations/running.md", "sh"): "tests/e2e/test_operations_page.py",
+    ("docs/runbooks/deleted-prefix.md", "sh"): "tests/e2e/test_handbook_pages.py",
+    ("docs/runbooks/leaked-password.md", "sh"): "tests/e2e/test_handbook_pages.py",
+    ("docs/runbooks/moving-a-cluster.md", "sh"): "tests/e2e/test_handbook_pages.py",
+    ("docs/guides/python-client.md", "python"): "tests/e2e/test_python_client_page.py",
+    ("docs/reference/configuration.md", "toml"): "tests/docs/test_every_block.py",
+    ("docs/reference/http-api.md", "json"): "tests/docs/test_every_block.py",
+    ("docs/reference/http-api.md", "sh"): "tests/integration/test_http_server.py",
     ("docs/services/processes.md", "sh"): "tests/e2e/test_supervised_services.py",
     ("docs/services/processes.md", "toml"): "tests/e2e/test_supervised_services.py",
     ("docs/services/tutorial.md", "sh"): "tests/e2e/test_tutorial.py",
@@ -54,8 +54,8 @@ RUN_BY = {
     ("docs/services/scaling.md", "toml"): "tests/docs/test_traffic_pages.py",
     ("docs/services/canary.md", "toml"): "tests/docs/test_traffic_pages.py",
     ("docs/services/callers.md", "toml"): "tests/docs/test_traffic_pages.py",
-    ("docs/security.md", "sh"): "tests/e2e/test_security_page.py",
-    ("docs/security.md", "json"): "tests/integration/test_audit_log.py",
+    ("docs/operations/security.md", "sh"): "tests/e2e/test_security_page.py",
+    ("docs/operations/security.md", "json"): "tests/integration/test_audit_log.py",
 }
 
 EVERY = [block for page in names() for block in blocks(page)]
@@ -93,7 +93,7 @@ def test_the_list_of_blocks_that_are_not_run_is_kept() -> None:
 
 
 def test_files_of_settings_are_read(tmp_path: Path) -> None:
-    shown = [block.text for block in blocks("docs/configuration.md") if block.language == "toml"]
+    shown = [block.text for block in blocks("docs/reference/configuration.md") if block.language == "toml"]
     assert len(shown) >= 2
     file = tmp_path / "kv.toml"
     for text in shown:
@@ -105,7 +105,9 @@ def test_files_of_settings_are_read(tmp_path: Path) -> None:
 
 
 def test_bodies_are_understood() -> None:
-    shown = [block for block in blocks("docs/http-api.md") if block.language == "json" and block.reason is None]
+    shown = [
+        block for block in blocks("docs/reference/http-api.md") if block.language == "json" and block.reason is None
+    ]
     assert len(shown) == 1
     for block in shown:
         assert msgspec.json.decode(block.text, type=TxnBody).compare

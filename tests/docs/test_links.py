@@ -40,5 +40,12 @@ def test_every_link_leads_somewhere(page: str) -> None:
 
 
 def test_links_and_headings_are_found() -> None:
-    assert "docs/harness.md" in links("README.md")
+    assert "docs/internals/harness.md" in links("README.md")
     assert "the-engine-as-it-is-published" in anchors(ROOT / "jepsen-like" / "README.md")
+
+
+def test_every_page_is_listed_in_an_index() -> None:
+    indexes = "docs/index.md", "docs/services/README.md"
+    listed = {(ROOT / index).parent / link.partition("#")[0] for index in indexes for link in links(index)}
+    manual = {ROOT / page for page in names() if page.startswith("docs/") and not page.startswith("docs/examples/")}
+    assert manual - {path.resolve() for path in listed} == {ROOT / "docs/index.md"}

@@ -18,7 +18,7 @@ import pytest
 from tests.support.commands import environment
 from tests.support.pages import ROOT, blocks
 
-PAGES = ["docs/availability.md", "docs/harness.md"]
+PAGES = ["docs/internals/availability.md", "docs/internals/harness.md"]
 
 
 class Shown(NamedTuple):

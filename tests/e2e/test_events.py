@@ -1,4 +1,4 @@
-"""docs/events.md, run as it stands: a store, an agent that sends events and looks at schedules."""
+"""docs/guides/events.md, run as it stands: a store, an agent that sends events and looks at schedules."""
 
 import json
 import os
@@ -18,7 +18,7 @@ from tests.support.pages import blocks
 
 pytestmark = pytest.mark.long
 
-PAGE = "docs/events.md"
+PAGE = "docs/guides/events.md"
 
 
 class Hook(BaseHTTPRequestHandler):

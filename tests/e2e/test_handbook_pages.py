@@ -12,7 +12,7 @@ PATIENCE_S = 500.0  # on a busy machine
 
 
 def run_page(name, directory):
-    commands = [block.text for block in blocks(f"docs/{name}.md") if block.language == "sh"]
+    commands = [block.text for block in blocks(f"docs/runbooks/{name}.md") if block.language == "sh"]
     return run_commands(commands, directory, PATIENCE_S)
 
 

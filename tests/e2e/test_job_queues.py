@@ -1,4 +1,4 @@
-"""Job queue libraries on a real cluster, set up as docs/jobs.md recommends.
+"""Job queue libraries on a real cluster, set up as docs/guides/jobs.md recommends.
 
 KV_TEST_JOBS names a folder in which the libraries' environment is kept. KV_TEST_JOBS_SECONDS is how long faults go on.
 """

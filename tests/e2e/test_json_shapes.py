@@ -1,4 +1,4 @@
-"""What `-o json` gives is what docs/cli.md says: every command that prints JSON, run against a real node."""
+"""What `-o json` gives is what docs/reference/cli.md says: every command that prints JSON, run against a real node."""
 
 import io
 import json

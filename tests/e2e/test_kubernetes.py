@@ -1,4 +1,6 @@
-"""Kubernetes' control plane, unchanged, on a cluster of three with TLS and users: as docs/kubernetes.md sets it up."""
+"""Kubernetes' control plane, unchanged, on a cluster of three with TLS and users: as
+docs/operations/kubernetes.md sets it up.
+"""
 
 import itertools
 import shutil

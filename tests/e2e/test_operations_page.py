@@ -1,4 +1,4 @@
-"""docs/operations.md is true: its commands run from top to bottom, in one shell, on real nodes."""
+"""docs/operations/running.md is true: its commands run from top to bottom, in one shell, on real nodes."""
 
 import re
 from pathlib import Path
@@ -8,7 +8,7 @@ import pytest
 from tests.support.pages import blocks, read, run_commands
 from tests.support.steady import STEADY
 
-PAGE = "docs/operations.md"
+PAGE = "docs/operations/running.md"
 PATIENCE_S = 500.0  # on a busy machine
 PASSWORD = {"KV_NEW_PASSWORD": "correct horse"}
 TLS_LINE = read(PAGE).partition("## Replace certificates")[0].count("\n")

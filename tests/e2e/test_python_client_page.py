@@ -1,4 +1,6 @@
-"""docs/python-client.md is true: its code runs on a real cluster, its tests pass, its tree of errors is complete."""
+"""docs/guides/python-client.md is true: its code runs on a real cluster, its tests pass, its tree of errors is
+complete.
+"""
 
 import inspect
 import os
@@ -17,7 +19,7 @@ from kvstore.errors import KvError, LocalError
 from tests.support.commands import SOURCES
 from tests.support.pages import blocks, read
 
-NAME = "docs/python-client.md"
+NAME = "docs/guides/python-client.md"
 PAGE = read(NAME)
 ADDRESS = '"http://127.0.0.1:8480"'
 
@@ -35,7 +37,7 @@ def test_the_code_of_the_page_runs_from_top_to_bottom(
             ADDRESS, repr(",".join(cluster.endpoints))
         )
         assert ":8480" not in code
-        exec(compile(code, f"docs/python-client.md, block {number}", "exec"), names)
+        exec(compile(code, f"docs/guides/python-client.md, block {number}", "exec"), names)
 
 
 def test_the_tests_of_the_page_pass(tmp_path: Path) -> None:

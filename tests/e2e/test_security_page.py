@@ -1,12 +1,14 @@
-"""docs/security.md is true: its commands run from top to bottom, in one shell, on a real node, and again after they
-were interrupted.
+"""docs/operations/security.md is true: its commands run from top to bottom, in one shell, on a real node, and again
+after they were interrupted.
 """
 
 from pathlib import Path
 
 from tests.support.pages import blocks, run_commands
 
-COMMANDS = [block.text for block in blocks("docs/security.md") if block.language == "sh" and block.reason is None]
+COMMANDS = [
+    block.text for block in blocks("docs/operations/security.md") if block.language == "sh" and block.reason is None
+]
 PATIENCE_S = 600.0  # some thirty commands, each a process of its own
 PASSWORDS = {"KV_NEW_PASSWORD": "correct horse", "KV_PASSWORD": "correct horse"}
 

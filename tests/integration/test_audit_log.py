@@ -62,7 +62,7 @@ async def test_an_entry_says_who_what_where_and_what_became_of_it(house: Audited
     assert (await house.of("r-write", "PUT", "/v1/kv/a/9", "X-Request-Id: mine", body=b"MARKER")).status == 200
     assert (await house.of("r-write", "PUT", "/v1/kv/b%2F9?level=one", body=b"MARKER")).status == 403
     (allowed, refused) = await house.entries()
-    (shown,) = (json.loads(block.text) for block in blocks("docs/security.md") if block.language == "json")
+    (shown,) = (json.loads(block.text) for block in blocks("docs/operations/security.md") if block.language == "json")
     assert set(shown) == set(refused)
     assert allowed.pop("time").startswith("20")
     assert allowed == {

@@ -503,7 +503,7 @@ async def test_the_past_is_read_as_it_was_and_not_beyond_what_is_kept(house: Hou
 
 
 async def test_the_first_lines_of_the_page_work_as_they_are_copied(house: House) -> None:
-    (commands,) = [b.text for b in blocks("docs/http-api.md") if b.language == "sh" and b.reason is None]
+    (commands,) = [b.text for b in blocks("docs/reference/http-api.md") if b.language == "sh" and b.reason is None]
     host, port = house.server.address
     script = commands.replace("http://127.0.0.1:8480", f"http://{host}:{port}").replace("curl ", "curl -fsS ")
     shell = await asyncio.create_subprocess_exec("bash", "-ec", script, stdout=PIPE, stderr=STDOUT)

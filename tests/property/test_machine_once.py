@@ -1,6 +1,6 @@
 """What is applied once, against a slow and plain model: sessions, idempotency keys, level ONE writes of several nodes.
 
-The model below was written from the prose (docs/consistency.md, and the heads of the files in kvstore/state),
+The model below was written from the prose (docs/internals/consistency.md, and the heads of the files in kvstore/state),
 with dicts and lists only. Replicated settings are small, so that every bound is met again and again. Two replicas
 apply the same entries. One of them reads them from their bytes, and is replaced now and then by what a snapshot of the
 other one, drained while entries went on, and the entries behind it make.

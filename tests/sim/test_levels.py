@@ -1,4 +1,6 @@
-"""Directed schedules of the levels: what docs/consistency.md promises of ONE, QUORUM and ALL, and of clocks."""
+"""Directed schedules of the levels: what docs/internals/consistency.md promises of ONE, QUORUM and ALL, and of
+clocks.
+"""
 
 import asyncio
 from contextlib import nullcontext

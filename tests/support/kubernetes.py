@@ -40,7 +40,9 @@ def install(directory: Path) -> Path:
 
 
 def set_up_store(cluster: Cluster, directory: Path) -> list[str]:
-    """Runs the commands of docs/kubernetes.md in `directory`. Returns the API server's flags for `cluster`."""
+    """Runs the commands of docs/operations/kubernetes.md in `directory`. Returns the API server's flags for
+    `cluster`.
+    """
     tls = cluster.topology.tls
     assert tls is not None
     (directory / "pki").symlink_to(tls.directory)
@@ -50,7 +52,7 @@ def set_up_store(cluster: Cluster, directory: Path) -> list[str]:
         "KV_NEW_PASSWORD": "of root 123",
     }
     # `Cluster` asks the nodes how they are as the user "admin".
-    script = "kv user add admin --no-password\n" + blocks("docs/kubernetes.md")[0].text
+    script = "kv user add admin --no-password\n" + blocks("docs/operations/kubernetes.md")[0].text
     env = with_kv(directory) | variables
     subprocess.run(
         ["bash", "-ec", script], env=env, cwd=directory, stdout=subprocess.DEVNULL, timeout=WAIT_S, check=True

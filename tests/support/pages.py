@@ -35,8 +35,8 @@ class Block(NamedTuple):
 
 def names() -> list[str]:
     """Every page, relative to the project."""
-    folders = ".", "docs", "docs/services", "jepsen-like"
-    return sorted(str(path.relative_to(ROOT)) for folder in folders for path in (ROOT / folder).glob("*.md"))
+    patterns = "*.md", "docs/**/*.md", "jepsen-like/*.md"
+    return sorted(str(path.relative_to(ROOT)) for pattern in patterns for path in ROOT.glob(pattern))
 
 
 def read(page: str) -> str:

@@ -62,7 +62,7 @@ class Fleet:
         self.kv("shell", told="\n".join(lines), KV_NEW_PASSWORD=PASSWORD, **env)
 
     def found_store(self) -> None:
-        page = "docs/operations.md"
+        page = "docs/operations/running.md"
         self.type(shown(page, "kv cert node n3"))
         for host, node in STORE.items():
             for file in ("ca.pem", f"node-{node}.pem", f"node-{node}-key.pem"):
@@ -73,7 +73,7 @@ class Fleet:
 
     def start_node(self, host: str) -> None:
         """With the settings of the page, which has those of n1."""
-        text = shown("docs/operations.md", "KV_LISTEN_PEER", "ini").replace("/etc/kvstore", DISK)
+        text = shown("docs/operations/running.md", "KV_LISTEN_PEER", "ini").replace("/etc/kvstore", DISK)
         variables = dict(line.split("=", 1) for line in text.splitlines())
         others = ",".join(f"{node}={each}:8481" for each, node in STORE.items() if each != host)
         mine = {name: value.replace("kv1", host).replace("n1", STORE[host]) for name, value in variables.items()}

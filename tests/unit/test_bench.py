@@ -140,7 +140,7 @@ class TestOutput:
         golden("bench_json", json.dumps(document.document(made_up()), indent=1) + "\n")
 
     def test_the_page_that_documents_the_document_names_every_member(self) -> None:
-        page = (Path(__file__).parents[2] / "docs" / "benchmarks.md").read_text(encoding="utf-8")
+        page = (Path(__file__).parents[2] / "docs/reference/benchmarks.md").read_text(encoding="utf-8")
         assert [name for name in document.document(made_up()) if f"`{name}`" not in page] == []
 
     def test_for_people(self, capfdbinary: pytest.CaptureFixture[bytes]) -> None:

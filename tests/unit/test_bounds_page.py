@@ -1,4 +1,4 @@
-"""docs/security.md has the bounds of both doors and of the peer port, as `kvstore/limits.py` sets them."""
+"""docs/operations/security.md has the bounds of both doors and of the peer port, as `kvstore/limits.py` sets them."""
 
 import re
 from pathlib import Path
@@ -7,7 +7,7 @@ import pytest
 
 from kvstore import limits
 
-PAGE = (Path(__file__).parents[2] / "docs" / "security.md").read_text(encoding="utf-8").partition("## Bounds")[2]
+PAGE = (Path(__file__).parents[2] / "docs/operations/security.md").read_text(encoding="utf-8").partition("## Bounds")[2]
 
 
 def mib(count: int) -> str:

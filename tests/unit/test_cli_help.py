@@ -1,4 +1,4 @@
-"""What `kv --help` and the help of every command look like; and that docs/cli.md is made of it."""
+"""What `kv --help` and the help of every command look like; and that docs/reference/cli.md is made of it."""
 
 import io
 import os
@@ -198,8 +198,8 @@ class TestSlips:
 
 
 def test_the_page_is_what_the_commands_say() -> None:
-    """docs/cli.md: python -m kvcli.reference > docs/cli.md"""
-    assert (ROOT / "docs" / "cli.md").read_text(encoding="utf-8") == reference.page()
+    """docs/reference/cli.md: python -m kvcli.reference > docs/reference/cli.md"""
+    assert (ROOT / "docs/reference/cli.md").read_text(encoding="utf-8") == reference.page()
 
 
 def test_every_file_of_help_belongs_to_a_command() -> None:

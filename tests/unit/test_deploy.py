@@ -85,7 +85,7 @@ def test_labels_in_expressions_are_those_of_their_metrics() -> None:
 
 
 def test_every_alert_says_what_to_do_and_where_to_read_on() -> None:
-    page = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/operations/running.md").read_text(encoding="utf-8")
     headings = re.findall(r"^### (Kv\w+)$", page, re.MULTILINE)
     assert headings == [rule["alert"] for rule in rules()]
     for rule in rules():
@@ -93,7 +93,7 @@ def test_every_alert_says_what_to_do_and_where_to_read_on() -> None:
         assert rule["labels"]["severity"] in ("warning", "critical")
         told = rule["annotations"]
         assert set(told) == {"summary", "description", "runbook"}
-        assert told["runbook"] == f"docs/operations.md#{rule['alert'].lower()}"
+        assert told["runbook"] == f"docs/operations/running.md#{rule['alert'].lower()}"
         assert len(told["description"]) > 80
         assert not told["summary"].endswith(".")
         seconds(rule["for"])

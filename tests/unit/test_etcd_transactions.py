@@ -176,9 +176,12 @@ def test_an_absent_value_is_not_equal_to_anything_nor_different() -> None:
         ([put(b"%d" % n) for n in range(129)], "too many operations in txn request"),
         ([put(b"")], "key is not provided"),
         ([RequestOp()], "key not found"),
-        ([txn(txn(put(b"a")))], "a transaction within one that is within another; see docs/etcd.md"),
-        ([put(b"a", b"", ignore_value=True)], "ignore_value and ignore_lease within a transaction; see docs/etcd.md"),
-        ([read(b"a", revision=1)], "reading an earlier revision within a transaction; see docs/etcd.md"),
+        ([txn(txn(put(b"a")))], "a transaction within one that is within another; see docs/guides/etcd.md"),
+        (
+            [put(b"a", b"", ignore_value=True)],
+            "ignore_value and ignore_lease within a transaction; see docs/guides/etcd.md",
+        ),
+        ([read(b"a", revision=1)], "reading an earlier revision within a transaction; see docs/guides/etcd.md"),
     ],
 )
 def test_what_cannot_be_is_refused_in_etcds_words(requests: list[RequestOp], text: str) -> None:

@@ -123,18 +123,18 @@ def test_no_file_names_a_place_of_one_machine():
 
 
 def test_the_page_on_configuration_is_made_from_the_table():
-    assert (ROOT / "docs/configuration.md").read_text(encoding="utf-8") == render_markdown(), (
-        "python -m kvstore.config > docs/configuration.md"
+    assert (ROOT / "docs/reference/configuration.md").read_text(encoding="utf-8") == render_markdown(), (
+        "python -m kvstore.config > docs/reference/configuration.md"
     )
 
 
 def test_every_dependency_has_its_line_and_every_line_its_dependency(project):
-    page = (ROOT / "docs/dependencies.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/dependencies.md").read_text(encoding="utf-8")
     assert sorted(re.findall(r"^\| `([a-z0-9-]+)` \|", page, re.MULTILINE)) == _declared(project)
 
 
 def test_a_dependency_is_imported_only_where_its_line_says():
-    page = (ROOT / "docs/dependencies.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/dependencies.md").read_text(encoding="utf-8")
     known = {
         name.replace("-", "_"): tuple(re.findall(r"`([^`]+)`", places))
         for name, places in re.findall(r"^\| `([a-z0-9-]+)` \| [^|]+ \| ([^|]+) \|$", page, re.MULTILINE)
@@ -151,7 +151,7 @@ def test_a_dependency_is_imported_only_where_its_line_says():
 
 
 def test_the_files_that_the_page_on_dependencies_names_exist():
-    page = (ROOT / "docs/dependencies.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/dependencies.md").read_text(encoding="utf-8")
     named = set(re.findall(r"`((?:kvstore|cli|cluster|jepsen-like|tests)/[\w./-]+)`", page))
     assert named
     assert [path for path in sorted(named) if not (ROOT / path).exists()] == []

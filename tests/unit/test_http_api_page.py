@@ -1,4 +1,6 @@
-"""docs/http-api.md names all that the door knows: routes, parameters, headers, errors, how much is remembered."""
+"""docs/reference/http-api.md names all that the door knows: routes, parameters, headers, errors, how much is
+remembered.
+"""
 
 import re
 from pathlib import Path
@@ -12,11 +14,11 @@ from kvstore.http import batch, openapi
 from kvstore.http.routes import ROUTES
 from kvstore.model.settings import IDEMPOTENCY_WINDOW_MS, SESSION_ANSWERS_MAX, SESSION_WINDOW_MS, default_settings
 
-PAGE = (Path(__file__).parents[2] / "docs" / "http-api.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/reference/http-api.md").read_text(encoding="utf-8")
 
 
 def test_the_table_of_all_calls_is_that_of_today() -> None:
-    assert openapi.renewed(PAGE) == PAGE, "python -m kvstore.http docs/http-api.md"
+    assert openapi.renewed(PAGE) == PAGE, "python -m kvstore.http docs/reference/http-api.md"
     for route in ROUTES:
         assert f"| `{'GET' if route.method == 'HEAD' else route.method} {route.path}` |" in PAGE
 

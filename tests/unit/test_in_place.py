@@ -55,7 +55,8 @@ def test_what_fails_leaves_the_old_file_and_nothing_else(tmp_path: Path) -> None
 @pytest.mark.parametrize("name", ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1", "link"])
 def test_standard_output_is_written_behind_what_is_there(name: str, tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("/dev/stdout")
-    code = "import sys; from kvcli.transfer.data_files import in_place\nwith in_place(sys.argv[1]) as t: t.file.write(b'new')"
+    code = "import sys; from kvcli.transfer.data_files import in_place\n"
+    code += "with in_place(sys.argv[1]) as t: t.file.write(b'new')"
     (tmp_path / "log").write_bytes(b"old\n")
     with (tmp_path / "log").open("ab") as log:
         subprocess.run([sys.executable, "-c", code, name], env=environment(), cwd=tmp_path, stdout=log, check=True)

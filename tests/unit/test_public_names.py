@@ -227,7 +227,7 @@ def test_every_module_that_the_manual_imports_or_runs_is_guarded() -> None:
 
 def test_the_table_of_calls_is_put_into_a_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = tmp_path / "http-api.md"
-    page.write_text((ROOT / "docs/http-api.md").read_text(encoding="utf-8"), encoding="utf-8")
+    page.write_text((ROOT / "docs/reference/http-api.md").read_text(encoding="utf-8"), encoding="utf-8")
     _start("kvstore.http", [str(page)], monkeypatch)
     assert "/v1/kv/{key}" in page.read_text(encoding="utf-8")
 

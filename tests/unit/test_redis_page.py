@@ -1,4 +1,6 @@
-"""docs/redis.md has the tables of the door, and the bounds of its commands; test_bounds_page.py has the others."""
+"""docs/guides/redis.md has the tables of the door, and the bounds of its commands; test_bounds_page.py has the
+others.
+"""
 
 from pathlib import Path
 
@@ -10,7 +12,7 @@ from kvstore.redis import page, replies
 from kvstore.redis.commands import COMMANDS, find
 from kvstore.redis.commands.unsupported import UNSUPPORTED
 
-PAGE = (Path(__file__).parents[2] / "docs" / "redis.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/redis.md").read_text(encoding="utf-8")
 
 REQUIRED = """
 PING ECHO HELLO AUTH SELECT QUIT CLIENT COMMAND CONFIG INFO DBSIZE TIME GET SET SETNX SETEX GETSET GETDEL MGET MSET

@@ -155,8 +155,8 @@ def test_names_follow_the_conventions() -> None:
 
 
 def test_the_page_of_metrics_is_that_of_the_table() -> None:
-    page = Path(__file__).resolve().parents[2] / "docs" / "metrics.md"
-    assert page.read_text(encoding="utf-8") == metrics_page(), "python -m kvstore.telemetry > docs/metrics.md"
+    page = Path(__file__).resolve().parents[2] / "docs/reference/metrics.md"
+    assert page.read_text(encoding="utf-8") == metrics_page(), "python -m kvstore.telemetry > docs/reference/metrics.md"
 
 
 def test_slow_requests_are_written_down_some_of_each_second() -> None:

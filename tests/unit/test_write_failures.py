@@ -8,11 +8,11 @@ from kvstore import write_failures
 from kvstore.errors import DeadlineExceeded, InternalError, Unavailable
 from kvstore.write_failures import FAILURES, WriteFailure
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/consistency.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/internals/consistency.md"
 
 
 def test_the_page_on_consistency_shows_the_table_as_it_is() -> None:
-    """After a change: put what `python -m kvstore.write_failures` prints into docs/consistency.md."""
+    """After a change: put what `python -m kvstore.write_failures` prints into docs/internals/consistency.md."""
     assert write_failures.table() in PAGE.read_text(encoding="utf-8")
 
 

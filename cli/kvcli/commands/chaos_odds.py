@@ -101,7 +101,7 @@ def odds(
 
     A trial fails some nodes, waits for the longest election, and writes at each level through every node. The number of
     live nodes determines which levels must succeed; a single mismatch refutes the formulas. OBSERVED is the share of
-    random trials, or the probability-weighted sum over all subsets. See docs/availability.md.
+    random trials, or the probability-weighted sum over all subsets. See docs/internals/availability.md.
 
     Exit code 0 if the exact formulas are confirmed, 1 if refuted, 5 if the time limit left trials undone.
     """

@@ -43,7 +43,7 @@ def pairs(given: tuple[str, ...]) -> dict[str, str]:
 
 @group(short_help="Publish and follow events; send them to URLs.")
 def events() -> None:
-    """Publish to event streams, follow them, and manage their consumer groups. See docs/events.md."""
+    """Publish to event streams, follow them, and manage their consumer groups. See docs/guides/events.md."""
 
 
 @events.command(short_help="Append an event to a stream.")

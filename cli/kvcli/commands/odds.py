@@ -81,7 +81,7 @@ def odds(nodes: list[int], p: Decimal, target: Decimal | None, plot: Path | None
 
     DOCUMENTED is the probability that no majority fails, RAFT that a majority is alive; for even n the first is too
     high. ONE, QUORUM and ALL are what a client sees if it tries every node. NINES (3 is 99.9%) and DOWN/YEAR refer to
-    QUORUM. 1-2e-4 means 0.9998. See docs/availability.md.
+    QUORUM. 1-2e-4 means 0.9998. See docs/internals/availability.md.
 
     Exit code 1 if none of the given sizes reaches the target.
     """

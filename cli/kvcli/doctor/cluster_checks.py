@@ -13,13 +13,14 @@ from kvstore.model.results import ClusterView, MemberView
 
 # The remedy for each alarm. Some alarms name their own.
 _ADVICE: Final = {
-    "divergence": "keep the data directory of the member that differs, and replace that member: docs/operations.md",
+    "divergence": "keep the data directory of the member that differs, and replace that member: "
+    "docs/operations/running.md",
     "runs_twice": "stop the older process; the newer one has taken its place",
-    "data_nearly_full": "delete keys, or add memory and raise 'data_bytes_max': docs/operations.md#full-memory",
-    "data_full": "stop the client that writes too much, and delete its keys: docs/operations.md#full-memory",
+    "data_nearly_full": "delete keys, or add memory and raise 'data_bytes_max': docs/operations/running.md#full-memory",
+    "data_full": "stop the client that writes too much, and delete its keys: docs/operations/running.md#full-memory",
     "clock_drift": "synchronize its clock with NTP or chrony",
     "backup_failed": "check that its backup directory is mounted, writable and not full",
-    "certificates": "repair the files before the node restarts: kv cert node --help, docs/operations.md",
+    "certificates": "repair the files before the node restarts: kv cert node --help, docs/operations/running.md",
     "encryption_keys": "repair the key file before the node restarts",
 }
 # Parts of the reasons for which a node refuses a peer: another data directory, another cluster, an expired certificate.

@@ -102,7 +102,7 @@ def sync(evidence: Evidence) -> Outcome:
         Finding(
             "disk_slow",
             f"one in a hundred recent syncs of {name} takes {duration(seconds)} or longer",
-            "give it a faster or a dedicated disk: docs/operations.md#kvfsyncslow",
+            "give it a faster or a dedicated disk: docs/operations/running.md#kvfsyncslow",
             Exit.OK,
         )
         for name, seconds in slowest.items()
@@ -140,7 +140,7 @@ def versions(evidence: Evidence) -> Outcome:
     if not running:
         return Outcome(None, skipped="no node reports its version")
     shown = "; ".join(f"{version} on {', '.join(sorted(names))}" for version, names in sorted(running.items()))
-    todo = "finish the upgrade: docs/operations.md"
+    todo = "finish the upgrade: docs/operations/running.md"
     return Outcome(shown, [Finding("versions_differ", f"versions differ: {shown}", todo, Exit.OK)] * (len(running) > 1))
 
 
@@ -156,7 +156,7 @@ def features(evidence: Evidence) -> Outcome:
         return Outcome(seen)
     old = sorted(name for level, names in known.items() if level < highest for name in names)
     detail = f"{', '.join(old)} does not support feature level {highest}, so newer operations are refused"
-    return Outcome(seen, [Finding("features_held_back", detail, "upgrade it: docs/operations.md", Exit.OK)])
+    return Outcome(seen, [Finding("features_held_back", detail, "upgrade it: docs/operations/running.md", Exit.OK)])
 
 
 def certificates(evidence: Evidence) -> Outcome:

@@ -189,7 +189,7 @@ ELSEWHERE: Final[dict[str, str]] = {
         "crashes, delivered, lost, wall_seconds}"
     ),
     "chaos check": "{verdict, model, keys, ops, witness: {key, ops: []}}",
-    "chaos odds": "the contents of odds.json (docs/availability.md)",
+    "chaos odds": "the contents of odds.json (docs/internals/availability.md)",
 }
 
 # Commands without JSON output, and the reason.

@@ -3,7 +3,7 @@
 # Alertmanager.
 #
 # The scrape job is called "kvstore"; several clusters are several jobs, whose names then stand here. `runbook` is a
-# heading of docs/operations.md.
+# heading of docs/operations/running.md.
 groups:
   - name: kvstore
     rules:
@@ -19,7 +19,7 @@ groups:
           description: >-
             The node's process has ended, hangs, or cannot be reached. Check its log and its machine, and start it
             again with the same settings. If its disk is lost, replace the member instead.
-          runbook: docs/operations.md#kvnodedown
+          runbook: docs/operations/running.md#kvnodedown
       - alert: KvNoLeader
         expr: >-
           max by (job) (kv_raft_has_leader{job="kvstore"}) == 0
@@ -31,7 +31,7 @@ groups:
           description: >-
             A majority of the voters is down or cannot reach each other. Bring members back until a majority runs;
             what was acknowledged at quorum is there then.
-          runbook: docs/operations.md#kvnoleader
+          runbook: docs/operations/running.md#kvnoleader
       - alert: KvMemberUnreachable
         expr: >-
           (kv_raft_member_reachable{job="kvstore"} == 0) and on (job, instance)
@@ -44,7 +44,7 @@ groups:
           description: >-
             The member is down, hangs, or is cut off from the leader, though Prometheus may still reach it. Writes
             at level all are refused meanwhile. Look at the member, then at the network between the peer ports.
-          runbook: docs/operations.md#kvmemberunreachable
+          runbook: docs/operations/running.md#kvmemberunreachable
       - alert: KvQuorumMarginZero
         expr: >-
           (max by (job) (kv_raft_quorum_margin{job="kvstore"}) == 0) and on (job) (max by (job)
@@ -57,7 +57,7 @@ groups:
           description: >-
             So many voters are away that a majority remains with none to spare. Bring one back, or replace one that
             is dead for good, before anything else.
-          runbook: docs/operations.md#kvquorummarginzero
+          runbook: docs/operations/running.md#kvquorummarginzero
       - alert: KvLeaderChangesOften
         expr: >-
           max by (job) (increase(kv_raft_leader_changes_total{job="kvstore"}[10m])) > 4
@@ -70,7 +70,7 @@ groups:
             Each change costs about an election timeout. kv_raft_step_downs_total says why leaderships end, GET
             /debug/trace in which order: slow disks, overloaded machines and a lossy network are the usual reasons;
             election_ms_min can be raised.
-          runbook: docs/operations.md#kvleaderchangesoften
+          runbook: docs/operations/running.md#kvleaderchangesoften
       - alert: KvCommitStalled
         expr: >-
           kv_raft_commit_stalled_seconds{job="kvstore"} > 10
@@ -83,7 +83,7 @@ groups:
             Entries have been waiting for more than ten seconds although the leader hears from its followers.
             Followers without room on disk, with a disk that stands still, or to which entries do not get through;
             kv_raft_member_lag_entries says which.
-          runbook: docs/operations.md#kvcommitstalled
+          runbook: docs/operations/running.md#kvcommitstalled
       - alert: KvFsyncSlow
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, le)
@@ -96,7 +96,7 @@ groups:
           description: >-
             Quorum writes wait for the fastest majority, so one slow disk delays only the levels all and one; do not
             transfer leadership. Check for other users of the disk, a throttled volume, or a failing disk.
-          runbook: docs/operations.md#kvfsyncslow
+          runbook: docs/operations/running.md#kvfsyncslow
       - alert: KvDiskNearlyFull
         expr: >-
           kv_disk_free_bytes{job="kvstore"} / kv_disk_size_bytes{job="kvstore"} < 0.1
@@ -108,7 +108,7 @@ groups:
           description: >-
             Make room before the node refuses entries: remove old backups and foreign files, delete keys, enlarge
             the volume. Two snapshots need room while one is written.
-          runbook: docs/operations.md#kvdisknearlyfull
+          runbook: docs/operations/running.md#kvdisknearlyfull
       - alert: KvStorageFull
         expr: >-
           kv_storage_full{job="kvstore"} == 1
@@ -120,7 +120,7 @@ groups:
           description: >-
             The node takes no entries but deletes. Once a majority is in this state writes are refused with 507;
             reads go on. Make room, on the disk or by deleting keys; it goes on by itself.
-          runbook: docs/operations.md#kvstoragefull
+          runbook: docs/operations/running.md#kvstoragefull
       - alert: KvDataNearlyFull
         expr: >-
           kv_data_bytes{job="kvstore"} / kv_data_limit_bytes{job="kvstore"} > 0.8
@@ -132,7 +132,7 @@ groups:
           description: >-
             At data_bytes_max puts are refused. Find the client that writes so much and delete keys, or add memory
             and raise the setting on every node.
-          runbook: docs/operations.md#kvdatanearlyfull
+          runbook: docs/operations/running.md#kvdatanearlyfull
       - alert: KvDataFull
         expr: >-
           kv_data_bytes{job="kvstore"} / kv_data_limit_bytes{job="kvstore"} >= 1
@@ -144,7 +144,7 @@ groups:
           description: >-
             Puts are refused with 507; reads and deletes go on. Stop the client that writes too much and delete its
             keys. Writes resume as soon as the data is below the bound.
-          runbook: docs/operations.md#kvdatafull
+          runbook: docs/operations/running.md#kvdatafull
       - alert: KvIntentsStuck
         expr: >-
           kv_intents_oldest_seconds{job="kvstore"} > 10
@@ -156,7 +156,7 @@ groups:
           description: >-
             They are on one disk only until a leader has taken them. The node has no leader, or is cut off from it.
             Do not remove the member or its disk: they would be lost.
-          runbook: docs/operations.md#kvintentsstuck
+          runbook: docs/operations/running.md#kvintentsstuck
       - alert: KvMemberStale
         expr: >-
           (kv_staleness_seconds{job="kvstore"} > 10) and on (job) (max by (job)
@@ -169,7 +169,7 @@ groups:
           description: >-
             There is a leader, but this node does not keep up with it, or does not reach it. Reads at level one from
             it are as old. Look at its CPU, its disk, and the network to the leader.
-          runbook: docs/operations.md#kvmemberstale
+          runbook: docs/operations/running.md#kvmemberstale
       - alert: KvDivergence
         expr: >-
           max by (job, instance) (kv_alarms{job="kvstore", code="divergence"}) > 0
@@ -182,7 +182,7 @@ groups:
             A fault of memory or disk, or a bug. GET /v1/cluster names the members. Reads at level all of what
             differs are refused. Find out which member is wrong, by majority, and replace it with an empty directory
             under a new name; keep the old directory.
-          runbook: docs/operations.md#kvdivergence
+          runbook: docs/operations/running.md#kvdivergence
       - alert: KvRunsTwice
         expr: >-
           max by (job) (kv_alarms{job="kvstore", code="runs_twice"}) > 0
@@ -194,7 +194,7 @@ groups:
           description: >-
             A copy of it was started, for example a clone of a virtual machine. GET /v1/cluster names the member and both
             addresses. The one that was started later has its place; stop the other one, which answers nothing.
-          runbook: docs/operations.md#kvrunstwice
+          runbook: docs/operations/running.md#kvrunstwice
       - alert: KvClockDrift
         expr: >-
           max by (job) (kv_alarms{job="kvstore", code="clock_drift"}) > 0
@@ -206,7 +206,7 @@ groups:
           description: >-
             GET /v1/cluster names it and says by how much. Leases and level ONE writes go by clocks. Repair time
             synchronisation on its machine; a leader with a wrong clock hands over by itself.
-          runbook: docs/operations.md#kvclockdrift
+          runbook: docs/operations/running.md#kvclockdrift
       - alert: KvCertificateExpires
         expr: >-
           (last_over_time(kv_tls_certificate_expires_seconds{job="kvstore"}[7d]) < time() + 14 * 86400 >= time())
@@ -219,7 +219,7 @@ groups:
           description: >-
             Once it has expired, peers and clients refuse the node. Renew it (kv cert node NAME --host HOST --force)
             and replace the files; the node reloads them without a restart.
-          runbook: docs/operations.md#kvcertificateexpires
+          runbook: docs/operations/running.md#kvcertificateexpires
       - alert: KvCertificateExpired
         expr: >-
           (last_over_time(kv_tls_certificate_expires_seconds{job="kvstore"}[7d]) < time()) and on (job, instance)
@@ -232,7 +232,7 @@ groups:
           description: >-
             Clients, peers and Prometheus refuse new connections to the node. Renew the certificate (kv cert node
             NAME --host HOST --force) and replace the files. Do not restart the node first: it would not start.
-          runbook: docs/operations.md#kvcertificateexpired
+          runbook: docs/operations/running.md#kvcertificateexpired
       - alert: KvWatchesLag
         expr: >-
           increase(kv_watches_lagged_total{job="kvstore"}[10m]) > 0
@@ -245,7 +245,7 @@ groups:
             A reader that does not keep up is told so and closed; the client library goes on by itself where it
             stood. Find the reader: it is overloaded, or its network is. Several thousand changes a second may need
             watches of narrower prefixes.
-          runbook: docs/operations.md#kvwatcheslag
+          runbook: docs/operations/running.md#kvwatcheslag
       - alert: KvRequestsRefused
         expr: >-
           sum by (job, instance) (rate(kv_http_requests_total{job="kvstore", status="429"}[5m])) > 1
@@ -258,7 +258,7 @@ groups:
             Admission control protects the node. The problem in the answers says which bound it is: writes that wait
             (kv_writes_pending), leases, sessions, watches, connections. Slow down the clients, or raise the
             replicated bound.
-          runbook: docs/operations.md#kvrequestsrefused
+          runbook: docs/operations/running.md#kvrequestsrefused
       - alert: KvRequestsFail
         expr: >-
           sum by (job) (rate(kv_http_requests_total{job="kvstore", status=~"5..",
@@ -273,7 +273,7 @@ groups:
             kv_http_requests_total by status and kv_request_seconds_count by outcome say how: 503 without a leader
             or quorum, 504 where no answer came in time, 507 without room, 500 for a fault of the server, whose log
             has the request id.
-          runbook: docs/operations.md#kvrequestsfail
+          runbook: docs/operations/running.md#kvrequestsfail
       - alert: KvSnapshotsFail
         expr: >-
           increase(kv_snapshot_failures_total{job="kvstore"}[15m]) > 0
@@ -285,7 +285,7 @@ groups:
           description: >-
             The log goes on growing until one succeeds, and a restart takes longer. snapshot_failed in the log says
             why: no room, no file descriptors, a broken disk.
-          runbook: docs/operations.md#kvsnapshotsfail
+          runbook: docs/operations/running.md#kvsnapshotsfail
       - alert: KvJournalGrows
         expr: >-
           kv_journal_since_snapshot_bytes{job="kvstore"} > 3 * kv_snapshot_log_limit_bytes{job="kvstore"}
@@ -297,7 +297,7 @@ groups:
           description: >-
             Snapshots are due every snapshot_log_bytes and do not come: they fail (see KvSnapshotsFail), or writes
             come faster than one can be written. The disk fills up, and a restart takes longer.
-          runbook: docs/operations.md#kvjournalgrows
+          runbook: docs/operations/running.md#kvjournalgrows
       - alert: KvAuthRefused
         expr: >-
           sum by (job, instance) (rate(kv_auth_refused_total{job="kvstore"}[5m])) > 1
@@ -309,7 +309,7 @@ groups:
           description: >-
             Somebody guesses, or a client has a token, password or role that is not good any more. The audit log
             (kind refused) has addresses, users and reasons.
-          runbook: docs/operations.md#kvauthrefused
+          runbook: docs/operations/running.md#kvauthrefused
       - alert: KvBackupFailed
         expr: >-
           max by (job, instance) (kv_alarms{job="kvstore", code="backup_failed"}) > 0
@@ -321,7 +321,7 @@ groups:
           description: >-
             The alarm in GET /v1/cluster says why: usually no room in backup_dir, or it is not there. The next
             attempt comes by itself; kv_backup_last_seconds says when the last one was made.
-          runbook: docs/operations.md#kvbackupfailed
+          runbook: docs/operations/running.md#kvbackupfailed
       - alert: KvBackupOld
         expr: >-
           time() - kv_backup_last_seconds{job="kvstore"} > 2 * kv_backup_interval_seconds{job="kvstore"}
@@ -333,7 +333,7 @@ groups:
           description: >-
             Scheduled backups fail, or backup_dir does not respond, as with a dead NFS server. The node keeps
             serving. The alarm in kv status has the reason.
-          runbook: docs/operations.md#kvbackupold
+          runbook: docs/operations/running.md#kvbackupold
       - alert: KvEncryptionKeys
         expr: >-
           max by (job, instance) (kv_alarms{job="kvstore", code="encryption_keys"}) > 0
@@ -345,7 +345,7 @@ groups:
           description: >-
             The node goes on with the keys that it has, but a restart would fail. The alarm in GET /v1/cluster says
             what is wrong; put the file of keys right, with every number that kv_encryption_files still counts.
-          runbook: docs/operations.md#kvencryptionkeys
+          runbook: docs/operations/running.md#kvencryptionkeys
       - alert: KvCertificates
         expr: >-
           max by (job, instance) (kv_alarms{job="kvstore", code="certificates"}) > 0
@@ -357,4 +357,4 @@ groups:
           description: >-
             The node goes on with the certificate that it has, but a restart would fail. The alarm in GET /v1/cluster
             says what is wrong: usually a key that is missing, or that of another certificate.
-          runbook: docs/operations.md#kvcertificates
+          runbook: docs/operations/running.md#kvcertificates

@@ -27,7 +27,7 @@ tests:
               description: >-
                 The node's process has ended, hangs, or cannot be reached. Check its log and its machine, and start
                 it again with the same settings. If its disk is lost, replace the member instead.
-              runbook: docs/operations.md#kvnodedown
+              runbook: docs/operations/running.md#kvnodedown
   - name: KvNodeDown does not fire
     interval: 1m
     input_series:
@@ -60,7 +60,7 @@ tests:
               description: >-
                 A majority of the voters is down or cannot reach each other. Bring members back
                 until a majority runs; what was acknowledged at quorum is there then.
-              runbook: docs/operations.md#kvnoleader
+              runbook: docs/operations/running.md#kvnoleader
   - name: KvNoLeader does not fire
     interval: 1m
     input_series:
@@ -94,7 +94,7 @@ tests:
                 The member is down, hangs, or is cut off from the leader, though Prometheus may
                 still reach it. Writes at level all are refused meanwhile. Look at the member, then
                 at the network between the peer ports.
-              runbook: docs/operations.md#kvmemberunreachable
+              runbook: docs/operations/running.md#kvmemberunreachable
   - name: KvMemberUnreachable does not fire
     interval: 1m
     input_series:
@@ -127,7 +127,7 @@ tests:
               description: >-
                 So many voters are away that a majority remains with none to spare. Bring one back,
                 or replace one that is dead for good, before anything else.
-              runbook: docs/operations.md#kvquorummarginzero
+              runbook: docs/operations/running.md#kvquorummarginzero
   - name: KvQuorumMarginZero does not fire
     interval: 1m
     input_series:
@@ -157,7 +157,7 @@ tests:
                 Each change costs about an election timeout. kv_raft_step_downs_total says why
                 leaderships end, GET /debug/trace in which order: slow disks, overloaded machines
                 and a lossy network are the usual reasons; election_ms_min can be raised.
-              runbook: docs/operations.md#kvleaderchangesoften
+              runbook: docs/operations/running.md#kvleaderchangesoften
   - name: KvLeaderChangesOften does not fire
     interval: 1m
     input_series:
@@ -186,7 +186,7 @@ tests:
                 Entries have been waiting for more than ten seconds although the leader hears from
                 its followers. Followers without room on disk, with a disk that stands still, or to
                 which entries do not get through; kv_raft_member_lag_entries says which.
-              runbook: docs/operations.md#kvcommitstalled
+              runbook: docs/operations/running.md#kvcommitstalled
   - name: KvCommitStalled does not fire
     interval: 1m
     input_series:
@@ -218,7 +218,7 @@ tests:
               description: >-
                 Quorum writes wait for the fastest majority, so one slow disk delays only the levels all and one; do
                 not transfer leadership. Check for other users of the disk, a throttled volume, or a failing disk.
-              runbook: docs/operations.md#kvfsyncslow
+              runbook: docs/operations/running.md#kvfsyncslow
   - name: KvFsyncSlow does not fire
     interval: 1m
     input_series:
@@ -252,7 +252,7 @@ tests:
               description: >-
                 Make room before the node refuses entries: remove old backups and foreign files,
                 delete keys, enlarge the volume. Two snapshots need room while one is written.
-              runbook: docs/operations.md#kvdisknearlyfull
+              runbook: docs/operations/running.md#kvdisknearlyfull
   - name: KvDiskNearlyFull does not fire
     interval: 1m
     input_series:
@@ -283,7 +283,7 @@ tests:
                 The node takes no entries but deletes. Once a majority is in this state writes are
                 refused with 507; reads go on. Make room, on the disk or by deleting keys; it goes
                 on by itself.
-              runbook: docs/operations.md#kvstoragefull
+              runbook: docs/operations/running.md#kvstoragefull
   - name: KvStorageFull does not fire
     interval: 1m
     input_series:
@@ -313,7 +313,7 @@ tests:
               description: >-
                 At data_bytes_max puts are refused. Find the client that writes so much and delete keys, or add
                 memory and raise the setting on every node.
-              runbook: docs/operations.md#kvdatanearlyfull
+              runbook: docs/operations/running.md#kvdatanearlyfull
   - name: KvDataNearlyFull does not fire
     interval: 1m
     input_series:
@@ -345,7 +345,7 @@ tests:
               description: >-
                 Puts are refused with 507; reads and deletes go on. Stop the client that writes too much and delete
                 its keys. Writes resume as soon as the data is below the bound.
-              runbook: docs/operations.md#kvdatafull
+              runbook: docs/operations/running.md#kvdatafull
   - name: KvDataFull does not fire
     interval: 1m
     input_series:
@@ -375,7 +375,7 @@ tests:
               description: >-
                 They are on one disk only until a leader has taken them. The node has no leader, or
                 is cut off from it. Do not remove the member or its disk: they would be lost.
-              runbook: docs/operations.md#kvintentsstuck
+              runbook: docs/operations/running.md#kvintentsstuck
   - name: KvIntentsStuck does not fire
     interval: 1m
     input_series:
@@ -406,7 +406,7 @@ tests:
                 There is a leader, but this node does not keep up with it, or does not reach it.
                 Reads at level one from it are as old. Look at its CPU, its disk, and the network to
                 the leader.
-              runbook: docs/operations.md#kvmemberstale
+              runbook: docs/operations/running.md#kvmemberstale
   - name: KvMemberStale does not fire
     interval: 1m
     input_series:
@@ -437,7 +437,7 @@ tests:
                 A fault of memory or disk, or a bug. GET /v1/cluster names the members. Reads at
                 level all of what differs are refused. Find out which member is wrong, by majority,
                 and replace it with an empty directory under a new name; keep the old directory.
-              runbook: docs/operations.md#kvdivergence
+              runbook: docs/operations/running.md#kvdivergence
   - name: KvDivergence does not fire
     interval: 1m
     input_series:
@@ -465,7 +465,7 @@ tests:
                 A copy of it was started, for example a clone of a virtual machine. GET /v1/cluster
                 names the member and both addresses. The one that was started later has its place;
                 stop the other one, which answers nothing.
-              runbook: docs/operations.md#kvrunstwice
+              runbook: docs/operations/running.md#kvrunstwice
   - name: KvRunsTwice does not fire
     interval: 1m
     input_series:
@@ -493,7 +493,7 @@ tests:
                 GET /v1/cluster names it and says by how much. Leases and level ONE writes go by
                 clocks. Repair time synchronisation on its machine; a leader with a wrong clock
                 hands over by itself.
-              runbook: docs/operations.md#kvclockdrift
+              runbook: docs/operations/running.md#kvclockdrift
   - name: KvClockDrift does not fire
     interval: 1m
     input_series:
@@ -523,7 +523,7 @@ tests:
               description: >-
                 Once it has expired, peers and clients refuse the node. Renew it (kv cert node NAME --host HOST
                 --force) and replace the files; the node reloads them without a restart.
-              runbook: docs/operations.md#kvcertificateexpires
+              runbook: docs/operations/running.md#kvcertificateexpires
   - name: KvCertificateExpires does not fire
     interval: 1m
     input_series:
@@ -556,7 +556,7 @@ tests:
                 Clients, peers and Prometheus refuse new connections to the node. Renew the certificate (kv cert
                 node NAME --host HOST --force) and replace the files. Do not restart the node first: it would not
                 start.
-              runbook: docs/operations.md#kvcertificateexpired
+              runbook: docs/operations/running.md#kvcertificateexpired
   - name: KvCertificateExpired does not fire
     interval: 1m
     input_series:
@@ -587,7 +587,7 @@ tests:
                 A reader that does not keep up is told so and closed; the client library goes on by
                 itself where it stood. Find the reader: it is overloaded, or its network is. Several
                 thousand changes a second may need watches of narrower prefixes.
-              runbook: docs/operations.md#kvwatcheslag
+              runbook: docs/operations/running.md#kvwatcheslag
   - name: KvWatchesLag does not fire
     interval: 1m
     input_series:
@@ -616,7 +616,7 @@ tests:
                 Admission control protects the node. The problem in the answers says which bound it
                 is: writes that wait (kv_writes_pending), leases, sessions, watches, connections.
                 Slow down the clients, or raise the replicated bound.
-              runbook: docs/operations.md#kvrequestsrefused
+              runbook: docs/operations/running.md#kvrequestsrefused
   - name: KvRequestsRefused does not fire
     interval: 1m
     input_series:
@@ -646,7 +646,7 @@ tests:
                 kv_http_requests_total by status and kv_request_seconds_count by outcome say how:
                 503 without a leader or quorum, 504 where no answer came in time, 507 without room,
                 500 for a fault of the server, whose log has the request id.
-              runbook: docs/operations.md#kvrequestsfail
+              runbook: docs/operations/running.md#kvrequestsfail
   - name: KvRequestsFail does not fire
     interval: 1m
     input_series:
@@ -676,7 +676,7 @@ tests:
               description: >-
                 The log goes on growing until one succeeds, and a restart takes longer.
                 snapshot_failed in the log says why: no room, no file descriptors, a broken disk.
-              runbook: docs/operations.md#kvsnapshotsfail
+              runbook: docs/operations/running.md#kvsnapshotsfail
   - name: KvSnapshotsFail does not fire
     interval: 1m
     input_series:
@@ -707,7 +707,7 @@ tests:
                 Snapshots are due every snapshot_log_bytes and do not come: they fail (see
                 KvSnapshotsFail), or writes come faster than one can be written. The disk fills up,
                 and a restart takes longer.
-              runbook: docs/operations.md#kvjournalgrows
+              runbook: docs/operations/running.md#kvjournalgrows
   - name: KvJournalGrows does not fire
     interval: 1m
     input_series:
@@ -737,7 +737,7 @@ tests:
               description: >-
                 Somebody guesses, or a client has a token, password or role that is not good any
                 more. The audit log (kind refused) has addresses, users and reasons.
-              runbook: docs/operations.md#kvauthrefused
+              runbook: docs/operations/running.md#kvauthrefused
   - name: KvAuthRefused does not fire
     interval: 1m
     input_series:
@@ -766,7 +766,7 @@ tests:
                 The alarm in GET /v1/cluster says why: usually no room in backup_dir, or it is not
                 there. The next attempt comes by itself; kv_backup_last_seconds says when the last
                 one was made.
-              runbook: docs/operations.md#kvbackupfailed
+              runbook: docs/operations/running.md#kvbackupfailed
   - name: KvBackupFailed does not fire
     interval: 1m
     input_series:
@@ -796,7 +796,7 @@ tests:
               description: >-
                 Scheduled backups fail, or backup_dir does not respond, as with a dead NFS server. The node keeps
                 serving. The alarm in kv status has the reason.
-              runbook: docs/operations.md#kvbackupold
+              runbook: docs/operations/running.md#kvbackupold
   - name: KvBackupOld does not fire
     interval: 1m
     input_series:
@@ -827,7 +827,7 @@ tests:
                 The node goes on with the keys that it has, but a restart would fail. The alarm in
                 GET /v1/cluster says what is wrong; put the file of keys right, with every number
                 that kv_encryption_files still counts.
-              runbook: docs/operations.md#kvencryptionkeys
+              runbook: docs/operations/running.md#kvencryptionkeys
   - name: KvEncryptionKeys does not fire
     interval: 1m
     input_series:
@@ -856,7 +856,7 @@ tests:
                 The node goes on with the certificate that it has, but a restart would fail. The alarm
                 in GET /v1/cluster says what is wrong: usually a key that is missing, or that of
                 another certificate.
-              runbook: docs/operations.md#kvcertificates
+              runbook: docs/operations/running.md#kvcertificates
   - name: KvCertificates does not fire
     interval: 1m
     input_series:

@@ -1,4 +1,6 @@
-"""Promises of the levels switched off, one at a time (docs/consistency.md): the simulator must miss each of them."""
+"""Promises of the levels switched off, one at a time (docs/internals/consistency.md): the simulator must miss
+each of them.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -39,7 +39,8 @@ from kvstore.state.keyspace import metadata
 from kvstore.storage.disk import OsFile
 from kvstore.storage.journal import Journal
 
-# Redis servers with a bug: each takes one promise of docs/redis.md away, and a run over that protocol has to find it.
+# Redis servers with a bug: each takes one promise of docs/guides/redis.md away, and a run over that protocol has to
+# find it.
 
 
 @contextmanager

@@ -108,7 +108,7 @@ def _nobody(silent: Sequence[Silent]) -> str:
 #
 #     OUT/results.json    what was done, seen and judged
 #     OUT/report.html     the same for people
-#     OUT/history.jsonl   every operation, fault and observation (docs/history-format.md)
+#     OUT/history.jsonl   every operation, fault and observation (docs/reference/history-format.md)
 #     OUT/cluster/        data and logs of the nodes, deleted after a pass
 #
 # Phases: `before` (12 % of the time, 2 s at least, calm), `faults`, `after` (as long as `before`, healed), `final`.

@@ -6,7 +6,7 @@
 3. When all clocks are right again, log time returns to them.
 
 No clock is set before the cluster is at the feature level at which log time can step: below it, the first rule holds
-only while every member can be reached (docs/consistency.md).
+only while every member can be reached (docs/internals/consistency.md).
 """
 
 import asyncio

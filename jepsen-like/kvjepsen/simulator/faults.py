@@ -74,7 +74,7 @@ class Faults:
         disk.failing.clear()
         self.cluster.resume(name)
         # One that has ended is not started again beside its copy: both would vote under one name. Two leaders in one
-        # term are a danger that nothing averts (docs/consistency.md).
+        # term are a danger that nothing averts (docs/internals/consistency.md).
         if name in self.started and name not in self.cluster.twins:
             self.cluster.start(name)
 
@@ -153,7 +153,7 @@ class Faults:
 
     def _put_back(self, fault: Fault) -> None:
         """The oldest copy that forgets no vote: two leaders in one term are a danger that nothing here averts, and that
-        ends both of them (docs/consistency.md).
+        ends both of them (docs/internals/consistency.md).
         """
         (name,) = fault.nodes
         cluster, vote = self.cluster, self._vote(name)

@@ -128,7 +128,7 @@ class Run:
                 self._execute()
         except InvariantBroken as broken:
             if broken.rule == ONE_VOTE and self.cluster.twins:
-                # Nothing averts it, and nothing is promised from there on (docs/consistency.md).
+                # Nothing averts it, and nothing is promised from there on (docs/internals/consistency.md).
                 self._note(f"the run ends: {broken}")
                 counts["cut_short"] = 1
             else:

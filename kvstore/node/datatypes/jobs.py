@@ -1,4 +1,4 @@
-"""The queues of job libraries and their sizes, as far as the libraries' keys tell (docs/jobs.md).
+"""The queues of job libraries and their sizes, as far as the libraries' keys tell (docs/guides/jobs.md).
 
 Each library has a function that finds its queues in one database, by their default names. None of them walks the keys
 that a library keeps for each finished or waiting job.

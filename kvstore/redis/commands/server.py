@@ -107,7 +107,9 @@ def config(client: Client, arguments: list[bytes]) -> Reply:
     """CONFIG GET pattern..."""
     name = upper(arguments[1])
     if name != "GET":
-        raise CommandError(f"CONFIG {name} is not supported: settings are given to kv serve (docs/configuration.md)")
+        raise CommandError(
+            f"CONFIG {name} is not supported: settings are given to kv serve (docs/reference/configuration.md)"
+        )
     if len(arguments) < 3:
         raise wrong_number("config|get")
     if sum(map(len, arguments[2:])) > limits.REDIS_PATTERN_BYTES_MAX:
