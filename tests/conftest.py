@@ -4,6 +4,7 @@ import asyncio
 import gc
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 
 import hypothesis
 import pytest
@@ -16,11 +17,11 @@ from tests.support.stall_proof_loop import StallProofLoop
 pytest_plugins = ["kvcluster.pytest_plugin", "tests.support.early_failures", "tests.support.stalls"]
 
 # In these folders clients and servers share the test's event loop.
-IN_PROCESS = ("unit", "property", "integration")
+IN_PROCESS = [Path(__file__).parent / tier for tier in ("unit", "property", "integration")]
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item):
-    in_process = item.path.parent.name in IN_PROCESS and not item.get_closest_marker("long")
+    in_process = any(map(item.path.is_relative_to, IN_PROCESS)) and not item.get_closest_marker("long")
     return {"loop": StallProofLoop if in_process else asyncio.new_event_loop}
 
 

@@ -10,7 +10,7 @@ cd "$KV_ROOT" || exit 1
 
 INSTALL_S_MAX=120
 # They run at low priority, so none of them may depend on real time.
-QUICK=(tests/unit/test_{client_{arguments,authorizing,choosing,data,discovery,retry,watch},cloudevents,config,streams,wire}.py)
+QUICK=(tests/unit/{client/test_client_{arguments,authorizing,choosing,data,discovery,retry,watch},util/test_cloudevents,server/test_config,state/test_streams,net/test_wire}.py)
 
 home=$KV_VENV/newest-python
 python=$home/venv/bin/python
@@ -56,4 +56,4 @@ stamp=$({ echo "$KV_ROOT ${versions[0]}" && cat requirements-dev.lock; } | cksum
 
 "$python" --version
 export PYTHONPATH=.:cli:cluster:jepsen-like
-"$python" -m tests.import_all && "$python" -m pytest -q -p no:cacheprovider -m "not long" "${QUICK[@]}" || exit 1
+"$python" -m tests.tools.import_all && "$python" -m pytest -q -p no:cacheprovider -m "not long" "${QUICK[@]}" || exit 1

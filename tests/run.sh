@@ -38,7 +38,7 @@ finish() {
     for i in "${beside[@]}"; do kill -- "-$i" 2>/dev/null; done
     # The closing lines of all pytest runs, added up into one of the same form.
     [ -z "$(ls "$scratch"/*.pytest 2>/dev/null)" ] ||
-        total=$(tail -qn 1 "$scratch"/*.pytest | "$KV_VENV/bin/python" "$KV_ROOT/tests/add_closings.py")
+        total=$(tail -qn 1 "$scratch"/*.pytest | "$KV_VENV/bin/python" "$KV_ROOT/tests/tools/add_closings.py")
     echo
     for i in "${!stages[@]}"; do
         printf '%5d s  %s\n' "${seconds[$i]}" "${stages[$i]}"
@@ -126,7 +126,7 @@ nothing_left_behind() {
 audited="locked versions audited"
 audit() {
     local status=0
-    "$KV_VENV/bin/python" -m tests.lock_audit || status=$?
+    "$KV_VENV/bin/python" -m tests.tools.lock_audit || status=$?
     [ "$status" -ne 3 ] || { audited="locked versions: SKIPPED, at least in part (see above)" && return 0; }
     return "$status"
 }

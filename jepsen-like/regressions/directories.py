@@ -6,7 +6,7 @@ from kvstore.model import commands
 from kvstore.model.primitives import Stamp
 from kvstore.node.recovery.directory import Bootstrap, Opened, open_directory
 from kvstore.storage.snapshots import SnapshotInfo
-from tests.support.crash_disk import CrashDisk
+from tests.support.store.crash_disk import CrashDisk
 
 SEGMENT_BYTES = 16 << 10
 

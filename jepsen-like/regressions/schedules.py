@@ -1,4 +1,4 @@
-"""Directed schedules on members of this store that are stepped by hand (tests.support.lab).
+"""Directed schedules on members of this store that are stepped by hand (tests.support.store.lab).
 
 The same shape as `regressions.stock.bench` gives the published engine: `cut` are nodes that lose what goes to or comes
 from them, `held` are connections that stall.
@@ -6,7 +6,7 @@ from them, `held` are connections that stall.
 
 from collections.abc import Collection
 
-from tests.support.lab import Lab, LabNode
+from tests.support.store.lab import Lab, LabNode
 
 Wire = tuple[str, str]
 

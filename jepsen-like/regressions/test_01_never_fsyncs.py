@@ -15,8 +15,8 @@ from kvstore.storage.journal import Journal
 from kvstore.transport import messages as wire
 from regressions.published import published
 from regressions.schedules import followers, restart
-from tests.support.crash_disk import LOST, CrashFile
-from tests.support.lab import Lab
+from tests.support.store.crash_disk import LOST, CrashFile
+from tests.support.store.lab import Lab
 
 
 def test_the_published_engine_acknowledges_what_nobody_synced(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kvstore.storage.journal import Journal
 from regressions.published import published
-from tests.support.crash_disk import KEPT, LOST, CrashDisk, PowerLoss
+from tests.support.store.crash_disk import KEPT, LOST, CrashDisk, PowerLoss
 
 SEGMENT_BYTES = 16 << 10
 ENTRIES = 200

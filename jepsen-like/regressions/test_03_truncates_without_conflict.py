@@ -10,7 +10,7 @@ from pathlib import Path
 from kvstore.transport import messages as wire
 from regressions.published import published
 from regressions.schedules import followers
-from tests.support.lab import Lab
+from tests.support.store.lab import Lab
 
 
 def test_the_published_engine_loses_what_it_acknowledged_and_cuts_what_it_applied(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from kvstore.transport import messages as wire
 from regressions.published import published
 from regressions.schedules import advance, elect, settle
-from tests.support.lab import Lab
+from tests.support.store.lab import Lab
 
 
 def test_the_published_engine_acknowledges_what_the_leader_alone_holds(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 from kvstore.transport import messages as wire
 from regressions.published import published
 from regressions.schedules import followers
-from tests.support.lab import Lab
+from tests.support.store.lab import Lab
 
 
 @pytest.fixture(scope="module")

@@ -4,7 +4,7 @@ Engine: `tcp_connection.TcpConnection.__processParseMessage`, `SyncObj.__onMessa
 `SyncObj.__doApplyCommand`, `SyncObj.__parseChangeClusterRequest`.
 Here: `consensus.wire` decodes msgpack into checked messages; `following._readable` refuses the kinds 2 and 3;
 the handlers that unpickle are replaced in `consensus.raft`. (On a live
-cluster: tests/e2e/test_no_pickle.py.)
+cluster: tests/e2e/security/test_no_pickle.py.)
 """
 
 import os
@@ -20,7 +20,7 @@ from kvstore.transport import messages
 from kvstore.transport.messages import FrameDecoder, decode_greeting, decode_message, encode_frame
 from regressions.published import published
 from regressions.schedules import followers
-from tests.support.lab import Lab
+from tests.support.store.lab import Lab
 
 
 class Payload:

@@ -12,7 +12,7 @@ import pytest
 from kvstore.errors import CorruptData
 from regressions import directories
 from regressions.published import published
-from tests.support.crash_disk import LOST, CrashDisk
+from tests.support.store.crash_disk import LOST, CrashDisk
 
 
 @pytest.fixture(scope="module")

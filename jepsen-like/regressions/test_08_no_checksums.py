@@ -17,7 +17,7 @@ import pytest
 
 from kvstore.errors import CorruptData
 from regressions import directories, published
-from tests.support.crash_disk import CrashDisk
+from tests.support.store.crash_disk import CrashDisk
 
 TINY_BYTES = 1 << 20
 

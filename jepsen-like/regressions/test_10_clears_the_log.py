@@ -10,7 +10,7 @@ import pytest
 
 from regressions import directories
 from regressions.published import published
-from tests.support.crash_disk import KEPT, LOST, CrashDisk, Fate
+from tests.support.store.crash_disk import KEPT, LOST, CrashDisk, Fate
 
 
 def test_the_published_engine_loses_what_was_acknowledged_since(tmp_path: Path) -> None:

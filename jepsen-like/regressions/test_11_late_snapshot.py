@@ -12,8 +12,8 @@ from kvstore.transport import messages as wire
 from regressions import directories
 from regressions.published import published
 from regressions.schedules import followers
-from tests.support.crash_disk import CrashDisk
-from tests.support.lab import Lab
+from tests.support.store.crash_disk import CrashDisk
+from tests.support.store.lab import Lab
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ from kvstore.storage.journal import Journal
 from kvstore.transport import messages as wire
 from regressions.published import published
 from regressions.schedules import followers
-from tests.support.lab import Lab
+from tests.support.store.lab import Lab
 
 SEGMENT_BYTES = 16 << 10
 

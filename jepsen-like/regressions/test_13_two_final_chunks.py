@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from regressions.published import published
-from tests.support.lab import Lab
+from tests.support.store.lab import Lab
 
 BATCH_BYTES = 2**16
 

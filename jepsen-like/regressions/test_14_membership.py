@@ -11,7 +11,7 @@ import pytest
 from kvstore.model.membership import Member
 from regressions.published import published
 from regressions.schedules import restart
-from tests.support.lab import Lab, LabNode
+from tests.support.store.lab import Lab, LabNode
 
 
 @pytest.fixture(scope="module")

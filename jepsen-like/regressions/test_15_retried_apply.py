@@ -18,7 +18,7 @@ from kvstore.state.machine import Machine
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimNode
 from regressions.published import published
-from tests.support.lab import Lab
+from tests.support.store.lab import Lab
 
 
 def test_the_published_engine_tries_again_for_ever_and_goes_on_leading(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from redis import Redis
 from kvcluster.lifecycle import bring_up
 from kvcluster.topology import HOST, free_ports
 from tests.bench.procs import Servers, cpu_s, rss_mib, wait_for
-from tests.support.job_libraries import Application, install
+from tests.support.programs.job_libraries import Application, install
 
 # Without a fork for each job, which would cost more than all its commands.
 WORKERS = {"celery": "celery -A celery_app worker --pool solo", "rq": "rq worker -w rq.SimpleWorker --url {url}"}

@@ -15,8 +15,8 @@ from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvjepsen import report
 from kvstore.client import Client
-from tests.support.chaos_runs import write_run
-from tests.support.chromium import CHROMIUM, SANDBOX
+from tests.support.harness.chaos_runs import write_run
+from tests.support.programs.chromium import CHROMIUM, SANDBOX
 from tests.support.steady import STEADY
 from tests.support.web_page import Watched
 

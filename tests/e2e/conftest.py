@@ -12,9 +12,9 @@ import pytest
 from kvcluster import probe
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import NO_ENV, Cluster
-from tests.support.etcd import Clients, Missing
 from tests.support.forked_nodes import forked_nodes
-from tests.support.kubernetes import install
+from tests.support.programs.etcd import Clients, Missing
+from tests.support.programs.kubernetes import install
 from tests.support.steady import STEADY
 
 

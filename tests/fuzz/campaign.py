@@ -36,7 +36,8 @@ PER: Final = {"peer": 8, "http": 2, "redis": 3, "etcd": 300}
 RSS_MIB_MAX: Final = 600.0
 GAP_S_MAX: Final = 20.0
 SETTLE_S_MAX: Final = 60.0
-# What asks for more than keys is fuzzed by tests/e2e/test_openapi.py, without a load that must not be disturbed.
+# What asks for more than keys is fuzzed by tests/e2e/security/test_openapi.py, without a load that must not be
+# disturbed.
 API_AT_ONCE: Final = 6
 API_LEFT_OUT: Final = "/v1/(auth|cluster/|settings/|compact|snapshot)"
 
@@ -222,7 +223,8 @@ class Campaign:
             folder = self.out / f"api-{run}"
             folder.mkdir(exist_ok=True)
             left = self.target.api_requests - self.api["requests"]
-            # The boundary cases are those of tests/e2e/test_openapi.py. A watch is read for two seconds: few of them.
+            # The boundary cases are those of tests/e2e/security/test_openapi.py. A watch is read for two seconds: few
+            # of them.
             options = ["--suppress-health-check", "all", "--exclude-method", "HEAD"]
             options += ["--phases", "fuzzing", "--workers", str(API_AT_ONCE)]
             options += ["--exclude-path-regex", API_LEFT_OUT if run == 0 else f"{API_LEFT_OUT}|/v1/watch"]

@@ -12,7 +12,7 @@ from kvstore.model.primitives import Level
 from kvstore.testing import SimCluster
 from kvstore.transport import messages
 from kvstore.transport.messages import Message
-from tests.support.sim_levels import ALL, NODES, ONE, QUORUM, batch_of, others, put_item, three_nodes
+from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, batch_of, others, put_item, three_nodes
 
 EACH_MAX = 200
 

@@ -22,7 +22,7 @@ from kvstore import limits
 from kvstore.transport import messages
 from kvstore.transport import messages as m
 from tests.fuzz.mutations import damaged
-from tests.support.plain_messages import to_array
+from tests.support.store.plain_messages import to_array
 
 HARMLESS_CALLS: Final = frozenset({"clock", "read_index", "receipt", "inspect", "status", "drain", "keep_alive"})
 KNOWN_CALLS: Final = HARMLESS_CALLS | {"write", "writes", "intents", "retire", "members"}

@@ -34,7 +34,7 @@ from kvstore.model.auth import (
 from kvstore.model.commands import Command, checked, put
 from kvstore.model.results import APPLIED, AUTH_OLD
 from kvstore.state.machine import Machine
-from tests.support.machines import load
+from tests.support.store.machines import load
 
 FEW = settings(max_examples=40, deadline=None)
 

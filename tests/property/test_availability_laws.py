@@ -28,7 +28,7 @@ from kvstore.availability import (
     steady_state_availability,
     wilson,
 )
-from tests.support.exact_odds import failures
+from tests.support.harness.exact_odds import failures
 
 NODES = st.integers(1, 101)
 CHANCES = st.floats(0, 1) | st.sampled_from([0.0, 1e-9, 0.01, 0.5, 1.0])

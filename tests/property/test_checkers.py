@@ -12,8 +12,8 @@ from kvjepsen.checking.search import search
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.checking.witness import witness
 from kvjepsen.records import NEVER, Operation
-from tests.support.oracle import linearizable
-from tests.support.random_histories import random_history
+from tests.support.harness.oracle import linearizable
+from tests.support.harness.random_histories import random_history
 
 KV = MODELS["kv"]
 

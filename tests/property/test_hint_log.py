@@ -27,8 +27,8 @@ from kvstore.errors import IdempotencyConflict, Overloaded, StorageFull
 from kvstore.node.hinted.hints import Hint
 from kvstore.storage.journal import JournalFailed
 from kvstore.testing.cluster import silence_logs
-from tests.support.crash_disk import KEPT, LOST, Fate, PowerLoss
-from tests.support.intent_logs import HandClock, OpenLog, node_disk, what
+from tests.support.store.crash_disk import KEPT, LOST, Fate, PowerLoss
+from tests.support.store.intent_logs import HandClock, OpenLog, node_disk, what
 
 UNLIMITED = 1 << 40
 

@@ -11,8 +11,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from kvstore.errors import StorageFull
 from kvstore.model.membership import Configuration, Member
 from kvstore.storage.journal import Journal, JournalFailed
-from tests.support.crash_disk import KEPT, LOST, CrashDisk, Fate, PowerLoss
-from tests.support.journal_model import DIRECTORY, Promise, node_disk
+from tests.support.store.crash_disk import KEPT, LOST, CrashDisk, Fate, PowerLoss
+from tests.support.store.journal_model import DIRECTORY, Promise, node_disk
 
 SEGMENT_BYTES = 8192 + 900
 SEEDS = range(5)

@@ -10,9 +10,9 @@ from hypothesis.stateful import initialize, rule
 from kvstore.errors import StorageFull
 from kvstore.storage.journal import Journal
 from tests.property.test_journal_crash import JournalOnABadDisk, fates, workload
-from tests.support.crash_disk import KEPT, LOST, CrashDisk, PowerLoss
-from tests.support.journal_model import DIRECTORY, Promise, node_disk
-from tests.support.vaults import ring, vault
+from tests.support.store.crash_disk import KEPT, LOST, CrashDisk, PowerLoss
+from tests.support.store.journal_model import DIRECTORY, Promise, node_disk
+from tests.support.store.vaults import ring, vault
 
 SEGMENT_BYTES = 8192 + 1200
 

@@ -37,7 +37,7 @@ from kvstore.state import applied_hints as origins_module
 from kvstore.state import sessions as sessions_module
 from kvstore.state import snapshot as snapshot_module
 from kvstore.state.keyspace import raw_stamp, record_packer, tombstone_hasher
-from tests.support.machines import contents_of, load, small_machine
+from tests.support.store.machines import contents_of, load, small_machine
 
 SMALL = {
     "tombstones_max": 3,

@@ -42,7 +42,7 @@ from kvstore.model.results import (
 from kvstore.model.transactions import STEP_GET, STEP_RANGE, BadTransaction, check, transaction
 from kvstore.state.keyspace import record_of
 from kvstore.state.machine import Compacted, Machine
-from tests.support.machines import apply, contents_of, load, small_machine
+from tests.support.store.machines import apply, contents_of, load, small_machine
 
 SMALL = {
     "tombstones_max": 2,

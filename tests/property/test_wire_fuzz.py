@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvstore import limits
 from kvstore.transport import messages
 from kvstore.transport import messages as m
-from tests.support.plain_messages import from_array, to_array
+from tests.support.store.plain_messages import from_array, to_array
 
 index = st.integers(0, (1 << 63) - 1)
 name = st.text(max_size=limits.NAME_CHARS_MAX)

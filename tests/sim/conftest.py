@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvstore.testing import SimCluster
-from tests.support.sim_levels import three_nodes
+from tests.support.store.sim_levels import three_nodes
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import Record, WriteAnswer
 from kvstore.service.batch import BatchItem, BatchResult
 from kvstore.testing import SimCluster
-from tests.support.sim_levels import (
+from tests.support.store.sim_levels import (
     ALL,
     ONE,
     QUORUM,

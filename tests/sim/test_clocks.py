@@ -8,7 +8,7 @@ from kvstore.model.streams import STREAM_ADD, STREAM_BOUND, pack_fields
 from kvstore.state.clock_steps import AGES_PAUSED_MS
 from kvstore.state.machine import Machine
 from kvstore.testing.loop import EPOCH_MS
-from tests.support.sim_levels import (
+from tests.support.store.sim_levels import (
     ALL,
     NODES,
     QUORUM,

@@ -13,7 +13,7 @@ from kvstore.raft import membership, rules
 from kvstore.testing import InvariantBroken, SimCluster
 from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
 from kvstore.transport.messages import NO_MESSAGE, Append, Call, SnapshotChunk, TimeoutNow
-from tests.support.sim_levels import leader_and_followers, run_until
+from tests.support.store.sim_levels import leader_and_followers, run_until
 
 NODES = ("n1", "n2", "n3")
 

@@ -8,7 +8,7 @@ from kvjepsen.simulator.plan import make_schedule
 from kvjepsen.simulator.run import Run
 from kvstore.encryption.envelope import Vault
 from kvstore.testing.cluster import silence_logs
-from tests.support.vaults import ring
+from tests.support.store.vaults import ring
 
 SEEDS = 6
 MANY_SEEDS = 150

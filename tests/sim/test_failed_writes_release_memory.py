@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.errors import KvError
 from kvstore.model import commands
-from tests.support.sim_levels import ALL, QUORUM, isolate, leader_and_followers
+from tests.support.store.sim_levels import ALL, QUORUM, isolate, leader_and_followers
 
 
 @pytest.fixture

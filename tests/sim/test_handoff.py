@@ -11,7 +11,7 @@ from kvstore.node.hinted import handoff
 from kvstore.node.hinted.handoff import CALL_INTENTS, RETIRED_S, Forwarder
 from kvstore.testing import SimCluster
 from kvstore.testing.disk import KEPT, LOST
-from tests.support.sim_levels import (
+from tests.support.store.sim_levels import (
     ALL,
     NODES,
     QUORUM,

@@ -8,7 +8,7 @@ import pytest
 from kvstore.errors import DeadlineExceeded, KvError
 from kvstore.model.results import WriteAnswer
 from kvstore.testing import SimCluster
-from tests.support.sim_levels import (
+from tests.support.store.sim_levels import (
     QUORUM,
     asked,
     batch_of,

@@ -12,7 +12,7 @@ from kvstore.node import queries
 from kvstore.node.leases import _ENDED_MAX
 from kvstore.node.node import Node
 from kvstore.testing import SimCluster
-from tests.support.sim_levels import batch_of, new_lease, put_item
+from tests.support.store.sim_levels import batch_of, new_lease, put_item
 
 NODES = ("n1", "n2", "n3")
 TTL_S = 5.0

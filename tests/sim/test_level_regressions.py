@@ -9,7 +9,7 @@ from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Stamp
 from kvstore.node.hinted.handoff import CALL_DRAIN, RETIRED_S
 from kvstore.testing import NodeFailed, SimCluster
-from tests.support.sim_levels import (
+from tests.support.store.sim_levels import (
     ALL,
     NODES,
     ONE,

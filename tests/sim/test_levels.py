@@ -15,7 +15,7 @@ from kvstore.node.context import CLOCK_DRIFT, DIVERGENCE
 from kvstore.state.keyspace import metadata, record_of
 from kvstore.testing import SimCluster
 from kvstore.transport.messages import SnapshotChunk
-from tests.support.sim_levels import (
+from tests.support.store.sim_levels import (
     ALL,
     NODES,
     ONE,

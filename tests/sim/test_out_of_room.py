@@ -11,7 +11,7 @@ from kvstore.raft.context import RaftSettings
 from kvstore.service.batch import BatchItem
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
-from tests.support.sim_levels import (
+from tests.support.store.sim_levels import (
     ALL,
     NODES,
     ONE,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.sim_levels import NODES, leader_and_followers, running, write
+from tests.support.store.sim_levels import NODES, leader_and_followers, running, write
 
 
 def revision_when_ready(cluster, name):

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.errors import NotAVoter
-from tests.support.sim_levels import ALL, alarms, heal, isolate, leader_and_followers, running, write
+from tests.support.store.sim_levels import ALL, alarms, heal, isolate, leader_and_followers, running, write
 
 
 def check(cluster, name):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.sim_levels import ALL, NODES, ONE, QUORUM, asked, others, running, value, write
+from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, asked, others, running, value, write
 
 
 def slow_down(cluster, sync_s, names=NODES):

@@ -15,7 +15,7 @@ from kvstore.node import queries
 from kvstore.testing import NodeFailed
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.workers import SimClusterWithWorkers
-from tests.support.sim_levels import ALL, NODES, ONE, QUORUM, heal, isolate, running
+from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, heal, isolate, running
 
 
 def started(names: tuple[str, ...]) -> Iterator[SimClusterWithWorkers]:

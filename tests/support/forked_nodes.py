@@ -6,7 +6,8 @@ ended by signals. There are several origins, each with a hash seed of its own, a
 of a cluster differ in the order of their sets as they do elsewhere.
 
 What has other variables for the interpreter is started as usual. So is everything that starts `kv` itself, every node
-of tests/integration/test_supervisor.py, and the published engine, which must not meet what our adapter changes in it.
+of tests/integration/cluster/test_supervisor.py, and the published engine, which must not meet what our adapter changes
+in it.
 """
 
 import ctypes

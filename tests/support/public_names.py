@@ -1,8 +1,8 @@
 """Everything that people may have written into programs, scripts and dashboards, read from the product itself.
 
-Each kind is a table: a name, and words that say how it is used (see `tests/unit/test_public_names.py`). The tables of
-the released version are in `tests/golden/public/`. `python -m tests.support.public_names` adds to them what is there
-now and was not: run it when a version is released, and only then. What is in them stays.
+Each kind is a table: a name, and words that say how it is used (see `tests/unit/project/test_public_names.py`). The
+tables of the released version are in `tests/golden/public/`. `python -m tests.support.public_names` adds to them what
+is there now and was not: run it when a version is released, and only then. What is in them stays.
 """
 
 import ast

@@ -2,7 +2,7 @@
 #
 #   docker build -f cluster/deploy/docker/Dockerfile -t kvstore .
 #
-# Checked here: a parser reads it, and what it copies and calls is there (tests/unit/test_deploy.py). Not built and not
+# Checked here: a parser reads it, and what it copies and calls is there (tests/unit/cluster/test_deploy.py). Not built and not
 # run here: there is no Docker where this was made.
 FROM python:3.11-slim-bookworm AS build
 WORKDIR /src

@@ -1,0 +1,173 @@
+"""Programs that were written for etcd, unchanged, on a cluster of three.
+
+They are the real ones. What is not there is installed, or said to be missing.
+"""
+
+import asyncio
+import subprocess
+import sys
+import threading
+import time
+import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from kvcluster.pytest_plugin import ClusterFactory
+from kvcluster.supervisor import Cluster
+from kvcluster.topology import HOST, free_ports
+from tests.support.commands import kv
+from tests.support.fleet.proxied import until
+from tests.support.programs.etcd import Clients, Etcd, Stub, channel
+
+pytestmark = pytest.mark.long
+
+SCRIPTS = Path(__file__).parent / "etcd_clients"
+
+
+def doors(cluster: Cluster) -> list[str]:
+    return [str(node.etcd) for node in cluster.topology.nodes]
+
+
+def etcdctl(endpoints: list[str], *arguments: str) -> subprocess.CompletedProcess[str]:
+    command = ["etcdctl", "--endpoints", ",".join(endpoints), *arguments]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+
+def test_python_libraries_at_every_node(kv_cluster: ClusterFactory, etcd_clients: Clients) -> None:
+    for door in doors(kv_cluster(3, etcd=True)):
+        for library, python in (
+            ("aetcd", etcd_clients.python),
+            ("etcd3gw", etcd_clients.python),
+            ("etcetra", etcd_clients.etcetra),
+        ):
+            command = [python / "python", SCRIPTS / f"use_{library}.py", *door.split(":")]
+            done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+            assert done.returncode == 0, f"{library}: {done.stderr[-2000:]}"
+
+
+def test_what_was_written_here_is_read_here_without_a_majority(kv_cluster: ClusterFactory) -> None:
+    """etcd's nodes answer a write when they have applied it themselves, and some clients never read otherwise."""
+
+    async def write_and_read(door: str) -> None:
+        async with channel(door) as to_door:
+            stub = Stub(to_door)
+            for number in range(500):
+                value = b"%d" % number
+                put = await stub.put(b"a", value, prev_kv=number % 2 == 0)
+                read = await stub.range(key=b"a", serializable=True)
+                assert (read.kvs[0].value, read.header.revision) == (value, put.header.revision)
+
+    for door in doors(kv_cluster(3, etcd=True)):
+        asyncio.run(write_and_read(door))
+
+
+def test_an_election_has_one_leader_while_nodes_die(kv_cluster: ClusterFactory, etcd_clients: Clients) -> None:
+    cluster = kv_cluster(3, etcd=True)
+    ends = doors(cluster)
+    command = ["etcdctl", "elect", "who"]
+    candidates = [
+        subprocess.Popen(
+            [*command, f"c{at}", "--endpoints", ",".join(ends[at:] + ends[:at])], stdout=subprocess.PIPE, text=True
+        )
+        for at in range(3)
+    ]
+    led = []
+    try:
+        # etcdctl exits if its node dies during the write that enters the election: it repeats no write.
+        until(lambda: len(etcdctl(ends, "get", "who/", "--prefix", "--keys-only").stdout.split()) == len(candidates))
+        for node in cluster.topology.nodes:
+            value = leader_of(ends)
+            assert value not in led  # and nobody leads again who has stepped down
+            led.append(value)
+            cluster.kill(node.name)
+            assert leader_of(ends) == value
+            cluster.start(node.name)
+            leads = candidates[int(value[1:])]
+            leads.terminate()
+            leads.communicate(timeout=30)
+    finally:
+        for candidate in candidates:
+            candidate.kill()
+            candidate.communicate()
+    assert sorted(led) == ["c0", "c1", "c2"]
+
+
+def leader_of(endpoints: list[str]) -> str:
+    """Who leads; there may be nobody for a moment."""
+    first = ("get", "who/", "--prefix", "--sort-by=CREATE", "--limit=1", "--print-value-only")
+    return until(lambda: etcdctl(endpoints, *first).stdout.strip(), within_s=30)
+
+
+def test_the_keys_of_a_running_etcd_come_along(
+    kv_cluster: ClusterFactory, etcd_clients: Clients, tmp_path: Path
+) -> None:
+    cluster = kv_cluster(1, etcd=True)
+    with Etcd(tmp_path) as etcd:
+        lease = etcdctl([etcd.address], "lease", "grant", "60").stdout.split()[1]
+        for key, more in (("a/1", []), ("a/2", []), ("leader", ["--lease", lease])):
+            assert etcdctl([etcd.address], "put", key, f"of {key}", *more).returncode == 0
+        (tmp_path / "keys").write_text(etcdctl([etcd.address], "get", "--prefix", "", "-w", "json").stdout)
+    done = kv("import", "--skip-leased", str(tmp_path / "keys"), "--endpoints", ",".join(cluster.endpoints))
+    assert done.returncode == 0, done.stderr
+    assert etcdctl(doors(cluster), "get", "--prefix", "").stdout == "a/1\nof a/1\na/2\nof a/2\n"
+
+
+@contextmanager
+def answers(word: bytes) -> Iterator[str]:
+    """The URL of a server that says `word`."""
+
+    class Says(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(200)
+            self.send_header("Content-Length", str(len(word)))
+            self.end_headers()
+            self.wfile.write(word)
+
+        def log_message(self, *_: object) -> None:
+            pass
+
+    with ThreadingHTTPServer((HOST, 0), Says) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://{HOST}:{server.server_port}"
+        server.shutdown()
+
+
+def test_traefik_routes_by_keys_and_follows_a_change(kv_cluster: ClusterFactory, etcd_clients: Clients) -> None:
+    if not etcd_clients.traefik.exists():
+        pytest.skip("traefik is not here: it comes from conda-forge, by micromamba")
+    endpoints = doors(kv_cluster(3, etcd=True))
+    (port,) = free_ports(1)
+
+    def put(key: str, value: str) -> None:
+        assert etcdctl(endpoints, "put", f"traefik/http/{key}", value).returncode == 0
+
+    def says(word: bytes) -> bool:
+        with suppress(OSError), urllib.request.urlopen(f"http://{HOST}:{port}/", timeout=2) as answer:
+            return bool(answer.read() == word)
+        return False
+
+    def until_it_says(word: bytes) -> None:
+        deadline = time.monotonic() + 20
+        while not says(word):
+            assert time.monotonic() < deadline, word
+            time.sleep(0.1)
+
+    with answers(b"one") as one, answers(b"two") as two:
+        put("routers/r/rule", "PathPrefix(`/`)")
+        put("routers/r/service", "s")
+        put("services/s/loadbalancer/servers/0/url", one)
+        command = [etcd_clients.traefik, f"--entrypoints.web.address={HOST}:{port}"]
+        command += [f"--providers.etcd.endpoints={','.join(endpoints)}"]
+        command += ["--global.checknewversion=false", "--global.sendanonymoususage=false"]
+        traefik = subprocess.Popen(command, stdout=sys.stderr, stderr=sys.stderr)
+        try:
+            until_it_says(b"one")
+            put("services/s/loadbalancer/servers/0/url", two)
+            until_it_says(b"two")
+        finally:
+            traefik.kill()
+            traefik.wait()

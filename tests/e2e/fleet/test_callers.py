@@ -1,0 +1,183 @@
+"""Who may call whom: identities at a real HAProxy, and the firewall between hosts in network namespaces."""
+
+import hashlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from kvcluster.topology import free_ports
+from kvfleet.deploy.routes import Route
+from kvfleet.proxy.certificates import Certificates
+from kvfleet.proxy.haproxy import program
+from kvfleet.proxy.haproxy_config import Backend, Frontend, Server, configuration
+from kvfleet.registry.checks import Probe
+from kvstore.config import Address
+from tests.support.commands import environment
+from tests.support.fleet.proxied import APPLICATION, ProxiedHost, needs_haproxy, service_table, until
+from tests.support.namespaces import Host, Network, missing
+from tests.support.pki import Pki
+
+pytestmark = [pytest.mark.long, needs_haproxy]
+
+# Each leaves one line out of HAProxy's configuration.
+MUTANTS = {"token passed on": "del-header Authorization", "forged caller believed": "service[-_]caller"}
+
+
+# Prints for how many seconds the port accepts connections.
+UNTIL_REFUSED = """
+import socket, time
+began = time.monotonic()
+while time.monotonic() - began < 60:
+    with socket.socket() as probe:
+        if probe.connect_ex(("web", 8001)):
+            break
+    time.sleep(0.02)
+print(time.monotonic() - began)
+"""
+
+
+@contextmanager
+def haproxy_with_callers(directory: Path, pki: Pki, without: str) -> Iterator[ProxiedHost]:
+    """users.example is for billing, dry.example counts all others, and open.example is for everybody."""
+    host, (port,) = ProxiedHost(directory, "", ""), free_ports(1)
+    tls = Certificates(directory, str(pki.node("users.example")[0]), str(pki.ca)).refresh()
+    tokens = {hashlib.sha256(f"of-{name}".encode()).hexdigest(): name for name in ("billing", "web")}
+    frontend = Frontend(Address("127.0.0.1", host.port), Address("127.0.0.1", host.tls_port), tls=tls, tokens=tokens)
+    options = {"users": {"callers": ("billing",)}, "dry": {"callers": (), "callers_dry_run": True}, "open": {}}
+    backends = [
+        Backend(name, Route(f"{name}.example", "", **each), Probe("", "", 60)) for name, each in options.items()
+    ]
+    text = configuration(frontend, backends, {name: [Server("127.0.0.1", port, 1, "ready")] for name in options})
+    (directory / "cfg").write_text("".join(line for line in text.splitlines(True) if without not in line))
+    env = {"PORT": str(port), "SERVICE_ID": "users"}
+    with (
+        subprocess.Popen([sys.executable, "app.py"], cwd=directory, env=env) as application,
+        subprocess.Popen([program(), "-db", "-f", "cfg"], cwd=directory, stdout=subprocess.DEVNULL) as haproxy,
+    ):
+        try:
+            until(lambda: host.curl("open", "/")[0] == 200)
+            until(lambda: host.curl("dry", "/")[0] == 200)
+            until(lambda: host.curl("users", "/", "-H", "Authorization: Bearer of-billing")[0] == 200)
+            yield host
+        finally:
+            haproxy.terminate()
+            application.terminate()
+
+
+def check_identities(host: ProxiedHost, pki: Pki) -> None:
+    def identity(name: str, *options: str, tls: bool = False) -> dict[str, str]:
+        headers = host.echo(name, *options, tls=tls)["headers"]
+        return {key: value for key, value in headers.items() if "caller" in key or key == "authorization"}
+
+    def certificate(issuer: Pki, name: str) -> list[str]:
+        chain, key = issuer.client(name)
+        return ["--cacert", str(pki.ca), "--cert", str(chain), "--key", str(key)]
+
+    forged = "-H", "X-Service-Caller: billing", "-H", "X_Service_Caller: billing"
+    assert host.curl("users", "/", *forged)[0] == 403
+    for token in ("of-web", "wrong"):
+        assert host.curl("users", "/", "-H", f"Authorization: Bearer {token}")[0] == 403
+    for name in ("users", "open"):
+        assert identity(name, "-H", "Authorization: Bearer of-billing") == {"x-service-caller": "billing"}
+    assert identity("dry", *forged) == identity("open", *forged) == {}
+    assert identity("users", *certificate(pki, "billing"), "-H", "Authorization: Bearer own", tls=True) == {
+        "x-service-caller": "billing",
+        "authorization": "Bearer own",
+    }
+    assert host.curl("users", "/", *certificate(pki, "web"), tls=True)[0] == 403
+    assert host.curl("users", "/", *certificate(Pki(host.directory / "other"), "billing"), tls=True)[0] in (0, 403)
+
+
+def test_only_callers_get_in_and_services_learn_nothing_but_their_names(tmp_path: Path) -> None:
+    pki = Pki(tmp_path / "pki")
+    with haproxy_with_callers(tmp_path, pki, "nothing is left out") as host:
+        check_identities(host, pki)
+
+
+@pytest.mark.parametrize("mutant", MUTANTS)
+def test_that_check_finds_each_mutant(tmp_path: Path, mutant: str) -> None:
+    pki = Pki(tmp_path / "pki")
+    with haproxy_with_callers(tmp_path, pki, MUTANTS[mutant]) as host, pytest.raises(AssertionError):
+        check_identities(host, pki)
+
+
+def get(host: Host, url: str, *options: str) -> int:
+    """The status, 0 if there is no connection."""
+    words = "curl", "-s", "-m", "60", "--noproxy", "*", "-o", os.devnull, "-w", "%{http_code}"
+    return int(host.run(*words, *options, url, code=None))
+
+
+@pytest.mark.root
+def test_the_firewall_closes_the_way_around_haproxy(open_directory: Path) -> None:
+    if why := missing() or ("" if shutil.which("nft", path="/usr/sbin:/sbin") else "needs nftables"):
+        pytest.skip(why)
+    with Network(open_directory, ["web", "lb", "other"]) as hosts:
+        web, lb, other = hosts.values()
+        env = environment() | {"KV_ENDPOINTS": "http://127.0.0.1:8480", "KV_TIMEOUT": "60"}
+        cli = sys.executable, "-m", "kvcli"
+        web.start("node", *cli, "serve", "--data-dir", "data", "--listen", "127.0.0.1:8480", env=env)
+        (web.directory / "app.py").write_text(APPLICATION)
+        (web.directory / "agent.toml").write_text(
+            f'[agent]\naddress = "{web.address}"\nservices = ["*"]\nuser = "root"\nlisten_proxy = "0.0.0.0:80"\n'
+            'firewall = ["lb"]\n'
+        )
+        agent = web.start("agent", *cli, "agent", "--config", "agent.toml", env=env)
+        until(lambda: web.run(*cli, "get", "fleet/status/web", env=env, code=None))
+        # The application leaves its token where the test can read it.
+        billing = 'command = "echo $SERVICE_TOKEN > token; exec sleep 9999"\nstrategy = {min_ready_s = 1}'
+        everywhere = 'env = {BIND = "0.0.0.0"}'
+        web.run(*cli, "config", "token", "billing", env=env)
+        for table in (
+            f"[service.billing]\n{billing}",
+            service_table("users", f'{everywhere}\nport = 8001\ncallers = ["billing"]'),
+            service_table("open", f"{everywhere}\nport = 8002"),
+        ):
+            (web.directory / "one.toml").write_text(table)
+            web.run(*cli, "deploy", "-f", "one.toml", env=env)
+        token = (web.directory / "token").read_text().strip()
+
+        def through_haproxy(token: str) -> int:
+            return get(other, "http://web/", "-H", "Host: users.example", "-H", f"Authorization: Bearer {token}")
+
+        def direct() -> list[int]:
+            return [get(other, "http://web:8001/"), get(lb, "http://web:8001/"), get(other, "http://web:8002/")]
+
+        assert (through_haproxy(token), through_haproxy("wrong"), direct()) == (200, 403, [0, 200, 200])
+        refused = 'fleet_requests_refused_total{caller="anonymous",service="users"} 1.0'
+        until(lambda: refused in web.run("curl", "-s", "--noproxy", "*", "http://127.0.0.1:8490/metrics"))
+        other.run("curl", "-s", "-m", "60", "--noproxy", "*", "http://web:8001/", code=7)  # reset, not dropped
+        for _ in range(3):  # the later flushes follow a check at once, which is the worst case
+            web.run("nft", "flush", "ruleset")
+            open_s = float(other.run(sys.executable, "-S", "-c", UNTIL_REFUSED))
+            print(f"closed again after {open_s:.2f} s")
+            assert open_s <= 5
+        assert direct() == [0, 200, 200]
+        web.run(*cli, "config", "token", "billing", env=env)
+        until(lambda: through_haproxy(token) == 403)
+        token = (web.directory / "token").read_text().strip()
+        agent.end(signal.SIGKILL)
+        assert (through_haproxy(token), direct()) == (200, [0, 200, 200])
+
+
+@pytest.mark.root
+def test_an_agent_without_the_privilege_refuses_the_service_and_says_why(open_directory: Path) -> None:
+    if why := missing() or ("" if shutil.which("nft", path="/usr/sbin:/sbin") else "needs nftables"):
+        pytest.skip(why)
+    with Network(open_directory, ["web"]) as hosts:
+        web, cli = hosts["web"], (sys.executable, "-m", "kvcli")
+        env = environment() | {"KV_ENDPOINTS": "http://127.0.0.1:8480", "KV_TIMEOUT": "60"}
+        web.start("node", *cli, "serve", "--data-dir", "data", "--listen", "127.0.0.1:8480", env=env)
+        (web.directory / "agent.toml").write_text('[agent]\nservices = ["*"]\nuser = "root"\nfirewall = ["10.0.0.9"]\n')
+        unprivileged = "setpriv", "--bounding-set=-net_admin", "--inh-caps=-net_admin"
+        web.start("agent", *unprivileged, *cli, "agent", "--config", "agent.toml", env=env)
+        until(lambda: web.run(*cli, "get", "fleet/status/web", env=env, code=None))
+        (web.directory / "one.toml").write_text(service_table("users", 'callers = ["billing"]'))
+        printed = web.run(*cli, "deploy", "-f", "one.toml", env=env, code=4)
+        assert "web cannot close its ports to others than its callers: nft fails (it needs root" in printed

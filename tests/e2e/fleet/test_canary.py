@@ -1,0 +1,48 @@
+"""Canary and blue-green through a real HAProxy, under load."""
+
+import json
+import time
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from kvcluster.pytest_plugin import ClusterFactory
+from tests.support.fleet.proxied import ProxiedHost, needs_haproxy, proxied_host, steady_requests, until
+
+pytestmark = [pytest.mark.long, needs_haproxy]
+CANARY, BLUE_GREEN = (f'strategy_type = "{each}", watch_s = 600' for each in ("canary", "blue_green"))
+
+
+def shares(host: ProxiedHost, results: list[tuple[float, int, str]]) -> dict[str, float]:
+    """By release, over 1,000 requests of the watch."""
+    until(lambda: json.loads(host.kv("deploy", "status", "-o", "json"))["shop"]["watch"])
+    first = len(results) + 200
+    until(lambda: len(results) >= first + 1_000)
+    counts = Counter(instance.split("-")[1] for _, _, instance in results[first : first + 1_000])
+    return {release: count / 1_000 for release, count in counts.items()}
+
+
+def test_a_faulty_canary_is_taken_back_and_good_releases_are_promoted(
+    kv_cluster: ClusterFactory, tmp_path: Path
+) -> None:
+    with proxied_host(tmp_path, kv_cluster(1).endpoints[0]) as host:
+        host.deploy("shop", "replicas = 2", strategy=CANARY)
+        with steady_requests(host, "shop", "/", 200) as results:
+            output = host.deploy("shop", 'replicas = 2\nenv = {FAIL_EVERY = "5"}', strategy=CANARY, code=4)
+            assert "rejected by HAProxy on web: " in output
+            time.sleep(3)
+        times = [at for at, _, instance in results if instance.startswith("shop-2-")]
+        failed = [code for _, code, _ in results if code != 200]
+        print(f"the canary got requests for {max(times) - min(times):.1f} s; {len(failed)} failed")
+        assert ({*failed}, len(failed) <= 20) == ({500}, True)
+
+        with steady_requests(host, "shop", "/", 200) as results:
+            host.deploy("shop", "replicas = 2", "--detach", strategy=CANARY)
+            assert shares(host, results) == pytest.approx({"1": 0.9, "3": 0.1}, abs=0.02)
+            assert "success" in host.kv("deploy", "promote", "shop")
+            host.deploy("shop", 'replicas = 2\nenv = {NEW = "1"}', "--detach", strategy=BLUE_GREEN)
+            assert shares(host, results) == {"4": 1.0}
+            assert "success" in host.kv("deploy", "rollback", "shop")
+        assert {code for _, code, _ in results} == {200}
+        host.kv("deploy", "promote", "shop", code=7)

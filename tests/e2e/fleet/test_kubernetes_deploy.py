@@ -1,0 +1,100 @@
+"""`kv deploy kubernetes` against a real API server and controllers, with a fake kubelet."""
+
+import json
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from kvcluster.pytest_plugin import ClusterFactory
+from kvfleet.deploy.releases import ServiceSpec
+from kvfleet.kubernetes.kubectl import as_list
+from kvfleet.kubernetes.manifest import Workload, objects_of
+from tests.support.commands import environment
+from tests.support.pages import blocks
+from tests.support.programs.kubernetes import WAIT_S, ControlPlane, FakeKubelet, wait_for
+
+pytestmark = pytest.mark.long
+
+CORE = "/api/v1/namespaces/shop"
+INGRESSES = "/apis/networking.k8s.io/v1/namespaces/shop/ingresses"
+POLICIES = "/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies"
+AUTOSCALERS = "/apis/autoscaling/v2/namespaces/shop/horizontalpodautoscalers"
+DEPLOYMENT = "/apis/apps/v1/namespaces/shop/deployments/shop"
+
+
+def test_deploy_change_fail_roll_back_and_remove(kv_cluster: ClusterFactory, kubernetes: Path, tmp_path: Path) -> None:
+    (node,) = kv_cluster(1, etcd=True).topology.nodes
+    plane = ControlPlane(kubernetes, tmp_path / "plane", [f"--etcd-servers=http://{node.etcd}"])
+    (table,) = (block.text for block in blocks("docs/operations/kubernetes.md") if block.language == "toml")
+    file = tmp_path / "shop.toml"
+    table += "strategy = {min_ready_s = 0}\n"
+    file.write_text(table)
+    (tmp_path / "secrets.env").write_text("PASSWORD=first\n")
+
+    def run(*command: str | Path, stdin: str = "") -> subprocess.CompletedProcess[str]:
+        env = environment() | plane.environment()
+        return subprocess.run(
+            command, input=stdin, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=2 * WAIT_S, check=False
+        )
+
+    def deploy(*arguments: str, code: int = 0) -> Any:
+        done = run(sys.executable, "-m", "kvcli", "deploy", "kubernetes", *arguments, "-n", "shop", "-o", "json")
+        assert done.returncode == code, done.stdout + done.stderr
+        return json.loads(done.stdout) if done.stdout else done.stderr
+
+    def names(path: str) -> list[str]:
+        return [each["metadata"]["name"] for each in api.must("GET", path)["items"]]
+
+    def container() -> dict[str, Any]:
+        return api.must("GET", DEPLOYMENT)["spec"]["template"]["spec"]["containers"][0]
+
+    with plane, FakeKubelet(plane), closing(plane.api()) as api:
+        restricted = {"pod-security.kubernetes.io/enforce": "restricted"}
+        api.must("POST", "/api/v1/namespaces", {"metadata": {"name": "shop", "labels": restricted}})
+        api.must("POST", f"{CORE}/services", {"metadata": {"name": "shop"}, "spec": {"ports": [{"port": 1}]}})
+        assert "was not made by 'kv deploy'" in deploy("apply", "-f", "shop.toml", code=7)
+        api.must("DELETE", f"{CORE}/services/shop")
+
+        crashed = deploy("apply", "-f", "shop.toml", "--image", "shop:crashing", code=4)
+        assert crashed["reason"].endswith("CrashLoopBackOff: no such module")
+        assert api.request("GET", DEPLOYMENT)[0] == 404
+
+        assert deploy("apply", "-f", "shop.toml", "--secrets", "secrets.env")["status"] == "success"
+        first = container()
+        assert api.must("GET", DEPLOYMENT)["status"]["availableReplicas"] == 2
+        assert (names(f"{CORE}/services"), names(INGRESSES)) == (["shop"], ["shop"])
+
+        file.write_text(table.replace("route =", "# route ="))
+        assert deploy("apply", "-f", "shop.toml", "--image", "shop:2")["release"] == 3
+        assert (container()["envFrom"], names(INGRESSES)) == (first["envFrom"], [])
+
+        file.write_text(table.replace("min_ready_s = 0", "min_ready_s = 0, deadline_s = 3"))
+        failed = deploy("apply", "-f", "shop.toml", "--image", "shop:broken", code=4)
+        assert failed["reason"].startswith("not ready within 3 s")
+        assert (container()["image"], names(INGRESSES)) == ("shop:2", [])
+
+        assert deploy("rollback", "shop", "--to", "2")["status"] == "success"
+        assert (container(), names(INGRESSES)) == (first, ["shop"])
+        statuses = [each["status"] for each in deploy("history", "shop")]
+        assert statuses == ["failed", "success", "success", "failed", "success"]
+
+        file.write_text(table + 'callers = ["web"]\nscaling = {min_replicas = 1, max_replicas = 5}\n')
+        assert deploy("apply", "-f", "shop.toml")["status"] == "success"
+        assert (names(AUTOSCALERS), names(POLICIES), names(INGRESSES)) == (["shop"], ["shop"], [])
+        assert api.must("GET", DEPLOYMENT)["spec"]["replicas"] == 2
+
+        deploy("remove", "shop")
+        assert not any(map(names, (f"{CORE}/pods", f"{CORE}/services", f"{CORE}/secrets", AUTOSCALERS, POLICIES)))
+        assert set(names(f"{CORE}/configmaps")) <= {"kube-root-ca.crt"}
+
+        # Pods that install their package are "restricted" too.
+        spec = msgspec.convert({"command": "exec tool", "package": "tool==1", "memory_mib": 64}, ServiceSpec)
+        document = as_list(objects_of("tool", Workload(spec, "3.12", "tool==1 --hash=sha256:00\n")))
+        applied = run(kubernetes / "kubectl", "apply", "--server-side", "-n", "shop", "-f-", stdin=json.dumps(document))
+        assert (applied.returncode, applied.stderr) == (0, "")
+        wait_for("a pod", lambda: names(f"{CORE}/pods"))

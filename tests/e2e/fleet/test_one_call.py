@@ -1,0 +1,33 @@
+"""docs/examples/user_service: one call registers, deploys, routes, scales, measures and publishes the event."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvcluster.pytest_plugin import ClusterFactory
+from tests.support.fleet.proxied import needs_haproxy, proxied_host, until
+
+pytestmark = [pytest.mark.long, needs_haproxy]
+EXAMPLE = Path(__file__).resolve().parents[3] / "docs" / "examples" / "user_service" / "main.py"
+
+
+def test_the_example_runs(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
+    with proxied_host(tmp_path, kv_cluster(1).endpoints[0]) as host:
+        command = [sys.executable, EXAMPLE, f"127.0.0.1:{host.port}"]
+        done = subprocess.run(command, env=host.env, capture_output=True, text=True, timeout=400)
+        assert done.stdout.splitlines() == [
+            "Service deployed: release 1",
+            'Service response: 200 {"id": "123"}',
+            "Event: deployment.success of release 1",
+        ], done.stderr
+        assert host.kv("service", "resolve", "user-service").count("\n") == 3
+        assert json.loads(host.kv("deploy", "status", "-o", "json"))["user-service"]["scaling"].startswith("(2-10)")
+        for metric in (
+            'fleet_requests_total{code="2xx",route="users.example",service="user-service"} 1.0',
+            'fleet_service_load{figure="memory",service="user-service"}',
+            'fleet_service_load{figure="response_ms",service="user-service"}',
+        ):
+            until(lambda metric=metric: metric in host.metrics())

@@ -1,0 +1,43 @@
+"""Real processes under real load: the number of instances follows it, and no request fails. It prints its times."""
+
+import json
+import time
+from pathlib import Path
+
+import pytest
+
+from kvcluster.pytest_plugin import ClusterFactory
+from kvstore.client import Client
+from tests.support.fleet.proxied import needs_haproxy, proxied_host, steady_requests, until
+
+pytestmark = [pytest.mark.long, needs_haproxy]
+
+
+def test_from_two_instances_to_five_and_back(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
+    with proxied_host(tmp_path, kv_cluster(1).endpoints[0]) as host:
+
+        def status() -> dict:
+            time.sleep(4)
+            return json.loads(host.kv("deploy", "status", "-o", "json"))["shop"]
+
+        host.deploy("shop", "replicas = 2\nscaling = {min_replicas = 2, max_replicas = 4, cpus = 0.1}")
+        assert host.kv("scale", "shop", "2-10") == "shop: 2 to 10 instances, as the load needs\n"
+        with steady_requests(host, "shop", "/burn/0.065", 5) as busy:  # about 0.35 CPUs
+            began = time.monotonic()
+            until(lambda: status()["replicas"] >= 5, 400)
+            print(f"5 instances after {time.monotonic() - began:.0f} s")
+            time.sleep(50)
+            assert (status()["replicas"], status()["scaling"][:11]) == (5, "(2-10) cpu ")
+        with steady_requests(host, "shop", "/", 2) as idle:
+            began = time.monotonic()
+            until(lambda: status()["replicas"] == 2, 900)
+            print(f"2 instances after {time.monotonic() - began:.0f} s")
+            until(lambda: host.kv("service", "resolve", "shop").count("\n") == 2)
+        assert {code for _, code, _ in (*busy, *idle)} == {200}
+        with Client(host.env["KV_ENDPOINTS"]) as client:
+            steps = [
+                each.text("to") for each in client.events("deployments") if each.text("type") == "deployment.scaled"
+            ]
+        assert steps == ["3", "5", "4", "3", "2"]
+        host.kv("scale", "shop", "3")
+        assert (status()["replicas"], status()["scaling"]) == (3, "")

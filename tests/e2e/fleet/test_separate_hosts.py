@@ -1,0 +1,60 @@
+"""Store, agents and deployments on hosts of their own, set up as the pages say; and what holds when hosts fail."""
+
+import json
+import signal
+import sys
+import time
+
+import pytest
+
+from tests.support.fleet.separate_hosts import Fleet, fleet, until
+
+__all__ = ["fleet"]
+
+pytestmark = pytest.mark.long
+WITHOUT_MAJORITY_S = 60.0
+LOOK_UP = """
+import sys, urllib.request
+from dnslib import DNSRecord
+answer = DNSRecord.parse(DNSRecord.question("shop.service.consul").send(sys.argv[1], 8600, timeout=9))
+print(*sorted(str(each.rdata) for each in answer.rr))
+print(urllib.request.urlopen(f"http://{sys.argv[1]}:8500/v1/health/service/shop?passing", timeout=9).read().decode())
+"""
+
+
+def test_no_request_fails_while_hosts_and_the_store_do(fleet: Fleet) -> None:
+    command = ["--command", "LISTEN=0.0.0.0 exec python -m shop", "--health", "/up", "--route", "/", "--replicas", "3"]
+    fleet.deploy("deploy", "wheels/shop-1.0-py3-none-any.whl", *command)
+    fleet.deploy("config", "set", "shop", "--secret", "TOKEN", told="correct horse")
+    assert fleet.deploy("run", "shop", "--", "printenv", "TOKEN") == "correct horse\n"
+    until(lambda: len(fleet.instances()) == 3)
+    found = fleet.instances()
+
+    # From another host, by what people have.
+    looked = fleet.operator.run(sys.executable, "-c", LOOK_UP, fleet.hosts["kv1"].address).splitlines()
+    assert looked[0].split() == sorted(fleet.hosts[host].address for host in found.values())
+    assert {each["Service"]["ID"] for each in json.loads(looked[1])} == found.keys()
+
+    cut_off = next(host for host in found.values() if host != "web-1")
+    with fleet.calls(cuts=4):
+        fleet.hosts[cut_off].unplug()
+        until(lambda: len(fleet.instances().keys() - found.keys()) == 1)  # another host has taken over
+        fleet.hosts[cut_off].plug()
+        until(lambda: len(fleet.instances(also_silent=True)) == 3)  # and what is too much has ended
+
+    # A new version comes out while one host has no power, and the store no majority for a minute.
+    before = fleet.instances(also_silent=True)
+    with fleet.calls(cuts=4, lost=4):
+        fleet.deploy("deploy", "shop==1.1", "--detach")
+        until(lambda: fleet.instances().keys() - before.keys())
+        fleet.hosts["kv3"].power_off()
+        fleet.running["kv1 node"].end(signal.SIGKILL)
+        time.sleep(WITHOUT_MAJORITY_S)
+        fleet.start_node("kv1")
+        fleet.hosts["kv3"].power_on()
+        fleet.start_node("kv3")
+        fleet.start_agent("kv3")
+        until(lambda: "success" in fleet.deploy("deploy", "status", code=None))
+        newest = json.loads(fleet.deploy("deploy", "status", "-o", "json"))["shop"]["release"]
+        until(lambda: {each.rsplit("-", 1)[0] for each in fleet.instances(also_silent=True)} == {f"shop-{newest}"})
+    assert len(fleet.instances()) == 3

@@ -1,0 +1,246 @@
+"""Programs that know nothing of kvstore find a service where they look for it, and follow it when it moves."""
+
+import json
+import os
+import shutil
+import subprocess
+import threading
+import time
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from kvcluster.pytest_plugin import ClusterFactory
+from kvcluster.topology import free_ports
+from tests.support.fleet.hosts import PATIENCE_S, Host, until
+
+pytestmark = pytest.mark.long
+
+CONFIG = """
+[agent]
+listen = "127.0.0.1:0"
+listen_dns = "127.0.0.1:0"
+listen_consul = "127.0.0.1:0"
+address = "127.0.0.1"
+"""
+EXTRAS = Path(__file__).parents[3] / "cluster/install-extras.sh"
+
+
+class Shop:
+    """A service that says where it listens, and moves."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._stack = ExitStack()
+        self.port = 0
+
+    def move(self, address: str = "127.0.0.1", port: int = 0) -> str:
+        """To another place; what it answers there."""
+        before, old = self.port, self._stack.pop_all()
+        server = ThreadingHTTPServer((address, port), Shown)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        self._stack.callback(server.server_close)
+        self._stack.callback(server.shutdown)
+        self.port = server.server_port
+        told = ["register", "shop", str(self.port), "--tcp", "--interval", "0.2", "--host", address]
+        assert (
+            self._host.kv(*told, "--id", f"shop-{address}-{self.port}", "--tag", "traefik.enable=true").returncode == 0
+        )
+        if before:
+            assert self._host.kv("deregister", self._id).returncode == 0
+        self._id = f"shop-{address}-{self.port}"
+        old.close()
+        return f"{address}:{self.port}"
+
+    def close(self) -> None:
+        self._stack.close()
+
+
+class Shown(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        body = "{}:{}".format(*self.server.server_address).encode()
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@pytest.fixture(scope="module")
+def extras(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The programs of other people, in a folder or on the path."""
+    directory = tmp_path_factory.mktemp("extras")
+    subprocess.run([EXTRAS, "--discovery", directory], check=True, timeout=600, stdout=subprocess.DEVNULL)
+    return directory
+
+
+@pytest.fixture
+def agent(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[Host]:
+    host = Host("web", tmp_path, ",".join(kv_cluster(1).endpoints), CONFIG)
+    host.start()
+    yield host
+    host.end()
+
+
+@pytest.fixture
+def shop(agent: Host) -> Iterator[Shop]:
+    made = Shop(agent)
+    yield made
+    made.close()
+
+
+@contextmanager
+def running(extras: Path, name: str, *arguments: object, directory: Path) -> Iterator[None]:
+    """One of these programs; skips the test where it could not be installed."""
+    path = os.pathsep.join([str(extras / "bin"), os.environ["PATH"], "/usr/sbin"])
+    program = shutil.which(name, path=path)
+    if program is None:
+        pytest.skip(f"{name} is not here, and cluster/install-extras.sh --discovery could not install it")
+    with (directory / f"{name}.log").open("wb") as log:
+        process = subprocess.Popen([program, *map(str, arguments)], cwd=directory, stdout=log, stderr=log)
+        try:
+            yield
+            assert process.poll() is None, (directory / f"{name}.log").read_text()[-2000:]
+        finally:
+            process.terminate()
+            process.wait(PATIENCE_S)
+
+
+def get(url: str, host: str = "") -> str:
+    """A body, "" for an error."""
+    request = urllib.request.Request(url, headers={"Host": host} if host else {})
+    with suppress(OSError), urllib.request.urlopen(request, timeout=2) as answer:
+        return answer.read().decode()
+    return ""
+
+
+def follows(shop: Shop, found: Callable[[], str]) -> None:
+    for _ in range(3):
+        place = shop.move()
+        until(lambda place=place: found() == place)
+
+
+@pytest.mark.parametrize("name", ["prometheus", "vmagent"])
+def test_monitoring_scrapes_what_there_is(extras: Path, agent: Host, shop: Shop, tmp_path: Path, name: str) -> None:
+    (port,) = free_ports(1)
+    discovery = (
+        f"http_sd_configs: [{{url: '{agent.http}/v1/targets?service=shop', refresh_interval: 1s}}]"
+        if name == "prometheus"
+        else f"consul_sd_configs: [{{server: '{agent.consul}', services: [shop]}}]"
+    )
+    (tmp_path / "scrape.yml").write_text(f"scrape_configs: [{{job_name: shop, scrape_interval: 1s, {discovery}}}]\n")
+    arguments = {
+        "prometheus": [
+            "--config.file=scrape.yml",
+            f"--web.listen-address=127.0.0.1:{port}",
+            "--storage.tsdb.path=data",
+        ],
+        "vmagent": [
+            "-promscrape.config=scrape.yml",
+            f"-httpListenAddr=127.0.0.1:{port}",
+            "-promscrape.consulSDCheckInterval=1s",
+            f"-remoteWrite.url=http://127.0.0.1:{port}/nowhere",
+        ],
+    }[name]
+
+    def scraped() -> str:
+        told = json.loads(get(f"http://127.0.0.1:{port}/api/v1/targets") or "{}")
+        active = told.get("data", {}).get("activeTargets") or []
+        return ",".join(each["scrapeUrl"].removeprefix("http://").removesuffix("/metrics") for each in active)
+
+    with running(extras, name, *arguments, directory=tmp_path):
+        follows(shop, scraped)
+
+
+def test_haproxy_sends_requests_where_the_service_is(extras: Path, agent: Host, shop: Shop, tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    (tmp_path / "haproxy.cfg").write_text(f"""
+defaults
+    mode http
+    timeout connect 1s
+    timeout client 5s
+    timeout server 5s
+resolvers agent
+    nameserver agent {agent.dns}
+    hold valid 1s
+    timeout resolve 1s
+    accepted_payload_size 8192
+frontend in
+    bind 127.0.0.1:{port}
+    default_backend shop
+backend shop
+    server-template shop 5 _shop._tcp.service.consul resolvers agent init-addr none
+""")
+    with running(extras, "haproxy", "-db", "-f", "haproxy.cfg", directory=tmp_path):
+        follows(shop, lambda: get(f"http://127.0.0.1:{port}/"))
+
+
+def test_nginx_follows_a_service_that_keeps_its_port(extras: Path, agent: Host, shop: Shop, tmp_path: Path) -> None:
+    """It asks for addresses alone, and by names that it has in a variable again and again."""
+    port, fixed = free_ports(2)
+    (tmp_path / "nginx.conf").write_text(f"""
+daemon off;
+pid {tmp_path}/nginx.pid;
+error_log stderr;
+events {{}}
+http {{
+    access_log off;
+    resolver {agent.dns} valid=1s ipv6=off;
+    server {{
+        listen 127.0.0.1:{port};
+        set $shop shop.service.consul;
+        location / {{ proxy_pass http://$shop:{fixed}; }}
+    }}
+}}
+""")
+    with running(extras, "nginx", "-p", tmp_path, "-c", tmp_path / "nginx.conf", directory=tmp_path):
+        for address in ("127.0.0.1", "127.0.0.2", "127.0.0.3"):
+            place = shop.move(address, fixed)
+            until(lambda place=place: get(f"http://127.0.0.1:{port}/") == place)
+
+
+def test_traefik_routes_by_the_catalog(extras: Path, agent: Host, shop: Shop, tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    arguments = [
+        f"--entrypoints.web.address=127.0.0.1:{port}",
+        f"--providers.consulcatalog.endpoint.address={agent.consul}",
+        "--providers.consulcatalog.refreshinterval=1s",
+        "--providers.consulcatalog.exposedbydefault=false",
+        "--providers.consulcatalog.defaultrule=Host(`{{ .Name }}.example`)",
+        "--global.checknewversion=false",
+        "--global.sendanonymoususage=false",
+    ]
+    with running(extras, "traefik", *arguments, directory=tmp_path):
+        follows(shop, lambda: get(f"http://127.0.0.1:{port}/", host="shop.example"))
+
+
+def test_py_consul_waits_for_changes(extras: Path, agent: Host, shop: Shop, tmp_path: Path) -> None:
+    """Its own loop: a blocking query with the index of the answer before."""
+    if not (extras / "bin/python").exists():
+        pytest.skip("py-consul is not here, and cluster/install-extras.sh --discovery could not install it")
+    host, port = agent.consul.split(":")
+    program = f"""
+import consul
+client, index = consul.Consul(host={host!r}, port={port}), None
+while True:
+    index, found = client.health.service("shop", passing=True, index=index, wait="10s")
+    print(",".join(f"{{each['Service']['Address']}}:{{each['Service']['Port']}}" for each in found), flush=True)
+"""
+    with subprocess.Popen([extras / "bin/python", "-c", program], stdout=subprocess.PIPE, text=True) as process:
+        try:
+            for _ in range(3):
+                place = shop.move()
+                began = time.monotonic()
+                lines = 0
+                while process.stdout.readline().strip() != place:
+                    lines += 1
+                assert time.monotonic() - began < PATIENCE_S
+                assert lines < 10  # it is told changes, and does not ask without a pause
+        finally:
+            process.kill()

@@ -1,0 +1,285 @@
+"""A cluster of an older version is upgraded node by node, each version from a wheel of its own, under load."""
+
+import asyncio
+import contextlib
+import os
+import re
+import subprocess
+import sys
+import time
+import zipfile
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+from redis import ConnectionError as RedisConnectionError
+from redis import Redis, ResponseError
+
+from kvcluster.supervisor import Cluster
+from kvcluster.topology import Topology
+from kvjepsen.run.ledger import Ledger, RecordingClient, audit
+from kvstore.client import AsyncClient, Client, txn
+from kvstore.errors import IdempotencyConflict, UpgradeIncomplete
+from kvstore.model.features import OF_USERS, STREAMS
+
+ROOT = Path(__file__).resolve().parents[3]
+OLD = "8251505cd226c2b56d149d02f6a7f5eeb6acedb4"
+"""The last version whose handshake tells no feature level: level 1."""
+RELEASE = "f48df7f"
+"""0.1.0, in which sessions and idempotency keys were everybody's: level 3."""
+RELEASE_2 = "6e77323"
+"""0.2.0, which has no streams: level 5."""
+RELEASE_6 = "d8b525a9"
+"""0.6.0, which has no collections: level 6."""
+
+BUILD = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
+
+
+def unpacked(tree: Path, target: Path) -> str:
+    """The wheel of the source in `tree`, ready to be imported from the path returned."""
+    target.mkdir()
+    subprocess.run([sys.executable, "-c", BUILD, str(target)], cwd=tree, check=True, capture_output=True)
+    (wheel,) = target.glob("*.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(target)
+    return str(target)
+
+
+@pytest.fixture
+def wheels(tmp_path: Path, request: pytest.FixtureRequest) -> tuple[str, str]:
+    """Old and new."""
+    commit = getattr(request, "param", OLD)
+    archive = tmp_path / "old.tar"
+    made = subprocess.run(
+        ["git", "-C", str(ROOT), "archive", "-o", str(archive), commit], check=False, capture_output=True
+    )
+    if made.returncode:
+        pytest.skip("skipped: the history of this checkout does not reach back to the old version")
+    source = tmp_path / "old-source"
+    source.mkdir()
+    subprocess.run(["tar", "-xf", str(archive), "-C", str(source)], check=True)
+    return unpacked(source, tmp_path / "old"), unpacked(ROOT, tmp_path / "new")
+
+
+def origin(path: str) -> str:
+    """Where a node with this path takes kvstore from."""
+    told = subprocess.run(
+        [sys.executable, "-c", "import kvstore; print(kvstore.__file__)"],
+        env={**os.environ, "PYTHONPATH": path},
+        cwd="/",
+        check=True,
+        capture_output=True,
+        text=True,
+    )
+    return told.stdout.strip()
+
+
+async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path, wheels: tuple[str, str]) -> None:
+    old_path, new_path = wheels
+    assert origin(old_path).startswith(old_path)
+    assert origin(new_path).startswith(new_path)
+    topology = Topology.create(tmp_path / "cluster", 3)
+    topology.directory.mkdir()
+    topology.save()
+    old, new = (Cluster(topology, env={"PYTHONPATH": path}) for path in wheels)
+    ledger = Ledger()
+    stop = asyncio.Event()
+
+    async def write(number: int) -> int:
+        count = 0
+        async with RecordingClient(topology.endpoints, ledger, timeout_s=30) as client:
+            while not stop.is_set():
+                await client.put(b"writer%d/%d" % (number, count % 25), b"%d" % count)
+                count += 1
+        return count
+
+    async def set_at(name: str) -> int:
+        async with AsyncClient([topology.node(name).http], timeout_s=20) as client:
+            told = await client.change_setting("history_revisions_max", 1_000)
+            return int(told["feature_level"])
+
+    try:
+        old.up()
+        writers = [asyncio.create_task(write(number)) for number in range(4)]
+        for upgraded, name in enumerate(topology.names, 1):
+            await asyncio.to_thread(old.stop, name)
+            for _ in range(2):  # the new version dies as soon as it serves, and is started again
+                new.kill(name)
+                await asyncio.to_thread(new.start, name)
+                await asyncio.to_thread(new.wait_ready, [name], 30.0)
+            if upgraded < 3:
+                with pytest.raises(UpgradeIncomplete) as refused:
+                    await set_at(name)
+                async with AsyncClient([topology.node(name).http], timeout_s=20) as client:
+                    with pytest.raises(UpgradeIncomplete):
+                        await client.put(b"for a time", b"v", ttl=60)
+                assert set(refused.value.missing) & set(topology.names[upgraded:])
+                assert refused.value.outcome == "not_applied"
+        async with AsyncClient(topology.endpoints, timeout_s=20) as client:
+            assert (await client.settings())["feature_level"] == 1
+            assert await until_all_are_connected(set_at) == 2
+            await client.put(b"for a time", b"v", ttl=60)
+            assert (await client.settings())["feature_level"] == 4
+            assert (await client.settings())["settings"]["history_revisions_max"]["value"] == 1_000
+            new.kill("n3")  # once the level is reached, nobody needs to be asked again
+            told = await client.change_setting("history_revisions_max", 2_000)
+            assert told["settings"]["history_revisions_max"]["value"] == 2_000
+            await asyncio.to_thread(new.start, "n3")
+            await asyncio.to_thread(new.wait_ready, ["n3"], 30.0)
+        stop.set()
+        counts = await asyncio.gather(*writers)  # an error of any write would be raised here
+        assert min(counts) > 20
+        found = await audit(ledger, {node.name: node.http for node in topology.nodes})
+        assert found.findings == []
+    finally:
+        stop.set()
+        new.down()
+
+
+async def until_all_are_connected(set_at: Callable[[str], Awaitable[int]]) -> int:
+    """The leader's connection to the node that came last may still be under way."""
+    async with asyncio.timeout(30):
+        while True:
+            with contextlib.suppress(UpgradeIncomplete):
+                return await set_at("n3")
+            await asyncio.sleep(0.05)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wheels", [RELEASE], indirect=True)
+def test_names_and_sessions_of_users_go_on_through_an_upgrade(tmp_path: Path, wheels: tuple[str, str]) -> None:
+    topology = Topology.create(tmp_path / "cluster", 3)
+    topology.directory.mkdir()
+    topology.save()
+    old, new = (Cluster(topology, env={"PYTHONPATH": path}) for path in wheels)
+    password = "correct horse"
+    written: dict[str, int] = {}
+
+    def write_all(name: str, first: str) -> None:
+        """A write under a new name at the node `first`, and all that were named before again, at every node."""
+        for endpoint in (topology.node(first).http, *topology.endpoints):
+            with Client([endpoint], user="ann", password=password, timeout_s=20) as ann:
+                for key in {name: 0, **written}:
+                    revision = ann.put(key, "v", idempotency_key=key).revision
+                    assert written.setdefault(key, revision or 0) == revision
+
+    try:
+        old.up()
+        with Client(topology.endpoints, timeout_s=20) as opened:
+            for user in ("ann", "ben"):
+                opened.add_user(user, password)
+            opened.add_role("all")
+            opened.grant_permission("all", ["read", "write"], prefix="")
+            for user in ("ann", "ben"):
+                opened.grant_role(user, "all")
+            opened.enable_auth(password)
+        with Client(topology.endpoints, user="ann", password=password, timeout_s=20) as ann:
+            ann.put("in a session", "0")
+            for count, name in enumerate(topology.names, 1):
+                write_all(name, name)
+                old.stop(name)
+                new.start(name)
+                new.wait_ready([name], 30.0)
+                assert ann.put("in a session", str(count)).version == count + 1
+            with Client(topology.endpoints, user="root", password=password, timeout_s=20) as root:
+                until = time.monotonic() + 30
+                while root.settings()["feature_level"] < OF_USERS:  # until the leader is connected to all
+                    assert time.monotonic() < until
+                    root.grant_role("ann", "all")
+            write_all("again", "n1")
+        with Client(topology.endpoints, user="ben", password=password, timeout_s=20) as ben:
+            assert ben.put("k", "ben's", idempotency_key="again").revision not in written.values()
+            with pytest.raises(IdempotencyConflict):  # named before names had users
+                ben.put("k", "ben's", idempotency_key="n1")
+    finally:
+        new.down()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wheels", [RELEASE, RELEASE_2], indirect=True)
+def test_streams_are_there_once_every_node_knows_them(tmp_path: Path, wheels: tuple[str, str]) -> None:
+    topology = Topology.create(tmp_path / "cluster", 3)
+    topology.directory.mkdir()
+    topology.save()
+    old, new = (Cluster(topology, env={"PYTHONPATH": path}) for path in wheels)
+    billed = txn.Put("billed", b"1")
+
+    def publish(name: str) -> str:
+        with Client([topology.node(name).http], timeout_s=20) as client:
+            return client.publish("orders", {"n": name})
+
+    try:
+        old.up()
+        with Client(topology.endpoints, timeout_s=20) as client:
+            client.put("before", "0")
+            for name in topology.names:
+                old.stop(name)
+                new.start(name)
+                new.wait_ready([name], 30.0)
+                if name != topology.names[-1]:
+                    with pytest.raises(UpgradeIncomplete):
+                        publish(name)
+                    with Client([topology.node(name).http], timeout_s=20) as upgraded:
+                        with pytest.raises(UpgradeIncomplete):
+                            upgraded.txn(then=[billed, txn.Append("orders", {"n": "0"})])
+                        assert upgraded.streams() == []
+                assert client.get_value("billed") is None
+            until = time.monotonic() + 30
+            while True:  # until the leader is connected to all
+                try:
+                    first = publish("n1")
+                    break
+                except UpgradeIncomplete:
+                    assert time.monotonic() < until
+            assert client.settings()["feature_level"] == STREAMS
+            client.add_group("orders", "billing", after="0")
+            client.txn(then=[billed, txn.Append("orders", {"n": "0"})])
+            events = client.consume("orders", "billing", "worker")
+            while len(events) < 2:  # a node gives what it has applied
+                events += client.consume("orders", "billing", "worker", wait_s=10)
+            assert [event.text("n") for event in events] == ["n1", "0"]
+            assert events[0].id == first
+            for name in topology.names:
+                new.restart(name)
+            left = client.consume("orders", "billing", "another", idle_s=0)
+            assert [event.id for event in left] == [event.id for event in events]
+            assert client.get_value("before") == b"0"
+    finally:
+        new.down()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wheels", [RELEASE_6], indirect=True)
+def test_collections_are_refused_until_every_node_knows_them(tmp_path: Path, wheels: tuple[str, str]) -> None:
+    topology = Topology.create(tmp_path / "cluster", 3, redis=True)
+    topology.directory.mkdir()
+    topology.save()
+    old, new = (Cluster(topology, env={"PYTHONPATH": path}) for path in wheels)
+
+    def send(line: str) -> object:
+        with Redis.from_url(f"redis://{topology.node('n1').redis}", socket_timeout=60) as redis:
+            until = time.monotonic() + 60
+            while True:
+                try:
+                    return redis.execute_command(*line.split())
+                except ResponseError as error:
+                    return str(error)
+                except RedisConnectionError:  # there is no leader yet
+                    assert time.monotonic() < until
+
+    try:
+        old.up()
+        for name in topology.names:
+            if name != "n1":
+                for line in ("RPUSH q a", "HSET h f v", "SADD s m", "ZADD z 1 m", "PUBLISH c m"):
+                    assert re.match("UPGRADEINCOMPLETE every member .*n[23] must be upgraded", str(send(line)))
+                assert (send("SET text v"), send("EXISTS q h s z")) == (True, 0)
+            old.stop(name)
+            new.start(name)
+            new.wait_ready(topology.names, 60.0)
+        until = time.monotonic() + 60
+        while send("RPUSH q a") != 1:  # until the leader is connected to all
+            assert time.monotonic() < until
+        assert send("LRANGE q 0 -1") == [b"a"]
+    finally:
+        new.down()

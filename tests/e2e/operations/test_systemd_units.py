@@ -1,0 +1,89 @@
+"""The units that are shipped, run by systemd itself."""
+
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.alerts.rules import DEPLOY
+from tests.support.commands import SOURCES
+from tests.support.programs.systemd import Machine, missing
+
+PATIENCE_S = 60.0
+# The units hide these from what they start.
+HIDDEN = tuple(map(Path, ("/home", "/root", "/tmp", "/run")))
+KV = f'#!/bin/sh\nPYTHONPATH="{SOURCES}" exec "{sys.executable}" -m kvcli "$@"\n'
+AGENT = """
+[service.clock]
+command = "mktemp; while date; do sleep 1; done"
+[service.low]
+port = 80
+check = {http = "/"}
+command = "exec python3 -m http.server $PORT"
+"""
+# What runs of the agent's services, by pid; not the `sleep` of the clock, which is another one each second.
+SERVICES = "exec pgrep -f 'kvfleet/process/shim.py|while date|http.server'"
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.3)
+
+
+def agent(machine: Machine) -> list[str]:
+    """Its state, and the pid that it has."""
+    return machine.run("systemctl show --property=ActiveState,MainPID --value kv-agent | sort -r").split()
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Iterator[Machine]:
+    if why := missing():
+        pytest.skip(why)
+    sources = [Path(each).resolve() for each in (sys.executable, sys.prefix, *SOURCES.split(":"))]
+    if any(each.is_relative_to(hidden) for each in sources for hidden in HIDDEN):
+        pytest.skip("these sources are where the units let nobody look")
+    machine = Machine(tmp_path)
+    try:
+        if why := machine.begin():
+            pytest.skip(f"systemd does not run here: {why}")
+        yield machine
+    finally:
+        machine.end()
+
+
+@pytest.mark.long
+def test_services_keep_their_processes_whatever_becomes_of_the_agent(machine: Machine) -> None:
+    machine.run("mkdir -p /opt/kvstore/bin /etc/kvstore; cat > /opt/kvstore/bin/kv", told=KV)
+    machine.run("chmod 755 /opt/kvstore/bin/kv")
+    machine.run("id kvstore || useradd --system --home-dir /var/lib/kvstore --shell /usr/sbin/nologin kvstore")
+    for unit in ("kvstore@.service", "kv-agent.service"):
+        machine.run(f"cat > /etc/systemd/system/{unit}", told=(DEPLOY / "systemd" / unit).read_text())
+    machine.run("cat > /etc/kvstore/agent.toml", told=AGENT)
+    machine.run("echo KV_ENDPOINTS=http://127.0.0.1:8480 > /etc/kvstore/agent.env")
+    machine.run("echo KV_LISTEN=127.0.0.1:8480 > /etc/kvstore/n1.env")
+    machine.run("systemctl daemon-reload; systemctl enable --now kvstore@n1 kv-agent")
+
+    def healthy() -> bool:
+        told = machine.run("/opt/kvstore/bin/kv service list", code=None)
+        return told.count("1/1") == 2
+
+    until(healthy)
+    before = machine.run(SERVICES)
+    assert len(before.split()) == 4
+    for what, becomes in (
+        ("restart", "active"),
+        ("kill --kill-who=main --signal=KILL", "active"),
+        ("stop", "inactive"),
+        ("start", "active"),
+    ):
+        was = agent(machine)
+        machine.run(f"systemctl {what} kv-agent")
+        until(lambda was=was, becomes=becomes: agent(machine) != was and agent(machine)[0] == becomes)
+        assert machine.run(SERVICES) == before, what
+    until(healthy)
+    machine.run("systemctl reload kvstore@n1; systemctl restart kvstore@n1; systemctl is-active kvstore@n1")
+    until(lambda: "leader n1" in machine.run("/opt/kvstore/bin/kv status", code=None))

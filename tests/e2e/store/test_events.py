@@ -1,0 +1,85 @@
+"""docs/guides/events.md, run as it stands: a store, an agent that sends events and looks at schedules."""
+
+import json
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvcluster.pytest_plugin import ClusterFactory
+from tests.support.fleet.hosts import Host, until
+from tests.support.pages import blocks
+
+pytestmark = pytest.mark.long
+
+PAGE = "docs/guides/events.md"
+
+
+class Hook(BaseHTTPRequestHandler):
+    got: list[tuple[str, bytes]] = []
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        self.got.append((self.headers["ce-type"], body))
+        self.send_response(204)
+        self.end_headers()
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@pytest.fixture
+def hook() -> Iterator[str]:
+    server = HTTPServer(("127.0.0.1", 0), Hook)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    yield f"http://127.0.0.1:{server.server_port}/hook"
+    server.shutdown()
+    server.server_close()
+
+
+@pytest.fixture
+def endpoints(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[str]:
+    (table,) = (block.text for block in blocks(PAGE) if block.language == "toml")
+    user = "root" if os.geteuid() == 0 else ""
+    config = table.replace("[agent]", f'[agent]\nlisten = "127.0.0.1:0"\naddress = "127.0.0.1"\nuser = "{user}"')
+    endpoints = ",".join(kv_cluster(1).endpoints)
+    host = Host("web", tmp_path, endpoints, config)
+    host.start()
+    yield endpoints
+    host.end()
+
+
+def test_the_page_does_what_it_says(endpoints: str, hook: str, tmp_path: Path) -> None:
+    environment = {**os.environ, "KV_ENDPOINTS": endpoints, "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}
+    (tmp_path / "backup.sh").write_text("#!/bin/sh\necho done\n")
+    (tmp_path / "backup.sh").chmod(0o755)
+
+    def run(*command: str) -> str:
+        done = subprocess.run(
+            command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=60, check=False
+        )
+        assert done.returncode == 0, (command, done.stdout, done.stderr)
+        return done.stdout
+
+    shells = [
+        block.text.replace("https://billing.example/hook", hook) for block in blocks(PAGE) if block.language == "sh"
+    ]
+    told = run("sh", "-ec", shells[0])
+    assert "type=order.created" in told
+    assert "state=new" in told
+    (program,) = (block.text for block in blocks(PAGE) if block.language == "python")
+    run(sys.executable, "-c", program)
+    assert run("kv", "get", "--prefix", "invoices/").count("invoices/") == 2
+    for shell in shells[1:]:
+        run("sh", "-ec", shell)
+    run("kv", "events", "publish", "orders", "{}", "--type", "order.paid")
+    until(lambda: Hook.got)
+    assert Hook.got == [("order.paid", b"{}")]
+    rows: list[dict[str, Any]] = json.loads(run("kv", "schedule", "list", "-o", "json"))
+    assert [row["name"] for row in rows] == ["backup", "tick"]

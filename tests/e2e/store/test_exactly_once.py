@@ -1,0 +1,200 @@
+"""Level ONE exactly once: batches lost on their way, a directory put back from a copy, one key given to two nodes."""
+
+import asyncio
+import random
+import shutil
+import time
+from contextlib import suppress
+
+import pytest
+
+from kvcluster import probe
+from kvcluster.faults import heal, partition
+from kvcluster.pytest_plugin import ClusterFactory
+from kvcluster.supervisor import Cluster
+from kvjepsen.run.observer import converge, next_leader
+from kvstore.client import AsyncClient
+from kvstore.errors import IdempotencyConflict, KvError, LocalError
+from tests.support.store.hint_ledger import HintLedger
+
+PATIENCE_S = 30.0
+
+
+class Hanging:
+    """Writers at one follower, whose batches hang on their way to the leader, or the answers to them on their way back,
+    and are thrown away then.
+    """
+
+    WRITERS = 6
+    KEYS_PER_WRITER = 5
+    HANG_S_MAX = 1.0
+
+    def __init__(self, cluster: Cluster, follower: str, seed: int) -> None:
+        self.ledger = HintLedger()
+        self.lost = 0
+        self._cluster = cluster
+        self._follower = cluster.topology.node(follower)
+        self._rng = random.Random(seed)
+        self._stop = asyncio.Event()
+
+    async def run(self, times: int) -> None:
+        writers = [asyncio.create_task(self._write(number)) for number in range(self.WRITERS)]
+        async with AsyncClient(self._cluster.topology.endpoints, timeout_s=PATIENCE_S) as client:
+            for number in range(times):
+                await asyncio.sleep(self._rng.uniform(0, 0.2))
+                self.lost += await self._lose(await self._leader(client, another=number % 10 == 1))
+        self._stop.set()
+        await asyncio.gather(*writers)
+
+    async def _write(self, number: int) -> None:
+        written = 0
+        async with AsyncClient([self._follower.http], timeout_s=PATIENCE_S) as client:
+            while not self._stop.is_set():
+                written += 1
+                await self.ledger.write(
+                    client, b"lost/%d/%d" % (number, written % self.KEYS_PER_WRITER), b"%d" % written
+                )
+
+    async def _leader(self, client: AsyncClient, *, another: bool) -> str:
+        """Who leads, never the follower; `another`: somebody else than before, if that comes about in time."""
+        names = [name for name in self._cluster.topology.names if name != self._follower.name]
+        leader = await next_leader(client, self._cluster.topology.names)
+        async with asyncio.timeout(PATIENCE_S):
+            while another or leader == self._follower.name:
+                with suppress(KvError, LocalError):
+                    await client.transfer_leader(next(name for name in names if name != leader))
+                another, leader = False, await next_leader(client, self._cluster.topology.names)
+        return leader
+
+    async def _lose(self, leader: str) -> bool:
+        """Whether something was thrown away while writes waited behind it."""
+        topology, way = self._cluster.topology, self._rng.choice(("there", "back", "both"))
+        groups = f"{leader}|{self._follower.name}" if way == "back" else f"{self._follower.name}|{leader}"
+        await asyncio.to_thread(partition, topology, groups, one_way=way != "both")
+        hung = await self._hangs()
+        await asyncio.to_thread(partition, topology, groups, one_way=way != "both", reset=True)
+        await asyncio.to_thread(heal, topology)
+        return hung
+
+    async def _hangs(self) -> bool:
+        """Whether writes wait at the follower while no batch gets through; asked twice, for a moment between them."""
+        deadline = time.monotonic() + self.HANG_S_MAX
+        before = None
+        while time.monotonic() < deadline:
+            pending = await asyncio.to_thread(probe.metric, self._follower, "kv_intents_pending") or 0
+            applied = await asyncio.to_thread(probe.metric, self._follower, "kv_raft_applied_index")
+            if pending and applied == before:
+                return True
+            before = applied
+            await asyncio.sleep(0.01)
+        return False
+
+
+@pytest.mark.parametrize("times", [4, pytest.param(200, marks=pytest.mark.long)])
+async def test_a_batch_or_its_answer_lost_on_its_way_is_sent_again_and_applied_once(
+    kv_cluster: ClusterFactory, times: int
+) -> None:
+    cluster = kv_cluster(3, proxy=True)
+    leader = cluster.wait_leader()
+    follower = next(name for name in cluster.topology.names if name != leader)
+    hanging = Hanging(cluster, follower, times)
+    await hanging.run(times)
+    await converge(cluster)
+    assert await hanging.ledger.findings(cluster) == []
+    assert 2 * hanging.lost >= times
+    assert sum(1 for _ in hanging.ledger.ones()) > times
+
+
+async def ones(cluster: Cluster, name: str, ledger: HintLedger, stem: str, count: int) -> None:
+    """Writes at level ONE at one node, each on two keys: one of its own and one that all share."""
+    async with AsyncClient([cluster.topology.node(name).http], timeout_s=PATIENCE_S) as client:
+        for number in range(count):
+            for key in (b"shared", f"{stem}/{number}".encode()):
+                await ledger.write(client, key, f"{stem} {number}".encode())
+
+
+async def drained(cluster: Cluster, key: bytes) -> None:
+    """Return once every voter has ledger over what it had acknowledged: a read at ALL waits for that."""
+    async with AsyncClient(cluster.topology.endpoints, timeout_s=PATIENCE_S) as client:
+        await client.get(key, level="all")
+
+
+@pytest.mark.parametrize("times", [2, pytest.param(20, marks=pytest.mark.long)])
+async def test_a_data_directory_put_back_from_a_copy_doubles_nothing_and_its_new_writes_count(
+    steady_cluster: ClusterFactory, times: int
+) -> None:
+    """Each time the restored node makes an epoch that may be above or below the one that it has forgotten: a coin."""
+    cluster, ledger = steady_cluster(3), HintLedger()
+    name = next(each for each in cluster.topology.names if each != cluster.leader())
+    directory = cluster.topology.data_dir(name)
+    copy = directory.with_name("copy")
+    for number in range(times):
+        await ones(cluster, name, ledger, f"before {number}", 5)
+        await drained(cluster, b"shared")
+        await asyncio.to_thread(cluster.kill, name)
+        shutil.copytree(directory, copy)
+        await asyncio.to_thread(cluster.restart, name)
+        await ones(cluster, name, ledger, f"after {number}", 5)
+        await drained(cluster, b"shared")
+        await asyncio.to_thread(cluster.kill, name)
+        shutil.rmtree(directory)
+        copy.rename(directory)
+        await asyncio.to_thread(cluster.start, name)
+        # At once, while the node knows nothing of what it did since the copy was made.
+        await ones(cluster, name, ledger, f"restored {number}", 5)
+        await asyncio.to_thread(cluster.wait_ready, [name], PATIENCE_S)
+        await ones(cluster, name, ledger, f"caught up {number}", 5)
+        # Now, because what a restored node had to give another epoch it knows by its receipt until it ends.
+        async with AsyncClient(cluster.topology.endpoints) as client:
+            assert await ledger.settle(client, PATIENCE_S) == []
+    await converge(cluster)
+    assert await ledger.findings(cluster) == []
+
+
+async def test_one_idempotency_key_given_to_two_nodes_has_one_effect(steady_cluster: ClusterFactory) -> None:
+    cluster = steady_cluster(3, proxy=True)
+    first, second, third = cluster.topology.names
+    async with (
+        AsyncClient([cluster.topology.node(first).http], timeout_s=PATIENCE_S) as one,
+        AsyncClient([cluster.topology.node(second).http], timeout_s=PATIENCE_S) as two,
+        AsyncClient([cluster.topology.node(third).http], timeout_s=PATIENCE_S) as three,
+    ):
+        partition(cluster.topology, f"{first}|{second}|{third}")
+        # Nobody can know what the others have taken.
+        same = [await each.put(b"same", b"v", level="one", idempotency_key="same") for each in (one, two)]
+        differs = [
+            await one.put(b"differs", b"1", level="one", idempotency_key="differs"),
+            await two.put(b"differs", b"2", level="one", idempotency_key="differs"),
+        ]
+        # Its own node knows both at once.
+        again = await one.put(b"same", b"v", level="one", idempotency_key="same")
+        assert again.receipt == same[0].receipt
+        with pytest.raises(IdempotencyConflict) as refused:
+            await one.put(b"same", b"other", level="one", idempotency_key="same")
+        assert refused.value.outcome == "not_applied"
+        heal(cluster.topology)
+
+        told = [await three.wait_receipt(each.receipt or "", PATIENCE_S) for each in same]
+        assert [each.state for each in told] == ["committed"] * 2
+        assert told[0].revision == told[1].revision
+        record = await three.get(b"same")
+        assert record is not None
+        first_revision = told[0].revision
+        assert (record.value, record.version, record.mod_revision) == (b"v", 1, first_revision)
+
+        told = [await three.wait_receipt(each.receipt or "", PATIENCE_S) for each in differs]
+        assert sorted((each.state, each.reason) for each in told) == [
+            ("committed", None),
+            ("superseded", "conflict"),
+        ]
+        winner = 0 if told[0].state == "committed" else 1
+        record = await three.get(b"differs")
+        assert record is not None
+        assert (record.value, record.version) == (b"12"[winner : winner + 1], 1)
+
+        # At QUORUM the key means the same: the first answer, or a conflict.
+        repeated = await three.put(b"same", b"v", idempotency_key="same")
+        assert (repeated.revision, repeated.version) == (first_revision, 1)
+        with pytest.raises(IdempotencyConflict):
+            await three.put(b"same", b"other", idempotency_key="same")
+    await converge(cluster)

@@ -1,0 +1,175 @@
+"""Writes at level ONE outlive what they are promised to outlive, and lose only to what is newer."""
+
+import asyncio
+import random
+from contextlib import AsyncExitStack
+
+import pytest
+
+from kvcluster.faults import heal, partition
+from kvcluster.pytest_plugin import ClusterFactory
+from kvcluster.supervisor import Cluster
+from kvjepsen.run.observer import converge, next_leader
+from kvjepsen.run.runner import SETTINGS
+from kvstore.client import AsyncClient
+from tests.support.store.hint_ledger import HintLedger
+
+PATIENCE_S = 30.0
+
+
+class LastNode:
+    """The last node alive of three: killed as soon as it has acknowledged a write at level ONE, and started again.
+
+    Now and then the others come back: then writes at QUORUM are made on the same keys while the last node is dead with
+    what it has not handed over, and it is killed once more while it hands over.
+    """
+
+    WRITERS = 4
+    KEYS_PER_WRITER = 8
+    DELETE_SHARE = 0.1
+    BACK_EVERY = 3
+    ACKNOWLEDGED_BETWEEN_KILLS = (1, 1, 10, 50)
+    # Whatever happens, a writer keeps at its write until it is acknowledged: the ledger knows no unknown ones.
+    WRITE_S_MAX = 120.0
+
+    def __init__(self, cluster: Cluster, seed: int) -> None:
+        self.ledger = HintLedger()
+        self.kills = 0
+        self.handing_over = 0  # how often it was killed in the middle of that
+        self._cluster = cluster
+        self._rng = random.Random(seed)
+        self._last = self._rng.choice(cluster.topology.names)
+        self._others = [name for name in cluster.topology.names if name != self._last]
+        self._acknowledged = asyncio.Condition()
+        self._stop = False
+        self._locks: dict[bytes, asyncio.Lock] = {}
+
+    async def run(self, kills: int) -> None:
+        """All nodes are up again in the end."""
+        for name in self._others:
+            await asyncio.to_thread(self._cluster.kill, name)
+        async with AsyncExitStack() as stack:
+            endpoint = self._cluster.topology.node(self._last).http
+            clients = [
+                await stack.enter_async_context(AsyncClient([endpoint], timeout_s=self.WRITE_S_MAX))
+                for _ in range(self.WRITERS)
+            ]
+            writers = [asyncio.create_task(self._write(number, client)) for number, client in enumerate(clients)]
+            try:
+                while self.kills < kills:
+                    await self._kill_after_a_202()
+                    if self.kills % self.BACK_EVERY == 0:
+                        await self._kill_while_the_others_come_back()
+                    await asyncio.to_thread(self._cluster.start, self._last)
+            finally:
+                self._stop = True
+                await asyncio.to_thread(self._cluster.up)
+                await asyncio.gather(*writers)
+
+    async def _kill_after_a_202(self) -> None:
+        for _ in range(self._rng.choice(self.ACKNOWLEDGED_BETWEEN_KILLS)):
+            await self._another_202()
+        await asyncio.to_thread(self._cluster.kill, self._last)
+        self.kills += 1
+
+    async def _another_202(self) -> None:
+        async with self._acknowledged:
+            await self._acknowledged.wait()
+
+    async def _kill_while_the_others_come_back(self) -> None:
+        """It is dead, with what is pending. The others take newer writes; then it is killed in the middle of handing
+        over."""
+        for name in self._others:
+            await asyncio.to_thread(self._cluster.start, name)
+        await asyncio.to_thread(self._cluster.wait_ready, self._others, PATIENCE_S)
+        await self._write_newer()
+        await asyncio.to_thread(self._cluster.start, self._last)
+        await self._another_202()
+        await asyncio.sleep(self._rng.uniform(0, 0.3))
+        await self._kill_after_a_202()
+        self.handing_over += 1
+        for name in self._others:
+            await asyncio.to_thread(self._cluster.kill, name)
+
+    async def _write_newer(self) -> None:
+        """At QUORUM, through the others, on keys that have no write under way."""
+        free = [key for key, lock in self._locks.items() if not lock.locked()]
+        endpoints = [self._cluster.topology.node(name).http for name in self._others]
+        async with AsyncClient(endpoints, timeout_s=self.WRITE_S_MAX) as client:
+            for key in self._rng.sample(free, min(len(free), 4)):
+                async with self._locks[key]:
+                    await self.ledger.write(client, key, b"newer " + key + b" %d" % self.kills, "quorum")
+
+    async def _write(self, number: int, client: AsyncClient) -> None:
+        rng, written = random.Random(f"{number}/{self._last}"), 0
+        keys = [b"handoff/%d/%d" % (number, place) for place in range(self.KEYS_PER_WRITER)]
+        self._locks |= {key: asyncio.Lock() for key in keys}
+        while not self._stop:
+            key, written = rng.choice(keys), written + 1
+            async with self._locks[key]:
+                value = None if rng.random() < self.DELETE_SHARE else b"%d/%d" % (number, written)
+                await self.ledger.write(client, key, value)
+            async with self._acknowledged:
+                self._acknowledged.notify_all()
+
+
+@pytest.mark.parametrize("kills", [3, pytest.param(100, marks=pytest.mark.long)])
+async def test_the_last_node_alive_killed_after_its_202_loses_and_doubles_nothing(
+    kv_cluster: ClusterFactory, kills: int
+) -> None:
+    cluster = kv_cluster(3, env=SETTINGS)
+    last = LastNode(cluster, kills)
+    await last.run(kills)
+    await converge(cluster)
+    assert await last.ledger.findings(cluster) == []
+    assert sum(1 for _ in last.ledger.ones()) >= 2 * last.kills
+    assert last.handing_over > 0
+
+
+# What a node takes at level ONE while it is cut off, and what the others take at QUORUM: below, before or after each
+# other, and no side can know of the other. Stamps alone decide, so the later write wins, and receipts say so. For each
+# key the writes in their order, and how many of those at ONE are superseded.
+ONE, QUORUM = "one", "quorum"
+LATER_WINS = {
+    b"older": ([(ONE, b"late"), (QUORUM, b"other")], 1),
+    b"deleted": ([(ONE, b"late"), (QUORUM, None)], 1),  # it is not resurrected
+    b"newer": ([(QUORUM, b"other"), (ONE, b"last")], 0),
+    b"again": ([(ONE, b"late"), (QUORUM, b"other"), (ONE, b"last")], 1),
+    b"undone": ([(QUORUM, b"other"), (ONE, None)], 0),
+    b"alone": ([(ONE, b"late")], 0),
+}
+
+
+@pytest.mark.parametrize("times", [2, pytest.param(30, marks=pytest.mark.long)])
+async def test_on_the_wrong_side_of_a_partition_the_later_write_wins(
+    steady_cluster: ClusterFactory, times: int
+) -> None:
+    cluster = steady_cluster(3, proxy=True)
+    topology, rng = cluster.topology, random.Random(times)
+    for number in range(times):
+        leader = cluster.wait_leader()
+        alone = leader if number % 2 else rng.choice([name for name in topology.names if name != leader])
+        others = [name for name in topology.names if name != alone]
+        ledger = HintLedger()
+        async with (
+            AsyncClient([topology.node(alone).http], timeout_s=PATIENCE_S) as minority,
+            AsyncClient([topology.node(name).http for name in others], timeout_s=PATIENCE_S) as majority,
+        ):
+            for kind in LATER_WINS:
+                await ledger.write(majority, kind + b"/%d" % number, b"before", "all")
+            await asyncio.to_thread(partition, topology, f"{alone}|{','.join(others)}", reset=rng.random() < 0.5)
+            await next_leader(majority, others)
+            for turn in range(3):
+                for kind, (writes, _) in LATER_WINS.items():
+                    if turn < len(writes):
+                        level, value = writes[turn]
+                        client = minority if level == ONE else majority
+                        await ledger.write(client, kind + b"/%d" % number, value, level)
+                # Clocks are those of one machine: "later" is what is done later here, by some milliseconds.
+                await asyncio.sleep(0.005)
+            await asyncio.to_thread(heal, topology)
+            assert await ledger.settle(majority) == []
+        await converge(cluster)  # the findings come from reads at ONE on every node
+        assert await ledger.findings(cluster) == []
+        for kind, (_, superseded) in LATER_WINS.items():
+            assert sum(made.superseded for made in ledger.of(kind + b"/%d" % number)) == superseded, kind

@@ -1,0 +1,221 @@
+"""Operation x role x protocol: a request is allowed exactly if the caller has the verbs that it needs, on its keys."""
+
+import asyncio
+import json
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import grpc
+import hiredis
+import pytest
+from google.protobuf.json_format import MessageToJson
+
+from kvstore.etcd import gateway
+from kvstore.etcd.errors import PERMISSION_DENIED, USER_EMPTY
+from kvstore.etcd.members import Members
+from kvstore.etcd.methods import METHODS
+from kvstore.etcd.server import EtcdServer
+from kvstore.http import HttpServer
+from kvstore.http.routes import ROUTES
+from kvstore.model.auth import VERBS
+from kvstore.redis import RedisServer
+from kvstore.redis.commands import COMMANDS
+from kvstore.redis.connection import BY_ITSELF
+from kvstore.telemetry.metrics import Metrics
+from tests.integration.accounts import Accounts
+from tests.integration.etcd_house import Alone
+from tests.integration.house import Wire
+from tests.integration.permission_table import OPEN_ROUTES, OPERATIONS, Etcd, Http, Operation, Redis
+from tests.support.programs.etcd import channel
+
+ALLOWED, FORBIDDEN, UNAUTHENTICATED = "allowed", "forbidden", "unauthenticated"
+LOCAL: dict[str, Any] = {"listen": ("127.0.0.1", 0), "shutdown_s": 2.0}
+ETCD_METHODS = {method.short: method for method in METHODS.values()}
+GATEWAY_PATHS = {method.short: path for path, method in gateway.ROUTES.items()}
+
+Send = Callable[[Any, str | None], Awaitable[str]]
+"""Sends a request with a token, or without one, and returns the verdict."""
+
+
+@asynccontextmanager
+async def running(server: Any) -> AsyncIterator[Callable[[], Awaitable[Wire]]]:
+    """Yields a function that opens a connection."""
+    wires: list[Wire] = []
+
+    async def connect() -> Wire:
+        wires.append(Wire(*await asyncio.open_connection(*server.address)))
+        return wires[-1]
+
+    await server.start()
+    try:
+        yield connect
+    finally:
+        for wire in wires:
+            wire.writer.close()
+        await server.close()
+
+
+async def first_response(
+    wire: Wire, method: str, target: str, token: str | None, body: bytes
+) -> tuple[int, str, bytes]:
+    """Status, head and body; of a streamed body, the first chunk."""
+    authorization = "" if token is None else f"Authorization: Bearer {token}\r\n"
+    head = f"{method} {target} HTTP/1.1\r\nHost: x\r\n{authorization}Content-Length: {len(body)}\r\n\r\n"
+    await wire.send(head.encode() + body)
+    head = (await wire.reader.readuntil(b"\r\n\r\n")).decode()
+    length = re.search(r"Content-Length: (\d+)", head)
+    size = int(length[1]) if length else int(await wire.reader.readline(), 16)
+    return int(head.split()[1]), head, await wire.reader.readexactly(size)
+
+
+@asynccontextmanager
+async def by_http(accounts: Accounts) -> AsyncIterator[Send]:
+    async def send(request: Http, token: str | None) -> str:
+        status, head, body = await first_response(
+            await connect(), request.method, request.target, token, request.body or b""
+        )
+        if status not in (401, 403):
+            return ALLOWED
+        problem = json.loads(body)
+        assert problem["outcome"] == (None if request.route.read else "not_applied")
+        assert ("WWW-Authenticate: Bearer\r\n" in head) == (status == 401) == (problem["code"] == UNAUTHENTICATED)
+        return str(problem["code"])
+
+    async with running(HttpServer(accounts.store, Metrics(), gate=accounts.gate, **LOCAL)) as connect:
+        yield send
+
+
+@asynccontextmanager
+async def by_redis(accounts: Accounts) -> AsyncIterator[Send]:
+    async def send(request: Redis, token: str | None) -> str:
+        wire = await connect()
+        if token is not None:
+            await wire.send(hiredis.pack_command(("AUTH", token)))
+            assert await wire.reader.readline() == b"+OK\r\n"
+        await wire.send(hiredis.pack_command(request.words))
+        word = (await wire.reader.readline()).split()[0]
+        return {b"-NOPERM": FORBIDDEN, b"-NOAUTH": UNAUTHENTICATED}.get(word, ALLOWED)
+
+    async with running(RedisServer(accounts.store, Metrics(), gate=accounts.gate, drain_s=0.05, **LOCAL)) as connect:
+        yield send
+
+
+def etcd_server(accounts: Accounts) -> EtcdServer:
+    members = Members(Alone(), "the cluster", lambda: 4096)
+    return EtcdServer(accounts.store, Metrics(), members=members, gate=accounts.gate, drain_s=0.05, **LOCAL)
+
+
+def etcd_verdict(text: str) -> str:
+    """The text is that of an error, or of a response: a watch is refused in one."""
+    return FORBIDDEN if PERMISSION_DENIED[1] in text else UNAUTHENTICATED if USER_EMPTY[1] in text else ALLOWED
+
+
+@asynccontextmanager
+async def by_grpc(accounts: Accounts) -> AsyncIterator[Send]:
+    async def send(request: Etcd, token: str | None) -> str:
+        method = ETCD_METHODS[request.method]
+        # On the wire, one message is also a stream of one.
+        make = connection.unary_stream if method.server_streams else connection.unary_unary
+        call = make(method.path, method.request.SerializeToString, method.response.FromString)(
+            method.request(**request.fields), metadata=() if token is None else (("token", token),)
+        )
+        try:
+            return etcd_verdict(str(await (call.read() if method.server_streams else call)))
+        except grpc.aio.AioRpcError as error:
+            return etcd_verdict(error.details() or "")
+        finally:
+            call.cancel()
+
+    server = etcd_server(accounts)
+    async with running(server), channel("{}:{}".format(*server.address)) as connection:
+        yield send
+
+
+@asynccontextmanager
+async def by_gateway(accounts: Accounts) -> AsyncIterator[Send]:
+    async def send(request: Etcd, token: str | None) -> str:
+        method = ETCD_METHODS[request.method]
+        body = MessageToJson(method.request(**request.fields), indent=None).encode()
+        return etcd_verdict(
+            (await first_response(await connect(), "POST", GATEWAY_PATHS[method.short], token, body))[2].decode()
+        )
+
+    async with running(etcd_server(accounts)) as connect:
+        yield send
+
+
+def protocols(request: Http | Redis | Etcd) -> list[Any]:
+    if isinstance(request, Etcd):
+        return [by_grpc, by_gateway] if request.method in GATEWAY_PATHS else [by_grpc]
+    return [by_http if isinstance(request, Http) else by_redis]
+
+
+def roles(operation: Operation) -> Iterator[tuple[set[str], str]]:
+    """(verbs, prefix): too little in every way that there is, and then exactly enough."""
+    needed, prefix = set(operation.needs.split()), "a/" if operation.prefix is None else operation.prefix
+    for verb in needed:
+        yield set(VERBS) - {verb, operation.instead}, ""
+    if needed:
+        yield set(), ""
+    if operation.prefix is not None:
+        yield needed, "b/"
+        yield needed, "a/" if prefix == "" else "a/other/"
+    yield needed, prefix
+
+
+@pytest.mark.parametrize(
+    ("operation", "sent", "protocol"),
+    [
+        pytest.param(operation, request, protocol, id=f"{operation.name}-{protocol.__name__}-{request}")
+        for operation in OPERATIONS
+        for request in operation.requests
+        for protocol in protocols(request)
+    ],
+)
+async def test_a_request_needs_exactly_its_verbs_on_its_keys(operation: Operation, sent: Any, protocol: Any) -> None:
+    accounts = Accounts()
+    *lacking, enough = users = {f"u{number}": role for number, role in enumerate(roles(operation))}
+    for user, (verbs, prefix) in users.items():
+        accounts.add_user(user, user, verbs, prefix.encode())
+    before = accounts.store.records, accounts.store.auth.revision
+    async with asyncio.timeout(20), protocol(accounts) as send:
+        assert await send(sent, None) == UNAUTHENTICATED
+        for user in lacking:
+            assert await send(sent, accounts.token(user)) == FORBIDDEN, users[user]
+        assert (accounts.store.records, accounts.store.auth.revision) == before
+        assert await send(sent, accounts.token(enough)) == ALLOWED, users[enough]
+        assert await send(sent, accounts.token("root")) == ALLOWED
+    accounts.gate.close()
+
+
+def requests(kind: type) -> list[Any]:
+    return [request for operation in OPERATIONS for request in operation.requests if isinstance(request, kind)]
+
+
+def test_every_http_route_is_in_the_table() -> None:
+    for route in ROUTES:
+        assert route.permission.about
+        assert (route.permission.of in ("open", "metrics")) == (route.path in OPEN_ROUTES)
+    listed = {(request.method, request.route.path) for request in requests(Http)}
+    missing = {route.path for route in ROUTES if (route.method, route.path) not in listed} - OPEN_ROUTES
+    # A batch is checked operation by operation: test_auth_http.py.
+    assert missing == {"/v1/batch"}
+
+
+def test_every_redis_command_is_in_the_table() -> None:
+    assert {command.name for command in COMMANDS if command.needs != "open"} == {r.words[0] for r in requests(Redis)}
+    assert {command.name for command in COMMANDS if command.needs == "open"} == {"AUTH", "HELLO", "QUIT", "RESET"}
+    for command in COMMANDS:
+        needs = command.needs.split()
+        assert set(needs) <= BY_ITSELF | set(VERBS), command.name
+        has_keys = bool(command.keys[0] or command.keys_in or command.name == "PUBLISH")
+        assert has_keys == (needs[0] in VERBS), command.name
+        if command.writes:
+            assert {"write", "delete", "watch", "database"} & set(needs), command.name
+
+
+def test_every_etcd_method_is_in_the_table() -> None:
+    unimplemented, open_to_all = {"Downgrade"}, {"Authenticate", "Check"}
+    assert set(ETCD_METHODS) - {request.method for request in requests(Etcd)} == unimplemented | open_to_all

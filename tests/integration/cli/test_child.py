@@ -1,0 +1,216 @@
+"""A command that runs while something is held: its group, signals, loss, and the terminal."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvcli.process.child import run_while_held
+from kvcli.process.terminal import Terminal
+from tests.support.job_shell import Typist
+
+PATIENCE_S = 30.0
+
+
+@pytest.fixture(autouse=True)
+def signals_as_on_a_terminal() -> Iterator[None]:
+    """Who is started in the background by a script ignores these two, and so would all that is started here."""
+    before = {number: signal.signal(number, signal.SIG_DFL) for number in (signal.SIGQUIT, signal.SIGTSTP)}
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+        before[signal.SIGINT] = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    for number, handler in before.items():
+        signal.signal(number, handler)
+
+
+class Held:
+    """A lock that has `remaining_seconds`; they pass only while somebody waits for the loss."""
+
+    def __init__(self, remaining_seconds: float = 60.0, *, passing: bool = False) -> None:
+        self.remaining_seconds = remaining_seconds
+        self._passing = passing
+
+    async def wait_lost(self, timeout_s: float | None = None) -> bool:
+        if not self._passing:
+            await asyncio.Event().wait()
+        self.remaining_seconds -= timeout_s or 0
+        return self.remaining_seconds <= 0
+
+
+async def run(*command: str, held: Held | None = None, **environment: str) -> int:
+    return await asyncio.wait_for(run_while_held(command, environment, held or Held(), "the lock"), PATIENCE_S)
+
+
+def state(pid: Path) -> str:
+    """Of the process whose number the file has; nothing if there is none."""
+    try:
+        return Path(f"/proc/{pid.read_text().strip()}/stat").read_text().rpartition(")")[2].split()[0]
+    except FileNotFoundError:
+        return ""
+
+
+def ended(pid: Path) -> bool:
+    """Whether it is gone, or only its entry is left."""
+    return state(pid) in ("", "Z")
+
+
+async def test_a_command_that_is_begun_while_we_are_told_to_end_does_not_outlive_us(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    begin = subprocess.Popen
+
+    def late(*arguments: Any, **options: Any) -> "subprocess.Popen[bytes]":
+        child = begin(*arguments, **options)
+        os.kill(os.getpid(), signal.SIGTERM)  # the child runs, and nobody has it in hand yet
+        return child
+
+    monkeypatch.setattr(subprocess, "Popen", late)
+    before = signal.getsignal(signal.SIGTERM)
+    assert await run("sleep", "600") == 128 + signal.SIGTERM
+    assert signal.getsignal(signal.SIGTERM) is before  # giving back what was held is interrupted as ever
+
+
+async def test_the_code_of_the_command_is_passed_on() -> None:
+    assert await run("sh", "-c", 'exit "$CODE"', CODE="7") == 7
+    assert await run("sh", "-c", "kill -KILL $$") == 128 + signal.SIGKILL
+
+
+@pytest.mark.parametrize("name", ["TERM", "HUP", "INT", "QUIT"])
+async def test_a_signal_is_for_the_command_and_what_it_has_started(name: str, tmp_path: Path) -> None:
+    pid = tmp_path / "pid"
+    # What a shell starts in the background does not hear SIGINT and SIGQUIT.
+    script = f"sleep 600 & echo $! > {pid}; kill -{name} $PPID; wait; exec sleep 600"
+    assert await run("sh", "-c", script) == 128 + signal.Signals[f"SIG{name}"]
+    assert ended(pid)
+
+
+async def test_a_command_may_take_signals_in_its_own_way() -> None:
+    # SIGHUP: read the settings again.
+    script = "trap 'again=1' HUP; kill -HUP $PPID; while [ -z \"$again\" ]; do sleep 0.01; done; exit 3"
+    assert await run("sh", "-c", script) == 3
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGHUP, 128 + signal.SIGHUP), (signal.SIGCONT, 3)])
+async def test_a_command_that_stands_still_hears_what_reaches_us(
+    number: int, code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Terminal, "ours", lambda: None)
+    pid = tmp_path / "pid"
+    running = asyncio.create_task(run("sh", "-c", f"echo $$ > {pid}; kill -STOP $$; exit 3"))
+    async with asyncio.timeout(PATIENCE_S):
+        while not (pid.exists() and pid.read_text() and state(pid) == "T"):
+            await asyncio.sleep(0.01)
+    os.kill(os.getpid(), number)
+    assert await running == code
+
+
+async def test_it_is_not_over_before_the_last_of_what_the_command_has_started(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    gate, done = tmp_path / "gate", tmp_path / "done"
+    os.mkfifo(gate)
+    running = asyncio.create_task(run("sh", "-c", f"(read line < {gate}; echo $line > {done}) & exit 3"))
+    said = ""
+    async with asyncio.timeout(PATIENCE_S):
+        while "sh has exited; the lock is held until its child processes exit" not in said:
+            await asyncio.sleep(0.01)
+            said += capfd.readouterr().err
+    assert not running.done()
+    gate.write_text("work\n")
+    assert await running == 3
+    assert done.read_text() == "work\n"
+
+
+async def test_what_is_lost_ends_the_command_and_what_it_has_started(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Somebody else may have it: the time that there is to tidy up otherwise does not count.
+    monkeypatch.setattr("kvcli.process.child.CHILD_GRACE_S_MAX", 600.0)
+    pid, held = tmp_path / "pid", Held(0.0)
+    script = f"trap '' TERM; sleep 600 & echo $! > {pid}; wait"  # deaf to SIGTERM, both of them
+    assert await run("sh", "-c", script, held=held) == 5
+    assert ended(pid)
+    assert "the lock is lost; terminating sh" in capfd.readouterr().err
+
+
+async def test_the_command_ends_before_somebody_else_can_have_what_is_held() -> None:
+    held = Held(10.0, passing=True)
+    assert await run("sleep", "600", held=held) == 5
+    assert held.remaining_seconds == pytest.approx(2.0)
+
+
+RUN = """
+import asyncio, sys
+from kvcli.process.child import run_while_held
+from tests.integration.cli.test_child import Held
+held = Held(float(sys.argv[1]), passing=sys.argv[1] != "60")
+sys.exit(asyncio.run(run_while_held(sys.argv[2:], {}, held, "the lock")))
+"""
+READER = """
+import os, signal
+signal.signal(signal.SIGINT, signal.SIG_DFL)  # input() may miss one that comes just before it waits
+for line in iter(input, "end"):
+    print(f"<got {line}, {'in' if os.tcgetpgrp(0) == os.getpgrp() else 'not in'} the foreground>", flush=True)
+"""
+
+
+def runner(*command: str, held_s: int = 60) -> Sequence[str]:
+    return sys.executable, "-c", RUN, str(held_s), *command
+
+
+def test_a_command_is_told_when_we_are_killed() -> None:
+    script = "trap 'echo told; exit' TERM; echo begun; while :; do sleep 0.01; done"
+    with subprocess.Popen(runner("sh", "-c", script), stdout=subprocess.PIPE, text=True) as running:
+        assert running.stdout is not None
+        assert running.stdout.readline() == "begun\n"
+        running.kill()
+        assert running.stdout.read() == "told\n"
+
+
+def test_on_a_terminal_the_command_reads_stops_and_is_interrupted_as_if_we_were_not_there() -> None:
+    with Typist(*runner(sys.executable, "-c", READER)) as typist:
+        typist.type("one\n")
+        typist.sees("<got one, in the foreground>")
+        for _ in range(2):
+            typist.type("\x1a")  # Ctrl-Z
+            typist.sees("<stopped, the terminal was the job's>")
+            typist.type("two\n")
+            typist.sees("<got two, in the foreground>")
+        typist.type("\x03")  # Ctrl-C
+        typist.sees("<ended 130, the terminal was the job's>")
+
+
+def test_what_we_have_to_say_does_not_stop_us_where_a_terminal_stops_who_writes_from_the_background() -> None:
+    with Typist("sh", "-c", 'stty tostop; exec "$@"', "sh", *runner("sleep", "600", held_s=10)) as typist:
+        typist.sees("the lock is lost; terminating sleep")
+        typist.sees("<ended 5")
+        assert "<stopped" not in typist.shown
+
+
+def test_ctrl_c_is_for_the_script_that_called_us_too() -> None:
+    script = '"$@"; echo went on'
+    with Typist("sh", "-c", script, "sh", *runner(sys.executable, "-c", READER)) as typist:
+        typist.type("one\n")
+        typist.sees("<got one, in the foreground>")
+        typist.type("\x03")
+        typist.sees("<ended")
+        assert "went on" not in typist.shown
+
+
+def test_in_a_pipeline_the_terminal_stays_with_whoever_reads_it() -> None:
+    script = '"$@" | (read line < /dev/tty; echo "<read $line>"; cat)'
+    with Typist("sh", "-c", script, "sh", *runner("sh", "-c", "echo begun > /dev/tty; exec sleep 600")) as typist:
+        typist.sees("begun")
+        typist.type("a page\n")
+        typist.sees("<read a page>")
+        typist.type("\x1a")
+        typist.sees("<stopped")
+        typist.sees("<the job has the terminal>")
+        typist.type("\x03")
+        typist.sees("<ended")

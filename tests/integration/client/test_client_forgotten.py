@@ -1,0 +1,147 @@
+"""Clients that are not closed, or used where they do not belong: one sentence says so, and nobody else suffers."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.integration.client.test_client_blocking import Served, served
+from tests.support.commands import environment
+
+__all__ = ["served"]
+
+NOT_CLOSED = (
+    "a client of kvstore was not closed: write 'with Client(...) as client:' or 'async with AsyncClient(...) as "
+    "client:', or call its close() at the end\n"
+)
+USED = "client.put('k', 'v'); watch = client.watch('k', start=1); print(next(watch).value)"
+USED_ASYNC = """
+async def use():
+    await client.put('k', 'v')
+    print((await anext(client.watch('k', start=1))).value)
+"""
+
+INSIDE = """
+async def main():
+    global client
+    client = AsyncClient()
+    await use()
+asyncio.run(main())
+"""
+
+
+def program(served: Served, text: str) -> "subprocess.CompletedProcess[str]":
+    """A program of somebody's, with a client's first lines."""
+    return subprocess.run(
+        [sys.executable, "-c", "import asyncio, os, sys\nfrom kvstore.client import AsyncClient, Client\n" + text],
+        env=environment() | {"KV_ENDPOINTS": served.endpoint},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"client = Client()\n{USED}",
+        f"client = AsyncClient()\n{USED_ASYNC}\nasyncio.run(use())",
+        f"{USED_ASYNC}{INSIDE}",
+    ],
+    ids=["blocking", "made outside", "made inside"],
+)
+def test_a_program_that_forgets_to_close_is_told_so_in_one_sentence(served: Served, text: str) -> None:
+    done = program(served, text)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "b'v'\n", NOT_CLOSED)
+
+
+def test_closed_clients_and_those_that_asked_nothing_say_nothing(served: Served) -> None:
+    done = program(served, f"Client(); AsyncClient()\nclient = Client()\n{USED}\nclient.close()")
+    assert (done.returncode, done.stdout, done.stderr) == (0, "b'v'\n", "")
+
+
+@pytest.mark.parametrize("options", ["", "batching=True"])
+def test_a_second_event_loop_is_told_that_the_client_is_of_another(served: Served, options: str) -> None:
+    done = program(served, f"client = AsyncClient({options})\n" + "asyncio.run(client.put('k', 'v'))\n" * 2)
+    assert done.returncode == 1
+    assert done.stderr.splitlines()[-1].endswith(
+        "this client belongs to another event loop; make one in each: 'async with AsyncClient(...) as client:'"
+    )
+    assert done.stderr.count("Traceback") == 1
+    assert "aiohttp" not in done.stderr
+    # To close it there is no mistake, and then it can be used anew.
+    done = program(
+        served,
+        f"client = AsyncClient({options})\n{USED_ASYNC}" + "asyncio.run(use())\nasyncio.run(client.close())\n" * 2,
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "b'v'\n" * 2, "")
+
+
+FORKED = """
+def refused(call):
+    try:
+        call()
+    except RuntimeError as error:
+        print(error)
+
+with (
+    Client(timeout_s=20) as client,
+    client.watch('k', start=1) as watch,
+    client.lease() as lease,
+    client.lock('l', once='today') as lock,
+):
+    client.put('k', 'v')
+    mirror = client.mirror('')
+    assert next(watch).value == b'v'
+    if os.fork() == 0:
+        refused(lambda: next(watch))
+        refused(lambda: lease.lost)
+        refused(lock.check)
+        client.put('child', 'wrote')
+        print(mirror['child'], client.increment('n'), client.get_text('k'))
+        sys.exit(0)  # through the end of each block
+    assert os.wait()[1] == 0
+    assert client.txn(lock.guard).succeeded and client.get('l.done/today') is None
+    client.put('k', 'w')
+    print(next(watch).value, client.increment('n'), client.retries)
+"""
+
+FORKED_ASYNC = """
+async def child(client, watch, lease, mirror):
+    for call in (watch.__anext__, mirror.wait_until_current):
+        try:
+            await call()
+        except RuntimeError as error:
+            print(error)
+    await client.put('child', 'wrote')
+    print((await mirror)['child'], await client.increment('n'), await client.get_text('k'))
+    await lease.end()
+    await client.close()
+
+async def main():
+    async with AsyncClient(timeout_s=20) as client, client.watch('k', start=1) as watch, client.lease() as lease:
+        await client.put('k', 'v', lease=lease)
+        mirror = await client.mirror('')
+        assert (await anext(watch)).value == b'v'
+        if os.fork() == 0:
+            asyncio._set_running_loop(None)
+            asyncio.run(child(client, watch, lease, mirror))
+            sys.stdout.flush()
+            os._exit(0)
+        assert os.wait()[1] == 0
+        await client.put('k', 'w', if_exists=True)
+        print((await anext(watch)).value, await client.increment('n'), client.retries)
+asyncio.run(main())
+"""
+OF_PARENT = "this watch, lease or lock belongs to the parent process; create a new one after the fork\n"
+NOT_STARTED = "The mirror is not started in this process. Use 'await' or 'async with' on it.\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "refusals"), [(FORKED, OF_PARENT * 3), (FORKED_ASYNC, OF_PARENT + NOT_STARTED)], ids=["blocking", "async"]
+)
+def test_a_forked_child_reconnects_and_does_its_parent_no_harm(served: Served, text: str, refusals: str) -> None:
+    # Python 3.12 and later warn of any fork in a process with threads.
+    done = program(served, "import warnings; warnings.filterwarnings('ignore', '.*use of fork')\n" + text)
+    assert (done.returncode, done.stdout, done.stderr) == (0, refusals + "wrote 1 v\nb'w' 2 0\n", "")

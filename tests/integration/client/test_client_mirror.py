@@ -1,0 +1,118 @@
+"""Mirrors: a mapping that follows a prefix, one revision at a time, whatever happens to its watch."""
+
+import asyncio
+import json
+import queue
+import threading
+
+import pytest
+
+from kvstore import limits
+from kvstore.client import AsyncClient, Client, Put, txn
+from kvstore.client.http_transport import HttpTransport
+from tests.integration.client.test_client_blocking import Served, served
+from tests.integration.client.test_client_library import connect, kv
+from tests.integration.house import House
+
+__all__ = ["kv", "served"]
+
+
+async def test_it_has_all_keys_and_follows_each_revision_as_a_whole(kv: AsyncClient, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "RANGE_LIMIT_DEFAULT", 2)
+    await kv.batch([Put(f"config/{name}", "old") for name in "abc"] + [Put("config", "outside")])
+    async with kv.mirror("config/") as settings:
+        assert settings == dict.fromkeys("abc", "old")
+        seen = asyncio.Queue()
+        settings.on_change(lambda names: seen.put_nowait((names, dict(settings))))
+        done = await kv.txn(then=[txn.Put("config/a", "new"), txn.Delete("config/b"), txn.Put("config/d", "new")])
+        assert await asyncio.wait_for(seen.get(), 60) == ({"a", "b", "d"}, {"a": "new", "c": "old", "d": "new"})
+        assert settings.revision == done.revision
+        assert (settings.get("b", "default"), "b" in settings, len(settings)) == ("default", False, 3)
+        with pytest.raises(TypeError):
+            settings["a"] = "written"
+    await kv.put("config/a", "later")
+    assert settings["a"] == "new"
+
+
+async def test_one_that_was_not_awaited_says_so(kv: AsyncClient) -> None:
+    with pytest.raises(RuntimeError, match="Use 'await' or 'async with'"):
+        kv.mirror("config/").get("a")
+
+
+class HeldWatches(HttpTransport):
+    """Connects a watch only once `released` is set."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.released = asyncio.Event()
+
+    async def open(self, endpoint, request, **bounds):
+        await self.released.wait()
+        return await super().open(endpoint, request, **bounds)
+
+
+@pytest.mark.parametrize("compacted", [False, True])
+async def test_a_late_watch_neither_misses_a_change_nor_goes_back(house: House, compacted: bool) -> None:
+    transport = HeldWatches()
+    async with connect(house, transport=transport) as kv:
+        await kv.put("c/gone", "0")
+        mirror = await kv.mirror("c/")
+        seen = asyncio.Queue()
+
+        @mirror.on_change
+        async def record(names: set[str]) -> None:
+            seen.put_nowait(mirror.snapshot())
+
+        await kv.put("c/a", "1")
+        await kv.delete("c/gone")
+        last = await kv.put("c/a", "2")
+        if compacted:
+            await kv.compact(last.revision)
+        else:
+            await mirror.wait_until_current()
+            assert mirror == {"a": "2"}
+        transport.released.set()
+        assert await asyncio.wait_for(seen.get(), 60) == {"a": "2"}
+        await kv.put("c/a", "3")
+        assert await asyncio.wait_for(seen.get(), 60) == {"a": "3"}
+
+
+async def test_a_broken_value_or_callback_is_logged_and_does_not_stop_it(kv: AsyncClient, caplog) -> None:
+    await kv.put("f/a", "{broken")
+    flags = await kv.mirror("f/", decode=json.loads)
+    assert (dict(flags), flags.unreadable) == ({}, {"a"})
+    assert "The value of 'f/a' cannot be decoded" in caplog.text
+    changes = asyncio.Queue()
+    flags.on_change(lambda names: 1 / 0)
+    flags.on_change(changes.put_nowait)
+    for value in ("[1]", "[2]"):
+        await kv.put("f/a", value)
+        await asyncio.wait_for(changes.get(), 60)
+    assert (dict(flags), flags.unreadable) == ({"a": [2]}, set())
+    assert "ZeroDivisionError" in caplog.text
+
+
+def test_callbacks_of_the_blocking_client_may_use_it_and_do_not_hold_up_the_mirror(served: Served) -> None:
+    with Client(served.endpoint, timeout_s=60) as kv:
+        settings = kv.mirror("config/")
+        with pytest.raises(TypeError, match="For a coroutine function use AsyncClient"):
+            settings.on_change(asyncio.sleep)
+        calls, proceed = queue.SimpleQueue(), threading.Event()
+
+        @settings.on_change
+        def reload(names: set[str]) -> None:
+            calls.put((names, kv.get_text("config/a")))
+            assert proceed.wait(60)
+            settings.wait_until_current()
+
+        kv.put("config/a", "1")
+        assert calls.get(timeout=60) == ({"a"}, "1")
+        kv.put("config/b", "2")
+        kv.put("config/c", "3")
+        kv._thread.run(settings._wrapped.wait_until_current())
+        assert settings == {"a": "1", "b": "2", "c": "3"}
+        proceed.set()
+        settings.wait_until_current()
+        assert calls.get_nowait() == ({"b", "c"}, "1")
+    assert settings["c"] == "3"
+    settings.close()

@@ -1,0 +1,329 @@
+"""The same requests, drawn at random, at this door and at etcd itself: their answers must be the same.
+
+Revisions are told from where a sequence began, and leases by their turn. Ids of clusters and members are left out.
+"""
+
+import asyncio
+import base64
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import grpc
+import pytest
+from google.protobuf.json_format import MessageToDict
+from google.protobuf.message import Message
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from kvstore.etcd.methods import METHODS
+from kvstore.etcd.proto import rpc_pb2
+from kvstore.etcd.records import inside, span
+from tests.integration.etcd.test_etcd_grpc import RIGHTS, check_rights
+from tests.integration.etcd_house import EtcdHouse
+from tests.support.programs.etcd import MISSING, PROGRAM, Etcd, Stub, channel
+
+pytestmark = pytest.mark.skipif(PROGRAM is None, reason=MISSING)
+
+REQUESTS = {method.short: method.request for method in METHODS.values()}
+ALL = {"key": b"\0", "range_end": b"\0"}
+KEYS = [b"a", b"aa", b"ab", b"b", b"c"]
+
+
+class Revision(NamedTuple):
+    """Behind the beginning of the sequence."""
+
+    behind: int
+
+
+class Lease(NamedTuple):
+    """One of those that were granted, if any was."""
+
+    turn: int
+
+
+# What is asked.
+
+
+def some(**members: Any) -> st.SearchStrategy[dict[str, Any]]:
+    """Any of these members."""
+    return st.fixed_dictionaries({}, optional=members)
+
+
+def sure(required: dict[str, Any], **members: Any) -> st.SearchStrategy[dict[str, Any]]:
+    return st.fixed_dictionaries(required, optional=members)
+
+
+keys = st.sampled_from(KEYS)
+values = st.sampled_from([b"", b"1", b"2"])
+bounds = [b"b", b"c", b"a", b"ab"]
+ends = st.sampled_from([*bounds, b"\0"])
+yes = st.just(True)
+revisions = st.builds(Revision, st.integers(-1, 12))
+leases = st.builds(Lease, st.integers(0, 3))
+
+puts = sure({"key": keys, "value": values}, lease=leases, prev_kv=yes)
+deletes = sure({"key": keys}, range_end=ends, prev_kv=yes)
+ranges = sure(
+    {"key": keys},
+    range_end=ends,
+    limit=st.integers(0, 3),
+    sort_order=st.integers(0, 2),
+    sort_target=st.integers(0, 4),
+    serializable=yes,
+    keys_only=yes,
+    count_only=yes,
+    min_mod_revision=revisions,
+    max_mod_revision=revisions,
+    min_create_revision=revisions,
+    max_create_revision=revisions,
+)
+compares = st.one_of(
+    *(
+        st.fixed_dictionaries({"key": keys, "result": st.integers(0, 3), "target": st.just(target), member: to})
+        for target, member, to in (
+            (0, "version", st.integers(0, 3)),
+            (1, "create_revision", st.one_of(revisions, st.just(0))),
+            (2, "mod_revision", st.one_of(revisions, st.just(0))),
+            (3, "value", values),
+            (4, "lease", st.one_of(leases, st.just(0))),
+        )
+    )
+)
+
+
+# A transaction within another deletes nothing here that the other one does. And etcd does not see that a delete to the
+# end of all keys meets a put in the same list.
+bounded_deletes = sure({"key": keys}, range_end=st.sampled_from(bounds), prev_kv=yes)
+
+
+def transactions(**kinds: st.SearchStrategy[Any]) -> st.SearchStrategy[dict[str, Any]]:
+    kinds |= {"request_range": ranges, "request_put": puts}
+    steps = st.lists(st.one_of(*(st.fixed_dictionaries({name: kind}) for name, kind in kinds.items())), max_size=4)
+    return some(compare=st.lists(compares, max_size=2), success=steps, failure=steps)
+
+
+asked = st.one_of(
+    st.tuples(st.just("Put"), sure({"key": keys, "value": values}, lease=leases, prev_kv=yes, ignore_lease=yes)),
+    st.tuples(st.just("Put"), sure({"key": keys, "ignore_value": yes}, lease=leases, prev_kv=yes)),
+    st.tuples(st.just("DeleteRange"), deletes),
+    st.tuples(st.just("Range"), ranges),
+    st.tuples(st.just("Range"), sure({"key": keys, "revision": revisions}, range_end=ends, limit=st.integers(0, 3))),
+    st.tuples(st.just("Txn"), transactions(request_delete_range=bounded_deletes, request_txn=transactions())),
+    st.tuples(st.just("Compact"), sure({"revision": revisions})),
+    st.tuples(st.just("LeaseGrant"), sure({"TTL": st.integers(100, 200)})),
+    st.tuples(st.just("LeaseRevoke"), sure({"ID": leases})),
+    st.tuples(st.just("LeaseTimeToLive"), sure({"ID": leases}, keys=yes)),
+    st.tuples(st.just("LeaseKeepAlive"), sure({"ID": leases})),
+    st.tuples(st.just("LeaseLeases"), some()),
+)
+watches = st.tuples(
+    st.just("Watch"),
+    sure({"key": keys}, range_end=ends, start_revision=revisions, prev_kv=yes, filters=st.sampled_from([[0], [1]])),
+)
+
+
+# Who is asked.
+
+_REVISIONS = {"revision", "create_revision", "mod_revision", "compact_revision"}
+_LEASES = {"lease", "ID"}
+_NO_LEASE = 77
+
+
+class Side:
+    """One of the two, from the beginning of a sequence on."""
+
+    def __init__(self, stub: Stub) -> None:
+        self.stub = stub
+        self.began = 0
+        self.leases: list[int] = []
+        self.stream: Any = None
+        self.events: dict[int, list[Any]] = {}
+        """What the watches have told, by their numbers."""
+        self.compacted = 0
+
+    async def begin(self) -> None:
+        for lease in (await self.stub.LeaseLeases(rpc_pb2.LeaseLeasesRequest())).leases:
+            await self.stub.LeaseRevoke(rpc_pb2.LeaseRevokeRequest(ID=lease.ID))
+        self.leases = []
+        await self.stub.put(b"a")
+        self.began = (await self.stub.DeleteRange(rpc_pb2.DeleteRangeRequest(**ALL))).header.revision
+
+    def end(self) -> None:
+        if self.stream is not None:
+            self.stream.cancel()
+        self.stream, self.events, self.compacted = None, {}, 0
+
+    def meant(self, asked: Any) -> Any:
+        """A request with this side's numbers."""
+        if isinstance(asked, Revision):
+            return self.began + asked.behind
+        if isinstance(asked, Lease):
+            return self.leases[asked.turn % len(self.leases)] if self.leases else _NO_LEASE
+        if isinstance(asked, dict):
+            return {name: self.meant(member) for name, member in asked.items()}
+        return [self.meant(each) for each in asked] if isinstance(asked, list) else asked
+
+    def told(self, answer: Any, name: str = "") -> Any:
+        """An answer without them."""
+        if isinstance(answer, Message):
+            return self.told(MessageToDict(answer, preserving_proto_field_name=True))
+        if isinstance(answer, dict):
+            if name == "header":
+                answer = {"revision": answer["revision"]} if "revision" in answer else {}
+            return {name: self.told(member, name) for name, member in answer.items()}
+        if isinstance(answer, list):
+            return [self.told(each) for each in answer]
+        if name in _REVISIONS:
+            return int(answer) - self.began
+        if name in _LEASES:
+            return self.leases.index(int(answer)) if int(answer) in self.leases else "none"
+        return answer
+
+    async def ask(self, method: str, fields: dict[str, Any]) -> Any:
+        request = REQUESTS[method](**self.meant(fields))
+        try:
+            if method == "LeaseKeepAlive":
+                answer = await anext(aiter(self.stub.LeaseKeepAlive(iter([request]))))
+            else:
+                answer = await getattr(self.stub, method)(request)
+        except grpc.aio.AioRpcError as error:
+            return error.code().name, error.details()
+        if method == "LeaseGrant":
+            self.leases.append(answer.ID)
+        elif method == "Compact":
+            self.compacted = request.revision
+        elif method == "LeaseLeases":
+            answer.leases.sort(key=lambda lease: self.leases.index(lease.ID))  # etcd has who ends first in front
+        elif method == "LeaseTimeToLive" and answer.TTL > 0:
+            assert answer.grantedTTL - 5 <= answer.TTL <= answer.grantedTTL
+            answer.TTL = answer.grantedTTL
+        return self.told(answer)
+
+    async def watch(self, fields: dict[str, Any]) -> Any:
+        """Begins one more, on the same stream."""
+        if self.stream is None:
+            self.stream = self.stub.Watch()
+        await self.stream.write(rpc_pb2.WatchRequest(create_request=self.meant(fields)))
+        while not (answer := await self._next()).created:
+            pass
+        if not answer.canceled:
+            self.events[answer.watch_id] = []
+        return answer.watch_id, answer.canceled, answer.cancel_reason
+
+    async def _next(self) -> Any:
+        async with asyncio.timeout(10):
+            answer = await self.stream.read()
+        if not answer.created:
+            events = self.events[answer.watch_id]
+            # What the revision that is compacted has deleted etcd tells since 3.4.36 and 3.5.18 alone.
+            told = [each for each in answer.events if not (each.type and each.kv.mod_revision == self.compacted)]
+            events += [self.told(event) for event in told]
+            if answer.canceled:
+                events.append({"ended": self.told(answer.compact_revision, "compact_revision")})
+        return answer
+
+    async def until(self, last: dict[int, tuple[str, int]]) -> dict[int, list[Any]]:
+        """What the watches have told, up to the `last` event of each: a key, and the revision at which it changed."""
+        for number, event in last.items():
+            while not any("ended" in each or _changed(each["kv"]) == event for each in self.events[number]):
+                await self._next()
+        return self.events
+
+
+def _changed(kv: dict[str, Any]) -> tuple[str, int]:
+    return kv["key"], kv["mod_revision"]
+
+
+class Pair:
+    """etcd, and this door."""
+
+    def __init__(self, theirs: Side, ours: Side) -> None:
+        self.theirs = theirs
+        self.ours = ours
+        self._watches: dict[int, dict[str, Any]] = {}
+
+    async def compare(self, sequence: list[tuple[str, dict[str, Any]]]) -> None:
+        await asyncio.gather(self.theirs.begin(), self.ours.begin())
+        try:
+            for method, fields in sequence:
+                if method == "Watch":
+                    number, refused, _ = await self.same("watch", fields)
+                    if not refused:
+                        self._watches[number] = fields
+                    continue
+                if method == "Compact":
+                    await self.watches_are_told()  # or it would be chance whether they still learn of what is forgotten
+                await self.same("ask", method, fields)
+            await self.watches_are_told()
+        finally:
+            self._watches = {}
+            self.theirs.end()
+            self.ours.end()
+
+    async def same(self, call: str, *asked: Any) -> Any:
+        expected, told = await asyncio.gather(getattr(self.theirs, call)(*asked), getattr(self.ours, call)(*asked))
+        assert told == expected, f"{asked}: {told} and not {expected}"
+        return told
+
+    async def watches_are_told(self) -> None:
+        """Changes every key twice, so that all of them have something to tell, and looks whether they told the same."""
+        if not self._watches:
+            return
+        puts = {
+            key: (await self.same("ask", "Put", {"key": key, "value": b"last"}))["header"]["revision"] for key in KEYS
+        }
+        deleted = (await self.same("ask", "DeleteRange", ALL))["header"]["revision"]
+        last = {}
+        for number, asked in self._watches.items():
+            covered = [key for key in KEYS if inside(key, span(asked["key"], asked.get("range_end", b"")))]
+            if covered:
+                revision = puts[covered[-1]] if asked.get("filters") == [1] else deleted
+                if asked.get("start_revision", Revision(0)).behind <= revision:
+                    last[number] = base64.b64encode(covered[-1]).decode(), revision
+        await self.same("until", last)
+
+
+@pytest.fixture(scope="module")
+def runner() -> Iterator[asyncio.Runner]:
+    """One event loop for all sequences: they share connections."""
+    with asyncio.Runner() as runner:
+        yield runner
+
+
+@pytest.fixture(scope="module")
+def pair(runner: asyncio.Runner, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
+    async def side(address: str) -> Side:
+        return Side(Stub(channel(address)))
+
+    house = EtcdHouse()
+    runner.run(house.server.start())
+    with Etcd(tmp_path_factory.mktemp("etcd")) as real:
+        theirs, ours = (runner.run(side(at)) for at in (real.address, "{}:{}".format(*house.server.address)))
+        yield Pair(theirs, ours)
+        for each in (theirs, ours):
+            runner.run(each.stub.channel.close())
+    runner.run(house.server.close())
+
+
+def compare(runner: asyncio.Runner, pair: Pair, sequences: st.SearchStrategy[Any], count: int) -> None:
+    @settings(max_examples=count, deadline=None, derandomize=count < 100, suppress_health_check=list(HealthCheck))
+    @given(sequences)
+    def same(sequence: list[tuple[str, dict[str, Any]]]) -> None:
+        runner.run(pair.compare(sequence))
+
+    same()
+
+
+@pytest.mark.parametrize("count", [20, pytest.param(3_000, marks=pytest.mark.long)])
+def test_requests(runner: asyncio.Runner, pair: Pair, count: int) -> None:
+    compare(runner, pair, st.lists(asked, max_size=12), count)
+
+
+@pytest.mark.parametrize("count", [5, pytest.param(500, marks=pytest.mark.long)])
+def test_watches(runner: asyncio.Runner, pair: Pair, count: int) -> None:
+    compare(runner, pair, st.lists(st.one_of(watches, asked), min_size=3, max_size=12), count)
+
+
+def test_rights(runner: asyncio.Runner, pair: Pair) -> None:
+    """What this door is held to is what etcd does. Before 3.5.33 it let whoever might watch a key watch all behind."""
+    runner.run(check_rights(pair.theirs.stub, [each for each in RIGHTS if each[1][1] != "\0"]))

@@ -1,0 +1,518 @@
+"""etcd's JSON gateway over a real socket: what its clients depend on. A server on loopback, a store in memory."""
+
+import asyncio
+import json
+from base64 import b64decode
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from kvstore.errors import DeadlineExceeded, NoQuorum
+from kvstore.etcd.metrics import ALIASES
+from kvstore.etcd.proto.rpc_pb2 import WatchCreateRequest
+from kvstore.etcd.service import Call
+from kvstore.etcd.watch import _Stream
+from kvstore.model import commands
+from kvstore.model.primitives import Level
+from kvstore.runtime.early_listener import listen_early
+from kvstore.telemetry.metrics import ROWS
+from tests.integration.etcd_house import EtcdHouse, b64
+from tests.integration.house import Reply, Wire, until
+from tests.integration.http.test_http_bodies import memory_grows_by_at_most, refuse_all
+from tests.support.store.machines import small_machine
+
+ALL = {"key": "AA==", "range_end": "AA=="}
+
+
+@pytest.fixture
+async def etcd() -> AsyncIterator[EtcdHouse]:
+    house = EtcdHouse()
+    await house.server.start()
+    yield house
+    for wire in house.wires:
+        wire.writer.close()
+    await house.server.close()
+
+
+async def put(etcd: EtcdHouse, key: str, value: str = "v", **more: Any) -> Any:
+    return await etcd.post("kv/put", key=b64(key), value=b64(value), **more)
+
+
+async def begun(etcd: EtcdHouse, **asked: Any) -> Wire:
+    """A connection on which a watch was created."""
+    wire = await etcd.wire()
+    body = json.dumps({"create_request": asked}).encode()
+    await wire.send(b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+    assert (await wire.reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200")
+    assert (await told(wire))["created"]
+    return wire
+
+
+async def told(wire: Wire) -> Any:
+    """The next answer of a stream."""
+    size = int(await wire.reader.readline(), 16)
+    return json.loads((await wire.reader.readexactly(size + 2))[:-2])["result"]
+
+
+# -- the form of answers
+
+
+async def test_answers_are_those_of_etcd(etcd: EtcdHouse) -> None:
+    header = {"cluster_id": "1571697264543347383", "member_id": "13936761326271140605", "raft_term": "7"}
+    assert await etcd.post("kv/range", key=b64("a")) == {"header": header | {"revision": "1"}}  # an empty etcd is at 1
+    assert await put(etcd, "a") == {"header": header | {"revision": "2"}}
+    record = {"key": b64("a"), "create_revision": "2", "mod_revision": "2", "version": "1", "value": b64("v")}
+    assert await etcd.post("kv/range", key=b64("a")) == {
+        "header": header | {"revision": "2"},
+        "kvs": [record],
+        "count": "1",
+    }
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        {"range_end": "AA==", "sort_order": "DESCEND", "sort_target": "KEY", "keys_only": True},
+        {"rangeEnd": "AA==", "sortOrder": "DESCEND", "sortTarget": "KEY", "keysOnly": True},
+        {"range_end": "AA==", "sort_order": 2, "sort_target": 0, "keys_only": True, "limit": "0", "novelty": [1]},
+    ],
+)
+async def test_both_spellings_numbers_of_enums_and_unknown_members_are_taken(
+    etcd: EtcdHouse, members: dict[str, Any]
+) -> None:
+    await put(etcd, "a")
+    await put(etcd, "b")
+    found = await etcd.post("kv/range", key="AA==", **members)
+    assert [(kv["key"], "value" in kv) for kv in found["kvs"]] == [(b64("b"), False), (b64("a"), False)]
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "status", "code"),
+    [
+        ("POST", "/v3/kv/range", b"", 400, 3),
+        ("POST", "/v3/kv/range", b'{"key":', 400, 3),
+        ("POST", "/v3/kv/range", b'{"key":5}', 400, 3),
+        ("POST", "/v3/kv/range", b"[]", 400, 3),
+        ("POST", "/v3/kv/range", b"\xff", 400, 3),
+        ("POST", "/v3/nothing", b"{}", 404, 5),
+        ("GET", "/v3/kv/range", None, 405, 12),
+        ("POST", "/version", b"{}", 405, 12),
+        ("POST", "/v3/cluster/member/add", b"{}", 501, 12),
+        ("POST", "/v3/auth/authenticate", b'{"name":"a","password":"b"}', 400, 9),
+        ("POST", "/v3/lease/revoke", b'{"ID":"7"}', 404, 5),
+        ("POST", "/v3/kv/txn", b'{"success":[{}]}', 400, 3),
+    ],
+)
+async def test_every_error_is_an_object(
+    etcd: EtcdHouse, method: str, path: str, body: bytes | None, status: int, code: int
+) -> None:
+    """A client that reads a number in place of an object (Patroni) gives up its leadership."""
+    reply = await etcd.ask(method, path, body=body)
+    assert (reply.status, reply.json["code"]) == (status, code)
+    assert reply.json["error"] == reply.json["message"] != ""
+
+
+async def test_what_fails_within_the_server_is_an_object_too(etcd: EtcdHouse) -> None:
+    etcd.store.fail = ZeroDivisionError("a fault")
+    reply = await etcd.ask("POST", "/v3/kv/put", body=b'{"key":"YQ=="}')
+    assert (reply.status, reply.json["code"]) == (500, 13)
+    assert "fault" not in reply.json["error"]
+    reply = await etcd.ask("POST", "/v3/lease/keepalive", body=b'{"ID":"1152921504606846977"}')
+    assert (reply.status, reply.json["error"]["grpc_code"], reply.json["error"]["http_code"]) == (500, 13, 500)
+
+
+@pytest.mark.parametrize(
+    ("error", "status", "text"),
+    [
+        (NoQuorum("1 of 3"), 503, "etcdserver: no leader"),
+        (DeadlineExceeded("nobody answered"), 503, "etcdserver: request timed out"),
+    ],
+)
+async def test_where_no_majority_is_clients_go_to_the_next_node(
+    etcd: EtcdHouse, error: Exception, status: int, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.limits.TIMEOUT_MS_DEFAULT", 100)
+    etcd.store.fail = error
+    reply = await etcd.ask("POST", "/v3/kv/put", body=b'{"key":"YQ=="}')
+    assert (reply.status, reply.json["code"], reply.json["error"]) == (status, 14, text)
+
+
+async def test_a_connection_is_used_again_and_a_head_that_is_no_http_ends_it(etcd: EtcdHouse) -> None:
+    wire = await etcd.wire()
+    for _ in range(2):
+        assert (await wire.ask("POST", "/v3/kv/range", body=b'{"key":"YQ=="}')).status == 200
+    await wire.send(b"nonsense\r\n\r\n")
+    reply: Reply = await wire.reply()
+    assert (reply.status, reply.json["code"]) == (400, 3)
+    assert await wire.closed()
+
+
+async def test_pages_of_other_sites_are_refused(etcd: EtcdHouse) -> None:
+    body = b'{"key":"YQ=="}'
+    reply = await etcd.ask("POST", "/v3/kv/put", "Sec-Fetch-Site: cross-site", "Origin: http://evil", body=body)
+    assert (reply.status, reply.json["code"]) == (403, 7)
+    assert (await etcd.ask("POST", "/v3/kv/put", "Origin: http://evil", body=body)).status == 403
+    assert etcd.store.revision == 0
+
+
+async def test_metrics_have_the_names_that_dashboards_of_etcd_query(etcd: EtcdHouse) -> None:
+    assert all(name in ROWS or f"{name}_total" in ROWS for name in ALIASES)
+    etcd.metrics.watch("kv_raft_has_leader", lambda: 1)
+    etcd.metrics.watch("kv_raft_leader_changes_total", lambda: 3)
+    await put(etcd, "k")
+    await put(etcd, "")
+    lines = (await etcd.ask("GET", "/metrics")).body.decode().splitlines()
+    labels = 'grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"'
+    assert {
+        "kv_raft_has_leader 1.0",
+        "etcd_server_has_leader 1.0",
+        "etcd_server_leader_changes_seen_total 3.0",
+        "etcd_server_proposals_failed_total 0.0",
+        'etcd_disk_wal_fsync_duration_seconds_bucket{le="+Inf"} 0.0',
+        f'grpc_server_handled_total{{grpc_code="OK",{labels}}} 1.0',
+        f'grpc_server_handled_total{{grpc_code="InvalidArgument",{labels}}} 1.0',
+        f"grpc_server_handling_seconds_count{{{labels}}} 2.0",
+    } <= set(lines)
+
+
+async def test_private_metrics_are_for_users(etcd: EtcdHouse) -> None:
+    await etcd.post("auth/user/add", name="root", password="a long password")
+    await etcd.post("auth/enable")
+    assert (await etcd.ask("GET", "/metrics")).status == 200
+    etcd.server.services.gate.metrics_private = True
+    assert (await etcd.ask("GET", "/metrics")).json["error"] == "etcdserver: user name is empty"
+    token = (await etcd.post("auth/authenticate", name="root", password="a long password"))["token"]
+    assert (await etcd.ask("GET", "/metrics", f"Authorization: {token}")).status == 200
+
+
+async def test_granting_to_the_role_root_changes_nothing(etcd: EtcdHouse) -> None:
+    await etcd.post("auth/role/add", name="root")
+    before = await etcd.post("auth/role/get", role="root"), await etcd.post("auth/status")
+    assert "error" not in await etcd.post("auth/role/grant", name="root", perm={"permType": 0, "key": b64("a")})
+    assert (await etcd.post("auth/role/get", role="root"), await etcd.post("auth/status")) == before
+
+
+async def test_peers_of_a_node_with_tls_are_listed_with_https(etcd: EtcdHouse) -> None:
+    etcd.server.services.members.url = "https://n1:2379"
+    members = (await etcd.post("cluster/member/list"))["members"]
+    assert [member["peerURLs"] for member in members] == [[f"https://n{number}:7071"] for number in (1, 2, 3)]
+
+
+async def test_a_client_that_connects_while_the_node_starts_is_served() -> None:
+    listening = listen_early("127.0.0.1", 0)
+    assert listening is not None
+    assert listen_early(*listening.getsockname()) is None  # the server reports that the address is in use
+    reader, writer = await asyncio.open_connection(*listening.getsockname())
+    writer.write(b"GET /version HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+    house = EtcdHouse()
+    await house.server.start(listening)
+    try:
+        assert b"etcdserver" in await asyncio.wait_for(reader.read(), 60)
+    finally:
+        writer.close()
+        await house.server.close()
+
+
+async def test_version_and_health(etcd: EtcdHouse) -> None:
+    version = (await etcd.ask("GET", "/version")).json
+    assert tuple(map(int, version["etcdserver"].split("."))) >= (3, 5, 13)
+    assert version["etcdcluster"] == "3.5.0"
+    assert (await etcd.ask("GET", "/health")).json == {"health": "true", "reason": ""}
+    etcd.store.not_ready = "no leader is known"
+    reply = await etcd.ask("GET", "/health")
+    assert (reply.status, reply.json["health"]) == (503, "false")
+
+
+# -- keys
+
+
+async def test_an_earlier_revision_a_later_one_and_one_that_is_compacted(etcd: EtcdHouse) -> None:
+    for value in "123":
+        await put(etcd, "a", value)
+    read = await etcd.post("kv/range", key=b64("a"), revision=3)
+    assert (read["kvs"][0]["value"], read["header"]["revision"]) == (b64("2"), "4")
+    assert (await etcd.post("kv/range", key=b64("a"), revision="9"))["error"].endswith("is a future revision")
+    two = {"key": b64("a"), "range_end": b64("b"), "revision": 2}
+    assert (await etcd.post("kv/range", **two))["kvs"][0]["value"] == b64("1")
+    assert "error" not in await etcd.post("kv/compaction", revision="3")
+    assert (await etcd.post("kv/range", **two))["error"].endswith("required revision has been compacted")
+    assert (await etcd.post("kv/range", key=b64("a"), revision=3))["kvs"][0]["value"] == b64("2")
+    for path, asked in (("kv/range", {"key": b64("a"), "revision": 2}), ("kv/compaction", {"revision": 3})):
+        assert (await etcd.post(path, **asked))["error"].endswith("required revision has been compacted")
+    assert (await etcd.post("kv/compaction", revision="9"))["error"].endswith("is a future revision")
+
+
+async def test_ranges_are_sorted_filtered_limited_and_counted(etcd: EtcdHouse) -> None:
+    for key, value in (("c", "1"), ("a", "3"), ("b", "2"), ("a", "4")):
+        await put(etcd, key, value)
+
+    async def keys(**asked: Any) -> tuple[str, bool, str]:
+        found = await etcd.post("kv/range", **ALL, **asked)
+        names = "".join(b64decode(kv["key"]).decode() for kv in found.get("kvs", ()))
+        return names, found.get("more", False), found["count"]
+
+    assert await keys() == ("abc", False, "3")
+    assert await keys(limit=2) == ("ab", True, "3")
+    assert await keys(limit=2, sort_order="DESCEND") == ("cb", True, "3")
+    assert await keys(sort_target="CREATE") == ("cab", False, "3")
+    assert await keys(sort_target="VALUE", sort_order="DESCEND", limit=1) == ("a", True, "3")
+    assert await keys(min_mod_revision=4, max_create_revision=3) == ("a", False, "3")
+    assert await keys(count_only=True) == ("", False, "3")
+    empty = await etcd.post("kv/range", key=b64("b"), range_end=b64("a"))
+    assert "kvs" not in empty
+    assert "count" not in empty
+
+
+async def test_a_put_tells_what_was_there_and_keeps_what_it_is_told_to(etcd: EtcdHouse) -> None:
+    lease = (await etcd.post("lease/grant", TTL=60))["ID"]
+    assert "prev_kv" not in await put(etcd, "a", "1", lease=lease, prev_kv=True)
+    assert (await put(etcd, "a", "2", ignore_lease=True, prev_kv=True))["prev_kv"]["value"] == b64("1")
+    await etcd.post("kv/put", key=b64("a"), ignore_value=True)
+    (record,) = (await etcd.post("kv/range", key=b64("a")))["kvs"]
+    assert (record["value"], record["version"], "lease" in record) == (b64("2"), "3", False)
+    for how in ("ignore_value", "ignore_lease"):
+        refused = await etcd.post("kv/put", key=b64("absent"), **{how: True})
+        assert refused["error"] == "etcdserver: key not found"
+    assert (await put(etcd, "a", "3", ignore_value=True))["error"] == "etcdserver: value is provided"
+
+
+async def test_a_delete_tells_how_many_there_were(etcd: EtcdHouse) -> None:
+    for key in ("a", "b", "c"):
+        await put(etcd, key)
+    gone = await etcd.post("kv/deleterange", key=b64("a"), range_end=b64("c"), prev_kv=True)
+    assert (gone["deleted"], [kv["key"] for kv in gone["prev_kvs"]]) == ("2", [b64("a"), b64("b")])
+    assert gone["header"]["revision"] == "5"
+    # Nothing was there: no number, and no new revision.
+    assert await etcd.post("kv/deleterange", key=b64("a")) == {"header": gone["header"]}
+
+
+async def test_what_is_too_large_is_refused_by_the_text_for_it(etcd: EtcdHouse) -> None:
+    too_large = "etcdserver: request is too large"
+    assert (await put(etcd, "k" * 4097))["error"] == too_large
+    assert (await put(etcd, "k", "v" * ((3 << 19) + 1)))["error"] == too_large
+    assert "error" not in await put(etcd, "k" * 4096)
+    assert (await etcd.post("kv/range", key=b64("k" * 4096)))["count"] == "1"
+    assert (await etcd.post("kv/deleterange", key=b64("k" * 4096), prev_kv=True))["deleted"] == "1"
+
+
+# -- leases
+
+
+async def test_a_lease_has_sixteen_digits_and_a_lost_one_is_no_error(etcd: EtcdHouse) -> None:
+    granted = await etcd.post("lease/grant", TTL=1)
+    assert (f"{int(granted['ID']):x}", granted["TTL"]) == ("1000000000000001", "2")
+    await put(etcd, "a", lease=granted["ID"])
+    (record,) = (await etcd.post("kv/range", key=b64("a")))["kvs"]
+    assert record["lease"] == granted["ID"]
+    left = await etcd.post("kv/lease/timetolive", ID=granted["ID"], keys=True)
+    assert (left["grantedTTL"], left["keys"]) == ("2", [b64("a")])
+    assert (await etcd.post("lease/leases"))["leases"] == [{"ID": granted["ID"]}]
+    assert (await etcd.post("lease/keepalive", ID=granted["ID"]))["result"]["TTL"] == "2"
+    assert "error" not in await etcd.post("kv/lease/revoke", ID=granted["ID"])
+    assert "kvs" not in await etcd.post("kv/range", key=b64("a"))
+    assert "TTL" not in (await etcd.post("lease/keepalive", ID=granted["ID"]))["result"]
+    assert (await etcd.post("lease/timetolive", ID=granted["ID"]))["TTL"] == "-1"
+    assert (await put(etcd, "a", lease=granted["ID"]))["error"] == "etcdserver: requested lease not found"
+    assert (await put(etcd, "a", lease="7"))["error"] == "etcdserver: requested lease not found"
+    assert (await etcd.post("lease/grant", TTL=9_000_000_001))["error"] == "etcdserver: too large lease TTL"
+    assert (await etcd.post("lease/grant", TTL=9, ID=7))["code"] == 12
+
+
+# -- watches
+
+
+async def test_a_watch_tells_changes_from_a_revision_on_and_what_was_before(etcd: EtcdHouse) -> None:
+    await put(etcd, "a", "1")
+    await put(etcd, "b", "1")
+    await put(etcd, "a", "2")
+    wire = await begun(etcd, key=b64("a"), start_revision="2", prev_kv=True)
+    first, second = (await told(wire))["events"]
+    assert (first["kv"]["mod_revision"], "prev_kv" in first) == ("2", False)
+    assert (second["kv"]["mod_revision"], second["prev_kv"]["value"]) == ("4", b64("1"))
+    await etcd.post("kv/deleterange", key=b64("a"))
+    response = await told(wire)
+    assert response["header"]["revision"] == "5"
+    (deleted,) = response["events"]
+    assert deleted["kv"] == {"key": b64("a"), "mod_revision": "5"}
+    assert (deleted["type"], deleted["prev_kv"]["value"]) == ("DELETE", b64("2"))
+
+
+async def test_a_watch_of_a_range_leaves_out_what_is_beside_it(etcd: EtcdHouse) -> None:
+    wire = await begun(etcd, key=b64("ab"), range_end=b64("ad"), filters=["NODELETE"])
+    for key in ("aa", "ab", "ad", "ac"):
+        await put(etcd, key)
+    await etcd.post("kv/deleterange", key=b64("ab"))
+    await put(etcd, "ab", "end")
+    keys = []
+    while b64("end") not in keys:
+        keys += [
+            event["kv"]["key" if event["kv"]["value"] == b64("v") else "value"]
+            for event in (await told(wire))["events"]
+        ]
+    assert keys == [b64("ab"), b64("ac"), b64("end")]
+
+
+async def test_a_serializable_read_takes_no_majority(etcd: EtcdHouse) -> None:
+    await put(etcd, "a")
+    await put(etcd, "a", "2")
+    etcd.store.calls.clear()
+    for revision, value in ((0, "2"), (2, "v")):
+        found = await etcd.post("kv/range", key=b64("a"), serializable=True, revision=revision)
+        assert found["kvs"][0]["value"] == b64(value)
+    assert [(call[0], call[2]) for call in etcd.store.calls] == [("get", Level.ONE)] * 2
+
+
+async def test_to_begin_a_watch_takes_no_majority(etcd: EtcdHouse) -> None:
+    await put(etcd, "a")
+    wire = await begun(etcd, key=b64("a"))
+    calls = [call[0] for call in etcd.store.calls]
+    assert "freshen" not in calls
+    assert ("watch", b"a", False, 2) in [call[:4] for call in etcd.store.calls]
+    await put(etcd, "a", "2")
+    assert (await told(wire))["events"][0]["kv"]["value"] == b64("2")
+
+
+async def test_a_watch_can_begin_at_the_revision_that_a_compaction_names(etcd: EtcdHouse) -> None:
+    for key in ("a", "b", "a", "b"):
+        await put(etcd, key)
+    await etcd.post("kv/compaction", revision=4)
+    wire = await begun(etcd, **ALL, start_revision=2)
+    ended = await told(wire)
+    assert (ended["canceled"], ended["compact_revision"]) == (True, "4")
+    wire = await begun(etcd, **ALL, start_revision=ended["compact_revision"])
+    assert [event["kv"]["mod_revision"] for event in (await told(wire))["events"]] == ["4"]
+    assert [event["kv"]["mod_revision"] for event in (await told(wire))["events"]] == ["5"]
+
+
+async def test_who_reads_slowly_is_told_everything_all_the_same(etcd: EtcdHouse, monkeypatch: Any) -> None:
+    monkeypatch.setattr("kvstore.limits.WATCH_QUEUE_CHANGES_MAX", 2)
+    wire = await begun(etcd, **ALL)
+    for number in range(20):  # at once: the store ends the watch, whose reader has no turn in between
+        etcd.store._apply(commands.put(b"%d" % number, b""))
+    seen: list[int] = []
+    while len(seen) < 20:
+        seen += [int(event["kv"]["mod_revision"]) for event in (await told(wire))["events"]]
+    assert seen == list(range(2, 22))
+
+
+async def test_who_reads_slowly_misses_no_delete_that_is_compacted(etcd: EtcdHouse, monkeypatch: Any) -> None:
+    monkeypatch.setattr("kvstore.limits.WATCH_QUEUE_CHANGES_MAX", 2)
+    await put(etcd, "a")
+    wire = await begun(etcd, **ALL)
+    deleted = etcd.store.revision + 1
+    etcd.store._apply(commands.delete(b"a"))
+    for number in range(4):
+        etcd.store._apply(commands.put(b"%d" % number, b""))
+    etcd.store._apply(commands.compact(deleted))
+    events = (await told(wire))["events"]
+    assert [(event.get("type"), event["kv"]) for event in events] == [
+        ("DELETE", {"key": b64("a"), "mod_revision": str(deleted + 1)})
+    ]
+
+
+async def test_a_watch_from_the_revision_that_was_compacted_last_tells_all_that_it_has_changed(
+    etcd: EtcdHouse,
+) -> None:
+    """So does etcd since 3.4.36 and 3.5.18. Who was cut off right before it has not heard of the compaction."""
+    for key in "abcd":
+        await put(etcd, key)
+    requests = [
+        {"request_delete_range": {"key": b64("a"), "range_end": b64("c")}},
+        {"request_put": {"key": b64("c"), "value": b64("2")}},
+        {"request_delete_range": {"key": b64("d")}},
+    ]
+    revision = (await etcd.post("kv/txn", success=requests))["header"]["revision"]
+    await put(etcd, "b", "again")
+    await etcd.post("kv/compaction", revision=revision)
+    wire = await begun(etcd, key=b64("b"), range_end=b64("e"), start_revision=revision)
+    events = (await told(wire))["events"]
+    assert [(event.get("type", "PUT"), b64decode(event["kv"]["key"])) for event in events] == [
+        ("DELETE", b"b"),
+        ("PUT", b"c"),
+        ("DELETE", b"d"),
+    ]
+    assert {event["kv"]["mod_revision"] for event in events} == {revision}
+    assert [event["kv"]["value"] for event in (await told(wire))["events"]] == [b64("again")]
+
+
+async def test_a_watch_from_there_ends_if_it_is_not_known_what_was_deleted(etcd: EtcdHouse) -> None:
+    etcd.store.machine = small_machine(tombstones_max=1)
+    for key in "ab":
+        await put(etcd, key)
+    revision = int((await etcd.post("kv/deleterange", **ALL))["header"]["revision"])
+    wire = await begun(etcd, **ALL, start_revision=revision)
+    ended = await told(wire)
+    assert (ended["canceled"], ended["compact_revision"]) == (True, str(revision + 1))
+    wire = await begun(etcd, **ALL, start_revision=ended["compact_revision"])
+    await put(etcd, "c")
+    assert (await told(wire))["events"][0]["kv"]["key"] == b64("c")
+
+
+async def test_a_watch_ends_with_its_client_and_with_an_error_when_the_node_stops(etcd: EtcdHouse) -> None:
+    wire = await begun(etcd, key=b64("a"))
+    watches = etcd.store.watches
+    assert watches is not None
+    assert len(watches) == 1
+    wire.writer.close()
+    await until(lambda: len(watches) == 0)
+    wire = await begun(etcd, key=b64("a"))
+    await etcd.server.close()
+    size = int(await wire.reader.readline(), 16)
+    error = json.loads(await wire.reader.readexactly(size))["error"]
+    assert (error["grpc_code"], error["message"]) == (14, "etcdserver: server stopped")
+
+
+async def test_no_watch_outlives_a_client_who_has_not_read_that_it_has_ended(etcd: EtcdHouse, monkeypatch: Any) -> None:
+    monkeypatch.setattr("kvstore.limits.ETCD_WATCH_RESPONSES_MAX", 1)
+    for _ in range(3):
+        await put(etcd, "a")
+    await etcd.post("kv/compaction", revision=4)
+    before = asyncio.all_tasks()
+    stream = _Stream(etcd.server.services, Call("here"))
+    await stream._create(WatchCreateRequest(key=b"a", start_revision=1))  # nobody reads that it is there
+    await asyncio.sleep(0.01)
+    assert len(asyncio.all_tasks() - before) == 1
+    stream.close()
+    await until(lambda: asyncio.all_tasks() <= before)
+
+
+async def test_who_waits_for_the_first_leader_of_an_election_is_let_go(etcd: EtcdHouse) -> None:
+    wire, body = await etcd.wire(), json.dumps({"name": b64("nobody")}).encode()
+    await wire.send(
+        b"POST /v3/election/observe HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+    )
+    await until(lambda: etcd.store.watches is not None and len(etcd.store.watches) == 1)
+    wire.writer.close()
+    await until(lambda: etcd.store.watches is not None and len(etcd.store.watches) == 0)
+
+
+# -- members
+
+
+async def test_the_members_keep_their_addresses_while_they_are_away(etcd: EtcdHouse) -> None:
+    own = f"http://127.0.0.1:{etcd.server.address[1]}"
+    for _ in range(2):
+        members = (await etcd.post("cluster/member/list"))["members"]
+        assert [each.get("clientURLs") for each in members] == [[own], ["http://n2:2379"], None]
+        assert [each.get("isLearner") for each in members] == [None, None, True]
+        etcd.consensus.connected.clear()
+    status = await etcd.post("maintenance/status")
+    assert (status["leader"], status["raftTerm"], status["dbSize"]) == (members[0]["ID"], "7", "4096")
+
+
+async def test_calls_are_counted_by_name_and_code(etcd: EtcdHouse) -> None:
+    await put(etcd, "a")
+    await put(etcd, "")
+    lines = etcd.metrics.exposition("")[0].decode().splitlines()
+    assert 'kv_etcd_requests_total{code="OK",method="Put"} 1.0' in lines
+    assert 'kv_etcd_requests_total{code="INVALID_ARGUMENT",method="Put"} 1.0' in lines
+
+
+async def test_what_was_refused_is_let_go(etcd: EtcdHouse, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(etcd.store, "submit", refuse_all)
+    value = b64(bytes(500_000))
+    with memory_grows_by_at_most(4 * len(value)):
+        for _ in range(20):
+            refused = await etcd.post("kv/put", key=b64("k"), value=value)
+            assert refused["message"] == "etcdserver: too many requests"

@@ -1,0 +1,608 @@
+"""The gRPC door with gRPC's own library as its client: calls, streams, errors, time, and how it ends."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from kvstore import limits
+from kvstore.errors import DeadlineExceeded, NoLeader
+from kvstore.etcd.history import raise_history_bounds
+from kvstore.etcd.key_calls import KeyCalls
+from kvstore.etcd.proto import health_pb2, lock_pb2, rpc_pb2
+from kvstore.etcd.records import span
+from kvstore.etcd.transactions import Plan
+from kvstore.model.commands import set_setting
+from tests.integration.etcd_house import EtcdHouse, b64
+from tests.integration.house import until
+from tests.support.http2 import ASKS, TURNS, Client, data, server, turns
+from tests.support.pki import Pki
+from tests.support.programs.etcd import Stub, channel
+
+ALL = {"key": b"\0", "range_end": b"\0"}
+
+
+@pytest.fixture
+async def etcd() -> AsyncIterator[EtcdHouse]:
+    house = EtcdHouse()
+    await house.server.start()
+    yield house
+    await house.server.close()
+
+
+@pytest.fixture
+async def stub(etcd: EtcdHouse) -> AsyncIterator[Stub]:
+    async with channel("{}:{}".format(*etcd.server.address)) as to_door:
+        yield Stub(to_door)
+
+
+def create(**asked: Any) -> rpc_pb2.WatchRequest:
+    return rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(**asked))
+
+
+async def test_calls_are_answered(stub: Stub) -> None:
+    put = await stub.put(b"a", b"1")
+    assert (put.header.revision, put.header.raft_term) == (2, 7)
+    found = await stub.range(key=b"a")
+    assert [(kv.key, kv.value, kv.version) for kv in found.kvs] == [(b"a", b"1", 1)]
+
+
+async def test_errors_have_the_code_and_text_that_clients_look_for(stub: Stub) -> None:
+    with pytest.raises(grpc.aio.AioRpcError) as refused:
+        await stub.range(key=b"")
+    assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert refused.value.details() == "etcdserver: key is not provided"
+    nothing = stub.channel.unary_unary("/etcdserverpb.KV/Née%")
+    with pytest.raises(grpc.aio.AioRpcError) as refused:
+        await nothing(b"")
+    assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
+
+
+async def test_calls_for_one_key_are_those_of_the_gateway(etcd: EtcdHouse, stub: Stub) -> None:
+    """Whether they take the short way, by what they ask for, or the long one."""
+    lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=30))).ID
+    for key in (b"a", b"\xff" * 200):
+        await stub.put(key, b"1", lease=lease)
+        await stub.put(key, b"2", prev_kv=True)
+        short = await stub.range(key=key)
+        assert short == await stub.range(key=key, limit=7) == await stub.range(key=key, serializable=True)
+        assert short == await stub.range(key=key, range_end=key + b"\0")
+        assert short.count == len(short.kvs) == 1
+        assert (short.kvs[0].value, short.kvs[0].version, short.kvs[0].lease) == (b"2", 2, 0)
+    absent = await stub.range(key=b"absent")
+    assert absent == await stub.range(key=b"absent", limit=7)
+    assert absent.header.revision == 5
+    assert 'kv_etcd_requests_total{code="OK",method="Range"} 10.0' in etcd.metrics.exposition("")[0].decode()
+
+
+async def test_calls_for_one_key_fail_as_those_of_the_gateway(etcd: EtcdHouse, stub: Stub) -> None:
+    with pytest.raises(grpc.aio.AioRpcError) as refused:
+        await stub.put(b"a", lease=77)
+    assert refused.value.code() is grpc.StatusCode.NOT_FOUND
+    assert refused.value.details() == "etcdserver: requested lease not found"
+    for value in (bytes(1_600_000), b"1"):
+        etcd.store.fail = DeadlineExceeded("no majority in time") if len(value) == 1 else None
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            await stub.put(b"a", value)
+        told = "request timed out" if len(value) == 1 else "request is too large"
+        assert refused.value.details() == f"etcdserver: {told}"
+    with pytest.raises(grpc.aio.AioRpcError) as refused:
+        await stub.range(key=b"a")
+    assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
+async def test_who_calls_may_do_what_his_roles_say(etcd: EtcdHouse, stub: Stub) -> None:
+    await stub.put(b"mine/a")
+    for path, members in (
+        ("user/add", {"name": "root", "password": "a long password"}),
+        ("user/add", {"name": "alice", "password": "a long password"}),
+        ("role/add", {"name": "mine"}),
+        ("role/grant", {"name": "mine", "perm": {"permType": 2, "key": b64("mine/"), "range_end": b64("mine0")}}),
+        ("user/grant", {"user": "alice", "role": "mine"}),
+        ("enable", {}),
+    ):
+        assert "error" not in await etcd.post(f"auth/{path}", **members), path
+    token = (await etcd.post("auth/authenticate", name="alice", password="a long password"))["token"]
+    alice, nobody = (("token", token),), (("token", "nobody"),)
+    # A key that is longer takes the long way, and comes to the same.
+    for key in (b"a", b"a" * 200):
+        await stub.Put(rpc_pb2.PutRequest(key=b"mine/" + key, value=b"1"), metadata=alice)
+        found = await stub.Range(rpc_pb2.RangeRequest(key=b"mine/" + key), metadata=alice)
+        assert found.kvs[0].value == b"1"
+        for message, who, code, why in (
+            (rpc_pb2.RangeRequest(key=key), alice, grpc.StatusCode.PERMISSION_DENIED, "permission denied"),
+            (rpc_pb2.PutRequest(key=key), alice, grpc.StatusCode.PERMISSION_DENIED, "permission denied"),
+            (rpc_pb2.RangeRequest(key=key), nobody, grpc.StatusCode.UNAUTHENTICATED, "invalid auth token"),
+            (rpc_pb2.PutRequest(key=key), (), grpc.StatusCode.INVALID_ARGUMENT, "user name is empty"),
+        ):
+            call = stub.Range if isinstance(message, rpc_pb2.RangeRequest) else stub.Put
+            with pytest.raises(grpc.aio.AioRpcError) as refused:
+                await call(message, metadata=who)
+            assert (refused.value.code(), refused.value.details()) == (code, f"etcdserver: {why}")
+
+
+READ, WRITE = 0, 1
+RIGHTS = [  # what is granted, a range that somebody asks for, and whether he may
+    ([(READ, "b", "d")], ("b", "d"), True),  # a range that is no prefix
+    ([(READ, "b", "d")], ("bx", "c"), True),
+    ([(READ, "b", "d")], ("c", ""), True),
+    ([(READ, "b", "d")], ("a", "d"), False),
+    ([(READ, "b", "d")], ("b", "dd"), False),
+    ([(READ, "b", "d")], ("b", "\0"), False),
+    ([(READ, "b", "d")], ("d", ""), False),
+    ([(READ, "a", "c"), (READ, "c", "e")], ("b", "d"), True),  # what several grants cover together
+    ([(READ, "a", "c"), (READ, "b", "e")], ("a", "e"), True),
+    ([(READ, "a", "c"), (READ, "cc", "e")], ("b", "d"), False),  # or almost
+    ([(READ, "a", ""), (READ, "c", "")], ("a", "d"), False),
+    ([(READ, "a", "c"), (WRITE, "c", "e")], ("b", "d"), False),
+    ([(READ, "b", "\0")], ("c", "\0"), True),
+    ([(READ, "\0", "\0")], ("\0", "\0"), True),
+]
+
+
+async def check_rights(stub: Stub, rights: Any = RIGHTS) -> None:
+    """Who reads and who watches a range needs the same: that his grants together cover all of it."""
+
+    async def ask(name: str, /, **members: Any) -> Any:
+        return await getattr(stub, name)(getattr(rpc_pb2, f"Auth{name}Request")(**members), metadata=root)
+
+    async def token(user: str) -> tuple[tuple[str, str]]:
+        request = rpc_pb2.AuthenticateRequest(name=user, password="a long password")
+        return (("token", (await stub.Authenticate(request)).token),)
+
+    root: tuple[tuple[str, str], ...] = ()
+    keys = [b"a", b"b", b"bx", b"c", b"d"]
+    await stub.DeleteRange(rpc_pb2.DeleteRangeRequest(**ALL))
+    for key in keys:
+        began = (await stub.put(key)).header.revision - len(keys) + 1
+    for user in ("root", "alice"):
+        await ask("UserAdd", name=user, password="a long password")
+    await ask("RoleAdd", name="root")
+    await ask("UserGrantRole", user="root", role="root")
+    await stub.AuthEnable(rpc_pb2.AuthEnableRequest())
+    root, alice = await token("root"), await token("alice")
+    for granted, (first, last), allowed in rights:
+        await ask("RoleAdd", name="r")
+        for kind, key, end in granted:
+            perm = {"permType": kind, "key": key.encode(), "range_end": end.encode()}
+            await ask("RoleGrantPermission", name="r", perm=perm)
+        await ask("UserGrantRole", user="alice", role="r")
+        asked = {"key": first.encode(), "range_end": last.encode()}
+        start, end_of_all = span(**asked)
+        there = [key for key in keys if start <= key and (end_of_all is None or key < end_of_all)]
+        expected = there if allowed else None
+
+        call = stub.Range(rpc_pb2.RangeRequest(**asked), metadata=alice)
+        refused = await call.code() is grpc.StatusCode.PERMISSION_DENIED
+        read = None if refused else [kv.key for kv in (await call).kvs]
+        watch = stub.Watch(metadata=alice)
+        await watch.write(create(**asked, start_revision=began))
+        if (await watch.read()).canceled:
+            seen = None
+        else:
+            seen = [event.kv.key for event in (await watch.read()).events] if there else []
+        watch.cancel()
+        assert (read, seen) == (expected, expected), (granted, first, last)
+        await ask("RoleDelete", role="r")
+    await stub.AuthDisable(rpc_pb2.AuthDisableRequest(), metadata=root)
+
+
+async def test_a_range_is_read_and_watched_by_whom_the_grants_together_allow_all_of_it(stub: Stub) -> None:
+    await check_rights(stub)
+
+
+async def test_what_was_asked_before_auth_was_enabled_is_not_told(etcd: EtcdHouse, stub: Stub) -> None:
+    """This node may have been behind: who asks may not be allowed to know."""
+    await stub.put(b"a")
+    etcd.store.gate, before = asyncio.Event(), len(etcd.store.calls)
+    asked = asyncio.ensure_future(stub.range(key=b"a"))
+    await until(lambda: len(etcd.store.calls) > before)
+    etcd.server.services.gate.enabled = True
+    etcd.store.gate.set()
+    with pytest.raises(grpc.aio.AioRpcError) as refused:
+        await asked
+    assert refused.value.details() == "etcdserver: request timed out"
+    with pytest.raises(grpc.aio.AioRpcError) as refused:
+        await stub.range(key=b"a")
+    assert refused.value.details() == "etcdserver: user name is empty"
+
+
+async def test_health_is_that_of_the_node(etcd: EtcdHouse, stub: Stub) -> None:
+    assert (await stub.Check(health_pb2.HealthCheckRequest())).status == health_pb2.HealthCheckResponse.SERVING
+    etcd.store.not_ready = "no leader"
+    assert (await stub.Check(health_pb2.HealthCheckRequest())).status == health_pb2.HealthCheckResponse.NOT_SERVING
+
+
+async def test_an_election_is_waited_for_and_nothing_is_done_twice(etcd: EtcdHouse, stub: Stub) -> None:
+    """As etcd does: its clients give up after many quick refusals."""
+    etcd.store.fail = NoLeader("an election")
+    calls = [
+        asyncio.ensure_future(call)
+        for call in (
+            stub.put(b"a"),
+            stub.put(b"b", prev_kv=True),
+            stub.range(key=b"a"),
+            stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=9)),
+        )
+    ]
+    await asyncio.wait(calls, timeout=0.1)
+    assert not any(call.done() for call in calls)
+    etcd.store.fail = None
+    await asyncio.gather(*calls)
+    assert {record.version for record in etcd.store.records.values()} == {1}
+    etcd.store.fail = NoLeader("an election")
+    with pytest.raises(grpc.aio.AioRpcError, match="no leader"):
+        await stub.Put(rpc_pb2.PutRequest(key=b"a"), metadata=(("hasleader", "true"),))
+
+
+async def test_who_wants_a_leader_waits_for_an_election(
+    etcd: EtcdHouse, stub: Stub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Clients that watch so (etcdctl, Kubernetes) end with the first "no leader"."""
+    wanted = (("hasleader", "true"),)
+    etcd.consensus.leader = None
+    watch = stub.Watch(metadata=wanted)
+    await watch.write(create(key=b"a"))
+    told = asyncio.ensure_future(watch.read())
+    await asyncio.wait([told], timeout=0.1)
+    assert not told.done()
+    etcd.consensus.leader = "n1"
+    assert (await told).created
+    watch.cancel()
+    etcd.consensus.leader = None
+    monkeypatch.setattr(limits, "ETCD_WITHOUT_LEADER_S_MAX", 0.05)
+    for refused in (stub.Watch(metadata=wanted).read(), stub.Range(rpc_pb2.RangeRequest(key=b"a"), metadata=wanted)):
+        with pytest.raises(grpc.aio.AioRpcError, match="no leader") as error:
+            await refused
+        assert error.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
+async def test_a_call_that_has_to_wait_has_no_more_time_than_before(etcd: EtcdHouse, stub: Stub) -> None:
+    etcd.store.fail, etcd.store.gate = NoLeader("an election"), asyncio.Event()
+
+    def times(kind: str) -> list[Any]:
+        """Those that the calls of one kind had; the one that was given up may still be asking."""
+        return [each[-1] for each in etcd.store.calls if each[0] == kind]
+
+    for kind, call in (("put", stub.put(b"a")), ("get", stub.range(key=b"a"))):
+        etcd.store.gate.clear()
+        asked = asyncio.ensure_future(call)
+        await until(lambda kind=kind: bool(times(kind)))
+        await asyncio.sleep(0.05)
+        etcd.store.gate.set()
+        await until(lambda kind=kind: len(times(kind)) > 1)
+        first, second = times(kind)[:2]
+        assert isinstance(first, float)
+        assert isinstance(second, float)
+        assert second <= first - 0.05
+        asked.cancel()
+
+
+async def test_nobody_goes_on_to_wait_for_a_leader_whose_client_has_gone(etcd: EtcdHouse, stub: Stub) -> None:
+    """Or a client that tries again and again while there is none leaves one waiting each time."""
+    etcd.store.fail = NoLeader("an election")
+    for name, request in (("Put", rpc_pb2.PutRequest(key=b"a")), ("Range", rpc_pb2.RangeRequest(**ALL))):
+        etcd.store.calls.clear()
+        call = getattr(stub, name)(request, timeout=3_600)
+        await until(lambda: len(etcd.store.calls) > 2)
+        call.cancel()
+        await asyncio.sleep(0.3)
+        etcd.store.calls.clear()
+        await asyncio.sleep(0.6)
+        assert etcd.store.calls == []
+
+
+@pytest.mark.parametrize("name", ["Put", "Range"])
+async def test_a_call_without_a_whole_message_fails_alone(etcd: EtcdHouse, name: str) -> None:
+    client = Client(server(etcd.server._grpc.serve, KeyCalls(etcd.server.services).begin))
+    asks = dict(ASKS) | {":path": f"/etcdserverpb.KV/{name}", "content-type": "application/grpc"}
+    for stream, body in ((1, b""), (3, b"\0\0")):
+        client.say(client.headers(stream, asks=asks.items()), data(stream, body, ends=True))
+        assert (await client.answer(stream))[0]["grpc-status"] == "13"
+
+
+async def test_values_larger_than_a_window_go_both_ways(stub: Stub) -> None:
+    values = {b"%02d" % number: bytes([number]) * (1 << 20) for number in range(12)}
+    await asyncio.gather(*[stub.put(key, value) for key, value in values.items()])
+    found = await asyncio.gather(*[stub.range(**ALL) for _ in range(3)])
+    for each in found:
+        assert {kv.key: kv.value for kv in each.kvs} == values
+
+
+async def test_an_answer_in_parts_is_the_one_that_is_made_whole(
+    etcd: EtcdHouse, stub: Stub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """What does not fit into a page of the store is not put together in memory."""
+    for key in (b"a", b"b", b"c", b"d", b"e", b"f", b"g"):
+        await stub.put(key, key * 10)
+    for asked in (
+        {},
+        {"limit": 5},
+        {"limit": 7},
+        {"keys_only": True},
+        {"count_only": True},
+        {"revision": 6},
+        {"serializable": True},
+        {"sort_order": "DESCEND", "limit": 4},
+        {"sort_target": "MOD", "sort_order": "DESCEND"},
+        {"sort_target": "VALUE", "keys_only": True},
+        {"sort_target": "VERSION", "sort_order": "DESCEND", "limit": 3},
+        {"min_mod_revision": 4, "limit": 3},
+        {"max_mod_revision": 7, "limit": 6},
+    ):
+        whole = await stub.range(**ALL, **asked)
+        as_json = await etcd.post("kv/range", key="AA==", range_end="AA==", **asked)
+        with monkeypatch.context() as small:
+            small.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 2)
+            assert await stub.range(**ALL, **asked) == whole
+            assert await etcd.post("kv/range", key="AA==", range_end="AA==", **asked) == as_json
+    assert etcd.server._http2 is not None
+    assert etcd.server._http2._room.taken_bytes == 0
+
+
+async def test_a_range_is_not_read_to_its_end_for_a_client_who_has_gone(
+    etcd: EtcdHouse, stub: Stub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)
+    for number in range(20):
+        await stub.put(b"%d" % number)
+    etcd.store.gate = asyncio.Event()
+    call = stub.Range(rpc_pb2.RangeRequest(**ALL))
+    etcd.store.calls.clear()
+    await until(lambda: bool(etcd.store.calls))
+    call.cancel()
+    await asyncio.sleep(0.05)
+    etcd.store.gate.set()
+    await asyncio.sleep(0.05)
+    assert len(etcd.store.calls) == 1
+
+
+async def test_an_answer_that_is_too_large_is_refused_in_the_words_of_grpc(
+    etcd: EtcdHouse, stub: Stub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)
+    monkeypatch.setattr("kvstore.limits.ETCD_RANGE_BYTES_MAX", 2_500)
+    for key in (b"a", b"b", b"c", b"d"):
+        await stub.put(key, bytes(1_000))
+    for asked, told in (({}, "(3045 vs. 2500)"), ({"sort_target": "MOD"}, "(4050 vs. 2500)")):
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            await stub.range(**ALL, **asked)
+        assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert refused.value.details() == f"grpc: trying to send message larger than max {told}"
+    assert len((await stub.range(**ALL, limit=2)).kvs) == 2
+    shortened = await stub.range(**ALL, limit=10)
+    assert ([kv.key for kv in shortened.kvs], shortened.more, shortened.count) == ([b"a", b"b", b"c"], True, 4)
+    as_json = await etcd.post("kv/range", key="AA==", range_end="AA==", limit=10)
+    assert (len(as_json["kvs"]), as_json["more"], as_json["count"]) == (3, True, "4")
+    assert len((await stub.range(**ALL, keys_only=True)).kvs) == 4
+    assert len((await stub.range(**ALL, sort_target="MOD", limit=1)).kvs) == 1
+    reply = await etcd.ask("POST", "/v3/kv/range", body=b'{"key":"AA==","range_end":"AA=="}')
+    assert (reply.status, reply.json["code"]) == (429, 8)
+
+
+async def test_large_values_are_sent_without_being_held(
+    etcd: EtcdHouse, stub: Stub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)
+    monkeypatch.setattr("kvstore.limits.ETCD_RANGE_BYTES_MAX", 2_500)
+    values = {key: key * 10_000 for key in (b"a", b"b", b"c", b"d")}
+    for key, value in values.items():
+        await stub.put(key, value)
+    whole = await stub.range(**ALL)
+    assert ({kv.key: kv.value for kv in whole.kvs}, whole.more) == (values, False)
+    monkeypatch.setattr("kvstore.limits.ETCD_RESPONSE_BYTES_MAX", 15_000)
+    shortened = await stub.range(**ALL, limit=10)
+    assert (len(shortened.kvs), shortened.more) == (2, True)
+    with pytest.raises(grpc.aio.AioRpcError, match="larger than max"):
+        await stub.range(**ALL)
+
+
+async def test_every_kind_of_write_takes_and_returns_a_value_of_one_and_a_half_mib(stub: Stub) -> None:
+    first, second = b"1" * limits.LARGE_VALUE_BYTES_MAX, b"2" * limits.LARGE_VALUE_BYTES_MAX
+    with pytest.raises(grpc.aio.AioRpcError, match="key not found"):
+        await stub.put(b"k", first, ignore_lease=True)
+    await stub.put(b"k", first)
+    assert (await stub.put(b"k", second, prev_kv=True)).prev_kv.value == first
+    lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=600))).ID
+    await stub.put(b"k", b"", ignore_value=True, lease=lease)
+    await stub.put(b"k", first, ignore_lease=True)
+    absent = rpc_pb2.Compare(key=b"k", target="MOD", mod_revision=0)
+    read = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=b"k"))
+    conflict = await stub.Txn(rpc_pb2.TxnRequest(compare=[absent], failure=[read]))
+    (present,) = conflict.responses[0].response_range.kvs
+    assert (conflict.succeeded, present.value, present.version, present.lease) == (False, first, 4, lease)
+    deleted = await stub.DeleteRange(rpc_pb2.DeleteRangeRequest(key=b"k", prev_kv=True))
+    assert [kv.value for kv in deleted.prev_kvs] == [first]
+
+
+async def test_compare_and_swap_responds_as_any_transaction_does(monkeypatch: pytest.MonkeyPatch) -> None:
+    def txn(revision: int, step: str, *, reads: bool = True, **more: Any) -> rpc_pb2.TxnRequest:
+        compare = {"key": b"k", "target": "MOD", "mod_revision": revision}
+        failure = [{"request_range": {"key": b"k"}}] * reads
+        return rpc_pb2.TxnRequest(compare=[compare], success=[{step: {"key": b"k", **more}}], failure=failure)
+
+    put, delete = "request_put", "request_delete_range"
+    requests = [
+        *(txn(revision, step) for revision in (-1, 1, 2) for step in (put, delete)),
+        txn(0, delete),
+        txn(0, put, reads=False, value=b"created"),
+        txn(0, put, reads=False),
+        txn(2, put, value=b"updated"),
+        *(txn(revision, step) for revision in (2, 4) for step in (put, delete)),
+        txn(3, put, lease=77),
+        txn(4, put, lease=77),
+        txn(3, put, prev_kv=True),
+        txn(4, delete),
+        txn(4, delete),
+    ]
+
+    async def responses() -> tuple[list[Any], int]:
+        house, found = EtcdHouse(), []
+        await house.server.start()
+        async with channel("{}:{}".format(*house.server.address)) as connection:
+            for request in requests:
+                try:
+                    found.append(await Stub(connection).Txn(request))
+                except grpc.aio.AioRpcError as error:
+                    found.append(error.details())
+        await house.server.close()
+        return found, len(plans)
+
+    plans: list[Plan] = []
+    monkeypatch.setattr("kvstore.etcd.kv.Plan", lambda request: plans.append(Plan(request)) or plans[-1])
+    fast, transactions = await responses()
+    assert transactions == len(requests) - 4  # create, update, the unknown lease, delete
+    monkeypatch.setattr(KeyCalls, "begin", lambda _self, _stream: False)
+    assert (await responses())[0] == fast
+
+
+async def test_compare_and_swap_needs_the_permission_to_read(etcd: EtcdHouse, stub: Stub) -> None:
+    for path, members in (
+        ("user/add", {"name": "root", "password": "a long password"}),
+        ("user/add", {"name": "alice", "password": "a long password"}),
+        ("role/add", {"name": "writer"}),
+        ("role/grant", {"name": "writer", "perm": {"permType": "WRITE", "key": b64("k")}}),
+        ("user/grant", {"user": "alice", "role": "writer"}),
+        ("enable", {}),
+    ):
+        assert "error" not in await etcd.post(f"auth/{path}", **members)
+    token = [("token", (await etcd.post("auth/authenticate", name="alice", password="a long password"))["token"])]
+    create = rpc_pb2.TxnRequest(compare=[{"key": b"k", "target": "MOD"}], success=[{"request_put": {"key": b"k"}}])
+    with pytest.raises(grpc.aio.AioRpcError, match="permission denied"):
+        await stub.Txn(create, metadata=token)
+    await stub.Put(rpc_pb2.PutRequest(key=b"k"), metadata=token)
+
+
+async def test_history_outlasts_its_default_bounds_unless_they_were_set(etcd: EtcdHouse, stub: Stub) -> None:
+    await etcd.store.write(set_setting("history_revisions_max", 500), timeout_s=5.0)
+    await raise_history_bounds(etcd.store, 400 << 20)
+    settings = etcd.store.machine.settings
+    assert (settings["history_bytes_max"], settings["history_revisions_max"]) == (100 << 20, 500)
+    first = (await stub.put(b"k", b"first")).header.revision
+    for _ in range(34):
+        await stub.put(b"k", bytes(1 << 20))
+    assert (await stub.range(key=b"k", revision=first)).kvs[0].value == b"first"
+
+
+async def test_one_stream_has_many_watches(stub: Stub) -> None:
+    stream = stub.Watch()
+    for key in (b"a", b"b"):
+        await stream.write(create(key=key, prev_kv=True))
+        assert (await stream.read()).created
+    await stub.put(b"b", b"1")
+    await stub.put(b"a", b"1")
+    await stub.put(b"b", b"2")
+    told = [await stream.read() for _ in range(3)]
+    assert [(each.watch_id, each.events[0].kv.key, each.events[0].prev_kv.value) for each in told] == [
+        (1, b"b", b""),
+        (0, b"a", b""),
+        (1, b"b", b"1"),
+    ]
+    await stream.write(rpc_pb2.WatchRequest(cancel_request=rpc_pb2.WatchCancelRequest(watch_id=1)))
+    assert (await stream.read()).canceled
+    await stream.write(rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest()))
+    progress = await stream.read()
+    assert (progress.watch_id, progress.header.revision) == (-1, 4)
+    stream.cancel()
+
+
+async def test_leases_are_kept_by_a_stream(stub: Stub) -> None:
+    lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=30))).ID
+    stream = stub.LeaseKeepAlive()
+    for asked, ttl in ((lease, 30), (lease, 30), (7, 0)):
+        await stream.write(rpc_pb2.LeaseKeepAliveRequest(ID=asked))
+        assert ttl == (await stream.read()).TTL
+    await stream.done_writing()
+    assert await stream.read() is grpc.aio.EOF
+
+
+@pytest.mark.parametrize("ends", ["deadline", "cancelled", "cancelled in an election"])
+async def test_who_waits_for_a_lock_no_longer_gives_up_his_place(etcd: EtcdHouse, stub: Stub, ends: str) -> None:
+    held = await stub.Lock(lock_pb2.LockRequest(name=b"name"))
+    waiting = stub.Lock(lock_pb2.LockRequest(name=b"name"), timeout=0.2 if ends == "deadline" else None)
+    while (await stub.range(**ALL)).count < 2:
+        await asyncio.sleep(0.01)
+    if ends == "deadline":
+        with pytest.raises(grpc.aio.AioRpcError) as late:
+            await waiting
+        assert late.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+    else:
+        if ends != "cancelled":
+            etcd.store.fail = NoLeader("an election")
+        waiting.cancel()
+        await asyncio.sleep(0.2)
+        etcd.store.fail = None
+    while (await stub.range(**ALL)).count > 1:
+        await asyncio.sleep(0.01)
+    assert (await stub.range(**ALL)).kvs[0].key == held.key
+
+
+async def test_who_asks_again_for_the_lock_that_he_holds_does_not_lose_it_by_giving_up(
+    etcd: EtcdHouse, stub: Stub
+) -> None:
+    lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=60))).ID
+    request = lock_pb2.LockRequest(name=b"name", lease=lease)
+    held = await stub.Lock(request)
+    assert (await stub.Lock(request)).key == held.key
+    etcd.store.gate = asyncio.Event()
+    etcd.store.calls.clear()
+    again = stub.Lock(request)
+    await until(lambda: bool(etcd.store.calls))
+    again.cancel()
+    await asyncio.sleep(0.05)
+    etcd.store.gate.set()
+    await asyncio.sleep(0.1)
+    assert [kv.key for kv in (await stub.range(**ALL)).kvs] == [held.key]
+
+
+async def test_streams_end_with_an_error_by_which_clients_go_on_elsewhere(etcd: EtcdHouse, stub: Stub) -> None:
+    watch, keeping = stub.Watch(), stub.LeaseKeepAlive()
+    await watch.write(create(key=b"a"))
+    await watch.read()
+    await keeping.write(rpc_pb2.LeaseKeepAliveRequest(ID=1))
+    await keeping.read()
+    await etcd.server.close()
+    for stream in (watch, keeping):
+        with pytest.raises(grpc.aio.AioRpcError) as stopped:
+            await stream.read()
+        assert stopped.value.code() is grpc.StatusCode.UNAVAILABLE
+        assert stopped.value.details() == "etcdserver: server stopped"
+
+
+async def test_what_no_client_waits_for_is_let_go(etcd: EtcdHouse, stub: Stub) -> None:
+    streams = [stub.Watch() for _ in range(20)]
+    for stream in streams:
+        await stream.write(create(key=b"a"))
+        await stream.read()
+    grpc_door = etcd.server._grpc
+    assert len(grpc_door._lasting) == 20
+    for stream in streams:
+        stream.cancel()
+    await until(lambda: not grpc_door._lasting)
+
+
+async def test_by_tls_with_a_certificate(tmp_path: Path) -> None:
+    pki = Pki(tmp_path / "pki")
+    etcd = EtcdHouse(tls=pki.keeper("n1"))
+    await etcd.server.start()
+    cert, key = pki.client("alice")
+    credentials = grpc.ssl_channel_credentials(pki.ca.read_bytes(), key.read_bytes(), cert.read_bytes())
+    options = [("grpc.ssl_target_name_override", "n1"), ("grpc.enable_http_proxy", 0)]
+    async with grpc.aio.secure_channel("{}:{}".format(*etcd.server.address), credentials, options) as channel:
+        assert (await Stub(channel).put(b"a")).header.revision == 2
+    await etcd.server.close()
+
+
+async def test_a_stream_of_thousands_of_messages_leaves_others_their_turn(etcd: EtcdHouse) -> None:
+    """Empty ones have five bytes, and each of them is answered by nothing."""
+    client = Client(server(etcd.server._grpc.serve))
+    asks = dict(ASKS) | {":path": "/etcdserverpb.Watch/Watch", "content-type": "application/grpc"}
+    client.say(client.headers(1, asks=asks.items()), data(1, bytes(15_000)))
+    await turns()
+    left = len(client.connection._streams[1].body)
+    assert 15_000 - 5 * TURNS <= left < 15_000
+    client.transport.close()
+    await turns()

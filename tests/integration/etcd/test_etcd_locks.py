@@ -1,0 +1,70 @@
+"""One queue for a lock's name: the store's own clients, etcdctl and the service Lock keep each other out."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from kvstore.client import AsyncClient, LockTimeout
+from kvstore.etcd.proto import lock_pb2
+from kvstore.http import HttpServer
+from kvstore.telemetry.metrics import Metrics
+from tests.integration.etcd.test_etcdctl import ETCDCTL, Ctl
+from tests.integration.etcd_house import EtcdHouse
+from tests.support.programs.etcd import Stub, channel
+
+
+@pytest.fixture
+async def doors() -> AsyncIterator[tuple[AsyncClient, str]]:
+    """A client of the HTTP door, and the address of the etcd door, of one store."""
+    house = EtcdHouse()
+    http = HttpServer(house.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=1.0)
+    await house.server.start()
+    await http.start()
+    async with AsyncClient("http://{}:{}".format(*http.address)) as client:
+        yield client, "{}:{}".format(*house.server.address)
+    await http.close()
+    await house.server.close()
+
+
+async def taken(client: AsyncClient) -> bool:
+    """Whether somebody else has the lock."""
+    mine = client.lock("job")
+    try:
+        await mine.acquire(0)
+    except LockTimeout as refused:
+        return refused.holder is not None
+    await mine.release()
+    return False
+
+
+@pytest.mark.skipif(ETCDCTL is None, reason="etcdctl is not here: cluster/install-extras.sh")
+async def test_kv_lock_and_etcdctl_lock(doors: tuple[AsyncClient, str]) -> None:
+    client, door = doors
+    ctl = Ctl(door)
+    async with client.lock("job"):
+        waiting = asyncio.create_task(ctl("lock", "job", "echo", "mine"))
+        await asyncio.wait([waiting], timeout=0.3)
+        assert not waiting.done()
+    assert await waiting == "mine\n"
+    holder = await ctl.begin("lock", "job")
+    assert holder.stdout is not None
+    await holder.stdout.readline()
+    assert await taken(client)
+    holder.terminate()
+    await holder.wait()
+    assert not await taken(client)
+
+
+async def test_kv_lock_and_the_service(doors: tuple[AsyncClient, str]) -> None:
+    client, door = doors
+    async with channel(door) as to_door:
+        stub = Stub(to_door)
+        async with client.lock("job"):
+            waiting = asyncio.ensure_future(stub.Lock(lock_pb2.LockRequest(name=b"job")))
+            await asyncio.wait([waiting], timeout=0.1)
+            assert not waiting.done()
+        held = await waiting
+        assert await taken(client)
+        await stub.Unlock(lock_pb2.UnlockRequest(key=held.key))
+        assert not await taken(client)

@@ -1,0 +1,761 @@
+"""Deployments from the wish in the store to processes that run, on hosts that share this process."""
+
+import asyncio
+import errno
+import hashlib
+import os
+import shutil
+import signal
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import aiohttp
+import msgspec
+import pytest
+from aiohttp import web
+from structlog.testing import capture_logs
+
+from kvfleet.agent.api import Api
+from kvfleet.agent.deploy_api import DeployApi
+from kvfleet.agent.metrics import values
+from kvfleet.agent.settings import OwnService, started
+from kvfleet.build import installers
+from kvfleet.build.environments import CannotInstall, Environment, Environments, lock
+from kvfleet.client import AgentClient
+from kvfleet.controller.controller import Controller
+from kvfleet.deploy.configuration import Value
+from kvfleet.deploy.deployments import Deployments, service_of
+from kvfleet.deploy.releases import (
+    Assigned,
+    DeploymentStatus,
+    DeploymentStrategy,
+    HostRun,
+    HostStatus,
+    Rollout,
+    ServiceSpec,
+    is_task_id,
+    releases_of,
+    remove_host,
+    rollouts_of,
+    runs_of,
+    statuses_of,
+)
+from kvfleet.deploy.remote_logs import bounded, read_logs
+from kvfleet.deploy.sealing import CannotOpen, load_or_make
+from kvfleet.errors import WrongSettings
+from kvfleet.host.preparation import _write_private
+from kvfleet.process.logs import last_lines
+from kvfleet.process.program import Program, User, user_of
+from kvfleet.process.runner import Assignment, Runner
+from kvfleet.process.trust import check_user
+from kvfleet.proxy.proxy import Proxy
+from kvfleet.proxy.request_counts import RequestCounts
+from kvfleet.registry import rows as registered
+from kvfleet.registry.registry import Registry
+from kvfleet.registry.rows import Check
+from kvstore import limits
+from kvstore.client import AsyncClient
+from kvstore.errors import BadRequest, MembershipRefused, NotFound, PreconditionFailed, Unavailable
+from kvstore.telemetry.metrics import AGENT_ROWS
+from tests.integration.deploying import (
+    ME,
+    NEVER_HEALTHY,
+    SLEEPER,
+    Host,
+    client,
+    eventually,
+    hosts,
+    known,
+    outcome,
+    until,
+    written,
+)
+from tests.integration.house import House
+from tests.support.fleet import wheels
+
+__all__ = ["client", "hosts"]
+
+
+async def test_a_release_is_replaced_by_the_next_and_a_bad_one_by_none(client: AsyncClient, hosts: Callable) -> None:
+    one, other = await hosts("one"), await hosts("other")
+    await known(one, other)
+    deployments = Deployments(client)
+    first = await deployments.deploy("shop", ServiceSpec(**{**_fields(SLEEPER), "replicas": 2}))
+    assert await outcome(deployments, "shop", first) is DeploymentStatus.SUCCESS
+    assert [*one.pids(), *other.pids()] == ["shop-1-1", "shop-1-2"]
+    before = one.pids() | other.pids()
+
+    bad = await deployments.deploy(
+        "shop", ServiceSpec(**{**_fields(SLEEPER), "command": "echo boom; exit 3", "check": NEVER_HEALTHY})
+    )
+    assert await outcome(deployments, "shop", bad) is DeploymentStatus.FAILED
+    latest = (await deployments.history("shop"))[-1]
+    assert latest.reason.endswith("ended with status 3")
+    assert "boom" in latest.log
+    await until(lambda: one.pids() | other.pids() == before)
+
+    again = await deployments.rollback("shop", first)
+    assert await outcome(deployments, "shop", again) is DeploymentStatus.SUCCESS
+    await until(lambda: [*one.pids(), *other.pids()] == ["shop-3-1", "shop-3-2"])
+    await deployments.scale("shop", 3)
+    await until(lambda: len(one.pids() | other.pids()) == 3)
+    told = [(event.text("type"), event.text("release")) for event in await client.events("deployments", after="0")]
+    ends = [(f"deployment.{how}", str(number)) for how, number in (("success", 1), ("failed", 2), ("success", 3))]
+    assert [each for each in told if each in ends] == ends
+
+
+async def test_a_release_goes_to_more_hosts_than_one_transaction_takes(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "FLEET_CONTROL_S", 0.1)
+    names = [f"web-{number}" for number in range(limits.TXN_OPS_MAX // 2 + 6)]
+    for name in names:
+        await statuses_of(client).put(name, HostStatus(services=("shop",)))
+    registry = Registry(lambda: 0.0)
+    registry.update({name: registered.Host("127.0.0.1", name, "1", 0) for name in names}, {}, 1, set(names))
+    controller = Controller(client, "web-0", registry)
+    await Deployments(client).deploy("shop", msgspec.structs.replace(SLEEPER, replicas=len(names)))
+    await controller.begin()
+    try:
+        async with asyncio.timeout(60):
+            while len([run async for run in runs_of(client).scan() if run.row.prepare]) < len(names):
+                await asyncio.sleep(0.05)
+    finally:
+        await controller.end()
+
+
+def _fields(spec: ServiceSpec) -> dict[str, object]:
+    return {name: getattr(spec, name) for name in spec.__struct_fields__}
+
+
+async def test_an_agent_deploys_for_others_only_as_they_may(client: AsyncClient, hosts: Callable, house: House) -> None:
+    host = await hosts("one")
+    endpoint = client.endpoints[0]
+    application = Api(host.agent).application
+    told: list[str | None] = []
+
+    def client_of(token: str | None) -> AsyncClient:
+        told.append(token)
+        return AsyncClient([endpoint], token=token)
+
+    DeployApi(host.runner, host.assignments, ME, client_of).add_to(application)
+    runner = web.AppRunner(application)
+    await runner.setup()
+    host.stack.push_async_callback(runner.cleanup)
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    async with AgentClient(f"http://127.0.0.1:{runner.addresses[0][1]}") as agent:
+        spec = {"command": "exec sleep 1000", "strategy": {"min_ready_s": 0}}
+        assert await agent.ask("POST", "/v1/deployments/shop", spec) == {"service": "shop", "release": 1}
+        await until(lambda: len(host.pids()) == 1)
+        await until(lambda: house.store.records[b"fleet/rollout/shop"].value.count(b"success") == 1)
+        assert (await agent.ask("GET", "/v1/deployments"))["deployments"]["shop"]["status"] == "success"
+        assert await agent.ask("PUT", "/v1/deployments/shop/replicas", {"replicas": 2})
+        await until(lambda: len(host.pids()) == 2)
+        proxy = Mock(spec=Proxy, problem="", reloads=1, failures=0, requests=RequestCounts())
+        host.agent.parts += [host.runner, host.controller, proxy]
+        assert values(host.agent).keys() == AGENT_ROWS.keys()
+        async with aiohttp.ClientSession() as http, http.get(f"{agent.endpoints[0]}/metrics") as answer:
+            told_metrics = (await answer.text()).splitlines()
+        assert {
+            "fleet_controller 1.0",
+            'fleet_deployments{status="success"} 1.0',
+            'fleet_deployed_instances_wanted{service="shop"} 2.0',
+            "fleet_proxy_reloads_total 1.0",
+        } <= {*told_metrics}
+        with pytest.raises(MembershipRefused, match="the agent of one is alive"):
+            await agent.ask("DELETE", "/v1/hosts/one")
+        await statuses_of(client).put("gone", HostStatus(("*",)))
+        assert await agent.ask("DELETE", "/v1/hosts/gone") == {"host": "gone", "instances": []}
+        assert await agent.ask("DELETE", "/v1/deployments/shop") == {"service": "shop"}
+        await until(lambda: not host.pids() and b"fleet/rollout/shop" not in house.store.records)
+        with pytest.raises(BadRequest, match="unknown field"):
+            await agent.ask("POST", "/v1/deployments/shop", {"comand": "x"})
+        with pytest.raises(NotFound):
+            await agent.ask("POST", "/v1/deployments/news/rollback")
+    assert set(told) == {None}
+
+
+async def test_environments_that_nobody_needs_any_more_are_removed(
+    client: AsyncClient, hosts: Callable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "FLEET_ENVIRONMENTS_KEPT", 1)
+    monkeypatch.setattr(
+        Environments, "_install", AsyncMock(side_effect=lambda home, *_: (home / "bin").mkdir(parents=True))
+    )
+    there = tmp_path / "one" / "environments"
+    for age, name in enumerate(("newest", "older", "oldest")):
+        (there / name).mkdir(parents=True)
+        (there / name / "ready").touch()
+        os.utime(there / name / "ready", (1000 - age, 1000 - age))
+    (there / "begun" / "bin").mkdir(parents=True)  # by an agent that was killed
+    await hosts("one")
+    deployments = Deployments(client)
+    number = await deployments.deploy("shop", SLEEPER, requirements="shop==1 --hash=sha256:00")
+    assert await outcome(deployments, "shop", number) is DeploymentStatus.SUCCESS
+    left = {path.name for path in there.iterdir()}
+    assert (len(left), "newest" in left) == (2, True)
+
+
+async def test_what_was_downloaded_makes_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    environments, cache = Environments(tmp_path), tmp_path / "cache-0"
+    (cache / "wheels").mkdir(parents=True)
+    monkeypatch.setattr(environments, "_free", lambda: 0 if cache.exists() else 1 << 40)
+    monkeypatch.setattr(environments, "_install", AsyncMock(side_effect=lambda home, *_: home.mkdir()))
+    assert (await environments.make(Environment("shop==1", None))).name == "bin"
+    assert not cache.exists()
+
+
+async def test_what_could_not_be_started_leaves_nothing(
+    client: AsyncClient, hosts: Callable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one = await hosts("one")
+    full = Mock(side_effect=OSError(errno.ENOSPC, "the disk is full"))
+    monkeypatch.setattr(one.runner.supervisor, "start", full)
+    deployments = Deployments(client)
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.FAILED
+    assert "the disk is full" in (await deployments.history("shop"))[-1].reason
+    await until(lambda: not one.agent.instances and not one.runner.problems)
+
+
+def test_a_new_instance_gets_no_port_of_one_that_is_starting_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvfleet.process.ports.free_ports", Mock(side_effect=[[7], [8]]))
+    monkeypatch.setattr("kvfleet.process.ports.is_free", Mock(return_value=True))
+    runner = Runner(Mock(instances=[Mock(port=7, configured=False)]), tmp_path)
+    assert runner._port("shop-1-1", Assignment("shop", Program()), None, runner.supervisor.status("shop-1-1")) == 8
+
+
+def test_the_key_of_a_host_is_whole_or_made_anew(tmp_path: Path) -> None:
+    path = tmp_path / "key"
+    path.touch()  # what a full disk has left
+    key = load_or_make(str(path))
+    assert load_or_make(str(path)).public == key.public
+    path.write_bytes(b"?")
+    with pytest.raises(CannotOpen, match="is no key. Move it away"):
+        load_or_make(str(path))
+
+
+def test_an_environment_outlives_a_correction_of_python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = Environments(tmp_path).home(Environment("shop==1", None))
+    monkeypatch.setattr(sys, "version", f"{sys.version} (another build)")
+    assert Environments(tmp_path).home(Environment("shop==1", None)) == before
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run something as others")
+async def test_an_installer_of_another_user_reads_what_it_is_told() -> None:
+    """By the name of its input, as `pip install -r /dev/stdin` does."""
+    nobody = user_of(Program(user="nobody"), "")
+    assert await installers.run(["cat", "/dev/stdin"], "/", stdin="shop==1", user=nobody) == "shop==1"
+
+
+async def test_pip_locks_what_is_in_a_folder_of_wheels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    wheels.shop(tmp_path, "1.0")
+    monkeypatch.setattr("kvfleet.build.installers.uv", lambda: None)
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.setenv("PIP_FIND_LINKS", str(tmp_path))
+    digest = hashlib.sha256((tmp_path / "shop-1.0-py3-none-any.whl").read_bytes()).hexdigest()
+    assert await lock("shop") == f"shop==1.0 --hash=sha256:{digest}\n"
+
+
+@pytest.mark.parametrize("package", ["-r x", " -r x", "shop==1\n-r x", ""])
+async def test_a_package_is_no_option_of_the_installer(package: str) -> None:
+    with pytest.raises(CannotInstall, match="is not a package"):
+        await lock(package)
+
+
+SHOWS = "echo $COLOR $PASSWORD; cat $CERTIFICATE; exec sleep 1000"
+
+
+async def test_a_setting_changes_the_newest_release_also_while_it_comes_out(client: AsyncClient) -> None:
+    deployments = Deployments(client)
+    await deployments.deploy("shop", SLEEPER)
+    newer = ServiceSpec(**{**_fields(SLEEPER), "command": "sleep 1001"})
+    await deployments.deploy("shop", newer)
+    assert await deployments.configure("shop", {"COLOR": Value("blue")}) == (1, 3)
+    assert (await deployments.spec("shop")).command == "sleep 1001"
+    assert await deployments.deploy("shop", newer) == 4
+    assert await deployments.configured("shop") == 1
+
+
+async def test_settings_reach_the_hosts_of_a_service_and_secrets_nobody_else(
+    client: AsyncClient, hosts: Callable, tmp_path: Path, house: House
+) -> None:
+    one = await hosts("one", ("shop",))
+    outsider = await hosts("outsider", ("news",))
+    deployments = Deployments(client)
+    await until(lambda: b"fleet/status/one" in house.store.records)
+    assert await deployments.configure("shop", {"COLOR": Value("blue")}) == (1, 0)
+    spec = msgspec.structs.replace(SLEEPER, command=SHOWS, env={"CERTIFICATE": "/dev/null"})
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
+    given = {"PASSWORD": Value("hunter2-hunter2", encrypted=True), "CERTIFICATE": Value("x509-x509", True, True)}
+    given["BEGINNING"] = Value("hunter2", encrypted=True)
+    version, release = await deployments.configure("shop", given)
+    assert (version, await outcome(deployments, "shop", release)) == (2, DeploymentStatus.SUCCESS)
+    lines = b"blue hunter2-hunter2", b"x509-x509"
+    await one.printed(f"shop-{release}-1", *lines)
+
+    # One that comes later gets the key from the first, with the next release.
+    other = await hosts("other", ("shop",))
+    await known(one, other, outsider)
+    release = await deployments.deploy("shop", msgspec.structs.replace(spec, replicas=2))
+    assert await outcome(deployments, "shop", release) is DeploymentStatus.SUCCESS
+    (task,) = other.pids()
+    await other.printed(task, *lines)
+
+    # A service that prints its secrets when it fails prints them on its own host alone.
+    broken = msgspec.structs.replace(spec, command="echo $PASSWORD >&2; exit 1", check=NEVER_HEALTHY)
+    bad = await deployments.deploy("shop", broken)
+    assert await outcome(deployments, "shop", bad) is DeploymentStatus.FAILED
+    assert "***" in (await deployments.history("shop"))[-1].log
+    await outsider.stack.aclose()  # so that its temporary files do not vanish while they are read
+    stored = b"".join(record.value for record in house.store.records.values())
+    kept = b"".join(path.read_bytes() for path in (tmp_path / "outsider").rglob("*") if path.is_file())
+    kept += b"".join(
+        (tmp_path / name / file).read_bytes() for name in ("one", "other") for file in ("run.json", "agent.json")
+    )
+    assert b"blue" in stored
+    assert (b"hunter2" in stored + kept, b"x509" in stored + kept) == (False, False)
+    assert outsider.pids() == {}
+
+    # An agent that has just started has not opened the secrets of what still ends.
+    one.assignments._preparer._settings.clear()
+    assert one.assignments._preparer.redact(f"shop/{release}", "hunter2") == "***"
+
+
+async def reinstalled(client: AsyncClient, hosts: Callable, host: Host) -> Host:
+    """The same name, with nothing on its disk, once nobody takes the one before to be alive."""
+    name, home = host.agent.name, host.runner.supervisor.home("x").parents[1]
+    await host.stack.aclose()
+    await asyncio.gather(*(host.runner.supervisor.end(task) for task in host.pids()))
+    shutil.rmtree(home)
+    await client.revoke(host.agent.lease)
+    return await hosts(name)
+
+
+async def key_of(client: AsyncClient, name: str, other_than: str = "") -> str:
+    """The public key that a host has told."""
+    async with asyncio.timeout(60):
+        while (entry := await statuses_of(client).get(name)) is None or entry.row.public_key == other_than:
+            await asyncio.sleep(0.02)
+    return entry.row.public_key
+
+
+PRINTS = msgspec.structs.replace(SLEEPER, command="echo $PASSWORD; exec sleep 1000", replicas=2)
+
+
+async def test_a_host_that_was_installed_anew_reads_secrets_once_somebody_has_said_so(
+    client: AsyncClient, hosts: Callable
+) -> None:
+    one, other = await hosts("one"), await hosts("other")
+    await known(one, other)
+    deployments = Deployments(client)
+    before = await key_of(client, "one")
+    await deployments.configure("shop", {"PASSWORD": Value("hunter2", encrypted=True)})
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
+    assert (len(one.pids()), len(other.pids())) == (1, 1)
+    with pytest.raises(BadRequest, match="one has no other key than at the last deployment of shop"):
+        await deployments.trust("shop", "one")
+
+    one = await reinstalled(client, hosts, one)
+    await key_of(client, "one", before)
+    await known(one, other)
+    assert await deployments.changed_hosts("shop") == ["one"]
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
+    await until(lambda: (len(one.pids()), len(other.pids())) == (0, 2))
+    with pytest.raises(CannotOpen):
+        one.assignments._keys._key("shop")
+
+    assert await outcome(deployments, "shop", await deployments.trust("shop", "one")) is DeploymentStatus.SUCCESS
+    await until(lambda: (len(one.pids()), len(other.pids())) == (1, 1))
+    (task,) = one.pids()
+    await one.printed(task, b"hunter2")
+    assert await deployments.changed_hosts("shop") == []
+
+
+async def test_secrets_that_nobody_can_open_any_more_are_given_anew(client: AsyncClient, hosts: Callable) -> None:
+    one = await hosts("one")
+    deployments, password = Deployments(client), {"PASSWORD": Value("hunter2", encrypted=True)}
+    before = await key_of(client, "one")
+    await deployments.configure("shop", password | {"TOKEN": Value("t", encrypted=True)})
+    spec = msgspec.structs.replace(PRINTS, replicas=1)
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
+
+    one = await reinstalled(client, hosts, one)
+    await key_of(client, "one", before)
+    with pytest.raises(BadRequest, match="no host that is alive can open the secrets of shop.*TOKEN"):
+        await deployments.configure("shop", password)
+    with pytest.raises(BadRequest, match="'kv config trust shop one'"):
+        await deployments.configure("shop", password | {"TOKEN": None})
+    await deployments.trust("shop", "one")
+    _, release = await deployments.configure("shop", password | {"TOKEN": None})
+    assert await outcome(deployments, "shop", release) is DeploymentStatus.SUCCESS
+    await one.printed(f"shop-{release}-1", b"hunter2")
+
+
+async def test_a_host_with_a_key_that_is_none_keeps_no_secret_from_the_others(
+    client: AsyncClient, hosts: Callable
+) -> None:
+    await hosts("one")
+    await key_of(client, "one")
+    for name, public in (("short", "AAAA"), ("zero", "A" * 43 + "="), ("text", "?")):
+        await statuses_of(client).put(name, HostStatus(("*",), public_key=public))
+    deployments = Deployments(client)
+    await deployments.configure("shop", {"PASSWORD": Value("hunter2", encrypted=True)})
+    spec = msgspec.structs.replace(PRINTS, replicas=1)
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
+
+
+async def test_a_service_that_is_removed_leaves_nothing_and_can_be_deployed_anew(
+    client: AsyncClient, hosts: Callable, house: House
+) -> None:
+    one, other = await hosts("one"), await hosts("other")
+    await known(one, other)
+    deployments = Deployments(client)
+    assert await outcome(deployments, "news", await deployments.deploy("news", SLEEPER)) is DeploymentStatus.SUCCESS
+    given = {"PASSWORD": Value("hunter2", encrypted=True), "CERTIFICATE": Value("x509", True, True)}
+    await deployments.configure("shop", given)
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
+    await read_logs(client, "shop", 1)
+    assert len(one.pids() | other.pids()) == 3
+
+    await deployments.remove("shop")
+    async with asyncio.timeout(60):
+        await deployments.ended("shop")
+    assert {task_id[:6] for task_id in one.pids() | other.pids()} == {"news-1"}
+    assert [key for key in house.store.records if b"shop" in key] == []
+    memories = [host.assignments._file.path for host in (one, other)]
+    memories += [path.with_name("service_keys.json") for path in memories]
+    await until(lambda: not any(b"shop" in record.value for record in house.store.records.values()))
+    await until(lambda: not any("shop" in path.read_text() for path in memories))
+    with pytest.raises(NotFound, match="no service 'shop' is deployed"):
+        await deployments.remove("shop")
+    assert (await client.events("deployments", after="0"))[-1].text("type") == "deployment.removed"
+
+    spec = msgspec.structs.replace(SLEEPER, command="echo anew; exec sleep 1000", replicas=2)
+    number = await deployments.deploy("shop", spec)
+    assert (number, await outcome(deployments, "shop", number)) == (1, DeploymentStatus.SUCCESS)
+    for host in (one, other):
+        (task,) = (each for each in host.pids() if each.startswith("shop"))
+        await host.printed(task, b"anew")
+
+
+async def test_the_next_controller_goes_on_with_a_removal(client: AsyncClient, hosts: Callable) -> None:
+    one = await hosts("one")
+    deployments = Deployments(client)
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    await one.controller.end()
+    waits = asyncio.create_task(outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)))
+    await deployments.remove("shop")
+    await deployments.remove("shop")  # again, because the answer was lost
+    with pytest.raises(PreconditionFailed, match="shop was removed, and its instances are still ending"):
+        await deployments.deploy("shop", SLEEPER)
+    assert [*one.pids()] == ["shop-1-1"]
+    assert await deployments.ending("shop") == ["shop-1-1 on one"]
+    await hosts("other")
+    async with asyncio.timeout(60):
+        await deployments.ended("shop")
+    assert one.pids() == {}
+    assert await waits is DeploymentStatus.FAILED
+    assert await deployments.deploy("shop", SLEEPER) == 1
+
+
+async def test_a_host_that_was_away_runs_the_new_release_of_an_old_number(client: AsyncClient, hosts: Callable) -> None:
+    """While it was, its service was removed and deployed anew."""
+    one = await hosts("one")
+    deployments = Deployments(client)
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    await one.stack.aclose()
+    await client.delete_range(prefix="fleet/")
+    anew = msgspec.structs.replace(SLEEPER, command="echo anew; exec sleep 1000")
+    assert await deployments.deploy("shop", anew) == 1
+    await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
+    one = await hosts("one")
+    await until(lambda: b"anew" in last_lines(one.runner.supervisor.home("shop-1-1"), 1))
+
+
+async def test_an_instance_that_crashes_on_one_host_alone_goes_to_another(
+    client: AsyncClient, hosts: Callable, tmp_path: Path
+) -> None:
+    one, other = await hosts("one"), await hosts("other")
+    await known(one, other)
+    deployments = Deployments(client)
+    command = f"[ ! -e {tmp_path}/$SERVICE_ID ] || exit 3; exec sleep 1000"
+    spec = msgspec.structs.replace(SLEEPER, command=command, replicas=2)
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
+    (bad,), (good,) = one.pids(), other.pids()
+    (tmp_path / bad).touch()
+    os.kill(one.pids()[bad], signal.SIGKILL)
+    await until(lambda: not one.pids() and len(other.pids()) == 2)
+    assert good in other.pids()
+
+
+async def test_a_controller_without_a_store_says_each_thing_once(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvfleet.controller.controller._RETRY_S", 0.001)
+    tries = Mock(side_effect=(Unavailable(f"n{number % 2} has no leader") for number in range(1000)))
+    monkeypatch.setattr(client, "elect", tries)
+    controller = Controller(client, "one", Registry(lambda: 0.0))
+    with capture_logs() as logs:
+        await controller.begin()
+        await until(lambda: tries.call_count > 10)
+        monkeypatch.setattr("kvfleet.elected._WELL_S", 0.0)  # it was well for a while
+        await until(lambda: len(logs) > 2)
+        await controller.end()
+    assert [each["problem"] for each in logs[:2]] == ["n0 has no leader", "n1 has no leader"]
+
+
+async def test_a_host_that_is_removed_is_in_no_list_and_what_it_ran_is_elsewhere(
+    client: AsyncClient, hosts: Callable, house: House, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "FLEET_LOST_S", 0.5)
+    one, other = await hosts("one"), await hosts("other")
+    await known(one, other)
+    deployments = Deployments(client)
+    spec = msgspec.structs.replace(SLEEPER, replicas=2)
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
+    (left,) = other.pids()
+    await until(lambda: len(one.agent.registry.service("shop").healthy) == 2)
+    with pytest.raises(MembershipRefused, match="the agent of other is alive; end it first"):
+        await remove_host(client, "other")
+
+    await other.stack.aclose()
+    await client.revoke(other.agent.lease)
+    await until(lambda: one.agent.registry.silent == ["other"])
+    assert [each.id for each in await remove_host(client, "other")] == [left]
+    await until(lambda: not one.agent.registry.silent and len(one.pids()) == 2)
+    await until(lambda: house.store.records[b"fleet/run/other"].value == b"{}")
+    assert sorted(key for key in house.store.records if key.endswith(b"/other")) == [b"fleet/run/other"]
+    with pytest.raises(NotFound, match="no host 'other' is known"):
+        await remove_host(client, "other")
+
+    again = await hosts("other")  # it comes back all the same
+    await until(lambda: not again.pids())
+    await known(one, again)
+    assert len(one.pids()) == 2
+    await deployments.scale("shop", 4)
+    await until(lambda: (len(one.pids()), len(again.pids())) == (2, 2))
+
+
+async def test_old_releases_and_settings_go_but_none_that_is_gone_back_to(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "FLEET_RELEASES_KEPT", 3)
+    deployments = Deployments(client)
+    for number in range(5):  # before anything is deployed
+        await deployments.configure("shop", {"N": Value(str(number))})
+    assert [*await deployments.configurations("shop")] == [3, 4, 5]
+    await deployments.deploy("shop", SLEEPER)  # with 5
+    await rollouts_of(client).put("shop", Rollout(1))  # and that is complete
+    for number in range(6, 12):
+        await deployments.configure("shop", {"N": Value(str(number))})
+    assert {each.key: each.row.config async for each in releases_of(client).scan("shop/")} == {
+        "shop/1": 5,
+        "shop/5": 9,
+        "shop/6": 10,
+        "shop/7": 11,
+    }
+    assert [*await deployments.configurations("shop")] == [5, 9, 10, 11]
+    await rollouts_of(client).put("shop", Rollout(7))
+    await deployments.reconfigure("shop", 9)
+    await deployments.configure("shop", {"N": None})
+    assert [*await deployments.configurations("shop")] == [9, 11, 12]
+    assert await deployments.deploy("shop", SLEEPER) == 10
+
+
+async def test_who_waits_for_a_release_hears_that_a_newer_one_was_quicker(client: AsyncClient, hosts: Callable) -> None:
+    deployments = Deployments(client)
+    first = await deployments.deploy("shop", SLEEPER)
+    await deployments.deploy("shop", SLEEPER)
+    await hosts("one")
+    async with asyncio.timeout(60):
+        (told,) = [each async for each in deployments.follow("shop", first)]
+    assert (told.status, told.reason) == (DeploymentStatus.FAILED, "release 2 came before it had begun")
+
+
+async def test_logs_are_read_from_other_hosts_and_by_nobody_else(
+    client: AsyncClient, hosts: Callable, house: House
+) -> None:
+    one, other = await hosts("one"), await hosts("other")
+    await known(one, other)
+    deployments = Deployments(client)
+    spec = msgspec.structs.replace(SLEEPER, command="seq 1000; echo from $SERVICE_ID; exec sleep 1000", replicas=2)
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
+    (mine,), (theirs,) = one.pids(), other.pids()
+    for host, task_id in ((one, mine), (other, theirs)):
+        await host.printed(task_id, f"from {task_id}".encode())
+    response = await read_logs(client, "shop", 2, but="one", within_s=60)
+    assert response == {"other": {theirs: ["1000", f"from {theirs}"]}}
+    assert b'"said"' in written(house)
+    assert b"from shop-" not in written(house)
+    assert await read_logs(client, "news", 2) == {}
+    found = await read_logs(client, "shop", 1, within_s=60)
+    assert found == {"one": {mine: [f"from {mine}"]}, "other": {theirs: [f"from {theirs}"]}}
+    await other.stack.aclose()  # its agent is silent, not yet known to be gone
+    assert await read_logs(client, "shop", 2, but="one", within_s=0.1) == {"other": None}
+
+
+def test_an_answer_has_room_for_each_instance(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "FLEET_LOG_ASKED_BYTES_MAX", 60)
+    found = bounded({"a": ["x" * 20, "y" * 10, "z" * 10], "b": ["\0" * 100]})
+    assert found == {"a": ["y" * 10, "z" * 10], "b": ["\0" * 5]}
+
+
+async def failures(client: AsyncClient, host: str) -> list[str]:
+    """The problems of the instances that a host reports as failed."""
+    entry = await statuses_of(client).get(host)
+    return [] if entry is None else [task.problem for task in entry.row.tasks.values() if task.failed]
+
+
+async def test_a_release_gets_no_id_that_the_hosts_own_file_has_given(client: AsyncClient, hosts: Callable) -> None:
+    own = started({"shop-1": OwnService(command="exec sleep 1000")})
+    one = await hosts("one", local=own)
+    await until(lambda: one.pids().get("shop-1-1") is not None)
+    pid = one.pids()["shop-1-1"]
+    await known(one)
+    deployments = Deployments(client)
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    assert [*one.pids()] == ["shop-1-1", "shop-1-2"]
+    # A controller that did not know yet.
+    await one.controller.end()
+    await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
+    await until(lambda: [*one.pids()] == ["shop-1-1"])
+    assert one.pids()["shop-1-1"] == pid
+    await eventually(partial(failures, client, "one"))
+    assert (await failures(client, "one"))[0].startswith("the host's own file has an instance with this id")
+
+
+async def test_a_service_of_the_hosts_own_file_takes_no_id_that_a_release_has(
+    client: AsyncClient, hosts: Callable
+) -> None:
+    one = await hosts("one")
+    deployments = Deployments(client)
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    await one.stack.aclose()
+    with pytest.raises(WrongSettings, match=r"\[service.shop-1\]: shop-1-1 is an instance of shop, which is deployed"):
+        await hosts("one", local=started({"shop-1": OwnService(command="exec sleep 1000")}))
+
+
+async def test_a_release_that_cannot_be_read_stops_no_other_service(client: AsyncClient, hosts: Callable) -> None:
+    deployments = Deployments(client)
+    await deployments.deploy("a", SLEEPER)
+    await client.put("fleet/release/a/1", b"?")
+    await hosts("one")
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    assert await outcome(deployments, "a", await deployments.deploy("a", SLEEPER)) is DeploymentStatus.SUCCESS
+
+
+async def test_a_disk_that_is_full_for_a_while_ends_neither_what_runs_nor_who_looks_after_it(
+    client: AsyncClient, hosts: Callable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one = await hosts("one")
+    deployments = Deployments(client)
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    before = one.pids()
+    full = OSError(errno.ENOSPC, "the disk is full")
+    with monkeypatch.context() as patch:
+        patch.setattr(one.runner.supervisor, "statuses", Mock(side_effect=full))
+        patch.setattr(one.assignments._preparer, "program", Mock(side_effect=full))
+        await until(lambda: "the disk is full" in one.runner.problem and one.assignments._unwritten)
+    assert one.pids() == before
+    await deployments.scale("shop", 2)
+    await until(lambda: len(one.pids()) == 2 and not one.runner.problem)
+    assert one.pids().items() > before.items()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to others")
+def test_a_secret_file_is_its_users_and_the_directory_is_not(tmp_path: Path) -> None:
+    path = tmp_path / "shop-1-1" / "CERTIFICATE"
+    _write_private(path, "x509", User(65534, 65534, ()))
+    assert (path.stat().st_uid, path.stat().st_mode & 0o777) == (65534, 0o600)
+    assert (path.parent.stat().st_uid, path.parent.stat().st_mode & 0o777) == (0, 0o711)
+
+
+async def test_a_host_runs_only_what_its_own_file_allows(client: AsyncClient, hosts: Callable) -> None:
+    one, other = await hosts("one", ("news",)), await hosts("other", ())
+    for host in (one, other):
+        await host.controller.end()  # it would take back what it has not placed itself
+    deployments = Deployments(client)
+    await deployments.deploy("shop", SLEEPER)
+    await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
+    await runs_of(client).put("other", HostRun({"shop-1-1": Assigned("shop", 1)}))
+    await until(lambda: "one" in other.agent.registry.hosts)
+    await eventually(partial(failures, client, "one"))
+    assert await failures(client, "one") == ["this host may not run it"]
+    assert (one.pids(), other.pids()) == ({}, {})
+
+
+async def test_an_agent_that_starts_again_refuses_what_it_has_refused_before(
+    client: AsyncClient, hosts: Callable
+) -> None:
+    """It remembers what it was to run, and begins with that before it has asked the store."""
+    one = await hosts("one", ("news",))
+    await one.controller.end()
+    await Deployments(client).deploy("shop", SLEEPER)
+    await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
+    await until(lambda: one.assignments._preparer.results.get("shop/1"))
+    await one.stack.aclose()
+    with capture_logs() as logs:
+        again = await hosts("one", ("news",))
+        await until(lambda: again.assignments._preparer.results.get("shop/1"))
+    assert "cannot prepare" in {each["event"] for each in logs}
+    assert "starts" not in {each["event"] for each in logs}
+    assert again.pids() == {}
+
+
+def test_the_store_names_no_directory_of_a_host_and_no_root() -> None:
+    assigned = Assigned("shop", 1)
+    assert is_task_id("shop-1-12", assigned)
+    assert not [
+        each for each in ("..", "../shop-1-1", "haproxy-1", "shop-1-", "shop-1-x") if is_task_id(each, assigned)
+    ]
+    assert not is_task_id("a/../../b-1-1", Assigned("a/../../b", 1))
+    program = ServiceSpec(command="id", user="root")
+    check_user(program, "root")
+    for own in ("", "nobody"):
+        with pytest.raises(BadRequest, match="runs nothing as root unless its own file says so"):
+            check_user(program, own)
+
+
+@pytest.mark.parametrize(
+    ("spec", "said"),
+    [
+        (ServiceSpec(), "a command is missing"),
+        (ServiceSpec(command="x", replicas=2, single=True), "replicas is 0 to 1"),
+        (ServiceSpec(command="x", env={"A B": ""}), "is not the name of a variable"),
+        (ServiceSpec(command="x", strategy=DeploymentStrategy(max_surge=0)), "nothing could ever be replaced"),
+        (ServiceSpec(command="x", health="up"), "is not a path of the service itself"),
+        (ServiceSpec(command="x", check=Check(command=("id",))), "stands in the configuration of the agent"),
+    ],
+)
+async def test_what_nobody_could_run_is_refused(client: AsyncClient, spec: ServiceSpec, said: str) -> None:
+    with pytest.raises(BadRequest, match=said):
+        await Deployments(client).deploy("shop", spec)
+
+
+def test_a_service_is_called_like_its_package() -> None:
+    assert service_of("My_Shop.web[fast]==1.4") == "my-shop-web"
+
+
+async def test_nothing_is_run_for_a_store_where_everybody_may_write(
+    client: AsyncClient, hosts: Callable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its members are not all on this machine, and nobody has to say who he is."""
+    members = {"members": [{"http": "http://127.0.0.1:8480", "peer": "192.0.2.7:8481"}]}
+    monkeypatch.setattr(AsyncClient, "cluster_document", AsyncMock(return_value=members))
+    host = await hosts("one")
+    await Deployments(client).deploy("shop", SLEEPER)
+    await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
+    await until(lambda: host.assignments.problem != "")
+    assert host.assignments.problem.startswith("nothing is run for a store where everybody may write")
+    assert host.pids() == {}
+
+
+async def test_old_and_new_versions_of_uv_trust_the_certificates_of_the_system(monkeypatch):
+    for name in ("UV_SYSTEM_CERTS", "UV_NATIVE_TLS"):
+        monkeypatch.delenv(name, raising=False)
+    assert (await installers.run(["sh", "-c", "echo $UV_SYSTEM_CERTS $UV_NATIVE_TLS"])).split() == ["1", "1"]

@@ -1,0 +1,416 @@
+"""Webhooks: events of a stream at a receiver, whatever that answers; the HTTP door with a store in memory behind it."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from kvfleet.events import webhooks
+from kvfleet.events.webhooks import Networks, Sender, Webhook, Webhooks, checked, group_of, signed, webhooks_of
+from kvstore import limits
+from kvstore.client import AsyncClient, Event
+from kvstore.errors import BadRequest, LeaseLost
+from tests.integration.house import House
+from tests.support.store.machines import with_settings
+
+
+class Receiver:
+    """`answers`: the status for each request, the last one for all that follow."""
+
+    def __init__(self) -> None:
+        self.answers = [204]
+        self.got: list[tuple[dict[str, str], bytes]] = []
+        self.url = ""
+        self.hanging = 0
+
+    async def take(self, request: web.Request) -> web.Response:
+        self.got.append((dict(request.headers), await request.read()))
+        return web.Response(status=self.answers.pop(0) if len(self.answers) > 1 else self.answers[0])
+
+    async def hang(self, request: web.Request) -> web.Response:
+        self.hanging += 1
+        await asyncio.sleep(30)
+        raise AssertionError("nobody waited so long")
+
+    async def talk(self, request: web.Request) -> web.StreamResponse:
+        """An answer without an end."""
+        self.got.append((dict(request.headers), await request.read()))
+        answer = web.StreamResponse()
+        await answer.prepare(request)
+        with suppress(ConnectionError):
+            while True:
+                await answer.write(bytes(1 << 16))
+        return answer
+
+    @property
+    def ids(self) -> list[str]:
+        return [headers["ce-id"] for headers, _ in self.got]
+
+
+@pytest.fixture
+async def receiver() -> AsyncIterator[Receiver]:
+    receiver, application = Receiver(), web.Application()
+    application.router.add_post("/hook", receiver.take)
+    application.router.add_post("/hang", receiver.hang)
+    application.router.add_post("/talk", receiver.talk)
+    runner = web.AppRunner(application, shutdown_timeout=0.1)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    receiver.url = f"http://127.0.0.1:{runner.addresses[0][1]}/hook"
+    yield receiver
+    await runner.cleanup()
+
+
+@pytest.fixture
+async def house() -> AsyncIterator[House]:
+    house = House()
+    await house.server.start()
+    yield house
+    await house.server.close()
+
+
+@pytest.fixture
+async def client(house: House, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
+    monkeypatch.setattr(limits, "WEBHOOK_PAUSE_S_MIN", 0.01)
+    monkeypatch.setattr(webhooks, "_WAIT_S", 0.1)
+    host, port = house.server.address
+    async with AsyncClient(f"http://{host}:{port}") as client:
+        await client.add_group("orders", group_of("billing"), after="0")
+        yield client
+
+
+async def until(holds: Callable[[], object]) -> None:
+    async with asyncio.timeout(10):
+        while not holds():
+            await asyncio.sleep(0.01)
+
+
+async def acknowledged(client: AsyncClient) -> None:
+    """Waits until no event is pending. The receiver has an event before the sender acknowledges it."""
+    async with asyncio.timeout(10):
+        while any(group["pending"] for group in (await client.stream("orders"))["groups"]):
+            await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize("structured", [False, True])
+async def test_events_arrive_in_their_order_as_cloud_events(
+    client: AsyncClient, receiver: Receiver, structured: bool
+) -> None:
+    ids = [await client.publish("orders", {"type": "order.created", "data": f'{{"n": {n}}}'}) for n in range(3)]
+    await webhooks_of(client).put("billing", Webhook("orders", receiver.url, structured, "whsec_c2VjcmV0"))
+    works = Webhooks(client, "h1")
+    await works.begin()
+    await until(lambda: len(receiver.got) == 3)
+    await works.end()
+    headers, body = receiver.got[0]
+    if structured:
+        told = [json.loads(body) for _, body in receiver.got]
+        assert [each["id"] for each in told] == ids
+        assert (told[0]["type"], told[2]["data"], told[0]["source"]) == ("order.created", {"n": 2}, "/streams/orders")
+    else:
+        assert (receiver.ids, body) == (ids, b'{"n": 0}')
+        assert (headers["ce-type"], headers["Content-Type"]) == ("order.created", "application/json")
+    expected = signed("whsec_c2VjcmV0", ids[0], body, int(headers["webhook-timestamp"]))
+    assert headers["webhook-signature"] == expected["webhook-signature"]
+
+
+async def test_what_is_not_taken_is_sent_again_with_its_id_before_what_follows(
+    client: AsyncClient, receiver: Receiver
+) -> None:
+    receiver.answers = [500, 302, 429, 200]
+    ids = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
+    await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
+    works = Webhooks(client, "h1")
+    await works.begin()
+    await until(lambda: len(receiver.got) == 5)
+    await works.end()
+    assert receiver.ids == [ids[0]] * 4 + [ids[1]]
+
+
+async def test_what_is_never_taken_becomes_a_dead_letter_and_can_be_given_again(
+    house: House, client: AsyncClient, receiver: Receiver
+) -> None:
+    receiver.answers = [400, 400, 200]
+    first, second = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
+    await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=2))
+    works = Webhooks(client, "h1")
+    await works.begin()
+    await until(lambda: len(receiver.got) == 3)
+    assert receiver.ids == [first, first, second]
+    (letter,) = await client.events("orders.dead")
+    assert (letter.text("deadid"), letter.text("deadgroup")) == (first, "webhook/billing")
+    assert (letter.text("deadreason"), letter.text("deadtries"), letter.text("n")) == ("answered 400", "2", "0")
+    bounds = (await client.stream("orders.dead"))["bounds"]
+    assert (bounds["events"], bounds["discard"]) == (10_000, True)
+    await acknowledged(client)
+    await client.consume("orders", group_of("billing"), "replay", ids=[first])
+    house.store.let_pass(10)
+    await until(lambda: len(receiver.got) == 4)
+    await works.end()
+    assert receiver.ids[3] == first
+
+
+async def test_an_event_as_large_as_one_may_be_does_not_keep_back_what_follows(
+    client: AsyncClient, receiver: Receiver
+) -> None:
+    receiver.answers = [413, 200]
+    large = await client.publish("orders", {"data": "x" * (limits.EVENT_BYTES_MAX - 100)})
+    following = await client.publish("orders", {"n": "1"})
+    await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=1))
+    works = Webhooks(client, "h1")
+    await works.begin()
+    await until(lambda: len(receiver.got) == 2)
+    await works.end()
+    assert receiver.ids == [large, following]
+    (letter,) = await client.events("orders.dead")
+    assert (letter.text("deadid"), letter.text("deadreason")) == (large, "answered 413")
+
+
+def test_a_secret_that_could_sign_nothing_is_refused() -> None:
+    with pytest.raises(BadRequest, match="goes on in base64"):
+        checked(Webhook("orders", "http://host/", secret="whsec_abcde"))
+
+
+async def test_who_goes_on_after_another_begins_with_what_that_left(
+    house: House, client: AsyncClient, receiver: Receiver
+) -> None:
+    ids = [await client.publish("orders", {"n": str(number)}) for number in range(3)]
+    await client.consume("orders", group_of("billing"), "dead-host", limit=2)
+    house.store.let_pass(10)
+    await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
+    works = Webhooks(client, "h2")
+    await works.begin()
+    await until(lambda: len(receiver.got) == 3)
+    await works.end()
+    assert receiver.ids == ids
+
+
+async def test_what_another_one_left_comes_before_all_that_follows_however_much_it_is(
+    house: House, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(webhooks, "_AT_ONCE", 2)
+    ids = [await client.publish("orders", {"n": str(number)}) for number in range(5)]
+    await client.consume("orders", group_of("billing"), "dead-host", limit=5)
+    house.store.let_pass(10)
+    ids.append(await client.publish("orders", {"n": "5"}))
+    await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
+    works = Webhooks(client, "h2")
+    await works.begin()
+    await until(lambda: len(receiver.got) == 6)
+    await works.end()
+    assert receiver.ids == ids
+
+
+async def test_events_of_an_answer_that_was_lost_come_before_all_that_follow(
+    client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lost_first(self: AsyncClient, stream: str, group: str, consumer: str, **how: Any) -> list[Event]:
+        """The request was sent twice, and the first one was carried out late."""
+        monkeypatch.setattr(AsyncClient, "consume", consume)
+        await self.consume(stream, group, consumer, limit=1)
+        return await self.consume(stream, group, consumer, limit=1)
+
+    ids = [await client.publish("orders", {"n": str(number)}) for number in range(3)]
+    consume = AsyncClient.consume
+    monkeypatch.setattr(AsyncClient, "consume", lost_first)
+    await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
+    works = Webhooks(client, "h1")
+    await works.begin()
+    await until(lambda: len(receiver.got) == 3)
+    await works.end()
+    assert receiver.ids == ids
+
+
+async def test_events_that_are_asked_for_again_come_while_others_keep_coming(
+    house: House, client: AsyncClient, receiver: Receiver
+) -> None:
+    async def publish() -> None:
+        while True:
+            await client.publish("orders", {"n": "1"})
+
+    first = await client.publish("orders", {"n": "0"})
+    await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
+    works = Webhooks(client, "h1")
+    await works.begin()
+    await until(lambda: receiver.got)
+    await acknowledged(client)
+    publishing = asyncio.create_task(publish())
+    await client.consume("orders", group_of("billing"), "replay", ids=[first])
+    house.store.let_pass(10)
+    await until(lambda: receiver.ids.count(first) == 2)
+    publishing.cancel()
+    await works.end()
+
+
+async def test_a_letter_without_room_is_kept_and_the_receiver_left_alone(
+    house: House, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(webhooks, "_BEGIN_AGAIN_S", 0.02)
+    receiver.answers = [400]
+    await client.publish("orders", {"data": "x" * 1_000})
+    house.store.machine = with_settings(house.store.machine, streams_bytes_max=1_100)
+    host, port = house.server.address
+    async with AsyncClient(f"http://{host}:{port}", timeout_s=0.2) as impatient:
+        await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=1))
+        works = Webhooks(impatient, "h1")
+        await works.begin()
+        await until(lambda: "no room for its dead letter" in works.problem)
+        await asyncio.sleep(0.5)
+        house.store.machine = with_settings(house.store.machine, streams_bytes_max=1 << 20)
+        async with asyncio.timeout(10):
+            while not await client.events("orders.dead"):
+                await asyncio.sleep(0.01)
+        await works.end()
+    assert len(receiver.got) == 1
+
+
+async def test_who_does_not_lead_any_more_sends_nothing(client: AsyncClient, receiver: Receiver) -> None:
+    def lost() -> None:
+        raise LeaseLost("it stood still for too long")
+
+    await client.publish("orders", {"n": "0"})
+    events = await client.consume("orders", group_of("billing"), "h1")
+    webhook = Webhook("orders", receiver.url)
+    async with webhooks._session(Networks()) as session:
+        sender = Sender(client, session, SimpleNamespace(check=lost), "billing", webhook, "h1", lambda *_: None)
+        with pytest.raises(LeaseLost):
+            await sender._send(events)
+    assert receiver.got == []
+
+
+async def test_receivers_that_hang_or_never_stop_to_talk_keep_back_nobody(
+    client: AsyncClient, receiver: Receiver
+) -> None:
+    hanging = 101  # more than the library opens by itself
+    for number in range(hanging):
+        await client.add_group("orders", group_of(f"hangs-{number}"), after="0")
+        await webhooks_of(client).put(f"hangs-{number}", Webhook("orders", receiver.url.replace("/hook", "/hang")))
+    ids = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
+    works = Webhooks(client, "h1")
+    await works.begin()
+    await until(lambda: receiver.hanging == hanging)
+    await webhooks_of(client).put("billing", Webhook("orders", receiver.url.replace("/hook", "/talk")))
+    await until(lambda: len(receiver.got) == 2)
+    await works.end()
+    assert receiver.ids == ids
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+async def test_events_go_into_the_networks_that_the_host_allows(
+    client: AsyncClient, receiver: Receiver, host: str
+) -> None:
+    await client.publish("orders", {"n": "0"})
+    await webhooks_of(client).put("billing", Webhook("orders", receiver.url.replace("127.0.0.1", host)))
+    works = Webhooks(client, "h1", Networks(("10.0.0.0/8", "fd00::/8")))
+    await works.begin()
+    await until(lambda: "sends no events to" in works.problem)
+    await works.end()
+    assert receiver.got == []
+
+
+def test_without_networks_link_local_addresses_are_left_out() -> None:
+    there = Networks()
+    assert all(map(there.has, ["127.0.0.1", "10.1.2.3", "::1", "2001:db8::1", "::ffff:10.1.2.3"]))
+    assert not any(map(there.has, ["169.254.7.7", "::ffff:169.254.7.7", "fe80::1%eth0", "0.0.0.0", "224.0.0.1"]))
+    with pytest.raises(ValueError, match="does not appear to be"):
+        Networks(("everywhere",))
+
+
+async def test_a_problem_tells_neither_secret_nor_address(client: AsyncClient) -> None:
+    async def garble(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/9.x nonsense\r\n\r\n")
+        writer.close()
+
+    server = await asyncio.start_server(garble, "127.0.0.1", 0)
+    url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/hooks/T0K3N"
+    webhook = Webhook("orders", url, secret="S3CR3T", tries=1)
+    assert "S3CR3T" not in repr(webhook)
+    await client.publish("orders", {"n": "0"})
+    await webhooks_of(client).put("billing", webhook)
+    works = Webhooks(client, "h1")
+    await works.begin()
+    async with asyncio.timeout(10):
+        while not (letters := await client.events("orders.dead")):
+            await asyncio.sleep(0.01)
+    await works.end()
+    server.close()
+    assert "T0K3N" not in letters[0].text("deadreason") != ""
+
+
+async def test_one_that_is_changed_keeps_its_secret_and_leaves_nothing_behind(client: AsyncClient) -> None:
+    await webhooks.set_webhook(client, "billing", Webhook("orders", "http://host/", secret="s"))
+    await webhooks.set_webhook(client, "billing", Webhook("paid", "http://host/"), after="0")
+    entry = await webhooks_of(client).get("billing")
+    assert entry is not None
+    assert (entry.row.stream, entry.row.secret) == ("paid", "s")
+    assert (await client.stream("orders"))["groups"] == []
+    assert [group["name"] for group in (await client.stream("paid"))["groups"]] == [group_of("billing")]
+
+
+async def test_one_that_cannot_be_served_is_told_and_the_others_go_on(client: AsyncClient, receiver: Receiver) -> None:
+    await client.publish("orders", {"data": "[" * 100_000})  # no JSON that anybody could read
+    await webhooks_of(client).put("broken", Webhook("orders", "http://[::1", tries=0))
+    await webhooks_of(client).put("billing", Webhook("orders", receiver.url, structured=True))
+    works = Webhooks(client, "h1")
+    await works.begin()
+    await until(lambda: receiver.got)
+    assert works.problem.startswith("webhook broken: the URL")
+    await works.end()
+
+
+@pytest.mark.parametrize(
+    "url", ["http://[::1", "http://x:99999/", "ftp://x", "http://", "http://user:secret@host/", "host:80"]
+)
+def test_what_is_no_url_is_refused(url: str) -> None:
+    with pytest.raises(BadRequest):
+        checked(Webhook("orders", url))
+
+
+async def test_a_new_secret_is_base64_with_or_without_its_prefix_and_an_old_one_signs_as_before(
+    client: AsyncClient,
+) -> None:
+    async def stored(name: str, secret: str) -> str:
+        return (await webhooks.set_webhook(client, name, Webhook("orders", "http://host/", secret=secret))).secret
+
+    assert await stored("a", "c2VjcmV0") == await stored("b", "whsec_c2VjcmV0") == "whsec_c2VjcmV0"
+    assert await stored("c", "no base64!") == "no base64!"
+    await webhooks_of(client).put("old", Webhook("orders", "http://host/", secret="c2VjcmV0"))
+    assert await stored("old", "c2VjcmV0") == await stored("old", "") == "c2VjcmV0"
+
+
+@pytest.mark.parametrize(
+    ("header", "pause_s"),
+    [
+        ("120", 120),
+        ("Thu, 01 Jan 1970 00:02:00 GMT", 100),
+        ("Thursday, 01-Jan-70 00:02:00 GMT", 100),
+        ("Thu Jan  1 00:02:00 1970", 100),
+        ("Thu, 01 Jan 1970 00:00:01 GMT", 0),
+        ("soon", 0),
+        ("²", 0),
+    ],
+)
+def test_retry_after_is_seconds_or_a_date(header: str, pause_s: float) -> None:
+    assert webhooks.retry_after_s(header, 20.0) == pause_s
+
+
+async def test_after_410_nothing_is_sent_until_the_webhook_is_added_again(
+    client: AsyncClient, receiver: Receiver
+) -> None:
+    ids = [await client.publish("orders", {"n": str(n)}) for n in range(3)]
+    receiver.answers = [204, 410, 204]
+    await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
+    works = Webhooks(client, "h1")
+    await works.begin()
+    await until(lambda: "410 (Gone)" in works.problem)
+    assert receiver.ids == ids[:2]
+    await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
+    await until(lambda: len(receiver.got) == 4)
+    await works.end()
+    assert receiver.ids == [*ids[:2], *ids[1:]]

@@ -1,0 +1,352 @@
+"""Plain requests are answered as aiohttp's are: the same bytes, sent so that the one or the other has them,
+get the same answers.
+"""
+
+import asyncio
+import json
+import os
+import random
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore import limits
+from kvstore.auth import Authenticator
+from kvstore.auth.tokens import KeyFile
+from kvstore.config.settings import AUDIT_KINDS
+from kvstore.http import HttpServer
+from kvstore.http import connection as connections_of
+from kvstore.model.auth import AUTH_DISABLE, AUTH_ENABLE, KEY_ADD, USER_DELETE, USER_PASSWORD, USER_REVOKE
+from kvstore.telemetry.audit import AuditLog
+from kvstore.telemetry.metrics import Metrics
+from tests.integration.accounts import KEY, RECORD
+from tests.integration.auth.test_auth_http import Guarded
+from tests.integration.house import House
+from tests.unit.server.test_authenticator import Clocks, key_set, made, oct_key
+
+RID = b"X-Request-Id: r\r\n"
+PLAIN = [
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Content-Length: 3\r\n\r\nabc",
+    b"PUT /v1/kv/%b?level=all HTTP/1.1\r\nHost: x\r\n" + RID + b"content-length:  3 \r\nAccept: */*\r\n\r\nabc",
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"If-None-Match: *\r\nContent-Length: 1\r\n\r\nv",
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b'If-Match: "1"\r\nContent-Length: 1\r\n\r\nv',
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Idempotency-Key: k\xc3\xa9\xff\r\nContent-Length: 1\r\n\r\nv",
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"KV-Stamp: 1700000000005.3.n9.4\r\nContent-Length: 0\r\n\r\n",
+    b"PUT /v1/kv/%b?level=none HTTP/1.1\r\nHost: x\r\n" + RID + b"Content-Length: 1\r\n\r\nv",
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Connection: Keep-Alive\r\n\r\n",
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Accept: application/json\r\n\r\n",
+    b"GET /v1/kv/%b?level=one&min_revision=1 HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
+    b"DELETE /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
+    b"POST /v1/batch HTTP/1.1\r\nHost: x\r\n" + RID + b'Content-Length: 33\r\n\r\n{"ops":[{"op":"get","key":"ab"}]}',
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"X-Unknown:  a  b \r\nAccept-Language: de\r\n\r\n",
+    b"POST /v1/kv/%b?a=b?c HTTP/1.1\r\nHost: x\r\n" + RID + b"Content-Length: 1\r\n\r\nv",
+]
+OTHERS = [
+    b"GET /livez HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
+    b"GET /v1/kv?prefix= HTTP/1.1\r\nHost: x\r\nAccept: application/x-ndjson\r\n" + RID + b"\r\n",
+    b"HEAD /v1/kv?prefix= HTTP/1.1\r\nHost: x\r\nAccept: application/x-ndjson\r\n" + RID + b"\r\n",
+    b"POST /v1/leases/keepalive HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-ndjson\r\n"
+    + RID
+    + b'Content-Length: 24\r\n\r\n{"ids":[1]}\n{"ids":[2]}\n',
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Expect: more\r\n\r\n",
+    b"GET /v1/kv?prefix= HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
+    b"HEAD /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
+    b"GET http://x/v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
+    b"GET /v1/kv/%b#part HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
+    b"GET //v1/kv/%b?a=b?c HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
+    b"PATCH /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
+    b"GET /v1/kv/%b HTTP/1.0\r\nHost: x\r\n" + RID + b"Connection: keep-alive\r\n\r\n",
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n",
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Content-Length: 1\r\n\r\nv",
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"If-Match: *\r\nIf-Match: *\r\nContent-Length: 1\r\n\r\nv",
+]
+LAST = [  # behind these the connection ends
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Connection: close\r\n\r\n",
+    b"GET /v1/kv/%b HTTP/1.0\r\nHost: x\r\n" + RID + b"\r\n",
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nvv",
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\nBad Name: 1\r\n\r\n",
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\nA: b\x00\r\n\r\n",
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + b"A: " + b"b" * 20_000 + b"\r\n\r\n",
+    b"GET /v1/kv/%b" + b"c" * 17_000 + b" HTTP/1.1\r\nHost: x\r\n\r\n",
+    b"GET /v1/kv/%b HTTP/1.1\r\n" + b"".join(b"A%d: b\r\n" % n for n in range(80)) + b"\r\n",
+    b"get /v1/kv/%b HTTP/1.1\r\nHost: x\r\n\r\n",
+    b"\x16\x03\x01\x02\x00%b",
+]
+PUT = b"PUT /v1/kv/k HTTP/1.1\r\n"
+GET = b"GET /v1/kv/k HTTP/1.1\r\n"
+HOST = b"Host: x\r\n" + RID
+V = b"Content-Length: 1\r\n\r\nv"
+# What it is, the request, and its status; the key has revision 1.
+ODD = [
+    ("no host", GET + RID + b"\r\n", 400),
+    ("no host, as it may be then", b"GET /v1/kv/k HTTP/1.0\r\n" + RID + b"\r\n", 200),
+    ("an empty host", GET + b"Host:\r\n" + RID + b"\r\n", 200),
+    ("two hosts", GET + HOST + b"Host: y\r\n\r\n", 400),
+    ("a blank before the colon", PUT + HOST + b'If-Match : "9"\r\n' + V, 400),
+    ("a tab before the colon", PUT + HOST + b'If-Match\t: "9"\r\n' + V, 400),
+    ("a blank before the name", PUT + HOST + b' If-Match: "9"\r\n' + V, 400),
+    ("a header of two lines", PUT + HOST + b'If-Match:\r\n "9"\r\n' + V, 400),
+    ("a header without a name", PUT + HOST + b": 1\r\n" + V, 400),
+    ("a line without a colon", PUT + HOST + b"If-Match\r\n" + V, 400),
+    ("line ends of another kind", PUT.replace(b"\r", b"") + b"Host: x\n\n", 400),
+    ("a body in chunks, and a length", PUT + HOST + b"Transfer-Encoding: chunked\r\n" + V, 400),
+    ("chunks by a name with a blank", PUT + HOST + b"Transfer-Encoding : chunked\r\n\r\n1\r\nv\r\n0\r\n\r\n", 400),
+    ("a length with a sign", PUT + HOST + V.replace(b"1", b"+1"), 400),
+    ("two lengths that are the same", PUT + HOST + b"Content-Length: 1\r\n" + V, 400),
+    ("a part of a value", PUT + HOST + b"Content-Range: bytes 0-0/9\r\n" + V, 400),
+    ("a raw byte in a path", GET.replace(b"/k", b"/\xc3\xa9") + HOST + b"\r\n", 400),
+    ("a place elsewhere", GET.replace(b"/v1", b"http://y:1/v1") + HOST + b"\r\n", 200),
+    ("no place", GET.replace(b"/v1", b"http:///v1") + HOST + b"\r\n", 400),
+    ("a broken place", GET.replace(b"/v1", b"http://[::1/v1") + HOST + b"\r\n", 400),
+    ("no path", GET.replace(b"/v1/kv/k", b"*") + HOST + b"\r\n", 400),
+    ("an end by another name", GET + HOST + b"Proxy-Connection: close\r\n\r\n", 200),
+    ("a socket of old", GET + HOST + b"Sec-WebSocket-Key1: 1\r\n\r\n", 400),
+    ("a value that is known", GET + HOST + b'If-None-Match: "1"\r\n\r\n', 304),
+    ("a file that is known", GET.replace(b"/v1/kv/k", b"/ui") + HOST + b"If-None-Match: *\r\n\r\n", 304),
+]
+KEYS = [b"a", b"a%2Fb", b"caf%C3%A9", b"%ff%00", b"a//../b", b"b", b"c" * 300]
+
+
+async def answers(said: list[list[bytes]], *, aiohttp: bool) -> list[object]:
+    """What each request got, without what is different each time. Those of one list are sent at once, and answered
+    before the next are sent.
+    """
+    house = House()
+    await house.server.start()
+    found: list[object] = []
+    try:
+        wire = await house.wire()
+        if aiohttp:  # a request that has not come whole
+            await wire.send(said[0][0][:1])
+            connections = house.server._connections
+            assert connections is not None
+            async with asyncio.timeout(10):
+                while not connections._aiohttp.connections:
+                    await asyncio.sleep(0)
+        for number, together in enumerate(said):
+            await wire.send(b"".join(together)[aiohttp and not number :])
+            for each in together:
+                status, headers, body = await wire.reply("HEAD" if each.startswith(b"HEAD") else "GET")
+                made = headers["X-Request-Id"] != "r"
+                headers = {name: told for name, told in headers.items() if name not in ("Date", "X-Request-Id")}
+                found.append((status, made, headers, re.sub(rb'"request_id":"[0-9a-f]+-[0-9a-f]+"', b"", body)))
+                if headers.get("Connection") == "close":
+                    break
+            if headers.get("Connection") == "close":
+                break
+        found.append(await wire.closed())
+        wire.writer.close()
+        assert house.server._anonymous.bodies.taken == 0
+    finally:
+        await house.server.close()
+    return found
+
+
+def conversation(chance: random.Random) -> list[list[bytes]]:
+    kinds = PLAIN if chance.random() < 0.6 else PLAIN + OTHERS
+    said: list[list[bytes]] = []
+    for each in [chance.choice(kinds) for _ in range(chance.randint(0, 8))] + [chance.choice(LAST)]:
+        request = each.replace(b"%b", chance.choice(KEYS)).replace(RID, chance.choice([RID, b""]))
+        if said and chance.random() < 0.4:
+            said[-1].append(request)
+        else:
+            said.append([request])
+    return said
+
+
+@pytest.fixture(autouse=True)
+def no_lingering(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(connections_of._CONNECTION_BOUNDS, "lingering_time", 0.05)
+
+
+@pytest.mark.parametrize("seed", range(60))
+async def test_the_same_bytes_get_the_same_answers_on_both_ways(seed: int) -> None:
+    said = conversation(random.Random(seed))
+    assert await answers(said, aiohttp=False) == await answers(said, aiohttp=True)
+
+
+@pytest.mark.parametrize("odd", OTHERS + LAST, ids=range(len(OTHERS) + len(LAST)))
+@pytest.mark.parametrize("first", PLAIN[::4], ids=range(len(PLAIN[::4])))
+async def test_a_plain_request_before_an_odd_one(first: bytes, odd: bytes) -> None:
+    said = [[each.replace(b"%b", b"k")] for each in (first, odd, LAST[0])]
+    assert await answers(said, aiohttp=False) == await answers(said, aiohttp=True)
+
+
+@pytest.mark.parametrize(("odd", "status"), [each[1:] for each in ODD], ids=[each[0] for each in ODD])
+async def test_an_odd_request_is_judged_the_same_on_both_ways(odd: bytes, status: int) -> None:
+    said = [[PUT + HOST + V], [odd], [LAST[0].replace(b"%b", b"k")]]
+    plain = await answers(said, aiohttp=False)
+    assert plain == await answers(said, aiohttp=True)
+    assert [each if each is True else each[0] for each in plain] == [
+        200,
+        status,
+        *([200] if len(plain) > 3 else ()),
+        True,
+    ]
+
+
+class Known(Guarded):
+    """With tokens of others, clocks that are moved by hand, and an audit log."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__()
+        folder.mkdir()
+        self.keys, self.log, self.clocks = folder / "keys", folder / "audit", Clocks()
+        self.keys.write_bytes(key_set(oct_key("h")))
+        self.audit = AuditLog(str(self.log), AUDIT_KINDS, "n1")
+        self.gate = Authenticator(
+            self.store,
+            keys=KeyFile(str(self.keys), self.clocks.monotonic),
+            clock=self.clocks,
+            metrics_private=True,
+            audit=self.audit,
+        )
+        self.server = HttpServer(self.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=2.0, gate=self.gate)
+
+    def new_keys(self, *names: str) -> None:
+        self.keys.write_bytes(key_set(*map(oct_key, names)))
+        os.utime(self.keys, ns=(1, 1))
+        self.clocks.s += 1
+
+
+def enable_again(house: Known) -> None:
+    house.change(AUTH_DISABLE)
+    house.change(AUTH_ENABLE, KEY, RECORD)
+
+
+PASSING = ("time", "request_id")
+# What happens between two requests, and what those behind it get, with a token of ours and one of others: the first one
+# asks for what is no key.
+BETWEEN: dict[str, tuple[Callable[[Known], Any], list[int], list[int]]] = {
+    "nothing": (lambda house: None, [400, 200, 200], [400, 200, 200]),
+    "it expires": (lambda house: setattr(house.clocks, "s", 1_070.0), [401, 401, 401], [400, 200, 200]),
+    "a new password": (lambda house: house.change(USER_PASSWORD, "r-read", b"x"), [401, 401, 401], [400, 200, 200]),
+    "the user goes": (lambda house: house.change(USER_DELETE, "r-read"), [401, 401, 401], [401, 401, 401]),
+    "a right goes": (lambda house: house.change(USER_REVOKE, "r-read", "read"), [400, 403, 403], [400, 403, 403]),
+    "our key goes": (lambda house: house.change(KEY_ADD, bytes(32), 1), [401, 401, 401], [400, 200, 200]),
+    "their key goes": (lambda house: house.new_keys("other"), [400, 200, 200], [401, 401, 401]),
+    "another key comes": (lambda house: house.new_keys("h", "other"), [400, 200, 200], [401, 200, 200]),
+    "auth is disabled": (lambda house: house.change(AUTH_DISABLE), [400, 200, 200], [400, 200, 200]),
+    "auth is enabled again": (enable_again, [401, 401, 401], [400, 200, 200]),
+}
+
+
+@pytest.mark.parametrize("between", BETWEEN)
+async def test_a_token_that_was_good_is_judged_the_same_on_both_ways(between: str, tmp_path: Path) -> None:
+    happens, *expected = BETWEEN[between]
+    found: list[object] = []
+    for way in ("plain", "aiohttp"):
+        house = Known(tmp_path / way)
+        await house.server.start()
+        try:
+            wires = [await house.wire(), await house.wire()]
+            if way == "aiohttp":
+                for wire in wires:
+                    await wire.ask("GET", "/livez", "Expect: more")
+            lines = [f"Authorization: Bearer {token}" for token in (house.token("r-read"), made(sub="r-read"))]
+            for line in lines:
+                assert (await wires[0].ask("GET", "/v1/kv/a/1", line)).status == 200
+            happens(house)
+            for line, statuses in zip(lines, expected, strict=True):
+                asked = zip((*wires, wires[0]), ("%zz", "a/1", "a/1"), strict=True)
+                replies = [await wire.ask("GET", f"/v1/kv/{key}", line) for wire, key in asked]
+                assert [each.status for each in replies] == statuses
+                found.append([(sorted(each.headers), each.status > 200 and each.json["detail"]) for each in replies])
+        finally:
+            for wire in house.wires:
+                wire.writer.close()
+            await house.server.close()
+            house.gate.close()
+            await asyncio.to_thread(house.audit.close)
+        entries = [json.loads(line) for line in house.log.read_text().splitlines()]
+        found.append([{name: told for name, told in each.items() if name not in PASSING} for each in entries])
+        found.append(house.gate.denied_total)
+    assert found[: len(found) // 2] == found[len(found) // 2 :]
+
+
+def plain(house: House) -> int:
+    assert house.server._connections is not None
+    return len(house.server._connections._plain)
+
+
+async def test_plain_requests_stay_and_others_are_handed_over_for_good(house: House) -> None:
+    wire = await house.wire()
+    for _ in range(3):
+        assert (await wire.ask("PUT", "/v1/kv/a", body=b"v")).status == 200
+        assert (await wire.ask("GET", "/v1/kv/a")).body == b"v"
+    assert plain(house) == 1
+    assert (await wire.ask("GET", "/livez")).status == 200
+    assert (
+        await wire.ask("GET", "/v1/kv?prefix=", "Accept: application/x-ndjson")
+    ).body == b'{"key":"a","value":"v"}\n'
+    assert plain(house) == 1
+    assert (await wire.ask("GET", "/livez", "Expect: more")).status == 200
+    assert plain(house) == 0
+    assert (await wire.ask("GET", "/v1/kv/a")).body == b"v"
+    assert house.server.listener.connections == 1
+
+
+async def test_a_binary_cloud_event_is_taken_from_a_plain_request(house: House) -> None:
+    attributes = ("ce-specversion: 1.0", "CE-Id: 1", "ce-source: shop", "ce-type: ordered")
+    assert (await house.ask("POST", "/v1/streams/orders", *attributes, body=b"data")).status == 201
+    assert plain(house) == 1
+
+
+async def test_a_value_that_comes_in_pieces_is_taken_whole(house: House) -> None:
+    wire = await house.wire()
+    await wire.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 6\r\n\r\nabc")
+    async with asyncio.timeout(10):
+        while plain(house):
+            await asyncio.sleep(0)
+    await wire.send(b"def")
+    assert (await wire.reply()).status == 200
+    assert house.store.records[b"a"].value == b"abcdef"
+
+
+async def test_who_sends_ahead_without_end_is_not_read_on(house: House) -> None:
+    house.store.gate = asyncio.Event()
+    wire = await house.wire()
+    request = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\n" + b"v" * 1000
+    await wire.send(request)
+    await house.store.entered.wait()
+    assert house.server._connections is not None
+    (connection,) = house.server._connections._plain
+    ahead, stuck = 0, False
+    while not stuck:
+        assert ahead < 20_000
+        try:
+            await asyncio.wait_for(wire.send(request), 0.5)
+            ahead += 1
+        except TimeoutError:
+            stuck = True
+    assert len(connection._unread) < limits.HTTP_READ_BUFFER_BYTES + (512 << 10)
+    house.store.gate.set()
+    for _ in range(ahead + 1):  # the last one lies in the buffer on this side
+        assert (await wire.reply()).status == 200
+
+
+async def test_who_does_not_read_answers_is_dropped(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "HTTP_WRITE_S_MAX", 0.05)
+    value = b"v" * limits.VALUE_BYTES_MAX
+    assert (await house.ask("PUT", "/v1/kv/a", body=value)).status == 200
+    wire = await house.wire()
+    await wire.send(b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n" * 40)
+    async with asyncio.timeout(10):
+        while plain(house):
+            await asyncio.sleep(0.01)
+
+
+async def test_a_silent_connection_is_closed(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+    wire, other = await house.wire(), await house.wire()
+    assert (await wire.ask("PUT", "/v1/kv/a", body=b"v")).status == 200
+    assert house.server._connections is not None
+    house.server._connections._sweep()
+    assert (await wire.ask("GET", "/v1/kv/a")).body == b"v"
+    monkeypatch.setattr(limits, "HTTP_IDLE_S_MAX", -1.0)
+    house.server._connections._sweep()
+    assert await wire.closed()
+    assert await other.closed()

@@ -1,0 +1,322 @@
+"""Streams at the Redis door, compared with what redis-server answers: what it said to each command of the script is
+kept in tests/golden/redis_streams.json, and, with the program at hand, any sequence of commands.
+
+To ask it anew: KV_GOLDEN=write pytest tests/integration/redis/test_redis_streams.py
+"""
+
+import asyncio
+import json
+import os
+import random
+import re
+import shutil
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hiredis import Reader, ReplyError
+
+from kvstore.redis import RedisServer
+from kvstore.redis.commands.streams import COMMANDS
+from kvstore.telemetry.metrics import Metrics
+from tests.integration.memory_store import MemoryStore
+from tests.support.store.machines import with_settings
+
+GOLDEN = Path(__file__).resolve().parents[2] / "golden/redis_streams.json"
+
+SCRIPT = """
+XADD s 0-0 f v | XADD s 0-* f v | XADD s 1-1 f v | XADD s 1-1 f v | XADD s 1-* a 1 b 2 | XADD s 5 f v | XADD s 6-3 f v
+XADD s 5-* f v | XADD s x f v | XADD s 7 f | XADD s 7 | XADD t NOMKSTREAM 1 f v | XLEN s | XLEN t | XLEN
+XRANGE s - + | XRANGE s - + COUNT 2 | XRANGE s 1 1 | XRANGE s (1-1 + | XRANGE s - (6-3 | XRANGE s 5 + COUNT 0
+XRANGE s + - | XRANGE t - + | XRANGE s - x | XRANGE s - + COUNT | XREVRANGE s + - | XREVRANGE s + - COUNT 1
+XREVRANGE s (5 - | XRANGE s (18446744073709551615-18446744073709551615 + | XREAD STREAMS s 0
+XREAD COUNT 1 STREAMS s t 1-1 0 | XREAD STREAMS s $ | XREAD STREAMS t 0 | XREAD STREAMS s | XREAD STREAMS s >
+XREAD COUNT 1 s 0 | XREAD BLOCK 1 STREAMS t $ | XREAD BLOCK x STREAMS t 0 | XREAD BLOCK -1 STREAMS t 0
+XGROUP CREATE s g 0 | XGROUP CREATE s g 0 | XGROUP CREATE t g 0 | XGROUP CREATE u g $ MKSTREAM | XGROUP SETID t g 0
+XGROUP SETID s h 0 | XGROUP NONSENSE s g | XGROUP CREATE s | XINFO GROUPS s | XINFO GROUPS t | XINFO GROUPS u
+XREADGROUP GROUP g c COUNT 2 STREAMS s > | XREADGROUP GROUP g c COUNT 1 STREAMS s 0 | XREADGROUP GROUP g c STREAMS s 9
+XREADGROUP GROUP h c STREAMS s > | XREADGROUP GROUP g c STREAMS t > | XREADGROUP GROUP g c STREAMS s $
+XREADGROUP GROUP g d COUNT 1 NOACK STREAMS s > | XREADGROUP GROUP g d STREAMS s u > > | XREADGROUP STREAMS s > x y z
+XREADGROUP GROUP g d STREAMS s > | XREADGROUP GROUP g d COUNT 1 BLOCK 1 STREAMS s > | XPENDING s g
+XPENDING s g - + 10 | XPENDING s g - + 10 c | XPENDING s g IDLE 100000 - + 10 | XPENDING s h | XPENDING s g x
+XPENDING s g (0-1 + 1 | XPENDING u g | XINFO GROUPS s | XINFO CONSUMERS s g | XINFO CONSUMERS s h | XINFO STREAM s
+XACK s g 0-1 0-1 7 | XACK s h 1 | XACK t g 1 | XACK s g | XACK s g x | XCLAIM s g d 0 1-1 | XCLAIM s g d 100000 1-1
+XCLAIM s g e 0 1-1 9-9 JUSTID | XCLAIM s g e 0 0-1 FORCE | XPENDING s g - + 10
+XCLAIM s g e 0 1-1 RETRYCOUNT 7 IDLE 5000 | XCLAIM s g e 0 1-1 NONSENSE | XCLAIM s h e 0 1-1 | XCLAIM s g e x 1-1
+XCLAIM s g f 100000 1-1 | XINFO CONSUMERS s g | XPENDING s g - + 10 | XDEL s 1-1 9 | XDEL t 1
+XREADGROUP GROUP g e STREAMS s 0 | XPENDING s g - + 10 | XCLAIM s g d 0 1-1 | XPENDING s g - + 10 | XINFO GROUPS s
+XINFO STREAM s | XDEL s 5 | XAUTOCLAIM s g a 0 0 COUNT 1 | XAUTOCLAIM s g a 0 0 | XAUTOCLAIM s g a 0 0 JUSTID
+XAUTOCLAIM s g a 100000 0 | XAUTOCLAIM s h a 0 0 | XAUTOCLAIM s g a 0 0 COUNT 0 | XPENDING s g - + 10
+XTRIM s MAXLEN 2 | XTRIM s MAXLEN = 2 | XTRIM s MINID 6 | XTRIM s MAXLEN -1 | XTRIM s MAXLEN 1 LIMIT 1
+XTRIM t MAXLEN 0 | XTRIM s NONSENSE 1 | XTRIM s MAXLEN 1 MINID 1 | XADD s MAXLEN 1 9 f v | XADD s MINID = 9 10 f v
+XRANGE s - + | XADD s LIMIT 1 11 f v | XINFO STREAM s | XINFO STREAM s FULL | XINFO STREAM t | XINFO NONSENSE s
+XGROUP CREATECONSUMER s g new | XGROUP CREATECONSUMER s g new | XGROUP CREATECONSUMER s h new
+XGROUP DELCONSUMER s g d | XGROUP DELCONSUMER s g d | XGROUP SETID s g 0 | XINFO GROUPS s
+XREADGROUP GROUP g z STREAMS s > | XGROUP SETID s g $ ENTRIESREAD 3 | XINFO GROUPS s | XGROUP DESTROY s g
+XGROUP DESTROY s g | XGROUP DESTROY t g | XGROUP CREATE s k $ ENTRIESREAD 2 | XADD s 20 f v | XINFO GROUPS s
+XTRIM s MAXLEN 0 | XLEN s | XRANGE s - + | XINFO STREAM s | XINFO GROUPS s | XADD s 20 f v
+XADD s 18446744073709551615-18446744073709551615 f v | XADD s * f v | XADD s 18446744073709551615-* f v
+"""
+
+
+class Wire:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader, self.writer = reader, writer
+        self._parser = Reader()
+
+    @classmethod
+    async def to(cls, port: int) -> "Wire":
+        return cls(*await asyncio.open_connection("127.0.0.1", port))
+
+    async def ask(self, *words: str) -> Any:
+        self.writer.write(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w.encode()) for w in words))
+        while (found := self._parser.gets()) is False:
+            data = await asyncio.wait_for(self.reader.read(65_536), 10)
+            assert data
+            self._parser.feed(data)
+        return plain(found)
+
+
+def plain(reply: Any) -> Any:
+    """As JSON has it."""
+    if isinstance(reply, ReplyError):
+        return f"error: {reply}"
+    if isinstance(reply, bytes):
+        return reply.decode()
+    return [plain(each) for each in reply] if isinstance(reply, list) else reply
+
+
+def comparable(words: list[str], reply: Any) -> Any:
+    """Without what is time, or how Redis keeps its streams."""
+    if not isinstance(reply, list):
+        return reply
+    if words[0] == "XPENDING" and len(words) > 3:
+        return [[event, who, times] for event, who, _, times in reply]
+    if words[0] == "XINFO":
+        return without(reply)
+    return reply
+
+
+TIMES = ("idle", "inactive", "seen-time", "active-time", "radix-tree-keys", "radix-tree-nodes")
+
+
+def without(reply: Any) -> Any:
+    if not isinstance(reply, list):
+        return reply
+    found = []
+    places = iter(reply)
+    for each in places:
+        if isinstance(each, str) and each in TIMES:
+            next(places)
+        elif each in ("pel", "pending") and isinstance(reply, list):
+            rows = next(places)
+            found += [each, [[row[0], row[-1]] for row in rows] if isinstance(rows, list) else rows]
+        else:
+            found.append(without(each))
+    return found
+
+
+@pytest.fixture
+def store() -> MemoryStore:
+    return MemoryStore()
+
+
+@pytest.fixture
+async def door(store: MemoryStore) -> AsyncIterator[Wire]:
+    store.let_pass(time.time_ns() // 1_000_000)
+    server = RedisServer(store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=1.0, drain_s=0.01)
+    await server.start()
+    wire = await Wire.to(server.address[1])
+    yield wire
+    wire.writer.close()
+    await server.close()
+
+
+async def test_events_are_appended_with_what_else_a_transaction_writes(door: Wire) -> None:
+    assert await door.ask("MULTI") == "OK"
+    assert await door.ask("SET", "order/7", "paid") == "QUEUED"
+    assert await door.ask("XADD", "s", "*", "order", "7") == "QUEUED"
+    assert await door.ask("INCR", "paid") == "QUEUED"
+    assert await door.ask("XADD", "s", "MAXLEN", "2", "*", "order", "8") == "QUEUED"
+    assert await door.ask("XADD", "t", "*", "order", "9") == "QUEUED"
+    _, first, paid, second, other = await door.ask("EXEC")
+    assert paid == 1
+    assert await door.ask("XRANGE", "s", "-", "+") == [[first, ["order", "7"]], [second, ["order", "8"]]]
+    assert await door.ask("XRANGE", "t", "-", "+") == [[other, ["order", "9"]]]
+
+
+@pytest.mark.parametrize("words", ["XGROUP DESTROY s g", "XREAD STREAMS s 0", "XPENDING s g"])
+async def test_other_commands_of_streams_do_not_stand_in_a_transaction(door: Wire, words: str) -> None:
+    await door.ask("MULTI")
+    told = await door.ask(*words.split())
+    assert told.startswith(f"error: ERR {words.split()[0]} ")
+    assert "between MULTI and EXEC" in told
+    assert (await door.ask("EXEC")).startswith("error: EXECABORT")
+
+
+async def test_events_are_acknowledged_with_what_came_of_them(door: Wire) -> None:
+    ids = [await door.ask("XADD", "s", "*", "n", str(number)) for number in range(3)]
+    await door.ask("XGROUP", "CREATE", "s", "g", "0")
+    await door.ask("XREADGROUP", "GROUP", "g", "c", "COUNT", "2", "STREAMS", "s", ">")
+    await door.ask("MULTI")
+    await door.ask("SET", "invoice", "1")
+    await door.ask("XACK", "s", "g", ids[0], ids[2], ids[0])
+    await door.ask("XACK", "s", "g", ids[0], ids[1])
+    await door.ask("XACK", "s", "h", ids[0])
+    await door.ask("XADD", "s", "*", "n", "3")
+    *done, added = await door.ask("EXEC")
+    assert done == ["OK", 1, 1, 0]
+    assert added > ids[2]
+    assert (await door.ask("XPENDING", "s", "g"))[0] == 0
+    await door.ask("MULTI")
+    await door.ask("XACK", "s", "g", ids[0])
+    assert await door.ask("EXEC") == [0]
+
+
+async def test_an_event_without_room_keeps_back_the_whole_transaction(store: MemoryStore, door: Wire) -> None:
+    store.machine = with_settings(store.machine, streams_bytes_max=1_000)
+    await door.ask("MULTI")
+    await door.ask("SET", "k", "v")
+    await door.ask("XADD", "s", "*", "f", "v" * 1_000)
+    assert (await door.ask("EXEC")).startswith("error: STREAMFULL ")
+    assert await door.ask("GET", "k") is None
+
+
+@asynccontextmanager
+async def redis_server(folder: Path) -> AsyncIterator[Wire]:
+    program = shutil.which("redis-server")
+    if program is None:
+        pytest.skip("redis-server is not installed (cluster/install-extras.sh --events DIR)")
+    path = folder / "socket"
+    options = ["--port", "0", "--unixsocket", str(path), "--save", "", "--dir", str(folder)]
+    process = await asyncio.create_subprocess_exec(program, *options, stdout=asyncio.subprocess.DEVNULL)
+    try:
+        async with asyncio.timeout(30):
+            while True:
+                try:  # the path is there a moment before anybody listens
+                    wire = Wire(*await asyncio.open_unix_connection(str(path)))
+                except OSError:
+                    await asyncio.sleep(0.02)
+                else:
+                    break
+        yield wire
+        wire.writer.close()
+    finally:
+        process.terminate()
+        await process.wait()
+
+
+def script() -> list[list[str]]:
+    return [command.split() for line in SCRIPT.strip().splitlines() for command in line.split("|")]
+
+
+async def answers(wire: Wire) -> list[Any]:
+    return [[" ".join(words), comparable(words, await wire.ask(*words))] for words in script()]
+
+
+async def test_each_command_is_answered_as_redis_answers_it(door: Wire, tmp_path: Path) -> None:
+    if os.environ.get("KV_GOLDEN") == "write":
+        async with redis_server(tmp_path) as real:
+            lines = [json.dumps(each) for each in await answers(real)]
+        GOLDEN.write_text("[\n" + ",\n".join(lines) + "\n]\n", encoding="utf-8")
+    expected = json.loads(GOLDEN.read_text(encoding="utf-8"))
+    for (command, reply), told in zip(expected, await answers(door), strict=True):
+        assert told == [command, reply]
+
+
+def random_command(rng: random.Random) -> list[str]:
+    """Few ids, so that commands meet; every answer is one that both servers have to give."""
+    name, group, who = rng.choice(["s", "s", "t"]), rng.choice(["g", "g", "h"]), rng.choice(["x", "y"])
+    event, other = (f"{rng.randint(0, 30)}-{rng.randint(0, 2)}" for _ in range(2))
+    some = rng.choice([[], ["COUNT", str(rng.randint(1, 4))]])
+    return rng.choice(
+        [
+            ["XADD", name, event, "f", str(rng.randint(0, 9))],
+            ["XADD", name, f"{rng.randint(0, 30)}-*", "f", "v", "g", ""],
+            ["XADD", name, rng.choice(["MAXLEN", "MINID"]), str(rng.randint(0, 12)), event, "f", "v"],
+            ["XRANGE", name, rng.choice(["-", event, f"({event}"]), rng.choice(["+", other, f"({other}"]), *some],
+            ["XREVRANGE", name, rng.choice(["+", other]), rng.choice(["-", event]), *some],
+            ["XDEL", name, event, other],
+            ["XTRIM", name, rng.choice(["MAXLEN", "MINID"]), str(rng.randint(0, 12))],
+            ["XLEN", name],
+            ["XREAD", *some, "STREAMS", "s", "t", event, other],
+            ["XGROUP", "CREATE", name, group, rng.choice(["$", "0", event]), *rng.choice([[], ["MKSTREAM"]])],
+            ["XGROUP", "SETID", name, group, rng.choice(["$", "0", event])],
+            ["XGROUP", rng.choice(["CREATECONSUMER", "DELCONSUMER"]), name, group, who],
+            ["XGROUP", "DESTROY", name, rng.choice(["h", "h", "g"])],
+            ["XREADGROUP", "GROUP", group, who, *some, *rng.choice([[], [], ["NOACK"]]), "STREAMS", name, ">"],
+            ["XREADGROUP", "GROUP", group, who, *some, "STREAMS", name, event],
+            ["XREADGROUP", "GROUP", group, who, *some, "STREAMS", "s", "t", ">", ">"],
+            ["XACK", name, group, event, other],
+            ["XPENDING", name, group],
+            ["XPENDING", name, group, "-", "+", "9", *rng.choice([[], [who]])],
+            ["XCLAIM", name, group, who, rng.choice(["0", "90000"]), event, *rng.choice([[], ["FORCE"], ["JUSTID"]])],
+            ["XCLAIM", name, group, who, "0", event, other, "RETRYCOUNT", "3", "LASTID", event],
+            ["XAUTOCLAIM", name, group, who, "0", event, *some, *rng.choice([[], ["JUSTID"]])],
+            ["XINFO", "STREAM", name, *rng.choice([[], ["FULL"]])],
+            ["XINFO", "GROUPS", name],
+            ["XINFO", "CONSUMERS", name, group],
+        ]
+    )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(20))
+async def test_any_sequence_of_commands_is_answered_as_redis_answers_it(door: Wire, tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    asked: list[str] = []
+    async with redis_server(tmp_path) as real:
+        for _ in range(2_000):
+            words = random_command(rng)
+            asked.append(" ".join(words))
+            expected, told = [comparable(words, await wire.ask(*words)) for wire in (real, door)]
+            assert told == expected, asked[-30:]
+
+
+@pytest.mark.parametrize(
+    ("written", "needs"),
+    [
+        ("XADD s * maxlen 5", "write"),  # a field of that name
+        ("XADD s NOMKSTREAM 7 minid 5", "write"),
+        ("XADD s MAXLEN 5 * f v", "write delete"),
+        ("XADD s nomkstream minid 5 * f v", "write delete"),
+    ],
+)
+def test_only_who_trims_needs_to_delete(written: str, needs: str) -> None:
+    (command,) = (each for each in COMMANDS if each.name == "XADD")
+    assert command.needs_for is not None
+    assert command.needs_for(written.encode().split()) == needs
+
+
+TRANSACTION = """
+XADD s * n 0 | XADD s * n 1 | XGROUP CREATE s g 0 | XREADGROUP GROUP g c COUNT 1 STREAMS s > | MULTI | SET k v
+XACK s g $0 $1 | XADD s MAXLEN 2 * n 2 | XACK s g $0 | XACK s h $0 | XACK t g $0 | XADD s * n 3 | GET k | EXEC
+XRANGE s - + | XPENDING s g | MULTI | XACK s g x | EXEC | MULTI | XADD s * n | EXEC
+"""
+
+
+async def test_a_transaction_of_redis_server_is_one_here(door: Wire, tmp_path: Path) -> None:
+    async def told(wire: Wire) -> list[Any]:
+        """Its answers, with the numbers of ids in their place."""
+        ids: list[str] = []
+
+        def without_ids(reply: Any) -> Any:
+            if isinstance(reply, list):
+                return [without_ids(each) for each in reply]
+            if isinstance(reply, str) and re.fullmatch(r"\d+-\d+", reply):
+                if reply not in ids:
+                    ids.append(reply)
+                return f"${ids.index(reply)}"
+            return reply
+
+        found = []
+        for command in TRANSACTION.replace("\n", " | ").strip(" |").split(" | "):
+            words = [ids[int(word[1:])] if word.startswith("$") else word for word in command.split()]
+            found.append([command, without_ids(await wire.ask(*words))])
+        return found
+
+    async with redis_server(tmp_path) as theirs:
+        assert await told(door) == await told(theirs)

@@ -1,0 +1,219 @@
+"""What earlier releases have stored opens whole: data directories and backups that they made, compared with what they
+said was in them (tests/golden/releases/make.py).
+"""
+
+import asyncio
+import base64
+import gc
+import json
+import sys
+import tarfile
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvcli.main import run
+from kvcluster.topology import free_ports
+from kvstore.config import load
+from kvstore.encryption.envelope import WrongKey
+from kvstore.server import Server
+from kvstore.testing.cluster import silence_logs
+from kvstore.util.clock import SystemClock
+from tests.golden.releases.make import KEYS, Door, contents, redis, until
+
+RELEASES = Path(__file__).parents[2] / "golden" / "releases"
+DIRECTORIES = sorted(path.with_name(path.name.removesuffix(".tar.xz")) for path in RELEASES.glob("*/*.tar.xz"))
+BACKUPS = sorted(RELEASES.glob("*/*.kvsnap"))
+YEARS_MS = 10 * 366 * 86_400_000
+
+
+def named(path: Path) -> str:
+    return f"{path.parent.name}-{path.name}"
+
+
+def told_of(path: Path) -> dict[str, Any]:
+    """What the release said."""
+    return json.loads(path.with_name(f"{path.name}.json").read_bytes())
+
+
+@pytest.fixture(autouse=True)
+def _process_as_it_was() -> Iterator[None]:
+    """A node takes its process for its own."""
+    threshold, interval = gc.get_threshold(), sys.getswitchinterval()
+    silence_logs()
+    yield
+    gc.unfreeze()
+    gc.set_threshold(*threshold)
+    sys.setswitchinterval(interval)
+
+
+def begin_at(now_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes that are started now take it for `now_ms`: names of writes are forgotten after some time."""
+    behind_ms = SystemClock().wall_ms() - now_ms
+
+    class Clock(SystemClock):
+        def wall_ms(self) -> int:
+            return super().wall_ms() - behind_ms
+
+    monkeypatch.setattr("kvstore.server.SystemClock", Clock)
+
+
+def key_file(release: Path, home: Path, *numbers: str) -> str:
+    """The keys of that release, or those with these numbers, as a node wants them."""
+    path = home / KEYS
+    lines = (release / KEYS).read_text().splitlines(keepends=True)
+    path.write_text("".join(line for line in lines if not numbers or line.split()[0] in numbers))
+    path.chmod(0o600)
+    return str(path)
+
+
+@asynccontextmanager
+async def served(home: Path, **settings: Any) -> AsyncIterator[list[Door]]:
+    """The nodes whose directories are in `home`, in this process, once all are ready."""
+    names = sorted(path.name for path in home.iterdir() if path.is_dir())
+    ports = free_ports(2 * len(names))
+    peers = {name: f"127.0.0.1:{port}" for name, port in zip(names, ports, strict=False)}
+    async with AsyncExitStack() as running:
+        for name, port in zip(names, ports[len(names) :], strict=True):
+            others = [f"{other}={peer}" for other, peer in peers.items() if other != name]
+            at = {"listen": f"127.0.0.1:{port}", "listen_peer": peers[name], "peers": others}
+            server = Server(load({"name": name, "data_dir": str(home / name), **at, **settings}))
+            running.push_async_callback(server.close)
+            await server.start()
+        doors = [Door(f"http://127.0.0.1:{port}") for port in ports[len(names) :]]
+        await asyncio.to_thread(until, lambda: all(door.ready() for door in doors), "a node is not ready")
+        yield doors
+
+
+def assert_holds(found: Any, wanted: Any, at: str = "") -> None:
+    """Everything of `wanted` is in `found`; objects may have got more members."""
+    if isinstance(wanted, dict):
+        assert wanted.keys() <= found.keys(), at
+        for name, value in wanted.items():
+            assert_holds(found[name], value, f"{at}/{name}")
+    elif isinstance(wanted, list):
+        assert len(found) == len(wanted), (at, found, wanted)
+        for number, value in enumerate(wanted):
+            assert_holds(found[number], value, f"{at}/{number}")
+    else:
+        assert found == wanted, at
+
+
+def assert_repeated(door: Door, told: dict[str, Any]) -> None:
+    """Each named write, sent again, gets the answer that it got then, and is not carried out again."""
+    for method, path, body, headers, status, answer in told["repeats"]:
+        now, found = door.ask(method, path, base64.b64decode(body), headers)
+        assert now == status, found
+        assert_holds(found, answer, f"{method} {path} {headers}")
+
+
+def assert_arrived(door: Door, told: dict[str, Any]) -> None:
+    """What one node had acknowledged at level ONE, and no leader had."""
+    wanted = {}
+    for key, value, receipt in told["pending"]:
+        until(lambda at=receipt: door("GET", f"/v1/receipts/{at}")["state"] != "pending", receipt)
+        assert door("GET", f"/v1/receipts/{receipt}")["state"] == "committed"
+        wanted[key] = value
+    for key, value in wanted.items():
+        status, record = door.ask("GET", f"/v1/kv/{key}", headers={"Accept": "application/json"})
+        assert (status, record.get("value_base64")) == (404 if value is None else 200, value)
+
+
+def unpacked(stored: Path, tmp_path: Path) -> Path:
+    """A folder with the directories of `stored`."""
+    home = tmp_path / "nodes"
+    with tarfile.open(f"{stored}.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11 has it only from 3.11.4 on
+        archive.extractall(home)
+    return home
+
+
+def keys_for(stored: Path, tmp_path: Path) -> dict[str, str]:
+    """The setting that opens `stored`."""
+    return {"encryption_key_file": key_file(stored.parent, tmp_path)} if "encrypted" in stored.name else {}
+
+
+def marked(stored: Path) -> Any:
+    """The long run opens all. Every change opens the single nodes of all releases, and the clusters of the first and
+    the last two, except `encrypted-cluster`: `encrypted-hinted` is what that one has become.
+    """
+    releases = sorted({path.parent for path in DIRECTORIES}, key=lambda folder: [*map(int, folder.name.split("."))])
+    cluster = stored.name.endswith(("cluster", "hinted"))
+    long = stored.name == "encrypted-cluster" or (cluster and stored.parent in releases[1:-2])
+    return pytest.param(stored, marks=[pytest.mark.long] if long else [])
+
+
+@pytest.mark.parametrize("stored", [marked(path) for path in DIRECTORIES], ids=named)
+async def test_a_directory_holds_what_it_held(stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    told = told_of(stored)
+    home = unpacked(stored, tmp_path)
+    begin_at(told["now_ms"], monkeypatch)
+    (redis_port,) = free_ports(1)
+    listen = {"listen_redis": f"127.0.0.1:{redis_port}"} if "redis" in told else {}
+
+    def compare(doors: list[Door]) -> None:
+        if listen:
+            assert redis(redis_port, [command for command, _ in told["redis"]]) == told["redis"]
+        for door in doors:
+            door.token = told.get("token")  # signed by the release
+            assert_arrived(door, told)
+            found = contents(door, told["compacted"], told["revision"], receipts=told["receipts"])
+            assert_holds(found, told["contents"])
+            assert_repeated(door, told)
+        written = doors[0]("PUT", "/v1/kv/next", b"goes on")
+        assert written["revision"] == told["revision"] + len(told["pending"]) + 1
+
+    async with served(home, **keys_for(stored, tmp_path), **listen) as doors:
+        await asyncio.to_thread(compare, doors)
+
+
+@pytest.mark.parametrize("stored", [path for path in DIRECTORIES if path.name == "snapshot"], ids=named)
+async def test_a_directory_holds_it_years_later(stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    told = told_of(stored)
+    begin_at(told["now_ms"] + YEARS_MS, monkeypatch)
+
+    def compare(doors: list[Door]) -> None:
+        (door,) = doors
+        assert door.ask("GET", "/v1/leases")[0] == 401
+        door.log_in()
+        found = contents(door, told["compacted"], told["revision"], receipts=told["receipts"])
+        assert_holds(found, told["contents"])
+
+    async with served(unpacked(stored, tmp_path)) as doors:
+        await asyncio.to_thread(compare, doors)
+
+
+@pytest.mark.parametrize("stored", [path for path in DIRECTORIES if path.name == "encrypted-rotated"], ids=named)
+@pytest.mark.parametrize("number", ["1", "2"])
+async def test_a_directory_by_two_keys_needs_both(stored: Path, number: str, tmp_path: Path) -> None:
+    keys = key_file(stored.parent, tmp_path, number)
+    with pytest.raises(WrongKey):
+        async with served(unpacked(stored, tmp_path), encryption_key_file=keys):
+            pass
+
+
+@pytest.mark.parametrize("backup", BACKUPS, ids=named)
+async def test_a_backup_is_verified_and_restored(
+    backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    told = told_of(backup)
+    keys = keys_for(backup, tmp_path)
+    options = [f"--encryption-key-file={path}" for path in keys.values()]
+    assert run(["snapshot", "verify", str(backup), *options, "-o", "json"]) == 0
+    assert_holds(json.loads(capfd.readouterr().out), told["verified"])
+    home = tmp_path / "nodes"
+    home.mkdir()
+    assert run(["snapshot", "restore", str(backup), f"--data-dir={home / 'n1'}", *options]) == 0
+    begin_at(told["now_ms"], monkeypatch)
+
+    def compare(doors: list[Door]) -> None:
+        (door,) = doors
+        found = contents(door, 0, 0, history=False, receipts=told["receipts"])
+        assert_holds(found, {name: value for name, value in told["contents"].items() if name in found})
+        assert_repeated(door, told)
+
+    async with served(home, **keys) as doors:
+        await asyncio.to_thread(compare, doors)

@@ -1,0 +1,1 @@
+"""Helpers for tests of the platform: hosts, example projects and load."""

@@ -1,0 +1,171 @@
+"""A store with TLS and auth, agents and HAProxy on hosts of their own, set up with the commands of the pages."""
+
+import json
+import shutil
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.support.commands import environment
+from tests.support.fleet import wheels
+from tests.support.namespaces import DISK, Host, Network, Process, missing
+from tests.support.pages import blocks
+
+PATIENCE_S = 120.0
+STORE = {"kv1": "n1", "kv2": "n2", "kv3": "n3"}
+HOSTS = [*STORE, "web-1"]
+PASSWORD = "a long password"
+CLIENT = {"KV_ENDPOINTS": ",".join(f"https://{host}:8480" for host in STORE), "KV_CACERT": "pki/ca.pem"}
+PACKAGES = {
+    "PIP_NO_INDEX": "1",
+    "PIP_FIND_LINKS": f"{DISK}/wheels",
+    "UV_OFFLINE": "1",
+    "UV_FIND_LINKS": f"{DISK}/wheels",
+}
+
+
+def shown(page: str, word: str, language: str = "sh") -> str:
+    """The block of a page that has this word."""
+    (found,) = (block.text for block in blocks(page) if block.language == language and word in block.text)
+    return found
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.5)
+
+
+class Fleet:
+    """Three hosts with a node and an agent each, one with an agent and HAProxy, and one from which all is done."""
+
+    def __init__(self, hosts: dict[str, Host]) -> None:
+        self.hosts = hosts
+        self.operator = hosts["desk"]
+        self.running: dict[str, Process] = {}
+
+    def kv(self, *arguments: str, host: Host | None = None, told: str = "", code: int | None = 0, **env: str) -> str:
+        """A command at the desk, or on a host."""
+        words = [sys.executable, "-m", "kvcli", *arguments]
+        # On a busy machine passwords take long to check.
+        variables = environment() | CLIENT | PACKAGES | {"KV_TIMEOUT": f"{PATIENCE_S:g}"} | env
+        return (host or self.operator).run(*words, env=variables, told=told, code=code)
+
+    def type(self, script: str, **env: str) -> None:
+        """The lines of a page, one after the other; in one process, because that is quicker."""
+        lines = [line.removeprefix("kv ") for line in script.splitlines() if line.startswith("kv ")]
+        self.kv("shell", told="\n".join(lines), KV_NEW_PASSWORD=PASSWORD, **env)
+
+    def found_store(self) -> None:
+        page = "docs/operations/running.md"
+        self.type(shown(page, "kv cert node n3"))
+        for host, node in STORE.items():
+            for file in ("ca.pem", f"node-{node}.pem", f"node-{node}-key.pem"):
+                shutil.copy(self.operator.directory / "pki" / file, self.hosts[host].directory)
+            self.start_node(host)
+        until(lambda: "leader n" in self.kv("status", code=None))
+        self.type(shown(page, "https://kv1:8480"))
+
+    def start_node(self, host: str) -> None:
+        """With the settings of the page, which has those of n1."""
+        text = shown("docs/operations/running.md", "KV_LISTEN_PEER", "ini").replace("/etc/kvstore", DISK)
+        variables = dict(line.split("=", 1) for line in text.splitlines())
+        others = ",".join(f"{node}={each}:8481" for each, node in STORE.items() if each != host)
+        mine = {name: value.replace("kv1", host).replace("n1", STORE[host]) for name, value in variables.items()}
+        words = [sys.executable, "-m", "kvcli", "serve"]
+        mine |= {"KV_PEERS": others, "KV_DATA_DIR": "data"}
+        self.running[f"{host} node"] = self.hosts[host].start("node", *words, env=environment() | mine)
+
+    def admit_agents(self) -> None:
+        root = {"KV_USER": "root", "KV_PASSWORD": PASSWORD}
+        admit, grant = shown("docs/services/permissions.md", "kv agent admit").splitlines()
+        self.type("\n".join([*(admit.replace("web-1", host) for host in HOSTS), grant]), **root)
+
+    def start_agent(self, host: str) -> None:
+        there = self.hosts[host]
+        proxy = 'listen_proxy = "0.0.0.0:80"\n' if host == "web-1" else ""
+        (there.directory / "agent.toml").write_text(
+            f'[agent]\nservices = ["*"]\nuser = "{self.user}"\n{proxy}'
+            f'listen_dns = "{host}:8600"\nlisten_consul = "{host}:8500"\n'
+        )
+        shutil.copy(self.operator.directory / "pki" / "ca.pem", there.directory)
+        me = {"KV_CACERT": "ca.pem", "KV_USER": f"agent-{host}", "KV_PASSWORD": PASSWORD}
+        words = [sys.executable, "-m", "kvcli", "agent", "--config", "agent.toml"]
+        self.running[f"{host} agent"] = there.start("agent", *words, env=environment() | CLIENT | PACKAGES | me)
+
+    @property
+    def user(self) -> str:
+        """As whom services run: not as root, as the agent does, unless nobody else may read these sources."""
+        as_nobody = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", sys.executable, "-c"]
+        return self.operator.run("sh", "-c", '"$@" && echo nobody || echo root', "", *as_nobody, "", code=None).strip()
+
+    def deploy(self, *arguments: str, told: str = "", code: int | None = 0) -> str:
+        return self.kv(*arguments, told=told, code=code, KV_USER="ann", KV_PASSWORD=PASSWORD)
+
+    def instances(self, *, also_silent: bool = False) -> dict[str, str]:
+        """The host of each instance that is healthy, by its id; `also_silent`: of every one that is there at all."""
+        told = json.loads(self.kv("service", "show", "shop", "-o", "json", host=self.hosts["web-1"]) or "[]")
+        return {
+            each["id"]: each["host_name"] for each in told if also_silent or (each["healthy"] and each["connected"])
+        }
+
+    @contextmanager
+    def steady_load(self, *arguments: str) -> Iterator[dict[str, int]]:
+        """Runs `tests.support.fleet.steady_load` during the block; afterwards the dictionary has its outcomes."""
+        words, outcomes = [sys.executable, "-m", "tests.support.fleet.steady_load", *arguments], {}
+        process = self.operator.start("load", *words, env=environment())
+        try:
+            yield outcomes
+        finally:
+            process.end()
+        outcomes |= json.loads((self.operator.directory / "load.log").read_text().splitlines()[-1])
+
+    @contextmanager
+    def calls(self, cuts: int = 0, lost: int = 0) -> Iterator[None]:
+        """While this runs, every request is answered; but `cuts` answers that had begun may end early, and `lost` POSTs
+        may have arrived where nobody answers any more.
+        """
+        name = f"calls-{len(list(self.operator.directory.glob('calls-*.log')))}"
+        words = [sys.executable, "-m", "tests.support.fleet.callers", "http://web-1"]
+        process = self.operator.start(name, *words, env=environment())
+        try:
+            yield
+        finally:
+            process.end()
+        log = (self.operator.directory / f"{name}.log").read_text()
+        told = {(method, outcome): count for method, outcome, count in json.loads(log.splitlines()[-1])}
+        assert told.pop(("GET", "200")) > 100
+        assert told.pop(("POST", "200")) > 100
+        assert told.pop(("GET", "cut"), 0) <= cuts, log
+        assert sum(told.values()) <= lost, log
+        assert {method for method, _ in told} <= {"POST"}, log
+
+
+@pytest.fixture
+def fleet(open_directory: Path) -> Iterator[Fleet]:
+    if why := missing():
+        pytest.skip(why)
+    if shutil.which("haproxy", path="/usr/sbin:/usr/bin") is None:
+        pytest.skip("needs haproxy")
+    with Network(open_directory, [*HOSTS, "desk"]) as hosts:
+        index = open_directory / "wheels"
+        index.mkdir()
+        for minor in range(2):
+            wheels.shop(index, f"1.{minor}")
+        for host in hosts.values():
+            shutil.copytree(index, host.directory / "wheels")
+        fleet = Fleet(hosts)
+        try:
+            fleet.found_store()
+            fleet.admit_agents()
+            for host in HOSTS:
+                fleet.start_agent(host)
+            yield fleet
+        finally:
+            for log in sorted(open_directory.glob("*/*.log")):
+                print(f"== {log.relative_to(open_directory)}\n{log.read_text(errors='replace')[-2000:]}")

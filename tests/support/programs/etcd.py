@@ -1,0 +1,100 @@
+"""etcd itself, beside which this store's door is held, and a client for both."""
+
+import os
+import shutil
+import subprocess
+import time
+from pathlib import Path
+from typing import Any, Self
+
+import grpc
+
+from kvcluster.topology import HOST, free_ports
+from kvstore.etcd.methods import METHODS
+from kvstore.etcd.proto import rpc_pb2
+
+ROOT = Path(__file__).parents[3]
+PROGRAM = os.environ.get("KV_TEST_ETCD") or shutil.which("etcd")
+MISSING = "etcd is not here: cluster/install-extras.sh"
+
+
+class Etcd:
+    """One node of etcd, with nothing in it, for the time of a `with` block."""
+
+    def __init__(self, directory: Path) -> None:
+        client, peer = free_ports(2)
+        self.address = f"{HOST}:{client}"
+        self._log = directory / "etcd.log"
+        where = [f"http://{self.address}", f"http://{HOST}:{peer}"]
+        program = PROGRAM or "etcd"  # it may have been installed since
+        self._command = [program, "--data-dir", str(directory / "etcd"), "--initial-cluster", f"default={where[1]}"]
+        for kind, url in (("client", where[0]), ("peer", where[1])):
+            advertised = "advertise-client-urls" if kind == "client" else "initial-advertise-peer-urls"
+            self._command += [f"--listen-{kind}-urls", url, f"--{advertised}", url]
+
+    def __enter__(self) -> Self:
+        with self._log.open("wb") as log:
+            self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
+        with grpc.insecure_channel(self.address, [("grpc.enable_http_proxy", 0)]) as channel:
+            grpc.channel_ready_future(channel).result(30)
+            status = METHODS["/etcdserverpb.Maintenance/Status"]
+            ask = channel.unary_unary(status.path, status.request.SerializeToString, status.response.FromString)
+            while not ask(status.request()).leader:
+                time.sleep(0.05)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._process.kill()
+        self._process.wait()
+
+
+class Stub:
+    """Calls methods by the names that they have in the .proto files."""
+
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        self.channel = channel
+
+    def __getattr__(self, name: str) -> Any:
+        method = next(each for each in METHODS.values() if each.short == name)
+        kinds = {False: "unary", True: "stream"}
+        make = getattr(self.channel, f"{kinds[method.client_streams]}_{kinds[method.server_streams]}")
+        call = make(method.path, method.request.SerializeToString, method.response.FromString)
+        setattr(self, name, call)
+        return call
+
+    async def put(self, key: bytes, value: bytes = b"v", **more: Any) -> Any:
+        return await self.Put(rpc_pb2.PutRequest(key=key, value=value, **more))
+
+    async def range(self, **asked: Any) -> Any:
+        return await self.Range(rpc_pb2.RangeRequest(**asked))
+
+
+def channel(address: str) -> grpc.aio.Channel:
+    """A connection for a `Stub`."""
+    return grpc.aio.insecure_channel(
+        address, [("grpc.max_receive_message_length", 64 << 20), ("grpc.enable_http_proxy", 0)]
+    )
+
+
+class Clients:
+    """Programs that keep their state in etcd, installed into `directory`. Raises Missing."""
+
+    def __init__(self, directory: Path) -> None:
+        whole = directory / "whole"
+        if not whole.exists():
+            script = ROOT / "cluster/install-extras.sh"
+            done = subprocess.run([script, "--etcd-clients", directory], capture_output=True, text=True, check=False)
+            if done.returncode or not (directory / "etcetra").exists():
+                raise Missing((done.stdout + done.stderr).strip().rpartition("\n")[2])
+            whole.touch()
+        if not shutil.which("etcd") or not shutil.which("etcdctl"):
+            raise Missing(MISSING)
+        self.postgres = max(Path("/usr/lib/postgresql").glob("*/bin/postgres")).parent
+        self.python = directory / "patroni/bin"
+        """Patroni, and a Python that has aetcd and etcd3gw."""
+        self.etcetra = directory / "etcetra/bin"
+        self.traefik = directory / "traefik/bin/traefik"
+
+
+class Missing(Exception):
+    """What is needed is not there, and could not be installed."""

@@ -1,0 +1,133 @@
+"""Producers and workers of job queue libraries (`job_apps`), and what their ledger says about each job."""
+
+import os
+import signal
+import subprocess
+from collections import defaultdict
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).parents[3]
+APPS = Path(__file__).with_name("job_apps")
+WORKERS = {
+    "celery": "celery -A celery_app worker --pool solo --without-mingle --loglevel info",
+    "arq": "arq arq_app.WorkerSettings",
+    "taskiq": "taskiq worker taskiq_app:broker --workers 1",
+    "rq": "rq worker --with-scheduler --maintenance-interval 10 --job-monitoring-interval 5 --url {url}",
+    "huey": "huey_consumer huey_app.huey",
+    "dramatiq": "dramatiq dramatiq_app --processes 1 --threads 2",
+}
+# A job's acknowledgement follows its end within this time.
+ACKNOWLEDGED_WITHIN_S = 2.0
+
+
+def install(folder):
+    """The `bin` of an environment with the libraries in `folder`; None if they cannot be installed."""
+    last = folder / "bin" / "arq"
+    if not last.exists():
+        subprocess.run([ROOT / "cluster" / "install-extras.sh", "--jobs", folder], check=False, timeout=900)
+    return last.parent if last.exists() else None
+
+
+class Event(NamedTuple):
+    time: float
+    kind: str
+    job: int
+    pid: int
+
+
+class Fault(NamedTuple):
+    name: str
+    begin: float
+    end: float
+
+
+def unexplained_repetitions(events, faults):
+    """The jobs that ran more often than faults explain. A fault explains one repetition of each job that was under way:
+    between its enqueuing and the acknowledgement of its last run but one.
+    """
+    sent, runs = {}, defaultdict(list)
+    for event in events:
+        if event.kind == "sent":
+            sent[event.job] = event.time
+        elif event.kind == "ran" and event.job in sent:
+            runs[event.job].append(event.time)
+    return [
+        job
+        for job, times in runs.items()
+        for count, ended in enumerate(times[:-1], 1)
+        if count > sum(fault.end >= sent[job] and fault.begin <= ended + ACKNOWLEDGED_WITHIN_S for fault in faults)
+    ]
+
+
+class Application:
+    """The producer and the worker of one library."""
+
+    def __init__(self, library, programs, url, folder):
+        folder.mkdir()
+        self.library, self.programs, self.url, self.folder = library, programs, url, folder
+        self.environment = {"JOBS_URL": url, "JOBS_DIR": str(folder), "HOME": str(folder)}
+        self.environment["PYTHONPATH"] = f"{APPS}{os.pathsep}{ROOT}"  # ROOT for kvstore.huey
+        self.environment |= {"PYTHONDONTWRITEBYTECODE": "1", "PATH": os.environ["PATH"]}
+        self.worker = self.producer = None
+        self.starts = 0
+        self._events, self._read_bytes = [], 0
+
+    def _spawn(self, words, log):
+        options = {"env": self.environment, "cwd": self.folder, "start_new_session": True}
+        with (self.folder / log).open("a") as output:
+            return subprocess.Popen([self.programs / words[0], *words[1:]], stdout=output, stderr=output, **options)
+
+    def log(self, name):
+        return (self.folder / f"{name}.log").read_text()
+
+    def produce(self, *arguments):
+        self.producer = self._spawn(["python", APPS / f"{self.library}_app.py", *map(str, arguments)], "producer.log")
+
+    def supervise(self, command=None):
+        """Start the worker if it does not run."""
+        if self.worker is None or self.worker.poll() is not None:
+            self.kill_worker()
+            self.worker = self._spawn((command or WORKERS[self.library]).format(url=self.url).split(), "worker.log")
+            self.starts += 1
+
+    def hang(self, place):
+        """Let the worker stop when it next reaches `place`."""
+        (self.folder / place).touch()
+
+    def kill_worker(self):
+        _kill(self.worker)
+        self.worker = None
+
+    def close(self):
+        self.kill_worker()
+        _kill(self.producer)
+
+    def events(self, kind=None):
+        with suppress(FileNotFoundError), (self.folder / "events").open("rb") as ledger:
+            ledger.seek(self._read_bytes)
+            for line in ledger.read().split(b"\n")[:-1]:
+                self._read_bytes += len(line) + 1
+                time, name, job, pid = line.decode().split()
+                self._events.append(Event(float(time), name, int(job), int(pid)))
+        return [event for event in self._events if kind in (None, event.kind)]
+
+    def jobs(self, kind):
+        return {event.job for event in self.events(kind)}
+
+
+def _kill(process):
+    """Kill a process with its group and its descendants: RQ runs each job in a group of its own."""
+    if process is None:
+        return
+    pids = [] if process.poll() is not None else [process.pid]
+    for pid in pids:
+        with suppress(OSError):
+            os.kill(pid, signal.SIGSTOP)
+            for children in Path(f"/proc/{pid}/task").glob("*/children"):
+                pids += map(int, children.read_text().split())
+    for pid in [*pids, -process.pid]:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    process.wait()

@@ -1,0 +1,1 @@
+"""Programs that `tests/run.sh` runs besides pytest."""

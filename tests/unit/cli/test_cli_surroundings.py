@@ -1,0 +1,104 @@
+"""`kv` with a mistake in its environment, on a narrow terminal, and behind the scripts in cluster/."""
+
+import asyncio
+import io
+import json
+import shutil
+import subprocess
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from kvcli import main
+from kvcli.commands.export import _export
+from kvcli.exit_codes import Exit
+from kvcli.help.examples import EXAMPLES
+from kvcluster.topology import FILE_NAME, Topology
+from tests.support.commands import ROOT, environment
+from tests.unit.cli.test_cli_help import TREE, kv
+
+
+@pytest.fixture
+def stopped_cluster(tmp_path: Path) -> Path:
+    (tmp_path / "cluster").mkdir()
+    Topology.create(tmp_path / "cluster", 1).save()
+    return tmp_path / "cluster"
+
+
+@pytest.mark.parametrize(("variable", "value"), [("KV_ENDPOINTS", "http://127.0.0.1:848o"), ("KV_CERT", "no-key.pem")])
+def test_a_local_cluster_needs_no_connection_options(stopped_cluster, monkeypatch, variable, value):
+    monkeypatch.setenv(variable, value)
+    code, printed = kv("cluster", "env", "--dir", str(stopped_cluster))
+    assert (code, "export KV_ENDPOINTS=" in printed) == (Exit.OK, True)
+    assert kv("cluster", "down", "--purge", "--dir", str(stopped_cluster))[0] == Exit.OK
+    assert not stopped_cluster.exists()
+
+
+def test_a_usage_error_comes_before_any_change(stopped_cluster, tmp_path, monkeypatch):
+    monkeypatch.setenv("KV_OUTPUT", "jsn")
+    assert main.run(["cluster", "down", "--purge", "--dir", str(stopped_cluster)]) == Exit.USAGE
+    assert (stopped_cluster / FILE_NAME).exists()
+    assert main.run(["keyring", "add", str(tmp_path / "keys")]) == Exit.USAGE
+    assert not (tmp_path / "keys").exists()
+
+
+@pytest.mark.parametrize("columns", [44, 60, 72])
+@pytest.mark.parametrize("path", ["", "put", "get", "cluster", "cluster up", "lock", "serve"])
+def test_help_fits_a_narrow_terminal(path, columns):
+    assert path in TREE
+    commands = {each.command for each in EXAMPLES[path]}
+    for arguments in ([*path.split(), "--help"], ["help", *path.split()]):
+        lines = kv(*arguments, columns=columns)[1].splitlines()
+        assert [line for line in lines if len(line) > columns and line.strip() not in commands] == []
+
+
+class Terminal(io.BytesIO):
+    def isatty(self) -> bool:
+        return True
+
+
+@pytest.mark.parametrize("form", ["ndjson", "json", "env"])
+def test_export_escapes_control_characters_on_a_terminal_only(form):
+    value = "a\x1b[2J\x9bb\x7f"
+
+    async def scan(**_):
+        yield b"NAME", SimpleNamespace(value=value.encode())
+
+    def exported(file: io.BytesIO) -> str:
+        asyncio.run(_export(SimpleNamespace(scan=scan), b"", b"", form, "one", file, quiet=True))
+        return file.getvalue().decode()
+
+    shown, piped = exported(Terminal()), exported(io.BytesIO())
+    assert shown.replace("\n", "").isprintable()
+    assert "\x9b" in piped
+    assert form == "env" or json.loads(shown) == json.loads(piped)
+
+
+@pytest.mark.parametrize(
+    ("clusters", "arguments", "used"),
+    [
+        (["kv-quickstart"], [], "kv-quickstart"),
+        (["kv-quickstart"], ["--dir", "other"], ""),
+        (["kv-quickstart", "kv-cluster"], [], ""),
+        ([], [], ""),
+    ],
+)
+@pytest.mark.parametrize("script", ["down.sh", "status.sh", "kill-leader.sh", "up.sh"])
+def test_the_scripts_find_the_cluster_of_the_quickstart(tmp_path, script, clusters, arguments, used):
+    for name in clusters:
+        (tmp_path / name).mkdir()
+        (tmp_path / name / FILE_NAME).touch()
+    # The real scripts, without the installation, and with a `kv` that prints the directory it would use.
+    shutil.copytree(ROOT / "cluster", tmp_path / "cluster", ignore=lambda _, names: set(names) - {script, "setup.sh"})
+    with (tmp_path / "cluster" / "setup.sh").open("a") as setup:
+        setup.write("setup_venv() { :; }\n")
+    program = tmp_path / ".venv" / "bin" / "kv"
+    program.parent.mkdir(parents=True)
+    program.write_text('#!/bin/sh\nprintf %s "$KV_CLUSTER_DIR"\n')
+    program.chmod(0o755)
+    done = subprocess.run(
+        [f"./cluster/{script}", *arguments], cwd=tmp_path, env=environment(), capture_output=True, text=True, check=True
+    )
+    assert done.stdout == used
+    assert ("--dir kv-quickstart" in done.stderr) == (len(clusters) == 2)

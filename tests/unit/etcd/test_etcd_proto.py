@@ -1,0 +1,59 @@
+"""The messages of etcd's API: that what was generated is of these files, and that they are what clients send."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from kvstore.etcd.key_calls import _succeeded
+from kvstore.etcd.methods import METHODS
+from kvstore.etcd.proto import rpc_pb2 as rpc
+from kvstore.etcd.proto.rpc_pb2 import TxnResponse
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+def test_what_is_generated_is_of_the_proto_files(tmp_path: Path) -> None:
+    subprocess.run([ROOT / ".ci/proto", str(tmp_path)], check=True, capture_output=True)
+    made = sorted(tmp_path.rglob("*_pb2.py*"))
+    assert len(made) == 12
+    assert [
+        path.name for path in made if path.read_bytes() != (ROOT / path.relative_to(tmp_path)).read_bytes()
+    ] == [], ".ci/proto"
+
+
+# As a client of etcd 3.5 puts them on the wire.
+@pytest.mark.parametrize(
+    ("message", "wire"),
+    [
+        (rpc.RangeRequest(key=b"a", limit=1, serializable=True), "0a016118013801"),
+        (rpc.PutRequest(key=b"a", value=b"b", lease=7, ignore_lease=True), "0a016112016218073001"),
+        (rpc.Compare(key=b"a", target="MOD", mod_revision=3, range_end=b"b"), "10021a0161300382040162"),
+        (rpc.WatchResponse(watch_id=1, events=[{"type": "DELETE"}]), "10015a020801"),
+    ],
+)
+def test_messages_have_the_numbers_of_etcd(message: object, wire: str) -> None:
+    assert message.SerializeToString().hex() == wire
+
+
+def test_methods_are_found_by_the_names_of_etcd() -> None:
+    streams = {path for path, method in METHODS.items() if method.server_streams}
+    assert streams == {
+        "/etcdserverpb.Watch/Watch",
+        "/etcdserverpb.Lease/LeaseKeepAlive",
+        "/etcdserverpb.Maintenance/Snapshot",
+        "/v3electionpb.Election/Observe",
+    }
+    assert METHODS["/etcdserverpb.KV/DeleteRange"].name == "delete_range"
+    assert METHODS["/etcdserverpb.Maintenance/HashKV"].request is rpc.HashKVRequest
+
+
+@pytest.mark.parametrize("revision", [0, 126, 127, 1 << 40, (1 << 63) - 2])
+def test_the_response_to_a_compare_and_swap_is_encoded_as_protobuf_would(revision: int) -> None:
+    header = {"revision": revision + 1}
+    steps = {
+        False: {"response_put": {"header": header}},
+        True: {"response_delete_range": {"header": header, "deleted": 1}},
+    }
+    for deletes, step in steps.items():
+        assert _succeeded(revision, deletes) == TxnResponse(succeeded=True, responses=[step]).SerializeToString()

@@ -1,0 +1,218 @@
+"""What is shipped of a project: its files, and the versions in its lock file. Nothing here runs an installer."""
+
+import io
+import subprocess
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from kvcli.fleet.deploy_request import parse
+from kvfleet.build import bundles, installers, lock_files
+from kvfleet.build.environments import lock
+from kvfleet.build.installers import CannotInstall
+from kvfleet.deploy import projects, service_files
+from kvfleet.deploy.releases import HostStatus, Release, ServiceSpec
+from kvstore import limits
+from tests.support.fleet import wheels
+
+POETRY = """
+[[package]]
+name = "django"
+version = "5.2.1"
+groups = ["main", "dev"]
+files = [{file = "a.whl", hash = "sha256:aa"}, {file = "a.tar.gz", hash = "sha256:bb"}]
+[[package]]
+name = "tzdata"
+version = "2025.2"
+groups = ["main", "dev"]
+markers = {main = 'sys_platform == "win32"', dev = 'os_name == "nt"'}
+files = [{file = "t.whl", hash = "sha256:cc"}]
+[[package]]
+name = "pytest"
+version = "8.0"
+groups = ["dev"]
+[[package]]
+name = "orjson"
+version = "3"
+optional = true
+groups = ["main"]
+markers = 'extra == "fast"'
+files = [{file = "o.whl", hash = "sha256:dd"}]
+[[package]]
+name = "ours"
+version = "1"
+groups = ["main"]
+source = {type = "git", url = "git@git.example:team/ours.git", resolved_reference = "abc"}
+"""
+PYLOCK = """
+default-groups = ["default"]
+[[packages]]
+name = "attrs"
+version = "25.1"
+marker = '"default" in dependency_groups'
+wheels = [{url = "https://index.example/a.whl", hashes = {sha256 = "aa"}}]
+[[packages]]
+name = "pytest"
+version = "8.0"
+marker = '"dev" in dependency_groups'
+sdist = {hashes = {sha256 = "bb"}}
+[[packages]]
+name = "ours"
+directory = {path = "libs/ours"}
+"""
+
+
+def write(folder: Path, files: dict[str, str]) -> Path:
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+    return folder
+
+
+def git(folder: Path, *arguments: str) -> None:
+    identity = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
+    subprocess.run(["git", *identity, *arguments], cwd=folder, check=True, capture_output=True)
+
+
+def names(code: projects.Code) -> list[str]:
+    return zipfile.ZipFile(io.BytesIO(code.archive)).namelist()
+
+
+@pytest.mark.parametrize(
+    ("files", "lines", "locked"),
+    [
+        (
+            {"poetry.lock": POETRY, "requirements.txt": "ignored"},
+            [
+                "django==5.2.1 --hash=sha256:aa --hash=sha256:bb",
+                'tzdata==2025.2 ; sys_platform == "win32" --hash=sha256:cc',
+                'orjson==3 ; python_version < "0" --hash=sha256:dd',
+                "git+ssh://git@git.example/team/ours.git@abc",
+            ],
+            True,
+        ),
+        (
+            {"pylock.toml": PYLOCK},
+            [
+                'attrs==25.1 ; python_version >= "0" --hash=sha256:aa',
+                'pytest==8.0 ; python_version < "0" --hash=sha256:bb',
+                "./libs/ours",
+            ],
+            True,
+        ),
+        ({"requirements.txt": "a==1 \\\r\n  --hash=sha256:aa\r\n  # via b\r\n"}, ["a==1 --hash=sha256:aa"], True),
+        ({"requirements.txt": "-r more/base.txt\nb>=2  # why", "more/base.txt": "a==1"}, ["a==1", "b>=2"], False),
+    ],
+)
+async def test_a_lock_file_is_read(tmp_path: Path, files: dict[str, str], lines: list[str], locked: bool) -> None:
+    assert await lock_files.read(write(tmp_path, files)) == (next(iter(files)), lines, locked)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "message"),
+    [
+        ("poetry.lock", '[[package]]\nname = "a"', "written before Poetry 2"),
+        ("pylock.toml", "packages = [1]", "is not in the expected format"),
+        ("pylock.toml", "[", "pylock.toml: "),
+        ("requirements.txt", "-r requirements.txt", "includes itself"),
+        ("requirements.txt", "a @ https://ann:hunter2@x.example/a.whl --hash=sha256:aa", r"https://\*\*\*@x.example"),
+    ],
+)
+async def test_a_lock_file_that_cannot_be_used_is_refused(tmp_path: Path, name: str, text: str, message: str) -> None:
+    with pytest.raises(CannotInstall, match=message):
+        await projects.build(str(write(tmp_path, {name: text})))
+
+
+async def test_a_folder_is_shipped_with_its_local_wheels_and_without_its_secrets(tmp_path: Path) -> None:
+    files = {"manage.py": "", ".env": "A=b", ".env.production": "", "env/pyvenv.cfg": "", "db.sqlite3": ""}
+    requirements = "--index-url https://ann:hunter2@x.example\na==1 --hash=sha256:aa\n../shop-1.0-py3-none-any.whl"
+    folder = write(tmp_path / "My_Site", files | {".python-version": "3.12.4\n", "requirements.txt": requirements})
+    wheels.shop(tmp_path, "1.0")
+    code = await projects.build(str(folder))
+    assert names(code) == [
+        "app/.python-version",
+        "app/manage.py",
+        "app/requirements.txt",
+        "wheels/shop-1.0-py3-none-any.whl",
+    ]
+    assert code.requirements.startswith("a==1 --hash=sha256:aa\nshop @ bundle:shop-1.0-py3-none-any.whl --hash=sha256:")
+    assert (code.python, code.bundle.label[:8]) == ("3.12", "my-site@")
+    assert (await projects.build(str(folder))).bundle == code.bundle
+
+
+async def test_a_repository_is_shipped_at_its_reference_without_what_git_ignores(tmp_path: Path) -> None:
+    folder = write(tmp_path / "shop", {".gitignore": "*.key", "web/first.py": "", "tls.key": ""})
+    for command in (["init"], ["add", "."], ["commit", "-m", "first"], ["tag", "v1"]):
+        git(folder, *command)
+    write(folder, {"web/second.py": ""})
+    dirty = await projects.build(str(folder))
+    assert (names(dirty), dirty.bundle.label[-6:]) == (
+        ["app/.gitignore", "app/web/first.py", "app/web/second.py"],
+        "+dirty",
+    )
+    git(folder, "add", ".")
+    git(folder, "commit", "-m", "second")
+    tagged = await projects.build(f"git+{folder.as_uri()}@v1#subdirectory=web")
+    assert (names(tagged), f"{tagged.bundle.label}+dirty") == (["app/first.py"], dirty.bundle.label)
+    (folder / "link").symlink_to(write(tmp_path, {"outside": ""}) / "outside")
+    with pytest.raises(CannotInstall, match="'link' is a link that leads out of the project"):
+        await projects.build(str(folder))
+
+
+async def test_a_project_that_is_too_large_names_its_largest_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "FLEET_BUNDLE_UNPACKED_BYTES_MAX", 4096)
+    with pytest.raises(CannotInstall, match=r"its largest files are 'dump.sql' \(8 KiB\), 'a.py'"):
+        await projects.build(str(write(tmp_path, {"a.py": "", "dump.sql": "x" * 8192})))
+
+
+@pytest.mark.parametrize("name", ["../x", "app/../../x", "/app/x", "ready", "app"])
+def test_a_bundle_is_unpacked_only_into_its_folders(tmp_path: Path, name: str) -> None:
+    archive = bundles.pack({name: write(tmp_path, {"file": ""}) / "file"})
+    with pytest.raises(CannotInstall, match="outside its folders"):
+        bundles.unpack(archive, tmp_path / "release", None)
+
+
+async def test_credentials_of_an_index_are_in_no_error() -> None:
+    with pytest.raises(CannotInstall, match=r"^error: https://\*\*\*@index.example/simple$"):
+        await installers.run(["sh", "-c", "echo error: https://ann:hunter2@index.example/simple >&2; exit 1"])
+    for package, message in (("git+https://x.example/a", "--from"), ("a @ https://u:p@x.example/a.whl", "credentials")):
+        with pytest.raises(CannotInstall, match=message):
+            await lock(package)
+    assert installers.index_variables({"PIP_INDEX_URL": "u", "PASSWORD": "p"}) == {
+        "PIP_INDEX_URL": "u",
+        "UV_DEFAULT_INDEX": "u",
+    }
+
+
+def test_a_host_without_the_wanted_python_names_those_that_it_has() -> None:
+    release = Release(ServiceSpec(), 0, python="3.13")
+    assert (
+        HostStatus(("*",), pythons=("3.11", "3.12")).refuses("a", "shop", release) == "has Python 3.11, 3.12, not 3.13"
+    )
+    assert not HostStatus(("*",), pythons=("3.11",), uv=True).refuses("a", "shop", release)
+
+
+def test_the_services_of_an_application_inherit_from_its_table(tmp_path: Path) -> None:
+    text = '[app]\nfrom = "."\nenv = {A = "1"}\n[service.shop]\nenv = {B = "2"}\n[service.worker]\n'
+    path = write(tmp_path, {"app.toml": text}) / "app.toml"
+    source = str(tmp_path.resolve())
+    assert service_files.read(path).tables == {
+        "shop": {"from": source, "env": {"A": "1", "B": "2"}},
+        "worker": {"from": source, "env": {"A": "1"}},
+    }
+    assert parse(None, str(path), None, {})[::3] == ("shop", True)
+
+
+@pytest.mark.parametrize(
+    ("what", "name", "key"),
+    [
+        ("git+https://git.example/team/My_Shop.git@v1", "my-shop", "from"),
+        ("dist/my_shop-1.0-py3-none-any.whl", "my-shop", "from"),
+        ("my.shop[fast]>=1", "my-shop", "package"),
+    ],
+)
+def test_the_argument_of_deploy_names_the_service(what: str, name: str, key: str) -> None:
+    assert parse(what, None, None, {})[:2] == (name, {key: what})

@@ -1,0 +1,162 @@
+"""Canary and blue-green: shares as weights, verdicts, and the phases of a trial."""
+
+import pytest
+from msgspec.structs import replace
+
+from kvfleet.deploy.releases import (
+    DeploymentStatus,
+    DeploymentStrategy,
+    HostRun,
+    HostStatus,
+    ServiceSpec,
+    StrategyType,
+    checked_spec,
+)
+from kvfleet.deploy.reports import ProxyStatus, Trial
+from kvfleet.deploy.routes import Route
+from kvfleet.deploy.traffic import Judge, Phase, Tally, Traffic, verdict, weights
+from kvfleet.proxy.backends import with_shares
+from kvfleet.proxy.haproxy_config import Server
+from kvfleet.registry.rows import ServiceInstance
+from kvstore.errors import BadRequest
+from tests.unit.fleet.test_rollout import Fleet
+
+CANARY, BLUE_GREEN = StrategyType.CANARY, StrategyType.BLUE_GREEN
+
+
+@pytest.mark.parametrize("share", [0.01, 0.1, 0.5, 0.99])
+@pytest.mark.parametrize(("old", "new"), [(1, 1), (4, 1), (180, 20)])
+def test_weights_give_a_release_its_share(share: float, old: int, new: int) -> None:
+    result = weights(Traffic(2, share), [(1, 1)] * old + [(2, 1)] * new)
+    assert max(result) == 256
+    assert sum(result[old:]) / sum(result) == pytest.approx(share, abs=0.025)
+
+
+def test_an_idle_release_gets_requests_only_if_no_other_can() -> None:
+    assert weights(Traffic(3, 0.0, (2,)), [(1, 5), (2, 1), (3, 1)]) == [5, 0, 0]
+    assert weights(Traffic(3, 1.0, (2,)), [(1, 5), (2, 1), (3, 1)]) == [0, 0, 1]
+    assert weights(Traffic(3, 1.0, (2,)), [(1, 5), (2, 1)]) == [5, 0]
+    assert weights(Traffic(3, 1.0, (2,)), [(2, 1)]) == [1]
+    assert weights(Traffic(0), [(1, 5), (0, 0)]) == [5, 0]
+
+
+def test_no_cookie_keeps_a_client_on_a_rejected_release() -> None:
+    members = {
+        Server("a", number, 1, "ready"): ServiceInstance("a", "shop", "a", number, 0, metadata={"release": str(number)})
+        for number in (1, 2)
+    }
+    for traffic, state in ((Traffic(2, excluded=(2,)), "maint"), (Traffic(2, 0.0), "ready")):
+        assert [each.state for each in with_shares(members, traffic, Route("", "", sticky=True))] == ["ready", state]
+
+
+@pytest.mark.parametrize(
+    ("new", "old", "rejected"),
+    [((4, 4), (0, 0), False), ((25, 5), (0, 0), True), ((1000, 10), (9000, 0), False), ((100, 20), (900, 90), False)],
+)
+def test_verdict(new: tuple[int, int], old: tuple[int, int], rejected: bool) -> None:
+    assert bool(verdict(Tally(*new), Tally(*old))) is rejected
+
+
+def test_a_rejected_candidate_gets_nothing_without_the_store_and_its_verdict_outlasts_the_watch() -> None:
+    judge = Judge()
+    judge.follow({"shop": Traffic(2, 0.1, phase=Phase.WATCHING)}, 0.0)
+    assert not judge.observe([("shop", 1, Tally(90, 0)), ("shop", 2, Tally(10, 2))], 1.0)
+    assert judge.trials() == {"shop": Trial(2)}
+    assert judge.observe([("shop", 2, Tally(15, 3))], 2.0)
+    assert judge.traffic("shop").is_idle(2)
+    judge.follow({"shop": Traffic(2)}, 3.0)
+    assert judge.trials()["shop"].verdict == "5 of 25 requests failed, against 0 of 90 of the old release"
+
+
+def test_blue_green_is_compared_with_the_time_before() -> None:
+    judge = Judge()
+    judge.follow({"shop": Traffic(0)}, 0.0)
+    judge.observe([("shop", 1, Tally(100, 10))], 1.0)
+    judge.follow({"shop": Traffic(2, 0.0, phase=Phase.STARTING, watch_ms=60_000)}, 30.0)
+    assert not judge.observe([("shop", 2, Tally(100, 10))], 40.0)
+    assert judge.observe([("shop", 2, Tally(100, 60))], 41.0)
+
+
+def test_a_trial_needs_a_route() -> None:
+    with pytest.raises(BadRequest, match="'canary' needs a 'route'"):
+        checked_spec("shop", ServiceSpec(command="true", strategy=DeploymentStrategy(CANARY)))
+
+
+class Watched(Fleet):
+    """Four instances of release 1, and release 2 at the start of its watch."""
+
+    def __init__(self, strategy: StrategyType) -> None:
+        chosen = DeploymentStrategy(strategy, min_ready_s=0.0, deadline_s=100.0, watch_s=200.0)
+        super().__init__(["a", "b"], ServiceSpec(command="true", route="/", replicas=4, strategy=chosen))
+        self.deploy()
+        self.run()
+        self.least = 4
+        self.deploy()
+        self.until_watched()
+
+    def until_watched(self) -> None:
+        for _ in range(100):
+            self.run(1)
+            if self.rollout.traffic.phase is Phase.WATCHING:
+                return
+        raise AssertionError(self.rollout)
+
+    def releases_running(self) -> list[int]:
+        return sorted(task.release for run in self.runs.values() for task in run.tasks.values())
+
+    def add_proxy(self, **trials: Trial) -> None:
+        every = tuple(f"shop-{release}-{number}" for release in range(1, 4) for number in range(1, 9))
+        self.names.append("lb")
+        self.runs["lb"], self.statuses["lb"] = HostRun(), HostStatus(proxy=ProxyStatus(every, {}, trials))
+
+
+@pytest.mark.parametrize(("strategy", "share", "new"), [(CANARY, 0.1, 1), (BLUE_GREEN, 1.0, 4)])
+def test_the_old_release_stays_whole_for_a_watch_that_is_longer_than_the_deadline(
+    strategy: StrategyType, share: float, new: int
+) -> None:
+    fleet = Watched(strategy)
+    fleet.run(190)
+    assert fleet.releases_running() == [1] * 4 + [2] * new
+    assert fleet.rollout.traffic.watch(1000 * fleet.now_s) == f"{100 * share:g} % for 10 s more"
+    assert fleet.run() is DeploymentStatus.SUCCESS
+    assert (fleet.releases_running(), "no requests" in fleet.rollout.latest.reason) == ([2] * 4, True)
+
+
+@pytest.mark.parametrize("strategy", [CANARY, BLUE_GREEN])
+def test_a_verdict_takes_the_release_back_without_starting_anything(strategy: StrategyType) -> None:
+    fleet = Watched(strategy)
+    started = len(fleet.started)
+    fleet.add_proxy(shop=Trial(2, "5 of 25"))
+    assert fleet.run() is DeploymentStatus.FAILED
+    assert (fleet.rollout.latest.reason, len(fleet.started)) == ("rejected by HAProxy on lb: 5 of 25", started)
+    assert (fleet.releases_running(), fleet.rollout.traffic.is_idle(2)) == ([1] * 4, True)
+
+
+def test_promote_ends_the_watch() -> None:
+    fleet = Watched(CANARY)
+    fleet.add_proxy(shop=Trial(2))
+    fleet.service = replace(fleet.service, promoted=2)
+    assert (fleet.run(90), fleet.rollout.latest.reason) == (DeploymentStatus.SUCCESS, "")
+
+
+def test_the_watch_stands_still_while_a_proxy_is_silent_until_the_deadline() -> None:
+    fleet = Watched(CANARY)
+    fleet.add_proxy()
+    fleet.away["lb"] = fleet.now_s
+    fleet.run(60)
+    del fleet.away["lb"]
+    fleet.run(1)
+    assert fleet.rollout.traffic.left_ms(1000 * fleet.now_s) == 190_000
+    fleet.away["lb"] = fleet.now_s
+    assert fleet.run() is DeploymentStatus.FAILED
+    assert "lb runs HAProxy and is silent" in fleet.rollout.latest.reason
+
+
+@pytest.mark.parametrize("strategy", [CANARY, BLUE_GREEN])
+def test_a_third_release_takes_the_place_of_the_one_on_trial(strategy: StrategyType) -> None:
+    fleet = Watched(strategy)
+    fleet.deploy()
+    fleet.run(1)
+    assert (fleet.rollout.traffic.is_idle(2), fleet.rollout.traffic.is_idle(1)) == (True, False)
+    fleet.until_watched()
+    assert {*fleet.releases_running()} == {1, 3}

@@ -1,0 +1,55 @@
+"""The checker of the workload `jobs` finds each broken promise, and nothing else."""
+
+import io
+
+import pytest
+
+from kvjepsen.checking import jobs
+from kvjepsen.checking.verdict import Verdict
+from kvjepsen.records import FINAL, Recorder
+from tests.support.harness.recorded import lines_of
+from tests.support.programs.job_libraries import Event, Fault, unexplained_repetitions
+
+
+def judged(events):
+    """`+1`, `?1`, `-1`: job 1 is enqueued, perhaps, or refused. `1`: it is taken. `!`: a fault. `.`: the end."""
+    sink = io.BytesIO()
+    recorder = Recorder(sink)
+    for process, event in enumerate(events.split()):
+        if event == "!":
+            recorder.fault("kill")
+        elif event[0] in "+?-":
+            line = recorder.invoke(process, "enqueue", key="jobs/queue", value=int(event[1:]))
+            recorder.ok(line) if event[0] == "+" else (recorder.info if event[0] == "?" else recorder.fail)(line, "x")
+        else:
+            line = recorder.invoke(process, "take", key="jobs/queue", client=FINAL if event == "." else "worker")
+            recorder.ok(line, value=None if event == "." else int(event))
+    return jobs.check(lines_of(sink))
+
+
+@pytest.mark.parametrize(
+    ("events", "kinds"),
+    [
+        ("+1 ?2 ?3 -4 2 1 .", []),
+        ("+1 1 ! 1 .", []),
+        ("+1 +2 1 .", ["lost"]),
+        ("+1 1 1 ! .", ["repeated"]),
+        ("-1 1 2 .", ["unexpected", "unexpected"]),
+    ],
+)
+def test_what_is_found(events, kinds):
+    result = judged(events)
+    assert [finding.kind for finding in result.findings] == kinds
+    assert result.verdict is (Verdict.INVALID if kinds else Verdict.VALID)
+
+
+def test_nothing_is_claimed_unless_the_queue_was_drained():
+    assert judged("+1 +2 1").verdict is Verdict.UNKNOWN
+
+
+def test_a_repetition_of_a_library_needs_a_fault_while_the_job_was_under_way():
+    events = [Event(10, "sent", 1, 0), Event(11, "ran", 1, 0), Event(40, "ran", 1, 0)]
+    assert unexplained_repetitions(events[:2], []) == []
+    assert unexplained_repetitions(events, [Fault("kill", 12, 15)]) == []
+    assert unexplained_repetitions(events, [Fault("kill", 1, 9), Fault("cut", 20, 30)]) == [1]
+    assert unexplained_repetitions([*events, Event(70, "ran", 1, 0)], [Fault("kill", 12, 15)]) == [1]

@@ -1,0 +1,83 @@
+"""docs/reference/http-api.md names all that the door knows: routes, parameters, headers, errors, how much is
+remembered.
+"""
+
+import re
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from kvstore import limits
+from kvstore.errors import Divergence, KvError, Unavailable, _leaves
+from kvstore.http import batch, openapi
+from kvstore.http.routes import ROUTES
+from kvstore.model.settings import IDEMPOTENCY_WINDOW_MS, SESSION_ANSWERS_MAX, SESSION_WINDOW_MS, default_settings
+
+PAGE = (Path(__file__).parents[3] / "docs/reference/http-api.md").read_text(encoding="utf-8")
+
+
+def test_the_table_of_all_calls_is_that_of_today() -> None:
+    assert openapi.renewed(PAGE) == PAGE, "python -m kvstore.http docs/reference/http-api.md"
+    for route in ROUTES:
+        assert f"| `{'GET' if route.method == 'HEAD' else route.method} {route.path}` |" in PAGE
+
+
+def test_a_page_without_a_place_for_the_table_is_refused() -> None:
+    with pytest.raises(ValueError, match="no place"):
+        openapi.renewed("# A page\n")
+
+
+@pytest.mark.parametrize(
+    "name",
+    sorted({each.name for route in ROUTES for each in route.operation.query.parameters} | {"lost_writes"}),
+)
+def test_every_parameter(name: str) -> None:
+    assert re.search(rf"\b{name}\b", PAGE)
+
+
+@pytest.mark.parametrize(
+    "header",
+    sorted(
+        {each.name for route in ROUTES for each in route.operation.headers}
+        | {each.name for route in ROUTES for told in route.operation.answers.values() for each in told.headers}
+        | {"Retry-After", "X-Request-Id"}
+    ),
+)
+def test_every_header(header: str) -> None:
+    assert header in PAGE
+
+
+# Which other subclasses exist depends on what has been imported; they never appear in a response.
+SENT = [cls for cls in _leaves(KvError) if cls.__module__ == KvError.__module__ and cls not in (KvError, Unavailable)]
+
+
+@pytest.mark.parametrize("error", SENT)
+def test_every_error_has_a_row_with_its_class_and_exit_code(error: type[KvError]) -> None:
+    outcome = "null" if error is Divergence else error.default_outcome
+    found = rf"(?m)^\| {error.status} \| {error.code} \| {outcome}\b.* \| `{error.__name__}` \| {error.exit_code} \|"
+    assert re.search(found, PAGE)
+
+
+@pytest.mark.parametrize("shape", [batch.BatchBody, batch.GetOp, batch.DeleteOp, batch.PutOp])
+def test_every_member_of_a_batch(shape: type[msgspec.Struct]) -> None:
+    for name in shape.__struct_fields__:
+        assert re.search(rf'"{name}"|`{name}`', PAGE), name
+
+
+def test_the_bounds() -> None:
+    settings, page = default_settings(), " ".join(PAGE.split())
+    assert settings[IDEMPOTENCY_WINDOW_MS] == settings[SESSION_WINDOW_MS] == 600_000
+    for text in (
+        f"1 to {limits.IDEMPOTENCY_KEY_BYTES_MAX} bytes",
+        f"{settings[SESSION_ANSWERS_MAX]:,} answers of a session",
+        f"up to {limits.BATCH_OPS_MAX:,} independent operations",
+        f"more than {limits.BATCH_OPS_MAX:,} operations",
+        f"values in one answer have {limits.BATCH_VALUES_BYTES_MAX >> 20} MiB together",
+        "ten minutes",
+    ):
+        assert text in page
+
+
+def test_the_client_keeps_within_what_a_session_keeps() -> None:
+    assert default_settings()[SESSION_ANSWERS_MAX] >= limits.CLIENT_SESSION_WRITES_MAX

@@ -1,0 +1,65 @@
+"""Nodes of earlier releases are understood, and understand us; and so is what they have put into the log."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.model import commands, operations
+from kvstore.transport import messages
+from tests.golden.releases.frames import envelope_fields, message_fields, payload
+
+RELEASES = sorted((Path(__file__).parents[2] / "golden" / "releases").glob("*/frames.json"))
+
+Row = tuple[str, dict[str, Any], bytes]
+
+
+@pytest.fixture(params=RELEASES, ids=lambda path: path.parent.name)
+def told(request: pytest.FixtureRequest) -> dict[str, Any]:
+    return json.loads(request.param.read_bytes())
+
+
+def rows(told: dict[str, Any], name: str) -> list[Row]:
+    found = [(kind, fields, bytes.fromhex(data)) for kind, fields, data in told[name]]
+    assert found
+    return found
+
+
+def test_greetings_are_understood_and_ours_begin_like_them(told: dict[str, Any]) -> None:
+    for kind, fields, data in rows(told, "greetings"):
+        greeting = messages.decode_greeting(data)
+        assert type(greeting).__name__ == kind
+        assert message_fields(greeting).items() >= fields.items()
+        # Behind the first byte, the length of the array: later versions may add fields at the end.
+        assert payload(messages.encode_greeting(greeting))[1:].startswith(data[1:])
+
+
+def test_messages_are_understood_and_ours_are_the_same(told: dict[str, Any]) -> None:
+    for kind, fields, data in rows(told, "messages"):
+        message = messages.decode_message(data)
+        assert (type(message).__name__, message_fields(message)) == (kind, fields)
+        assert payload(messages.encode_message(message)) == data
+
+
+def test_frames_are_cut_and_decompressed(told: dict[str, Any]) -> None:
+    messages = rows(told, "messages")
+    flags = set()
+    for number, frame in told["frames"]:
+        data = bytes.fromhex(frame)
+        assert payload(data) == messages[number][2]
+        flags.add(data[8])
+    assert flags == {0, 1}
+
+
+def test_entries_of_the_log_are_understood_and_ours_are_the_same(told: dict[str, Any]) -> None:
+    for _, fields, data in rows(told, "envelopes"):
+        assert envelope_fields(data) == fields
+        command = commands.decode(data)
+        operations.check_command(command)
+        if command.kind == commands.KIND_CLOCK:
+            assert commands.encode_clock_step(command.stamp) == data
+        elif command.origin is None:
+            assert commands.encode(list(command.ops), command.stamp) == data
+        else:
+            assert commands.encode_intents(list(command.ops), command.stamp, command.origin) == data

@@ -1,0 +1,91 @@
+"""When leases end, as their leader has it: whatever becomes of the command that ends one, the others end in time."""
+
+import asyncio
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+from kvstore.model.commands import grant, revoke
+from kvstore.model.results import APPLIED, OpResult
+from kvstore.node.leases import LeaseKeeper, _Timers
+from kvstore.node.store import NO_ENTRY
+from kvstore.state.machine import Machine
+from tests.support.store.machines import apply
+
+
+class Loop:
+    """Time goes on by hand."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.timers: dict[object, tuple[float, Callable[[], None]]] = {}
+
+    def time(self) -> float:
+        return self.now
+
+    def call_later(self, seconds: float, call: Callable[[], None]) -> Any:
+        handle = type("Handle", (), {"cancel": lambda own: self.timers.pop(own, None)})()
+        self.timers[handle] = self.now + seconds, call
+        return handle
+
+    def run_until(self, end: float) -> None:
+        while (first := min(self.timers, key=lambda each: self.timers[each][0], default=None)) is not None:
+            at, call = self.timers[first]
+            if at > end:
+                break
+            del self.timers[first]
+            self.now = max(self.now, at)
+            call()
+        self.now = end
+
+
+def test_a_lease_whose_end_was_refused_keeps_no_other_alive() -> None:
+    """A disk without room may refuse it, and make the leader stand still before it does."""
+    machine, loop = Machine(), Loop()
+    due: list[int] = []
+    timers = _Timers(loop, lambda: machine, due.extend)  # type: ignore[arg-type]
+    apply(machine, grant(2_000), grant(3_000), grant(60_000))
+    timers.granted()
+    loop.run_until(2.0)
+    assert due == [1]
+    loop.now = 5.0  # it stood still, and gives all of them their whole time again
+    loop.run_until(5.0)
+    assert due == [1]
+    timers.begin(1, loop.now + 1.0)  # the end of the first one was refused: it is tried again
+    apply(machine, revoke(1))
+    loop.run_until(8.0)
+    assert due == [1, 2]
+    loop.run_until(66.0)
+    assert due == [1, 2, 3]
+
+
+async def test_a_keepalive_leaves_a_turn_to_what_is_told_of_the_end_that_it_waited_for() -> None:
+    """Or it would ask for ever, and nobody else would have a turn."""
+    loop, machine = asyncio.get_running_loop(), Machine()
+    asked = 0
+
+    async def wait(future: Any, _at: float) -> Any:
+        nonlocal asked
+        asked += 1
+        assert asked < 10
+        return await future
+
+    async def caught_up(_at: float) -> None:
+        """Without a turn of the loop."""
+
+    engine = SimpleNamespace(leads=True, leader="n1", name="n1", status=lambda: SimpleNamespace(term=1))
+    calls = SimpleNamespace(serve=lambda *_, **__: None)
+    site: Any = SimpleNamespace(
+        loop=loop, engine=engine, calls=calls, deadlines=SimpleNamespace(wait=wait), in_s=lambda seconds: seconds
+    )
+    ends: asyncio.Future[Any] = loop.create_future()
+    proposals: Any = SimpleNamespace(add=lambda _op: ends)
+    keeper = LeaseKeeper(site, proposals, lambda: machine, caught_up)
+    apply(machine, grant(60_000))
+    keeper.leadership_changed()
+    await asyncio.sleep(0)
+    keeper._propose(1, [1])
+    ends.set_result(([OpResult(APPLIED, 1, 1)], NO_ENTRY))  # its callbacks have their turn later
+    apply(machine, revoke(1))
+    assert await keeper._query_locally([1], 0.0, renew=True) == [(0, 0)]
+    keeper.close()

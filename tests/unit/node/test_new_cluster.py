@@ -1,0 +1,342 @@
+"""A new cluster out of a backup, or out of one member: what comes along, what begins anew, what is refused."""
+
+import errno
+import hashlib
+import os
+import random
+from pathlib import Path
+
+import msgpack
+import pytest
+
+from kvcli import main
+from kvstore.errors import CorruptData, StorageFull
+from kvstore.model.commands import (
+    Origin,
+    compact,
+    consume,
+    delete,
+    encode,
+    encode_intents,
+    grant,
+    open_session,
+    put,
+    stream,
+)
+from kvstore.model.membership import Configuration, Member
+from kvstore.model.primitives import Stamp
+from kvstore.model.streams import (
+    CONSUME_IDLE,
+    CONSUME_NEW,
+    FIRST_ID,
+    GROUP_ACK,
+    GROUP_CREATE,
+    STREAM_ADD,
+    STREAM_BOUND,
+    event_id,
+    pack_fields,
+    unpack_delivered,
+)
+from kvstore.node.recovery.directory import Bootstrap, Opened, Unfinished, open_directory
+from kvstore.node.recovery.new_cluster import NotEmpty, examine, held, inspect, recover, restore, verify
+from kvstore.raft.core import NO_OP, REGULAR
+from kvstore.state.contents import REVISIONS_SKIPPED
+from kvstore.state.machine import Compacted, Machine
+from kvstore.storage.backup_files import BackupDisk, Ending
+from kvstore.storage.disk import OsDisk, OsFile
+from kvstore.storage.snapshots import SnapshotStore
+from tests.support.store.machines import apply, apply_intents, intent_put, load
+
+MEMBERS = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
+OLD = Configuration(1, (Member("n1", "127.0.0.1:9", "", True, "old"),))
+
+
+def busy_machine() -> Machine:
+    """Records, a tombstone, a lease with a key, a session, an idempotency key, and a level ONE write of n2."""
+    machine = Machine()
+    for number in range(700):
+        apply(machine, put(b"%04d" % number, b"v%d" % number), at=1_000 + number)
+    apply(machine, delete(b"0003"), grant(5_000), open_session(), at=3_000)
+    apply(machine, put(b"leased", b"x", lease=1), put(b"once", b"y", once=b"name"), at=3_001)
+    apply_intents(machine, Origin("n2", 7, 0, 1), intent_put(b"one", b"z", 3_002), at=3_002)
+    apply(machine, compact(12), at=3_003)
+    return machine
+
+
+def write(machine: Machine, directory: Path) -> str:
+    machine.skip(machine.applied_index + 1, 4)
+    store = SnapshotStore(OsDisk(), str(directory))
+    writer = store.writer(machine.applied_index, machine.applied_term, OLD)
+    for frame in machine.snapshot():
+        writer.add(frame)
+    return writer.commit().path
+
+
+def opened(directory: Path, name: str, members: dict[str, str] = MEMBERS) -> Opened:
+    found = open_directory(OsDisk(), str(directory), Bootstrap(name, members, "token"), random.Random(1))
+    found.intents.close()
+    found.journal.close()
+    return found
+
+
+def made(path: str, target: Path, name: str = "n1", seed: int = 1, token: str = "token") -> None:
+    restore(OsDisk(), path, str(target), Bootstrap(name, MEMBERS, token), random.Random(seed))
+
+
+def test_a_backup_tells_what_is_in_it(tmp_path: Path) -> None:
+    machine = busy_machine()
+    path = write(machine, tmp_path / "snapshots")
+    backup, state = verify(OsDisk(), path)
+    assert inspect(OsDisk(), path) == backup
+    assert (backup.revision, backup.keys, backup.leases, backup.compacted) == (machine.revision, len(machine), 1, 12)
+    assert backup.digest == machine.digest == state.digest
+    assert backup.stamp_ms == 3_003
+    assert (backup.snapshot.index, backup.snapshot.term) == (machine.applied_index, 4)
+
+
+@pytest.mark.parametrize("more", range(0, 512, 73))
+def test_a_backup_that_etcdctl_has_saved_is_one(tmp_path: Path, more: int) -> None:
+    machine = busy_machine()
+    apply(machine, put(b"long", random.Random(1).randbytes(more)), at=3_004)
+    path = Path(write(machine, tmp_path / "snapshots"))
+    plain, backup = inspect(BackupDisk(), str(path)), path.read_bytes()
+    ending = Ending(len(backup))
+    ending.add(backup)
+    path.write_bytes(backup + ending.made())
+    assert path.stat().st_size == len(backup) + ending.size
+    assert path.stat().st_size % 512 == 32
+    assert path.read_bytes()[-32:] == hashlib.sha256(path.read_bytes()[:-32]).digest()
+    assert verify(BackupDisk(), str(path))[0] == inspect(BackupDisk(), str(path)) == plain
+
+
+def test_the_new_cluster_has_the_state_and_goes_on_far_above(tmp_path: Path) -> None:
+    machine = busy_machine()
+    made(write(machine, tmp_path / "snapshots"), tmp_path / "new")
+    state = opened(tmp_path / "new", "n1").machine
+    assert state.digest == machine.digest
+    whole = machine.range(b"", None, limit=10_000, bytes_max=1 << 30)
+    assert state.range(b"", None, limit=10_000, bytes_max=1 << 30) == whole
+    assert (state.applied_index, state.applied_term) == (machine.applied_index, 4)
+    assert state.last_stamp == machine.last_stamp
+    assert state.revision == state.compacted == machine.revision + REVISIONS_SKIPPED
+    with pytest.raises(Compacted):
+        state.changes(machine.revision, 10)
+    assert state.mark("n2") == (7, 1)
+    assert state.intent_result("n2", 7, 1) == machine.intent_result("n2", 7, 1)
+    assert state.remembers(b"name")
+
+
+def test_streams_go_on_where_they_were(tmp_path: Path) -> None:
+    machine = Machine()
+    apply(machine, stream(STREAM_BOUND, b"s", 100, 0, 0, 0), stream(GROUP_CREATE, b"s", b"g", FIRST_ID, -1, 1))
+    add = stream(STREAM_ADD, b"s", b"", pack_fields([b"f", b"v"]), None, 0)
+    apply(machine, add, add, add, at=5)
+    apply(machine, consume(CONSUME_NEW, b"s", b"g", b"a", 2, 1_000, 0), at=6)
+    apply(machine, stream(GROUP_ACK, b"s", b"g", (event_id(5, 0),)))
+    made(write(machine, tmp_path / "snapshots"), tmp_path / "new")
+    state = opened(tmp_path / "new", "n1").machine
+    assert state.digest == machine.digest
+    there = state.streams.get(b"s")
+    assert there is not None
+    assert (there.bounds.events, dict(there.groups[b"g"].pending)) == (100, {event_id(5, 1): (b"a", 6, 1)})
+    claim = consume(CONSUME_IDLE, b"s", b"g", b"b", 0, FIRST_ID, 10, 0, 1_000)
+    following = consume(CONSUME_NEW, b"s", b"g", b"b", 10, 1_000, 0)
+    added, left, new = apply(state, add, claim, following, at=7)
+    assert [event.id for event in unpack_delivered(left.detail).events] == [event_id(5, 1)]
+    assert [event.id for event in unpack_delivered(new.detail).events] == [event_id(5, 2), added.detail]
+    assert unpack_delivered(new.detail).events[1].revision > machine.revision + REVISIONS_SKIPPED - 1
+
+
+def test_what_is_given_out_after_the_backup_is_never_given_out_again(tmp_path: Path) -> None:
+    machine = busy_machine()
+    path = write(machine, tmp_path / "snapshots")
+    later = load(machine.snapshot())
+    lease, session = (result.revision for result in apply(later, grant(1_000), open_session()))
+    made(path, tmp_path / "new")
+    state = opened(tmp_path / "new", "n1").machine
+    new_lease, new_session = (result.revision for result in apply(state, grant(1_000), open_session()))
+    assert new_lease > lease + 1_000_000
+    assert new_session > session + 1_000_000
+
+
+def test_the_log_goes_on_in_a_term_that_is_not_below_the_last_entrys(tmp_path: Path) -> None:
+    made(write(busy_machine(), tmp_path / "snapshots"), tmp_path / "new")
+    journal = opened(tmp_path / "new", "n1").journal
+    assert journal.term == journal.entries[-1][2] == 4
+    assert journal.voted_for is None
+    assert opened(tmp_path / "new", "n1").journal.term == 4
+
+
+def test_members_of_one_restore_agree_on_a_new_cluster(tmp_path: Path) -> None:
+    path = write(busy_machine(), tmp_path / "snapshots")
+    for number, name in enumerate(MEMBERS):
+        made(path, tmp_path / name, name, seed=number)
+    found = [opened(tmp_path / name, name) for name in MEMBERS]
+    fresh = opened(tmp_path / "fresh", "n1")
+    assert len({each.identity.cluster_id for each in found}) == 1
+    assert len({each.identity.identity for each in found}) == 3
+    assert found[0].identity.cluster_id != fresh.identity.cluster_id
+    for each in found:
+        assert each.journal.configuration.voters == ("n1", "n2", "n3")
+        assert [member.identity for member in each.journal.configuration.members] == ["", "", ""]
+    made(path, tmp_path / "other", token="another")
+    assert opened(tmp_path / "other", "n1").identity.cluster_id != found[0].identity.cluster_id
+
+
+def test_a_directory_with_something_in_it_is_left_alone(tmp_path: Path) -> None:
+    path = write(busy_machine(), tmp_path / "snapshots")
+    (tmp_path / "new").mkdir()
+    (tmp_path / "new" / "mine").write_text("precious")
+    for _ in range(2):
+        with pytest.raises(NotEmpty, match="something in it"):
+            made(path, tmp_path / "new")
+        (tmp_path / "new" / "unfinished").touch()
+    (tmp_path / "new" / "unfinished").unlink()
+    assert [entry.name for entry in (tmp_path / "new").iterdir()] == ["mine"]
+
+
+def test_an_empty_volume_is_a_place_to_restore_to(tmp_path: Path) -> None:
+    path = write(busy_machine(), tmp_path / "snapshots")
+    (tmp_path / "empty" / "lost+found").mkdir(parents=True)
+    there = (tmp_path / "empty").stat().st_ino
+    made(path, tmp_path / "empty")
+    assert len(opened(tmp_path / "empty", "n1").machine) == len(busy_machine())
+    assert (tmp_path / "empty").stat().st_ino == there, "a volume cannot be put in the place of another"
+
+
+class FullDisk(OsDisk):
+    """It has room for so many new files."""
+
+    def __init__(self, room: int) -> None:
+        super().__init__()
+        self.room = room
+
+    def open(self, path: str, *, create: bool = False) -> OsFile:
+        self.room -= create
+        if self.room < 0:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
+        return super().open(path, create=create)
+
+
+def test_no_node_starts_before_a_restore_is_complete_and_the_same_command_goes_on(tmp_path: Path) -> None:
+    machine = busy_machine()
+    path, new, bootstrap = write(machine, tmp_path / "snapshots"), tmp_path / "new", Bootstrap("n1", MEMBERS, "token")
+    attempts = 0
+    while True:
+        try:
+            restore(FullDisk(attempts), path, str(new), bootstrap, random.Random(1))
+            break
+        except (OSError, StorageFull):
+            attempts += 1
+        if attempts > 1:
+            with pytest.raises(Unfinished, match="same command again"):
+                opened(new, "n1")
+    assert attempts == 3, "the mark, the state and the identity are written"
+    assert opened(new, "n1").machine.digest == machine.digest
+
+
+def test_what_may_not_be_written_to_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Root may write to every file but those of a read-only file system, which is what this pretends."""
+    path = write(busy_machine(), tmp_path / "snapshots")
+    old_member(tmp_path / "old")
+    kept = {file: file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()}
+    really_open, really_access = os.open, os.access
+
+    def opens(file: str, flags: int, *rest: int, **more: int) -> int:
+        if Path(file) in kept and flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS), file)
+        return really_open(file, flags, *rest, **more)
+
+    monkeypatch.setattr(os, "open", opens)
+    monkeypatch.setattr(os, "access", lambda file, mode: Path(file) not in kept and really_access(file, mode))
+    assert verify(BackupDisk(), path)[0] == inspect(BackupDisk(), path)
+    made(path, tmp_path / "new")
+    alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
+    with held(str(tmp_path / "old")) as left:
+        assert examine(OsDisk(), left, alone, random.Random(1)).keys == 3
+        recover(OsDisk(), left, str(tmp_path / "recovered"), alone, random.Random(2))
+    assert not Path(left).exists()
+    assert {file: file.read_bytes() for file in kept} == kept
+    assert opened(tmp_path / "recovered", "n1", alone.members).machine.get(b"b").value == b"perhaps"
+
+
+@pytest.mark.parametrize("damage", ["flip", "cut", "empty", "text"])
+def test_a_damaged_backup_is_refused_and_nothing_is_made(tmp_path: Path, damage: str) -> None:
+    path = Path(write(busy_machine(), tmp_path / "snapshots"))
+    data = bytearray(path.read_bytes())
+    for place in range(0, len(data), 97) if damage == "flip" else [len(data) // 2]:
+        broken = bytearray(data)
+        broken[place] ^= 0x10
+        cut = {"flip": broken, "cut": data[:place], "empty": b"", "text": b"not a backup, but long enough " * 9}[damage]
+        path.write_bytes(cut)
+        for look in (inspect, verify):
+            with pytest.raises(CorruptData, match="cannot be used"):
+                look(OsDisk(), str(path))
+        with pytest.raises(CorruptData):
+            made(str(path), tmp_path / "new")
+        assert not (tmp_path / "new").exists()
+
+
+def old_member(directory: Path) -> None:
+    """A voter of three whose log has an entry that it does not know to be committed, and two writes of its own at level
+    ONE, of which the state has the first.
+    """
+    found = open_directory(OsDisk(), str(directory), Bootstrap("n1", MEMBERS, "token"), random.Random(1))
+    journal = found.journal
+    journal.set_term(3, "n1")
+    journal.append(NO_OP, 2, 3)
+    journal.append(REGULAR + encode([put(b"a", b"committed")], Stamp(1_000, 0, "n1", 0)), 3, 3)
+    own = Origin("n1", 5, 0, 1, 1_001)
+    applied = encode_intents([intent_put(b"one", b"applied", 1_001)], Stamp(1_001, 0, "n1", 0), own)
+    journal.append(REGULAR + applied, 4, 3)
+    journal.set_commit(4)
+    journal.append(REGULAR + encode([put(b"b", b"perhaps")], Stamp(1_002, 0, "n1", 0)), 5, 3)
+    journal.sync(force_commit=True)
+    found.intents.append(msgpack.packb((5, 1, intent_put(b"one", b"applied", 1_001))), 2, 1)
+    found.intents.append(msgpack.packb((5, 2, intent_put(b"two", b"pending", 1_003))), 3, 1)
+    found.intents.sync()
+    found.intents.close()
+    journal.close()
+
+
+def test_a_member_that_is_left_is_examined_and_recovered_with_all_that_it_has(tmp_path: Path) -> None:
+    old_member(tmp_path / "old")
+    alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
+    left = examine(OsDisk(), str(tmp_path / "old"), alone, random.Random(1))
+    assert (left.last_index, left.last_term, left.uncommitted, left.intents) == (5, 3, 1, 1)
+    assert (left.revision, left.keys, left.voters) == (3, 3, ("n1", "n2", "n3"))
+    recover(OsDisk(), str(tmp_path / "old"), str(tmp_path / "new"), alone, random.Random(2))
+    found = opened(tmp_path / "new", "n1", {"n1": "127.0.0.1:7"})
+    assert found.identity.cluster_id != left.identity.cluster_id
+    assert found.identity.incarnation > left.identity.incarnation
+    assert found.journal.configuration.voters == ("n1",)
+    assert found.journal.configuration.members[0].peer == "127.0.0.1:7"
+    state = found.machine
+    assert [state.get(key).value for key in (b"a", b"b", b"one")] == [b"committed", b"perhaps", b"applied"]
+    assert state.revision == 3 + REVISIONS_SKIPPED
+    assert state.mark("n1") == (5, 1)
+    assert len(found.intents.entries) == 3
+
+
+def test_a_recovery_in_vain_changes_nothing(tmp_path: Path) -> None:
+    alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
+    (tmp_path / "nobody").mkdir()
+    with pytest.raises(CorruptData, match="not the data directory of a node"):
+        examine(OsDisk(), str(tmp_path / "nobody"), alone, random.Random(1))
+    assert list((tmp_path / "nobody").iterdir()) == []
+    old_member(tmp_path / "old")
+    with pytest.raises(CorruptData, match="belongs to node 'n1'"):
+        examine(OsDisk(), str(tmp_path / "old"), Bootstrap("n2", {"n2": "127.0.0.1:7"}, ""), random.Random(1))
+
+
+def test_a_backup_is_read_without_being_restored(tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+    path = write(busy_machine(), tmp_path / "snapshots")
+
+    def kv(*arguments: str) -> tuple[int, bytes, bytes]:
+        code = main.run(["snapshot", "get", path, *arguments])
+        return code, *capfdbinary.readouterr()
+
+    assert kv("0042") == (0, b"v42", b"")
+    assert kv("0003")[:2] == (1, b"")
+    listed = kv("0", "--prefix")[1].splitlines()
+    assert (len(listed), listed[0], listed[-1]) == (699, b"0000\tv0", b"0699\tv699")

@@ -1,0 +1,45 @@
+"""Consumers that wait for events of their group."""
+
+import asyncio
+
+import pytest
+
+from kvstore.model.commands import Op, stream
+from kvstore.model.streams import FIRST_ID, GROUP_CREATE, GROUP_DESTROY, STREAM_ADD, STREAM_REMOVE, pack_fields
+from kvstore.node.context import Deadlines
+from kvstore.node.datatypes.streams import StreamWaits
+from kvstore.state.machine import Machine
+from tests.support.store.machines import apply
+
+S = b"orders"
+
+
+async def waiting(count: int) -> tuple[Machine, StreamWaits, list[asyncio.Future[bool]]]:
+    """Some consumers of a group that has had every event."""
+    loop, machine = asyncio.get_running_loop(), Machine()
+    keeper = StreamWaits(loop, Deadlines(loop, 0.001), lambda: machine)
+    apply(machine, stream(GROUP_CREATE, S, b"g", FIRST_ID, -1, 1))
+    keeper.applied()
+    asked = [asyncio.ensure_future(keeper.wait({S: FIRST_ID}, group=b"g", timeout_s=30)) for _ in range(count)]
+    await asyncio.sleep(0)
+    return machine, keeper, asked
+
+
+async def test_a_new_event_wakes_one_of_them() -> None:
+    machine, keeper, asked = await waiting(3)
+    apply(machine, stream(STREAM_ADD, S, b"", pack_fields([b"f", b"v"]), None, 0))
+    keeper.applied()
+    await asyncio.wait(asked, return_when=asyncio.FIRST_COMPLETED)
+    done, left = await asyncio.wait(asked, timeout=0.05)
+    assert (len(done), len(left)) == (1, 2)
+    keeper.wake_all()
+    await asyncio.gather(*asked)
+
+
+@pytest.mark.parametrize("end", [stream(GROUP_DESTROY, S, b"g"), stream(STREAM_REMOVE, S)])
+async def test_all_of_them_are_told_at_once_that_their_group_is_gone(end: Op) -> None:
+    machine, keeper, asked = await waiting(5)
+    apply(machine, end)
+    keeper.applied()
+    done, left = await asyncio.wait(asked, timeout=20)
+    assert (len(done), len(left)) == (5, 0)

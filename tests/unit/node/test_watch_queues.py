@@ -1,0 +1,75 @@
+"""One watch of a node: who asks how far it has come is told soon, and who goes on elsewhere is told nothing twice."""
+
+import asyncio
+
+from kvstore.model.commands import delete, put
+from kvstore.node.context import Deadlines
+from kvstore.node.watches import Ended, Watched, Watches
+from kvstore.state.machine import Machine
+from tests.support.store.machines import apply
+
+
+def in_s(seconds: float) -> float:
+    return asyncio.get_running_loop().time() + seconds
+
+
+def watches_of(machine: Machine) -> Watches:
+    loop = asyncio.get_running_loop()
+    return Watches(loop, Deadlines(loop, bucket_s=0.001), lambda: machine)
+
+
+async def test_who_asks_while_the_history_is_read_is_told_how_far_it_has_come() -> None:
+    machine = Machine()
+    for _ in range(10):
+        apply(machine, put(b"other", b""))
+    watch = watches_of(machine).open(Watched(b"k", False), 1)
+    reading = asyncio.ensure_future(watch.changes(in_s(60)))
+    await asyncio.sleep(0)  # it reads, and does not wait yet
+    watch.wake()
+    async with asyncio.timeout(5):
+        assert await reading == []
+    assert watch.revision == 10
+
+
+async def test_who_asks_while_changes_are_passed_on_is_told_next() -> None:
+    machine = Machine()
+    watches = watches_of(machine)
+    watch = watches.open(Watched(b"k", False), 1)
+    assert await watch.changes(in_s(0.001)) == []
+    apply(machine, put(b"k", b""))
+    watches.applied()
+    assert len(await watch.changes(in_s(60))) == 1  # type: ignore[arg-type]
+    apply(machine, put(b"other", b""))
+    watches.applied()
+    watch.wake()  # nobody waits just now
+    async with asyncio.timeout(5):
+        assert await watch.changes(in_s(60)) == []
+    assert watch.revision == 2
+    assert await watch.changes(in_s(0.01)) == []
+
+
+async def test_a_watch_that_is_closed_goes_on_elsewhere_behind_what_it_has_told() -> None:
+    machine = Machine()
+    watches = watches_of(machine)
+    watch = watches.open(Watched(b"k", False), 1)
+    assert await watch.changes(in_s(0.001)) == []
+    for _ in range(3):
+        apply(machine, put(b"k", b""))
+        watches.applied()
+    watches.close()
+    told = await watch.changes(in_s(60))
+    assert [change.revision for change in told] == [1, 2, 3]  # type: ignore[union-attr]
+    assert await watch.changes(in_s(60)) == Ended("closed", 4)
+
+
+async def test_a_watch_within_a_range_tells_of_nothing_beside_it() -> None:
+    machine = Machine()
+    watches = watches_of(machine)
+    apply(machine, put(b"a0", b""), put(b"a1", b""), put(b"a2", b""))
+    watch = watches.open(Watched(b"a", True, (b"a1", b"a2")), 1)
+    told = [await watch.changes(in_s(60))]
+    assert await watch.changes(in_s(0.001)) == []
+    apply(machine, delete(b"a0"), delete(b"a1"), delete(b"a2"))
+    watches.applied()
+    told.append(await watch.changes(in_s(60)))
+    assert [[change.key for change in some] for some in told] == [[b"a1"], [b"a1"]]  # type: ignore[union-attr]

@@ -1,0 +1,35 @@
+"""The table of what becomes of a write that is not acknowledged: consistent in itself, and shown as it is."""
+
+from pathlib import Path
+
+import pytest
+
+from kvstore import write_failures
+from kvstore.errors import DeadlineExceeded, InternalError, Unavailable
+from kvstore.write_failures import FAILURES, WriteFailure
+
+PAGE = Path(__file__).resolve().parents[3] / "docs/internals/consistency.md"
+
+
+def test_the_page_on_consistency_shows_the_table_as_it_is() -> None:
+    """After a change: put what `python -m kvstore.write_failures` prints into docs/internals/consistency.md."""
+    assert write_failures.table() in PAGE.read_text(encoding="utf-8")
+
+
+def test_every_fate_of_the_module_stands_in_the_table() -> None:
+    named = [value for value in vars(write_failures).values() if isinstance(value, WriteFailure)]
+    assert {fate.what for fate in FAILURES} == {fate.what for fate in named}
+
+
+@pytest.mark.parametrize("fate", FAILURES, ids=lambda fate: fate.what)
+def test_an_outcome_goes_with_the_status_that_tells_it(fate: WriteFailure) -> None:
+    """503, 507 and 429 promise that nothing was applied, so it may be sent again; 500 and 504 never do."""
+    error = write_failures.error(fate)
+    assert error.outcome == fate.outcome
+    if issubclass(fate.error, DeadlineExceeded | InternalError):
+        assert fate.outcome in ("unknown", "committed")
+        assert not error.retry_safe
+    else:
+        assert fate.outcome == "not_applied"
+        assert error.retry_safe
+    assert issubclass(fate.error, (DeadlineExceeded, InternalError, Unavailable)) or error.status in (429, 507)

@@ -1,0 +1,78 @@
+"""docs/operations/security.md has the bounds of both doors and of the peer port, as `kvstore/limits.py` sets them."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from kvstore import limits
+
+PAGE = (Path(__file__).parents[3] / "docs/operations/security.md").read_text(encoding="utf-8").partition("## Bounds")[2]
+
+
+def mib(count: int) -> str:
+    return f"{count >> 20} MiB"
+
+
+KEY_AND_VALUE = f"{limits.KEY_BYTES_MAX:,} bytes; {mib(limits.VALUE_BYTES_MAX)}"
+
+
+@pytest.mark.parametrize(
+    ("what", "http", "redis"),
+    [
+        ("key; value", KEY_AND_VALUE, KEY_AND_VALUE),
+        (
+            "one request",
+            f"transaction {mib(limits.TXN_BODY_BYTES_MAX)}, batch {mib(limits.BATCH_BODY_BYTES_MAX)}, "
+            f"other bodies {limits.ADMIN_BODY_BYTES_MAX >> 10} KiB",
+            f"{limits.REDIS_ARGUMENTS_MAX:,} arguments, {mib(limits.REDIS_COMMAND_BYTES_MAX)}",
+        ),
+        ("requests in memory, together", mib(limits.HTTP_BODIES_BYTES_MAX), mib(limits.REDIS_INPUT_BYTES_MAX)),
+        (
+            "waiting on one connection",
+            "",
+            f"{limits.REDIS_PIPELINE_COMMANDS_MAX:,} commands, {mib(limits.REDIS_PIPELINE_BYTES_MAX)}",
+        ),
+        (
+            "one answer",
+            f"range {mib(limits.RANGE_PAGE_BYTES_MAX)} or {limits.RANGE_LIMIT_MAX:,} keys, "
+            f"batch {mib(limits.BATCH_VALUES_BYTES_MAX)}",
+            mib(limits.REDIS_REPLY_BYTES_MAX),
+        ),
+        (
+            "operations",
+            f"transaction {limits.TXN_OPS_MAX}, batch {limits.BATCH_OPS_MAX:,}",
+            f"transaction {limits.REDIS_QUEUED_COMMANDS_MAX:,}",
+        ),
+        ("connections", f"{limits.HTTP_CONNECTIONS_MAX:,}", f"{limits.REDIS_CONNECTIONS_MAX:,}"),
+        (
+            "connections of one address (`connections_per_address`)",
+            f"{limits.HTTP_CONNECTIONS_PER_ADDRESS_MAX:,}",
+            f"{limits.REDIS_CONNECTIONS_PER_ADDRESS_MAX:,}",
+        ),
+        (
+            "time",
+            f"body {limits.HTTP_BODY_READ_S_MAX:g} s, silence {limits.HTTP_IDLE_S_MAX:g} s",
+            f"answers not read {limits.REDIS_WRITE_S_MAX:g} s",
+        ),
+        (
+            "watches; what one has not read",
+            f"{limits.WATCHES_MAX:,}; {limits.WATCH_QUEUE_CHANGES_MAX:,} changes "
+            f"or {mib(limits.WATCH_QUEUE_BYTES_MAX)}",
+            f"channels {limits.REDIS_CHANNELS_MAX:,}, patterns {limits.REDIS_SUBSCRIPTIONS_MAX} a connection",
+        ),
+    ],
+)
+def test_a_bound_of_the_doors(what: str, http: str, redis: str) -> None:
+    cells = f"| {what} | {http} | {redis} |"
+    assert cells.replace("  ", " ") in PAGE
+
+
+def test_the_bounds_of_the_peer_port() -> None:
+    text = re.sub(r"\s+", " ", PAGE)
+    frame, decompressed = mib(limits.FRAME_BYTES_MAX), mib(limits.DECOMPRESSED_BYTES_MAX)
+    assert f"a frame has at most {frame}, {decompressed} decompressed" in text
+    assert (
+        f"{limits.HANDSHAKES_PENDING_MAX} unidentified connections at a time, for {limits.HANDSHAKE_S_MAX:g} s "
+        f"and {limits.HANDSHAKE_BYTES_MAX >> 10} KiB each"
+    ) in text

@@ -1,0 +1,253 @@
+"""What people wrote against a released version goes on working: every name is still there, and used in the same way.
+
+`tests/golden/public/` has the names of the released version, one a line, with words that say how each is used. New
+names may come, and new words; what was there stays. A name that is no longer liked stays as an alias of the new one.
+"""
+
+import ast
+import re
+import runpy
+import sys
+import warnings
+from pathlib import Path
+
+import pytest
+
+from tests.support import pages
+from tests.support.public_names import MODULES, TABLES, Table, parse, released, text
+
+ROOT = Path(__file__).resolve().parents[3]
+ADVICE = "A released name must stay as an alias, and be used as before; do not change tests/golden/public/ instead."
+
+# Words that ask more of who uses a name, so that they may go, but not come; but what was awaited still has to be. All
+# others may come, but not go.
+BURDENS = ("required", "gives ", "await")
+
+
+# -- the rule
+
+
+def broken(before: Table, now: Table) -> list[str]:
+    """What no longer works that worked with `before`, each with its name."""
+    found = []
+    for name, words in before.items():
+        if name not in now:
+            found.append(f"{name}: is gone")
+            continue
+        for word in sorted(words - now[name]):
+            if word.startswith("("):
+                signature = next((each for each in now[name] if each.startswith("(")), None)
+                problems = ["cannot be called any more"] if signature is None else differences(word, signature)
+                found += [f"{name}: {problem}" for problem in problems]
+            elif word == "await" or not word.startswith(BURDENS):
+                found.append(f"{name}: was {word!r}, and is not now")
+        found += [f"{name}: is {word!r} now" for word in sorted(now[name] - words) if word.startswith(BURDENS)]
+    for name in sorted(now.keys() - before.keys()):
+        if "required" in now[name] and _holder(name, now) in before:
+            found.append(f"{name}: is new and required, so that what was sent before is refused")
+    return found
+
+
+def _holder(name: str, table: Table) -> str:
+    """What `name` is a part of: the longest other name that it begins with."""
+    ends = [at for at, char in enumerate(name) if char in " .?[(" and name[:at].rstrip() in table]
+    return name[: ends[-1]].rstrip() if ends else ""
+
+
+def differences(before: str, now: str) -> list[str]:
+    """What may be written for the parameters `before` and not for `now`, both as in a `def`."""
+    old, new = _parameters(before), _parameters(now)
+    found = []
+    for place, (name, optional) in enumerate(_positional(old)):
+        only_by_place = place < len(old.posonlyargs)
+        there = _positional(new)
+        if place >= len(there):
+            if not new.vararg or not only_by_place:
+                found.append(f"parameter {name!r} is no longer number {place + 1}")
+        elif not only_by_place and (there[place][0] != name or place < len(new.posonlyargs)):
+            found.append(f"parameter {name!r} is no longer number {place + 1}, or has another name")
+        elif optional and not there[place][1]:
+            found.append(f"parameter {name!r} has no default any more")
+    by_name = _by_name(new)
+    for name, optional in _by_name(old).items():
+        if name not in by_name:
+            found.append(f"parameter {name!r} is gone")
+        elif optional and not by_name[name]:
+            found.append(f"parameter {name!r} has no default any more")
+    known = {name for name, _ in _positional(old)} | _by_name(old).keys()
+    places = len(_positional(old))
+    needed = [name for name, optional in _positional(new)[places:] if not optional]
+    needed += [each.arg for each, default in zip(new.kwonlyargs, new.kw_defaults, strict=True) if default is None]
+    found += [f"parameter {name!r} is new and has no default" for name in needed if name not in known]
+    if old.vararg and (not new.vararg or len(_positional(new)) > places):
+        found.append(f"*{old.vararg.arg} does not take what it took")
+    if old.kwarg and not new.kwarg:
+        found.append(f"**{old.kwarg.arg} is gone")
+    return list(dict.fromkeys(found))
+
+
+def _parameters(signature: str) -> ast.arguments:
+    (function,) = ast.parse(f"def function{signature}: ...").body
+    assert isinstance(function, ast.FunctionDef)
+    return function.args
+
+
+def _positional(parameters: ast.arguments) -> list[tuple[str, bool]]:
+    """Name, and whether it has a default, in order."""
+    every = [*parameters.posonlyargs, *parameters.args]
+    first = len(every) - len(parameters.defaults)
+    return [(each.arg, place >= first) for place, each in enumerate(every)]
+
+
+def _by_name(parameters: ast.arguments) -> dict[str, bool]:
+    """Those that can be given as name=value, and whether each has a default."""
+    named = dict(_positional(parameters)[len(parameters.posonlyargs) :])
+    pairs = zip(parameters.kwonlyargs, parameters.kw_defaults, strict=True)
+    return named | {each.arg: default is not None for each, default in pairs}
+
+
+@pytest.mark.parametrize(
+    ("before", "now"),
+    [
+        ("(a)", "()"),
+        ("(a)", "(b)"),
+        ("(a)", "(*, a)"),
+        ("(a)", "(a, /)"),
+        ("(a, b)", "(b, a)"),
+        ("(a, b=...)", "(a, c=..., b=...)"),
+        ("(a=...)", "(a)"),
+        ("(*, a=...)", "(*, a)"),
+        ("(*, a)", "()"),
+        ("(a)", "(a, b)"),
+        ("(a)", "(a, *, b)"),
+        ("(a, /)", "()"),
+        ("(*args)", "()"),
+        ("(*args)", "(a=..., *args)"),
+        ("(**more)", "()"),
+    ],
+)
+def test_a_call_that_worked_and_would_not_is_found(before: str, now: str) -> None:
+    assert len(differences(before, now)) >= 1
+
+
+@pytest.mark.parametrize(
+    ("before", "now"),
+    [
+        ("(a, b=..., *, c=...)", "(a, b=..., *, c=...)"),
+        ("(a)", "(a, b=...)"),
+        ("(a)", "(a, *, b=...)"),
+        ("(a)", "(a=...)"),
+        ("(*, a)", "(a=...)"),
+        ("(a, /)", "(b)"),
+        ("(a, /)", "(*args)"),
+        ("(a)", "(a, *args, **more)"),
+    ],
+)
+def test_what_only_allows_more_is_not_complained_about(before: str, now: str) -> None:
+    assert differences(before, now) == []
+
+
+def test_names_and_words_are_compared() -> None:
+    before = parse("kv put\nkv put --level | default quorum | takes all | takes one\nkv put argument 1 | required\n")
+    assert broken(before, before) == []
+    more = "kv get\nkv get argument 1 | required\nkv put --new\nkv put --level | takes two\n"
+    added = {name: words | before.get(name, frozenset()) for name, words in (before | parse(more)).items()}
+    assert broken(before, added) == []
+    assert broken(before, before | parse("kv put argument 1")) == []
+    assert broken(before, before | parse("kv put argument 2 | required")) == [
+        "kv put argument 2: is new and required, so that what was sent before is refused"
+    ]
+    assert broken(before, before | parse("kv put --level | default one | required | takes all")) == [
+        "kv put --level: was 'default quorum', and is not now",
+        "kv put --level: was 'takes one', and is not now",
+        "kv put --level: is 'required' now",
+    ]
+    assert broken(before, {name: words for name, words in before.items() if "--level" not in name}) == [
+        "kv put --level: is gone"
+    ]
+
+
+def test_answers_may_say_more_but_nothing_else() -> None:
+    before = parse("GET /a\nGET /a 200 .n | always | gives integer\nf | (a) | await\ng | (a)\n")
+    worse = parse("GET /a\nGET /a 200 .n | gives integer | gives null\nf | (a)\ng | (b) | await\n")
+    assert broken(before, worse) == [
+        "GET /a 200 .n: was 'always', and is not now",
+        "GET /a 200 .n: is 'gives null' now",
+        "f: was 'await', and is not now",
+        "g: parameter 'a' is no longer number 1, or has another name",
+        "g: parameter 'a' is gone",
+        "g: is 'await' now",
+    ]
+    assert broken(before, before | parse("GET /a 200 .m | always | gives string\nPOST /b\nPOST /b ?c | required")) == []
+
+
+# -- the product
+
+
+@pytest.mark.parametrize("kind", TABLES)
+def test_everything_that_was_released_is_there_and_used_as_before(kind: str) -> None:
+    before = released(kind)
+    assert parse(text(before)) == before
+    assert len(before) > 40
+    problems = broken(before, TABLES[kind]())
+    assert not problems, "\n".join([ADVICE, *problems])
+
+
+# Each module that the manual runs with `python -m`: arguments, and a part of its output.
+RUNNABLE = {
+    "kvstore.config": ([], "# Configuration"),
+    "kvstore.telemetry": ([], "kv_node_info"),
+    "kvstore.redis": ([], "| `GET"),
+    "kvstore.write_failures": ([], "| "),
+    "kvcli": (["--help"], "Usage: "),
+    "kvcli.quickstart": (["--help"], "quickstart"),
+    "kvcli.reference": ([], "# The command line"),
+    "kvjepsen.crashloop": (["--help"], "--kills"),
+    "kvjepsen.figure8": (["--help"], "--times"),
+}
+
+
+@pytest.mark.parametrize("module", RUNNABLE)
+def test_modules_that_people_start_can_be_started(
+    module: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    arguments, output = RUNNABLE[module]
+    _start(module, arguments, monkeypatch)
+    assert output in capfd.readouterr().out
+
+
+def test_every_module_that_the_manual_imports_or_runs_is_guarded() -> None:
+    examples = [path.read_text(encoding="utf-8") for path in (ROOT / "docs/examples").rglob("*.py")]
+    manual = "\n".join([*map(pages.read, pages.names()), *examples])
+    imported = set(re.findall(r"(?m)^(?:>>> |\s*)(?:from|import) (kv[a-z]+[\w.]*)", manual))
+    started = set(re.findall(r"python -m (kv[a-z]+[\w.]*\w)", manual))
+    assert {"kvstore.client", "kvfleet.deployments"} <= imported <= MODULES.keys()
+    assert {"kvjepsen.figure8"} <= started <= {*RUNNABLE, "kvstore.http"}  # the next test runs that one
+
+
+def test_the_table_of_calls_is_put_into_a_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = tmp_path / "http-api.md"
+    page.write_text((ROOT / "docs/reference/http-api.md").read_text(encoding="utf-8"), encoding="utf-8")
+    _start("kvstore.http", [str(page)], monkeypatch)
+    assert "/v1/kv/{key}" in page.read_text(encoding="utf-8")
+
+
+def _start(module: str, arguments: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    """As `python -m` does, but in this process, which has loaded most of it."""
+    monkeypatch.setattr(sys, "argv", [module, *arguments])
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", RuntimeWarning)  # that it is loaded already
+        try:
+            runpy.run_module(module, run_name="__main__")
+        except SystemExit as ended:
+            code = ended.code
+        else:
+            code = None
+    assert not code
+
+
+@pytest.mark.parametrize(
+    "path", ["kvstore/redis/client.py", "jepsen-like/kvjepsen/scenarios", "jepsen-like/kvjepsen/held_disk.py"]
+)
+def test_files_that_pages_name_are_where_they_were(path: str) -> None:
+    assert (ROOT / path).exists(), f"{path}: {ADVICE}"

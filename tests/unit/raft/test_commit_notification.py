@@ -1,0 +1,120 @@
+"""When followers hear that something is committed: with the next entries, after a moment, or at once."""
+
+import pytest
+
+from kvstore.raft.context import RaftSettings
+from kvstore.raft.leader import COMMIT_DELAY_S_MAX
+from kvstore.transport.messages import NO_MESSAGE, Append
+from tests.support.store.lab import Lab, LabNode
+
+
+@pytest.fixture
+def lab() -> Lab:
+    return Lab("n1", "n2", "n3")
+
+
+def committed_here_only(lab: Lab, leader: LabNode) -> LabNode:
+    """A follower that has an entry, and has not heard that it is committed."""
+    follower = next(node for node in lab.nodes.values() if node is not leader)
+    leader.propose(b"x")
+    lab.deliver((leader.name, follower.name))
+    lab.deliver((follower.name, leader.name))
+    assert leader.log[-1:] == [b"x"] != follower.log[-1:]
+    return follower
+
+
+def notified_within(lab: Lab, leader: LabNode, follower: LabNode, seconds: float) -> bool:
+    """Whether it hears of it when so much time passes, and nothing else happens."""
+    lab.now += seconds
+    leader.run()
+    while lab.wires[leader.name, follower.name]:
+        lab.deliver((leader.name, follower.name))
+    return follower.log[-1:] == [b"x"]
+
+
+def test_the_commit_of_a_single_write_is_sent_at_once(lab: Lab) -> None:
+    leader = lab.elect()
+    lab.advance(1.0)
+    follower = committed_here_only(lab, leader)
+    assert notified_within(lab, leader, follower, 0.0)
+
+
+def test_where_writes_follow_each_other_it_travels_with_the_next(lab: Lab) -> None:
+    leader = lab.elect()
+    lab.advance(1.0)
+    leader.propose(b"before")
+    lab.settle()
+    follower = committed_here_only(lab, leader)
+    assert not notified_within(lab, leader, follower, COMMIT_DELAY_S_MAX / 2)
+    leader.propose(b"y")
+    assert notified_within(lab, leader, follower, 0.0)
+
+
+def test_and_without_a_next_one_after_a_longer_moment(lab: Lab) -> None:
+    leader = lab.elect()
+    lab.advance(1.0)
+    leader.propose(b"before")
+    lab.settle()
+    follower = committed_here_only(lab, leader)
+    assert notified_within(lab, leader, follower, 1.2 * COMMIT_DELAY_S_MAX)
+
+
+def test_who_waits_for_a_read_at_a_follower_is_told_at_once(lab: Lab) -> None:
+    leader = lab.elect()
+    lab.advance(1.0)
+    leader.propose(b"before")
+    lab.settle()
+    follower = committed_here_only(lab, leader)
+    leader.member.send_commit()
+    assert notified_within(lab, leader, follower, 0.0)
+
+
+def test_a_follower_that_forwarded_a_write_gets_one_notice_and_sends_no_reply(lab: Lab) -> None:
+    leader = lab.elect()
+    lab.advance(1.0)
+    leader.propose(b"before")
+    lab.settle()
+    follower = committed_here_only(lab, leader)
+    assert not lab.wires[leader.name, follower.name]
+    leader.member.send_commit(follower.name)
+    leader.member.send_commit(follower.name)
+    assert len(lab.wires[leader.name, follower.name]) == 1
+    lab.deliver((leader.name, follower.name))
+    assert follower.log[-1:] == [b"x"]
+    assert not lab.wires[follower.name, leader.name]
+
+
+def test_a_notice_commits_nothing_at_a_follower_that_lacks_the_entry(lab: Lab) -> None:
+    leader = lab.elect()
+    lab.advance(1.0)
+    leader.propose(b"before")
+    lab.settle()
+    follower = committed_here_only(lab, leader)
+    other = next(node for node in lab.nodes.values() if node not in (leader, follower))
+    lab.wires[leader.name, other.name].clear()
+    before = other.member.status().commit_index
+    leader.member.send_commit(other.name)
+    lab.deliver((leader.name, other.name))
+    assert other.member.status().commit_index == before
+    lab.advance(1.0)
+    assert other.log[-1:] == [b"x"]
+
+
+def test_entries_postpone_the_heartbeat_by_one_interval(lab: Lab) -> None:
+    leader = lab.elect()
+    follower = next(name for name in lab.nodes if name != leader.name)
+    wire = lab.wires[leader.name, follower]
+
+    def heartbeats_within(seconds: float) -> int:
+        lab.now += seconds
+        leader.run()
+        count = sum(type(each) is Append and each.seq != NO_MESSAGE and not each.entries for each in wire)
+        lab.settle()
+        return count
+
+    interval_s = RaftSettings().heartbeat_s
+    for _ in range(20):
+        leader.propose(b"x")
+        lab.settle()
+        assert heartbeats_within(0.8 * interval_s) == 0
+    assert heartbeats_within(0.3 * interval_s) == 1

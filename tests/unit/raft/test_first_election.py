@@ -1,0 +1,94 @@
+"""The first election of a new cluster: who waits for whom (rule M6)."""
+
+import random
+
+from kvstore.node.recovery.directory import Bootstrap, Opened, open_directory
+from kvstore.raft.elections import FirstElection
+from kvstore.testing import SimDisk
+from kvstore.transport import messages as wire
+from kvstore.transport.messages import Peer
+from tests.support.store.lab import Lab, LabNode
+
+
+def said(name: str, *, has_log: bool) -> Peer:
+    return Peer(name, "", 1, "", has_log=has_log)
+
+
+def empty_node(**settings: bool) -> tuple[LabNode, FirstElection]:
+    """A node of three whose directory is empty, and that has heard from nobody yet."""
+    lab = Lab("n1", "n2", "n3")
+    node = LabNode(lab, "n1", type(lab.nodes["n1"].disk)())
+    return node, FirstElection(node.member._context, incomplete=settings.get("incomplete", False))
+
+
+def test_an_empty_directory_waits_until_all_the_others_have_said_that_they_have_no_log_either() -> None:
+    _, founding = empty_node()
+    assert founding.waits_for == ("n2", "n3")
+    assert not founding.on_handshake(said("n2", has_log=False))
+    assert not founding.on_handshake(said("n3", has_log=True))
+    assert founding.waits
+    assert founding.waits_for == ("n3",)
+    assert founding.on_handshake(said("n3", has_log=False)), "it has lost its own since, and nobody has any"
+    assert not founding.waits
+
+
+def test_an_operator_vouches_for_who_is_missing_but_not_for_who_has_a_log() -> None:
+    _, founding = empty_node(incomplete=True)
+    assert not founding.waits
+    _, founding = empty_node(incomplete=True)
+    founding._have_logs.add("n2")
+    assert founding.waits_for == ("n2",)
+
+
+def test_entries_of_a_leader_end_the_waiting() -> None:
+    node, founding = empty_node()
+    node.journal.set_term(1, None)
+    node.journal.append(b"\x01", 2, 1)
+    assert not founding.waits
+
+
+def test_who_has_voted_before_does_not_wait() -> None:
+    lab = Lab("n1", "n2", "n3")
+    node = LabNode(lab, "n1", type(lab.nodes["n1"].disk)())
+    node.journal.set_term(1, "n2")
+    assert not FirstElection(node.member._context, incomplete=False).waits
+
+
+def test_who_waits_neither_votes_nor_learns_of_terms() -> None:
+    lab = Lab("n1", "n2", "n3")
+    node = LabNode(lab, "n1", type(lab.nodes["n1"].disk)())
+    node.member.start(node)
+    lab.now += 5.0
+    for message in (
+        wire.VoteRequest(3, 9, 2, pre=True, transfer=False),
+        wire.VoteRequest(3, 9, 2, pre=False, transfer=False),
+        wire.VoteReply(7, granted=False, pre=False),
+        wire.AppendReply(7, 0, False, 0, 0, 0, 0),
+        wire.TimeoutNow(7),
+    ):
+        node.member.peer_message("n2", message)
+        node.run()
+    assert node.member.term == 0
+    assert node.journal.voted_for is None
+    assert not lab.wires["n1", "n2"]
+    node.member.peer_message("n2", wire.Append(3, 1, 1, 0, 1, False, False, [(3, b"\x01")]))
+    node.run()
+    assert (node.member.term, node.member.waits_for) == (3, ())
+
+
+def test_a_first_start_with_wrong_peers_binds_nobody_once_the_settings_are_right() -> None:
+    def started(disk: SimDisk, **others: str) -> Opened:
+        return open_directory(disk, "d", Bootstrap("n1", {"n1": "h:1", **others}, ""), random.Random(1))
+
+    disk, right = SimDisk(), {"n2": "h:2", "n3": "h:3"}
+    wrong = started(disk, n2="h:2", n3="h:4")
+    put_right = started(disk, **right)
+    assert put_right.identity.cluster_id == started(SimDisk(), **right).identity.cluster_id != wrong.identity.cluster_id
+    assert [member.peer for member in put_right.journal.configuration.members] == ["h:1", "h:2", "h:3"]
+    alone = started(disk)
+    assert alone.identity.cluster_id == put_right.identity.cluster_id, (
+        "it does not begin a cluster of its own by mistake"
+    )
+    alone.journal.set_term(1, "n2")
+    alone.journal.sync()
+    assert started(disk, n2="h:9").identity.cluster_id == put_right.identity.cluster_id, "it has voted by now"

@@ -1,0 +1,63 @@
+"""Records as they are kept: nothing of them is lost, and they take little more than their values."""
+
+import tracemalloc
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvstore.model.commands import put
+from kvstore.model.primitives import Stamp
+from kvstore.model.results import Record
+from kvstore.state import keyspace
+from kvstore.state.keyspace import metadata, record_of, record_packer, record_stamp, value_bytes
+from kvstore.state.machine import Machine
+from tests.support.store.machines import apply, load, small_machine
+
+BIGGEST = (1 << 64) - 1
+numbers = st.one_of(st.integers(0, 3), st.integers(0, BIGGEST), st.sampled_from([1 << 20, 1 << 44, BIGGEST]))
+stamps = st.tuples(numbers, numbers, st.sampled_from(["", "n1", "node-2"]), numbers)
+values = st.one_of(st.binary(max_size=40), st.sampled_from([bytes(4_096), bytes(4_097), bytes(1 << 20)]))
+
+
+def check(key: bytes, value: bytes, revisions: tuple[int, int, int, int], stamp: tuple[int, int, str, int]) -> None:
+    kept, summand = record_packer(stamp)(key, value, *revisions)
+    assert record_of(kept) == Record(value, *revisions, Stamp(*stamp))
+    assert isinstance(record_of(kept).stamp, Stamp)
+    assert metadata(kept) == (*revisions, summand)
+    assert (record_stamp(kept), value_bytes(kept)) == (stamp, len(value))
+
+
+@given(key=st.binary(min_size=1, max_size=9), value=values, revisions=st.tuples(*[numbers] * 4), stamp=stamps)
+def test_whatever_is_in_a_record_comes_back(key, value, revisions, stamp) -> None:
+    check(key, value, revisions, stamp)
+    check(key, value, (revisions[1], revisions[1], 1, 0), (*stamp[:3], 0))
+
+
+def test_nodes_beyond_those_that_have_a_number_are_kept_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keyspace, "_NODES_MAX", len(keyspace._NAMES) + 1)
+    for name in ("the last with a number", "one too many", "another"):
+        check(b"k", b"v", (5, 5, 1, 0), (1, 0, name, 0))
+        check(b"k", b"v", (5, 6, 2, 7), (1, 0, name, 3))
+    assert "another" not in keyspace._NUMBERS
+
+
+@pytest.mark.parametrize("restored", [False, True])
+def test_a_key_takes_less_than_200_bytes_besides_itself_and_its_value(restored: bool) -> None:
+    """With its share of the map, and each written by an entry of its own, as one client does."""
+    machine, count = small_machine(history_revisions_max=100), 4_000
+
+    def fill(into: Machine) -> Machine:
+        for number in range(count):
+            apply(into, put(b"user/%013d" % number, b"%0100d" % number))
+        return into
+
+    frames = list(fill(machine).snapshot()) if restored else []
+    tracemalloc.start()
+    try:
+        filled = load(frames) if restored else fill(machine)
+        taken, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert len(filled) == count
+    assert taken / count - 118 < 200

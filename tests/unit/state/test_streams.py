@@ -1,0 +1,362 @@
+"""Streams in the replicated state: ids, groups, bounds, transactions, snapshots."""
+
+import random
+from typing import Any
+
+import pytest
+
+from kvstore.errors import StreamFull
+from kvstore.model.commands import Op, consume, delete, key_of_user, put, stream, with_once
+from kvstore.model.features import STREAMS
+from kvstore.model.operations import is_well_formed, required_level, within_limits
+from kvstore.model.results import (
+    APPLIED,
+    EVENT_ID_LOW,
+    EVENT_NOT_PENDING,
+    GROUP_EXISTS,
+    STREAM_FULL,
+    STREAM_NOT_FOUND,
+    TOO_LARGE,
+    OpResult,
+)
+from kvstore.model.streams import (
+    CONSUME_CLAIM,
+    CONSUME_IDLE,
+    CONSUME_NEW,
+    CONSUME_OWN,
+    CONSUMER_DELETE,
+    FIRST_ID,
+    GROUP_ACK,
+    GROUP_CREATE,
+    GROUP_DESTROY,
+    STREAM_ADD,
+    STREAM_BOUND,
+    STREAM_DELETE,
+    STREAM_REMOVE,
+    STREAM_TRIM,
+    TRIM_EVENTS,
+    BadEventId,
+    Event,
+    Given,
+    pack_fields,
+    parse_id,
+    show_id,
+    unpack_delivered,
+)
+from kvstore.model.transactions import EQUAL, TARGET_EXISTS, BadTransaction, check, transaction, unpacked
+from kvstore.node.datatypes.streams import claim_refusal
+from kvstore.state.machine import Machine
+from tests.support.store.machines import apply, contents_of, load, with_settings
+
+S = b"orders"
+
+
+def add(value: bytes = b"v", wanted: str = "", name: bytes = S) -> Op:
+    return stream(STREAM_ADD, name, parse_id(wanted) if wanted else b"", pack_fields([b"f", value]), None, 0)
+
+
+def one(machine: Machine, op: Op, at: int = 0) -> OpResult:
+    assert is_well_formed(op)
+    assert within_limits(op)
+    (result,) = apply(machine, op, at=at)
+    return result
+
+
+def read(machine: Machine, who: bytes = b"c", count: int = 10, at: int = 0) -> list[str]:
+    result = one(machine, consume(CONSUME_NEW, S, b"g", who, count, 10_000, 0), at)
+    assert result.status == APPLIED
+    return ids(result)
+
+
+def ids(result: OpResult) -> list[str]:
+    return [show_id(each.id if isinstance(each, Event) else each) for each in unpack_delivered(result.detail).events]
+
+
+def with_group(*values: bytes, **bounds: int) -> Machine:
+    machine = Machine()
+    if bounds:
+        wanted = {"events": 0, "size": 0, "ms": 0, "discard": 0} | bounds
+        one(machine, stream(STREAM_BOUND, S, *wanted.values()))
+    assert one(machine, stream(GROUP_CREATE, S, b"g", FIRST_ID, -1, 1)).status == APPLIED
+    for number, value in enumerate(values):
+        assert one(machine, add(value, f"{number + 1}")).status == APPLIED
+    return machine
+
+
+def test_ids_are_log_time_and_only_rise() -> None:
+    machine = Machine()
+    told = [show_id(one(machine, add(), at).detail) for at in (50, 50, 70, 60)]
+    assert told == ["50-0", "50-1", "70-0", "70-1"]
+    assert one(machine, add(wanted="70-1")).status == EVENT_ID_LOW
+    assert show_id(one(machine, add(wanted="90-7")).detail) == "90-7"
+    assert show_id(one(machine, add(), 80).detail) == "90-8"
+    assert machine.revision == 0
+
+
+@pytest.mark.parametrize(
+    "text", ["", "-", "1-", "-1", "1-2-3", "+1", "1_0", " 1", "x", "٣", str(1 << 64), "1-" + "9" * 20]
+)
+def test_what_is_no_id_is_refused(text: str) -> None:
+    with pytest.raises(BadEventId):
+        parse_id(text)
+
+
+def test_an_event_tells_up_to_which_revision_the_store_was_written_before_it() -> None:
+    machine = Machine()
+    apply(machine, put(b"k", b"v"))
+    one(machine, add())
+    found = machine.streams.get(S)
+    assert found is not None
+    (event,) = found.range(limit=10, bytes_max=100)
+    assert (event.revision, event.fields) == (1, (b"f", b"v"))
+
+
+def test_consumers_share_the_events_and_each_is_acknowledged_once() -> None:
+    machine = with_group(b"a", b"b", b"c")
+    assert read(machine, b"x", 2) == ["1-0", "2-0"]
+    assert read(machine, b"y") == ["3-0"]
+    assert read(machine, b"y") == []
+    ack = stream(GROUP_ACK, S, b"g", (parse_id("1"), parse_id("3")))
+    assert [one(machine, ack).version, one(machine, ack).version] == [2, 0]
+    assert ids(one(machine, consume(CONSUME_OWN, S, b"g", b"x", 10, 1000, FIRST_ID))) == ["2-0"]
+
+
+def test_what_a_consumer_leaves_behind_another_one_takes_over() -> None:
+    machine = with_group(b"a", b"b")
+    read(machine, b"x", at=1_000)
+    idle = consume(CONSUME_IDLE, S, b"g", b"y", 500, FIRST_ID, 10, 0, 1000)
+    assert ids(one(machine, idle, 1_200)) == []
+    assert ids(one(machine, idle, 1_500)) == ["1-0", "2-0"]
+    claim = consume(CONSUME_CLAIM, S, b"g", b"z", 0, (parse_id("2"),), tuple(Given()), 1000)
+    assert ids(one(machine, claim, 1_500)) == ["2-0"]
+    group = machine.streams.get(S).groups[b"g"]  # type: ignore[union-attr]
+    assert [(who, times) for who, _, times in group.pending.values()] == [(b"y", 2), (b"z", 3)]
+    assert one(machine, stream(CONSUMER_DELETE, S, b"g", b"z")).version == 1
+    assert list(group.pending) == [parse_id("1")]
+
+
+def test_what_is_claimed_by_force_is_bounded_where_it_comes_in() -> None:
+    machine = with_settings(with_group(b"a", b"b", b"c"), stream_pending_max=2)
+
+    def claim(*events: str, force: int = 1) -> list[str]:
+        how = tuple(Given(force=force))
+        op = consume(CONSUME_CLAIM, S, b"g", b"c", 0, tuple(map(parse_id, events)), how, 1_000)
+        if (refused := claim_refusal(machine, op)) is not None:
+            raise refused
+        return ids(one(machine, op))
+
+    with pytest.raises(StreamFull):
+        claim("1", "2", "3")
+    assert claim("1", "2", "2") == ["1-0", "2-0", "2-0"]
+    with pytest.raises(StreamFull):
+        claim("3")
+    assert claim("1", "2") == ["1-0", "2-0"]
+    assert claim("3", force=0) == []
+
+
+def test_what_metrics_tell_is_of_all_streams_and_groups() -> None:
+    machine = with_group(b"a", b"b", b"c")
+    one(machine, stream(GROUP_CREATE, S, b"done", b"", -1, 0))
+    one(machine, add(name=b"other"))
+    read(machine, count=1)
+    streams = machine.streams
+    assert (len(streams), streams.events, streams.pending, streams.lag) == (2, 4, 1, 2)
+    assert streams.bytes == sum(size for _, _, size in streams.listed(b""))
+
+
+def test_answers_are_bounded_in_bytes_and_never_empty_for_it() -> None:
+    machine = with_group(*[b"x" * 100] * 5)
+    for expected in (["1-0", "2-0"], ["3-0", "4-0"], ["5-0"]):
+        result = one(machine, consume(CONSUME_NEW, S, b"g", b"c", 10, 300, 0))
+        assert ids(result) == expected
+    (result,) = apply(machine, consume(CONSUME_OWN, S, b"g", b"c", 10, 0, FIRST_ID))
+    assert ids(result) == ["1-0"]
+
+
+def test_a_full_stream_refuses_while_a_group_needs_the_oldest() -> None:
+    machine = with_group(b"a", b"b", events=2)
+    assert one(machine, add(wanted="3")).status == STREAM_FULL
+    read(machine, count=1)
+    assert one(machine, add(wanted="3")).status == STREAM_FULL  # it is pending
+    one(machine, stream(GROUP_ACK, S, b"g", (parse_id("1"),)))
+    assert one(machine, add(wanted="3")).status == APPLIED
+    assert one(machine, add(wanted="4")).status == STREAM_FULL
+    one(machine, stream(GROUP_DESTROY, S, b"g"))
+    assert one(machine, add(wanted="4")).status == APPLIED
+    assert len(machine.streams.get(S)) == 2  # type: ignore[arg-type]
+
+
+def test_to_discard_is_opted_in_and_told() -> None:
+    machine = with_group(b"a", b"b", b"c", b"d", events=2, discard=1)
+    found = machine.streams.get(S)
+    assert found is not None
+    assert (len(found), found.groups[b"g"].missed) == (2, 2)
+    assert read(machine) == ["3-0", "4-0"]
+
+
+def test_bytes_are_bounded_for_a_stream_and_for_all() -> None:
+    machine = with_group(b"x" * 1_000, size=3_000)
+    assert one(machine, add(b"x" * 5_000)).status == TOO_LARGE
+    assert [one(machine, add(b"x" * 900)).status for _ in range(3)] == [APPLIED, STREAM_FULL, STREAM_FULL]
+    machine = with_settings(Machine(), streams_bytes_max=2_000)
+    assert [one(machine, add(b"x" * 900)).status for _ in range(3)] == [APPLIED, APPLIED, STREAM_FULL]
+    assert one(machine, stream(STREAM_TRIM, S, (TRIM_EVENTS, 1, 0))).version == 1
+    assert one(machine, add(b"x" * 900)).status == APPLIED
+    assert one(machine, stream(STREAM_REMOVE, S)).version == 2
+    assert (len(machine.streams), machine.streams.bytes, machine.streams.digest) == (0, 0, 0)
+
+
+def test_age_is_log_time_and_passes_with_whatever_is_written() -> None:
+    machine = Machine()
+    one(machine, stream(STREAM_BOUND, S, 0, 0, 5_000, 0))
+    for at in (10_000, 12_000, 14_000):
+        one(machine, add(), at)
+    apply(machine, put(b"k", b"v"), at=15_500)
+    assert len(machine.streams.get(S)) == 2  # type: ignore[arg-type]
+    one(machine, stream(GROUP_CREATE, S, b"g", FIRST_ID, -1, 0), 15_600)
+    apply(machine, put(b"k", b"v"), at=30_000)
+    assert read(machine, at=30_000) == ["12000-0", "14000-0"]  # the group needed them
+    apply(machine, stream(GROUP_ACK, S, b"g", (parse_id("12000"),)), put(b"k", b"v"), at=30_001)
+    apply(machine, put(b"k", b"v"), at=32_000)
+    assert len(machine.streams.get(S)) == 1  # type: ignore[arg-type]
+
+
+def test_an_event_stands_or_falls_with_the_change_that_it_tells_of() -> None:
+    machine = Machine()
+    absent = (TARGET_EXISTS, b"k", EQUAL, 0)
+    body = stream(STREAM_ADD, S, b"", pack_fields([b"f", b"v"]), None, 0)
+    made = transaction([absent], [(0, b"k", b"v", 0), body], ())
+    assert required_level(made) == STREAMS
+    first, second = one(machine, made, 5), one(machine, made, 6)
+    assert unpacked(first.detail) == (True, (1, parse_id("5")))
+    assert unpacked(second.detail) == (False, ())
+    (event,) = machine.streams.get(S).range(limit=5, bytes_max=100)  # type: ignore[union-attr]
+    assert event.revision == first.revision == 1
+
+
+def test_an_acknowledgement_that_comes_too_late_changes_nothing_with_it() -> None:
+    machine = with_group(b"a")
+    read(machine)
+    done = transaction((), [(0, b"k", b"done", 0), stream(GROUP_ACK, S, b"g", (parse_id("1"),)), add()], ())
+    result = one(machine, done)
+    assert (result.status, unpacked(result.detail)[1][:2]) == (APPLIED, (1, 1))
+    assert one(machine, done).status == EVENT_NOT_PENDING
+    assert (machine.revision, machine.streams.events) == (1, 2)
+
+
+def test_a_full_stream_refuses_the_whole_transaction() -> None:
+    machine = with_group(b"a", events=2)
+    both = transaction((), [(0, b"k", b"v", 0), add(), add()], ())
+    assert one(machine, both).status == STREAM_FULL
+    assert (machine.revision, machine.get(b"k")) == (0, None)
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        stream(STREAM_REMOVE, S),
+        stream(STREAM_ADD, S, parse_id("5"), b"", None, 0),
+        stream(STREAM_ADD, S, b"", b"", None, 1),
+        stream(STREAM_ADD, b"", b"", b"", None, 0),
+        stream(99, S),
+        (16, STREAM_ADD, S),
+    ],
+)
+def test_only_new_events_and_acknowledgements_are_steps(step: Any) -> None:
+    with pytest.raises(BadTransaction):
+        check((), (step,), ())
+
+
+def test_a_repetition_is_appended_once_and_one_for_which_there_was_no_room_can_be_sent_again() -> None:
+    machine = with_group(b"a", events=1)
+    named = with_once(add(b"b"), key_of_user("ann", b"once"))
+    assert one(machine, named, 50).status == STREAM_FULL
+    read(machine)
+    one(machine, stream(GROUP_ACK, S, b"g", (parse_id("1"),)))
+    told = [one(machine, named, at) for at in (60, 70)]
+    assert told[0] == told[1]
+    assert machine.streams.events == 1
+
+
+def test_what_is_not_there_is_told() -> None:
+    machine = with_group(b"a")
+    assert one(machine, stream(GROUP_CREATE, S, b"g", b"", -1, 0)).status == GROUP_EXISTS
+    gone = one(machine, consume(CONSUME_NEW, S, b"other", b"c", 1, 1, 0))
+    assert (gone.status, gone.version) == (STREAM_NOT_FOUND, 1)
+    absent = one(machine, stream(GROUP_CREATE, b"other", b"g", b"", -1, 0))
+    assert (absent.status, absent.version) == (STREAM_NOT_FOUND, 0)
+
+
+@pytest.mark.parametrize(
+    "op",
+    [
+        (16, STREAM_ADD, S, (b"12", b"", None, 0)),
+        (16, STREAM_ADD, S, (b"", "text", None, 0)),
+        (16, STREAM_ADD, S, (b"", b"", (9, 1, 0), 0)),
+        (16, STREAM_ADD, S, (b"", b"", None)),
+        (16, STREAM_DELETE, S, ([b"x" * 16],)),
+        (16, -1, S, ()),
+        (16, STREAM_REMOVE, "text", ()),
+        (17, CONSUME_NEW, S, (b"g", b"c", -1, 0, 0)),
+        (17, CONSUME_NEW, S, (b"g", b"c", 1, 0, 0), b"once"),
+        (17, CONSUME_CLAIM, S, (b"g", b"c", 0, (), (0, 0), 0)),
+    ],
+)
+def test_malformed_operations_are_not_known(op: Any) -> None:
+    assert not is_well_formed(op)
+
+
+def random_op(rng: random.Random) -> Op:
+    name, who, event = (
+        rng.choice([S, b"t"]),
+        rng.choice([b"x", b"y"]),
+        parse_id(f"{rng.randint(0, 40)}-{rng.randint(0, 2)}"),
+    )
+    flag = rng.randint(0, 1)
+    return rng.choice(
+        [
+            lambda: add(bytes(rng.randint(0, 30)), name=name),
+            lambda: add(b"v", name=name),
+            lambda: stream(GROUP_CREATE, name, rng.choice([b"g", b"h"]), rng.choice([b"", event]), -1, flag),
+            lambda: consume(CONSUME_NEW, name, b"g", who, rng.randint(0, 3), 50, rng.randint(0, 1)),
+            lambda: consume(CONSUME_OWN, name, b"g", who, 2, 50, event),
+            lambda: consume(CONSUME_CLAIM, name, b"g", who, 3, (event,), (1, -1, -1, rng.randint(0, 1), 0, event), 50),
+            lambda: consume(CONSUME_IDLE, name, b"g", who, 3, event, 2, rng.randint(0, 1), 50),
+            lambda: stream(GROUP_ACK, name, b"g", (event, parse_id(str(rng.randint(0, 40))))),
+            lambda: stream(STREAM_DELETE, name, (event,)),
+            lambda: stream(STREAM_TRIM, name, (TRIM_EVENTS, rng.randint(3, 9), rng.randint(0, 2))),
+            lambda: stream(STREAM_BOUND, name, rng.choice([0, 5]), rng.choice([0, 500]), rng.choice([0, 5_000]), flag),
+            lambda: stream(CONSUMER_DELETE, name, b"g", who),
+            lambda: stream(STREAM_REMOVE, name) if rng.random() < 0.2 else delete(b"k"),
+        ]
+    )()  # fmt: skip
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_restored_state_is_the_same_and_goes_on_alike(seed: int) -> None:
+    rng = random.Random(seed)
+    machine = restored = Machine()
+    at = 0
+    for _ in range(300):
+        at += rng.choice([0, 1, 2, 700])
+        ops = [random_op(rng) for _ in range(rng.randint(1, 3))]
+        told = apply(machine, *ops, at=at)
+        if restored is not machine:
+            assert told == apply(restored, *ops, at=at)
+        assert machine.digest == restored.digest
+        if rng.random() < 0.1:
+            frames = list(machine.snapshot())
+            restored = load(frames)
+            assert list(restored.snapshot()) == frames
+    sizes = [len(machine.streams.get(name) or ()) for name in machine.streams]
+    assert machine.streams.events == sum(sizes)
+    for name in list(machine.streams):
+        one(machine, stream(STREAM_REMOVE, name))
+    assert (machine.streams.bytes, machine.streams.digest) == (0, 0)
+
+
+def test_a_state_without_streams_has_no_word_of_them_for_older_versions() -> None:
+    machine = with_group(b"a")
+    assert "streams" in contents_of(machine.snapshot())["header"]
+    one(machine, stream(STREAM_REMOVE, S))
+    assert "streams" not in contents_of(machine.snapshot())["header"]
