@@ -1,3 +1,3 @@
 """kvstore: a replicated key-value store with a write level per request."""
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
