@@ -80,6 +80,13 @@ ETCD_HISTORY_DATA_SHARE: Final = 0.25
 ETCD_HISTORY_BYTES_MAX: Final = 512 << 20
 ETCD_HISTORY_CHANGES_MAX: Final = 1_000_000
 
+# Sliced work (`kvstore.util.slices`), in items of a few microseconds: all of it in one turn of the event loop, one
+# slice, and work that need not queue. So many bytes count as one item.
+TURN_ITEMS_MAX: Final = 2_048
+SLICE_ITEMS_MAX: Final = 512
+SLICE_SMALL_ITEMS_MAX: Final = 64
+SLICE_ITEM_BYTES: Final = 1_024
+
 # Watches.
 WATCHES_MAX: Final = 8_192
 WATCH_QUEUE_CHANGES_MAX: Final = 1_024
