@@ -1,9 +1,11 @@
-"""Every bound of the system, each with its unit last in the name.
+"""The bounds that a node or the client enforces, each with its unit last in the name.
 
-Nothing here is read by `state`: what decides the result of an applied command is replicated, never local.
+The platform, the command line and the harness have `limits` modules of their own. The bounds that `kvstore.model` and
+`kvstore.state` read decide which log entries and snapshots are valid: a change to one of those is a change of format.
 """
 
-from typing import Final
+import importlib
+from typing import TYPE_CHECKING, Final
 
 # Keys and values.
 KEY_BYTES_MAX: Final = 4_096
@@ -358,11 +360,6 @@ ODDS_ASKED_NODES_MAX: Final = 99
 ODDS_ASKED_ROWS_MAX: Final = 15
 ODDS_ASKED_CHARS_MAX: Final = 64
 ODDS_ROWS_CACHED_MAX: Final = 256
-# Those of clusters that are made for it, and of those of which every subset is failed on real processes.
-ODDS_TRIAL_NODES_MAX: Final = 9
-ODDS_EXHAUSTIVE_NODES_MAX: Final = 5
-# For how long nodes may fail and come back by themselves.
-ODDS_OVER_TIME_S_MAX: Final = 86_400.0
 
 # The web page: files of its own, read at the start, and the reports of the harness that it shows.
 UI_FILE_BYTES_MAX: Final = 512 << 10
@@ -461,24 +458,6 @@ RETRY_BACKOFF_S_MAX: Final = 0.25
 RETRY_REMAINING_S_MIN: Final = 0.05
 RETRY_SETTLED_ROUNDS_MAX: Final = 4
 RETRY_NAMES_S: Final = 5.0
-IMPORT_IN_FLIGHT_MAX: Final = 256
-IMPORT_BATCH_OPS_MAX: Final = 256
-IMPORT_BATCH_BYTES_MAX: Final = 256 << 10
-# Holds a record of `kv get -o json`: the largest value as base64, and as text with six characters for each byte.
-IMPORT_LINE_BYTES_MAX: Final = 8 << 20
-
-# A measurement by `kv bench`: its length, what is in flight, and what is remembered of it (8 bytes for each call).
-BENCH_S_MAX: Final = 600.0
-BENCH_WARMUP_S_MAX: Final = 60.0
-BENCH_CALLS_MAX: Final = 10_000_000
-BENCH_CLIENTS_MAX: Final = 1_024
-BENCH_KEYS_MAX: Final = 1_000_000
-BENCH_WATCHES_MAX: Final = 1_024
-BENCH_PIPELINE_BYTES_MAX: Final = 16 << 20
-
-# Link proxies of a cluster for tests, each way of each connection.
-LINK_BUFFER_BYTES_MAX: Final = 8 << 20
-LINK_DELAY_MS_MAX: Final = 60_000
 
 # Settings of a node.
 HOST_CHARS_MAX: Final = 253
@@ -493,134 +472,21 @@ BACKUP_EVERY_S_MIN: Final = 1
 BACKUP_EVERY_S_MAX: Final = 366 * 86_400
 BACKUP_KEEP_MAX: Final = 100_000
 
-# Histories of the harness, and how far a search for a linearization of one key goes before it says "unknown".
-HISTORY_LINE_BYTES_MAX: Final = 4 << 20
-CHECK_OPS_PER_KEY_MAX: Final = 10_000
-CHECK_CONCURRENT_OPS_MAX: Final = 100
-CHECK_STATES_PER_KEY_MAX: Final = 500_000
-CHECK_KEY_S_MAX: Final = 10.0
-WITNESS_S_MAX: Final = 5.0
-
-# A run of the fault-injection harness.
-CHAOS_RUN_S_MAX: Final = 86_400
-CHAOS_RATE_HZ_MAX: Final = 10_000
-CHAOS_ATTACH_S_MAX: Final = 3.0
-
-# The report of a run: what is read, what is drawn, and how large the page can get, whatever was recorded.
-RESULTS_BYTES_MAX: Final = 64 << 20
-REPORT_BYTES_MAX: Final = 16 << 20
-REPORT_TEXT_CHARS_MAX: Final = 400
-REPORT_COMMAND_CHARS_MAX: Final = 4_096
-REPORT_ROWS_MAX: Final = 300
-REPORT_POINTS_MAX: Final = 4_000
-REPORT_BUCKETS_MAX: Final = 240
-REPORT_NODES_MAX: Final = 32
-REPORT_WINDOWS_MAX: Final = 10
-REPORT_WINDOW_OPS_MAX: Final = 40
-
-# The interactive command line: diagnosis after a failure, completion, history of the shell, and how much of one node's
-# metrics `kv top` and `kv doctor` read.
-SITUATION_ASK_S_MAX: Final = 1.0
-COMPLETE_S_MAX: Final = 1.0
-COMPLETE_WORDS_MAX: Final = 100
-SHELL_HISTORY_LINES_MAX: Final = 10_000
-SHELL_LINE_BYTES_MAX: Final = 2 << 20
+# The metrics of one node, as the client reads them.
 METRICS_BYTES_MAX: Final = 4 << 20
-METRICS_SAMPLES_MAX: Final = 50_000
-TOP_INTERVAL_S_MIN: Final = 0.2
-TOP_INTERVAL_S_MAX: Final = 600.0
 
-# The registry of services: what one host's agent keeps and checks, and what its callers may ask for.
-FLEET_INSTANCES_MAX: Final = 500
-FLEET_TEXT_CHARS_MAX: Final = 200
-FLEET_TAGS_MAX: Final = 32
-FLEET_METADATA_MAX: Final = 32
-FLEET_WEIGHT_MAX: Final = 256
-FLEET_CHECK_S_MIN: Final = 0.1
-FLEET_CHECK_S_MAX: Final = 3_600.0
-FLEET_CHECK_TIMES_MAX: Final = 100
-FLEET_CHECKS_AT_ONCE_MAX: Final = 64
-FLEET_LEASE_S: Final = 10.0
-FLEET_PUBLISH_S_MIN: Final = 0.2
-FLEET_FORGET_S: Final = 3_600.0
-FLEET_FIRST_CONTACT_S: Final = 5.0
-FLEET_WAIT_S_MAX: Final = 600.0
-FLEET_WAITING_MAX: Final = 2_000
-FLEET_BODY_BYTES_MAX: Final = 64 << 10
-FLEET_SHUTDOWN_S_MAX: Final = 1.0
+# Released names of bounds that belong to other packages remain importable from here, by the first word of the name.
+_OWNERS: Final = {
+    "kvcluster": ("LINK",),
+    "kvfleet": ("FLEET", "SCHEDULE", "WEBHOOK"),
+    "kvjepsen": ("CHAOS", "CHECK", "HISTORY", "ODDS", "REPORT", "RESULTS", "WITNESS"),
+    "kvcli": ("BENCH", "COMPLETE", "IMPORT", "METRICS", "SHELL", "SITUATION", "TOP"),
+}
 
-# Scaling.
-FLEET_LOAD_SAMPLE_S: Final = 5.0
-FLEET_LOAD_WINDOW_S: Final = 30.0
-FLEET_SCALE_STEP_S_MAX: Final = 120.0  # the next step upwards waits no longer for the instances of the last
-FLEET_SCALE_DOWN_S: Final = 300.0
+if not TYPE_CHECKING:  # type checkers would accept any misspelt name
 
-# HAProxy and its routes.
-FLEET_PROXY_POLL_S: Final = 0.5
-FLEET_PROXY_LINE_BYTES_MAX: Final = 8 << 10  # half of tune.bufsize
-FLEET_PROXY_RESPONSE_S_MAX: Final = 5.0
-FLEET_RESOLVE_S: Final = 10.0
-FLEET_TUNNEL_IDLE_S: Final = 3_600
-FLEET_ROUTE_TIMEOUT_S: Final = 60
-FLEET_ROUTE_TIMEOUT_S_MAX: Final = 86_400
-FLEET_ROUTE_BODY_MIB_MAX: Final = 1 << 20
-FLEET_CALLERS_MAX: Final = 200
-FLEET_FIREWALL_CHECK_S: Final = 4.0
-FLEET_ROUTE_ERRORS_MAX: Final = 1_000_000
-
-# What an agent starts: bounds of one program, and how the agent looks after it.
-FLEET_MEMORY_MIB_MAX: Final = 1 << 20
-FLEET_OPEN_FILES_MAX: Final = 1 << 20
-FLEET_STOP_S_MAX: Final = 3_600
-FLEET_LOG_MIB_MAX: Final = 1 << 10
-FLEET_LOG_FILES_MAX: Final = 100
-FLEET_REPLICAS_MAX: Final = 200
-FLEET_LOOK_S: Final = 0.5
-FLEET_DRAIN_S_MIN: Final = 1.0
-FLEET_ENDED_KEPT_MAX: Final = 20
-
-# Deployments: how long one may take, how many are remembered (a release that is kept keeps its settings), and how long
-# a host is silent before others take over what it runs; its lease has ended long before.
-FLEET_DEADLINE_S_MAX: Final = 86_400
-FLEET_DEPLOYMENTS_KEPT: Final = 20
-FLEET_LOST_S: Final = 30.0
-FLEET_LOG_LINES_TOLD: Final = 10
-FLEET_LOG_LINES_ASKED_MAX: Final = 10_000
-FLEET_LOG_ASKED_BYTES_MAX: Final = 64 << 10
-FLEET_CRASHES_MAX: Final = 3
-FLEET_CRASHES_S: Final = 600.0  # after running for so long, a program's crash count is reset
-FLEET_PROBATION_S: Final = 120.0  # crashes so soon after a deployment was complete still roll it back
-FLEET_PREPARE_FAILURES_MAX: Final = 3  # hosts that try to prepare a release before it counts as broken
-FLEET_PORTS_TRIED_MAX: Final = 1_000
-FLEET_RETURN_S: Final = 600.0  # for so long instances move back to a host that was drained
-FLEET_EXTRA_PORTS_MAX: Final = 8
-FLEET_APP_SERVICES_MAX: Final = 20  # each has two steps in the transaction of a deployment
-FLEET_BUNDLE_BYTES_MAX: Final = 32 << 20
-FLEET_BUNDLE_UNPACKED_BYTES_MAX: Final = 256 << 20
-FLEET_BUNDLES_KEPT: Final = 5  # of each service, beside that of the release that serves
-FLEET_JOBS_MAX: Final = 8  # commands that run once, on one host at a time
-FLEET_JOB_OUTPUT_BYTES_MAX: Final = 16 << 20
-FLEET_JOB_LINES_TOLD: Final = 30
-FLEET_INSTALL_S_MAX: Final = 900.0
-FLEET_KUBECTL_S_MAX: Final = 120.0
-FLEET_DISK_FREE_BYTES_MIN: Final = 512 << 20
-FLEET_ENVIRONMENTS_KEPT: Final = 5
-FLEET_CONTROL_S: Final = 1.0
-FLEET_RELEASES_KEPT: Final = 100
-FLEET_STEADY_S: Final = 1.0
-FLEET_CONFIG_BYTES_MAX: Final = 256 << 10
-
-# Webhooks: how long a receiver may take, how often an event is sent, and the pauses between.
-WEBHOOK_S_MAX: Final = 300.0
-WEBHOOK_CONNECT_S_MAX: Final = 10.0
-WEBHOOK_TRIES_DEFAULT: Final = 12
-WEBHOOK_TRIES_MAX: Final = 1_000
-WEBHOOK_PAUSE_S_MIN: Final = 1.0
-WEBHOOK_PAUSE_S_MAX: Final = 600.0
-
-# Schedules: how late a due time may be begun, how far a host's clock may be ahead, after how long the run of a silent
-# host is lost, and how often one is repeated.
-SCHEDULE_LATE_S_MAX: Final = 3_600.0
-SCHEDULE_AHEAD_S_MAX: Final = 300.0
-SCHEDULE_LOST_S: Final = 30.0
-SCHEDULE_RETRY_MAX: Final = 100
+    def __getattr__(name: str) -> object:
+        for package, words in _OWNERS.items():
+            if name.partition("_")[0] in words:
+                return getattr(importlib.import_module(f"{package}.limits"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -31,8 +31,8 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any, Final, Literal, cast
 
+from kvcluster import limits
 from kvcluster.topology import HOST, PROXIES, Topology, socket_path
-from kvstore import limits
 from kvstore.errors import LocalError
 
 State = Literal["open", "stalled", "reset"]

@@ -22,8 +22,8 @@ from urllib.parse import quote
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.registry.rows import Check, ServiceInstance
-from kvstore import limits
 from kvstore.client.calls import JSON, Calls, query
 from kvstore.client.retry import refused
 from kvstore.client.transport import AttemptFailed, Request, Stream

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import structlog
 
-from kvstore import limits
+from kvfleet import limits
 from kvstore.client import AsyncClient
 from kvstore.client.locks import AsyncElection
 from kvstore.client.tables import Cache

@@ -13,13 +13,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from kvjepsen import limits
 from kvjepsen.checking.models import MODELS, Call, calls_of
 from kvjepsen.checking.revisions import Judgement, check_key
 from kvjepsen.checking.search import Outcome, search
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.checking.witness import witness
 from kvjepsen.records import NEVER, History, Operation
-from kvstore import limits
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,8 +17,8 @@ from typing import Any, BinaryIO, ClassVar, Final, cast
 import lz4.frame
 import msgspec
 
+from kvjepsen import limits
 from kvjepsen.records import UNMET, Event, History, Line, Pairing
-from kvstore import limits
 from kvstore.errors import LocalError
 from kvstore.util.text_files import NotText, without_mark
 

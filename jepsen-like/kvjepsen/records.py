@@ -18,7 +18,7 @@ from typing import Any, BinaryIO, Final, Literal, NamedTuple
 
 import msgspec
 
-from kvstore import limits
+from kvjepsen import limits
 
 Event = Literal["invoke", "ok", "fail", "info"]
 Outcome = Literal["ok", "fail", "info"]

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from kvfleet import limits
 from kvfleet.controller.controller import Controller
 from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.releases import (
@@ -21,7 +22,6 @@ from kvfleet.process.logs import last_lines
 from kvfleet.process.runner import Assignment, Runner
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.rows import Check
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.state.keyspace import record_of
 from tests.integration.house import House

@@ -133,7 +133,9 @@ def _module(name: str) -> ModuleType | None:
 def _names(module: ModuleType, *, everything: bool) -> Iterator[str]:
     """Those that `module` makes or says that it hands out."""
     if everything:
-        return (name for name in dir(module) if not name.startswith("_"))
+        # `dir` misses the aliases that a module's `__getattr__` serves.
+        recorded = {name.removeprefix(f"{module.__name__}.") for name in released("python")}
+        return (name for name in {*dir(module), *filter(str.isidentifier, recorded)} if not name.startswith("_"))
     if hasattr(module, "__all__"):
         return iter(module.__all__)
     made = set()

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Literal
 
+from kvcli import limits
 from kvcli.connection.credentials import Credentials
-from kvstore import limits
 from kvstore.client import Tls
 
 if TYPE_CHECKING:

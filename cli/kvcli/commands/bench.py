@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from kvcli import output
+from kvcli import limits, output
 from kvcli.bench.plan import STAMP_BYTES, Plan
 from kvcli.bench.protocols import PROTOCOLS
 from kvcli.help.pages import Choice, group
 from kvcli.options import global_options, output_mode, settings
 from kvcli.output import Mode
-from kvstore import limits
+from kvstore import limits as store_limits
 
 if TYPE_CHECKING:
     from kvcli.bench.load import Run
@@ -71,7 +71,7 @@ def _load_options(command: F) -> F:
                      help=f"[default: 5; with --count {limits.BENCH_S_MAX:g}]"),
         click.option("--keys", type=click.IntRange(1, limits.BENCH_KEYS_MAX), default=1_000, show_default=True,
                      metavar="N"),
-        click.option("--size", "size_bytes", type=click.IntRange(0, limits.VALUE_BYTES_MAX), default=100,
+        click.option("--size", "size_bytes", type=click.IntRange(0, store_limits.VALUE_BYTES_MAX), default=100,
                      show_default=True, metavar="BYTES"),
     ):  # fmt: skip
         command = option(command)
@@ -133,7 +133,7 @@ def mixed(**options: Any) -> int:
 @bench.command(short_help="Measure batches of reads or writes.")
 @click.option(
     "--batch",
-    type=click.IntRange(1, limits.BATCH_OPS_MAX),
+    type=click.IntRange(1, store_limits.BATCH_OPS_MAX),
     default=100,
     show_default=True,
     metavar="N",
@@ -258,8 +258,8 @@ def _measure(workload: str, **options: Any) -> int:
     seconds = options.pop("seconds") or (5.0 if options["count"] is None else limits.BENCH_S_MAX)
     common = {"timeout_s": chosen.timeout_s, "tls": chosen.tls, "credentials": chosen.credentials}
     plan = Plan(workload, chosen.endpoints, seconds=seconds, **common, **options)  # type: ignore[arg-type]
-    if plan.protocol == "http" and plan.clients > limits.CLIENT_CONNECTIONS_MAX:
-        raise click.UsageError(f"--clients: at most {limits.CLIENT_CONNECTIONS_MAX} with --protocol http")
+    if plan.protocol == "http" and plan.clients > store_limits.CLIENT_CONNECTIONS_MAX:
+        raise click.UsageError(f"--clients: at most {store_limits.CLIENT_CONNECTIONS_MAX} with --protocol http")
     if plan.protocol == "redis" and plan.batch * plan.size_bytes > limits.BENCH_PIPELINE_BYTES_MAX:
         raise click.UsageError(f"--batch: at most {limits.BENCH_PIPELINE_BYTES_MAX:,} bytes of values in a pipeline")
     if plan.protocol == "etcd" and plan.level != "quorum":

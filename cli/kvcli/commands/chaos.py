@@ -17,7 +17,7 @@ from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice, group
 from kvcli.options import global_options, output_mode
 from kvcli.output import Mode
-from kvstore import limits
+from kvjepsen import limits
 
 if TYPE_CHECKING:
     from kvjepsen.simulator.run import Result, Totals

@@ -12,6 +12,7 @@ from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
 from kvcli.parsing.dates import parse_past
+from kvfleet import limits as fleet_limits
 from kvstore import limits
 
 if TYPE_CHECKING:
@@ -229,7 +230,9 @@ def webhook() -> None:
 @click.option("--structured", is_flag=True, help="Send attributes and data as one JSON object.")
 @click.option("--secret-file", metavar="FILE", help="Sign requests with this file's first line; - for standard input.")
 @click.option("--secret", default="", hidden=True)  # deprecated: other users can see arguments
-@click.option("--tries", type=click.IntRange(1, limits.WEBHOOK_TRIES_MAX), default=limits.WEBHOOK_TRIES_DEFAULT)
+@click.option(
+    "--tries", type=click.IntRange(1, fleet_limits.WEBHOOK_TRIES_MAX), default=fleet_limits.WEBHOOK_TRIES_DEFAULT
+)
 @global_options
 def add_webhook(
     name: str,

@@ -10,12 +10,11 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from kvcli import output
+from kvcli import limits, output
 from kvcli.exit_codes import Exit, explain
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode
-from kvstore import limits
 
 if TYPE_CHECKING:
     from kvcli.transfer.data_files import Item, Problem

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from kvcli import output
-from kvstore import limits
+from kvcli import limits, output
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

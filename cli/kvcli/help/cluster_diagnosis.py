@@ -7,8 +7,8 @@ never replaces it.
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from kvcli import limits
 from kvcli.connection.credentials import Credentials
-from kvstore import limits
 from kvstore.errors import (
     ConnectionLost,
     DeadlineExceeded,

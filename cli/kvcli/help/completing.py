@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore import limits
+from kvcli import limits
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvstore import limits
+from kvcli import limits
 
 Labels = frozenset[tuple[str, str]]
 

@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from kvstore import limits
+from kvcli import limits
 
 _SECRET: Final = re.compile(r"passw|passphrase|token|secret", re.IGNORECASE)
 

@@ -4,12 +4,11 @@ import io
 from collections.abc import Iterator
 from typing import IO
 
-from kvcli import output
+from kvcli import limits, output
 from kvcli.connection.client_pool import keep_open
 from kvcli.connection.credentials import remembering
 from kvcli.exit_codes import Exit
 from kvcli.shell.session import Leave, Session, here_document
-from kvstore import limits
 from kvstore.util.text_files import NotText, without_mark
 
 

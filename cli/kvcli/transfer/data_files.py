@@ -14,10 +14,11 @@ from contextlib import contextmanager, suppress
 from fnmatch import fnmatchcase
 from typing import Any, BinaryIO, Final, NamedTuple
 
+from kvcli import limits
 from kvcli.output import printable
 from kvcli.transfer import dotenv
 from kvcli.transfer.scanner import Broken, Number, Scanner, TooLong
-from kvstore import limits
+from kvstore import limits as store_limits
 from kvstore.client.results import bytes_field, key_json, value_field
 from kvstore.util.text_files import Decoder, NotText
 
@@ -458,17 +459,21 @@ class Tree:
             with open(handle, "rb") as file:
                 if not stat.S_ISREG(os.fstat(handle).st_mode):
                     return Problem(_shown(path), "not a regular file", by_rule=True)
-                value = file.read(limits.VALUE_BYTES_MAX + 1)
+                value = file.read(store_limits.VALUE_BYTES_MAX + 1)
         except OSError as failed:
             return Problem(_shown(path), failed.strerror or str(failed), by_rule=False)
         return _checked(key, value, _shown(path), self._skip_too_large)
 
 
 def _checked(key: bytes, value: bytes, where: str, skip_too_large: bool, *, leased: bool = False) -> Item | Problem:
-    if not 1 <= len(key) <= limits.KEY_BYTES_MAX:
-        return Problem(where, f"a key of {len(key):,} bytes; 1 to {limits.KEY_BYTES_MAX:,} are allowed", by_rule=False)
-    if len(value) > limits.VALUE_BYTES_MAX:
-        return Problem(where, f"a value above the limit of {limits.VALUE_BYTES_MAX:,} bytes", by_rule=skip_too_large)
+    if not 1 <= len(key) <= store_limits.KEY_BYTES_MAX:
+        return Problem(
+            where, f"a key of {len(key):,} bytes; 1 to {store_limits.KEY_BYTES_MAX:,} are allowed", by_rule=False
+        )
+    if len(value) > store_limits.VALUE_BYTES_MAX:
+        return Problem(
+            where, f"a value above the limit of {store_limits.VALUE_BYTES_MAX:,} bytes", by_rule=skip_too_large
+        )
     return Item(key, value, where, leased)
 
 

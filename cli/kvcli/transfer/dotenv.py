@@ -13,8 +13,8 @@ import re
 from collections.abc import AsyncIterator
 from typing import Final
 
+from kvcli import limits
 from kvcli.transfer.scanner import TYPOGRAPHIC_QUOTES, Broken, Scanner
-from kvstore import limits
 
 NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 

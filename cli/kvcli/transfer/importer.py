@@ -14,10 +14,11 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from kvcli import limits
 from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
 from kvcli.transfer.data_files import Item, Problem
-from kvstore import limits
+from kvstore import limits as store_limits
 from kvstore.client import AsyncClient, BatchResult, LevelName, Put
 from kvstore.errors import KvError, LocalError, StorageFull
 
@@ -152,7 +153,7 @@ class Importer:
         if (
             self._batch
             and len(self._requests) < self._in_flight
-            and len(self._keys) <= limits.CLIENT_SESSION_WRITES_MAX
+            and len(self._keys) <= store_limits.CLIENT_SESSION_WRITES_MAX
         ):
             self._begin()
         else:

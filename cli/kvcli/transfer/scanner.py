@@ -5,7 +5,7 @@ import re
 from collections.abc import AsyncIterator
 from typing import Any, Final
 
-from kvstore import limits
+from kvcli import limits
 
 # Concatenated files may have a byte order mark between them.
 _SPACE: Final = re.compile(r"[ \t\n\r\ufeff]*")

@@ -32,11 +32,11 @@ import structlog
 from aiohttp import hdrs, web
 from aiohttp.typedefs import Handler, Middleware
 
+from kvfleet import limits
 from kvfleet.agent.metrics import values
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.registry import Placed, Service
 from kvfleet.registry.rows import Check, ServiceInstance, whole
-from kvstore import limits
 from kvstore.errors import (
     BadRequest,
     Forbidden,

@@ -12,10 +12,10 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
+from kvfleet import limits
 from kvfleet.agent.api import guard, wait_until_informed
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.registry import Placed, Service
-from kvstore import limits
 from kvstore.errors import BadRequest, Unavailable
 
 _VERSION: Final = "1.15.0"  # whose answers these are

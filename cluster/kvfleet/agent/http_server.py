@@ -6,7 +6,8 @@ from typing import cast
 import msgspec
 from aiohttp import web
 
-from kvstore import limits
+from kvfleet import limits
+from kvstore import limits as store_limits
 from kvstore.errors import Overloaded
 from kvstore.net.listener import Listener
 
@@ -19,8 +20,8 @@ class HttpServer:
         application: web.Application,
         listen: tuple[str, int],
         *,
-        per_address: int = limits.HTTP_CONNECTIONS_PER_ADDRESS_MAX,
-        drain_s: float = limits.HTTP_DRAIN_S_MAX,
+        per_address: int = store_limits.HTTP_CONNECTIONS_PER_ADDRESS_MAX,
+        drain_s: float = store_limits.HTTP_DRAIN_S_MAX,
         shutdown_s: float = limits.FLEET_SHUTDOWN_S_MAX,
     ) -> None:
         self.listener = Listener("http", self, listen, None, per_address)
@@ -67,7 +68,7 @@ class _Connection(web.RequestHandler):
     _admitted: asyncio.Transport
 
     def __init__(self, server: HttpServer, manager: web.Server) -> None:
-        super().__init__(manager, loop=asyncio.get_running_loop(), keepalive_timeout=limits.HTTP_IDLE_S_MAX)
+        super().__init__(manager, loop=asyncio.get_running_loop(), keepalive_timeout=store_limits.HTTP_IDLE_S_MAX)
         self._server = server
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

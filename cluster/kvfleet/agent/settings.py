@@ -20,13 +20,13 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.build import env_files
 from kvfleet.errors import WrongSettings
 from kvfleet.process.program import Program, checked_program, procfile
 from kvfleet.process.runner import Assignment
 from kvfleet.proxy.haproxy_config import Frontend
 from kvfleet.registry.rows import Check, ServiceInstance, checked_service
-from kvstore import limits
 from kvstore.config import Address
 from kvstore.config.settings import parse_address
 from kvstore.errors import BadRequest

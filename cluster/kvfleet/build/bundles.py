@@ -17,9 +17,9 @@ from typing import Final
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.build.installers import CannotInstall
 from kvfleet.process.program import User
-from kvstore import limits
 from kvstore.client import AsyncClient, txn
 from kvstore.errors import PreconditionFailed
 

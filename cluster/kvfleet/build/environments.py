@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from kvfleet import limits
 from kvfleet.build import installers
 from kvfleet.build.installers import PYTHON, CannotInstall, without_credentials
 from kvfleet.process.program import User
-from kvstore import limits
 
 __all__ = ["BUNDLED", "PYTHON", "CannotInstall", "Environment", "Environments", "lock", "resolve"]
 

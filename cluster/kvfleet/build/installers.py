@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from kvfleet import limits
 from kvfleet.process.program import User
-from kvstore import limits
 from kvstore.errors import LocalError
 
 PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"

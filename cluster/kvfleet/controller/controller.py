@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 import structlog
 
+from kvfleet import limits
 from kvfleet.controller.autoscaler import Autoscaler, scaling_events
 from kvfleet.controller.rollout import Host, releases_needed, remove, step
 from kvfleet.deploy.drains import Drain, drains_of
@@ -37,7 +38,7 @@ from kvfleet.elected import Elected
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.events import DEPLOYMENTS, EventWriter
 from kvfleet.registry.registry import Registry
-from kvstore import limits
+from kvstore import limits as store_limits
 from kvstore.client import AsyncClient, txn
 from kvstore.client.locks import AsyncElection
 from kvstore.client.tables import Cache, NotARow
@@ -47,7 +48,7 @@ log = structlog.get_logger("kvfleet")
 
 _RETRY_S: Final = 5.0
 # Each is compared and written, beside the election, the service, the rollout (compared and written) and two events.
-_HOSTS_AT_ONCE: Final = (limits.TXN_OPS_MAX - 6) // 2
+_HOSTS_AT_ONCE: Final = (store_limits.TXN_OPS_MAX - 6) // 2
 
 
 class Instances(NamedTuple):

@@ -35,6 +35,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.controller import trials
 from kvfleet.deploy import applications
 from kvfleet.deploy.releases import (
@@ -55,7 +56,6 @@ from kvfleet.deploy.releases import (
     wanted,
 )
 from kvfleet.deploy.reports import proxy_objection
-from kvstore import limits
 
 _UNREPORTED: Final = TaskStatus("", 0)
 _ACTIVE: Final = (DeploymentStatus.PENDING, DeploymentStatus.IN_PROGRESS)

@@ -20,9 +20,9 @@ from typing import Final
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.deploy.sealing import CannotOpen, PrivateKey, seal, seal_for
 from kvfleet.registry.checks import wall_ms
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Table
 from kvstore.errors import BadRequest

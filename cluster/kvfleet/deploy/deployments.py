@@ -20,6 +20,7 @@ from typing import Any, Final
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.build.bundles import BUNDLES
 from kvfleet.build.environments import PYTHON, lock
 from kvfleet.deploy.changes import same_code
@@ -59,7 +60,6 @@ from kvfleet.deploy.releases import (
 from kvfleet.deploy.remote_logs import LOGS
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.rows import checked_service, hosts_of
-from kvstore import limits
 from kvstore.client import AsyncClient, txn
 from kvstore.errors import BadRequest, Forbidden, NotFound, PreconditionFailed
 

@@ -7,11 +7,11 @@ from typing import Final
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.deploy.compatibility import require_current_agents
 from kvfleet.deploy.releases import DRAINS, find_statuses, runs_of
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.rows import checked_host, hosts_of
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Table
 from kvstore.errors import NotFound

@@ -14,12 +14,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.deploy.releases import STATUSES, Assigned, statuses_of
 from kvfleet.deploy.remote_logs import PURPOSE, LogRequest, bounded, requests_of, sealed
 from kvfleet.deploy.sealing import CannotOpen, PrivateKey
 from kvfleet.process.logs import Reader
 from kvfleet.registry.checks import wall_ms
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.client.tables import NotARow
 

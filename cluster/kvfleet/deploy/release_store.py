@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.build import bundles
 from kvfleet.deploy.changes import describe
 from kvfleet.deploy.compatibility import new_features, require_current_agents
@@ -34,7 +35,7 @@ from kvfleet.deploy.releases import (
 )
 from kvfleet.registry.checks import shortened, wall_ms
 from kvfleet.registry.rows import checked_route, hosts_of, instances_of
-from kvstore import limits
+from kvstore import limits as store_limits
 from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import Entry, NotARow
 from kvstore.errors import BadRequest, Forbidden, NotFound, PreconditionFailed
@@ -313,7 +314,7 @@ class ReleaseStore:
     async def _steps(
         self, name: str, number: int, release: Release, before: Entry[Service] | None, promoted: bool
     ) -> list[txn.Step]:
-        if len(msgspec.json.encode(release)) > limits.VALUE_BYTES_MAX:
+        if len(msgspec.json.encode(release)) > store_limits.VALUE_BYTES_MAX:
             raise BadRequest("the release is too large: it has too many packages, or too long a command")
         rollout = await self.rollout(name)
         last = Service(0, 0) if before is None else serving_row(before.row, rollout)

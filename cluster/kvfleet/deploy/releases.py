@@ -23,6 +23,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.build.bundles import Bundle
 from kvfleet.deploy.reports import Load, ProxyStatus
 from kvfleet.deploy.scaling import Scaled, ScalingPolicy, check_policy
@@ -42,7 +43,6 @@ from kvfleet.registry.rows import (
     hosts_of,
     instances_of,
 )
-from kvstore import limits
 from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import NotARow, Table
 from kvstore.errors import BadRequest, MembershipRefused, NotFound

@@ -15,11 +15,11 @@ from typing import Final
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.deploy.releases import Assigned, find_statuses, statuses_of
 from kvfleet.deploy.sealing import CannotOpen, PrivateKey, seal_for
 from kvfleet.process.logs import last_lines
 from kvfleet.registry.rows import hosts_of
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Cache, Table
 

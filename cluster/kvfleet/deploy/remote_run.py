@@ -16,10 +16,10 @@ from typing import Final
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.deploy.releases import HostStatus, find_statuses, rollouts_of, services_of, statuses_of
 from kvfleet.deploy.sealing import PrivateKey
 from kvfleet.registry.rows import checked_service, hosts_of
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Table
 from kvstore.errors import LocalError, NotFound

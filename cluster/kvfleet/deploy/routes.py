@@ -7,9 +7,9 @@ release instead (`kvfleet.deploy.deployed`), which hosts cannot write.
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from kvfleet import limits
 from kvfleet.deploy.releases import ServiceSpec
 from kvfleet.registry.rows import checked_route
-from kvstore import limits
 
 _BALANCES: Final = ("roundrobin", "leastconn", "source")
 _OPTIONS: Final = ("timeout_s", "body_mib", "sticky", "encrypted", "restricted")

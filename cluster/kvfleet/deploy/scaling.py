@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.deploy.reports import Load
-from kvstore import limits
 from kvstore.errors import BadRequest
 
 CPU: Final = "cpu"

@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.deploy.reports import Trial
 from kvfleet.registry.rows import ServiceInstance
-from kvstore import limits
 
 _FAILURES_MIN: Final = 5
 _TOLERANCE: Final = 0.01

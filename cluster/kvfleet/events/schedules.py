@@ -28,12 +28,12 @@ import msgspec
 import structlog
 from cronsim import CronSim, CronSimError
 
+from kvfleet import limits
 from kvfleet.elected import Elected
 from kvfleet.process.program import Program, checked_program
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.events import SCHEDULES, EventWriter
 from kvfleet.registry.rows import Host, hosts_of
-from kvstore import limits
 from kvstore.client import AsyncClient, txn
 from kvstore.client.locks import AsyncElection
 from kvstore.client.tables import Cache, Entry, Table

@@ -34,9 +34,10 @@ import aiohttp
 import msgspec
 import structlog
 
+from kvfleet import limits
 from kvfleet.elected import Elected
 from kvfleet.registry.events import ensure_bounded
-from kvstore import __version__, limits
+from kvstore import __version__
 from kvstore.client import AsyncClient, Event, txn
 from kvstore.client.locks import AsyncElection
 from kvstore.client.tables import Cache, Entry, Table

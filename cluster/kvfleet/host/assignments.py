@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 import structlog
 
+from kvfleet import limits
 from kvfleet.build import installers
 from kvfleet.deploy.applications import is_member
 from kvfleet.deploy.log_streams import LogFollowers
@@ -46,7 +47,7 @@ from kvfleet.process.runner import Assignment, Runner
 from kvfleet.process.trust import check_store
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.rows import ServiceInstance, hosts_of
-from kvstore import limits
+from kvstore import limits as store_limits
 from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import Cache, Entry, NotARow, Table
 from kvstore.errors import Forbidden, KvError, LocalError
@@ -246,7 +247,9 @@ class Assignments:
         """
         table, state = releases_of(self._client), self._file.state
         stale, known = sorted(keys - state.releases.keys()), sorted(keys & state.releases.keys())
-        for some in (known[at : at + limits.TXN_OPS_MAX] for at in range(0, len(known), limits.TXN_OPS_MAX)):
+        for some in (
+            known[at : at + store_limits.TXN_OPS_MAX] for at in range(0, len(known), store_limits.TXN_OPS_MAX)
+        ):
             unchanged = [txn.mod_revision(table.key(key)) == state.revisions.get(key, 0) for key in some]
             if not (await self._client.txn(unchanged)).succeeded:
                 stale += some

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 import msgspec
 import structlog
 
+from kvfleet import limits
 from kvfleet.deploy.deployed import DeployedServices
 from kvfleet.deploy.releases import HostStatus, scaling_policy
 from kvfleet.deploy.reports import Load
@@ -24,7 +25,6 @@ from kvfleet.deploy.traffic import release_number
 from kvfleet.process import shim
 from kvfleet.process.runner import Runner
 from kvfleet.proxy.request_counts import RequestCounts
-from kvstore import limits
 
 log = structlog.get_logger("kvfleet")
 

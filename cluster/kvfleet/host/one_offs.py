@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.deploy.releases import JobStatus, release_key
 from kvfleet.deploy.remote_run import JobRequest, jobs_of, output_context
 from kvfleet.deploy.sealing import CannotOpen, seal
@@ -22,7 +23,6 @@ from kvfleet.host.preparation import Preparer
 from kvfleet.process.logs import LOG, last_lines
 from kvfleet.process.supervisor import Status, Supervisor
 from kvfleet.registry.checks import shortened
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Cache
 from kvstore.errors import BadRequest

@@ -12,6 +12,7 @@ import msgspec
 import structlog
 
 from kvcluster.topology import write_atomically
+from kvfleet import limits
 from kvfleet.build import bundles, installers
 from kvfleet.build.environments import CannotInstall, Environment, Environments
 from kvfleet.deploy.configuration import configurations_of, has_secrets
@@ -23,7 +24,6 @@ from kvfleet.host.local_state import StateFile
 from kvfleet.process.program import Program, Task, User, task_of, user_of
 from kvfleet.process.trust import check_user
 from kvfleet.registry.checks import shortened
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, KvError, LocalError, NotFound
 

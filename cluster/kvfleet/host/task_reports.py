@@ -5,6 +5,7 @@ from typing import Final
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.deploy.releases import Assigned, TaskStatus
 from kvfleet.host.local_state import StateFile
 from kvfleet.host.preparation import Preparer
@@ -13,7 +14,6 @@ from kvfleet.process.runner import Runner
 from kvfleet.process.supervisor import Status
 from kvfleet.registry.checks import shortened, wall_ms
 from kvfleet.registry.rows import HealthState, ServiceInstance
-from kvstore import limits
 
 _LOG_EVERY_S: Final = 5.0
 

@@ -5,8 +5,8 @@ import subprocess
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from kvfleet import limits
 from kvfleet.kubernetes.manifest import MANAGER, Object
-from kvstore import limits
 from kvstore.errors import LocalError
 
 

@@ -11,12 +11,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.deploy.releases import DeploymentStatus
 from kvfleet.kubernetes import manifest
 from kvfleet.kubernetes.kubectl import Kubectl, KubectlFailed
 from kvfleet.kubernetes.manifest import TEMPLATE_LABEL, Object, Workload, labels_of
 from kvfleet.registry.rows import checked_service
-from kvstore import limits
 from kvstore.errors import BadRequest, NotFound
 
 _RELEASE_LABEL: Final = "kv/release"

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from kvcluster.topology import free_ports
-from kvstore import limits
+from kvfleet import limits
 from kvstore.errors import LocalError
 
 _ESTABLISHED: Final = "01"

@@ -7,11 +7,11 @@ from typing import Final
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.process.logs import last_lines
 from kvfleet.process.program import Program, task_of
 from kvfleet.process.runner import TASKS
 from kvfleet.process.supervisor import Supervisor
-from kvstore import limits
 from kvstore.errors import LocalError
 
 RELEASE: Final = "release"

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from kvstore import limits
+from kvfleet import limits
 from kvstore.errors import BadRequest
 from kvstore.util.text_files import NotText, text_of
 

@@ -18,13 +18,13 @@ from typing import Final
 import msgspec
 import structlog
 
+from kvfleet import limits
 from kvfleet.process import ports
 from kvfleet.process.program import Program, Task, task_of
 from kvfleet.process.supervisor import Status, Supervisor
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.rows import Check, ServiceInstance
-from kvstore import limits
 from kvstore.errors import KvError, LocalError, NotFound
 
 log = structlog.get_logger("kvfleet")

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
+from kvfleet import limits
 from kvfleet.deploy.deployed import Deployed
 from kvfleet.deploy.releases import DeploymentStatus
 from kvfleet.deploy.routes import Route, route_of, route_of_release
@@ -21,7 +22,6 @@ from kvfleet.proxy.haproxy_config import Server
 from kvfleet.registry.checks import Probe, probe_of
 from kvfleet.registry.registry import Service
 from kvfleet.registry.rows import URL_PATH, Check, ServiceInstance, checked
-from kvstore import limits
 from kvstore.errors import BadRequest
 
 _ADDRESS: Final = re.compile(r"[A-Za-z0-9._:-]+")

@@ -21,12 +21,12 @@ import msgspec
 import structlog
 
 from kvcluster.topology import write_atomically
+from kvfleet import limits
 from kvfleet.deploy.releases import NO_FIREWALL, HostStatus
 from kvfleet.deploy.routes import is_restricted
 from kvfleet.proxy.backends import Resolver
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.rows import ServiceInstance, checked_host
-from kvstore import limits
 from kvstore.errors import BadRequest, LocalError
 
 log = structlog.get_logger("kvfleet")

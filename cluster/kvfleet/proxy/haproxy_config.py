@@ -16,11 +16,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from kvfleet import limits
 from kvfleet.deploy.routes import Route
 from kvfleet.proxy.certificates import TlsFiles
 from kvfleet.proxy.haproxy import REFUSALS
 from kvfleet.registry.checks import Probe
-from kvstore import limits
 from kvstore.config import Address
 
 SLOTS_MIN: Final = 8

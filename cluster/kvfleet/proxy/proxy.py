@@ -19,6 +19,7 @@ import msgspec
 import structlog
 
 from kvcluster.topology import write_atomically
+from kvfleet import limits
 from kvfleet.deploy.deployed import DeployedServices
 from kvfleet.deploy.releases import HostStatus
 from kvfleet.deploy.reports import ProxyStatus
@@ -52,7 +53,6 @@ from kvfleet.proxy.request_counts import RequestCounts
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.rows import Check, ServiceInstance
-from kvstore import limits
 from kvstore.errors import LocalError
 
 log = structlog.get_logger("kvfleet")

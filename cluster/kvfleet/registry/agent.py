@@ -24,6 +24,7 @@ import msgspec
 import structlog
 
 from kvcluster.topology import write_atomically
+from kvfleet import limits
 from kvfleet.registry.checks import Checker, Health, is_own_address, shortened, wall_ms
 from kvfleet.registry.events import SERVICES, EventWriter
 from kvfleet.registry.registry import Registry
@@ -40,7 +41,7 @@ from kvfleet.registry.rows import (
     hosts_of,
     instances_of,
 )
-from kvstore import __version__, limits
+from kvstore import __version__
 from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import Cache, Entry, Row
 from kvstore.errors import BadRequest, KvError, LocalError, NotFound, Overloaded

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 import aiohttp
 import msgspec
 
+from kvfleet import limits
 from kvfleet.registry.rows import Check, HealthState, HealthStatus, ServiceInstance, checked_route
-from kvstore import limits
 from kvstore.errors import BadRequest
 
 _OUTPUT_BYTES_MAX: Final = 4_096

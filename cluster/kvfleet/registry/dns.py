@@ -21,8 +21,8 @@ from typing import Final, NamedTuple
 
 from dnslib import AAAA, CNAME, EDNS0, QTYPE, RCODE, RR, SOA, SRV, A, DNSError, DNSHeader, DNSLabel, DNSRecord
 
+from kvfleet import limits
 from kvfleet.registry.registry import Registry
-from kvstore import limits
 
 _TTL: Final = 0
 _UDP_BYTES: Final = 512

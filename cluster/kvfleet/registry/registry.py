@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 
 from sortedcontainers import SortedKeyList
 
+from kvfleet import limits
 from kvfleet.registry.rows import Host, HostInstances, ServiceInstance
-from kvstore import limits
 
 _SILENT_HOSTS_MIN: Final = 2
 _SILENT_SHARE: Final = 3

@@ -14,8 +14,8 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from kvfleet import limits
 from kvfleet.registry.events import SERVICES, EventWriter
-from kvstore import limits
 from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import Table
 from kvstore.errors import BadRequest, NotFound

@@ -19,10 +19,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from kvjepsen import limits
 from kvjepsen.checking.models import APPEND, CAS, IMPOSSIBLE, READ, UNEQUAL, UNMOVED, Call, State, Step, stepper
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import NEVER
-from kvstore import limits
 
 _LOOK_AT_CLOCK_EVERY: Final = 512
 _UNSEEN: Final = object()

@@ -16,10 +16,10 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from kvjepsen import limits
 from kvjepsen.checking.models import IMPOSSIBLE, Call, State, Step, cut, loosened, stepper
 from kvjepsen.checking.search import Outcome, search
 from kvjepsen.checking.verdict import Verdict
-from kvstore import limits
 
 # A smaller window is not worth a long search: what cannot be decided soon is kept.
 _TRIAL_S_MAX: Final = 1.0

@@ -4,7 +4,7 @@ import html
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, TypeAlias
 
-from kvstore import limits
+from kvjepsen import limits
 
 # HTML and SVG from Python, escaped: a plain string is text and can be nothing else, only `Html` is markup.
 #

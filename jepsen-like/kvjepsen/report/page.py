@@ -9,12 +9,12 @@ from typing import Final
 
 import numpy as np
 
+from kvjepsen import limits
 from kvjepsen.records import History, Operation
 from kvjepsen.report import markup, plots, timeline
 from kvjepsen.report.markup import Child, Html, join, printable, tag
 from kvjepsen.report.plots import latency_ms
 from kvjepsen.report.results import Check, CheckVerdict, Counts, Found, Injected, Results, Run, RunVerdict
-from kvstore import limits
 
 # The head of the page: what came of the run, why, and how large it was. Nothing needs to be known to read it.
 

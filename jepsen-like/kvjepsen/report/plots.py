@@ -4,11 +4,11 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from kvjepsen import limits
 from kvjepsen.records import FINAL, Operation, Outcome
 from kvjepsen.report import markup
 from kvjepsen.report.markup import Html, join, tag
 from kvjepsen.report.results import Injected, Run
-from kvstore import limits
 
 # The axes of the pictures: time from left to right, the same for all of them, and values from bottom to top.
 

@@ -7,9 +7,9 @@ from typing import Any, ClassVar, Final, Literal
 
 import msgspec
 
+from kvjepsen import limits
 from kvjepsen.formats import BadHistory, read_history
 from kvjepsen.records import History, Operation
-from kvstore import limits
 from kvstore.errors import LocalError
 
 # `results.json`: what a run was, what was done to the cluster, what each check says. Written by the runner.

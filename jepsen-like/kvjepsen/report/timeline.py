@@ -7,12 +7,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from kvjepsen import limits
 from kvjepsen.records import Observation, Operation, answered, requested
 from kvjepsen.report import markup, plots
 from kvjepsen.report.markup import Html, join, tag
 from kvjepsen.report.plots import LEFT, RIGHT, TimeAxis, picture
 from kvjepsen.report.results import Check, Found, Run
-from kvstore import limits
 
 # Which operations show why a promise is called broken: those that the checker names, and those around them. Pure.
 

@@ -21,9 +21,10 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from kvjepsen import limits
 from kvjepsen.nemesis import FAULTS, cannot_overlap, parts
 from kvjepsen.workloads import DOORS, HTTP, WORKLOADS, speaking, usable
-from kvstore import limits
+from kvstore import limits as store_limits
 from kvstore.errors import LocalError
 from kvstore.util.text_files import text_of
 
@@ -98,10 +99,10 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise BadPlan(f"{', '.join(mute)}: cannot use the protocol {', '.join(self.doors)}; {able} can")
         if not self.sealed and (unable := [name for name in self.workloads if WORKLOADS[name].needs_auth]):
             raise BadPlan(f"{', '.join(unable)}: needs auth; add --sealed")
-        if not 0 <= self.workers <= limits.WORKERS_MAX:
-            raise BadPlan(f"{self.workers} workers: 0 to {limits.WORKERS_MAX} are possible")
-        if not 1 <= self.nodes <= limits.MEMBERS_MAX:
-            raise BadPlan(f"{self.nodes} nodes: 1 to {limits.MEMBERS_MAX} are possible")
+        if not 0 <= self.workers <= store_limits.WORKERS_MAX:
+            raise BadPlan(f"{self.workers} workers: 0 to {store_limits.WORKERS_MAX} are possible")
+        if not 1 <= self.nodes <= store_limits.MEMBERS_MAX:
+            raise BadPlan(f"{self.nodes} nodes: 1 to {store_limits.MEMBERS_MAX} are possible")
         if not 1 <= self.seconds <= limits.CHAOS_RUN_S_MAX:
             raise BadPlan(f"{self.seconds:g} s: a run takes 1 to {limits.CHAOS_RUN_S_MAX:,} seconds")
         if not 0 < self.rate_hz <= limits.CHAOS_RATE_HZ_MAX:

@@ -21,7 +21,7 @@ import msgspec
 
 from kvcluster import lifecycle
 from kvcluster.supervisor import Cluster
-from kvjepsen import held_disk, report
+from kvjepsen import held_disk, limits, report
 from kvjepsen.formats import read_history
 from kvjepsen.mutants.servers import MUTANTS
 from kvjepsen.nemesis import FAULTS, Fault, Field, Injury, Nemesis, parts
@@ -36,7 +36,7 @@ from kvjepsen.run.judge import Phase
 from kvjepsen.run.observer import NotConverged, Observer, converge
 from kvjepsen.run.plan import BadPlan, Plan, read_scenario
 from kvjepsen.workloads import ETCD, REDIS, WORKLOADS, Arena, Workload
-from kvstore import __version__, limits
+from kvstore import __version__
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import Forbidden, KvError, LocalError, Unauthenticated
 

@@ -21,13 +21,13 @@ from types import ModuleType
 from typing import Any, Final
 from unittest import mock
 
+from kvfleet import limits
 from kvfleet.registry import agent as agents
 from kvfleet.registry import checks
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.registry import Registry
 from kvfleet.registry.rows import Check, ServiceInstance, edit_instance, instances_of
 from kvjepsen.simulator.run import Result
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.client.retry import Pacing
 from kvstore.errors import KvError, LocalError

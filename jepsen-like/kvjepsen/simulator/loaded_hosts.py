@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 from unittest import mock
 
+from kvfleet import limits
 from kvfleet.controller.controller import Controller
 from kvfleet.deploy.deployed import DeployedServices
 from kvfleet.host.assignments import Assignments
@@ -39,7 +40,6 @@ from kvfleet.registry.checks import Checker
 from kvfleet.registry.rows import ServiceInstance
 from kvjepsen.simulator.deployments import DeployingHosts, simulated_agents, use_virtual_time
 from kvjepsen.simulator.fleet import Hosts
-from kvstore import limits
 from kvstore.config import Address
 from kvstore.testing.loop import EPOCH_MS
 

@@ -35,6 +35,7 @@ from unittest import mock
 
 from msgspec.structs import replace
 
+from kvfleet import limits
 from kvfleet.controller import rollout, trials
 from kvfleet.deploy import deployments, release_store, scaling, traffic
 from kvfleet.deploy.configuration import TOKEN, Value
@@ -55,7 +56,6 @@ from kvfleet.registry.events import DEPLOYMENTS
 from kvjepsen.simulator.fleet import NODES, Violation
 from kvjepsen.simulator.loaded_hosts import PROXIES, REQUESTS_PER_S, SHOP, STRANGER, WORKERS, LoadedHosts, loaded_hosts
 from kvjepsen.simulator.run import Result
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 

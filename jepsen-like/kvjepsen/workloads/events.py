@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from kvfleet import limits
 from kvfleet.events.webhooks import Webhook, group_of, webhooks_of
 from kvjepsen.checking import events
 from kvjepsen.programs.receiver import Receiver
@@ -24,7 +25,6 @@ from kvjepsen.workloads.workload import (
     Workload,
     check_of,
 )
-from kvstore import limits
 from kvstore.client import AsyncClient, LevelName
 from kvstore.client.events import Event
 from kvstore.errors import GroupExists, KvError, LocalError

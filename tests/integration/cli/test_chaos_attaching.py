@@ -9,10 +9,10 @@ import pytest
 from aiohttp import web
 
 from kvcli import main
+from kvjepsen import limits
 from kvjepsen.run.access import OPEN
 from kvjepsen.run.plan import Plan
 from kvjepsen.run.runner import NobodyThere, announced, greet
-from kvstore import limits
 from kvstore.errors import Unauthenticated
 
 

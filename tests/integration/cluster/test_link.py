@@ -10,11 +10,10 @@ from typing import Any
 
 import pytest
 
-from kvcluster import faults
+from kvcluster import faults, limits
 from kvcluster.faults import BadPartition, NoProxies, faulty_links
 from kvcluster.proxies import Link, run
 from kvcluster.topology import HOST, PROXIES, Topology, UnknownNode
-from kvstore import limits
 
 SOON_S = 0.1
 PATIENCE_S = 10.0

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from kvfleet import limits
 from kvfleet.build import bundles
 from kvfleet.build.bundles import Bundle
 from kvfleet.build.installers import CannotInstall
@@ -20,7 +21,6 @@ from kvfleet.deploy.sealing import CannotOpen
 from kvfleet.events.scheduled_runs import ScheduledRuns
 from kvfleet.events.schedules import Run, RunState, Schedule, runs_of, schedules_of
 from kvfleet.process.program import Program
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
 from tests.integration.deploying import ME, NEVER_HEALTHY, SLEEPER, client, hosts, outcome, until

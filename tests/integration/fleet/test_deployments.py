@@ -18,6 +18,7 @@ import pytest
 from aiohttp import web
 from structlog.testing import capture_logs
 
+from kvfleet import limits as fleet_limits
 from kvfleet.agent.api import Api
 from kvfleet.agent.deploy_api import DeployApi
 from kvfleet.agent.metrics import values
@@ -110,7 +111,7 @@ async def test_a_release_is_replaced_by_the_next_and_a_bad_one_by_none(client: A
 async def test_a_release_goes_to_more_hosts_than_one_transaction_takes(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "FLEET_CONTROL_S", 0.1)
+    monkeypatch.setattr(fleet_limits, "FLEET_CONTROL_S", 0.1)
     names = [f"web-{number}" for number in range(limits.TXN_OPS_MAX // 2 + 6)]
     for name in names:
         await statuses_of(client).put(name, HostStatus(services=("shop",)))
@@ -181,7 +182,7 @@ async def test_an_agent_deploys_for_others_only_as_they_may(client: AsyncClient,
 async def test_environments_that_nobody_needs_any_more_are_removed(
     client: AsyncClient, hosts: Callable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "FLEET_ENVIRONMENTS_KEPT", 1)
+    monkeypatch.setattr(fleet_limits, "FLEET_ENVIRONMENTS_KEPT", 1)
     monkeypatch.setattr(
         Environments, "_install", AsyncMock(side_effect=lambda home, *_: (home / "bin").mkdir(parents=True))
     )
@@ -512,7 +513,7 @@ async def test_a_controller_without_a_store_says_each_thing_once(
 async def test_a_host_that_is_removed_is_in_no_list_and_what_it_ran_is_elsewhere(
     client: AsyncClient, hosts: Callable, house: House, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "FLEET_LOST_S", 0.5)
+    monkeypatch.setattr(fleet_limits, "FLEET_LOST_S", 0.5)
     one, other = await hosts("one"), await hosts("other")
     await known(one, other)
     deployments = Deployments(client)
@@ -544,7 +545,7 @@ async def test_a_host_that_is_removed_is_in_no_list_and_what_it_ran_is_elsewhere
 async def test_old_releases_and_settings_go_but_none_that_is_gone_back_to(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "FLEET_RELEASES_KEPT", 3)
+    monkeypatch.setattr(fleet_limits, "FLEET_RELEASES_KEPT", 3)
     deployments = Deployments(client)
     for number in range(5):  # before anything is deployed
         await deployments.configure("shop", {"N": Value(str(number))})
@@ -600,7 +601,7 @@ async def test_logs_are_read_from_other_hosts_and_by_nobody_else(
 
 
 def test_an_answer_has_room_for_each_instance(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "FLEET_LOG_ASKED_BYTES_MAX", 60)
+    monkeypatch.setattr(fleet_limits, "FLEET_LOG_ASKED_BYTES_MAX", 60)
     found = bounded({"a": ["x" * 20, "y" * 10, "z" * 10], "b": ["\0" * 100]})
     assert found == {"a": ["y" * 10, "z" * 10], "b": ["\0" * 5]}
 

@@ -9,10 +9,10 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
+from kvfleet import limits
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.checks import Checker
 from kvfleet.registry.rows import Check, HealthState, ServiceInstance, edit_instance, instances_of
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Forbidden, KvError, NotFound, RouteNotFound, StreamFull, UpgradeIncomplete
 from tests.integration.deploying import connected, until

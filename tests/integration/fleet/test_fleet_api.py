@@ -9,13 +9,13 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
+from kvfleet import limits
 from kvfleet.agent.api import Api
 from kvfleet.agent.consul import ConsulApi, duration_s
 from kvfleet.agent.http_server import HttpServer
 from kvfleet.client import AgentClient, Fleet, NoAgent
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.rows import Roles, hosts_of
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Forbidden, NotFound
 from tests.integration.deploying import connected, until

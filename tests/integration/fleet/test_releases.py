@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from kvcli.doctor.service_checks import services
 from kvcluster.topology import free_ports
+from kvfleet import limits
 from kvfleet.build import installers
 from kvfleet.deploy.configuration import Value
 from kvfleet.deploy.deployments import Deployments
@@ -29,7 +30,6 @@ from kvfleet.registry import rows
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.checks import Checker, Health
 from kvfleet.registry.rows import Check, HealthStatus, HostInstances, ServiceInstance
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
 from tests.integration.deploying import SLEEPER, client, hosts, known, outcome, until

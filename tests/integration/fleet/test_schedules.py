@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pytest
 
+from kvfleet import limits
 from kvfleet.events import scheduled_runs, schedules
 from kvfleet.events.scheduled_runs import ScheduledRuns
 from kvfleet.events.schedules import (
@@ -29,7 +30,6 @@ from kvfleet.events.schedules import (
 from kvfleet.process import job
 from kvfleet.process.program import Program
 from kvfleet.registry.rows import Host, Roles, hosts_of
-from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest
 from tests.integration.house import House

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from kvfleet import limits as fleet_limits
 from kvfleet.events import webhooks
 from kvfleet.events.webhooks import Networks, Sender, Webhook, Webhooks, checked, group_of, signed, webhooks_of
 from kvstore import limits
@@ -76,7 +77,7 @@ async def house() -> AsyncIterator[House]:
 
 @pytest.fixture
 async def client(house: House, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
-    monkeypatch.setattr(limits, "WEBHOOK_PAUSE_S_MIN", 0.01)
+    monkeypatch.setattr(fleet_limits, "WEBHOOK_PAUSE_S_MIN", 0.01)
     monkeypatch.setattr(webhooks, "_WAIT_S", 0.1)
     host, port = house.server.address
     async with AsyncClient(f"http://{host}:{port}") as client:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from kvcli import limits
 from kvcli.bench import document
 from kvcli.bench.live import Live
 from kvcli.bench.load import Run
@@ -18,7 +19,6 @@ from kvcli.bench.tally import Tally, percentiles_ms
 from kvcli.exit_codes import Exit
 from kvcli.main import run as kv
 from kvcli.output import Mode, write_rows
-from kvstore import limits
 from kvstore.errors import CannotConnect, ConnectionLost, DeadlineExceeded, NoQuorum
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "cli"

@@ -79,7 +79,7 @@ async def test_a_majority_that_is_back_is_told(monkeypatch: pytest.MonkeyPatch) 
 
 
 async def test_who_cannot_be_asked_adds_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.limits.SITUATION_ASK_S_MAX", 0.05)
+    monkeypatch.setattr("kvcli.limits.SITUATION_ASK_S_MAX", 0.05)
     error = errors.NoQuorum("1 of 3 voters is reachable")
     await diagnose(error, Settings(("http://127.0.0.1:1",), None, 1.0), Credentials())
     assert diagnosis_of(error) == []

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 
 import pytest
 
+from kvcli import limits as cli_limits
 from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
 from kvcli.transfer import importer as importer_module
@@ -89,7 +90,7 @@ async def test_everything_is_written_in_batches_with_several_requests_at_a_time(
     client = FakeClient()
     summary, progress = await run(client, *items(5_000))
     assert client.stored == {item.key: item.value for item in items(5_000)}
-    assert max(client.batches) == limits.IMPORT_BATCH_OPS_MAX
+    assert max(client.batches) == cli_limits.IMPORT_BATCH_OPS_MAX
     assert (client.most_requests, client.most_writes) == (4, limits.CLIENT_SESSION_WRITES_MAX)
     assert (summary.keys, summary.unknown, summary.exit_code) == (5_000, 0, Exit.OK)
     assert (progress.keys, progress.bytes) == (5_000, sum(len(item.value) for item in items(5_000)))
@@ -97,7 +98,7 @@ async def test_everything_is_written_in_batches_with_several_requests_at_a_time(
 
 async def test_large_values_go_in_requests_of_their_own_and_no_more_of_them_than_allowed() -> None:
     client = FakeClient()
-    value = bytes(limits.IMPORT_BATCH_BYTES_MAX)
+    value = bytes(cli_limits.IMPORT_BATCH_BYTES_MAX)
     summary, _ = await run(client, *[Item(f"k{number}".encode(), value, "f") for number in range(20)], in_flight=8)
     assert (set(client.batches), client.most_requests, summary.keys) == ({1}, 8, 20)
 

@@ -9,13 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from kvcli import main
+from kvcli import limits, main
 from kvcli.exit_codes import Exit
 from kvcli.output import Mode
 from kvcli.shell import history
 from kvcli.shell.script import run_script
 from kvcli.shell.session import Leave, Session, complete, here_document
-from kvstore import limits
 from kvstore.errors import LocalError
 
 

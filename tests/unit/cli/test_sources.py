@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from kvcli import limits as cli_limits
 from kvcli.transfer import dotenv
 from kvcli.transfer.data_files import Item, Problem, Renaming, Tree, decode_item, encode_line, from_file, pieces
 from kvstore import limits
@@ -285,7 +286,7 @@ class TestNdjson:
     @pytest.mark.parametrize("value", [b"\x00", b"\n", b"\xff", b"x", b"\\"])
     def test_every_line_of_an_export_can_be_imported(self, value: bytes) -> None:
         line = encode_line(b"\x01" * limits.KEY_BYTES_MAX, value * limits.VALUE_BYTES_MAX)
-        assert len(line) <= limits.IMPORT_LINE_BYTES_MAX
+        assert len(line) <= cli_limits.IMPORT_LINE_BYTES_MAX
 
     @pytest.mark.parametrize("value", [b"", b"aGVsbG8gd29ybGQ=", b"\xff", b"\x01" * limits.VALUE_BYTES_MAX], ids=len)
     async def test_every_record_of_kv_get_can_be_imported(self, value: bytes) -> None:
@@ -328,7 +329,7 @@ class TestNdjson:
         assert [isinstance(item, Item) for item in found] == [True, False, False, True]
 
     async def test_a_line_without_end_is_not_read_into_memory(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(limits, "IMPORT_LINE_BYTES_MAX", 1_000)
+        monkeypatch.setattr(cli_limits, "IMPORT_LINE_BYTES_MAX", 1_000)
         source = io.BytesIO(b'{"key":"a","value":"1"}\n' + b"x" * 5_000 + b'\n{"key":"b","value":"2"}\n')
         found = [item async for item in from_file(source, "f")]
         assert isinstance(found[0], Item)

@@ -163,6 +163,6 @@ class TestBuckets:
         assert both.counts == ((1.0, 5.0), (2.0, 7.0))
 
     def test_too_many_samples_are_refused(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr("kvstore.limits.METRICS_SAMPLES_MAX", 2)
+        monkeypatch.setattr("kvcli.limits.METRICS_SAMPLES_MAX", 2)
         with pytest.raises(ValueError, match="more than 2 samples"):
             read('# TYPE a gauge\na{x="1"} 1\na{x="2"} 1\na{x="3"} 1\n')

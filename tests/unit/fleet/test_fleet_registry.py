@@ -6,10 +6,10 @@ import socket
 import pytest
 from dnslib import EDNS0, QTYPE, RCODE, DNSQuestion, DNSRecord
 
+from kvfleet import limits
 from kvfleet.registry.dns import DnsServer, Names
 from kvfleet.registry.registry import Registry
 from kvfleet.registry.rows import HealthState, HealthStatus, Host, HostInstances, ServiceInstance
-from kvstore import limits
 
 HEALTHY, UNHEALTHY = HealthStatus(HealthState.HEALTHY), HealthStatus(HealthState.UNHEALTHY)
 

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from kvcli.fleet.deploy_request import parse
+from kvfleet import limits
 from kvfleet.build import bundles, installers, lock_files
 from kvfleet.build.environments import lock
 from kvfleet.build.installers import CannotInstall
 from kvfleet.deploy import projects, service_files
 from kvfleet.deploy.releases import HostStatus, Release, ServiceSpec
-from kvstore import limits
 from tests.support.fleet import wheels
 
 POETRY = """

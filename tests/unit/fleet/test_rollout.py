@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 import msgspec
 import pytest
 
+from kvfleet import limits
 from kvfleet.controller.rollout import Host, releases_needed, step
 from kvfleet.deploy.releases import (
     Deployment,
@@ -24,7 +25,6 @@ from kvfleet.deploy.releases import (
     in_force,
 )
 from kvfleet.deploy.reports import ProxyStatus
-from kvstore import limits
 
 SUCCESS, FAILED = DeploymentStatus.SUCCESS, DeploymentStatus.FAILED
 

@@ -11,10 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvjepsen import formats
+from kvjepsen import formats, limits
 from kvjepsen.formats import BadHistory, read_history
 from kvjepsen.records import NEVER, History, Line, Pairing, Recorder, comparable, encode
-from kvstore import limits
 
 FIELDS = [
     "i",

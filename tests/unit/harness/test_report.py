@@ -9,14 +9,13 @@ from typing import Any
 
 import pytest
 
-from kvjepsen import report
+from kvjepsen import limits, report
 from kvjepsen.formats import read_history
 from kvjepsen.records import FINAL, Observation, Recorder
 from kvjepsen.report.markup import Html, printable, tag
 from kvjepsen.report.plots import Point, _thin
 from kvjepsen.report.results import BadResults, Found, read_run
 from kvjepsen.report.timeline import Stretched, _states, window
-from kvstore import limits
 from tests.support.commands import kv
 from tests.support.harness.chaos_runs import FAULTS, START, write_run
 

@@ -1,0 +1,98 @@
+"""The bounds that the platform enforces, each with its unit last in the name."""
+
+from typing import Final
+
+# The registry of services: what one host's agent keeps and checks, and what its callers may ask for.
+FLEET_INSTANCES_MAX: Final = 500
+FLEET_TEXT_CHARS_MAX: Final = 200
+FLEET_TAGS_MAX: Final = 32
+FLEET_METADATA_MAX: Final = 32
+FLEET_WEIGHT_MAX: Final = 256
+FLEET_CHECK_S_MIN: Final = 0.1
+FLEET_CHECK_S_MAX: Final = 3_600.0
+FLEET_CHECK_TIMES_MAX: Final = 100
+FLEET_CHECKS_AT_ONCE_MAX: Final = 64
+FLEET_LEASE_S: Final = 10.0
+FLEET_PUBLISH_S_MIN: Final = 0.2
+FLEET_FORGET_S: Final = 3_600.0
+FLEET_FIRST_CONTACT_S: Final = 5.0
+FLEET_WAIT_S_MAX: Final = 600.0
+FLEET_WAITING_MAX: Final = 2_000
+FLEET_BODY_BYTES_MAX: Final = 64 << 10
+FLEET_SHUTDOWN_S_MAX: Final = 1.0
+
+# Scaling.
+FLEET_LOAD_SAMPLE_S: Final = 5.0
+FLEET_LOAD_WINDOW_S: Final = 30.0
+FLEET_SCALE_STEP_S_MAX: Final = 120.0  # the next step upwards waits no longer for the instances of the last
+FLEET_SCALE_DOWN_S: Final = 300.0
+
+# HAProxy and its routes.
+FLEET_PROXY_POLL_S: Final = 0.5
+FLEET_PROXY_LINE_BYTES_MAX: Final = 8 << 10  # half of tune.bufsize
+FLEET_PROXY_RESPONSE_S_MAX: Final = 5.0
+FLEET_RESOLVE_S: Final = 10.0
+FLEET_TUNNEL_IDLE_S: Final = 3_600
+FLEET_ROUTE_TIMEOUT_S: Final = 60
+FLEET_ROUTE_TIMEOUT_S_MAX: Final = 86_400
+FLEET_ROUTE_BODY_MIB_MAX: Final = 1 << 20
+FLEET_CALLERS_MAX: Final = 200
+FLEET_FIREWALL_CHECK_S: Final = 4.0
+FLEET_ROUTE_ERRORS_MAX: Final = 1_000_000
+
+# What an agent starts: bounds of one program, and how the agent looks after it.
+FLEET_MEMORY_MIB_MAX: Final = 1 << 20
+FLEET_OPEN_FILES_MAX: Final = 1 << 20
+FLEET_STOP_S_MAX: Final = 3_600
+FLEET_LOG_MIB_MAX: Final = 1 << 10
+FLEET_LOG_FILES_MAX: Final = 100
+FLEET_REPLICAS_MAX: Final = 200
+FLEET_LOOK_S: Final = 0.5
+FLEET_DRAIN_S_MIN: Final = 1.0
+FLEET_ENDED_KEPT_MAX: Final = 20
+
+# Deployments: how long one may take, how many are remembered (a release that is kept keeps its settings), and how long
+# a host is silent before others take over what it runs; its lease has ended long before.
+FLEET_DEADLINE_S_MAX: Final = 86_400
+FLEET_DEPLOYMENTS_KEPT: Final = 20
+FLEET_LOST_S: Final = 30.0
+FLEET_LOG_LINES_TOLD: Final = 10
+FLEET_LOG_LINES_ASKED_MAX: Final = 10_000
+FLEET_LOG_ASKED_BYTES_MAX: Final = 64 << 10
+FLEET_CRASHES_MAX: Final = 3
+FLEET_CRASHES_S: Final = 600.0  # after running for so long, a program's crash count is reset
+FLEET_PROBATION_S: Final = 120.0  # crashes so soon after a deployment was complete still roll it back
+FLEET_PREPARE_FAILURES_MAX: Final = 3  # hosts that try to prepare a release before it counts as broken
+FLEET_PORTS_TRIED_MAX: Final = 1_000
+FLEET_RETURN_S: Final = 600.0  # for so long instances move back to a host that was drained
+FLEET_EXTRA_PORTS_MAX: Final = 8
+FLEET_APP_SERVICES_MAX: Final = 20  # each has two steps in the transaction of a deployment
+FLEET_BUNDLE_BYTES_MAX: Final = 32 << 20
+FLEET_BUNDLE_UNPACKED_BYTES_MAX: Final = 256 << 20
+FLEET_BUNDLES_KEPT: Final = 5  # of each service, beside that of the release that serves
+FLEET_JOBS_MAX: Final = 8  # commands that run once, on one host at a time
+FLEET_JOB_OUTPUT_BYTES_MAX: Final = 16 << 20
+FLEET_JOB_LINES_TOLD: Final = 30
+FLEET_INSTALL_S_MAX: Final = 900.0
+FLEET_KUBECTL_S_MAX: Final = 120.0
+FLEET_DISK_FREE_BYTES_MIN: Final = 512 << 20
+FLEET_ENVIRONMENTS_KEPT: Final = 5
+FLEET_CONTROL_S: Final = 1.0
+FLEET_RELEASES_KEPT: Final = 100
+FLEET_STEADY_S: Final = 1.0
+FLEET_CONFIG_BYTES_MAX: Final = 256 << 10
+
+# Webhooks: how long a receiver may take, how often an event is sent, and the pauses between.
+WEBHOOK_S_MAX: Final = 300.0
+WEBHOOK_CONNECT_S_MAX: Final = 10.0
+WEBHOOK_TRIES_DEFAULT: Final = 12
+WEBHOOK_TRIES_MAX: Final = 1_000
+WEBHOOK_PAUSE_S_MIN: Final = 1.0
+WEBHOOK_PAUSE_S_MAX: Final = 600.0
+
+# Schedules: how late a due time may be begun, how far a host's clock may be ahead, after how long the run of a silent
+# host is lost, and how often one is repeated.
+SCHEDULE_LATE_S_MAX: Final = 3_600.0
+SCHEDULE_AHEAD_S_MAX: Final = 300.0
+SCHEDULE_LOST_S: Final = 30.0
+SCHEDULE_RETRY_MAX: Final = 100

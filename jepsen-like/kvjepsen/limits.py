@@ -1,0 +1,34 @@
+"""The bounds that the harness enforces, each with its unit last in the name."""
+
+from typing import Final
+
+# `kv chaos odds`: the nodes of a trial cluster, and of one in which every subset of nodes is failed.
+ODDS_TRIAL_NODES_MAX: Final = 9
+ODDS_EXHAUSTIVE_NODES_MAX: Final = 5
+# For how long nodes may fail and come back by themselves.
+ODDS_OVER_TIME_S_MAX: Final = 86_400.0
+
+# Histories of the harness, and how far a search for a linearization of one key goes before it says "unknown".
+HISTORY_LINE_BYTES_MAX: Final = 4 << 20
+CHECK_OPS_PER_KEY_MAX: Final = 10_000
+CHECK_CONCURRENT_OPS_MAX: Final = 100
+CHECK_STATES_PER_KEY_MAX: Final = 500_000
+CHECK_KEY_S_MAX: Final = 10.0
+WITNESS_S_MAX: Final = 5.0
+
+# A run of the fault-injection harness.
+CHAOS_RUN_S_MAX: Final = 86_400
+CHAOS_RATE_HZ_MAX: Final = 10_000
+CHAOS_ATTACH_S_MAX: Final = 3.0
+
+# The report of a run: what is read, what is drawn, and how large the page can get, whatever was recorded.
+RESULTS_BYTES_MAX: Final = 64 << 20
+REPORT_BYTES_MAX: Final = 16 << 20
+REPORT_TEXT_CHARS_MAX: Final = 400
+REPORT_COMMAND_CHARS_MAX: Final = 4_096
+REPORT_ROWS_MAX: Final = 300
+REPORT_POINTS_MAX: Final = 4_000
+REPORT_BUCKETS_MAX: Final = 240
+REPORT_NODES_MAX: Final = 32
+REPORT_WINDOWS_MAX: Final = 10
+REPORT_WINDOW_OPS_MAX: Final = 40
