@@ -21,10 +21,11 @@ from typing import Any, Final, Literal
 
 from kvcluster import faults, probe, processes
 from kvcluster.processes import Process, State
-from kvcluster.topology import LOG, PROXIES, Topology, locked, port_is_free, write_atomically
+from kvcluster.topology import LOG, PROXIES, Topology, locked, port_is_free
 from kvstore.client import Tls
 from kvstore.config import SETTINGS
 from kvstore.errors import LocalError
+from kvstore.util.atomic_file import write_atomically
 
 PROGRAM: Final = "kvcli"
 NO_ENV: Final[Mapping[str, str]] = {}

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from kvstore import limits
 from kvstore.errors import LocalError
+from kvstore.util.atomic_file import write_atomically
 
 
 def claim(ports: Iterable[int], file: Path) -> None:
@@ -362,25 +363,6 @@ def socket_path(home: Path) -> Iterator[str]:
         yield f"/proc/self/fd/{fd}/{_CONTROL_NAME}"
     finally:
         os.close(fd)
-
-
-def write_atomically(path: Path, content: str | bytes, *, mode: int = 0o666) -> None:
-    """Replace the file by `content`, durably: a reader sees the old one or the new one, also after a power loss."""
-    temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")
-    try:
-        temporary.touch(mode)
-        with temporary.open("wb") as file:
-            file.write(content.encode() if isinstance(content, str) else content)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
-    parent = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(parent)
-    finally:
-        os.close(parent)
 
 
 def _candidates() -> list[int]:

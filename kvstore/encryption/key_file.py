@@ -10,14 +10,15 @@ import os
 import stat
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Final
 
 from kvstore.encryption.cipher import KEY_BYTES
 from kvstore.encryption.keys import PLAIN, BadKeys, KeyRing, KeySource
+from kvstore.util.atomic_file import remove_leftovers, replacing
 from kvstore.util.text_files import text_of
 
-_SUFFIX: Final = ".new"
 PLAIN_WORD: Final = "plain"
 
 
@@ -70,7 +71,7 @@ def _change(path: str, changed: Callable[[KeyRing, str], str]) -> KeyRing:
     """`changed` gets the keys and the text of the file, none where there is no file yet, and gives the new text."""
     place = os.path.realpath(path)
     try:
-        with _alone(os.path.dirname(place)) as directory:
+        with _alone(os.path.dirname(place)):
             source, ring, text = KeySource(place), KeyRing(PLAIN, {}), ""
             about = os.stat(place) if os.path.lexists(place) else None
             if about is not None:
@@ -79,41 +80,29 @@ def _change(path: str, changed: Callable[[KeyRing, str], str]) -> KeyRing:
             new = changed(ring, text if text[-1:] in ("", "\n") else text + "\n").encode()
             result = source.parse(new)  # what no node would take is not written
             _replace(place, new, about)
-            os.fsync(directory)
             return result
     except OSError as failed:
         raise BadKeys(f"{path} cannot be changed: {failed.strerror or failed}") from None
 
 
 @contextmanager
-def _alone(directory: str) -> Iterator[int]:
-    """Nobody else changes key files in `directory` meanwhile."""
+def _alone(directory: str) -> Iterator[None]:
+    """Lock `directory` against other changes of key files."""
     opened = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(opened, fcntl.LOCK_EX)
-        yield opened
+        yield
     finally:
         os.close(opened)  # and the lock with it
 
 
 def _replace(place: str, content: bytes, about: os.stat_result | None) -> None:
-    new = place + _SUFFIX
-    with suppress(FileNotFoundError):
-        os.unlink(new)  # of somebody who was interrupted
-    try:
-        with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
-            if about is not None:
-                if (about.st_uid, about.st_gid) != (os.geteuid(), os.getegid()):
-                    os.fchown(file.fileno(), about.st_uid, about.st_gid)
-                os.fchmod(file.fileno(), stat.S_IMODE(about.st_mode))
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(new, place)
-    except BaseException:
-        with suppress(OSError):
-            os.unlink(new)
-        raise
+    remove_leftovers(place)  # they hold keys
+    Path(place + ".new").unlink(missing_ok=True)  # the temporary file up to 0.10.0
+    with replacing(place, mode=0o600 if about is None else stat.S_IMODE(about.st_mode)) as file:
+        if about is not None and (about.st_uid, about.st_gid) != (os.geteuid(), os.getegid()):
+            os.fchown(file.fileno(), about.st_uid, about.st_gid)
+        file.write(content)
 
 
 def _line(number: int, key: bytes) -> str:

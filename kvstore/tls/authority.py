@@ -14,15 +14,14 @@ library `cryptography`, an optional extra.
 
 import datetime
 import ipaddress
-import os
 import secrets
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
 
 from kvstore import limits
 from kvstore.errors import LocalError
+from kvstore.util.atomic_file import write_atomically
 from kvstore.util.text_files import ascii_of
 
 if TYPE_CHECKING:
@@ -245,22 +244,6 @@ def _write(cert_path: Path, key_path: Path, cert: "x509.Certificate", key: "ec.E
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
     cert_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    _put(key_path, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), _KEY_MODE)
-    _put(cert_path, cert.public_bytes(Encoding.PEM), _CERT_MODE)
+    write_atomically(key_path, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), mode=_KEY_MODE)
+    write_atomically(cert_path, cert.public_bytes(Encoding.PEM), mode=_CERT_MODE)
     return Made(cert_path, key_path, cert.not_valid_after_utc)
-
-
-def _put(path: Path, content: bytes, mode: int) -> None:
-    """In place by one rename, with its mode from the beginning: mkstemp makes files that only their owner reads."""
-    path = path.resolve()  # a link stays one
-    handle, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-    try:
-        with os.fdopen(handle, "wb") as file:
-            os.fchmod(file.fileno(), mode)
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, path)
-    except BaseException:
-        Path(temporary).unlink(missing_ok=True)
-        raise

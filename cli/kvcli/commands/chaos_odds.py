@@ -207,7 +207,6 @@ def _print_result(
     simulated: bool,
     seconds: float,
 ) -> int:
-    from kvcluster.topology import write_atomically
     from kvjepsen.odds import clusters
     from kvjepsen.odds.page import page, picture
     from kvjepsen.odds.trials import unreached
@@ -221,6 +220,7 @@ def _print_result(
         rows,
         summary,
     )
+    from kvstore.util.atomic_file import write_atomically
 
     left = unreached(wanted, results)
     judged = judge(results.observations, ps, left, results.problems, results.over_time)

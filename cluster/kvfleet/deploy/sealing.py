@@ -10,9 +10,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from kvcluster.topology import write_atomically
 from kvstore.encryption.cipher import KEY_BYTES, NONCE_BYTES, BrokenSeal, Cipher, installed
 from kvstore.errors import LocalError
+from kvstore.util.atomic_file import write_atomically
 
 _PURPOSE: Final = b"kvstore fleet secret"
 MISSING: Final = "secrets need the package cryptography: pip install cryptography"

@@ -11,12 +11,12 @@ from typing import Final
 
 import msgspec
 
-from kvcluster.topology import write_atomically
 from kvfleet.deploy.configuration import Configuration, ServiceKey, has_secrets, keys_of, opened
 from kvfleet.deploy.releases import Service, find_release, find_statuses, release_key, services_of
 from kvfleet.deploy.sealing import MISSING, CannotOpen, PrivateKey, load_or_make, seal_for
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Cache
+from kvstore.util.atomic_file import write_atomically
 
 _KEY: Final = "key"
 _BOXES: Final = "service_keys.json"

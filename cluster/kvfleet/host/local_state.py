@@ -6,10 +6,10 @@ from typing import Final
 
 import msgspec
 
-from kvcluster.topology import write_atomically
 from kvfleet.deploy.configuration import Configuration
 from kvfleet.deploy.releases import Assigned, HostRun, Release, release_key
 from kvstore.errors import LocalError
+from kvstore.util.atomic_file import write_atomically
 
 _FILE: Final = "run.json"
 

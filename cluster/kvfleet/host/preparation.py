@@ -11,7 +11,6 @@ from typing import Final
 import msgspec
 import structlog
 
-from kvcluster.topology import write_atomically
 from kvfleet import limits
 from kvfleet.build import bundles, installers
 from kvfleet.build.environments import CannotInstall, Environment, Environments
@@ -26,6 +25,7 @@ from kvfleet.process.trust import check_user
 from kvfleet.registry.checks import shortened
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, KvError, LocalError, NotFound
+from kvstore.util.atomic_file import write_atomically
 
 log = structlog.get_logger("kvfleet")
 

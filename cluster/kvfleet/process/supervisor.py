@@ -25,6 +25,7 @@ from kvcluster.processes import Process
 from kvfleet.process import shim
 from kvfleet.process.logs import LOG
 from kvfleet.process.program import Task, shown
+from kvstore.util.atomic_file import write_atomically
 
 _LOCK: Final = "lock"
 _STATUS: Final = "status"
@@ -149,9 +150,7 @@ class Supervisor:
         """A task with a lease may run until then, by the clock that counts from the machine's start."""
         path = self.home(task_id) / _LEASE
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        temporary = path.with_name(f"{_LEASE}.new")
-        temporary.write_text(repr(boot_s))
-        temporary.replace(path)
+        write_atomically(path, repr(boot_s), durable=False)
 
     def home(self, task_id: str) -> Path:
         """The directory of a task, with its logs."""

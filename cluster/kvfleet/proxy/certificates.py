@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvcluster.topology import write_atomically
+from kvstore.util.atomic_file import write_atomically
 
 _LIST: Final = "haproxy-tls/list"
 

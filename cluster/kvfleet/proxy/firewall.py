@@ -20,7 +20,6 @@ from typing import Final
 import msgspec
 import structlog
 
-from kvcluster.topology import write_atomically
 from kvfleet import limits
 from kvfleet.deploy.releases import NO_FIREWALL, HostStatus
 from kvfleet.deploy.routes import is_restricted
@@ -28,6 +27,7 @@ from kvfleet.proxy.backends import Resolver
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.rows import ServiceInstance, checked_host
 from kvstore.errors import BadRequest, LocalError
+from kvstore.util.atomic_file import write_atomically
 
 log = structlog.get_logger("kvfleet")
 

@@ -18,7 +18,6 @@ from typing import Final, NamedTuple
 import msgspec
 import structlog
 
-from kvcluster.topology import write_atomically
 from kvfleet import limits
 from kvfleet.deploy.deployed import DeployedServices
 from kvfleet.deploy.releases import HostStatus
@@ -54,6 +53,7 @@ from kvfleet.registry.agent import Agent
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.rows import Check, ServiceInstance
 from kvstore.errors import LocalError
+from kvstore.util.atomic_file import write_atomically
 
 log = structlog.get_logger("kvfleet")
 

@@ -23,7 +23,6 @@ from typing import Final, Protocol
 import msgspec
 import structlog
 
-from kvcluster.topology import write_atomically
 from kvfleet import limits
 from kvfleet.registry.checks import Checker, Health, is_own_address, shortened, wall_ms
 from kvfleet.registry.events import SERVICES, EventWriter
@@ -45,6 +44,7 @@ from kvstore import __version__
 from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import Cache, Entry, Row
 from kvstore.errors import BadRequest, KvError, LocalError, NotFound, Overloaded
+from kvstore.util.atomic_file import write_atomically
 
 log = structlog.get_logger("kvfleet")
 

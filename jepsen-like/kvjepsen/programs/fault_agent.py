@@ -34,12 +34,12 @@ from typing import Any, Final
 from kvcluster import processes
 from kvcluster.supervisor import PROGRAM as KV
 from kvcluster.supervisor import Cluster, NotReady
-from kvcluster.topology import write_atomically
 from kvjepsen import held_disk
 from kvstore.node.node import Node
 from kvstore.raft.leader import Leadership
 from kvstore.state.keyspace import metadata, record_of
 from kvstore.storage.disk import OsDisk, OsFile
+from kvstore.util.atomic_file import write_atomically
 from kvstore.util.clock import SystemClock
 from kvstore.workers.pool import Pool, Worker
 
@@ -104,9 +104,7 @@ class _Faults:
                 worker._loop.call_soon_threadsafe(_hit_worker, worker, wanted["workers"])
         if "alter" in wanted:
             self._alter(wanted["alter"].encode())
-        with open(_DONE + ".tmp", "w") as file:
-            json.dump(wanted["number"], file)
-        os.replace(_DONE + ".tmp", _DONE)
+        write_atomically(_DONE, json.dumps(wanted["number"]), durable=False)
 
     def wall_ms(self, right_ms: int) -> int:
         offset_ms, rate, since = self._clock

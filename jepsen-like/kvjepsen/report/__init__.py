@@ -3,12 +3,12 @@
 write(directory)    reads results.json and history.jsonl there, writes report.html beside them
 """
 
-import os
 from pathlib import Path
 from typing import Final
 
 from kvjepsen.report.page import render
 from kvjepsen.report.results import BadResults, read_run
+from kvstore.util.atomic_file import write_atomically
 
 __all__ = ["REPORT", "BadResults", "write"]
 
@@ -19,7 +19,5 @@ def write(directory: Path) -> Path:
     """Writes the report of the run in `directory` and returns its path. Raises BadResults, OSError."""
     page = render(read_run(directory))
     path = directory / REPORT
-    half = directory / f".{REPORT}.tmp"
-    half.write_text(page, encoding="utf-8")
-    os.replace(half, path)
+    write_atomically(path, page, durable=False)
     return path

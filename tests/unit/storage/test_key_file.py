@@ -68,7 +68,7 @@ def test_whatever_step_fails_no_key_is_lost_and_the_same_command_does_it(
     real, failing = getattr(os, step), True
 
     def fails(*arguments: object, **named: object) -> object:
-        if failing and (step != "open" or str(arguments[0]).endswith(".new")):
+        if failing and (step != "open" or str(arguments[0]).endswith(".partial")):
             raise KeyboardInterrupt if interrupted else OSError(28, "No space left on device")
         return real(*arguments, **named)
 
@@ -80,7 +80,8 @@ def test_whatever_step_fails_no_key_is_lost_and_the_same_command_does_it(
         move_key(keys, 1, keys + "-old")
     assert KeySource(keys).load().keys == before
     failing = False
-    Path(keys + ".new").write_text("half of")  # of a process that was killed
+    for leftover in (".new", ".0123abcd.partial"):
+        Path(keys + leftover).write_text("half of")  # of a process that was killed
     assert set(add_key(keys, 3).keys) == {3, 2, 1}
     assert set(move_key(keys, 1, keys + "-old").keys) == {3, 2}
     assert KeySource(keys + "-old").load().keys == {1: key(1)}
