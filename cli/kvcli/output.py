@@ -175,6 +175,11 @@ def message(text: str) -> None:
     complain(f"kv: {text}")
 
 
+def warn(text: str) -> None:
+    """A warning, on standard error."""
+    message(f"warning: {text}")
+
+
 def continued(text: str) -> None:
     """A line to standard error that belongs to the message before it."""
     complain(f"    {text}")

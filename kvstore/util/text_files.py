@@ -22,6 +22,8 @@ _MARKS: Final = (
     (codecs.BOM_UTF16_LE, "UTF-16-LE"),
     (codecs.BOM_UTF16_BE, "UTF-16-BE"),
 )
+# As word processors write them: low and high, double and single, and angled ones.
+TYPOGRAPHIC_QUOTES: Final = tuple("\u201c\u201d\u201e\u2018\u2019\u201a\u00ab\u00bb")
 _HEAD_BYTES: Final = 4
 _LINE_END: Final = re.compile(r"[\r\n]")
 

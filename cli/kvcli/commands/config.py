@@ -69,13 +69,16 @@ def set_(
 
 
 def _of_env_file(name: str, path: str) -> "dict[str, Value]":
-    from kvfleet.build import env_files
     from kvfleet.deploy.configuration import Value
     from kvstore.errors import NotFound
+    from kvstore.util import env_files
 
-    variables = env_files.parse(sys.stdin.read(), "standard input") if path == "-" else env_files.read(Path(path))
+    if path == "-":
+        variables = env_files.parse(sys.stdin.read(), "standard input", output.warn)
+    else:
+        variables = env_files.read(Path(path), output.warn)
     if variables.pop("PORT", None) is not None:
-        output.message("warning: PORT is left out: each instance gets its own")
+        output.warn("PORT is left out: each instance gets its own")
     try:
         plain = {setting for setting, value in _version(name, None).values.items() if not value.encrypted}
     except NotFound:
@@ -169,7 +172,7 @@ def export(name: str, number: int | None) -> None:
     """Print the settings of a service as lines that --env-file, honcho and python-dotenv read. Secrets are named in
     comments, without their values: only the service's hosts can open them.
     """
-    from kvfleet.build import env_files
+    from kvstore.util import env_files
 
     values = _version(name, number).values
     for line in env_files.render({setting: each.value for setting, each in values.items() if not each.encrypted}):

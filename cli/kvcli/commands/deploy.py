@@ -139,7 +139,7 @@ def report(name: str, number: int, detach: bool) -> int:
         if not await deployments.leader():
             output.message(_NO_CONTROLLER)
         if await deployments.is_stopped(name):
-            output.message(f"warning: {name} is stopped, so no instance tries this release before 'kv start {name}'")
+            output.warn(f"{name} is stopped, so no instance tries this release before 'kv start {name}'")
         shown_too = settings().output is not Mode.JSON
         async with reporting_delays(lambda: deployments.waits_for(name, number)):
             async for deployment in deployments.follow(name, number):

@@ -133,10 +133,10 @@ def _source(
     name: str | None, path: str | None, image: str | None, secrets: str | None
 ) -> "tuple[str, Workload, dict[str, str] | None]":
     """The service's name, its workload, and its secrets if they are given."""
-    from kvfleet.build import env_files
     from kvfleet.kubernetes.manifest import unmapped_fields
+    from kvstore.util import env_files
 
-    variables = None if secrets is None else env_files.read(Path(secrets))
+    variables = None if secrets is None else env_files.read(Path(secrets), output.warn)
     if path is not None:
         name, workload = _from_file(path, name, image)
     elif name is not None:

@@ -85,10 +85,10 @@ async def _export(
 
 
 def _variable(key: bytes, name: bytes, value: bytes) -> bytes:
-    from kvcli.transfer.dotenv import written
+    from kvstore.util.env_files import shell_assignment
 
     try:
-        return written(name.decode(), value.decode()).encode()
+        return shell_assignment(name.decode(), value.decode()).encode()
     except UnicodeDecodeError:
         problem = "it is not UTF-8"
     except ValueError as wrong:

@@ -58,7 +58,7 @@ class Request(NamedTuple):
             code = await projects.build(source, spec.python)
             if not code.lock_file and "==" in code.requirements and not source.endswith(".whl"):
                 names = ", ".join(lock_files.NAMES)
-                output.message(f"warning: the project has none of {names}; it gets today's versions of its packages")
+                output.warn(f"the project has none of {names}; it gets today's versions of its packages")
             return code
         if self.tables or spec.package:
             return None

@@ -2,24 +2,23 @@
 
 import asyncio
 import base64
-import errno
 import json
 import os
 import re
-import secrets
 import stat
 import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from typing import Any, BinaryIO, Final, NamedTuple
 
-from kvcli import limits
+from kvcli import limits, output
 from kvcli.output import printable
-from kvcli.transfer import dotenv
 from kvcli.transfer.scanner import Broken, Number, Scanner, TooLong
 from kvstore import limits as store_limits
 from kvstore.client.results import bytes_field, key_json, value_field
+from kvstore.util import env_files
+from kvstore.util.atomic_file import replacing
 from kvstore.util.text_files import Decoder, NotText
 
 # The items of exports and imports in JSON: `{"key"|"key_base64", "value"|"value_base64"}`, and those of others:
@@ -229,7 +228,8 @@ async def from_file(
     """
     scanner = Scanner(_text(source))
     try:
-        async for line, found in _variables(scanner) if await _is_env(scanner, form) else _items(scanner, form):
+        pairs = _variables(scanner, name) if await _is_env(scanner, form) else _items(scanner, form)
+        async for line, found in pairs:
             where = f"{name}:{line}"
             if isinstance(found, ValueError):
                 yield Problem(where, str(found), by_rule=False)
@@ -238,8 +238,8 @@ async def from_file(
                     yield Problem(where, "it had a lease", by_rule=True)
                 else:
                     yield _checked(key, found.value, where, skip_too_large, leased=found.leased)
-    except (Broken, NotText) as wrong:
-        yield Problem(f"{name}:{wrong.line}", f"{wrong}; the rest was not read", by_rule=False)
+    except (Broken, NotText, env_files.EnvSyntaxError) as error:
+        yield Problem(f"{name}:{error.line}", f"{error}; the rest was not read", by_rule=False)
 
 
 async def pieces(source: BinaryIO) -> AsyncIterator[bytes]:
@@ -287,9 +287,14 @@ async def _is_env(scanner: Scanner, form: str | None) -> bool:
     return form == ENV or (form is None and await scanner.peek() not in ("{", "[", ""))
 
 
-async def _variables(scanner: Scanner) -> _Pairs:
-    async for line, name, value in dotenv.variables(scanner):
-        yield line, Pair(name.encode(), value.encode())
+async def _variables(scanner: Scanner, name: str) -> _Pairs:
+    parser = env_files.Parser(join_lines=True, value_chars_max=limits.IMPORT_LINE_BYTES_MAX)
+    while not scanner.ended:
+        if variable := parser.feed(scanner.line, await scanner.text_line()):
+            if variable.warning:
+                output.warn(f"{name}:{variable.line}: {variable.warning}")
+            yield variable.line, Pair(variable.name.encode(), variable.value.encode())
+    parser.close()
 
 
 async def _items(scanner: Scanner, form: str | None) -> _Pairs:
@@ -504,23 +509,8 @@ def in_place(file: str, *, private: bool = False) -> Iterator[Target]:
         with _stream(file, descriptor) as stream:
             yield Target(stream, None)
         return
-    place = os.path.realpath(file)
-    if os.path.islink(place):
-        raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), file)
-    partial = f"{place}.{secrets.token_hex(4)}.partial"
-    try:
-        mode = 0o600 if private else 0o666
-        with open(partial, "xb", opener=lambda path, flags: os.open(path, flags, mode)) as opened:
-            if os.path.exists(place) and not private:
-                os.fchmod(opened.fileno(), stat.S_IMODE(os.stat(place).st_mode))
-            yield Target(opened, partial)
-            opened.flush()
-            os.fsync(opened.fileno())
-        os.replace(partial, place)
-    except BaseException:
-        with suppress(FileNotFoundError):
-            os.unlink(partial)
-        raise
+    with replacing(file, mode=0o600 if private else None) as opened:
+        yield Target(opened, opened.name)
 
 
 @contextmanager

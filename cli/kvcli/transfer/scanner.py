@@ -6,13 +6,10 @@ from collections.abc import AsyncIterator
 from typing import Any, Final
 
 from kvcli import limits
+from kvstore.util.text_files import TYPOGRAPHIC_QUOTES
 
 # Concatenated files may have a byte order mark between them.
 _SPACE: Final = re.compile(r"[ \t\n\r\ufeff]*")
-
-
-# As word processors write them: low and high, double and single, and angled ones.
-TYPOGRAPHIC_QUOTES: Final = tuple("\u201c\u201d\u201e\u2018\u2019\u201a\u00ab\u00bb")
 
 
 class Number(str):

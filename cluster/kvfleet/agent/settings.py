@@ -21,7 +21,6 @@ from urllib.parse import urlsplit
 import msgspec
 
 from kvfleet import limits
-from kvfleet.build import env_files
 from kvfleet.errors import WrongSettings
 from kvfleet.process.program import Program, checked_program, procfile
 from kvfleet.process.runner import Assignment
@@ -30,6 +29,7 @@ from kvfleet.registry.rows import Check, ServiceInstance, checked_service
 from kvstore.config import Address
 from kvstore.config.settings import parse_address
 from kvstore.errors import BadRequest
+from kvstore.util import env_files
 from kvstore.util.text_files import NotText, text_of
 
 _LISTEN: Final = "127.0.0.1:8490"

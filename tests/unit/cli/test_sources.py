@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from kvcli import limits as cli_limits
-from kvcli.transfer import dotenv
 from kvcli.transfer.data_files import Item, Problem, Renaming, Tree, decode_item, encode_line, from_file, pieces
 from kvstore import limits
 from kvstore.client.results import record_json
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.results import Record
+from kvstore.util import env_files
 
 KEYS = {b"shop/host": b"db1.internal", b"shop/port": b"5432", b"shop/motd": "Grüße,\nKäthe".encode()}
 
@@ -147,12 +147,9 @@ async def test_sources_are_read_in_pieces_of_any_size(source: str, monkeypatch: 
             "{\u201ckey\u201d: 1}",
             "1: not JSON: Expecting property name enclosed in double quotes; these are typographic quotes",
         ),
-        ("key,value\na,1\n", "1: neither JSON, nor NAME=VALUE"),
-        ("host;a=b\n", "1: neither JSON, nor NAME=VALUE"),
-        ('"{""key"":""a"",""value"":""1""}"\n', "1: neither JSON, nor NAME=VALUE"),
-        ("A=1\nB=${A}\n", "2: other programs would expand $"),
-        ("A=`date`\n", "1: other programs would expand"),
-        ("A=\u201c1\u201d\n", "1: the value is in typographic quotes"),
+        ("key,value\na,1\n", "1: expected NAME=VALUE"),
+        ("host;a=b\n", "1: expected NAME=VALUE"),
+        ('"{""key"":""a"",""value"":""1""}"\n', "1: expected NAME=VALUE"),
         ("A='1\n", "1: the quote is not closed"),
         ("A='1'2\n", "1: unexpected text after the closing quote"),
         ("A=K\u00e4the\n".encode("cp1252"), "1: is not UTF-8"),
@@ -190,7 +187,7 @@ async def test_a_format_that_is_given_counts() -> None:
     assert await read('{"key": "x", "host": "y"}', "json") == ({b"key": b"x", b"host": b"y"}, [])
     assert await read('{"A"=1\n', "env") == (
         {},
-        ["f:1: neither JSON, nor NAME=VALUE, nor a comment that begins with #; the rest was not read"],
+        ["f:1: expected NAME=VALUE, or a comment that begins with #; the rest was not read"],
     )
 
 
@@ -254,6 +251,7 @@ async def test_values_above_the_limit_are_named_or_skipped() -> None:
     [
         ("A=", ""),
         ("A = b c  # d", "b c"),
+        ("A= # optional", ""),
         ("A=b#c", "b#c"),
         ("A=a=b", "a=b"),
         (r"A=C:\temp", r"C:\temp"),
@@ -271,7 +269,21 @@ async def test_variables_have_the_values_that_containers_give_them(line: str, va
     "value", ["", "plain", "two words", "it's", "a\nb", 'it\'s "so"\n$HOME `x` \\n', "ä#b # c", "\r\n"]
 )
 async def test_written_variables_come_back(value: str) -> None:
-    assert await read(dotenv.written("A", value) + "B=1\n") == ({b"A": value.encode(), b"B": b"1"}, [])
+    assert await read(env_files.shell_assignment("A", value) + "B=1\n") == ({b"A": value.encode(), b"B": b"1"}, [])
+
+
+@pytest.mark.parametrize(
+    ("value", "warning"),
+    [("http://$HOST/x", "not expanded"), ("`date`", "not expanded"), ("\u201c1\u201d", "typographic quotes")],
+)
+async def test_import_and_config_keep_a_doubtful_value_and_warn(value, warning, capfd) -> None:
+    text, warnings = f"a.b=1\nURL={value}\n", []
+    assert await read(text) == ({b"a.b": b"1", b"URL": value.encode()}, [])
+    assert env_files.parse(text, "f", warnings.append) == {"a.b": "1", "URL": value}
+    for message in (capfd.readouterr().err, *warnings):
+        assert "2: " in message
+        assert warning in message
+    assert len(warnings) == 1
 
 
 class TestNdjson:

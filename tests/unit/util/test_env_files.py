@@ -2,8 +2,8 @@
 
 import pytest
 
-from kvfleet.build.env_files import parse, render
 from kvstore.errors import BadRequest
+from kvstore.util.env_files import parse, render
 
 
 @pytest.mark.parametrize(
@@ -18,6 +18,7 @@ from kvstore.errors import BadRequest
         ("A='$B \\n # kept'", "$B \\n # kept"),
         ('A="one\\ntwo \\"2\\" \\d" # comment', 'one\ntwo "2" \\d'),
         ('A="-----BEGIN\nKEY-----"\n', "-----BEGIN\nKEY-----"),
+        ('A="a\\\nb"', "a\\\nb"),
         ("A=1\nA=2", "2"),
     ],
 )
@@ -25,9 +26,17 @@ def test_a_value_is_read(text: str, value: str) -> None:
     assert parse(text, ".env") == {"A": value}
 
 
-@pytest.mark.parametrize("line", ["hunter2", "1A=hunter2", "A='hunter2", 'A="hunter2" x'])
-def test_an_error_names_the_line_and_does_not_quote_it(line: str) -> None:
-    with pytest.raises(BadRequest, match=r"^\.env, line 2: expected NAME=VALUE, with any quotes closed$"):
+@pytest.mark.parametrize(
+    ("line", "problem"),
+    [
+        ("hunter2", "expected NAME=VALUE, or a comment that begins with #"),
+        ("A B=hunter2", "expected NAME=VALUE, or a comment that begins with #"),
+        ("A='hunter2", "the quote is not closed"),
+        ('A="hunter2" x', "unexpected text after the closing quote"),
+    ],
+)
+def test_an_error_names_the_line_and_does_not_quote_it(line: str, problem: str) -> None:
+    with pytest.raises(BadRequest, match=rf"^\.env, line 2: {problem}$"):
         parse(f"B=1\n{line}\n", ".env")
 
 

@@ -1,0 +1,154 @@
+r"""Files of environment variables (`.env`), as shells, containers, honcho and python-dotenv read them.
+
+    # a comment
+    export HOST=db1.internal        # another
+    GREETING="two\nlines, with \"quotes\""
+    PASSWORD='as it stands: $1 \n #'
+
+Nothing is expanded. No message quotes a line, since it may hold a secret.
+"""
+
+import re
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from kvstore.errors import BadRequest
+from kvstore.util.text_files import TYPOGRAPHIC_QUOTES, NotText, text_of
+
+SHELL_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+
+_BLANK: Final = re.compile(r"[\s\ufeff]*(?:#.*)?")  # concatenated files may have a byte order mark between them
+_ASSIGNMENT: Final = re.compile(r"[\s\ufeff]*(?:export[ \t]+)?([\w./:@%+~-]+)[ \t]*=[ \t]*(['\"])?")
+_AFTER_QUOTE: Final = re.compile(r"[ \t]*(?:#.*)?")
+_COMMENT: Final = re.compile(r"[ \t]#")
+_QUOTED: Final = {"'": re.compile(r"[^']*"), '"': re.compile(r'(?:[^"\\]|\\.)*+')}
+_ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
+_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "$", "`": "`"}
+_EXPANSION: Final = re.compile(r"\$[A-Za-z_{(]|`")
+_PLAIN: Final = re.compile(r"[\w@%+=:,./-]*", re.ASCII)
+
+
+class Variable(NamedTuple):
+    """An assignment that starts on `line`. `warning` says why the value may not be the intended one."""
+
+    line: int
+    name: str
+    value: str
+    warning: str = ""
+
+
+class EnvSyntaxError(ValueError):
+    """The assignment that starts on `line` is invalid."""
+
+    def __init__(self, line: int, problem: str) -> None:
+        super().__init__(problem)
+        self.line = line
+
+
+class Parser:
+    """Parses a file line by line, so that it can be streamed.
+
+    With `join_lines`, a backslash at the end of a line within double quotes joins it to the next, as in a shell.
+    Otherwise both are kept, as in python-dotenv.
+    """
+
+    def __init__(self, *, join_lines: bool = False, value_chars_max: int | None = None) -> None:
+        self._escapes = _ESCAPES | {"\n": ""} if join_lines else _ESCAPES
+        self._value_chars_max = value_chars_max
+        # The assignment whose quote is still open.
+        self._line, self._name, self._quote = 0, "", ""
+        self._parts: list[str] = []
+        self._chars = 0
+
+    def feed(self, number: int, line: str) -> Variable | None:
+        """Take a line without its end; return the variable that it completes, if any. Raises EnvSyntaxError."""
+        if self._quote:
+            return self._quoted(line)
+        if _BLANK.fullmatch(line):
+            return None
+        assignment = _ASSIGNMENT.match(line)
+        if assignment is None:
+            raise EnvSyntaxError(number, "expected NAME=VALUE, or a comment that begins with #")
+        if assignment[2] is None:
+            value = _COMMENT.split(line.partition("=")[2], maxsplit=1)[0].strip()
+            if value.startswith(TYPOGRAPHIC_QUOTES):
+                warning = "its typographic quotes are part of the value; write \" or ' instead"
+                return Variable(number, assignment[1], value, warning)
+            return Variable(number, assignment[1], value, _expansion_warning(value))
+        self._line, self._name, self._quote = number, assignment[1], assignment[2]
+        self._parts, self._chars = [], 0
+        return self._quoted(line[assignment.end() :])
+
+    def close(self) -> None:
+        """Signal the end of the file. Raises EnvSyntaxError within a quoted value."""
+        if self._quote:
+            raise EnvSyntaxError(self._line, "the quote is not closed")
+
+    def _quoted(self, text: str) -> Variable | None:
+        inside = _QUOTED[self._quote].match(text)
+        assert inside is not None
+        if not text.startswith(self._quote, inside.end()):
+            self._parts.append(text)
+            self._chars += len(text) + 1
+            if self._value_chars_max is not None and self._chars > self._value_chars_max:
+                self.close()
+            return None
+        quote, self._quote = self._quote, ""
+        if not _AFTER_QUOTE.fullmatch(text, inside.end() + 1):
+            raise EnvSyntaxError(self._line, "unexpected text after the closing quote")
+        raw = "\n".join([*self._parts, inside[0]])
+        if quote == "'":
+            return Variable(self._line, self._name, raw)
+        value = _ESCAPE.sub(lambda escape: self._escapes.get(escape[1], escape[0]), raw)
+        return Variable(self._line, self._name, value, _expansion_warning(_ESCAPE.sub("", raw)))
+
+
+def _expansion_warning(text: str) -> str:
+    return "$ and ` are not expanded; single quotes silence this warning" if _EXPANSION.search(text) else ""
+
+
+def parse(text: str, origin: str, warn: Callable[[str], object] | None = None) -> dict[str, str]:
+    """The variables of a whole file; `origin` names it in messages. Raises BadRequest."""
+    parser, variables = Parser(), {}
+    try:
+        for number, line in enumerate(text.replace("\r\n", "\n").split("\n"), 1):
+            if variable := parser.feed(number, line):
+                variables[variable.name] = variable.value
+                if variable.warning and warn:
+                    warn(f"{origin}, line {variable.line}: {variable.warning}")
+        parser.close()
+    except EnvSyntaxError as error:
+        raise BadRequest(f"{origin}, line {error.line}: {error}") from None
+    return variables
+
+
+def read(path: Path, warn: Callable[[str], object] | None = None) -> dict[str, str]:
+    """The variables of the file at `path`. Raises BadRequest, OSError."""
+    try:
+        return parse(text_of(path.read_bytes()), str(path), warn)
+    except NotText as error:
+        raise BadRequest(f"{path}: {error}") from None
+
+
+def render(variables: Mapping[str, str]) -> list[str]:
+    """One line for each variable, with line breaks escaped: for honcho, which reads line by line."""
+    escapes = str.maketrans({character: f"\\{name}" for name, character in _ESCAPES.items()})
+    return [
+        f"{name}={value}" if _PLAIN.fullmatch(value) else f'{name}="{value.translate(escapes)}"'
+        for name, value in variables.items()
+    ]
+
+
+def shell_assignment(name: str, value: str) -> str:
+    """An assignment that a shell reads too, with its line end. Raises ValueError if there is none."""
+    if SHELL_NAME.fullmatch(name) is None:
+        raise ValueError("a variable name may contain only letters, digits and _, and must not begin with a digit")
+    if "\0" in value:
+        raise ValueError("a variable cannot have a zero byte")
+    if _PLAIN.fullmatch(value):
+        return f"{name}={value}\n"
+    if "'" not in value and "\r" not in value:
+        return f"{name}='{value}'\n"
+    escaped = re.sub(r'([\\"$`])', r"\\\1", value).replace("\r", "\\r")
+    return f'{name}="{escaped}"\n'
