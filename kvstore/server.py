@@ -43,7 +43,7 @@ from kvstore.node.recovery.directory import (
 )
 from kvstore.raft.context import RaftSettings
 from kvstore.redis import RedisServer
-from kvstore.runtime import memory, monitoring, protocols
+from kvstore.runtime import memory, monitoring, protocols, reachability
 from kvstore.runtime.monitoring import Monitor
 from kvstore.runtime.open_files import raise_limit
 from kvstore.storage.disk import DiskThread, OsDisk
@@ -72,8 +72,8 @@ JOIN_AGAIN_S = 0.5
 MISSING_AFTER_S = 2.0
 MISSING_EVERY_S = 10.0
 OPEN_ADVICE = (
-    "Other machines can reach this node's client ports, and can then read and change every key: give "
-    "--tls-client-auth required, unless access is restricted in another way."
+    "Other machines can reach this node's client ports. Unless auth is enabled they can read and change every key: "
+    "see kv auth enable, or give --tls-client-auth required."
 )
 MISSING_ADVICE = (
     "This directory is empty, so it votes only once all first members of a new cluster have connected. Start "
@@ -168,6 +168,7 @@ class Server:
             if path and read_by_everybody(path):
                 log.warning("key_readable_by_everybody", key=path, advice="chmod 600")
         tls = protocols.certificates(config)
+        loopback = await reachability.check(config)
         key_source = KeySource(config.encryption_key_file, config.encryption_key_command)
         vault, keys_digest = await asyncio.to_thread(open_vault, key_source) if key_source else (NO_KEYS, b"")
         opened = open_directory(OsDisk(), config.data_dir, await _bootstrap(config), random.SystemRandom(), vault=vault)
@@ -183,6 +184,8 @@ class Server:
         authenticator = self._start_auth()
         if tls is not None:
             self._start_certificate_reloads(tls)
+        if config.open_to_all and not authenticator.enabled and config.listeners.keys() - loopback - {"peer"}:
+            log.warning("clients_need_no_certificate", advice=OPEN_ADVICE)
         etcd_url = await self._start_protocols(opened.identity, authenticator, tls)
         await self._start_node(opened.identity, peers, tls, etcd_url)
         if self._workers is not None:
@@ -247,8 +250,6 @@ class Server:
         self._reloaders.append(tls.refresh_now)
         tls.on_problem = partial(_set_alarm, self._node, CERTIFICATES)
         tls.start()
-        if self._config.open_to_all:
-            log.warning("clients_need_no_certificate", advice=OPEN_ADVICE)
 
     def _start_key_reloads(self, source: KeySource, vault: Vault, digest: bytes) -> None:
         node = self._node
@@ -282,11 +283,15 @@ class Server:
     ) -> None:
         """Takes part in the cluster."""
         config, node = self._config, self._node
-        # With the configured host, not its present address: certificates are for names, and addresses change.
-        http_address = Address(config.listen.host, self._protocols["http"].address[1])
+        http_address = config.advertised("http", self._protocols["http"].address[1])
         http_url = f"{'http' if tls is None else 'https'}://{http_address}"
         hello = Peer(
-            identity.name, identity.identity, identity.incarnation, http_url, str(config.listen_peer), etcd=etcd_url
+            identity.name,
+            identity.identity,
+            identity.incarnation,
+            http_url,
+            str(config.advertised("peer")),
+            etcd=etcd_url,
         )
         transport = PeerTransport(
             hello=hello,
@@ -408,7 +413,7 @@ async def _bootstrap(config: ServerConfig, *, joining: bool = False) -> Bootstra
         except NotText as wrong:
             raise ConfigError(f"join_token_file: {config.join_token_file} {wrong}") from None
     tls = Tls(config.tls_ca, config.tls_cert, config.tls_key, config.tls_version_min) if config.tls else None
-    async with AsyncClient([config.join], tls=tls, token=token) as client:
+    async with AsyncClient(config.join.split(","), tls=tls, token=token) as client:
         view = await client.cluster()
     others = {member.name: member.peer for member in view.members if member.name != config.name}
     return alone._replace(members=alone.members | others, joins=view.cluster_id)

@@ -9,7 +9,8 @@ Nothing here decides the result of a command: what the state machine reads is re
 """
 
 from kvstore.config.loading import ConfigError, ServerConfig, load, load_some, render_markdown
-from kvstore.config.settings import NAME, SETTINGS, Address, Setting, parse_address, parse_name
+from kvstore.config.settings import SETTINGS, Setting
+from kvstore.config.values import NAME, Address, parse_address, parse_name
 
 __all__ = [
     "NAME",

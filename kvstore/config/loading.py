@@ -5,10 +5,12 @@ import tomllib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, ClassVar, Final, Literal
 
 from kvstore import limits
-from kvstore.config.settings import SETTINGS, Address, Setting, token
+from kvstore.config.settings import SETTINGS, Setting
+from kvstore.config.values import Address, token
 from kvstore.errors import LocalError
 from kvstore.util.text_files import NotText, first_line, text_of
 
@@ -39,7 +41,12 @@ class ServerConfig:
     listen_redis: Address | None
     listen_etcd: Address | None
     listen_peer: Address
+    advertise: Address | None = None
+    advertise_redis: Address | None = None
+    advertise_etcd: Address | None = None
+    advertise_peer: Address | None = None
     peers: Mapping[str, Address]
+    """The other nodes. `load` turns an entry for this node into `advertise_peer`."""
     peers_fixed: bool
     join: str
     join_token_file: str
@@ -83,6 +90,7 @@ class ServerConfig:
         """Checks what a single setting cannot know. Raises ConfigError."""
         self._check_timing()
         self._check_peers()
+        self._check_advertised()
         self._check_tls()
         if self.encryption_key_file and self.encryption_key_command:
             raise ConfigError("encryption_key_command: there is an encryption_key_file already; give one of them")
@@ -106,6 +114,47 @@ class ServerConfig:
         """Whether clients of other machines get in without a certificate, although there is TLS."""
         listeners = [setting for setting, _ in self._reachable() if setting != "listen_peer"]
         return self.tls and self.tls_client_auth != "required" and bool(listeners)
+
+    @property
+    def listeners(self) -> dict[str, Address]:
+        """The address of each port that is in use, by protocol: http, peer, redis, etcd."""
+        listeners = {
+            "http": self.listen,
+            "peer": self.listen_peer,
+            "redis": self.listen_redis,
+            "etcd": self.listen_etcd,
+        }
+        return {protocol: address for protocol, address in listeners.items() if address is not None}
+
+    def advertised(self, protocol: str, bound_port: int = 0) -> Address:
+        """Where other machines reach one of `listeners`. `bound_port` is the actual port, if the setting has port 0.
+
+        Hosts stay names: certificates are for names, and addresses change. The result is a wildcard address only if no
+        setting says better.
+        """
+        listen = self.listeners[protocol]
+        port = bound_port or listen.port
+        if (explicit := self._advertise_settings()[protocol]) is not None:
+            return Address(explicit.host, explicit.port or port)
+        if self.advertise is not None and (listen.is_wildcard or listen.host == self.listen.host):
+            return Address(self.advertise.host, port)
+        peer = self.advertise_peer or self.listen_peer
+        if listen.is_wildcard and not peer.is_wildcard and (self.peers or self.join or self.advertise_peer):
+            return Address(peer.host, port)
+        return Address(listen.host, port)
+
+    def _advertise_settings(self) -> dict[str, Address | None]:
+        return {
+            "http": self.advertise,
+            "peer": self.advertise_peer,
+            "redis": self.advertise_redis,
+            "etcd": self.advertise_etcd,
+        }
+
+    def _check_advertised(self) -> None:
+        for protocol, address in self._advertise_settings().items():
+            if address is not None and protocol not in self.listeners:
+                raise ConfigError(f"advertise_{protocol}: has no effect without listen_{protocol}")
 
     def _reachable(self) -> list[tuple[str, Address]]:
         """What other machines can reach."""
@@ -140,13 +189,12 @@ class ServerConfig:
             )
 
     def _check_peers(self) -> None:
-        if self.name in self.peers:
-            raise ConfigError(f"peers: {self.name} is this node; name only the others")
         if len(self.peers) >= limits.MEMBERS_MAX:
             raise ConfigError(
                 f"peers: {len(self.peers)} others, but a cluster has at most {limits.MEMBERS_MAX} members"
             )
-        owners = {str(self.listen_peer): f"this node ({self.name})"} if self.peers else {}
+        own = (self.listen_peer, self.advertised("peer"))
+        owners = dict.fromkeys(map(str, own), f"this node ({self.name})") if self.peers else {}
         for name, address in self.peers.items():
             if str(address) in owners:
                 raise ConfigError(f"peers: {name} has the peer address {address} of {owners[str(address)]}")
@@ -172,7 +220,19 @@ def load(
     there is none. Raises ConfigError.
     """
     _check_variables(env or {})
-    return ServerConfig(**load_some([setting.name for setting in SETTINGS], flags, env, path))
+    values = load_some([setting.name for setting in SETTINGS], flags, env, path)
+    return ServerConfig(**values | _split_own_entry(values))
+
+
+def _split_own_entry(values: Mapping[str, Any]) -> dict[str, Any]:
+    """`peers` and `advertise_peer`, for a member list that may include this node."""
+    others, advertised = dict(values["peers"]), values["advertise_peer"]
+    own = others.pop(values["name"], None)
+    if own is None:
+        return {}
+    if advertised is not None and own != (advertised.host, advertised.port or values["listen_peer"].port):
+        raise ConfigError(f"advertise_peer: differs from this node's entry in peers, {own}; give one of them")
+    return {"peers": MappingProxyType(others), "advertise_peer": None if own.is_wildcard else own}
 
 
 def load_some(
@@ -290,7 +350,10 @@ empty variable counts as absent. The file is named by `--config FILE` or `{file_
 ends `kv serve` with exit code 2 and a message that says which, where it was given and what is expected.
 
 Sizes may be written with `KiB`, `MiB` or `GiB`. Addresses are `HOST:PORT`, or `[::1]:PORT` for IPv6. Node names are 1
-to {name_chars} of `a-z 0-9 _ . -` with a letter or digit first.
+to {name_chars} of `a-z 0-9 _ . -` with a letter or digit first. A path may begin with `~`.
+
+Each port has an address to listen on and one to advertise, which members and clients are given. On a host of its own,
+a node listens on `0.0.0.0` and has its host name in `peers`; every port then advertises that name.
 
 | name | flag | variable | default | meaning |
 |---|---|---|---|---|
@@ -299,7 +362,9 @@ to {name_chars} of `a-z 0-9 _ . -` with a letter or digit first.
 What must fit together:
 
 - `election_ms_min` is more than three times `heartbeat_ms`, and `election_ms_max` is above `election_ms_min`.
-- `peers` names the other nodes only, each with an address of its own, at most {peers_max} of them.
+- `peers` gives each node an address of its own, and has at most {peers_max} other nodes.
+- The first members of a cluster have the same names in `peers`, and the same `cluster_token`. Without a token they need
+  the same addresses, too, unless each has `peers_fixed` or advertises `0.0.0.0`.
 - `listen`, `listen_redis`, `listen_etcd` and the peer addresses are addresses of their own.
 - `tls_cert`, `tls_key` and `tls_ca` are given together or not at all. They are read again when their content changes,
   and on SIGHUP ([security.md](../operations/security.md)).

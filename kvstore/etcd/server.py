@@ -60,7 +60,7 @@ _ROUTES: Final = {"GET": _Route(True, OPEN), "POST": _Route(False, KNOWN)}
 
 class EtcdServer:
     """Serves `store` at `listen`, a host and a port (0 for a free one); by TLS and nothing else, if there is `tls`.
-    `allowed_hosts`, `allowed_origins`: see `kvstore.http.cross_origin`.
+    `advertise`: its address for clients. `allowed_hosts`, `allowed_origins`: see `kvstore.http.cross_origin`.
     """
 
     def __init__(
@@ -70,6 +70,7 @@ class EtcdServer:
         *,
         members: Members,
         listen: tuple[str, int],
+        advertise: Address | None = None,
         gate: Authenticator | None = None,
         tls: CertificateReloader | None = None,
         slow: SlowRequests | None = None,
@@ -83,7 +84,7 @@ class EtcdServer:
         self.gateway = Gateway(self.services, EtcdMetrics(metrics))
         self._grpc = Grpc(self.services, self.serve_http2)
         self._http2: Http2Server | None = None
-        self._listen = listen
+        self._advertise = advertise or Address(*listen)
         self._cross_origin = CrossOrigin(Address(*listen), allowed_hosts, allowed_origins)
         self._tls = tls
         self.listener = Listener("etcd", self, listen, tls, per_address)
@@ -102,7 +103,8 @@ class EtcdServer:
     @property
     def url(self) -> str:
         """By the name that was given, not the address that it has just now: certificates are for names."""
-        return f"{'http' if self._tls is None else 'https'}://{Address(self._listen[0], self.address[1])}"
+        host, port = self._advertise
+        return f"{'http' if self._tls is None else 'https'}://{Address(host, port or self.address[1])}"
 
     async def start(self, listening: socket.socket | None = None) -> None:
         """Listens, or accepts on a socket that is `listening` already. Raises OSError if the address is unavailable."""

@@ -23,7 +23,7 @@ from typing import Final, Protocol
 from aiohttp import hdrs
 
 from kvstore.config import Address
-from kvstore.config.settings import ORIGIN, USUAL_PORT
+from kvstore.config.values import ORIGIN, USUAL_PORT
 from kvstore.errors import Forbidden
 from kvstore.http.answer import Answer
 from kvstore.http.routes import Permission

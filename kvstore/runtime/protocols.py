@@ -63,7 +63,15 @@ def servers(
         from kvstore.etcd.server import EtcdServer
 
         members = Members(cluster.consensus, cluster.cluster_id, cluster.journal_bytes)
-        made["etcd"] = EtcdServer(store, metrics, members=members, listen=config.listen_etcd, **common, **web)
+        made["etcd"] = EtcdServer(
+            store,
+            metrics,
+            members=members,
+            listen=config.listen_etcd,
+            advertise=config.advertised("etcd"),
+            **common,
+            **web,
+        )
     return made
 
 

@@ -113,7 +113,7 @@ def transfer(name: str | None) -> None:
 
 @member.command("recover", short_help="Create a new cluster from a surviving member's data.")
 @click.argument("old", metavar="OLD_DIR", type=click.Path(exists=True, file_okay=False))
-@setting_flags(("name", "data_dir", "listen_peer", "insecure_bind", *KEY_SETTINGS))
+@setting_flags(("name", "data_dir", "listen_peer", "advertise_peer", "insecure_bind", *KEY_SETTINGS))
 @click.option(
     "--without-auth",
     is_flag=True,
@@ -135,7 +135,7 @@ def recover(old: str, yes: bool, without_auth: bool, config_path: str | None, **
     from kvstore.storage.disk import OsDisk
 
     config = load(flags, os.environ, config_path)
-    alone = bootstrap_of(config)._replace(members={config.name: str(config.listen_peer)})
+    alone = bootstrap_of(config)._replace(members={config.name: str(config.advertised("peer"))})
     rng = random.SystemRandom()
     vault = vault_of(flags, config_path)
     with new_cluster.held(old) as left:

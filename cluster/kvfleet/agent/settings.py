@@ -26,8 +26,7 @@ from kvfleet.process.program import Program, checked_program, procfile
 from kvfleet.process.runner import Assignment
 from kvfleet.proxy.haproxy_config import Frontend
 from kvfleet.registry.rows import Check, ServiceInstance, checked_service
-from kvstore.config import Address
-from kvstore.config.settings import parse_address
+from kvstore.config import Address, parse_address
 from kvstore.errors import BadRequest
 from kvstore.util import env_files
 from kvstore.util.text_files import NotText, text_of

@@ -37,19 +37,23 @@ FORMAT = 1
 
 class Bootstrap(NamedTuple):
     """The initial membership of a new directory: one of `members` (name -> HOST:PORT) of a new cluster, or, with
-    `joins`, a learner of the cluster with that id. A learner is promoted only through the log.
+    `joins`, a learner of the cluster with that id. A learner is promoted only through the log. `same_addresses`:
+    whether the other members can be expected to have the same `members`.
     """
 
     name: str
     members: dict[str, str]
     cluster_token: str
     joins: str | None = None
+    same_addresses: bool = True
 
 
 def bootstrap_of(config: ServerConfig) -> Bootstrap:
     """The initial membership of a node with these settings, unless it joins."""
-    members = {name: str(address) for name, address in config.peers.items()}
-    return Bootstrap(config.name, members | {config.name: str(config.listen_peer)}, config.cluster_token)
+    own = config.advertised("peer")
+    members = {name: str(address) for name, address in {**config.peers, config.name: own}.items()}
+    same_addresses = not config.peers_fixed and not own.is_wildcard
+    return Bootstrap(config.name, members, config.cluster_token, same_addresses=same_addresses)
 
 
 class Identity(NamedTuple):
@@ -83,13 +87,14 @@ def cluster_id_of(bootstrap: Bootstrap, rng: random.Random) -> str:
     """Every first member computes the same id, from token and names, or without a token from names and peer addresses;
     a single node without a token takes a random one.
 
-    With a token the addresses do not count: each node may reach the others at addresses of its own.
+    With a token, behind tunnels, and for a node that does not know its own address, the addresses do not count.
     """
     token = bootstrap.cluster_token
     if len(bootstrap.members) == 1 and not token:
         return f"{rng.getrandbits(64):016x}"
     members = sorted(bootstrap.members.items())
-    text = "\n".join([token, *(name if token else f"{name}={peer}" for name, peer in members)])
+    by_address = bootstrap.same_addresses and not token
+    text = "\n".join([token, *(f"{name}={peer}" if by_address else name for name, peer in members)])
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
 
@@ -207,11 +212,12 @@ def _with_current_settings(
     then takes the current settings.
     """
     wanted = first_configuration(bootstrap)
-    if initial.index != 1 or wanted.index != 1 or wanted == initial or len(wanted.members) < 2:
+    if initial.index != 1 or wanted.index != 1 or len(wanted.members) < 2:
         return identity, initial
-    identity = identity._replace(cluster_id=cluster_id_of(bootstrap, rng))
-    write_identity(disk, directory, identity, wanted, begun=True)
-    return identity, wanted
+    current = identity._replace(cluster_id=cluster_id_of(bootstrap, rng))
+    if (current, wanted) != (identity, initial):
+        write_identity(disk, directory, current, wanted, begun=True)
+    return current, wanted
 
 
 def _read_identity(disk: Disk, path: str) -> tuple[Identity, Configuration, bool]:

@@ -246,7 +246,9 @@ def test_hosts_and_origins_are_kept_as_browsers_write_them():
         ({"peers": ["127.0.0.1:1"]}, r"peers \(from --peer\): '127\.0\.0\.1:1' is not NAME=HOST:PORT"),
         ({"peers": ["n2=127.0.0.1:1", "n2=127.0.0.1:2"]}, r"peers .*n2 is named twice"),
         ({"peers": ["n2=127.0.0.1:1", "n3=127.0.0.1:1"]}, r"peers: n3 has the peer address 127\.0\.0\.1:1 of n2"),
-        ({"peers": ["n1=127.0.0.1:1"]}, r"peers: n1 is this node; name only the others"),
+        ({"peers": ["n1=a:1"], "advertise_peer": "b:1"}, r"advertise_peer: differs from this node's entry in peers"),
+        ({"peers": ["n1=a:1", "n2=a:1"]}, r"peers: n2 has the peer address a:1 of this node"),
+        ({"advertise_redis": "a"}, r"advertise_redis: has no effect without listen_redis"),
         ({"peers": ["n2=127.0.0.1:8481"]}, r"peers: n2 has the peer address 127\.0\.0\.1:8481 of this node \(n1\)"),
         ({"peers": ["n2=127.0.0.1:1"], "listen": "127.0.0.1:8481"}, r"listen: .* is the peer address of this node"),
         ({"peers": [f"p{i}=127.0.0.1:{i}" for i in range(1, 16)]}, r"peers: 15 others, but .* at most 15 members"),
@@ -351,3 +353,20 @@ def test_the_example_file_of_the_page_is_accepted_and_holds_the_defaults(file):
 def test_the_page_names_every_flag_and_variable():
     page = render_markdown()
     assert [row.name for row in SETTINGS if f"`{row.flag}" not in page or f"`{row.env}`" not in page] == []
+
+
+@pytest.mark.parametrize("row", [row for row in SETTINGS if row.kind in ("DIR", "FILE")], ids=lambda row: row.name)
+def test_every_path_expands_the_home_directory(row, monkeypatch):
+    monkeypatch.setenv("HOME", "/home/ada")
+    assert (row.parse("~/kv"), row.parse("./~")) == ("/home/ada/kv", "./~")
+    with pytest.raises(ValueError, match="unknown home directory"):
+        row.parse("~no-such-user/kv")
+
+
+@pytest.mark.parametrize(
+    ("written", "advice"),
+    [("2GB", "2GiB"), ("512m", "512MiB"), ("1.5 GiB", "1536MiB"), ("1Ti", "1024GiB"), ("lots", "KiB, MiB and GiB")],
+)
+def test_a_size_in_another_unit_suggests_the_accepted_form(written, advice):
+    with pytest.raises(ConfigError, match=advice):
+        load({"data_bytes_max": written})
