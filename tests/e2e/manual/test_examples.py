@@ -52,4 +52,4 @@ def test_everyday_needs_take_fifteen_lines_and_no_loop_for_retries() -> None:
 def test_the_examples_are_linked() -> None:
     page = (ROOT / "docs/guides/python-client.md").read_text(encoding="utf-8")
     for example in EXAMPLES:
-        assert f"(examples/{example.name})" in page
+        assert f"(../examples/{example.name})" in page

@@ -6,8 +6,8 @@ import pytest
 
 from kvcli.commands.status import _alarms, _fetch_status
 from kvcli.connection.credentials import Credentials
+from kvcli.connection.settings import Settings
 from kvcli.help.cluster_diagnosis import describe, diagnose, diagnosis_of
-from kvcli.options import Settings
 from kvstore import errors
 from kvstore.http.answer import cluster_body
 from kvstore.model.results import ClusterView, MemberView

@@ -6,7 +6,8 @@ import click
 import pytest
 
 from kvcli.connection import profile
-from kvcli.options import Settings, given_endpoints, global_options, settings
+from kvcli.connection.settings import Settings
+from kvcli.options import given_endpoints, global_options, settings
 from kvstore.client import Tls
 
 NAMES = ("ENDPOINTS", "OUTPUT", "TIMEOUT", "CACERT", "CERT", "KEY", "CONFIG")

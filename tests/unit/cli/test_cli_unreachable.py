@@ -10,10 +10,10 @@ import pytest
 
 from kvcli import main
 from kvcli.commands.doctor import gather
+from kvcli.connection.settings import Settings
 from kvcli.exit_codes import Exit
 from kvcli.help.cluster_diagnosis import diagnosis_of
 from kvcli.help.connection_help import advice, advise, remedy_for
-from kvcli.options import Settings
 from kvcluster import processes
 from kvcluster.topology import FILE_NAME, Topology, free_ports
 from kvstore import errors

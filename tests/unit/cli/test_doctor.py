@@ -11,12 +11,12 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvcli.commands.doctor import gather
+from kvcli.connection.settings import Settings
 from kvcli.doctor.report import Evidence, Report
 from kvcli.doctor.table import CHECKS, examine
 from kvcli.exit_codes import Exit
 from kvcli.metrics.metrics_text import Samples, read
 from kvcli.metrics.scraping import Scrape
-from kvcli.options import Settings
 from kvstore import errors
 from kvstore.config import Address
 from kvstore.model.membership import Configuration, Member
