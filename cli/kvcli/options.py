@@ -6,16 +6,15 @@ the default. Commands read them with `settings()`, not as parameters.
 
 import os
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
 from kvcli.connection import profile
 from kvcli.connection.client_pool import kept_open
-from kvcli.connection.credentials import Credentials, load_credentials, without_prompt
+from kvcli.connection.credentials import Credentials
+from kvcli.connection.settings import Settings
 from kvcli.help.cluster_diagnosis import diagnose
-from kvcli.help.completing import files, modes
 from kvcli.help.usage_errors import did_you_mean
 from kvcli.output import Mode
 from kvstore.errors import KvError, LocalError
@@ -31,66 +30,7 @@ DEFAULT_TIMEOUT_S: Final = 5.0
 
 _META: Final = "kvcli."
 _TIMEOUT_S_MAX: Final = 600.0
-
-
-@dataclass(frozen=True, slots=True)
-class Settings:
-    """The global options of this invocation. `chosen_output` is None unless a flag or the environment sets it."""
-
-    endpoints: tuple[str, ...]
-    chosen_output: Mode | None
-    timeout_s: float
-    tls: "Tls | None" = None
-    user: str | None = None
-    token_file: str | None = None
-    password_file: str | None = None
-
-    @property
-    def output(self) -> Mode:
-        """The output mode, simple unless another was chosen."""
-        return self.chosen_output or Mode.SIMPLE
-
-    @property
-    def credentials(self) -> Credentials:
-        """The credentials, prompting for a password if necessary. Raises click.UsageError."""
-        return load_credentials(self.user, self.token_file, self.password_file)
-
-    @property
-    def known_credentials(self) -> Credentials:
-        """The credentials that are available without a prompt. Raises click.UsageError."""
-        return without_prompt(self.user, self.token_file, self.password_file)
-
-    def client(
-        self,
-        endpoints: tuple[str, ...] | None = None,
-        *,
-        timeout_s: float | None = None,
-        credentials: Credentials | None = None,
-        sessions: bool = True,
-    ) -> "AsyncClient":
-        """A client; the options provide the defaults. Raises click.UsageError or BadCertificates."""
-        from kvstore.client import AsyncClient
-
-        self.check()
-        login = (self.credentials if credentials is None else credentials)._asdict()
-        targets = endpoints or self.endpoints
-        return AsyncClient(
-            targets,
-            timeout_s=timeout_s or self.timeout_s,
-            tls=self.tls,
-            sessions=sessions,
-            discover=endpoints is None,  # otherwise the caller means these very nodes
-            **login,
-        )
-
-    def check(self) -> None:
-        """Raises click.UsageError if certificates are configured but an endpoint does not use TLS."""
-        clear = [endpoint for endpoint in self.endpoints if endpoint.startswith("http:")]
-        if self.tls is not None and clear:
-            raise click.UsageError(
-                f"Certificates are configured, but {clear[0]} is not TLS. Use https:// in --endpoints or KV_ENDPOINTS, "
-                "or unset KV_CACERT, KV_CERT and KV_KEY."
-            )
+_COMPLETIONS: Final = {"MODE": click.Choice(list(map(str, Mode))).shell_complete, "FILE": click.Path().shell_complete}
 
 
 class Common(click.Option):
@@ -100,7 +40,7 @@ class Common(click.Option):
 def global_options(command: F) -> F:
     """Decorator: adds the options to a command or group."""
     for names, metavar, text, name, parse in reversed(_COMMON):
-        completes = modes if name == "output" else files if metavar == "FILE" else None
+        completes = _COMPLETIONS.get(metavar)
         command = click.option(
             *names, cls=Common, metavar=metavar, help=text, shell_complete=completes, **_stored(name, parse)
         )(command)

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 import click
 
 from kvcli import output
+from kvcli.connection.settings import Settings
 from kvcli.help.pages import command
-from kvcli.options import Settings, global_options, settings
+from kvcli.options import global_options, settings
 from kvcli.output import Mode
 
 if TYPE_CHECKING:

@@ -1,20 +1,16 @@
 """`kv logs`: what services print, on this host and, if they are deployed, on others."""
 
-import re
 from functools import partial
-from pathlib import Path
-from typing import Any, Final
+from typing import Any
 from urllib.parse import quote
 
 import click
 
 from kvcli import output
 from kvcli.exit_codes import Exit
+from kvcli.fleet.log_lines import OF_RELEASE, directories, write
 from kvcli.help.pages import command
 from kvcli.options import global_options, run_with_client, settings
-from kvcli.output import Mode, visible
-
-OF_RELEASE: Final = re.compile(r"-\d+-\d+$")
 
 
 @command(short_help="What services print.")
@@ -116,28 +112,3 @@ def _elsewhere(names: tuple[str, ...], lines: int) -> dict[str, list[str]]:
         if silent:
             output.message(f"{name} also runs on {', '.join(sorted(silent))}; read it there: kv logs {name}{why}")
     return logs_by_id
-
-
-def directories(every: list[dict[str, Any]], names: tuple[str, ...]) -> dict[str, Path]:
-    """Of what runs, and of what has ended if it is named."""
-    running = {each["service"] for each in every if each["state"] != "ended"}
-    return {
-        each["id"]: Path(each["directory"])
-        for each in every
-        if each["id"] in names
-        or ((each["service"] in names or not names) and (each["state"] != "ended" or each["service"] not in running))
-    }
-
-
-def write(task_id: str, lines: list[bytes], named: bool, time: str = "") -> None:
-    """Prints lines of one instance; `named`: with its id."""
-    for line in lines:
-        if settings().output is Mode.JSON:
-            text = line.decode("utf-8", "backslashreplace")
-            output.write_json({"id": task_id, "line": text} | ({"time": time} if time else {}))
-        elif settings().output is Mode.RAW:
-            output.write_bytes(line + b"\n")
-        elif not named:
-            output.write_line(line.decode("utf-8", "surrogateescape"))
-        else:
-            output.write_line(f"{time} {task_id} | ".lstrip() + visible(line.decode("utf-8", "backslashreplace")))

@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from kvcli import limits, output
+from kvcli.connection.settings import Settings
 from kvcli.display.live import interval_option
 from kvcli.exit_codes import Exit, explain
 from kvcli.help.cluster_diagnosis import NO_MEMBER, query_all
 from kvcli.help.connection_help import advice
 from kvcli.help.pages import command
-from kvcli.options import Settings, global_options, run_with_client, settings
+from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode
 from kvstore.errors import CannotConnect, KvError, LocalError
 

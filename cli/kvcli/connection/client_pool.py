@@ -11,7 +11,7 @@ from kvcli.connection.credentials import Credentials
 if TYPE_CHECKING:
     import asyncio
 
-    from kvcli.options import Settings
+    from kvcli.connection.settings import Settings
     from kvstore.client import AsyncClient
 
 T = TypeVar("T")

@@ -8,8 +8,8 @@ from datetime import datetime
 from typing import Any, Final
 
 from kvcli import output
-from kvcli.commands.logs import OF_RELEASE, directories, write
 from kvcli.exit_codes import Exit
+from kvcli.fleet.log_lines import OF_RELEASE, directories, write
 from kvcli.options import settings
 from kvfleet.client import AgentClient, NoAgent
 from kvfleet.deploy.deployments import Deployments

@@ -21,7 +21,7 @@ from kvstore.errors import (
 )
 
 if TYPE_CHECKING:
-    from kvcli.options import Settings
+    from kvcli.connection.settings import Settings
     from kvstore.client import AsyncClient
     from kvstore.model.results import ClusterView
 

@@ -1,4 +1,4 @@
-"""Shell completion of keys, members, names, files and modes.
+"""Shell completion of keys, members, names and files.
 
 It runs while the user types, so it is bounded by COMPLETE_S_MAX and COMPLETE_WORDS_MAX, never prompts, and returns
 nothing on errors.
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvcli import limits
+from kvcli.options import settings
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -23,8 +24,6 @@ Complete = Callable[[click.Context, click.Parameter, str], "list[CompletionItem]
 def _from_cluster(query: "Callable[[AsyncClient, str], Coroutine[Any, Any, Iterable[str]]]") -> Complete:
     def complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> "list[CompletionItem]":
         import asyncio
-
-        from kvcli.options import settings
 
         async def go() -> Iterable[str]:
             made = chosen.client(timeout_s=limits.COMPLETE_S_MAX, credentials=credentials, sessions=False)
@@ -107,13 +106,6 @@ def directories(ctx: click.Context, param: click.Parameter, incomplete: str) -> 
     from click.shell_completion import CompletionItem
 
     return [CompletionItem(incomplete, type="dir")]
-
-
-def modes(ctx: click.Context, param: click.Parameter, incomplete: str) -> "list[CompletionItem]":
-    """Output modes."""
-    from kvcli.output import Mode
-
-    return _items(Mode, incomplete)
 
 
 def words(*known: str) -> Complete:

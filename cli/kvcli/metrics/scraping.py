@@ -13,7 +13,7 @@ from kvcli.metrics.metrics_text import Samples, read
 from kvstore.errors import KvError, LocalError
 
 if TYPE_CHECKING:
-    from kvcli.options import Settings
+    from kvcli.connection.settings import Settings
     from kvstore.client import AsyncClient
     from kvstore.model.results import ClusterView
 

@@ -13,10 +13,11 @@ from typing import IO, TYPE_CHECKING, Any, Final
 import click
 
 from kvcli import output
+from kvcli.connection.settings import Settings
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice
 from kvcli.help.usage_errors import did_you_mean
-from kvcli.options import Settings, common_flags, parse_endpoint_list
+from kvcli.options import common_flags, parse_endpoint_list
 from kvcli.output import Mode
 
 if TYPE_CHECKING:

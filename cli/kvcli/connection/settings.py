@@ -1,0 +1,72 @@
+"""The resolved global options of one invocation, and the client that they describe."""
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import click
+
+from kvcli.connection.credentials import Credentials, load_credentials, without_prompt
+from kvcli.output import Mode
+
+if TYPE_CHECKING:
+    from kvstore.client import AsyncClient, Tls
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The global options of this invocation. `chosen_output` is None unless a flag or the environment sets it."""
+
+    endpoints: tuple[str, ...]
+    chosen_output: Mode | None
+    timeout_s: float
+    tls: "Tls | None" = None
+    user: str | None = None
+    token_file: str | None = None
+    password_file: str | None = None
+
+    @property
+    def output(self) -> Mode:
+        """The output mode, simple unless another was chosen."""
+        return self.chosen_output or Mode.SIMPLE
+
+    @property
+    def credentials(self) -> Credentials:
+        """The credentials, prompting for a password if necessary. Raises click.UsageError."""
+        return load_credentials(self.user, self.token_file, self.password_file)
+
+    @property
+    def known_credentials(self) -> Credentials:
+        """The credentials that are available without a prompt. Raises click.UsageError."""
+        return without_prompt(self.user, self.token_file, self.password_file)
+
+    def client(
+        self,
+        endpoints: tuple[str, ...] | None = None,
+        *,
+        timeout_s: float | None = None,
+        credentials: Credentials | None = None,
+        sessions: bool = True,
+    ) -> "AsyncClient":
+        """A client; the options provide the defaults. Raises click.UsageError or BadCertificates."""
+        from kvstore.client import AsyncClient
+
+        self.check()
+        login = (self.credentials if credentials is None else credentials)._asdict()
+        targets = endpoints or self.endpoints
+        return AsyncClient(
+            targets,
+            timeout_s=timeout_s or self.timeout_s,
+            tls=self.tls,
+            sessions=sessions,
+            discover=endpoints is None,  # otherwise the caller means these very nodes
+            **login,
+        )
+
+    def check(self) -> None:
+        """Raises click.UsageError if certificates are configured but an endpoint does not use TLS."""
+        clear = [endpoint for endpoint in self.endpoints if endpoint.startswith("http:")]
+        if self.tls is not None and clear:
+            raise click.UsageError(
+                f"Certificates are configured, but {clear[0]} is not TLS. Use https:// in --endpoints or KV_ENDPOINTS, "
+                "or unset KV_CACERT, KV_CERT and KV_KEY."
+            )
