@@ -3,7 +3,7 @@
 import asyncio
 import os
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -25,6 +25,7 @@ from kvfleet.registry.rows import Check
 from kvstore.client import AsyncClient
 from kvstore.state.keyspace import record_of
 from tests.integration.house import House
+from tests.support.steady import eventually
 
 ME = "root" if os.geteuid() == 0 else ""
 QUICK = DeploymentStrategy(min_ready_s=0.0, deadline_s=60.0)
@@ -56,7 +57,7 @@ class Host:
 
     async def printed(self, task_id: str, *lines: bytes) -> None:
         """Waits until these are the last lines of an instance: it may count as ready before they are in its log."""
-        await until(lambda: last_lines(self.runner.supervisor.home(task_id), len(lines)) == [*lines])
+        await eventually(lambda: last_lines(self.runner.supervisor.home(task_id), len(lines)) == [*lines])
 
     def pids(self) -> dict[str, int | None]:
         return {task: status.pid for task, (status, _) in self.runner.tasks().items() if status.state != "ended"}
@@ -103,22 +104,10 @@ async def hosts(client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyP
         await asyncio.gather(*(host.runner.supervisor.end(task) for task in host.pids()))
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.005)
-
-
-async def eventually(condition: Callable[[], Awaitable[object]]) -> None:
-    async with asyncio.timeout(60):
-        while not await condition():
-            await asyncio.sleep(0.02)
-
-
 async def known(*hosts: Host) -> None:
     """Waits until the controller, which is one of `hosts`, can place instances on all of them."""
     names = {host.agent.name for host in hosts}
-    await until(
+    await eventually(
         lambda: any(
             host.controller.leads and names <= host.controller._statuses.keys() & host.agent.registry.hosts.keys()
             for host in hosts
@@ -128,7 +117,7 @@ async def known(*hosts: Host) -> None:
 
 async def connected(agent: Agent) -> None:
     """Waits until an agent has its lease, follows the store, and has received its own row from it."""
-    await until(lambda: agent.lease and agent._followed and agent.name in agent._hosts)
+    await eventually(lambda: agent.lease and agent._followed and agent.name in agent._hosts)
 
 
 async def outcome(deployments: Deployments, name: str, number: int) -> DeploymentStatus:

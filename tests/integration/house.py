@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -97,10 +96,3 @@ def golden(name: str, reply: Reply) -> None:
 
 def exposition(house: House) -> str:
     return house.metrics.exposition("")[0].decode()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Lets the loop turn until `condition` holds; for what the server does without telling anybody."""
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.001)

@@ -8,6 +8,7 @@ from kvstore.model import commands
 from kvstore.redis import RedisServer
 from kvstore.telemetry.metrics import Metrics
 from tests.integration.memory_store import MemoryStore
+from tests.support.steady import eventually
 
 
 class RedisConnection:
@@ -69,15 +70,9 @@ class Server:
         connection, waiters = await self.connect(), self.server._services.waiters
         before = waiters.blocked
         connection.write(command)
-        await until(lambda: waiters.blocked > before)
+        await eventually(lambda: waiters.blocked > before)
         return connection
 
     @property
     def handouts(self):
         return self.store.machine.collections.handouts
-
-
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.002)

@@ -1,6 +1,7 @@
 """Real clusters on a busy machine: settings under which a stall deposes no leader, and waits for states."""
 
 import asyncio
+import inspect
 import time
 from collections.abc import Callable
 from typing import Final, TypeVar
@@ -11,27 +12,32 @@ from kvstore.errors import KvError
 T = TypeVar("T")
 
 PATIENCE_S: Final = 60.0
+_FIRST_POLL_S: Final = 0.001
 _POLL_S: Final = 0.02
+_LONG_POLL_S: Final = 0.2
 
 # With the defaults, a stall of 0.3 s causes an election and makes a member unreachable. The first election, a transfer,
 # and the election after a leader's process has ended do not wait for these timeouts, unless the vote is split.
 STEADY: Final = {"KV_ELECTION_MS_MIN": "3000", "KV_ELECTION_MS_MAX": "4000"}
 
 
-def wait_for(holds: Callable[[], T]) -> T:
-    """Poll until `holds` returns something true, and return that."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not (result := holds()):
-        assert time.monotonic() < deadline, f"the condition does not hold after {PATIENCE_S:g} s"
-        time.sleep(_POLL_S)
+def wait_for(condition: Callable[[], T], within_s: float = PATIENCE_S) -> T:
+    """Poll until `condition` returns something true, and return that."""
+    started = time.monotonic()
+    while not (result := condition()):
+        waited_s = time.monotonic() - started
+        assert waited_s < within_s, f"the condition does not hold after {within_s:g} s"
+        time.sleep(min(max(waited_s / 10, _POLL_S), _LONG_POLL_S))  # a long wait leaves the processor to others
     return result
 
 
-async def eventually(holds: Callable[[], object]) -> None:
-    """The same while the event loop goes on."""
+async def eventually(condition: Callable[[], object]) -> None:
+    """Poll until `condition` returns something true, while the event loop runs. It may return an awaitable."""
+    pause_s = _FIRST_POLL_S
     async with asyncio.timeout(PATIENCE_S):
-        while not holds():
-            await asyncio.sleep(_POLL_S)
+        while not (await result if inspect.isawaitable(result := condition()) else result):
+            await asyncio.sleep(pause_s)
+            pause_s = min(1.1 * pause_s, _POLL_S)
 
 
 async def put_everywhere(client: AsyncClient, key: bytes, value: bytes) -> None:

@@ -20,8 +20,8 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, free_ports
 from tests.support.commands import kv
-from tests.support.fleet.proxied import until
 from tests.support.programs.etcd import Clients, Etcd, Stub, channel
+from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
 
@@ -78,7 +78,9 @@ def test_an_election_has_one_leader_while_nodes_die(kv_cluster: ClusterFactory, 
     led = []
     try:
         # etcdctl exits if its node dies during the write that enters the election: it repeats no write.
-        until(lambda: len(etcdctl(ends, "get", "who/", "--prefix", "--keys-only").stdout.split()) == len(candidates))
+        wait_for(
+            lambda: len(etcdctl(ends, "get", "who/", "--prefix", "--keys-only").stdout.split()) == len(candidates), 120
+        )
         for node in cluster.topology.nodes:
             value = leader_of(ends)
             assert value not in led  # and nobody leads again who has stepped down
@@ -99,7 +101,7 @@ def test_an_election_has_one_leader_while_nodes_die(kv_cluster: ClusterFactory, 
 def leader_of(endpoints: list[str]) -> str:
     """Who leads; there may be nobody for a moment."""
     first = ("get", "who/", "--prefix", "--sort-by=CREATE", "--limit=1", "--print-value-only")
-    return until(lambda: etcdctl(endpoints, *first).stdout.strip(), within_s=30)
+    return wait_for(lambda: etcdctl(endpoints, *first).stdout.strip(), within_s=30)
 
 
 def test_the_keys_of_a_running_etcd_come_along(

@@ -20,9 +20,10 @@ from kvfleet.proxy.haproxy_config import Backend, Frontend, Server, configuratio
 from kvfleet.registry.checks import Probe
 from kvstore.config import Address
 from tests.support.commands import environment
-from tests.support.fleet.proxied import APPLICATION, ProxiedHost, needs_haproxy, service_table, until
+from tests.support.fleet.proxied import APPLICATION, ProxiedHost, needs_haproxy, service_table
 from tests.support.namespaces import Host, Network, missing
 from tests.support.pki import Pki
+from tests.support.steady import wait_for
 
 pytestmark = [pytest.mark.long, needs_haproxy]
 
@@ -62,9 +63,9 @@ def haproxy_with_callers(directory: Path, pki: Pki, without: str) -> Iterator[Pr
         subprocess.Popen([program(), "-db", "-f", "cfg"], cwd=directory, stdout=subprocess.DEVNULL) as haproxy,
     ):
         try:
-            until(lambda: host.curl("open", "/")[0] == 200)
-            until(lambda: host.curl("dry", "/")[0] == 200)
-            until(lambda: host.curl("users", "/", "-H", "Authorization: Bearer of-billing")[0] == 200)
+            wait_for(lambda: host.curl("open", "/")[0] == 200, within_s=120)
+            wait_for(lambda: host.curl("dry", "/")[0] == 200, within_s=120)
+            wait_for(lambda: host.curl("users", "/", "-H", "Authorization: Bearer of-billing")[0] == 200, within_s=120)
             yield host
         finally:
             haproxy.terminate()
@@ -129,7 +130,7 @@ def test_the_firewall_closes_the_way_around_haproxy(open_directory: Path) -> Non
             'firewall = ["lb"]\n'
         )
         agent = web.start("agent", *cli, "agent", "--config", "agent.toml", env=env)
-        until(lambda: web.run(*cli, "get", "fleet/status/web", env=env, code=None))
+        wait_for(lambda: web.run(*cli, "get", "fleet/status/web", env=env, code=None), within_s=120)
         # The application leaves its token where the test can read it.
         billing = 'command = "echo $SERVICE_TOKEN > token; exec sleep 9999"\nstrategy = {min_ready_s = 1}'
         everywhere = 'env = {BIND = "0.0.0.0"}'
@@ -151,7 +152,9 @@ def test_the_firewall_closes_the_way_around_haproxy(open_directory: Path) -> Non
 
         assert (through_haproxy(token), through_haproxy("wrong"), direct()) == (200, 403, [0, 200, 200])
         refused = 'fleet_requests_refused_total{caller="anonymous",service="users"} 1.0'
-        until(lambda: refused in web.run("curl", "-s", "--noproxy", "*", "http://127.0.0.1:8490/metrics"))
+        wait_for(
+            lambda: refused in web.run("curl", "-s", "--noproxy", "*", "http://127.0.0.1:8490/metrics"), within_s=120
+        )
         other.run("curl", "-s", "-m", "60", "--noproxy", "*", "http://web:8001/", code=7)  # reset, not dropped
         for _ in range(3):  # the later flushes follow a check at once, which is the worst case
             web.run("nft", "flush", "ruleset")
@@ -160,7 +163,7 @@ def test_the_firewall_closes_the_way_around_haproxy(open_directory: Path) -> Non
             assert open_s <= 5
         assert direct() == [0, 200, 200]
         web.run(*cli, "config", "token", "billing", env=env)
-        until(lambda: through_haproxy(token) == 403)
+        wait_for(lambda: through_haproxy(token) == 403, within_s=120)
         token = (web.directory / "token").read_text().strip()
         agent.end(signal.SIGKILL)
         assert (through_haproxy(token), direct()) == (200, [0, 200, 200])
@@ -177,7 +180,7 @@ def test_an_agent_without_the_privilege_refuses_the_service_and_says_why(open_di
         (web.directory / "agent.toml").write_text('[agent]\nservices = ["*"]\nuser = "root"\nfirewall = ["10.0.0.9"]\n')
         unprivileged = "setpriv", "--bounding-set=-net_admin", "--inh-caps=-net_admin"
         web.start("agent", *unprivileged, *cli, "agent", "--config", "agent.toml", env=env)
-        until(lambda: web.run(*cli, "get", "fleet/status/web", env=env, code=None))
+        wait_for(lambda: web.run(*cli, "get", "fleet/status/web", env=env, code=None), within_s=120)
         (web.directory / "one.toml").write_text(service_table("users", 'callers = ["billing"]'))
         printed = web.run(*cli, "deploy", "-f", "one.toml", env=env, code=4)
         assert "web cannot close its ports to others than its callers: nft fails (it needs root" in printed

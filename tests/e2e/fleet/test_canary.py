@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
-from tests.support.fleet.proxied import ProxiedHost, needs_haproxy, proxied_host, steady_requests, until
+from tests.support.fleet.proxied import ProxiedHost, needs_haproxy, proxied_host, steady_requests
+from tests.support.steady import wait_for
 
 pytestmark = [pytest.mark.long, needs_haproxy]
 CANARY, BLUE_GREEN = (f'strategy_type = "{each}", watch_s = 600' for each in ("canary", "blue_green"))
@@ -16,9 +17,9 @@ CANARY, BLUE_GREEN = (f'strategy_type = "{each}", watch_s = 600' for each in ("c
 
 def shares(host: ProxiedHost, results: list[tuple[float, int, str]]) -> dict[str, float]:
     """By release, over 1,000 requests of the watch."""
-    until(lambda: json.loads(host.kv("deploy", "status", "-o", "json"))["shop"]["watch"])
+    wait_for(lambda: json.loads(host.kv("deploy", "status", "-o", "json"))["shop"]["watch"], within_s=120)
     first = len(results) + 200
-    until(lambda: len(results) >= first + 1_000)
+    wait_for(lambda: len(results) >= first + 1_000, within_s=120)
     counts = Counter(instance.split("-")[1] for _, _, instance in results[first : first + 1_000])
     return {release: count / 1_000 for release, count in counts.items()}
 

@@ -10,8 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +22,7 @@ from kvcluster.topology import free_ports
 from tests.support.fleet import wheels
 from tests.support.fleet.callers import Told, call
 from tests.support.shapes import shape_of
+from tests.support.steady import wait_for
 
 pytestmark = [
     pytest.mark.long,
@@ -31,13 +31,6 @@ pytestmark = [
 PATIENCE_S = 60.0
 COMMAND = ["-f", "quick.toml", "--command", "exec python -m shop", "--health", "/up", "--route", "/", "--replicas", "3"]
 QUICK = "[service.shop]\nstrategy = {min_ready_s = 1}\n"
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 class House:
@@ -113,7 +106,7 @@ async def test_ten_updates_under_load_fail_no_request(house: House) -> None:
         await asyncio.to_thread(house.kv, "deploy", "shop==1.0", *COMMAND, "--replicas", "2", "-o", "json")
     )
     assert shape_of(first) == ELSEWHERE["deploy new"]
-    until(lambda: house.kv("service", "resolve", "shop").count("\n") == 2)
+    wait_for(lambda: house.kv("service", "resolve", "shop").count("\n") == 2)
 
     async def update() -> None:
         for number in range(1, 11):
@@ -123,7 +116,7 @@ async def test_ten_updates_under_load_fail_no_request(house: House) -> None:
     assert told.keys() == {("GET", "200"), ("POST", "200")}, told
     assert told["GET", "200"] > 1_000
     print(f"{sum(told.values()):,} requests")
-    until(lambda: [name.rpartition("-")[0] for name in house.tasks()] == ["shop-11"] * 2)
+    wait_for(lambda: [name.rpartition("-")[0] for name in house.tasks()] == ["shop-11"] * 2)
 
 
 async def test_releases_that_are_no_good_change_nothing(house: House) -> None:
@@ -156,7 +149,7 @@ async def test_releases_that_are_no_good_change_nothing(house: House) -> None:
 
     told = await loaded(house, deploy())
     assert told.keys() == {("GET", "200"), ("POST", "200")}, told
-    until(lambda: house.tasks() == before)
+    wait_for(lambda: house.tasks() == before)
     house.kv("deploy", "shop==1.3")  # slow, and good
     assert {name.rpartition("-")[0] for name in house.tasks()} >= {"shop-4"}
 
@@ -193,7 +186,7 @@ def test_logs_are_read_from_whichever_host(house: House) -> None:
     )
     second = house.start("second.toml")
     try:
-        until(lambda: "fleet/status/second" in house.kv("get", "fleet/status/", "--prefix"))
+        wait_for(lambda: "fleet/status/second" in house.kv("get", "fleet/status/", "--prefix"))
         program = 'echo "I am $SERVICE_ID"; exec sleep 1000'
         house.kv("deploy", "web", "--command", program, "--replicas", "2")
         said = house.kv("logs", "web").splitlines()
@@ -248,8 +241,8 @@ async def test_an_update_goes_on_whatever_is_killed(kv_cluster: ClusterFactory, 
                 house.agent.kill()
                 house.agent.wait()
                 house.agent = house.start()
-            await asyncio.to_thread(until, lambda: all(task.startswith("shop-2-") for task in house.tasks()))
-            await asyncio.to_thread(until, lambda: "success" in house.kv("deploy", "status"))
+            await asyncio.to_thread(wait_for, lambda: all(task.startswith("shop-2-") for task in house.tasks()))
+            await asyncio.to_thread(wait_for, lambda: "success" in house.kv("deploy", "status"))
             await asyncio.to_thread(house.kv, "deploy", "shop==1.2", "--detach")
             await asyncio.sleep(2)
             await asyncio.to_thread(cluster.kill, "n1")
@@ -258,7 +251,7 @@ async def test_an_update_goes_on_whatever_is_killed(kv_cluster: ClusterFactory, 
             assert house.tasks().items() <= running.items()
             assert len(house.tasks()) >= 3
             await asyncio.to_thread(cluster.up)
-            await asyncio.to_thread(until, lambda: len(house.tasks()) == 3 and "shop-3-3" in house.tasks())
+            await asyncio.to_thread(wait_for, lambda: len(house.tasks()) == 3 and "shop-3-3" in house.tasks())
 
         told = await loaded(house, updates())
         assert told.keys() == {("GET", "200"), ("POST", "200")}, told
@@ -290,7 +283,7 @@ def test_the_commands_of_a_night_on_call(house: House) -> None:
         return printed
 
     house.kv("config", "set", "web", "LEVEL=info")
-    until(lambda: "public_key" in house.kv("get", "fleet/status/", "--prefix", "--level", "quorum", code=None))
+    wait_for(lambda: "public_key" in house.kv("get", "fleet/status/", "--prefix", "--level", "quorum", code=None))
     (house.directory / ".env").write_text("LEVEL='very high'\nPASSWORD=hunter2\nPORT=1\n")
     house.kv("config", "set", "web", "--env-file", ".env")
     house.env |= {"KEY": "k", "TOKEN": "t"}
@@ -314,9 +307,9 @@ def test_the_commands_of_a_night_on_call(house: House) -> None:
                 subprocess.Popen(follow, env=house.env | {"KV_AGENT": agent}, stdout=file) as logs,
             ):
                 try:
-                    until(lambda: path.read_text())  # noqa: B023
+                    wait_for(lambda: path.read_text())  # noqa: B023
                     assert document("restart", "web", command="restart")["status"] == "success"
-                    until(lambda: re.search(r"(?m)^20\S+ web-\d-1 \| Serving HTTP", path.read_text()))  # noqa: B023
+                    wait_for(lambda: re.search(r"(?m)^20\S+ web-\d-1 \| Serving HTTP", path.read_text()))  # noqa: B023
                 finally:
                     logs.send_signal(signal.SIGINT)
             assert "GET /web.toml" not in path.read_text()

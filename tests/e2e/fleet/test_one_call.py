@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
-from tests.support.fleet.proxied import needs_haproxy, proxied_host, until
+from tests.support.fleet.proxied import needs_haproxy, proxied_host
+from tests.support.steady import wait_for
 
 pytestmark = [pytest.mark.long, needs_haproxy]
 EXAMPLE = Path(__file__).resolve().parents[3] / "docs" / "examples" / "user_service" / "main.py"
@@ -30,4 +31,4 @@ def test_the_example_runs(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
             'fleet_service_load{figure="memory",service="user-service"}',
             'fleet_service_load{figure="response_ms",service="user-service"}',
         ):
-            until(lambda metric=metric: metric in host.metrics())
+            wait_for(lambda metric=metric: metric in host.metrics(), within_s=120)

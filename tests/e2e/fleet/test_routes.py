@@ -9,8 +9,9 @@ import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
-from tests.support.fleet.proxied import needs_haproxy, proxied_host, until
+from tests.support.fleet.proxied import needs_haproxy, proxied_host
 from tests.support.pki import Pki
+from tests.support.steady import wait_for
 
 pytestmark = [pytest.mark.long, needs_haproxy]
 TLS = 'listen_proxy_tls = "127.0.0.1:{tls_port}"\nproxy_certificate = "live/fullchain.pem"\n'
@@ -32,14 +33,14 @@ def test_tls_with_certificates_that_arrive_and_are_renewed(kv_cluster: ClusterFa
         host.deploy("shop", "encrypted = true")
         with subprocess.Popen(client, stderr=subprocess.DEVNULL) as process:
             try:
-                until(lambda: host.curl("shop", "/.well-known/acme-challenge/token") == (200, "proof"))
+                wait_for(lambda: host.curl("shop", "/.well-known/acme-challenge/token") == (200, "proof"), within_s=120)
             finally:
                 process.terminate()
         for issuer in ("first", "second"):
             pki = Pki(tmp_path / issuer)
             install(pki, "shop.example", tmp_path)
             trust = "--cacert", str(pki.ca)
-            until(lambda trust=trust: host.curl("shop", "/", *trust, tls=True)[0] == 200)
+            wait_for(lambda trust=trust: host.curl("shop", "/", *trust, tls=True)[0] == 200, within_s=120)
         assert host.curl("shop", "/", *trust, "-i", tls=True)[1].startswith("HTTP/2 200")
         forged = ["X-Forwarded-For: 10.1.1.1", "X_Forwarded_Proto: a", "Forwarded: for=a", "X-Forwarded-Prefix: /a"]
         headers = host.echo("shop", *trust, *(word for each in forged for word in ("-H", each)), tls=True)["headers"]
@@ -52,7 +53,7 @@ def test_tls_with_certificates_that_arrive_and_are_renewed(kv_cluster: ClusterFa
         status, response = host.curl("shop", "/a?b=secret", "-i", "-H", "X-Forwarded-Proto: https")
         assert (status, f"location: https://shop.example:{host.tls_port}/a?b=secret" in response) == (308, True)
         assert host.curl("shop", "/", "-d", "a=1") == (403, "this service takes HTTPS only\n")
-        log = until(lambda: "status=403" in (text := host.kv("logs", "haproxy")) and text)
+        log = wait_for(lambda: "status=403" in (text := host.kv("logs", "haproxy")) and text, within_s=120)
         assert '127.0.0.1 GET "shop.example" "/a" status=308' in log
         assert "secret" not in log
 

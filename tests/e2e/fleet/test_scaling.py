@@ -8,7 +8,8 @@ import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
 from kvstore.client import Client
-from tests.support.fleet.proxied import needs_haproxy, proxied_host, steady_requests, until
+from tests.support.fleet.proxied import needs_haproxy, proxied_host, steady_requests
+from tests.support.steady import wait_for
 
 pytestmark = [pytest.mark.long, needs_haproxy]
 
@@ -24,15 +25,15 @@ def test_from_two_instances_to_five_and_back(kv_cluster: ClusterFactory, tmp_pat
         assert host.kv("scale", "shop", "2-10") == "shop: 2 to 10 instances, as the load needs\n"
         with steady_requests(host, "shop", "/burn/0.065", 5) as busy:  # about 0.35 CPUs
             began = time.monotonic()
-            until(lambda: status()["replicas"] >= 5, 400)
+            wait_for(lambda: status()["replicas"] >= 5, 400)
             print(f"5 instances after {time.monotonic() - began:.0f} s")
             time.sleep(50)
             assert (status()["replicas"], status()["scaling"][:11]) == (5, "(2-10) cpu ")
         with steady_requests(host, "shop", "/", 2) as idle:
             began = time.monotonic()
-            until(lambda: status()["replicas"] == 2, 900)
+            wait_for(lambda: status()["replicas"] == 2, 900)
             print(f"2 instances after {time.monotonic() - began:.0f} s")
-            until(lambda: host.kv("service", "resolve", "shop").count("\n") == 2)
+            wait_for(lambda: host.kv("service", "resolve", "shop").count("\n") == 2, within_s=120)
         assert {code for _, code, _ in (*busy, *idle)} == {200}
         with Client(host.env["KV_ENDPOINTS"]) as client:
             steps = [

@@ -7,7 +7,8 @@ import time
 
 import pytest
 
-from tests.support.fleet.separate_hosts import Fleet, fleet, until
+from tests.support.fleet.separate_hosts import Fleet, fleet
+from tests.support.steady import wait_for
 
 __all__ = ["fleet"]
 
@@ -27,7 +28,7 @@ def test_no_request_fails_while_hosts_and_the_store_do(fleet: Fleet) -> None:
     fleet.deploy("deploy", "wheels/shop-1.0-py3-none-any.whl", *command)
     fleet.deploy("config", "set", "shop", "--secret", "TOKEN", told="correct horse")
     assert fleet.deploy("run", "shop", "--", "printenv", "TOKEN") == "correct horse\n"
-    until(lambda: len(fleet.instances()) == 3)
+    wait_for(lambda: len(fleet.instances()) == 3, within_s=120)
     found = fleet.instances()
 
     # From another host, by what people have.
@@ -38,15 +39,15 @@ def test_no_request_fails_while_hosts_and_the_store_do(fleet: Fleet) -> None:
     cut_off = next(host for host in found.values() if host != "web-1")
     with fleet.calls(cuts=4):
         fleet.hosts[cut_off].unplug()
-        until(lambda: len(fleet.instances().keys() - found.keys()) == 1)  # another host has taken over
+        wait_for(lambda: len(fleet.instances().keys() - found.keys()) == 1, 120)  # another host has taken over
         fleet.hosts[cut_off].plug()
-        until(lambda: len(fleet.instances(also_silent=True)) == 3)  # and what is too much has ended
+        wait_for(lambda: len(fleet.instances(also_silent=True)) == 3, 120)  # and what is too much has ended
 
     # A new version comes out while one host has no power, and the store no majority for a minute.
     before = fleet.instances(also_silent=True)
     with fleet.calls(cuts=4, lost=4):
         fleet.deploy("deploy", "shop==1.1", "--detach")
-        until(lambda: fleet.instances().keys() - before.keys())
+        wait_for(lambda: fleet.instances().keys() - before.keys(), within_s=120)
         fleet.hosts["kv3"].power_off()
         fleet.running["kv1 node"].end(signal.SIGKILL)
         time.sleep(WITHOUT_MAJORITY_S)
@@ -54,7 +55,9 @@ def test_no_request_fails_while_hosts_and_the_store_do(fleet: Fleet) -> None:
         fleet.hosts["kv3"].power_on()
         fleet.start_node("kv3")
         fleet.start_agent("kv3")
-        until(lambda: "success" in fleet.deploy("deploy", "status", code=None))
+        wait_for(lambda: "success" in fleet.deploy("deploy", "status", code=None), within_s=120)
         newest = json.loads(fleet.deploy("deploy", "status", "-o", "json"))["shop"]["release"]
-        until(lambda: {each.rsplit("-", 1)[0] for each in fleet.instances(also_silent=True)} == {f"shop-{newest}"})
+        wait_for(
+            lambda: {each.rsplit("-", 1)[0] for each in fleet.instances(also_silent=True)} == {f"shop-{newest}"}, 120
+        )
     assert len(fleet.instances()) == 3

@@ -16,7 +16,8 @@ import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
-from tests.support.fleet.hosts import PATIENCE_S, Host, until
+from tests.support.fleet.hosts import PATIENCE_S, Host
+from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
 
@@ -123,7 +124,7 @@ def get(url: str, host: str = "") -> str:
 def follows(shop: Shop, found: Callable[[], str]) -> None:
     for _ in range(3):
         place = shop.move()
-        until(lambda place=place: found() == place)
+        wait_for(lambda place=place: found() == place)
 
 
 @pytest.mark.parametrize("name", ["prometheus", "vmagent"])
@@ -202,7 +203,7 @@ http {{
     with running(extras, "nginx", "-p", tmp_path, "-c", tmp_path / "nginx.conf", directory=tmp_path):
         for address in ("127.0.0.1", "127.0.0.2", "127.0.0.3"):
             place = shop.move(address, fixed)
-            until(lambda place=place: get(f"http://127.0.0.1:{port}/") == place)
+            wait_for(lambda place=place: get(f"http://127.0.0.1:{port}/") == place)
 
 
 def test_traefik_routes_by_the_catalog(extras: Path, agent: Host, shop: Shop, tmp_path: Path) -> None:

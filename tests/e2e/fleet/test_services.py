@@ -16,9 +16,10 @@ from kvcli.help.shapes import ELSEWHERE
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
 from kvfleet.agent.settings import load
-from tests.support.fleet.hosts import PATIENCE_S, Host, until
+from tests.support.fleet.hosts import PATIENCE_S, Host
 from tests.support.pages import blocks, run_commands
 from tests.support.shapes import shape_of
+from tests.support.steady import wait_for
 
 CONFIG = """
 [agent]
@@ -57,7 +58,7 @@ def test_a_service_is_found_from_another_host_until_it_is_gone(
     try:
         web.start()
         other.start()
-        until(lambda: other.kv("resolve", "shop").stdout == f"127.0.0.1:{port}\n")
+        wait_for(lambda: other.kv("resolve", "shop").stdout == f"127.0.0.1:{port}\n")
         assert told(other, "list") == {"shop": {"instances": 1, "healthy": 1}}
         (found,) = told(other, "show", "shop")
         assert (found["id"], found["host_name"], found["healthy"]) == (f"shop-{port}", "web", True)
@@ -76,20 +77,20 @@ def test_a_service_is_found_from_another_host_until_it_is_gone(
 
         # From another host, by its row in the store.
         assert told(other, "maintenance", found["id"], "new disk", "--host", "web")["maintenance"] == "new disk"
-        until(lambda: other.kv("resolve", "shop").returncode == 1)
-        until(lambda: "new disk" in web.kv("show", "shop").stdout)
+        wait_for(lambda: other.kv("resolve", "shop").returncode == 1)
+        wait_for(lambda: "new disk" in web.kv("show", "shop").stdout)
         told(web, "maintenance", found["id"], "--end")
-        until(lambda: other.kv("resolve", "shop").returncode == 0)
+        wait_for(lambda: other.kv("resolve", "shop").returncode == 0)
 
         assert told(other, "register", "news", str(port), "--tcp", "--tag", "a")["tags"] == ["a"]
-        until(lambda: "news" in told(web, "list"))
+        wait_for(lambda: "news" in told(web, "list"))
         told(other, "deregister", f"news-{port}")
         again = other.kv("deregister", f"news-{port}")
         assert (again.returncode, again.stderr) == (
             1,
             f"kv: no instance 'news-{port}' is registered on other. Nothing was applied.\n",
         )
-        until(lambda: "news" not in told(web, "list"))
+        wait_for(lambda: "news" not in told(web, "list"))
     finally:
         for host in (web, other):
             host.end()
@@ -134,7 +135,7 @@ def test_everything_at_once_for_a_look(tmp_path: Path) -> None:
                 with urllib.request.urlopen(told[3].removeprefix("curl "), timeout=PATIENCE_S) as answer:
                     return [each["healthy"] for each in json.load(answer)["instances"]] == [True]
 
-            until(healthy)
+            wait_for(healthy)
         finally:
             process.send_signal(signal.SIGINT)
         assert process.wait(PATIENCE_S) == 0

@@ -7,7 +7,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -15,6 +15,7 @@ import pytest
 from kvfleet.agent.settings import load
 from kvfleet.process.logs import files
 from tests.support.pages import blocks, run_commands
+from tests.support.steady import wait_for
 
 PATIENCE_S = 30.0
 # A million lines at full speed, then under 100 kB a second: the 100 MiB that are kept last a quarter of an hour.
@@ -29,13 +30,6 @@ command = "echo begins; [ $SERVICE_ID = printer-1 ] || exec sleep 1000; {COUNT}"
 log_mib = 1
 log_files = 100
 """
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 class Host:
@@ -75,15 +69,15 @@ def test_an_agent_that_is_killed_at_any_moment_loses_no_line_and_starts_nothing_
     for number in range(1, rounds + 1):
         (host.directory / "agent.toml").write_text(f"{CONFIG}replicas = {number}\n")
         agent = host.start()
-        until(lambda told=number: any(each["task"] == f"printer-{told}" for each in host.said("starts")))
+        wait_for(lambda told=number: any(each["task"] == f"printer-{told}" for each in host.said("starts")))
         time.sleep(chance.uniform(0.0, 0.05))
         agent.kill()
         agent.wait()
     agents = len(host.said("agent"))
     agent = host.start()
-    until(lambda: len(host.said("agent")) > agents)
+    wait_for(lambda: len(host.said("agent")) > agents)
     tasks = [host.directory / "data" / "tasks" / f"printer-{number}" for number in range(1, rounds + 1)]
-    until(lambda: all(files(task) and files(task)[-1].stat().st_size for task in tasks))
+    wait_for(lambda: all(files(task) and files(task)[-1].stat().st_size for task in tasks))
     done = subprocess.run(host.command("--stop"), cwd=host.directory, env=host.env, capture_output=True, text=True)
     assert sorted(done.stdout.splitlines()) == sorted(f"{task.name} has ended" for task in tasks), done.stderr
     assert agent.wait(PATIENCE_S) == 0

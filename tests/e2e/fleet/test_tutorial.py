@@ -20,8 +20,8 @@ from kvfleet.build import installers
 from kvfleet.process import shim
 from tests.support.commands import with_kv
 from tests.support.fleet.example_projects import DJANGO, FASTAPI, commit, migration
-from tests.support.fleet.separate_hosts import until
 from tests.support.pages import blocks
+from tests.support.steady import wait_for
 
 POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
 PATIENCE_S = 600
@@ -82,7 +82,7 @@ class Team:
         assert self.start("initdb", *initdb, user=user).wait(PATIENCE_S) == 0
         options = ["-F", "-h", "127.0.0.1", "-p", self.database, "-k", data]
         self.start("postgres", POSTGRES / "postgres", "-D", data, *options, user=user)
-        until(lambda: "ready to accept" in (self.directory / "postgres.log").read_text())
+        wait_for(lambda: "ready to accept" in (self.directory / "postgres.log").read_text(), within_s=120)
         for name, file in (("first", "database-url"), ("second", "new-database-url")):
             self.sql(f"create role {name} superuser login password '{name}-secret'")
             (self.directory / file).write_text(f"postgres://{name}:{name}-secret@127.0.0.1:{self.database}/postgres")
@@ -128,7 +128,7 @@ def test_no_request_fails_while_a_team_follows_the_tutorial(team: Team) -> None:
     commit(api, {})
     team.start_database()
     agents = [team.start_agent(number) for number in (1, 2, 3)]
-    until(lambda: team.shell("kv get fleet/status/ --prefix || true\n").count("public_key") == 3)
+    wait_for(lambda: team.shell("kv get fleet/status/ --prefix || true\n").count("public_key") == 3, within_s=120)
 
     assert "[X] 0001_step" in team.shell(first_shop)
     team.shell(first_api)
@@ -139,7 +139,9 @@ def test_no_request_fails_while_a_team_follows_the_tutorial(team: Team) -> None:
     )
 
     def shop_serves(version: int, user: str) -> None:
-        until(lambda: team.get("localhost", "/up") == {"web": str(version), "worker": str(version), "user": user})
+        wait_for(
+            lambda: team.get("localhost", "/up") == {"web": str(version), "worker": str(version), "user": user}, 120
+        )
 
     for version in range(1, 8):
         column = migration(version + 1, f"alter table orders add column note_{version} text")
@@ -152,7 +154,7 @@ def test_no_request_fails_while_a_team_follows_the_tutorial(team: Team) -> None:
     for version in range(1, 4):
         commit(api, {"src/api/version.py": f"VERSION = '{version}'"})
         team.shell(change_api)
-        until(lambda: team.get("127.0.0.1", "/up") == str(version))  # noqa: B023
+        wait_for(lambda: team.get("127.0.0.1", "/up") == str(version), 120)  # noqa: B023
     commit(api, {"src/api/version.py": "import forgotten"})
     assert "No module named 'forgotten'" in team.shell(change_api, code=4)
 
@@ -163,8 +165,8 @@ def test_no_request_fails_while_a_team_follows_the_tutorial(team: Team) -> None:
     shop_serves(6, "second")
 
     team.cut_power(agents[2])
-    until(lambda: "web-3" not in team.shell("kv get fleet/up/ --prefix\n"))
-    until(lambda: [each["ready"] for each in team.status().values()] == [2, 3, 1])
+    wait_for(lambda: "web-3" not in team.shell("kv get fleet/up/ --prefix\n"), within_s=120)
+    wait_for(lambda: [each["ready"] for each in team.status().values()] == [2, 3, 1], within_s=120)
     team.shell(lost_host)
     load.terminate()
     load.wait(PATIENCE_S)

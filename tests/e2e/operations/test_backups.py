@@ -18,7 +18,7 @@ from kvstore.state.contents import REVISIONS_SKIPPED
 from kvstore.storage.disk import OsDisk
 from tests.support.joiners import Joiners
 from tests.support.kv_command import Captured, Kv
-from tests.support.steady import STEADY
+from tests.support.steady import STEADY, wait_for
 
 PATIENCE_S = 60.0
 WRITERS = 64
@@ -202,7 +202,7 @@ def test_what_one_member_has_left_becomes_a_cluster_that_others_join(
     try:
         joiners.start("n1")
         at = ("--endpoints", joiners.http["n1"])
-        until(lambda: kv.code("get", "color", *at) == 0)
+        wait_for(lambda: kv.code("get", "color", *at) == 0)
         assert kv("get", "color", *at) == "red"
         assert kv("get", "mine", *at) == "pending"
         receipt = kv.json("receipt", mine, "--wait", *at)
@@ -212,7 +212,7 @@ def test_what_one_member_has_left_becomes_a_cluster_that_others_join(
         for name in ("n4", "n5"):
             kv("member", "add", name, joiners.choose(name), *at)
             joiners.start(name, joiners.http["n1"])
-            until(lambda: kv.json("status", *at)["members"][-1]["voter"])
+            wait_for(lambda: kv.json("status", *at)["members"][-1]["voter"])
         assert kv.json("put", "color", "blue", "--level", "all", *at)["acked"] == 3
         # Whoever comes back from the lost cluster is a stranger.
         cluster.start("n2")
@@ -235,7 +235,7 @@ def test_backups_that_nodes_make_by_themselves(steady_cluster: ClusterFactory, t
             made = [int(path.name.split("-")[-2]) for path in target.iterdir() if path.suffix == ".kvsnap"]
             return len(names) >= 6 and min(made) > 20
 
-        until(enough)
+        wait_for(enough)
     cluster.down()
     left = sorted(path.name for path in target.iterdir())
     assert "mine" in left
@@ -251,15 +251,7 @@ def test_a_backup_that_cannot_be_made_is_an_alarm(kv_cluster: ClusterFactory, tm
     (tmp_path / "file").write_text("not a directory")
     cluster = kv_cluster(1, env={"KV_BACKUP_DIR": str(tmp_path / "file" / "backups"), "KV_BACKUP_EVERY_S": "1"})
     with Client(cluster.endpoints) as client:
-        until(lambda: [alarm["code"] for alarm in client.cluster_document()["alarms"]] == ["backup_failed"])
+        wait_for(lambda: [alarm["code"] for alarm in client.cluster_document()["alarms"]] == ["backup_failed"])
         (tmp_path / "file").unlink()
-        until(lambda: client.cluster_document()["alarms"] == [])
+        wait_for(lambda: client.cluster_document()["alarms"] == [])
     assert [path.suffix for path in (tmp_path / "file" / "backups").iterdir()] == [".kvsnap"]
-
-
-def until(holds: Callable[[], bool]) -> None:
-    """Ask again and again until `holds` does."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)

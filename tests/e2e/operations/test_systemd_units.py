@@ -1,8 +1,7 @@
 """The units that are shipped, run by systemd itself."""
 
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -10,8 +9,8 @@ import pytest
 from tests.alerts.rules import DEPLOY
 from tests.support.commands import SOURCES
 from tests.support.programs.systemd import Machine, missing
+from tests.support.steady import wait_for
 
-PATIENCE_S = 60.0
 # The units hide these from what they start.
 HIDDEN = tuple(map(Path, ("/home", "/root", "/tmp", "/run")))
 KV = f'#!/bin/sh\nPYTHONPATH="{SOURCES}" exec "{sys.executable}" -m kvcli "$@"\n'
@@ -25,13 +24,6 @@ command = "exec python3 -m http.server $PORT"
 """
 # What runs of the agent's services, by pid; not the `sleep` of the clock, which is another one each second.
 SERVICES = "exec pgrep -f 'kvfleet/process/shim.py|while date|http.server'"
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.3)
 
 
 def agent(machine: Machine) -> list[str]:
@@ -71,7 +63,7 @@ def test_services_keep_their_processes_whatever_becomes_of_the_agent(machine: Ma
         told = machine.run("/opt/kvstore/bin/kv service list", code=None)
         return told.count("1/1") == 2
 
-    until(healthy)
+    wait_for(healthy)
     before = machine.run(SERVICES)
     assert len(before.split()) == 4
     for what, becomes in (
@@ -82,8 +74,8 @@ def test_services_keep_their_processes_whatever_becomes_of_the_agent(machine: Ma
     ):
         was = agent(machine)
         machine.run(f"systemctl {what} kv-agent")
-        until(lambda was=was, becomes=becomes: agent(machine) != was and agent(machine)[0] == becomes)
+        wait_for(lambda was=was, becomes=becomes: agent(machine) != was and agent(machine)[0] == becomes)
         assert machine.run(SERVICES) == before, what
-    until(healthy)
+    wait_for(healthy)
     machine.run("systemctl reload kvstore@n1; systemctl restart kvstore@n1; systemctl is-active kvstore@n1")
-    until(lambda: "leader n1" in machine.run("/opt/kvstore/bin/kv status", code=None))
+    wait_for(lambda: "leader n1" in machine.run("/opt/kvstore/bin/kv status", code=None))

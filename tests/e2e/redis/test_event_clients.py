@@ -14,7 +14,8 @@ import pytest
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvstore.client import Client
-from tests.support.fleet.hosts import PATIENCE_S, Host, until
+from tests.support.fleet.hosts import PATIENCE_S, Host
+from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
 
@@ -104,17 +105,17 @@ def test_faststream_loses_nothing_when_a_worker_and_a_node_die(python: Path, clu
     second: subprocess.Popen[str] | None = None
     try:
         with Client([cluster.topology.node("n3").http]) as kv:
-            until(lambda: kv.streams("orders"))
+            wait_for(lambda: kv.streams("orders"))
         assert start(SHOP, urls[1], ORDERS).wait(PATIENCE_S) == 0
         assert first.stdout is not None
         assert any(line == "stopped\n" for line in first.stdout)
         first.kill()
         second = start(WORKER, urls[2], "second", -1)
         with Client([cluster.topology.node("n3").http]) as kv:
-            until(lambda: kv.stream("invoices")["events"] > ORDERS // 2)
+            wait_for(lambda: kv.stream("invoices")["events"] > ORDERS // 2)
             cluster.kill("n1")
-            until(lambda: kv.stream("invoices")["events"] >= ORDERS)
-            until(lambda: [group["pending"] for group in kv.stream("orders")["groups"]] == [0])
+            wait_for(lambda: kv.stream("invoices")["events"] >= ORDERS)
+            wait_for(lambda: [group["pending"] for group in kv.stream("orders")["groups"]] == [0])
             billed = kv.events("invoices", after="0", limit=2 * ORDERS)
             # What a worker had done and not acknowledged when it died, another one does again.
             done = {event.fields["__data__"].partition(b"application/json")[2] for event in billed}
@@ -150,7 +151,7 @@ def test_cloudevents_reads_what_it_has_sent(python: Path, cluster: Cluster, tmp_
             url = f"http://127.0.0.1:{server.server_port}/{name}"
             host.run("events", "webhook", "add", name, "shop", url, *way)
         subprocess.run([python, "-c", SENDER, f"{cluster.topology.node('n3').http}/v1/streams/shop"], check=True)
-        until(lambda: len(Taken.got) == 4)
+        wait_for(lambda: len(Taken.got) == 4)
     finally:
         host.end()
         server.shutdown()

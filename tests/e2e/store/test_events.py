@@ -13,8 +13,9 @@ from typing import Any
 import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
-from tests.support.fleet.hosts import Host, until
+from tests.support.fleet.hosts import Host
 from tests.support.pages import blocks
+from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
 
@@ -79,7 +80,7 @@ def test_the_page_does_what_it_says(endpoints: str, hook: str, tmp_path: Path) -
     for shell in shells[1:]:
         run("sh", "-ec", shell)
     run("kv", "events", "publish", "orders", "{}", "--type", "order.paid")
-    until(lambda: Hook.got)
+    wait_for(lambda: Hook.got)
     assert Hook.got == [("order.paid", b"{}")]
     rows: list[dict[str, Any]] = json.loads(run("kv", "schedule", "list", "-o", "json"))
     assert [row["name"] for row in rows] == ["backup", "tick"]

@@ -5,7 +5,6 @@ import json
 import signal
 import ssl
 import time
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
@@ -17,15 +16,9 @@ from kvcluster.supervisor import Cluster
 from kvjepsen.run.plan import read_scenario
 from kvjepsen.run.runner import run
 from kvstore.client import Client
+from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 def logged(cluster: Cluster, event: str) -> list[dict]:
@@ -36,7 +29,9 @@ def logged(cluster: Cluster, event: str) -> list[dict]:
 def worker(cluster: Cluster, start: int = 1) -> processes.Process:
     """The worker of n1 that was the `start`-th to serve, once it takes connections."""
     node = cluster.topology.node("n1")
-    until(lambda: len(logged(cluster, "worker_serving")) >= start and probe.metric(node, "kv_workers_ready"))
+    wait_for(
+        lambda: len(logged(cluster, "worker_serving")) >= start and probe.metric(node, "kv_workers_ready"), within_s=120
+    )
     return processes.identify(logged(cluster, "worker_serving")[start - 1]["pid"])
 
 
@@ -55,7 +50,7 @@ def connection_to_worker(cluster: Cluster) -> http.client.HTTPConnection:
         lines = get(connection, "/metrics")[1].splitlines()
         return {b"kv_http_connections 1.0", b'kv_worker_connections{worker="1"} 1.0'} <= set(lines)
 
-    until(reconnect)
+    wait_for(reconnect, within_s=120)
     return connection
 
 
@@ -93,9 +88,9 @@ def test_a_worker_does_tls_and_reads_its_certificates_at_sighup(kv_cluster: Clus
     for _ in range(4):
         with closing(http.client.HTTPSConnection("127.0.0.1", node.http_port)) as client, pytest.raises(ssl.SSLError):
             client.request("GET", "/livez")  # it does not know the authority
-    until(lambda: probe.metric(node, 'kv_worker_connections{worker="1"}') == 1)  # that of the scrape
+    wait_for(lambda: probe.metric(node, 'kv_worker_connections{worker="1"}') == 1, 120)  # that of the scrape
     processes.send(cluster.process("n1"), signal.SIGHUP)
-    until(lambda: len(logged(cluster, "certificates_looked_at")) == 2)
+    wait_for(lambda: len(logged(cluster, "certificates_looked_at")) == 2, within_s=120)
 
 
 def test_every_guarantee_holds_while_workers_are_killed_paused_and_cut_off(tmp_path: Path) -> None:

@@ -35,9 +35,10 @@ from kvstore.model.primitives import prefix_end
 from kvstore.node.context import Alarm
 from kvstore.telemetry.metrics import Metrics
 from tests.integration.accounts import KEY, RECORD, ROOT_PASSWORD, Accounts
-from tests.integration.house import House, Reply, until
+from tests.integration.house import House, Reply
 from tests.integration.http.test_http_bodies import memory_grows_by_at_most
 from tests.integration.permission_table import OPEN_ROUTES
+from tests.support.steady import eventually
 
 
 class Guarded(Accounts, House):
@@ -134,7 +135,7 @@ async def test_a_password_is_not_checked_any_more_when_its_time_is_over(
         asyncio.create_task(house.gate.login("root", f"worker {number}", f"10.0.0.{number}", 10))
         for number in range(limits.PASSWORD_WORKERS_MAX)
     ]
-    await until(lambda: len(checked) == len(begun))
+    await eventually(lambda: len(checked) == len(begun))
     late = body(user="root", password="too late")
     answer = await house.ask("POST", "/v1/auth/token?timeout_ms=50", body=late)
     assert (answer.status, answer.json["code"]) == (429, "overloaded")
@@ -258,7 +259,7 @@ async def test_a_backup_that_must_not_be_read_any_more_is_closed(house: Guarded)
     """A node reads a few at a time: one that stays open would take the place of another for ever."""
     house.store.gate = asyncio.Event()
     asked = asyncio.ensure_future(house.of("r-admin", "GET", "/v1/snapshot"))
-    await until(lambda: ("backup",) in [call[:1] for call in house.store.calls])
+    await eventually(lambda: ("backup",) in [call[:1] for call in house.store.calls])
     house.change(USER_REVOKE, "r-admin", "admin")
     house.store.gate.set()
     assert (await asked).status == 403

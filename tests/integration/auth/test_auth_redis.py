@@ -12,7 +12,7 @@ from kvstore.model.primitives import prefix_end
 from kvstore.redis import RedisServer
 from kvstore.telemetry.metrics import Metrics
 from tests.integration.accounts import ROOT_PASSWORD, Accounts
-from tests.support.redis_connection import until
+from tests.support.steady import eventually
 
 
 class Line:
@@ -196,7 +196,7 @@ async def test_a_popped_element_is_released_while_auth_is_enabled(house: House) 
     assert [await line.ask("RPUSH", "a/q", "job"), await line.ask("BLPOP", "a/q", "0")] == [1, ["a/q", "job"]]
     house.change(USER_ADD, "meanwhile", b"")
     await line.ask("PING")
-    await until(lambda: not house.store.machine.collections.handouts)
+    await eventually(lambda: not house.store.machine.collections.handouts)
     assert await line.ask("LLEN", "a/q") == 0
 
 
@@ -204,7 +204,7 @@ async def test_a_blocked_client_that_loses_its_permission_gets_nothing(house: Ho
     house.change(USER_GRANT, "r-read", "write")
     worker, root = await house.line("r-read"), await house.line("root")
     popped = asyncio.create_task(worker.ask("BLPOP", "a/q", "0"))
-    await until(lambda: house.server._services.waiters.blocked)
+    await eventually(lambda: house.server._services.waiters.blocked)
     house.change(USER_REVOKE, "r-read", "write")
     await root.ask("RPUSH", "a/q", "job")
     assert (await popped).startswith("NOPERM")

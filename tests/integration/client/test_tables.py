@@ -10,7 +10,8 @@ from kvstore.client import AsyncClient
 from kvstore.client.tables import Entry, NotARow, Table
 from kvstore.client.watch import AsyncWatch
 from kvstore.errors import PreconditionFailed
-from tests.integration.house import House, until
+from tests.integration.house import House
+from tests.support.steady import eventually
 
 
 class Resource(msgspec.Struct):
@@ -78,7 +79,7 @@ async def test_a_cache_has_what_was_there_and_what_comes(client: AsyncClient, ta
         assert [entry.row.name for entry in cache.values()] == ["a"]
         await table.insert("b", Resource("b"))
         await table.delete("a")
-        await until(lambda: list(cache) == ["b"])
+        await eventually(lambda: list(cache) == ["b"])
         assert told == [{"b"}, {"a"}]
         entry = cache["b"]
         assert isinstance(entry, Entry)
@@ -103,6 +104,6 @@ async def test_a_cache_reads_again_what_the_history_has_lost(
 
     monkeypatch.setattr(client, "watch", late)
     async with table.cache() as cache:
-        await until(lambda: len(begun) == 2)
+        await eventually(lambda: len(begun) == 2)
         await table.delete("a")
-        await until(lambda: list(cache) == ["b"])
+        await eventually(lambda: list(cache) == ["b"])

@@ -18,8 +18,9 @@ from kvstore.model.primitives import Level
 from kvstore.runtime.early_listener import listen_early
 from kvstore.telemetry.metrics import ROWS
 from tests.integration.etcd_house import EtcdHouse, b64
-from tests.integration.house import Reply, Wire, until
+from tests.integration.house import Reply, Wire
 from tests.integration.http.test_http_bodies import memory_grows_by_at_most, refuse_all
+from tests.support.steady import eventually
 from tests.support.store.machines import small_machine
 
 ALL = {"key": "AA==", "range_end": "AA=="}
@@ -455,7 +456,7 @@ async def test_a_watch_ends_with_its_client_and_with_an_error_when_the_node_stop
     assert watches is not None
     assert len(watches) == 1
     wire.writer.close()
-    await until(lambda: len(watches) == 0)
+    await eventually(lambda: len(watches) == 0)
     wire = await begun(etcd, key=b64("a"))
     await etcd.server.close()
     size = int(await wire.reader.readline(), 16)
@@ -474,7 +475,7 @@ async def test_no_watch_outlives_a_client_who_has_not_read_that_it_has_ended(etc
     await asyncio.sleep(0.01)
     assert len(asyncio.all_tasks() - before) == 1
     stream.close()
-    await until(lambda: asyncio.all_tasks() <= before)
+    await eventually(lambda: asyncio.all_tasks() <= before)
 
 
 async def test_who_waits_for_the_first_leader_of_an_election_is_let_go(etcd: EtcdHouse) -> None:
@@ -482,9 +483,9 @@ async def test_who_waits_for_the_first_leader_of_an_election_is_let_go(etcd: Etc
     await wire.send(
         b"POST /v3/election/observe HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
     )
-    await until(lambda: etcd.store.watches is not None and len(etcd.store.watches) == 1)
+    await eventually(lambda: etcd.store.watches is not None and len(etcd.store.watches) == 1)
     wire.writer.close()
-    await until(lambda: etcd.store.watches is not None and len(etcd.store.watches) == 0)
+    await eventually(lambda: etcd.store.watches is not None and len(etcd.store.watches) == 0)
 
 
 # -- members

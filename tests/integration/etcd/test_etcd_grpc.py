@@ -17,10 +17,10 @@ from kvstore.etcd.records import span
 from kvstore.etcd.transactions import Plan
 from kvstore.model.commands import set_setting
 from tests.integration.etcd_house import EtcdHouse, b64
-from tests.integration.house import until
 from tests.support.http2 import ASKS, TURNS, Client, data, server, turns
 from tests.support.pki import Pki
 from tests.support.programs.etcd import Stub, channel
+from tests.support.steady import eventually
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 
@@ -199,7 +199,7 @@ async def test_what_was_asked_before_auth_was_enabled_is_not_told(etcd: EtcdHous
     await stub.put(b"a")
     etcd.store.gate, before = asyncio.Event(), len(etcd.store.calls)
     asked = asyncio.ensure_future(stub.range(key=b"a"))
-    await until(lambda: len(etcd.store.calls) > before)
+    await eventually(lambda: len(etcd.store.calls) > before)
     etcd.server.services.gate.enabled = True
     etcd.store.gate.set()
     with pytest.raises(grpc.aio.AioRpcError) as refused:
@@ -270,10 +270,10 @@ async def test_a_call_that_has_to_wait_has_no_more_time_than_before(etcd: EtcdHo
     for kind, call in (("put", stub.put(b"a")), ("get", stub.range(key=b"a"))):
         etcd.store.gate.clear()
         asked = asyncio.ensure_future(call)
-        await until(lambda kind=kind: bool(times(kind)))
+        await eventually(lambda kind=kind: bool(times(kind)))
         await asyncio.sleep(0.05)
         etcd.store.gate.set()
-        await until(lambda kind=kind: len(times(kind)) > 1)
+        await eventually(lambda kind=kind: len(times(kind)) > 1)
         first, second = times(kind)[:2]
         assert isinstance(first, float)
         assert isinstance(second, float)
@@ -287,7 +287,7 @@ async def test_nobody_goes_on_to_wait_for_a_leader_whose_client_has_gone(etcd: E
     for name, request in (("Put", rpc_pb2.PutRequest(key=b"a")), ("Range", rpc_pb2.RangeRequest(**ALL))):
         etcd.store.calls.clear()
         call = getattr(stub, name)(request, timeout=3_600)
-        await until(lambda: len(etcd.store.calls) > 2)
+        await eventually(lambda: len(etcd.store.calls) > 2)
         call.cancel()
         await asyncio.sleep(0.3)
         etcd.store.calls.clear()
@@ -352,7 +352,7 @@ async def test_a_range_is_not_read_to_its_end_for_a_client_who_has_gone(
     etcd.store.gate = asyncio.Event()
     call = stub.Range(rpc_pb2.RangeRequest(**ALL))
     etcd.store.calls.clear()
-    await until(lambda: bool(etcd.store.calls))
+    await eventually(lambda: bool(etcd.store.calls))
     call.cancel()
     await asyncio.sleep(0.05)
     etcd.store.gate.set()
@@ -550,7 +550,7 @@ async def test_who_asks_again_for_the_lock_that_he_holds_does_not_lose_it_by_giv
     etcd.store.gate = asyncio.Event()
     etcd.store.calls.clear()
     again = stub.Lock(request)
-    await until(lambda: bool(etcd.store.calls))
+    await eventually(lambda: bool(etcd.store.calls))
     again.cancel()
     await asyncio.sleep(0.05)
     etcd.store.gate.set()
@@ -581,7 +581,7 @@ async def test_what_no_client_waits_for_is_let_go(etcd: EtcdHouse, stub: Stub) -
     assert len(grpc_door._lasting) == 20
     for stream in streams:
         stream.cancel()
-    await until(lambda: not grpc_door._lasting)
+    await eventually(lambda: not grpc_door._lasting)
 
 
 async def test_by_tls_with_a_certificate(tmp_path: Path) -> None:

@@ -23,8 +23,9 @@ from kvfleet.events.schedules import Run, RunState, Schedule, runs_of, schedules
 from kvfleet.process.program import Program
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
-from tests.integration.deploying import ME, NEVER_HEALTHY, SLEEPER, client, hosts, outcome, until
+from tests.integration.deploying import ME, NEVER_HEALTHY, SLEEPER, client, hosts, outcome
 from tests.integration.house import House
+from tests.support.steady import eventually
 
 __all__ = ["client", "hosts"]
 
@@ -47,7 +48,7 @@ async def test_the_services_of_an_application_share_code_and_secrets_and_change_
     client: AsyncClient, hosts: Callable, house: House, tmp_path: Path
 ) -> None:
     web, back = await hosts("web", ("shop",)), await hosts("back", ("worker",))
-    await until(lambda: {b"fleet/status/web", b"fleet/status/back"} <= house.store.records.keys())
+    await eventually(lambda: {b"fleet/status/web", b"fleet/status/back"} <= house.store.records.keys())
     deployments, migrations = Deployments(client), tmp_path / "migrations"
     await deployments.configure("shop", {"PASSWORD": Value("hunter2", encrypted=True)})
     spec = replace(
@@ -77,7 +78,7 @@ async def test_the_services_of_an_application_share_code_and_secrets_and_change_
     assert (await deployments.history("shop"))[-1].reason == "service worker: worker-3-1 on back: ended with status 3"
     assert await outcome(deployments, "shop", await deployments.rollback("worker")) is SUCCESS
     assert migrations.read_text().split() == ["v1", "broken", "v3"]  # once each, and not for a rollback
-    await until(lambda: [len([*(tmp_path / name / "releases").iterdir()]) for name in ("web", "back")] == [1, 1])
+    await eventually(lambda: [len([*(tmp_path / name / "releases").iterdir()]) for name in ("web", "back")] == [1, 1])
 
 
 async def test_a_command_runs_in_the_release_that_serves(
@@ -95,10 +96,10 @@ async def test_a_command_runs_in_the_release_that_serves(
 
     script = f"trap 'touch {tmp_path}/ended; exit' TERM; touch {tmp_path}/begun; sleep 1000 & wait"
     interrupted = asyncio.create_task(run(client, "shop", script))
-    await until((tmp_path / "begun").exists)
+    await eventually((tmp_path / "begun").exists)
     interrupted.cancel()
     await asyncio.gather(interrupted, return_exceptions=True)
-    await until(lambda: (tmp_path / "ended").exists() and not [*(tmp_path / "one" / "jobs").iterdir()])
+    await eventually(lambda: (tmp_path / "ended").exists() and not [*(tmp_path / "one" / "jobs").iterdir()])
     assert not [key for key in house.store.records if key.startswith(b"fleet/job/")]
 
     scheduled = ScheduledRuns(client, "one", lambda: "a", ("*",), tmp_path, ME, one.assignments.task_in_release)
@@ -107,7 +108,7 @@ async def test_a_command_runs_in_the_release_that_serves(
     program = Program(command=f"echo $(cat version) $COLOR $SCHEDULE > {tmp_path}/seen")
     await schedules_of(client).put("tidy", Schedule(cron="0 0 1 1 *", program=program, service="shop"))
     await runs_of(client).put("tidy", Run(due_ms=1, state=RunState.DUE))
-    await until(lambda: b"done" in house.store.records[runs_of(client).key("tidy")].value)
+    await eventually(lambda: b"done" in house.store.records[runs_of(client).key("tidy")].value)
     assert (tmp_path / "seen").read_text() == "v1 blue tidy\n"
 
 

@@ -61,21 +61,10 @@ from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, MembershipRefused, NotFound, PreconditionFailed, Unavailable
 from kvstore.telemetry.metrics import AGENT_ROWS
-from tests.integration.deploying import (
-    ME,
-    NEVER_HEALTHY,
-    SLEEPER,
-    Host,
-    client,
-    eventually,
-    hosts,
-    known,
-    outcome,
-    until,
-    written,
-)
+from tests.integration.deploying import ME, NEVER_HEALTHY, SLEEPER, Host, client, hosts, known, outcome, written
 from tests.integration.house import House
 from tests.support.fleet import wheels
+from tests.support.steady import eventually
 
 __all__ = ["client", "hosts"]
 
@@ -96,13 +85,13 @@ async def test_a_release_is_replaced_by_the_next_and_a_bad_one_by_none(client: A
     latest = (await deployments.history("shop"))[-1]
     assert latest.reason.endswith("ended with status 3")
     assert "boom" in latest.log
-    await until(lambda: one.pids() | other.pids() == before)
+    await eventually(lambda: one.pids() | other.pids() == before)
 
     again = await deployments.rollback("shop", first)
     assert await outcome(deployments, "shop", again) is DeploymentStatus.SUCCESS
-    await until(lambda: [*one.pids(), *other.pids()] == ["shop-3-1", "shop-3-2"])
+    await eventually(lambda: [*one.pids(), *other.pids()] == ["shop-3-1", "shop-3-2"])
     await deployments.scale("shop", 3)
-    await until(lambda: len(one.pids() | other.pids()) == 3)
+    await eventually(lambda: len(one.pids() | other.pids()) == 3)
     told = [(event.text("type"), event.text("release")) for event in await client.events("deployments", after="0")]
     ends = [(f"deployment.{how}", str(number)) for how, number in (("success", 1), ("failed", 2), ("success", 3))]
     assert [each for each in told if each in ends] == ends
@@ -150,11 +139,11 @@ async def test_an_agent_deploys_for_others_only_as_they_may(client: AsyncClient,
     async with AgentClient(f"http://127.0.0.1:{runner.addresses[0][1]}") as agent:
         spec = {"command": "exec sleep 1000", "strategy": {"min_ready_s": 0}}
         assert await agent.ask("POST", "/v1/deployments/shop", spec) == {"service": "shop", "release": 1}
-        await until(lambda: len(host.pids()) == 1)
-        await until(lambda: house.store.records[b"fleet/rollout/shop"].value.count(b"success") == 1)
+        await eventually(lambda: len(host.pids()) == 1)
+        await eventually(lambda: house.store.records[b"fleet/rollout/shop"].value.count(b"success") == 1)
         assert (await agent.ask("GET", "/v1/deployments"))["deployments"]["shop"]["status"] == "success"
         assert await agent.ask("PUT", "/v1/deployments/shop/replicas", {"replicas": 2})
-        await until(lambda: len(host.pids()) == 2)
+        await eventually(lambda: len(host.pids()) == 2)
         proxy = Mock(spec=Proxy, problem="", reloads=1, failures=0, requests=RequestCounts())
         host.agent.parts += [host.runner, host.controller, proxy]
         assert values(host.agent).keys() == AGENT_ROWS.keys()
@@ -171,7 +160,7 @@ async def test_an_agent_deploys_for_others_only_as_they_may(client: AsyncClient,
         await statuses_of(client).put("gone", HostStatus(("*",)))
         assert await agent.ask("DELETE", "/v1/hosts/gone") == {"host": "gone", "instances": []}
         assert await agent.ask("DELETE", "/v1/deployments/shop") == {"service": "shop"}
-        await until(lambda: not host.pids() and b"fleet/rollout/shop" not in house.store.records)
+        await eventually(lambda: not host.pids() and b"fleet/rollout/shop" not in house.store.records)
         with pytest.raises(BadRequest, match="unknown field"):
             await agent.ask("POST", "/v1/deployments/shop", {"comand": "x"})
         with pytest.raises(NotFound):
@@ -218,7 +207,7 @@ async def test_what_could_not_be_started_leaves_nothing(
     deployments = Deployments(client)
     assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.FAILED
     assert "the disk is full" in (await deployments.history("shop"))[-1].reason
-    await until(lambda: not one.agent.instances and not one.runner.problems)
+    await eventually(lambda: not one.agent.instances and not one.runner.problems)
 
 
 def test_a_new_instance_gets_no_port_of_one_that_is_starting_again(
@@ -288,7 +277,7 @@ async def test_settings_reach_the_hosts_of_a_service_and_secrets_nobody_else(
     one = await hosts("one", ("shop",))
     outsider = await hosts("outsider", ("news",))
     deployments = Deployments(client)
-    await until(lambda: b"fleet/status/one" in house.store.records)
+    await eventually(lambda: b"fleet/status/one" in house.store.records)
     assert await deployments.configure("shop", {"COLOR": Value("blue")}) == (1, 0)
     spec = msgspec.structs.replace(SLEEPER, command=SHOWS, env={"CERTIFICATE": "/dev/null"})
     assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
@@ -366,12 +355,12 @@ async def test_a_host_that_was_installed_anew_reads_secrets_once_somebody_has_sa
     await known(one, other)
     assert await deployments.changed_hosts("shop") == ["one"]
     assert await outcome(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
-    await until(lambda: (len(one.pids()), len(other.pids())) == (0, 2))
+    await eventually(lambda: (len(one.pids()), len(other.pids())) == (0, 2))
     with pytest.raises(CannotOpen):
         one.assignments._keys._key("shop")
 
     assert await outcome(deployments, "shop", await deployments.trust("shop", "one")) is DeploymentStatus.SUCCESS
-    await until(lambda: (len(one.pids()), len(other.pids())) == (1, 1))
+    await eventually(lambda: (len(one.pids()), len(other.pids())) == (1, 1))
     (task,) = one.pids()
     await one.printed(task, b"hunter2")
     assert await deployments.changed_hosts("shop") == []
@@ -430,8 +419,8 @@ async def test_a_service_that_is_removed_leaves_nothing_and_can_be_deployed_anew
     assert [key for key in house.store.records if b"shop" in key] == []
     memories = [host.assignments._file.path for host in (one, other)]
     memories += [path.with_name("service_keys.json") for path in memories]
-    await until(lambda: not any(b"shop" in record.value for record in house.store.records.values()))
-    await until(lambda: not any("shop" in path.read_text() for path in memories))
+    await eventually(lambda: not any(b"shop" in record.value for record in house.store.records.values()))
+    await eventually(lambda: not any("shop" in path.read_text() for path in memories))
     with pytest.raises(NotFound, match="no service 'shop' is deployed"):
         await deployments.remove("shop")
     assert (await client.events("deployments", after="0"))[-1].text("type") == "deployment.removed"
@@ -475,7 +464,7 @@ async def test_a_host_that_was_away_runs_the_new_release_of_an_old_number(client
     assert await deployments.deploy("shop", anew) == 1
     await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
     one = await hosts("one")
-    await until(lambda: b"anew" in last_lines(one.runner.supervisor.home("shop-1-1"), 1))
+    await eventually(lambda: b"anew" in last_lines(one.runner.supervisor.home("shop-1-1"), 1))
 
 
 async def test_an_instance_that_crashes_on_one_host_alone_goes_to_another(
@@ -490,7 +479,7 @@ async def test_an_instance_that_crashes_on_one_host_alone_goes_to_another(
     (bad,), (good,) = one.pids(), other.pids()
     (tmp_path / bad).touch()
     os.kill(one.pids()[bad], signal.SIGKILL)
-    await until(lambda: not one.pids() and len(other.pids()) == 2)
+    await eventually(lambda: not one.pids() and len(other.pids()) == 2)
     assert good in other.pids()
 
 
@@ -503,9 +492,9 @@ async def test_a_controller_without_a_store_says_each_thing_once(
     controller = Controller(client, "one", Registry(lambda: 0.0))
     with capture_logs() as logs:
         await controller.begin()
-        await until(lambda: tries.call_count > 10)
+        await eventually(lambda: tries.call_count > 10)
         monkeypatch.setattr("kvfleet.elected._WELL_S", 0.0)  # it was well for a while
-        await until(lambda: len(logs) > 2)
+        await eventually(lambda: len(logs) > 2)
         await controller.end()
     assert [each["problem"] for each in logs[:2]] == ["n0 has no leader", "n1 has no leader"]
 
@@ -520,26 +509,26 @@ async def test_a_host_that_is_removed_is_in_no_list_and_what_it_ran_is_elsewhere
     spec = msgspec.structs.replace(SLEEPER, replicas=2)
     assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
     (left,) = other.pids()
-    await until(lambda: len(one.agent.registry.service("shop").healthy) == 2)
+    await eventually(lambda: len(one.agent.registry.service("shop").healthy) == 2)
     with pytest.raises(MembershipRefused, match="the agent of other is alive; end it first"):
         await remove_host(client, "other")
 
     await other.stack.aclose()
     await client.revoke(other.agent.lease)
-    await until(lambda: one.agent.registry.silent == ["other"])
+    await eventually(lambda: one.agent.registry.silent == ["other"])
     assert [each.id for each in await remove_host(client, "other")] == [left]
-    await until(lambda: not one.agent.registry.silent and len(one.pids()) == 2)
-    await until(lambda: house.store.records[b"fleet/run/other"].value == b"{}")
+    await eventually(lambda: not one.agent.registry.silent and len(one.pids()) == 2)
+    await eventually(lambda: house.store.records[b"fleet/run/other"].value == b"{}")
     assert sorted(key for key in house.store.records if key.endswith(b"/other")) == [b"fleet/run/other"]
     with pytest.raises(NotFound, match="no host 'other' is known"):
         await remove_host(client, "other")
 
     again = await hosts("other")  # it comes back all the same
-    await until(lambda: not again.pids())
+    await eventually(lambda: not again.pids())
     await known(one, again)
     assert len(one.pids()) == 2
     await deployments.scale("shop", 4)
-    await until(lambda: (len(one.pids()), len(again.pids())) == (2, 2))
+    await eventually(lambda: (len(one.pids()), len(again.pids())) == (2, 2))
 
 
 async def test_old_releases_and_settings_go_but_none_that_is_gone_back_to(
@@ -615,7 +604,7 @@ async def failures(client: AsyncClient, host: str) -> list[str]:
 async def test_a_release_gets_no_id_that_the_hosts_own_file_has_given(client: AsyncClient, hosts: Callable) -> None:
     own = started({"shop-1": OwnService(command="exec sleep 1000")})
     one = await hosts("one", local=own)
-    await until(lambda: one.pids().get("shop-1-1") is not None)
+    await eventually(lambda: one.pids().get("shop-1-1") is not None)
     pid = one.pids()["shop-1-1"]
     await known(one)
     deployments = Deployments(client)
@@ -624,7 +613,7 @@ async def test_a_release_gets_no_id_that_the_hosts_own_file_has_given(client: As
     # A controller that did not know yet.
     await one.controller.end()
     await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
-    await until(lambda: [*one.pids()] == ["shop-1-1"])
+    await eventually(lambda: [*one.pids()] == ["shop-1-1"])
     assert one.pids()["shop-1-1"] == pid
     await eventually(partial(failures, client, "one"))
     assert (await failures(client, "one"))[0].startswith("the host's own file has an instance with this id")
@@ -661,10 +650,10 @@ async def test_a_disk_that_is_full_for_a_while_ends_neither_what_runs_nor_who_lo
     with monkeypatch.context() as patch:
         patch.setattr(one.runner.supervisor, "statuses", Mock(side_effect=full))
         patch.setattr(one.assignments._preparer, "program", Mock(side_effect=full))
-        await until(lambda: "the disk is full" in one.runner.problem and one.assignments._unwritten)
+        await eventually(lambda: "the disk is full" in one.runner.problem and one.assignments._unwritten)
     assert one.pids() == before
     await deployments.scale("shop", 2)
-    await until(lambda: len(one.pids()) == 2 and not one.runner.problem)
+    await eventually(lambda: len(one.pids()) == 2 and not one.runner.problem)
     assert one.pids().items() > before.items()
 
 
@@ -684,7 +673,7 @@ async def test_a_host_runs_only_what_its_own_file_allows(client: AsyncClient, ho
     await deployments.deploy("shop", SLEEPER)
     await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
     await runs_of(client).put("other", HostRun({"shop-1-1": Assigned("shop", 1)}))
-    await until(lambda: "one" in other.agent.registry.hosts)
+    await eventually(lambda: "one" in other.agent.registry.hosts)
     await eventually(partial(failures, client, "one"))
     assert await failures(client, "one") == ["this host may not run it"]
     assert (one.pids(), other.pids()) == ({}, {})
@@ -698,11 +687,11 @@ async def test_an_agent_that_starts_again_refuses_what_it_has_refused_before(
     await one.controller.end()
     await Deployments(client).deploy("shop", SLEEPER)
     await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
-    await until(lambda: one.assignments._preparer.results.get("shop/1"))
+    await eventually(lambda: one.assignments._preparer.results.get("shop/1"))
     await one.stack.aclose()
     with capture_logs() as logs:
         again = await hosts("one", ("news",))
-        await until(lambda: again.assignments._preparer.results.get("shop/1"))
+        await eventually(lambda: again.assignments._preparer.results.get("shop/1"))
     assert "cannot prepare" in {each["event"] for each in logs}
     assert "starts" not in {each["event"] for each in logs}
     assert again.pids() == {}
@@ -751,7 +740,7 @@ async def test_nothing_is_run_for_a_store_where_everybody_may_write(
     host = await hosts("one")
     await Deployments(client).deploy("shop", SLEEPER)
     await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
-    await until(lambda: host.assignments.problem != "")
+    await eventually(lambda: host.assignments.problem != "")
     assert host.assignments.problem.startswith("nothing is run for a store where everybody may write")
     assert host.pids() == {}
 

@@ -15,8 +15,9 @@ from kvfleet.registry.checks import Checker
 from kvfleet.registry.rows import Check, HealthState, ServiceInstance, edit_instance, instances_of
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Forbidden, KvError, NotFound, RouteNotFound, StreamFull, UpgradeIncomplete
-from tests.integration.deploying import connected, until
+from tests.integration.deploying import connected
 from tests.integration.house import House
+from tests.support.steady import eventually
 
 QUICK = Check(tcp=True, interval_s=0.1, timeout_s=60.0, rise=1, fall=2)
 
@@ -61,18 +62,18 @@ async def test_what_is_registered_on_one_host_is_known_on_the_others_once_it_is_
 ) -> None:
     one, other = await agents("one"), await agents("other")
     await one.register(instance("shop", port))
-    await until(lambda: len(other.registry.service("shop").healthy) == 1 and "one" in other.registry.hosts)
+    await eventually(lambda: len(other.registry.service("shop").healthy) == 1 and "one" in other.registry.hosts)
     (found,) = other.registry.service("shop").healthy
     assert (found.host_name, found.connected, found.instance.port) == ("one", True, port)
     assert other.registry.names() == ["shop"]
     await one.register(instance("shop", 1))  # where nobody listens
-    await until(lambda: len(other.registry.service("shop").instances) == 2)
+    await eventually(lambda: len(other.registry.service("shop").instances) == 2)
     assert [each.instance.port for each in other.registry.service("shop").healthy] == [port]
     bad = next(each.instance for each in other.registry.service("shop").instances if each.instance.port == 1)
-    await until(lambda: one.instances[1].health_status.status is HealthState.UNHEALTHY)
+    await eventually(lambda: one.instances[1].health_status.status is HealthState.UNHEALTHY)
     assert one.instances[1].health_status.error_message == "nothing listens at 127.0.0.1:1"
     await one.deregister(bad.id)
-    await until(lambda: len(other.registry.service("shop").instances) == 1)
+    await eventually(lambda: len(other.registry.service("shop").instances) == 1)
     with pytest.raises(NotFound):
         await one.deregister(bad.id)
 
@@ -91,18 +92,18 @@ async def test_what_becomes_of_instances_is_told_once(agents: Callable, client: 
     await one.register(shop)
     for problem, healthy in ((None, 1), ("full", 0), (None, 1)):
         one.beat(shop.id, problem)
-        await until(lambda healthy=healthy: len(other.registry.service("shop").healthy) == healthy)
+        await eventually(lambda healthy=healthy: len(other.registry.service("shop").healthy) == healthy)
     await one.maintain(shop.id, "moving")  # no news of its health
-    await until(lambda: other.registry.service("shop").healthy == ())
+    await eventually(lambda: other.registry.service("shop").healthy == ())
     await one.register(shop)  # nor is this
     await one.end()
     again = await agents("one")
     await again.register(instance("news", 1, check=shop.check))
-    await until(lambda: len(other.registry.service("news").instances) == 1)
+    await eventually(lambda: len(other.registry.service("news").instances) == 1)
     await edit_instance(client, "one", "news-1", lambda _: None)
-    await until(lambda: len(again.instances) == 1)
+    await eventually(lambda: len(again.instances) == 1)
     await again.deregister(shop.id)
-    await until(lambda: other.registry.names() == [])
+    await eventually(lambda: other.registry.names() == [])
     events = await client.events("services", after="0")
     told = [(event.text("instance"), event.text("type"), event.text("reason")) for event in events]
     assert told == [
@@ -126,30 +127,30 @@ async def test_a_store_that_takes_no_events_has_the_registry_all_the_same(
     monkeypatch.setattr(client, "stream", refuses)
     one, other = await agents("one"), await agents("other")
     await one.register(instance("shop", port))
-    await until(lambda: len(other.registry.service("shop").healthy) == 1)
+    await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
     await one.deregister(f"shop-{port}")
-    await until(lambda: not other.registry.service("shop").instances)
+    await eventually(lambda: not other.registry.service("shop").instances)
     assert (one.problems, refuses.await_count) == ({}, 1)
 
 
 async def test_more_instances_than_events_go_into_one_write(agents: Callable) -> None:
     one, other = await agents("one"), await agents("other")
     await asyncio.gather(*(one.register(instance("shop", 1 + each, check=Check())) for each in range(200)))
-    await until(lambda: len(other.registry.service("shop").healthy) == 200)
+    await eventually(lambda: len(other.registry.service("shop").healthy) == 200)
 
 
 async def test_a_disk_that_was_full_stops_nothing(agents: Callable, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     one, other = await agents("one"), await agents("other")
     shop = await one.register(instance("shop", port))
-    await until(lambda: len(other.registry.service("shop").healthy) == 1)
+    await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
     with monkeypatch.context() as full:
         full.setattr(
             "kvfleet.registry.agent.write_atomically", Mock(side_effect=OSError(errno.ENOSPC, "the disk is full"))
         )
         one.fail(shop.id, "its process has ended")
-        await until(lambda: "the disk is full" in str(one.problems))
+        await eventually(lambda: "the disk is full" in str(one.problems))
     await one.deregister(shop.id)
-    await until(lambda: not other.registry.service("shop").instances and not one.problems)
+    await eventually(lambda: not other.registry.service("shop").instances and not one.problems)
 
 
 async def test_an_agent_that_starts_again_goes_on_and_nobody_notices(
@@ -157,12 +158,12 @@ async def test_an_agent_that_starts_again_goes_on_and_nobody_notices(
 ) -> None:
     one, other = await agents("one"), await agents("other")
     await one.register(instance("shop", port))
-    await until(lambda: len(other.registry.service("shop").healthy) == 1)
-    await until(lambda: "one" in other.registry.hosts)
+    await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
+    await eventually(lambda: "one" in other.registry.hosts)
     index, leases = other.registry.index, await client.leases()
     await one.end()
     again = await agents("one")
-    await until(lambda: again.registry.names() == ["shop"] and not again.problems)
+    await eventually(lambda: again.registry.names() == ["shop"] and not again.problems)
     assert [each.id for each in again.instances] == [f"shop-{port}"]
     await again.register(instance("shop", port))  # as its service does when it starts
     await asyncio.sleep(0.1)
@@ -173,7 +174,7 @@ async def test_what_others_deregister_or_maintain_stays_so(agents: Callable, cli
     one = await agents("one")
     await one.register(instance("shop", port))
     await one.register(instance("news", port))
-    await until(lambda: one.is_published)
+    await eventually(lambda: one.is_published)
     table = instances_of(client)
 
     def edit(row: object) -> object:
@@ -183,22 +184,22 @@ async def test_what_others_deregister_or_maintain_stays_so(agents: Callable, cli
     await one.end()
     await table.update("one", edit)
     again = await agents("one")
-    await until(lambda: len(again.instances) == 1)
+    await eventually(lambda: len(again.instances) == 1)
     assert [(each.service_name, each.maintenance) for each in again.instances] == [("news", "moving")]
-    await until(lambda: again.registry.service("news").healthy == ())
+    await eventually(lambda: again.registry.service("news").healthy == ())
     await again.maintain(f"news-{port}", "")
-    await until(lambda: len(again.registry.service("news").healthy) == 1)
+    await eventually(lambda: len(again.registry.service("news").healthy) == 1)
 
 
 async def test_a_store_that_was_emptied_gets_everything_again(agents: Callable, client: AsyncClient, port: int) -> None:
     one = await agents("one")
     await one.register(instance("shop", port))
-    await until(lambda: one.is_published)
+    await eventually(lambda: one.is_published)
     await one.end()
     await client.delete_range(prefix="fleet/")
     await agents("one")
     other = await agents("other")
-    await until(lambda: other.registry.names() == ["shop"] and "one" in other.registry.hosts)
+    await eventually(lambda: other.registry.names() == ["shop"] and "one" in other.registry.hosts)
 
 
 async def test_two_agents_of_one_name_do_not_take_turns(
@@ -206,11 +207,11 @@ async def test_two_agents_of_one_name_do_not_take_turns(
 ) -> None:
     one = await agents("one")
     await one.register(instance("shop", port))
-    await until(lambda: one.is_published)
+    await eventually(lambda: one.is_published)
     double = Agent(client, tmp_path / "elsewhere", name="one", address="127.0.0.2")
     await double.begin()
     try:
-        await until(lambda: bool(double.problems))
+        await eventually(lambda: bool(double.problems))
         assert double.problems["_stay_known"].startswith("another agent is alive by the name one, at 127.0.0.1: give")
         assert one.registry.names() == ["shop"]
         with pytest.raises(BadRequest, match="another agent is alive by the name one"):
@@ -242,23 +243,23 @@ async def test_what_registers_again_stays_in_service(agents: Callable, port: int
     one, other = await agents("one"), await agents("other")
     shop = instance("shop", port)
     await one.register(shop)
-    await until(lambda: len(other.registry.service("shop").healthy) == 1)
+    await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
     told: list[int] = []
     other._placed.on_change(lambda _: told.append(len(other.registry.service("shop").healthy)))
     for tags in (("blue",), ("green",)):
         await one.register(msgspec.structs.replace(shop, tags=tags, metadata={"route": "/"}, weight=7))
-        await until(lambda tags=tags: other.registry.service("shop").instances[0].instance.tags == tags)
+        await eventually(lambda tags=tags: other.registry.service("shop").instances[0].instance.tags == tags)
     # Another check, which has not said anything yet, and then that all is well.
     await one.register(msgspec.structs.replace(shop, check=Check(ttl_s=60.0)))
-    await until(lambda: other.registry.service("shop").instances[0].instance.check.kind == "ttl")
+    await eventually(lambda: other.registry.service("shop").instances[0].instance.check.kind == "ttl")
     one.beat(shop.id)
     assert one.instances[0].health_status.status is HealthState.HEALTHY
     assert set(told) == {1}
     # One that says that nothing is well takes it out as any check does, and a right one brings it back at once.
     await one.register(msgspec.structs.replace(shop, check=Check(http="/nowhere", interval_s=0.1, fall=2)))
-    await until(lambda: other.registry.service("shop").healthy == ())
+    await eventually(lambda: other.registry.service("shop").healthy == ())
     await one.register(msgspec.structs.replace(shop, check=Check(tcp=True, interval_s=60.0, rise=5)))
-    await until(lambda: len(other.registry.service("shop").healthy) == 1)
+    await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
 
 
 async def test_a_fault_in_one_task_of_the_agent_is_told_and_ends_nothing(
@@ -268,9 +269,9 @@ async def test_a_fault_in_one_task_of_the_agent_is_told_and_ends_nothing(
     with monkeypatch.context() as broken:
         broken.setattr(one, "_row", Mock(side_effect=ZeroDivisionError))
         await one.register(instance("shop", port))
-        await until(lambda: one.problems.get("_publish") == "a fault of the agent: ZeroDivisionError")
+        await eventually(lambda: one.problems.get("_publish") == "a fault of the agent: ZeroDivisionError")
     await one.register(instance("news", port))
-    await until(lambda: other.registry.names() == ["news", "shop"])
+    await eventually(lambda: other.registry.names() == ["news", "shop"])
 
 
 async def test_heartbeats_keep_an_instance_healthy_until_they_stop(agents: Callable) -> None:
@@ -279,7 +280,7 @@ async def test_heartbeats_keep_an_instance_healthy_until_they_stop(agents: Calla
     await agent.register(beating)
     agent.beat(beating.id)
     assert agent.instances[0].health_status.status is HealthState.HEALTHY
-    await until(lambda: agent.instances[0].health_status.status is HealthState.UNHEALTHY)
+    await eventually(lambda: agent.instances[0].health_status.status is HealthState.UNHEALTHY)
     assert agent.instances[0].health_status.error_message == "no heartbeat for 0.3 s"
 
 
@@ -287,5 +288,5 @@ async def test_a_command_says_why(agents: Callable) -> None:
     agent = await agents("one")
     check = Check(command=("sh", "-c", "echo full; exit 3"), timeout_s=60.0)
     await agent.register(instance("job", 9, check=check), trusted=True)
-    await until(lambda: agent.instances[0].health_status.status is HealthState.UNHEALTHY)
+    await eventually(lambda: agent.instances[0].health_status.status is HealthState.UNHEALTHY)
     assert agent.instances[0].health_status.error_message == "sh ended with 3: full"

@@ -18,8 +18,9 @@ from kvfleet.registry.agent import Agent
 from kvfleet.registry.rows import Roles, hosts_of
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Forbidden, NotFound
-from tests.integration.deploying import connected, until
+from tests.integration.deploying import connected
 from tests.integration.house import House
+from tests.support.steady import eventually
 
 
 @pytest.fixture
@@ -67,12 +68,12 @@ async def port() -> AsyncIterator[int]:
 async def test_a_program_registers_itself_and_finds_others(at: str, port: int) -> None:
     async with Fleet(at) as fleet, Fleet(at) as other:
         async with fleet.register("shop", port=port, http="/up", tags=["blue"]) as name:
-            await until(lambda: len(other.healthy("shop")) == 1)
+            await eventually(lambda: len(other.healthy("shop")) == 1)
             (found,) = other.healthy("shop", tag="blue")
             assert (found.id, found.host, found.port, found.host_name) == (name, "127.0.0.1", port, "one")
             assert (other.healthy("shop", tag="green"), other.services()) == ([], ["shop"])
             assert other.age_s() < 60
-        await until(lambda: other.services() == [])
+        await eventually(lambda: other.services() == [])
 
 
 async def test_what_is_wrong_is_refused_as_the_store_does(at: str) -> None:
@@ -104,7 +105,7 @@ async def test_the_next_answer_comes_with_the_next_change(at: str, agent: Agent,
         waiting = asyncio.create_task(_json(http, f"{at}/v1/services/shop?index={index}&wait=30"))
         await own.register("a", {"service_name": "shop", "port": port, "check": {"tcp": True}})
         assert [each["id"] for each in (await waiting)["instances"]] == ["a"]
-        await until(lambda: agent.registry.service("shop").healthy)
+        await eventually(lambda: agent.registry.service("shop").healthy)
         targets = await _json(http, f"{at}/v1/targets?service=shop")
         assert targets == [
             {
@@ -113,7 +114,7 @@ async def test_the_next_answer_comes_with_the_next_change(at: str, agent: Agent,
             }
         ]
         assert (await own.maintain("a", "disk")).maintenance == "disk"
-        await until(lambda: not agent.registry.service("shop").healthy)
+        await eventually(lambda: not agent.registry.service("shop").healthy)
         assert not (await own.service("shop"))[0].usable
         assert (await own.maintain("a", "")).maintenance == ""
 
@@ -127,7 +128,7 @@ async def test_who_looks_for_consul_finds_services(at: str, agent: Agent, port: 
     async with AgentClient(at) as own, aiohttp.ClientSession() as http:
         await own.register("a", {"service_name": "shop", "port": port, "tags": ["blue"], "check": {"tcp": True}})
         # The service gets one more index when the store confirms the row, which would end the long poll below.
-        await until(lambda: "one" in agent._placed and agent._placed["one"].row.instances[0].healthy)
+        await eventually(lambda: "one" in agent._placed and agent._placed["one"].row.instances[0].healthy)
         server = await _serve(ConsulApi(agent, "dc1").application)
         consul = f"http://127.0.0.1:{server.listener.address[1]}/v1"
         assert await _json(http, f"{consul}/catalog/services") == {"shop": ["blue"]}

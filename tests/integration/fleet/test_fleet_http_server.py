@@ -9,8 +9,8 @@ from aiohttp import web
 
 from kvfleet.agent.http_server import HttpServer
 from kvstore import limits
-from tests.integration.deploying import until
 from tests.integration.house import Wire
+from tests.support.steady import eventually
 
 LONG_S = 600.0
 
@@ -77,7 +77,7 @@ async def test_a_connection_beyond_a_limit_is_refused_until_another_ends(
         assert (refusal.status, refusal.headers["Retry-After"]) == (429, "1")
         assert (refusal.json["code"], refusal.json["detail"]) == ("overloaded", detail)
         first.writer.close()
-        await until(lambda: served.server.listener.connections == 1)
+        await eventually(lambda: served.server.listener.connections == 1)
         await served.admitted()
 
 
@@ -85,7 +85,7 @@ async def test_while_draining_each_connection_gets_one_more_response() -> None:
     async with serving(drain_s=LONG_S) as served:
         idle, busy = await served.admitted(), await served.holding()
         closed = asyncio.create_task(served.server.close())
-        await until(lambda: served.server.closing)
+        await eventually(lambda: served.server.closing)
         served.release.set()
         for wire, response, body in (
             (idle, await idle.ask("GET", "/"), b"ok"),
@@ -101,7 +101,7 @@ async def test_idle_connections_and_endless_requests_do_not_keep_it_from_closing
         wires = await served.admitted(), await served.holding()
         await served.server.close()
         assert [await wire.reader.read() for wire in wires] == [b"", b""]
-        await until(lambda: served.server.listener.connections == 0)
+        await eventually(lambda: served.server.listener.connections == 0)
 
 
 async def test_a_port_in_use_is_an_error_of_start() -> None:

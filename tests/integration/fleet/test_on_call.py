@@ -15,8 +15,9 @@ from kvfleet.deploy.releases import Deployment, DeploymentStatus, Rollout, in_fo
 from kvfleet.deploy.scaling import Scaled, ScalingPolicy
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
-from tests.integration.deploying import SLEEPER, client, hosts, known, outcome, until, written
+from tests.integration.deploying import SLEEPER, client, hosts, known, outcome, written
 from tests.integration.house import House
+from tests.support.steady import eventually
 
 __all__ = ["client", "hosts"]
 
@@ -112,4 +113,4 @@ async def test_logs_are_followed_while_an_instance_leaves_a_drained_host(
             await drains.drain(client, "one")
     assert lines == [("one", "from shop-1-1"), ("other", "from shop-1-2")]
     assert b"from shop-" not in written(house)
-    await until(lambda: not one.pids() and len(other.pids()) == 1)
+    await eventually(lambda: not one.pids() and len(other.pids()) == 1)

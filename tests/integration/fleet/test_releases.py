@@ -32,8 +32,9 @@ from kvfleet.registry.checks import Checker, Health
 from kvfleet.registry.rows import Check, HealthStatus, HostInstances, ServiceInstance
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
-from tests.integration.deploying import SLEEPER, client, hosts, known, outcome, until
+from tests.integration.deploying import SLEEPER, client, hosts, known, outcome
 from tests.integration.house import House
+from tests.support.steady import eventually
 
 __all__ = ["client", "hosts"]
 
@@ -179,7 +180,7 @@ async def test_a_full_disk_on_one_host_and_restarts_are_reported(
     os.kill(other.pids()["shop-1-1"], signal.SIGKILL)
     fleet = await overview_with(client, lambda fleet: fleet.services["shop"].restarts)
     assert (fleet.services["shop"].restarts, fleet.services["shop"].serving) == (1, "command")
-    await until(lambda: [each.restarts for each in other.agent.instances if each.id == "shop-1-1"] == [1])
+    await eventually(lambda: [each.restarts for each in other.agent.instances if each.id == "shop-1-1"] == [1])
     findings = [each.detail for each in (await services(client)).findings]
     assert "'shop' does not run on 'full', which could not prepare it: [Errno 28] full" in findings
 
@@ -190,11 +191,11 @@ async def test_after_a_restore_the_newer_release_runs_on_and_is_reported(
     one = await hosts("one")
     deployments = Deployments(client)
     assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is SUCCESS
-    await until(lambda: b"prepare" not in house.store.records[b"fleet/run/one"].value)
+    await eventually(lambda: b"prepare" not in house.store.records[b"fleet/run/one"].value)
     keys = [f"fleet/{table}".encode() for table in ("service/shop", "rollout/shop", "run/one")]
     backup = {key: house.store.records[key] for key in keys}
     assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is SUCCESS
-    await until(lambda: [*one.pids()] == ["shop-2-1"])
+    await eventually(lambda: [*one.pids()] == ["shop-2-1"])
     running = one.pids()
     await one.stack.aclose()
     for key, record in backup.items():
@@ -221,10 +222,10 @@ async def test_the_response_to_a_failed_check_is_published_without_secrets(
     monkeypatch.setattr(Checker, "problem", AsyncMock(return_value=f"500: hunter2-hunter2 {padding} hunter2-hunter2"))
     one, deployments = await hosts("one"), Deployments(client)
     monkeypatch.setattr(one.runner.supervisor, "start", Mock())
-    await until(lambda: b"fleet/status/one" in house.store.records)
+    await eventually(lambda: b"fleet/status/one" in house.store.records)
     await deployments.configure("shop", {"PASSWORD": Value("hunter2-hunter2", encrypted=True)})
     await deployments.deploy("shop", replace(SLEEPER, health="/up"))
-    await until(lambda: any(b"500: " in each.value for key, each in house.store.records.items() if b"/at/" in key))
+    await eventually(lambda: any(b"500: " in each.value for key, each in house.store.records.items() if b"/at/" in key))
     assert not any(b"hunter2" in each.value for each in house.store.records.values())
     assert (await client.events("services", after="0"))[-1].text("reason") == f"500: *** {padding} ***"
     restarted = Agent(client, Path(), name="one", address="127.0.0.1")  # before it has opened the secrets
@@ -238,7 +239,7 @@ async def test_a_save_that_is_cancelled_does_not_overwrite_the_next(
     write = Mock(side_effect=lambda *_, **__: slow_disk.wait(60))
     monkeypatch.setattr("kvfleet.host.local_state.write_atomically", write)
     saving = asyncio.create_task(file.save())
-    await until(lambda: write.called)
+    await eventually(lambda: write.called)
     saving.cancel()
     _, pending = await asyncio.wait([saving], timeout=0.01)
     slow_disk.set()

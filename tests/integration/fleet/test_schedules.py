@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -33,6 +33,7 @@ from kvfleet.registry.rows import Host, Roles, hosts_of
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest
 from tests.integration.house import House
+from tests.support.steady import eventually
 
 USER = "root" if os.geteuid() == 0 else ""
 
@@ -121,12 +122,6 @@ async def client(house: House, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         yield client
 
 
-async def until(holds: Callable[[], Awaitable[object]]) -> None:
-    async with asyncio.timeout(60):
-        while not await holds():
-            await asyncio.sleep(0.01)
-
-
 async def test_each_due_time_publishes_one_event_whoever_leads(client: AsyncClient) -> None:
     clock = Clock()
     await schedules_of(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=clock.now_ms))
@@ -134,7 +129,7 @@ async def test_each_due_time_publishes_one_event_whoever_leads(client: AsyncClie
         works = Schedules(client, f"h{minute}", clock)
         await works.begin()
         clock.now_ms += 60_000
-        await until(lambda count=minute: published(client, count))
+        await eventually(lambda count=minute: published(client, count))
         await works.end()
     assert [event.text("due") for event in await client.events("ticks")] == [
         f"2026-01-01T00:0{minute}:00+00:00" for minute in range(1, 4)
@@ -157,7 +152,7 @@ async def test_a_command_runs_on_one_host_and_its_end_is_told(client: AsyncClien
     for each in (leader, *hosts):
         await each.begin()
     clock.now_ms += 60_000
-    await until(lambda: client.events(SCHEDULES))
+    await eventually(lambda: client.events(SCHEDULES))
     for each in (leader, *hosts):
         await each.end()
     (told,) = await client.events(SCHEDULES)
@@ -208,7 +203,7 @@ async def test_a_run_whose_host_died_is_reported_and_repeated_only_where_that_is
     await hosts_of(client).put("h1", Host("127.0.0.1", "b", "1", 0))
     works = Schedules(client, "h1", clock)
     await works.begin()
-    await until(lambda: client.events(SCHEDULES))
+    await eventually(lambda: client.events(SCHEDULES))
     await asyncio.sleep(0.2)
     await works.end()
     (told,) = await client.events(SCHEDULES)
@@ -232,7 +227,7 @@ async def test_a_host_whose_clock_is_ahead_keeps_nothing_back(house: House, clie
             await asyncio.sleep(0.01)
     assert await client.events("ticks") == []
     clock.now_ms = START_MS + 60_000
-    await until(lambda: published(client, 1))
+    await eventually(lambda: published(client, 1))
     await works.end()
     (told,) = await client.events("ticks")
     assert told.text("due") == "2026-01-01T00:01:00+00:00"
@@ -253,7 +248,7 @@ async def test_a_schedule_that_cannot_be_used_keeps_back_no_other(
     works = Schedules(client, "h1", clock)
     await works.begin()
     clock.now_ms += 60_000
-    await until(lambda: published(client, 1))
+    await eventually(lambda: published(client, 1))
     async with asyncio.timeout(60):
         while "schedule a: the stream is full" not in works.problem or "schedule b: " not in works.problem:
             await asyncio.sleep(0.01)
@@ -268,7 +263,7 @@ async def test_a_command_that_no_host_has_begun_when_the_next_is_due_is_told(cli
     await works.begin()
     for _ in range(2):
         clock.now_ms += 60_000
-        await until(lambda: due_at(client, clock.now_ms - 30_000))
+        await eventually(lambda: due_at(client, clock.now_ms - 30_000))
     await works.end()
     (told,) = await client.events(SCHEDULES)
     assert (told.text("type"), told.text("due")) == ("schedule.lost", "2026-01-01T00:01:00+00:00")
@@ -288,7 +283,7 @@ async def test_a_command_that_no_host_begins_is_not_begun_hours_later(house: Hou
     house.store.let_pass(3_601_000)
     works = Schedules(client, "h1", clock)
     await works.begin()
-    await until(lambda: client.events(SCHEDULES))
+    await eventually(lambda: client.events(SCHEDULES))
     await works.end()
     (told,) = await client.events(SCHEDULES)
     assert (told.text("type"), told.text("reason")) == ("schedule.lost", "no host has begun it")
@@ -316,14 +311,14 @@ async def test_the_next_agent_adopts_a_running_command(
     await runs_of(client).put("backup", Run(1))
     first, second = (ScheduledRuns(client, "h1", lambda: "agent", ("*",), tmp_path / "h1", USER) for _ in range(2))
     await first.begin()
-    await until(AsyncMock(side_effect=trace.exists))
+    await eventually(AsyncMock(side_effect=trace.exists))
     await first.end()
     if declared_lost:
         await runs_of(client).put("backup", Run(1, attempt=2))
     await second.begin()
-    await until(AsyncMock(side_effect=lambda: second._running))
+    await eventually(AsyncMock(side_effect=lambda: second._running))
     (tmp_path / "go").touch()
-    await until(lambda: client.events(SCHEDULES))
+    await eventually(lambda: client.events(SCHEDULES))
     await second.end()
     assert [each.text("reason") for each in await client.events(SCHEDULES)] == ["ended with exit code 3"]
     assert trace.read_text().split() == ["start", "end"] * (1 + declared_lost)

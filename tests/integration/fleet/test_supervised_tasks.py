@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -22,17 +22,11 @@ from kvfleet.process.procfiles import ReleaseFailed, run_release
 from kvfleet.process.program import Program, procfile, task_of
 from kvfleet.process.supervisor import Supervisor
 from kvstore.errors import BadRequest
+from tests.support.steady import wait_for
 
 ME = "root" if os.geteuid() == 0 else ""
 PATIENCE_S = 60.0
 PATHS = {"PYTHONPATH": os.pathsep.join(path for path in sys.path if path)}
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 @pytest.fixture
@@ -50,7 +44,7 @@ def start(supervisor: Supervisor, task_id: str, command: str, **more: object) ->
 
 def test_a_process_is_started_again_and_its_output_kept(supervisor: Supervisor) -> None:
     start(supervisor, "a", "echo port $PORT; exit 3")
-    until(lambda: supervisor.status("a").exits >= 2 and len(last_lines(supervisor.home("a"), 100)) >= 4)
+    wait_for(lambda: supervisor.status("a").exits >= 2 and len(last_lines(supervisor.home("a"), 100)) >= 4)
     status = supervisor.status("a")
     assert (status.state in ("waiting", "running"), status.last) == (True, "ended with status 3")
     lines = last_lines(supervisor.home("a"), 100)
@@ -60,7 +54,7 @@ def test_a_process_is_started_again_and_its_output_kept(supervisor: Supervisor) 
 
 def test_what_cannot_be_started_says_why(supervisor: Supervisor) -> None:
     start(supervisor, "a", ("/nowhere/program",))
-    until(lambda: supervisor.status("a").exits and last_lines(supervisor.home("a"), 1))
+    wait_for(lambda: supervisor.status("a").exits and last_lines(supervisor.home("a"), 1))
     assert (
         last_lines(supervisor.home("a"), 999)[0] == b"[agent] cannot start /nowhere/program: No such file or directory"
     )
@@ -68,12 +62,12 @@ def test_what_cannot_be_started_says_why(supervisor: Supervisor) -> None:
 
 def test_another_supervisor_finds_it_and_starts_no_second_one(supervisor: Supervisor, tmp_path: Path) -> None:
     start(supervisor, "a", "exec sleep 100")
-    until(lambda: supervisor.status("a").state == "running")
+    wait_for(lambda: supervisor.status("a").state == "running")
     pid = supervisor.status("a").pid
     again = Supervisor(tmp_path / "tasks")
     assert again.status("a") == supervisor.status("a")
     start(again, "a", "exec sleep 200")  # by an agent that does not know
-    until(lambda: not again._children or again._children["a"].poll() is not None)
+    wait_for(lambda: not again._children or again._children["a"].poll() is not None)
     assert again.status("a").pid == pid
     asyncio.run(again.end("a"))
     assert again.status("a").state == "ended"
@@ -103,20 +97,20 @@ def test_an_agent_that_is_killed_while_it_starts_something_starts_it_once(
     dead = subprocess.run([sys.executable, "-c", DIES, tmp_path / "tasks", ME, when], env=os.environ | PATHS)
     assert dead.returncode == -signal.SIGKILL
     start(supervisor, "a", "echo begins; exec sleep 100")  # by the next one, which cannot know
-    until(lambda: supervisor.status("a").state == "running" and last_lines(supervisor.home("a"), 9))
+    wait_for(lambda: supervisor.status("a").state == "running" and last_lines(supervisor.home("a"), 9))
     time.sleep(0.1)  # for another one, if there were one
     assert last_lines(supervisor.home("a"), 9) == [b"begins"]
 
 
 def test_what_a_killed_shim_leaves_behind_is_ended_before_the_next_start(supervisor: Supervisor) -> None:
     start(supervisor, "a", "exec sleep 100")
-    until(lambda: supervisor.status("a").state == "running")
+    wait_for(lambda: supervisor.status("a").state == "running")
     pid = supervisor.status("a").pid
     os.kill(supervisor._children["a"].pid, signal.SIGKILL)
-    until(lambda: supervisor.status("a").state == "ended")
+    wait_for(lambda: supervisor.status("a").state == "ended")
     assert Path(f"/proc/{pid}").exists()
     start(supervisor, "a", "exec sleep 100")
-    until(lambda: supervisor.status("a").state == "running")
+    wait_for(lambda: supervisor.status("a").state == "running")
     assert supervisor.status("a").pid != pid
     process = processes.identify(pid)
     assert process is None or processes.state(process) == "dead"
@@ -127,7 +121,7 @@ def test_no_line_is_lost_when_files_change(supervisor: Supervisor) -> None:
     line = "x" * 60
     loop = f"i=0; while [ $i -lt {count} ]; do echo $i {line}; i=$((i+1)); done; exec sleep 100"
     start(supervisor, "a", loop, log_mib=1, log_files=9)
-    until(lambda: (supervisor.home("a") / "log").exists())
+    wait_for(lambda: (supervisor.home("a") / "log").exists())
     reader = Reader(supervisor.home("a"), from_start=True)
     followed: list[bytes] = []
 
@@ -135,7 +129,7 @@ def test_no_line_is_lost_when_files_change(supervisor: Supervisor) -> None:
         followed.extend(reader.lines())
         return len(followed) >= count
 
-    until(read)
+    wait_for(read)
     reader.close()
     assert [int(each.split()[0]) for each in followed] == list(range(count))
     kept = files(supervisor.home("a"))
@@ -171,8 +165,10 @@ def test_limits_of_memory_and_open_files_hold(supervisor: Supervisor) -> None:
     hungry = f"{sys.executable} -c 'import time; x = bytearray(200 << 20); time.sleep(100)'"
     start(supervisor, "hungry", hungry, memory_mib=100)
     start(supervisor, "files", "ulimit -n; exec sleep 100", open_files=77)
-    until(lambda: supervisor.status("files").state == "running" and last_lines(supervisor.home("files"), 1) == [b"77"])
-    until(lambda: supervisor.status("hungry").exits)
+    wait_for(
+        lambda: supervisor.status("files").state == "running" and last_lines(supervisor.home("files"), 1) == [b"77"]
+    )
+    wait_for(lambda: supervisor.status("hungry").exits)
     said = last_lines(supervisor.home("hungry"), 9)[0]
     assert said.endswith(b"MiB of memory, more than 100: it is ended, and starts again")
     assert supervisor.status("hungry").last == "exceeded its memory limit of 100 MiB"
@@ -192,9 +188,9 @@ def test_a_task_with_a_lease_ends_with_it(supervisor: Supervisor) -> None:
     task = msgspec.structs.replace(task_of(Program(command="exec sleep 99", stop_s=0.2), {}, user=ME), lease=True)
     supervisor.allow_until("a", time.clock_gettime(time.CLOCK_BOOTTIME) + 2 * PATIENCE_S)
     supervisor.start("a", task)
-    until(lambda: supervisor.status("a").state == "running")
+    wait_for(lambda: supervisor.status("a").state == "running")
     supervisor.allow_until("a", time.clock_gettime(time.CLOCK_BOOTTIME) + 0.3)
-    until(lambda: supervisor.status("a").state == "ended")
+    wait_for(lambda: supervisor.status("a").state == "ended")
     assert supervisor.status("a").last == "this host may not run it any more"
 
 
@@ -210,7 +206,7 @@ def test_root_runs_nothing_as_root_unless_told(supervisor: Supervisor) -> None:
     with pytest.raises(BadRequest, match="runs nothing as root unless told"):
         task_of(Program(command="id"), {}, user="")
     start(supervisor, "a", "id -un; id -G; exec sleep 100", user="nobody")
-    until(lambda: len(last_lines(supervisor.home("a"), 9)) == 2)
+    wait_for(lambda: len(last_lines(supervisor.home("a"), 9)) == 2)
     assert last_lines(supervisor.home("a"), 9) == [
         b"nobody",
         subprocess.run(["id", "-G", "nobody"], capture_output=True).stdout.strip(),
@@ -240,7 +236,7 @@ def is_dead(pid: int) -> bool:
 
 
 def first_line(supervisor: Supervisor, task_id: str) -> bytes:
-    until(lambda: supervisor.status(task_id).state == "running" and last_lines(supervisor.home(task_id), 9))
+    wait_for(lambda: supervisor.status(task_id).state == "running" and last_lines(supervisor.home(task_id), 9))
     return last_lines(supervisor.home(task_id), 9)[0]
 
 
@@ -288,7 +284,7 @@ def test_a_process_with_a_session_of_its_own_ends_with_its_service(supervisor: S
         if how == "shim killed":
             supervisor._children["a"].kill()
         asyncio.run(supervisor.end("a"))
-    until(lambda: is_dead(pid))
+    wait_for(lambda: is_dead(pid))
 
 
 def test_processes_are_ended_by_a_python_without_pidfds(

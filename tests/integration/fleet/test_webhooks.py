@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +17,7 @@ from kvstore import limits
 from kvstore.client import AsyncClient, Event
 from kvstore.errors import BadRequest, LeaseLost
 from tests.integration.house import House
+from tests.support.steady import eventually
 from tests.support.store.machines import with_settings
 
 
@@ -85,12 +86,6 @@ async def client(house: House, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         yield client
 
 
-async def until(holds: Callable[[], object]) -> None:
-    async with asyncio.timeout(10):
-        while not holds():
-            await asyncio.sleep(0.01)
-
-
 async def acknowledged(client: AsyncClient) -> None:
     """Waits until no event is pending. The receiver has an event before the sender acknowledges it."""
     async with asyncio.timeout(10):
@@ -106,7 +101,7 @@ async def test_events_arrive_in_their_order_as_cloud_events(
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url, structured, "whsec_c2VjcmV0"))
     works = Webhooks(client, "h1")
     await works.begin()
-    await until(lambda: len(receiver.got) == 3)
+    await eventually(lambda: len(receiver.got) == 3)
     await works.end()
     headers, body = receiver.got[0]
     if structured:
@@ -128,7 +123,7 @@ async def test_what_is_not_taken_is_sent_again_with_its_id_before_what_follows(
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
     works = Webhooks(client, "h1")
     await works.begin()
-    await until(lambda: len(receiver.got) == 5)
+    await eventually(lambda: len(receiver.got) == 5)
     await works.end()
     assert receiver.ids == [ids[0]] * 4 + [ids[1]]
 
@@ -141,7 +136,7 @@ async def test_what_is_never_taken_becomes_a_dead_letter_and_can_be_given_again(
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=2))
     works = Webhooks(client, "h1")
     await works.begin()
-    await until(lambda: len(receiver.got) == 3)
+    await eventually(lambda: len(receiver.got) == 3)
     assert receiver.ids == [first, first, second]
     (letter,) = await client.events("orders.dead")
     assert (letter.text("deadid"), letter.text("deadgroup")) == (first, "webhook/billing")
@@ -151,7 +146,7 @@ async def test_what_is_never_taken_becomes_a_dead_letter_and_can_be_given_again(
     await acknowledged(client)
     await client.consume("orders", group_of("billing"), "replay", ids=[first])
     house.store.let_pass(10)
-    await until(lambda: len(receiver.got) == 4)
+    await eventually(lambda: len(receiver.got) == 4)
     await works.end()
     assert receiver.ids[3] == first
 
@@ -165,7 +160,7 @@ async def test_an_event_as_large_as_one_may_be_does_not_keep_back_what_follows(
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=1))
     works = Webhooks(client, "h1")
     await works.begin()
-    await until(lambda: len(receiver.got) == 2)
+    await eventually(lambda: len(receiver.got) == 2)
     await works.end()
     assert receiver.ids == [large, following]
     (letter,) = await client.events("orders.dead")
@@ -186,7 +181,7 @@ async def test_who_goes_on_after_another_begins_with_what_that_left(
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
     works = Webhooks(client, "h2")
     await works.begin()
-    await until(lambda: len(receiver.got) == 3)
+    await eventually(lambda: len(receiver.got) == 3)
     await works.end()
     assert receiver.ids == ids
 
@@ -202,7 +197,7 @@ async def test_what_another_one_left_comes_before_all_that_follows_however_much_
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
     works = Webhooks(client, "h2")
     await works.begin()
-    await until(lambda: len(receiver.got) == 6)
+    await eventually(lambda: len(receiver.got) == 6)
     await works.end()
     assert receiver.ids == ids
 
@@ -222,7 +217,7 @@ async def test_events_of_an_answer_that_was_lost_come_before_all_that_follow(
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
     works = Webhooks(client, "h1")
     await works.begin()
-    await until(lambda: len(receiver.got) == 3)
+    await eventually(lambda: len(receiver.got) == 3)
     await works.end()
     assert receiver.ids == ids
 
@@ -238,12 +233,12 @@ async def test_events_that_are_asked_for_again_come_while_others_keep_coming(
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
     works = Webhooks(client, "h1")
     await works.begin()
-    await until(lambda: receiver.got)
+    await eventually(lambda: receiver.got)
     await acknowledged(client)
     publishing = asyncio.create_task(publish())
     await client.consume("orders", group_of("billing"), "replay", ids=[first])
     house.store.let_pass(10)
-    await until(lambda: receiver.ids.count(first) == 2)
+    await eventually(lambda: receiver.ids.count(first) == 2)
     publishing.cancel()
     await works.end()
 
@@ -260,7 +255,7 @@ async def test_a_letter_without_room_is_kept_and_the_receiver_left_alone(
         await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=1))
         works = Webhooks(impatient, "h1")
         await works.begin()
-        await until(lambda: "no room for its dead letter" in works.problem)
+        await eventually(lambda: "no room for its dead letter" in works.problem)
         await asyncio.sleep(0.5)
         house.store.machine = with_settings(house.store.machine, streams_bytes_max=1 << 20)
         async with asyncio.timeout(10):
@@ -294,9 +289,9 @@ async def test_receivers_that_hang_or_never_stop_to_talk_keep_back_nobody(
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
     works = Webhooks(client, "h1")
     await works.begin()
-    await until(lambda: receiver.hanging == hanging)
+    await eventually(lambda: receiver.hanging == hanging)
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url.replace("/hook", "/talk")))
-    await until(lambda: len(receiver.got) == 2)
+    await eventually(lambda: len(receiver.got) == 2)
     await works.end()
     assert receiver.ids == ids
 
@@ -309,7 +304,7 @@ async def test_events_go_into_the_networks_that_the_host_allows(
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url.replace("127.0.0.1", host)))
     works = Webhooks(client, "h1", Networks(("10.0.0.0/8", "fd00::/8")))
     await works.begin()
-    await until(lambda: "sends no events to" in works.problem)
+    await eventually(lambda: "sends no events to" in works.problem)
     await works.end()
     assert receiver.got == []
 
@@ -360,7 +355,7 @@ async def test_one_that_cannot_be_served_is_told_and_the_others_go_on(client: As
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url, structured=True))
     works = Webhooks(client, "h1")
     await works.begin()
-    await until(lambda: receiver.got)
+    await eventually(lambda: receiver.got)
     assert works.problem.startswith("webhook broken: the URL")
     await works.end()
 
@@ -409,9 +404,9 @@ async def test_after_410_nothing_is_sent_until_the_webhook_is_added_again(
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
     works = Webhooks(client, "h1")
     await works.begin()
-    await until(lambda: "410 (Gone)" in works.problem)
+    await eventually(lambda: "410 (Gone)" in works.problem)
     assert receiver.ids == ids[:2]
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
-    await until(lambda: len(receiver.got) == 4)
+    await eventually(lambda: len(receiver.got) == 4)
     await works.end()
     assert receiver.ids == [*ids[:2], *ids[1:]]

@@ -10,7 +10,8 @@ import pytest
 from kvstore import limits
 from kvstore.errors import NoQuorum, Overloaded
 from kvstore.node.store import NO_ENTRY
-from tests.integration.house import CHUNKED, House, exposition, until
+from tests.integration.house import CHUNKED, House, exposition
+from tests.support.steady import eventually
 
 
 async def test_the_largest_value_fits_and_one_byte_more_does_not(house: House) -> None:
@@ -47,7 +48,7 @@ async def test_bodies_that_take_too_much_room_together_are_refused_before_they_a
     monkeypatch.setattr(limits, "HTTP_BODIES_BYTES_MAX", 1_000)
     slow = await house.wire()
     await slow.send(b"PUT /v1/kv/slow HTTP/1.1\r\nHost: x\r\nContent-Length: 600\r\n\r\n" + b"x" * 100)
-    await until(lambda: house.server._anonymous.bodies.taken == 600)
+    await eventually(lambda: house.server._anonymous.bodies.taken == 600)
     for head in (b"Content-Length: 600\r\n\r\n" + b"y", b"Transfer-Encoding: chunked\r\n\r\n192\r\n" + b"y" * 0x192):
         wire = await house.wire()
         await wire.send(b"PUT /v1/kv/b HTTP/1.1\r\nHost: x\r\n" + head)
@@ -72,10 +73,10 @@ async def test_room_for_bodies_is_given_back_however_a_request_ends(
     stops, leaves = await house.wire(), await house.wire()
     await stops.send(begun)
     await leaves.send(begun)
-    await until(lambda: house.server._anonymous.bodies.taken == 1_200)
+    await eventually(lambda: house.server._anonymous.bodies.taken == 1_200)
     leaves.writer.transport.abort()
     assert (await stops.reply()).status == 400
-    await until(lambda: house.server._anonymous.bodies.taken == 0)
+    await eventually(lambda: house.server._anonymous.bodies.taken == 0)
     house.store.fail = NoQuorum("lost")
     await house.ask("PUT", "/v1/kv/a", body=b"x" * 300_000)
     assert house.server._anonymous.bodies.taken == 0
@@ -144,7 +145,7 @@ async def test_a_body_cut_off_by_its_client_is_never_applied(house: House) -> No
         wire = await house.wire()
         await wire.send(begun)
         wire.writer.close()
-    await until(lambda: '_total{method="PUT",route="/v1/kv/{key}",status="400"} 2.0' in exposition(house))
+    await eventually(lambda: '_total{method="PUT",route="/v1/kv/{key}",status="400"} 2.0' in exposition(house))
     assert house.store.calls == []
 
 

@@ -7,7 +7,8 @@ import pytest
 from kvstore import limits
 from kvstore.http import HttpServer, connection
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.house import CHUNKED, House, until
+from tests.integration.house import CHUNKED, House
+from tests.support.steady import eventually
 
 
 @pytest.mark.parametrize(
@@ -45,7 +46,7 @@ async def test_a_connection_too_many_is_told_so(house: House, monkeypatch: pytes
     assert (await first.ask("GET", "/livez")).status == 200
     second.writer.close()
     listener = house.server.listener
-    await until(lambda: listener.connections == 1)
+    await eventually(lambda: listener.connections == 1)
     assert (await house.ask("PUT", "/v1/kv/a", body=b"v")).status == 200
 
 
@@ -106,7 +107,7 @@ async def test_one_address_does_not_take_all_connections(house: House) -> None:
     writer.close()
     first.writer.close()
     second.writer.close()
-    await until(lambda: listener.connections == 0)
+    await eventually(lambda: listener.connections == 0)
     assert len(listener._of_address) == 0
     assert (await house.ask("GET", "/livez")).status == 200
 
@@ -126,7 +127,7 @@ async def test_refused_connections_are_bounded_too_and_end_by_themselves(
     assert await beyond.closed()
     assert len(listener._rejected) <= 1
     # Neither ever says that it has read its answer.
-    await until(lambda: not listener._rejected)
+    await eventually(lambda: not listener._rejected)
 
 
 async def test_requests_sent_ahead_are_answered_in_order(house: House) -> None:
@@ -154,10 +155,10 @@ async def test_a_write_goes_on_when_its_client_goes_away(house: House, header: s
     await house.store.entered.wait()
     wire.writer.transport.abort()
     listener = house.server.listener
-    await until(lambda: not listener.connections)
+    await eventually(lambda: not listener.connections)
     assert b"a" not in house.store.records
     house.store.gate.set()
-    await until(lambda: b"a" in house.store.records)
+    await eventually(lambda: b"a" in house.store.records)
 
 
 async def test_closing_lets_a_request_finish_and_takes_no_new_ones(house: House) -> None:

@@ -13,7 +13,8 @@ from kvstore import limits
 from kvstore.errors import DeadlineExceeded, NoQuorum, Overloaded, UpgradeIncomplete
 from kvstore.model import commands, steps
 from kvstore.model.operations import required_level
-from tests.support.redis_connection import Server, until
+from tests.support.redis_connection import Server
+from tests.support.steady import eventually
 
 
 @pytest.fixture
@@ -50,7 +51,7 @@ async def test_a_client_that_disconnects_while_blocked_takes_nothing(server, red
     worker.writer.write_eof()
     with pytest.raises(EOFError):
         await worker.read()
-    await until(lambda: not server.server._services.waiters.blocked)
+    await eventually(lambda: not server.server._services.waiters.blocked)
     await redis("ZADD q 1 a")
     assert await redis("ZCARD q") == 1
 
@@ -67,7 +68,7 @@ async def test_an_element_that_was_received_is_released(server, redis, sign, mon
         await worker("PING")
     elif sign == "close":
         worker.close()
-    await until(lambda: not server.handouts)
+    await eventually(lambda: not server.handouts)
     assert await redis("EXISTS q") == 0
 
 
@@ -78,7 +79,7 @@ async def test_an_element_returns_if_the_connection_is_reset(server, redis, monk
     assert await worker("LPOP q") == "a"
     worker.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     worker.close()
-    await until(lambda: not server.handouts)
+    await eventually(lambda: not server.handouts)
     assert await redis("LRANGE q 0 -1") == ["a", "b"]
 
 
@@ -97,7 +98,7 @@ async def test_an_element_is_not_released_by_a_node_that_was_cut_off(server, red
 
     writer.write = fail_once
     await redis("PING")
-    await until(lambda: attempts and handouts._task is None)
+    await eventually(lambda: attempts and handouts._task is None)
     assert len(server.handouts) == held
 
 
@@ -111,7 +112,7 @@ async def test_an_element_returns_if_the_client_closes_while_it_is_popped(server
     await worker.writer.wait_closed()
     version = server.store.machine.collections.version
     server.store.gate.set()
-    await until(lambda: server.store.machine.collections.version > version and not server.handouts)
+    await eventually(lambda: server.store.machine.collections.version > version and not server.handouts)
     assert await redis("LRANGE q 0 -1") == ["a"]
 
 

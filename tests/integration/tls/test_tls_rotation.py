@@ -4,7 +4,7 @@ import asyncio
 import os
 import shutil
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -21,6 +21,7 @@ from kvstore.tls.certificates import BadCertificates, ServerFiles
 from kvstore.tls.listener import CertificateReloader
 from tests.integration.memory_store import MemoryStore
 from tests.support.pki import Pki, with_passphrase
+from tests.support.steady import eventually
 
 
 class Files:
@@ -70,12 +71,6 @@ async def opened(keeper: CertificateReloader, metrics: Metrics | None = None) ->
         await server.close()
 
 
-async def until(met: Callable[[], bool]) -> None:
-    async with asyncio.timeout(10):
-        while not met():
-            await asyncio.sleep(0.005)
-
-
 def keeper_of(files: Files) -> CertificateReloader:
     return CertificateReloader(files.server, "n1", check_s=0.03, settle_s=0.02)
 
@@ -98,7 +93,7 @@ async def test_new_handshakes_use_the_new_certificate_and_old_connections_go_on(
         reader, writer = await asyncio.open_connection("127.0.0.1", int(port), ssl=context)
         with capture_logs() as logs:
             files.show(*pki.node("n1"))
-            await until(lambda: keeper.counts.reloads["ok"] >= 1)
+            await eventually(lambda: keeper.counts.reloads["ok"] >= 1)
         assert [line["event"] for line in logs if line["log_level"] != "info"] == []
         assert await serial(port, context) != first
         writer.write(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -137,7 +132,7 @@ async def test_what_cannot_be_used_is_said_and_counted_once_and_the_former_ones_
                 files.show(*pki.node("n2"))
             else:
                 files.trust(other)
-            await until(lambda: keeper.counts.reloads["failed"] == 1)
+            await eventually(lambda: keeper.counts.reloads["failed"] == 1)
             for _ in range(3):
                 await keeper.refresh()
         said = [line for line in logs if line["event"] == "certificates_not_reloaded"]
@@ -150,7 +145,7 @@ async def test_what_cannot_be_used_is_said_and_counted_once_and_the_former_ones_
         for name in ("cert.pem", "key.pem", "ca.pem"):
             _replace(tmp_path / "n1" / name, (good / name).read_bytes())
         files.show(*pki.node("n1"))
-        await until(lambda: keeper.counts.reloads["ok"] >= 1)
+        await eventually(lambda: keeper.counts.reloads["ok"] >= 1)
         assert await serial(port, context) != first
         assert alarm[-1] is None
 
@@ -177,7 +172,7 @@ async def test_asked_to_look_it_looks_at_once(tmp_path: Path) -> None:
     keeper.start()
     files.show(*pki.node("n1"))
     keeper.refresh_now()
-    await until(lambda: keeper.counts.reloads["ok"] == 1)
+    await eventually(lambda: keeper.counts.reloads["ok"] == 1)
     await keeper.close()
 
 
@@ -197,7 +192,7 @@ async def test_a_client_outlives_a_change_of_the_ca_by_way_of_a_bundle(
                 await another.put(b"k", b"v")
 
         async def stepped(step: int) -> None:
-            await until(lambda: keeper.counts.reloads["ok"] >= step)
+            await eventually(lambda: keeper.counts.reloads["ok"] >= step)
             await served()
 
         await served()
@@ -235,7 +230,7 @@ async def test_a_client_whose_certificate_changes_closes_its_connections(
         assert "kv_http_connections 5.0" in metrics.exposition("")[0].decode()
         mine.show(*pki.client("again"))
         await client.get(b"k")
-        await until(lambda: "kv_http_connections 1.0" in metrics.exposition("")[0].decode())
+        await eventually(lambda: "kv_http_connections 1.0" in metrics.exposition("")[0].decode())
 
 
 async def test_a_client_says_of_every_refusal_that_nothing_was_sent(tmp_path: Path) -> None:

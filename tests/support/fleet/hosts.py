@@ -3,10 +3,10 @@
 import json
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+
+from tests.support.steady import wait_for
 
 PATIENCE_S = 60.0
 
@@ -33,7 +33,7 @@ class Host:
                 env=self._env,
                 stderr=out,
             )
-        until(lambda: b'"event": "agent"' in log.read_bytes())
+        wait_for(lambda: b'"event": "agent"' in log.read_bytes())
         told = next(json.loads(line) for line in log.read_text().splitlines() if '"event": "agent"' in line)
         self.dns, self.consul, self.http = told.get("dns"), told.get("consul"), f"http://{told['http']}"
         self._env["KV_AGENT"] = self.http
@@ -54,10 +54,3 @@ class Host:
     def end(self) -> None:
         self.process.terminate()
         assert self.process.wait(PATIENCE_S) == 0
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from kvcluster.topology import free_ports
+from tests.support.steady import wait_for
 
 needs_haproxy = pytest.mark.skipif(shutil.which("haproxy", path="/usr/sbin:/usr/bin") is None, reason="needs haproxy")
 
@@ -50,14 +51,6 @@ class Handler(http.server.BaseHTTPRequestHandler):
 http.server.ThreadingHTTPServer.request_queue_size = 128
 http.server.ThreadingHTTPServer((os.environ.get("BIND", "127.0.0.1"), int(os.environ["PORT"])), Handler).serve_forever()
 """
-
-
-def until(condition: Callable[[], Any], within_s: float = 120.0) -> Any:
-    deadline = time.monotonic() + within_s
-    while not (result := condition()):
-        assert time.monotonic() < deadline
-        time.sleep(0.2)
-    return result
 
 
 def service_table(name: str, settings: str, strategy: str = "") -> str:
@@ -125,7 +118,7 @@ def proxied_host(directory: Path, endpoints: str, settings: str = "") -> Iterato
     with (directory / "log").open("ab") as log:
         agent = subprocess.Popen([sys.executable, "-m", "kvcli", "agent"], cwd=directory, env=host.env, stderr=log)
     try:
-        until(lambda: host.curl("nothing", "/")[0] == 404)
+        wait_for(lambda: host.curl("nothing", "/")[0] == 404, within_s=120)
         yield host
     finally:
         agent.terminate()

@@ -3,8 +3,7 @@
 import json
 import shutil
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -14,6 +13,7 @@ from tests.support.commands import environment
 from tests.support.fleet import wheels
 from tests.support.namespaces import DISK, Host, Network, Process, missing
 from tests.support.pages import blocks
+from tests.support.steady import wait_for
 
 PATIENCE_S = 120.0
 STORE = {"kv1": "n1", "kv2": "n2", "kv3": "n3"}
@@ -32,13 +32,6 @@ def shown(page: str, word: str, language: str = "sh") -> str:
     """The block of a page that has this word."""
     (found,) = (block.text for block in blocks(page) if block.language == language and word in block.text)
     return found
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.5)
 
 
 class Fleet:
@@ -68,7 +61,7 @@ class Fleet:
             for file in ("ca.pem", f"node-{node}.pem", f"node-{node}-key.pem"):
                 shutil.copy(self.operator.directory / "pki" / file, self.hosts[host].directory)
             self.start_node(host)
-        until(lambda: "leader n" in self.kv("status", code=None))
+        wait_for(lambda: "leader n" in self.kv("status", code=None), within_s=120)
         self.type(shown(page, "https://kv1:8480"))
 
     def start_node(self, host: str) -> None:
