@@ -109,7 +109,7 @@ HTTP_SHUTDOWN_S_MAX: Final = 5.0
 HTTP_DRAIN_S_MAX: Final = 0.5
 ADMIN_BODY_BYTES_MAX: Final = 65_536
 HTTP_WRITE_S_MAX: Final = 30.0
-HTTP_WRITE_BUFFER_BYTES_MAX: Final = 256 << 10
+HTTP_WRITE_BUFFER_BYTES_MAX: Final = 64 << 10
 HTTP_BACKLOG_CONNECTIONS: Final = 1_024
 HTTP_CONNECTIONS_MAX: Final = 8_192
 # Client connections, those to peers, segments of the logs, and some more.
@@ -120,13 +120,27 @@ REDIS_CONNECTIONS_PER_ADDRESS_MAX: Final = REDIS_CONNECTIONS_MAX * 3 // 4
 OPEN_FILES_WANTED: Final = HTTP_CONNECTIONS_MAX + REDIS_CONNECTIONS_MAX + 1_024
 HTTP_REFUSALS_MAX: Final = 256
 HTTP_REFUSAL_S_MAX: Final = 1.0
-HTTP_BODIES_BYTES_MAX: Final = 128 << 20
 HTTP_READ_BUFFER_BYTES: Final = 32 << 10
 REQUEST_ID_CHARS_MAX: Final = 128
 IDEMPOTENCY_KEY_BYTES_MAX: Final = 256
 
+# Buffers of all clients (`buffer_bytes_max`). The default is a share of the memory within these bounds; with etcd's API
+# the upper one holds two of its largest ranges.
+BUFFER_MEMORY_SHARE: Final = 0.125
+BUFFER_BYTES_MIN: Final = 64 << 20
+BUFFER_BYTES_MAX: Final = 256 << 20
+ETCD_BUFFER_BYTES_MAX: Final = 2 * ETCD_RANGE_BYTES_MAX
+# A consumer of up to this size is always admitted. A larger one counts as stalled after so long without progress.
+BUFFER_SMALL_BYTES: Final = 64 << 10
+BUFFER_STALLED_S: Final = 2.0
+BUFFER_POLL_S: Final = 0.02
+# Released names of the parts of that budget.
+HTTP_BODIES_BYTES_MAX: Final = BUFFER_BYTES_MAX // 2
+REDIS_INPUT_BYTES_MAX: Final = BUFFER_BYTES_MAX // 2
+HTTP2_HELD_BYTES_MAX: Final = ETCD_BUFFER_BYTES_MAX
+
 # The Redis protocol. A command and its arguments; how much of an oversized one is read; how much input may be buffered
-# before reading is paused, per connection and in total.
+# before reading is paused.
 REDIS_BACKLOG_CONNECTIONS: Final = 1_024
 REDIS_ARGUMENTS_MAX: Final = 20_480
 REDIS_COMMAND_BYTES_MAX: Final = TXN_BODY_BYTES_MAX
@@ -134,7 +148,6 @@ REDIS_SKIPPED_BYTES_MAX: Final = 64 << 20
 REDIS_INLINE_BYTES_MAX: Final = 64 << 10
 REDIS_PIPELINE_COMMANDS_MAX: Final = 1_024
 REDIS_PIPELINE_BYTES_MAX: Final = 1 << 20
-REDIS_INPUT_BYTES_MAX: Final = 128 << 20
 # Commands of one connection that are executed together, and calls on one key that are written together.
 REDIS_RUN_COMMANDS_MAX: Final = 128
 REDIS_RUN_BYTES_MAX: Final = 512 << 10
@@ -148,7 +161,7 @@ REDIS_SLICE_S_MAX: Final = 0.002
 REDIS_REPLY_BYTES_MAX: Final = 16 << 20
 # The changes that a transaction or script may hold while it is computed. Above what can be written.
 REDIS_PENDING_BYTES_MAX: Final = 4 * REDIS_COMMAND_BYTES_MAX
-REDIS_WRITE_BUFFER_BYTES_MAX: Final = 256 << 10
+REDIS_WRITE_BUFFER_BYTES_MAX: Final = 64 << 10
 REDIS_WRITE_S_MAX: Final = 30.0
 REDIS_SHUTDOWN_S_MAX: Final = 5.0
 REDIS_DRAIN_S_MAX: Final = 0.5
@@ -200,10 +213,8 @@ HTTP2_BLOCK_FRAMES_MAX: Final = 16
 # Those that are remembered, of all connections.
 HTTP2_CACHED_BLOCKS_MAX: Final = 1_024
 HTTP2_CACHED_BLOCK_BYTES_MAX: Final = 1_024
-# The flow-control window of a connection; the buffers of all connections, for unread requests and unsent responses; and
-# the socket buffer of one.
+# The flow-control window of a connection, and its socket buffer.
 HTTP2_WINDOW_BYTES: Final = 1 << 20
-HTTP2_HELD_BYTES_MAX: Final = 512 << 20
 HTTP2_WRITE_BUFFER_BYTES_MAX: Final = 4 << 20
 # Frames of one connection in one turn of the loop, and what a client may send in a second. Some clients measure their
 # network with a ping for each answer.

@@ -76,6 +76,7 @@ class ServerConfig:
     snapshot_log_bytes: int
     log_keep_bytes: int
     data_bytes_max: int
+    buffer_bytes_max: int
     backup_dir: str
     backup_every_s: int
     backup_keep: int

@@ -352,6 +352,13 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "quarter of the memory of the machine or control group, divided by 1 + `workers`. Use the same value on all "
         "nodes.",
     ),
+    _bytes(
+        "buffer_bytes_max",
+        0,
+        0,
+        "Memory for the requests and unsent responses of all clients, in each process; values below 64 MiB count as "
+        "64 MiB. 0 is an eighth of the process's memory, at most 256 MiB (512 MiB with `listen_etcd`).",
+    ),
     _setting(
         "backup_dir",
         "DIR",

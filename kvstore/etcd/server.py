@@ -26,8 +26,8 @@ from kvstore.http import parse
 from kvstore.http.answer import JSON, NOT_GATHERED, Answer, StreamAnswer, content_type
 from kvstore.http.connection import Connections, PlainConnection
 from kvstore.http.cross_origin import CrossOrigin, Request
-from kvstore.http.request import Bodies, Waiting, read_body
 from kvstore.http.request import Request as Http1Request
+from kvstore.http.request import Waiting, read_body
 from kvstore.http.routes import KNOWN, OPEN, Permission
 from kvstore.net.http2.frames import PREFACE
 from kvstore.net.http2.headers import encoded
@@ -90,7 +90,7 @@ class EtcdServer:
         self.listener = Listener("etcd", self, listen, tls, per_address)
         self._shutdown_s = shutdown_s
         self._drain_s = drain_s
-        self._bodies = Bodies()
+        self.budget = store.budget
         self._waiting = Waiting()
         self._connections: _Connections | None = None
         metrics.watch("kv_etcd_connections", lambda: self.listener.connections)
@@ -109,7 +109,9 @@ class EtcdServer:
     async def start(self, listening: socket.socket | None = None) -> None:
         """Listens, or accepts on a socket that is `listening` already. Raises OSError if the address is unavailable."""
         loop = asyncio.get_running_loop()
-        http2 = Http2Server(self._grpc.serve, loop, begin=KeyCalls(self.services).begin, stop=self._grpc.stop)
+        http2 = Http2Server(
+            self._grpc.serve, loop, self.budget, begin=KeyCalls(self.services).begin, stop=self._grpc.stop
+        )
         connections = _Connections(self, loop, http2)
         await self.listener.start(connections.accept, listening)
         self._connections, self._http2 = connections, http2
@@ -183,7 +185,7 @@ class EtcdServer:
             return refusal(EtcdError(*INTERNAL))
 
     async def _post(self, request: Http1Request, path: str, call: Call) -> Reply:
-        with self._bodies.held() as held:
+        with self.budget.account("requests") as held:
             body, _ = await read_body(request, limits.ETCD_BODY_BYTES_MAX, held)
             answering = self.gateway.post(path, body, call)
             if not self.gateway.lasts(path):

@@ -9,7 +9,7 @@ from contextlib import aclosing
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, cast
 
 import msgspec
 from aiohttp.http import HttpVersion10
@@ -19,6 +19,7 @@ from kvstore import limits
 from kvstore.errors import KvError, Outcome
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import ClusterView, Record, WriteAnswer
+from kvstore.util.memory_budget import Account
 
 if TYPE_CHECKING:
     from kvstore.http.request import Request
@@ -40,6 +41,7 @@ NOT_GATHERED: Final = b"X-Accel-Buffering: no\r\n"
 
 # Below this, joining head and body costs less than a second write.
 _JOIN_BYTES_MAX: Final = 64 << 10
+_PROGRESS_CHECK_S: Final = limits.BUFFER_STALLED_S / 4
 
 
 class Answer:
@@ -93,7 +95,7 @@ class Answer:
         connection_header = not self.keep_alive or request.version == HttpVersion10
         self.write(transport, connection_header=connection_header, body=request.method != "HEAD")
         if transport.get_write_buffer_size() > limits.HTTP_WRITE_BUFFER_BYTES_MAX:
-            await drained(request, transport)
+            await drained(request, transport, charge_unsent(request, transport, len(self.body)))
 
     async def write_eof(self) -> None:
         """Nothing is left to send; called by aiohttp."""
@@ -164,7 +166,8 @@ class StreamAnswer(Answer):
                 raise ConnectionAbortedError("the rest of the response is withheld")
             if part:
                 _transport(request).write(b"%x\r\n%b\r\n" % (len(part), part) if chunked else part)
-                await drained(request, transport)
+                if transport.get_write_buffer_size() > limits.HTTP_WRITE_BUFFER_BYTES_MAX:
+                    await drained(request, transport, charge_unsent(request, transport, len(part)))
         if chunked:
             _transport(request).write(b"0\r\n\r\n")
 
@@ -206,14 +209,35 @@ def _transport(request: "Request") -> asyncio.Transport:
     return transport
 
 
-async def drained(request: "Request", transport: asyncio.Transport) -> None:
-    """Waits, for a bounded time, until the client has read most of what was written."""
+def charge_unsent(request: "Request", transport: asyncio.Transport, size: int) -> Account:
+    """Charges the memory budget for a write of `size` bytes that the client has not read. Pass it to `drained`."""
+    held: Account = cast(Any, request.protocol).budget.account("responses", lambda _error: transport.abort())
+    held.add(max(size, transport.get_write_buffer_size()))  # the transport keeps all of a write until its last byte
+    return held
+
+
+async def drained(request: "Request", transport: asyncio.Transport, held: Account) -> None:
+    """Waits, for a bounded time, until the client has read most of what was written. Then closes `held`."""
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
+
+    def check_progress(unsent_before: int) -> None:
+        nonlocal timer
+        unsent = transport.get_write_buffer_size()
+        if unsent < unsent_before:
+            held.touch()
+        timer = loop.call_later(_PROGRESS_CHECK_S, check_progress, unsent)
+
+    timer = loop.call_later(_PROGRESS_CHECK_S, check_progress, transport.get_write_buffer_size())
     try:
         async with asyncio.timeout(limits.HTTP_WRITE_S_MAX):
             await request.writer.drain()
     except TimeoutError:
         transport.abort()
         raise ConnectionResetError("the client does not read its answer") from None
+    finally:
+        timer.cancel()
+        held.close()
 
 
 def _connection(keep_alive: bool) -> bytes:

@@ -136,7 +136,7 @@ async def post_batch(services: Services, request: Request, raw_key: str, query: 
     if once_headers(request):
         raise BadRequest("a batch is named operation by operation: idempotency_key, or session, floor and sequence")
     observe_stamp(services, request)
-    with services.bodies.held() as held:
+    with services.budget.account("requests") as held:
         body, took_s = await read_body(request, limits.BATCH_BODY_BYTES_MAX, held, timeout_s)
         batch = _decoded(body, media_type(request))
         results: list[BatchResult] = []

@@ -21,9 +21,10 @@ from aiohttp import web
 from multidict import CIMultiDict
 
 from kvstore import limits
-from kvstore.http.answer import Answer, drained
+from kvstore.http.answer import Answer, charge_unsent, drained
 from kvstore.http.request import KeyCall, PlainRequest, Request
 from kvstore.net.listener import Listener
+from kvstore.util.memory_budget import Account, MemoryBudget
 
 _log = structlog.get_logger("kvstore.http")
 
@@ -151,6 +152,7 @@ class PlainConnection(asyncio.Protocol):
     def __init__(self, connections: "Connections", loop: asyncio.AbstractEventLoop) -> None:
         self.transport: asyncio.Transport | None = None
         self.key_calls = connections.key_calls
+        self.budget = connections.server.budget
         self.idle_since: float | None = None
         """None if it has served a request since the last sweep."""
         self._connections = connections
@@ -264,7 +266,8 @@ class PlainConnection(asyncio.Protocol):
         if transport is not None:
             answer.write(transport, connection_header=not answer.keep_alive, body=request.method != "HEAD")
             if self._writable is not None and transport.get_write_buffer_size() > limits.HTTP_WRITE_BUFFER_BYTES_MAX:
-                self._task = self._loop.create_task(self._finish_when_drained(request, answer, transport))
+                held = charge_unsent(request, transport, len(answer.body))
+                self._task = self._loop.create_task(self._finish_when_drained(request, answer, transport, held))
                 return
         if not answer.keep_alive or self._requests or self._unread:
             self._finish(keep_alive=answer.keep_alive)
@@ -272,9 +275,11 @@ class PlainConnection(asyncio.Protocol):
             self._busy = False
             self.idle_since = None
 
-    async def _finish_when_drained(self, request: KeyCall, answer: Answer, transport: asyncio.Transport) -> None:
+    async def _finish_when_drained(
+        self, request: KeyCall, answer: Answer, transport: asyncio.Transport, held: Account
+    ) -> None:
         with suppress(ConnectionError):
-            await drained(request, transport)
+            await drained(request, transport, held)
         self._finish(keep_alive=answer.keep_alive)
 
     def _finish(self, *, keep_alive: bool) -> None:
@@ -329,6 +334,7 @@ class Server(Protocol):
     """Serves the requests of the connections."""
 
     listener: Listener
+    budget: MemoryBudget
 
     async def serve(self, request: Request) -> Answer:
         """The response to a request. Never raises."""
@@ -417,12 +423,13 @@ class Connections:
 class _AiohttpConnection(web.RequestHandler):
     """aiohttp's connection, with its own errors answered in the form of `server`."""
 
-    __slots__ = ("_admitted", "_server")
+    __slots__ = ("_admitted", "_server", "budget")
 
     def __init__(
         self, server: Server, manager: web.Server, loop: asyncio.AbstractEventLoop, transport: asyncio.Transport
     ) -> None:
         super().__init__(manager, loop=loop, **_CONNECTION_BOUNDS)
+        self.budget = server.budget
         self._server = server
         self._admitted = transport
 

@@ -28,7 +28,6 @@ from kvstore.http.operations import (
 )
 from kvstore.http.parse import Number
 from kvstore.http.request import (
-    Held,
     Request,
     Services,
     media_type,
@@ -40,6 +39,7 @@ from kvstore.http.request import (
 from kvstore.model import commands, permissions
 from kvstore.node import queries
 from kvstore.service.guards import GuardedLines
+from kvstore.util.memory_budget import Account
 
 Seconds = Annotated[float, Meta(ge=limits.LEASE_TTL_MS_MIN / 1000, le=limits.LEASE_TTL_MS_MAX / 1000)]
 
@@ -231,7 +231,7 @@ async def _answers(
 ) -> AsyncGenerator[bytes, None]:
     lines = _Lines(request)
     while True:
-        with services.bodies.held() as held:
+        with services.budget.account("requests") as held:
             try:
                 allowed.check()
                 line = await services.waiting.client(request, lines.next(held))
@@ -265,7 +265,7 @@ class _Lines:
         self._content = request.content
         self._rest = b""
 
-    async def next(self, held: Held) -> bytes | None:
+    async def next(self, held: Account) -> bytes | None:
         """The next line that is not empty; None at the end, where an incomplete line is dropped. Its memory is counted
         in `held`. Raises KvError for a line that is too long or too slow.
         """
@@ -291,5 +291,5 @@ class _Lines:
                 return None
             if not part:
                 return None
-            held.take(len(part))
+            held.reserve(len(part))
             self._rest += part

@@ -7,7 +7,7 @@ import base64
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar, Final, Protocol, Self, TypeVar
+from typing import Annotated, Any, ClassVar, Final, Protocol, TypeVar
 
 import msgspec
 from aiohttp import StreamReader, hdrs, web
@@ -33,6 +33,7 @@ from kvstore.model.permissions import sees_any
 from kvstore.node.store import Pending
 from kvstore.service import Store
 from kvstore.telemetry.metrics import Metrics
+from kvstore.util.memory_budget import Account, MemoryBudget
 from kvstore.util.request_context import REQUEST, RequestContext, context_of
 
 
@@ -78,46 +79,6 @@ class Request(Protocol):
     @property
     def writer(self) -> Any:
         """Its `drain()` waits until the client has read most of the response."""
-
-
-# The memory of all request bodies together is bounded, from their first byte to their response. A value may have a
-# megabyte, and thousands of clients may send one at once: a body that would exceed the bound is refused before it is
-# read.
-
-
-class Held:
-    """The memory that one request holds until its `with` block ends."""
-
-    __slots__ = ("_bodies", "taken")
-
-    def __init__(self, bodies: "Bodies") -> None:
-        self._bodies = bodies
-        self.taken = 0
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: object, error: object, trace: object) -> None:
-        self._bodies.taken -= self.taken
-
-    def take(self, size: int) -> None:
-        """Hold `size` bytes more. Raises Overloaded."""
-        bodies = self._bodies
-        if bodies.taken + size > limits.HTTP_BODIES_BYTES_MAX:
-            raise Overloaded(f"bodies of {bodies.taken:,} bytes are being read already", retry_after_s=1.0)
-        bodies.taken += size
-        self.taken += size
-
-
-class Bodies:
-    """Bytes held by all requests."""
-
-    def __init__(self) -> None:
-        self.taken = 0
-
-    def held(self) -> Held:
-        """The share of one request; it is returned when the `with` block ends."""
-        return Held(self)
 
 
 T = TypeVar("T")
@@ -173,7 +134,7 @@ class Services:
 
     store: Store
     metrics: Metrics
-    bodies: Bodies
+    budget: MemoryBudget
     described: Callable[[], bytes]
     explained: Callable[[], bytes]
     waiting: Waiting
@@ -184,10 +145,10 @@ class Services:
 
 
 async def read_body(
-    request: Request, bytes_max: int, held: Held, timeout_s: float = limits.HTTP_BODY_READ_S_MAX
+    request: Request, bytes_max: int, held: Account, timeout_s: float = limits.HTTP_BODY_READ_S_MAX
 ) -> tuple[bytes, float]:
     """The whole body, and the seconds that reading it took. Raises TooLarge above `bytes_max`; BadRequest if it breaks
-    off or is too slow; Overloaded if all bodies together take too much memory, or after `timeout_s`. The timeout of a
+    off or is too slow; Overloaded if the memory budget has no room for it, or after `timeout_s`. The timeout of a
     request runs from its head, because an overloaded node is also slow to read.
 
     A declared length above the bound is refused at once, before anything is read or a 100 (Continue) is sent.
@@ -201,24 +162,35 @@ async def read_body(
     declared = request.content_length
     if declared is not None and declared > bytes_max:
         raise too_large(bytes_max)
-    held.take(declared or 0)
+    held.reserve(declared or 0)
     transport = request.transport
     if transport is not None and request.headers.get(hdrs.EXPECT, "").lower() == "100-continue":
         transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
     parts: list[bytes] = []
+    evictions: list[Overloaded] = []
     size = 0
     began = time.monotonic()
     try:
-        async with asyncio.timeout(min(timeout_s, limits.HTTP_BODY_READ_S_MAX)):
+        async with asyncio.timeout(min(timeout_s, limits.HTTP_BODY_READ_S_MAX)) as timeout:
+
+            def evict(error: Overloaded) -> None:
+                evictions.append(error)
+                if not timeout.expired():
+                    timeout.reschedule(0)
+
+            held.evict = evict
             while not content.at_eof():
                 part = await content.readany()
                 size += len(part)
                 if size > bytes_max:
                     raise too_large(bytes_max)
                 if declared is None:
-                    held.take(len(part))
+                    held.reserve(len(part))
+                held.touch()
                 parts.append(part)
     except TimeoutError:
+        if evictions:
+            raise evictions[0] from None
         if timeout_s < limits.HTTP_BODY_READ_S_MAX:
             raise Overloaded(f"the body was not complete within the {timeout_s:g} s of the request") from None
         raise BadRequest(f"the body was not complete within {limits.HTTP_BODY_READ_S_MAX:g} s") from None
@@ -229,6 +201,8 @@ async def read_body(
         if request.transport is not None:
             raise
         raise BadRequest("the body broke off: the client has disconnected") from closed
+    finally:
+        held.evict = None  # a request that is being executed cannot be dropped
     return b"".join(parts), time.monotonic() - began
 
 
@@ -443,7 +417,7 @@ async def awaited(call: KeyCall, services: Services, request: Request, raw_key: 
     call.raw_key = raw_key.encode("utf-8", "surrogateescape")
     call.request_id = b"" if known is None else known[0].encode()
     timeout_s = call.parse()
-    with services.bodies.held() as held:
+    with services.budget.account("requests") as held:
         body, took_s = b"", 0.0
         if call.BODY_BYTES_MAX:
             body, took_s = await read_body(request, call.BODY_BYTES_MAX, held, timeout_s)
@@ -484,7 +458,7 @@ async def read_body_as(
     bytes_max: int = limits.ADMIN_BODY_BYTES_MAX,
 ) -> tuple[_Body, float]:
     """The body of `request`, `{}` if it is empty, and the seconds that it took. Raises KvError."""
-    with services.bodies.held() as held:
+    with services.budget.account("requests") as held:
         body, took_s = await read_body(request, bytes_max, held, timeout_s)
     try:
         if media_type(request) == MSGPACK:

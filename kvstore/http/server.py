@@ -40,7 +40,6 @@ from kvstore.http.report_files import Reports
 from kvstore.http.request import (
     REQUEST_ID,
     TRACEPARENT,
-    Bodies,
     KeyCall,
     Request,
     Services,
@@ -94,13 +93,14 @@ class HttpServer:
     ) -> None:
         ui.files()  # read now, so that no request waits for the disk
         self.listener = Listener("http", self, listen, tls, per_address)
+        self.budget = store.budget
         self._node = store
         self._service = service = Service("http", store, gate, slow)
         self._authenticator = service.authenticator
         self._anonymous = Services(
             service.anonymous,
             metrics,
-            Bodies(),
+            store.budget,
             openapi.encoded,
             openapi.reference_page,
             Waiting(),
@@ -178,6 +178,8 @@ class HttpServer:
             try:
                 services = self._admit(endpoint, request)
                 outcome = await endpoint.route.handler(services, request, argument, query)
+                if len(outcome.body) > limits.BUFFER_SMALL_BYTES:
+                    outcome = self._admit_response(endpoint.route, outcome)
             except Exception as error:
                 outcome = error
             answer = self._finish(endpoint.route, request, services, request_id, outcome)
@@ -238,6 +240,8 @@ class HttpServer:
 
     def _reply(self, call: KeyCall, outcome: Answer | Exception) -> None:
         may_be_withheld = self._authenticator.enabled and call.services is self._anonymous
+        if isinstance(outcome, Answer) and len(outcome.body) > limits.BUFFER_SMALL_BYTES:
+            outcome = self._admit_response(call.endpoint.route, outcome)
         if isinstance(outcome, Answer) and not self._needs_finish and not may_be_withheld:
             answer = outcome
             answer.request_id = call.request_id
@@ -300,6 +304,12 @@ class HttpServer:
         self._add_common_headers(request, answer, request_id, ok=answer is outcome)
         if self._service.audited:
             audit(self._service, route, request, answer, services.caller or self._refused_caller(request))
+        return answer
+
+    def _admit_response(self, route: Route, answer: Answer) -> Answer | Overloaded:
+        """A read of data whose large response finds no room is refused, so that its client repeats it later."""
+        if route.read and route.levelled and not self.budget.admits(len(answer.body)):
+            return self.budget.refusal(read=True)
         return answer
 
     def _withhold_if_auth_enabled(self, route: Route, answer: Answer) -> Answer | AuthChanged:

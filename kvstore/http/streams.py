@@ -298,7 +298,7 @@ async def _cloud_event(services: Services, request: Request, timeout_s: float) -
     binary = is_binary(request.headers)
     if not binary and media_type(request) != STRUCTURED:
         return None
-    with services.bodies.held() as held:
+    with services.budget.account("requests") as held:
         body, took_s = await read_body(request, limits.EVENT_BYTES_MAX, held, timeout_s)
     try:
         event = from_binary(request.headers, body) if binary else from_structured(body)

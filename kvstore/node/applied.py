@@ -8,6 +8,7 @@ from kvstore.node.datatypes.streams import StreamWaits
 from kvstore.node.store import CollectionsListener
 from kvstore.node.watches import Watches
 from kvstore.state.machine import Machine
+from kvstore.util.memory_budget import MemoryBudget
 
 
 class AppliedState:
@@ -18,6 +19,7 @@ class AppliedState:
     def __init__(self, loop: asyncio.AbstractEventLoop, deadlines: Deadlines, machine: Machine) -> None:
         self._loop = loop
         self.deadlines = deadlines
+        self.budget = MemoryBudget(loop.time)
         self._set_machine(machine)
         self.watches = Watches(loop, deadlines, lambda: self.machine)
         self.end_watches = self.watches.close

@@ -15,6 +15,7 @@ from kvstore.model.streams import EventId
 from kvstore.node.queries import Query
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
+from kvstore.util.memory_budget import MemoryBudget
 from kvstore.util.request_context import RequestContext, current_context
 
 T = TypeVar("T")
@@ -194,6 +195,8 @@ class NodeStore(DataStore, Protocol):
     """Everything that the service layer needs from a node. `at` is a time of the event loop."""
 
     name: str
+    budget: MemoryBudget
+    """For the buffers of this process's clients."""
 
     # -- the applied state
 

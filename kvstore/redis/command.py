@@ -83,7 +83,7 @@ class Command(NamedTuple):
     """`arity`: how many arguments there are, the name among them; -n for n at least. `keys`: the first, the last
     (negative from the end) and the step between arguments that are keys; (0, 0, 0) for none. `differs`: what is not as
     in Redis. `subscribed`: whether it may be sent in RESP2 by a subscriber. `at_one`: a write that level ONE
-    takes by itself. `needs`: the permissions that it needs, see kvstore.redis.connection; `needs_for`: the same for
+    takes by itself. `needs`: the permissions that it needs, see kvstore.redis.access; `needs_for`: the same for
     some arguments, where they decide.
     `keys_in`: the positions of the keys, where they are not fixed; it
     raises CommandError for malformed arguments. `blind`: a write that only adds steps, and so conflicts with no other.
@@ -171,6 +171,8 @@ class Session:
         self.queue: list[tuple[Command, list[bytes]]] | None = None
         """The commands behind MULTI."""
         self.queued_bytes = 0
+        self.queued_memory = 0
+        """`queued_bytes` with the overhead of their objects."""
         self.aborted = False
         """Whether one of them was refused."""
         self.watched: dict[bytes, Watched] = {}
@@ -201,7 +203,7 @@ class Session:
     def end_transaction(self) -> None:
         """Neither queued commands nor watched keys are left."""
         self.queue = None
-        self.queued_bytes = 0
+        self.queued_bytes = self.queued_memory = 0
         self.aborted = False
         self.watched = {}
         self.settle()
@@ -227,6 +229,8 @@ class Session:
 
 # Cursors of SCAN. A place between keys is a key, and clients take a cursor to be a number: the node keeps a table.
 
+_CURSOR_MAX: Final = (1 << 53) - 1  # JavaScript and Lua keep it in a double
+
 
 class Cursors:
     """The last few cursors that were given out, to whichever connection."""
@@ -238,7 +242,7 @@ class Cursors:
         """A cursor for what stands behind `key`, 0 for nothing."""
         if key is None:
             return b"0"
-        number = secrets.randbelow((1 << 62) - 1) + 1
+        number = secrets.randbelow(_CURSOR_MAX) + 1
         self._keys[number] = key
         if len(self._keys) > limits.REDIS_SCAN_CURSORS_MAX:
             self._keys.popitem(last=False)
@@ -287,14 +291,8 @@ class Services:
         self.port = 0
         self.connections_total = 0
         self.refused_total = 0
-        self.held = 0
-        """Bytes of commands of all connections that were received and not yet executed."""
         self.draining = False
         """Whether the server is closing: new commands are refused."""
-
-    def has_room(self, size: int) -> bool:
-        """Whether `size` bytes more may be collected."""
-        return self.held + size <= limits.REDIS_INPUT_BYTES_MAX
 
 
 # Reading arguments: numbers, and options behind them.

@@ -17,21 +17,24 @@ from typing import Any, Final, cast
 import structlog
 
 from kvstore import limits
-from kvstore.errors import Forbidden, InternalError, KvError, Unauthenticated, WrongType
+from kvstore.errors import InternalError, KvError, Overloaded, WrongType
 from kvstore.model import permissions
-from kvstore.model.auth import READ, VERBS, WRITE
+from kvstore.model.auth import READ, WRITE
 from kvstore.model.commands import OP_PUT, Op, plain
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.node.store import Result
+from kvstore.redis.access import Access, need_of
 from kvstore.redis.command import COLLECTION_GROUPS, Command, Services, Session, check_key
 from kvstore.redis.commands import BY_NAME, find
 from kvstore.redis.commands.scripts import run_script
 from kvstore.redis.commands.streams import check_are_streams
 from kvstore.redis.commands.unsupported import UNSUPPORTED
 from kvstore.redis.handouts import Deliveries
+from kvstore.redis.output import Output
 from kvstore.redis.replies import (
+    LAGGED,
     NIL_BYTES,
     NO_REPLY,
     OK_BYTES,
@@ -51,56 +54,12 @@ from kvstore.redis.replies import (
     wrong_number,
     wrong_type,
 )
-from kvstore.redis.requests import Broken, Item, Refused, Requests
+from kvstore.redis.requests import Broken, Item, Refused, Requests, memory_of
 from kvstore.redis.view import Call, Context, View
-
-# The permissions that a command needs while auth is enabled (`Command.needs`).
-#
-# open            nothing: AUTH itself, and what ends a connection
-# known           to be authenticated
-# read, write, delete, or several of them
-#                 on each of its keys
-# keys            read on all keys that its pattern can match, or that it counts
-# channels        watch on all keys that its channels or patterns are about
-# database        delete on all keys of the selected database
-# each            what was queued was checked, and is checked again when it is executed (EXEC)
-#
-# The last four are checked by the command itself (`Client.permit`).
-BY_ITSELF: Final = frozenset(("open", "known", "keys", "channels", "database", "each"))
-
-
-def need_of(command: Command, arguments: Sequence[bytes]) -> Need:
-    """The permissions that are checked before `command` starts. A row without any is refused to everyone."""
-    if command.name == "CLIENT" and len(arguments) > 1 and arguments[1].upper() == b"LIST":
-        return permissions.admin
-    if command.name == "PUBLISH":
-        return permissions.on_key(WRITE, arguments[1])
-    if command.needs in BY_ITSELF:
-        return permissions.known
-    needs = command.needs if command.needs_for is None else command.needs_for(arguments)
-    if needs == "known":
-        return permissions.known
-    verbs = [VERBS[word] for word in needs.split()]
-    if not verbs:
-        return _never
-    return permissions.both(
-        *(permissions.on_key(verb, key) for key in command.keys_of(list(arguments)) for verb in verbs)
-    )
-
-
-def _never(_: object) -> None:
-    raise Forbidden("this command is not allowed while auth is enabled")
-
-
-# What a command needs, and what kind of thing it is to the audit log then.
-_KINDS: Final = {"keys": "read", "channels": "watch", "database": "delete"} | {
-    word: word for word in ("read", "write", "delete")
-}
 
 # What is not queued between MULTI and EXEC.
 CONTROL: Final = frozenset(("EXEC", "DISCARD", "MULTI", "WATCH", "QUIT", "RESET"))
-_TRANSIENT: Final = (b"NOQUORUM ", b"NOLEADER ", b"DISCARDED ", b"TIMEOUT ", b"SHUTTINGDOWN ")
-_NOAUTH: Final = error("NOAUTH", "Authentication required.")
+_TRANSIENT: Final = (b"NOQUORUM ", b"NOLEADER ", b"DISCARDED ", b"TIMEOUT ", b"SHUTTINGDOWN ", b"OVERLOADED ")
 
 
 def _unknown(arguments: list[bytes]) -> CommandError:
@@ -122,8 +81,8 @@ _WAS_SET: Final = ("SET", "ok")
 _STRAY: Final = "other"
 _OP_OVERHEAD_BYTES: Final = 32
 _OUT_REPLIES_MAX: Final = 64
-# A value above this is sent as it is, rather than copied into one piece with others.
-_LARGE_BYTES: Final = 16 << 10
+# Input up to this size is not worth the bookkeeping of the memory budget.
+_UNCHARGED_BYTES: Final = 4 << 10
 # How a request of a browser begins. A web page decides what follows, so nothing more is executed.
 _HTTP: Final = frozenset((b"POST", b"HOST:"))
 _NO_HTTP: Final = error("ERR", "this port speaks the Redis protocol, not HTTP")
@@ -142,15 +101,12 @@ class Connection(asyncio.Protocol):
     def __init__(self, services: Services, on_close: "Callable[[Connection], None]") -> None:
         self.services = services
         self._on_close = on_close
-        self._requests = Requests(services.has_room)
+        self._input = services.store.budget.account("requests", self._evict_input)
+        self._requests = Requests(self._refuse_argument)
         self._queue: deque[Item | _HungUp] = deque()
-        self._out: list[bytes] = []  # replies that go out together
-        self._held = 0
+        self._queued_bytes = 0  # received since the queue was last empty
         self._busy = False
         self._reading_paused = False
-        self._writing_paused = False
-        self._writable: asyncio.Future[None] | None = None
-        self._cut: asyncio.TimerHandle | None = None
         self._ending = False
         self._lost = False
         self._batch_keys: list[bytes] = []
@@ -166,9 +122,11 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._transport.set_write_buffer_limits(high=limits.REDIS_WRITE_BUFFER_BYTES_MAX)
         peer = self._transport.get_extra_info("peername")
         self.session = Session(f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else "")
+        self._access = Access(self.services, self.session, self._transport)
+        self._output = Output(self._transport, self.services.loop, self.services.store.budget, self._evict_output)
+        self._out, self._flush = self._output.replies, self._output.flush
         self._deliveries = Deliveries(self.services.handouts, self.services.loop, self._transport)
 
     def data_received(self, data: bytes) -> None:
@@ -176,16 +134,20 @@ class Connection(asyncio.Protocol):
             return
         if self._deliveries.sent:
             self._deliveries.on_sign_of_life()
-        self._hold(self._held + len(data))
-        self._queue.extend(self._requests.take(data))
-        if not self._busy and not self._writing_paused:
+        commands = self._requests.take(data)
+        self._queue.extend(commands)
+        small = len(data) <= _UNCHARGED_BYTES and not self._input.size
+        self._queued_bytes += len(data) if small else sum(map(memory_of, commands))
+        if not self._busy:
             self._pump()
-        if len(self._queue) > limits.REDIS_PIPELINE_COMMANDS_MAX or (
-            self._queue and self._held > limits.REDIS_PIPELINE_BYTES_MAX
-        ):
-            self._pause_reading()
-        elif self.services.held > limits.REDIS_INPUT_BYTES_MAX and not self._queue and not self._busy:
-            self.end(error("OVERLOADED", "commands of all clients take too much room already"))
+        if self._queue:
+            self._charge_input(self._queued_bytes)
+            if len(self._queue) > limits.REDIS_PIPELINE_COMMANDS_MAX or (
+                self._queued_bytes > limits.REDIS_PIPELINE_BYTES_MAX
+            ):
+                self._pause_reading()
+        elif self._busy and (not small or not commands):
+            self._charge_input(self._queued_bytes)
 
     def eof_received(self) -> bool:
         """The client sends no more; what it has sent is still answered."""
@@ -200,32 +162,18 @@ class Connection(asyncio.Protocol):
         return True
 
     def pause_writing(self) -> None:
-        self._writing_paused = True
-        self._cut_off_later()
-
-    def _cut_off_later(self) -> None:
-        """Disconnect the client unless it reads what was sent by then."""
-        if self._cut is None:
-            self._cut = self.services.loop.call_later(limits.REDIS_WRITE_S_MAX, self._transport.abort)
+        self._output.pause()
 
     def resume_writing(self) -> None:
-        self._writing_paused = False
-        if self._cut is not None and not self._ending:
-            self._cut.cancel()
-            self._cut = None
-        if self._writable is not None and not self._writable.done():
-            self._writable.set_result(None)
+        self._output.resume()
         if not self._busy:
             self._pump()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._lost = self._ending = True
-        if self._cut is not None:
-            self._cut.cancel()
-        if self._writable is not None and not self._writable.done():
-            self._writable.set_result(None)
+        self._output.on_connection_lost()
         self._queue.clear()
-        self._hold(0)
+        self._input.close()
         self.stop_waiting()
         self.session.end_subscriptions()
         self._deliveries.on_connection_lost(reset=exc is not None)
@@ -239,10 +187,7 @@ class Connection(asyncio.Protocol):
             self._flush()
 
     async def writable(self) -> bool:
-        if self._writing_paused and not self._lost:
-            if self._writable is None or self._writable.done():
-                self._writable = self.services.loop.create_future()
-            await asyncio.shield(self._writable)
+        await self._output.writable()
         return not self._ending
 
     async def wait_for(self, event: Coroutine[Any, Any, bool]) -> bool:
@@ -272,7 +217,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def unsent_bytes(self) -> int:
-        return self._transport.get_write_buffer_size()
+        return self._output.unsent_bytes
 
     def stop_waiting(self) -> None:
         """Interrupt a blocking command."""
@@ -284,11 +229,9 @@ class Connection(asyncio.Protocol):
             return
         if last is not None:
             self._send(last)
-        self._flush()
         self._ending = True
         self._queue.clear()
-        self._transport.close()
-        self._cut_off_later()
+        self._output.close()
 
     # -- for the server
 
@@ -299,9 +242,32 @@ class Connection(asyncio.Protocol):
 
     # -- in
 
-    def _hold(self, size: int) -> None:
-        self.services.held += size - self._held
-        self._held = size
+    def _charge_input(self, queued_bytes: int) -> None:
+        """Charge the memory budget for unexecuted commands. Each call is a sign of progress."""
+        size = queued_bytes + self._requests.waiting + self.session.queued_memory
+        if size > _UNCHARGED_BYTES or self._input.size:
+            self._input.touch()
+            self._input.set(size)
+
+    def _refuse_argument(self, size: int) -> Error | None:
+        return None if self._input.admits(size) else error_reply(self.services.store.budget.refusal())
+
+    def _evict_input(self, reason: Overloaded) -> None:
+        """The error answers the first of the dropped commands; one that is running gets its own reply before."""
+        self._requests = Requests(self._refuse_argument)
+        self.session.end_transaction()
+        self._pause_reading()
+        self._queue.clear()
+        self._queue.append(Broken(reason.detail, "OVERLOADED"))
+        self.services.loop.call_soon(self._pump)
+
+    def _evict_output(self, _reason: Overloaded) -> None:
+        """After dropped replies an error would seem to answer a command that was executed: only subscribers get one."""
+        if self.session.listens_only and self.unsent_bytes <= limits.REDIS_WRITE_BUFFER_BYTES_MAX * 4:
+            self.end(LAGGED)
+        else:
+            self._ending = True
+            self._transport.abort()
 
     def _pause_reading(self) -> None:
         if not self._reading_paused and not self._ending:
@@ -310,16 +276,17 @@ class Connection(asyncio.Protocol):
 
     def _drained(self) -> None:
         """Nothing waits any more."""
-        self._hold(self._requests.waiting)
+        self._queued_bytes = 0
+        self._charge_input(0)
         if self._reading_paused:
             self._reading_paused = False
             self._transport.resume_reading()
 
     def _pump(self) -> None:
         """Execute queued commands until one has to wait."""
-        queue, session, out = self._queue, self.session, self._out
+        queue, session, out, output = self._queue, self.session, self._out, self._output
         left = limits.REDIS_RUN_COMMANDS_MAX
-        while queue and not self._busy and not self._ending and not self._writing_paused:
+        while queue and not self._busy and not self._ending and not output.paused:
             item = queue[0]
             if type(item) is not list:
                 queue.popleft()
@@ -361,7 +328,7 @@ class Connection(asyncio.Protocol):
             return
         if self.session.queue is not None:
             self.session.aborted = True
-        self._out.append(encode(item.reply, self.session.protocol))
+        self._send(item.reply)
 
     def _send(self, reply: Reply) -> None:
         """Queue a reply. Job queue libraries survive a lost connection and LOADING, but stop at any other error. So a
@@ -374,13 +341,6 @@ class Connection(asyncio.Protocol):
             if reply.startswith(_TRANSIENT):
                 reply = Error(b"LOADING " + reply)
         self._out.append(encode(reply, self.session.protocol))
-
-    def _flush(self) -> None:
-        out = self._out
-        if out:
-            if not self._ending:
-                self._transport.write(out[0] if len(out) == 1 else b"".join(out))
-            out.clear()
 
     # -- batches
 
@@ -405,7 +365,6 @@ class Connection(asyncio.Protocol):
     def _read_done(self, failed: KvError | None) -> None:
         keys = self._batch_keys
         meter = self.services.meter
-        out = self._out
         if failed is not None:
             for _ in keys:
                 self._send(error_reply(failed))
@@ -413,26 +372,37 @@ class Connection(asyncio.Protocol):
         else:
             if self.services.layer.audited:
                 for key in keys:
-                    self._audit(_GET, [b"GET", key], None)
-            read, level = self.services.store.record_now, self.session.read_level
-            nil = NIL_BYTES[self.session.protocol]
-            again = self.services.batcher.auth_revision != self._batch_auth_revision
-            for key in keys:
-                if again and (refused := self._refusal(permissions.on_key(READ, key))) is not None:
-                    out.append(encode(refused, self.session.protocol))
-                    continue
-                record = read(key, level)
-                if record is None:
-                    out.append(_WRONG_TYPE if self._holds_other_type(key) else nil)
-                elif len(record.value) < _LARGE_BYTES:
-                    out.append(bulk(record.value))
-                else:
-                    out.append(b"$%d\r\n" % len(record.value))
-                    self._flush()
-                    out.append(record.value)
-                    self._flush()
-                    out.append(b"\r\n")
+                    self._access.audit(_GET, [b"GET", key], None)
             meter.done(_GOT, len(keys))
+            if size := self._reply_to_reads(limits.BUFFER_SMALL_BYTES):
+                self._start(self._reply_to_large_reads(size))
+                return
+        self._resume()
+
+    def _reply_to_reads(self, room: int) -> int:
+        """Reply to the GETs of the batch while their values fit into `room` bytes. Returns the size of the next value,
+        0 if none is left.
+        """
+        keys, out, protocol = self._batch_keys, self._out, self.session.protocol
+        read, level = self.services.store.record_now, self.session.read_level
+        again = self.services.batcher.auth_revision != self._batch_auth_revision
+        for position, key in enumerate(keys):
+            if again and (refused := self._access.refusal(permissions.on_key(READ, key))) is not None:
+                out.append(encode(refused, protocol))
+            elif (record := read(key, level)) is None:
+                out.append(_WRONG_TYPE if self._holds_other_type(key) else NIL_BYTES[protocol])
+            elif (room := room - len(record.value)) >= 0:
+                out.append(bulk(record.value))
+            else:
+                del keys[:position]
+                return len(record.value)
+        return 0
+
+    async def _reply_to_large_reads(self, size: int) -> None:
+        """The rest of the batch, as fast as the client reads. Each part comes from a state that is no older."""
+        while size and await self._output.wait_to_send(size + limits.BUFFER_SMALL_BYTES):
+            size = self._reply_to_reads(size + limits.BUFFER_SMALL_BYTES)
+            self._flush()
         self._resume()
 
     def _write_batch(self, level: Level) -> None:
@@ -502,7 +472,7 @@ class Connection(asyncio.Protocol):
         if self.services.layer.audited:
             for op, result in zip(self._batch_ops, results, strict=True):
                 reply = error_reply(result) if isinstance(result, KvError) else None
-                self._audit(_SET, [b"SET", plain(op)[1]], reply)
+                self._access.audit(_SET, [b"SET", plain(op)[1]], reply)
         if failed < len(results):
             meter.done(_WAS_SET, len(results) - failed)
         if self._batch_leases:
@@ -572,51 +542,14 @@ class Connection(asyncio.Protocol):
         return run_script(self, view, *script)
 
     def permit(self, need: Need) -> None:
-        refused = self._refusal(need)
-        if refused is not None:
-            raise CommandError(refused.partition(b" ")[2].decode(), refused.partition(b" ")[0].decode())
-
-    def _refusal(self, need: Need) -> Error | None:
-        gate, caller = self.services.gate, self.session.caller
-        if not gate.enabled:
-            return None
-        try:
-            if caller is None:
-                caller = self.session.caller = gate.caller(None, self._transport.get_extra_info("peercert"))
-        except Unauthenticated:
-            return _NOAUTH
-        try:
-            self.services.layer.store(caller).check(need)
-        except Unauthenticated as void:
-            return error("NOAUTH", void.detail)
-        except KvError as forbidden:
-            return error_reply(forbidden, read=True)
-        return None
-
-    def _audit(self, command: Command | None, arguments: list[bytes], reply: Reply) -> None:
-        """Write the command and its outcome to the audit log, if there is one."""
-        layer = self.services.layer
-        if not layer.audited or command is None:
-            return
-        code = reply.split(b" ", 1)[0].decode("ascii", "replace") if type(reply) is Error else None
-        kind = _KINDS.get(command.needs.split()[-1] if command.needs else "")
-        if not layer.audits(kind, refused=code in ("NOAUTH", "NOPERM", "WRONGPASS")):
-            return
-        try:
-            keys = command.keys_of(arguments)
-        except CommandError:  # it was refused for that
-            keys = []
-        session = self.session
-        level = (session.write_level if command.writes else session.read_level).value
-        address = session.address.rpartition(":")[0]
-        layer.audit(session.caller, address, kind, command.name, keys, level=level, code=code, connection=session.id)
+        self._access.permit(need)
 
     def _may(self, verb: int, item: list[bytes]) -> bool:
         """Whether a GET or SET takes the fast path. Otherwise the general path reports what is wrong."""
         key = self.session.prefix + item[1]
         if not 0 < len(key) <= limits.KEY_BYTES_MAX or (verb == WRITE and self._holds_other_type(key)):
             return False
-        return not self.services.gate.enabled or self._refusal(permissions.on_key(verb, key)) is None
+        return not self.services.gate.enabled or self._access.refusal(permissions.on_key(verb, key)) is None
 
     def _holds_other_type(self, key: bytes) -> bool:
         machine = self.services.store.machine
@@ -638,7 +571,7 @@ class Connection(asyncio.Protocol):
             if session.queue is not None:
                 session.aborted = True
             self._count(_STRAY if command is None else command.name, refused.reply)
-            self._audit(command, arguments, refused.reply)
+            self._access.audit(command, arguments, refused.reply)
             return refused.reply
         assert command is not None
         if command.group in COLLECTION_GROUPS or command.name == "PUBLISH":
@@ -646,6 +579,7 @@ class Connection(asyncio.Protocol):
         if session.queue is not None and command.name not in CONTROL:
             session.queue.append((command, arguments))
             session.queued_bytes += sum(map(len, arguments))
+            session.queued_memory += memory_of(arguments)
             return QUEUED
         session.last_command = command.name.lower()
         if self.services.draining and command.name != "QUIT":
@@ -682,7 +616,7 @@ class Connection(asyncio.Protocol):
             reply = await self._execute(command, arguments)
             if queued is not None:
                 for each, answer in zip(queued, reply if type(reply) is list else (), strict=False):
-                    self._audit(*each, answer)
+                    self._access.audit(*each, answer)
             reads = command.only_reads if queued is None else not any(each.writes for each, _ in queued)
             if reads and command.needs != "open" and self.services.batcher.auth_revision != seen:
                 self.permit(need_of(command, arguments))
@@ -693,7 +627,7 @@ class Connection(asyncio.Protocol):
         except Exception as fault:
             reply = _fault(command, fault)
         self._count(command.name, reply)
-        self._audit(command, arguments, reply)
+        self._access.audit(command, arguments, reply)
         if self._lost:
             self.session.end_subscriptions()  # what began while it was lost
             self._deliveries.on_connection_lost(reset=True)

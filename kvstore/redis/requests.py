@@ -24,6 +24,8 @@ from kvstore.redis.replies import Error, error, too_large
 
 Command = list[bytes]
 
+_ARGUMENT_OVERHEAD_BYTES: Final = 48
+
 # None of its characters begins anything in the protocol, so that no part of it is taken for something else.
 _MARK: Final = secrets.token_hex(8).encode()
 _MARK_SENT: Final = b"$%d\r\n%b\r\n" % (len(_MARK), _MARK)
@@ -61,16 +63,23 @@ class Refused:
 Item = Command | Broken | Refused
 
 
-class Requests:
-    """The commands of one connection. `room(n)` is called before `n` bytes of one argument are collected."""
+def memory_of(item: Item) -> int:
+    """The bytes that a parsed command occupies."""
+    return sum(map(len, item)) + _ARGUMENT_OVERHEAD_BYTES * (len(item) + 2) if type(item) is list else 0
 
-    def __init__(self, room: Callable[[int], bool]) -> None:
+
+class Requests:
+    """The commands of one connection. `refuse(n)` is called before `n` bytes of one argument are collected; an error
+    that it returns becomes the reply to the command.
+    """
+
+    def __init__(self, refuse: Callable[[int], Error | None]) -> None:
         self._reader = hiredis.Reader()
-        self._exact = _Exact(room)
+        self._exact = _Exact(refuse)
 
     @property
     def waiting(self) -> int:
-        """Bytes of a command that is not complete yet."""
+        """The memory of a command that is not complete yet, including the rest of the argument that is arriving."""
         return self._exact.waiting
 
     def take(self, data: bytes) -> list[Item]:
@@ -135,12 +144,13 @@ def _is_command(parsed: object) -> bool:
 class _Exact:
     """Reads commands byte by byte where that is needed; holds at most one, within the bounds."""
 
-    def __init__(self, room: Callable[[int], bool]) -> None:
-        self._room = room
+    def __init__(self, refuse: Callable[[int], Error | None]) -> None:
+        self._refuse = refuse
         self._buffer = bytearray()
         self._left = 0  # arguments of the present command that are still to come
         self._arguments: Command = []
         self._size = 0
+        self._awaited = 0  # bytes of an argument that was admitted and is arriving
         self._skip = 0  # bytes of an argument that is thrown away
         self._refusal: Refused | None = None
         self._skipped = 0
@@ -153,7 +163,7 @@ class _Exact:
     @property
     def waiting(self) -> int:
         """Bytes that are held."""
-        return len(self._buffer) + self._size
+        return max(len(self._buffer), self._awaited) + self._size + _ARGUMENT_OVERHEAD_BYTES * len(self._arguments)
 
     def take(self, data: bytes) -> list[Item]:
         self._buffer += data
@@ -206,7 +216,7 @@ class _Exact:
         if length is None or length < 0:
             return Broken("Protocol error: invalid bulk length")
         whole = end + 2 + length + 2
-        if self._refusal is None:
+        if self._refusal is None and not self._awaited:
             self._refusal = self._refused(length)
         if self._refusal is not None:
             self._skipped += whole
@@ -215,7 +225,9 @@ class _Exact:
             self._skip = whole
             return None
         if len(self._buffer) < whole:
+            self._awaited = whole
             return None
+        self._awaited = 0
         self._arguments.append(bytes(self._buffer[end + 2 : end + 2 + length]))
         self._size += length
         del self._buffer[:whole]
@@ -229,8 +241,8 @@ class _Exact:
             )
         if self._size + length > limits.REDIS_COMMAND_BYTES_MAX:
             return Refused(too_large(f"a command has {limits.REDIS_COMMAND_BYTES_MAX:,} bytes at most").reply)
-        if len(self._buffer) < length and not self._room(length):
-            return Refused(error("OVERLOADED", "commands of all clients take too much room already"))
+        if len(self._buffer) < length and (refusal := self._refuse(length)) is not None:
+            return Refused(refusal)
         return None
 
     def _argument_done(self) -> Item | None:

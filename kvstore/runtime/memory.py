@@ -1,4 +1,4 @@
-"""The memory that this process may use, and the default of `data_bytes_max` that follows from it.
+"""The memory that this process may use, and the defaults of `data_bytes_max` and `buffer_bytes_max`.
 
 A store may be larger than the default already when it is upgraded or restored. So the size of the data at the first
 start with a bound is recorded in the data directory, and the default always leaves room above that size. It is
@@ -13,6 +13,7 @@ from typing import Final
 import structlog
 
 from kvstore import limits
+from kvstore.config import ServerConfig
 from kvstore.node.node import Node
 from kvstore.storage.disk import Disk, read_whole, write_whole
 
@@ -36,6 +37,13 @@ def memory_bytes(root: Path = Path("/")) -> int:
         values = (_text(root / "sys/fs/cgroup" / mount / each / name) for each in (path, *path.parents))
         bounds += [int(value) for value in values if value.isdecimal()]
     return min(bounds)
+
+
+def buffer_bytes_max(config: ServerConfig, memory: int) -> int:
+    """The budget for clients' buffers in each process of a node that may use `memory` bytes in all."""
+    most = limits.BUFFER_BYTES_MAX if config.listen_etcd is None else limits.ETCD_BUFFER_BYTES_MAX
+    default = min(int(memory // (1 + config.workers) * limits.BUFFER_MEMORY_SHARE), most)
+    return max(config.buffer_bytes_max or default, limits.BUFFER_BYTES_MIN)
 
 
 async def set_default_bound(node: Node, disk: Disk, directory: str, memory: int) -> None:

@@ -27,6 +27,7 @@ from kvstore.telemetry.metrics import Metrics, Value
 from kvstore.tls.expiry import expired_message
 from kvstore.tls.listener import CertificateReloader
 from kvstore.transport.peers import PeerTransport
+from kvstore.util.memory_budget import MemoryBudget
 
 log = structlog.get_logger("kvstore.node")
 
@@ -201,6 +202,13 @@ def watches(metrics: Metrics, watches: Watches) -> None:
     metrics.watch("kv_watch_queue_changes", lambda: watches.waiting()[0])
     metrics.watch("kv_watch_lag_revisions", lambda: watches.waiting()[1])
     metrics.watch("kv_watches_lagged_total", lambda: watches.lagged_total)
+
+
+def buffers(metrics: Metrics, budget: MemoryBudget) -> None:
+    """The buffers of one process's clients."""
+    metrics.watch("kv_buffer_bytes", budget.usage)
+    metrics.watch("kv_buffer_limit_bytes", lambda: budget.bytes_max)
+    metrics.watch("kv_buffer_evictions_total", lambda: budget.evictions)
 
 
 def monitor(metrics: Metrics, monitor: Monitor) -> None:

@@ -11,6 +11,7 @@ from kvstore.config import ConfigError, ServerConfig
 from kvstore.http.server import HttpServer
 from kvstore.node.store import NodeStore
 from kvstore.redis import RedisServer
+from kvstore.runtime import memory, monitoring
 from kvstore.telemetry.audit import AuditSink
 from kvstore.telemetry.logging import OFF, SlowRequests
 from kvstore.telemetry.metrics import Metrics
@@ -46,6 +47,8 @@ def servers(
     slow: SlowRequests,
 ) -> dict[str, ProtocolServer]:
     """The server of each configured protocol, not started. Only with etcd's are its protobuf messages imported."""
+    store.budget.bytes_max = memory.buffer_bytes_max(config, memory.memory_bytes())
+    monitoring.buffers(metrics, store.budget)
     common: dict[str, Any] = {"gate": gate, "tls": tls, "slow": slow}
     web: dict[str, Any] = {
         "allowed_hosts": config.allowed_hosts,

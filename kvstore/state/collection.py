@@ -6,7 +6,7 @@ do snapshots.
 
 import math
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import blake2b
 from itertools import chain, islice
@@ -18,6 +18,7 @@ from zlib import crc32
 from sortedcontainers import SortedList
 
 from kvstore.model.steps import HASH, LIST, SET, SORTED_SET
+from kvstore.state.scan_index import UNINDEXED_MAX, ScanIndex
 
 _pack_score: Final = Struct("<d").pack
 _LINKED_BYTES: Final = 512
@@ -195,7 +196,42 @@ class List(Collection):
 _SINGLE_DELETES_MAX: Final = 8
 
 
-class Hash(Collection):
+class Scannable(Collection):
+    """A collection of distinct members, which a cursor iterates over. A large one has a `ScanIndex`."""
+
+    __slots__ = ("_index",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._index: ScanIndex | None = None
+
+    def members(self) -> Iterable[bytes]:
+        """All members, in the order of insertion."""
+        raise NotImplementedError
+
+    def copy(self) -> Self:
+        copied = super().copy()
+        copied._index = None if self._index is None else self._index.copy()
+        return copied
+
+    def scan(self, cursor: int, count: int) -> tuple[int, list[bytes]]:
+        """(next cursor, about `count` members from `cursor` on). A small collection is one page, as in Redis."""
+        if self._index is None or len(self) <= UNINDEXED_MAX:
+            return 0, [member for member in self.members() if crc32(member) >= cursor]
+        return self._index.page(cursor, count)
+
+    def _on_added(self, member: bytes) -> None:
+        if self._index is not None:
+            self._index.add(member)
+        elif len(self) > UNINDEXED_MAX:
+            self._index = ScanIndex(self.members())
+
+    def _on_removed(self, member: bytes) -> None:
+        if self._index is not None:
+            self._index.remove(member)
+
+
+class Hash(Scannable):
     """Fields and their values."""
 
     __slots__ = ("fields",)
@@ -209,6 +245,9 @@ class Hash(Collection):
 
     def __len__(self) -> int:
         return len(self.fields)
+
+    def members(self) -> Iterable[bytes]:
+        return self.fields
 
     def flat(self) -> Iterator[Any]:
         return chain.from_iterable(self.fields.items())
@@ -225,9 +264,11 @@ class Hash(Collection):
     def put(self, field: bytes, value: bytes) -> bool:
         """Set a field; True if it is new."""
         old = self.fields.get(field)
-        if old is not None:
-            self._count(field, old, -1)
         self.fields[field] = value
+        if old is None:
+            self._on_added(field)
+        else:
+            self._count(field, old, -1)
         self._count(field, value, 1)
         return old is None
 
@@ -236,6 +277,7 @@ class Hash(Collection):
         old = self.fields.pop(field, None)
         if old is not None:
             self._count(field, old, -1)
+            self._on_removed(field)
         return old is not None
 
     def _count(self, field: bytes, value: bytes, sign: int) -> None:
@@ -252,7 +294,7 @@ class Set(Hash):
     _OVERHEAD_BYTES = 75
 
 
-class SortedSet(Collection):
+class SortedSet(Scannable):
     """Members and their scores; `order` has (score, member) in ascending order. No score is NaN."""
 
     __slots__ = ("order", "scores")
@@ -267,6 +309,9 @@ class SortedSet(Collection):
 
     def __len__(self) -> int:
         return len(self.scores)
+
+    def members(self) -> Iterable[bytes]:
+        return self.scores
 
     def flat(self) -> Iterator[Any]:
         return (part for score, member in self.order for part in (member, score))
@@ -284,11 +329,16 @@ class SortedSet(Collection):
 
     def put(self, member: bytes, score: float) -> bool:
         """Set a member's score; True if the member is new."""
-        existed = self.discard(member)
+        old = self.scores.get(member)
         self.scores[member] = score
+        if old is None:
+            self._on_added(member)
+        else:
+            self.order.remove((old, member))
+            self._count(member, old, -1)
         self.order.add((score, member))
         self._count(member, score, 1)
-        return not existed
+        return old is None
 
     def discard(self, member: bytes) -> bool:
         """Remove a member; True if it existed."""
@@ -296,22 +346,25 @@ class SortedSet(Collection):
         if score is not None:
             self.order.remove((score, member))
             self._count(member, score, -1)
+            self._on_removed(member)
         return score is not None
 
     def delete_range(self, ranks: range) -> None:
         """Remove the members at `ranks`."""
         if len(ranks) == len(self):
             self.scores.clear()
+            self._index = None
             self.size = self.checksum = 0
         else:
             for score, member in self.slice(ranks):
                 del self.scores[member]
                 self._count(member, score, -1)
+                self._on_removed(member)
         del self.order[ranks.start : ranks.stop]
 
     def slice(self, ranks: range) -> list[tuple[float, bytes]]:
         """(score, member) at `ranks`, ascending."""
-        return list(self.order.islice(ranks.start, ranks.stop))
+        return self.order[ranks.start : ranks.stop]
 
     def ranks(self, low: float, low_open: int, high: float, high_open: int) -> range:
         """The ranks of the members whose scores lie in an interval."""

@@ -71,6 +71,14 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
     (
         "Requests",
         (
+            _gauge_row(
+                "kv_buffer_bytes",
+                "Memory held for clients: requests, responses, messages (published), watches, http2.",
+                "kind",
+                unit="bytes",
+            ),
+            _gauge_row("kv_buffer_limit_bytes", "Its bound (`buffer_bytes_max`), of all processes.", unit="bytes"),
+            _counter_row("kv_buffer_evictions_total", "Clients that were cut off to keep that bound.", "kind"),
             _counter_row("kv_http_requests_total", "HTTP requests answered.", "method", "route", "status"),
             _histogram_row(
                 "kv_http_request_seconds",

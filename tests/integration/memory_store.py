@@ -4,6 +4,7 @@ Writes at level ONE stay pending until `hand_over` is called, as on a node witho
 """
 
 import asyncio
+import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
@@ -42,6 +43,7 @@ from kvstore.node.writes import write_one
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
 from kvstore.telemetry.logging import ProtocolTrace
+from kvstore.util.memory_budget import MemoryBudget
 
 EPOCH = 0xE1
 MS = 1_700_000_000_000
@@ -76,6 +78,7 @@ class MemoryStore:
 
     def __init__(self) -> None:
         self.machine = Machine()
+        self.budget = MemoryBudget(time.monotonic)
         self.pending: list[Op] = []
         self.handed_over = 0
         self.counter = 0

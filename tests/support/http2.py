@@ -9,6 +9,7 @@ from hpack import Decoder, Encoder
 from kvstore.net.http2 import frames as f
 from kvstore.net.http2.connection import Begin, Connection, Serve
 from kvstore.net.http2.server import Http2Server
+from kvstore.util.memory_budget import MemoryBudget
 
 ASKS = ((":method", "POST"), (":scheme", "http"), (":path", "/"), (":authority", "here"))
 TURNS = 50
@@ -135,7 +136,8 @@ def data(stream: int, body: bytes, *, ends: bool = False) -> bytes:
 
 def server(serve: Serve, begin: Begin = lambda _stream: False) -> Http2Server:
     """One without a listener."""
-    return Http2Server(serve, asyncio.get_running_loop(), begin=begin)
+    loop = asyncio.get_running_loop()
+    return Http2Server(serve, loop, MemoryBudget(loop.time), begin=begin)
 
 
 async def turns() -> None:

@@ -8,10 +8,11 @@ import structlog
 
 from kvstore import limits
 from kvstore.net.http2 import frames as f
-from kvstore.net.http2.bounds import Rate, Room
+from kvstore.net.http2.bounds import Rate
 from kvstore.net.http2.frames import ConnectionFault
 from kvstore.net.http2.headers import HeaderCache, HeaderDecoder, MalformedRequest
 from kvstore.net.http2.stream import Stream, StreamGone
+from kvstore.util.memory_budget import MemoryBudget
 
 Serve = Callable[[Stream], Awaitable[None]]
 """Answers a request. An exception resets its stream."""
@@ -54,11 +55,12 @@ class Connection(asyncio.Protocol):
         begin: Begin,
         loop: asyncio.AbstractEventLoop,
         cache: HeaderCache,
-        room: Room,
+        budget: MemoryBudget,
         lost: Callable[[], object],
     ) -> None:
         self.loop = loop
-        self.room = room
+        self.account = budget.account("http2", lambda error: self.end(f.ENHANCE_YOUR_CALM, error.detail))
+        """Unread requests and unsent responses."""
         self.transport: asyncio.Transport | None = None
         self.address = ""
         self.certificate: Mapping[str, Any] | None = None
@@ -71,7 +73,6 @@ class Connection(asyncio.Protocol):
         self.received_at = self.idle_since = loop.time()
         self.pinged_at: float | None = None
         """When an unanswered keepalive ping was sent."""
-        self.held_bytes = 0
         self._serve = serve
         self._begin_whole = begin
         self._lost = lost
@@ -282,7 +283,7 @@ class Connection(asyncio.Protocol):
         ends = bool(flags & f.END_STREAM)
         self._receive_window -= size
         if self._receive_window < limits.HTTP2_WINDOW_BYTES // 2:
-            # What is held for too long is bounded by the windows of the streams, and by the room for all.
+            # What is held for too long is bounded by the windows of the streams, and by the memory budget.
             self.write(f.window_update(0, limits.HTTP2_WINDOW_BYTES - self._receive_window))
             self._receive_window = limits.HTTP2_WINDOW_BYTES
         if not payload and not ends:
@@ -454,10 +455,6 @@ class Connection(asyncio.Protocol):
         if self.transport is not None:
             self._flush()
             self.transport.close()
-
-    def expel(self) -> None:
-        """See Holder."""
-        self.end(f.ENHANCE_YOUR_CALM, "too much is held for this connection")
 
     def end(self, code: int, text: str) -> None:
         """End it because of `text`."""

@@ -6,9 +6,9 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore import limits
-from kvstore.net.http2.bounds import Room
 from kvstore.net.http2.connection import Begin, Connection, Serve
 from kvstore.net.http2.headers import HeaderCache
+from kvstore.util.memory_budget import MemoryBudget
 
 _SWEEP_S: Final = 5.0
 
@@ -22,6 +22,7 @@ class Http2Server:
         self,
         serve: Serve,
         loop: asyncio.AbstractEventLoop,
+        budget: MemoryBudget,
         *,
         begin: Begin = lambda _stream: False,
         stop: Callable[[], object] = lambda: None,
@@ -31,7 +32,7 @@ class Http2Server:
         self._stop = stop
         self._loop = loop
         self._cache = HeaderCache()
-        self._room = Room(limits.HTTP2_HELD_BYTES_MAX)
+        self._budget = budget
         self._connections: set[Connection] = set()
         self._none_left = asyncio.Event()
         self._sweeping: asyncio.TimerHandle | None = None
@@ -48,7 +49,7 @@ class Http2Server:
                 self._none_left.set()
             lost()
 
-        connection = Connection(self._serve, self._begin, self._loop, self._cache, self._room, on_lost)
+        connection = Connection(self._serve, self._begin, self._loop, self._cache, self._budget, on_lost)
         self._connections.add(connection)
         if self._sweeping is None:
             self._sweeping = self._loop.call_later(_SWEEP_S, self._sweep)

@@ -136,7 +136,7 @@ class Stream:
     def _give_back(self, size: int) -> None:
         size = min(size, self._held_bytes)
         self._held_bytes -= size
-        self._connection.room.give_back(self._connection, size)
+        self._connection.account.add(-size)
 
     # -- the answer
 
@@ -173,7 +173,7 @@ class Stream:
             self._give_back(-size)
         elif not self.finished:
             self._held_bytes += size
-            self._connection.room.take(self._connection, size)
+            self._connection.account.add(size)
 
     def answer(self, data: bytes = b"", *, head: bytes = b"", trailers: bytes) -> None:
         """The whole answer, as for `send`, of a request that no task answers (see Begin): header blocks in front and
@@ -197,7 +197,7 @@ class Stream:
     async def _send_slowly(self, data: bytes) -> None:
         """As the client makes room for it."""
         connection, at, size = self._connection, 0, len(data)
-        connection.room.take(connection, size)
+        connection.account.add(size)
         try:
             while at < size:
                 await self._room_for_more()
@@ -207,10 +207,11 @@ class Stream:
                 parts = [data[begin : min(begin + FRAME_BYTES, end)] for begin in range(at, end, FRAME_BYTES)]
                 connection.write(b"".join([frame(DATA, 0, self.id, part) for part in parts]))
                 at = end
+                connection.account.touch()
                 connection.next_turn()
                 await asyncio.sleep(0)  # that of the others
         finally:
-            connection.room.give_back(connection, size)
+            connection.account.add(-size)
             connection.next_turn()
 
     async def _room_for_more(self) -> None:
@@ -257,7 +258,8 @@ class Stream:
             raise ConnectionFault(FLOW_CONTROL_ERROR, "more than the window of the stream allows")
         if data and (not ends or self._body):  # else it is taken in a moment
             self._held_bytes += len(data)
-            self._connection.room.take(self._connection, len(data))
+            self._connection.account.add(len(data))
+            self._connection.account.touch()
         self._body += data
         self.ended = ends
         self.may_read()

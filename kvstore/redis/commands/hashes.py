@@ -78,9 +78,9 @@ def hrandfield(view: View, arguments: list[bytes]) -> Reply:
 
 def hscan(view: View, arguments: list[bytes]) -> Reply:
     """HSCAN key cursor [MATCH pattern] [COUNT count]"""
-    fields = _fields(view, arguments)
-    cursor, page = scan(view, fields, arguments)
-    return [cursor, view.counted(part for field in page for part in (field, fields[field]))]
+    source = view.collection(arguments[1], Hash)
+    cursor, page = scan(view, source, arguments)
+    return [cursor, view.counted(part for field in page for part in (field, source.fields[field]))]
 
 
 _row: Final = rows_of("hash")

@@ -6,7 +6,6 @@ import re
 from collections.abc import Callable, Collection, Sequence
 from decimal import Context, Decimal
 from typing import Any, Final
-from zlib import crc32
 
 from kvstore import limits
 from kvstore.model import steps
@@ -14,6 +13,7 @@ from kvstore.redis.command import Client, Command, Served, integer, options, pat
 from kvstore.redis.replies import NIL_ARRAY, CommandError, Reply, syntax_error, too_large
 from kvstore.redis.view import Function, View
 from kvstore.state import work
+from kvstore.state.collection import Scannable
 
 ONE_KEY: Final = (1, 1, 1)
 TWO_KEYS: Final = (1, 2, 1)
@@ -24,8 +24,10 @@ POPS: Final = "read write"
 
 _FLOAT: Final = re.compile(rb"[-+]?(?:(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d{1,6})?|(inf|infinity))", re.IGNORECASE)
 _DECIMAL: Final = Context(prec=400)
-_SCAN_COUNT_MIN: Final = 512
-_SCAN_CALLS_MAX: Final = 32
+# Whatever COUNT says, a page has this many members, as long as they take no more than this many bytes.
+_PAGE_MEMBERS_MIN: Final = 100
+_PAGE_BYTES: Final = 1 << 20
+_SCAN_WORK: Final = 8 * work.VISIT  # to order a member and match it
 
 
 def rows_of(group: str) -> Callable[..., Command]:
@@ -192,15 +194,11 @@ def sample(view: View, members: Collection[bytes], count: int) -> list[bytes]:
     return random.choices(list(members), k=-count)
 
 
-def scan(view: View, members: Collection[bytes], arguments: list[bytes]) -> tuple[bytes, list[bytes]]:
-    """(next cursor, members) for `key cursor [MATCH pattern] [COUNT count]`.
-
-    A cursor is a position among the CRCs of the members, so it is valid at every node and across changes. Each call
-    passes over all members, so a scan takes few calls, whatever COUNT says.
-    """
+def scan(view: View, source: Scannable, arguments: list[bytes]) -> tuple[bytes, list[bytes]]:
+    """(next cursor, members) for `key cursor [MATCH pattern] [COUNT count]`."""
     if not arguments[2].isdigit() or len(arguments[2]) > 20:
         raise CommandError("invalid cursor")
-    if not members:
+    if not len(source):
         return b"0", []
     glob, count = None, 1
     for name, rest in options(arguments, 3):
@@ -208,9 +206,7 @@ def scan(view: View, members: Collection[bytes], arguments: list[bytes]) -> tupl
             glob = pattern(value_of(rest))
         elif name != "COUNT" or (count := integer(value_of(rest))) < 1:
             raise syntax_error()
-    view.charge(len(members))
-    count = max(count, _SCAN_COUNT_MIN, len(members) // _SCAN_CALLS_MAX)
-    start = int(arguments[2])
-    stop = start + (count << 32) // len(members)
-    page = [each for each in members if start <= crc32(each) < stop and (glob is None or glob.matches(each))]
-    return b"0" if stop >= 1 << 32 else b"%d" % stop, page
+    least = min(_PAGE_MEMBERS_MIN, _PAGE_BYTES * len(source) // source.size)
+    cursor, page = source.scan(int(arguments[2]), max(least, min(count, limits.REDIS_SCAN_COUNT_MAX)))
+    view.charge(len(page), _SCAN_WORK)
+    return b"%d" % cursor, page if glob is None else list(filter(glob.matches, page))

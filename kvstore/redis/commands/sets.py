@@ -88,7 +88,7 @@ def srandmember(view: View, arguments: list[bytes]) -> Reply:
 
 def sscan(view: View, arguments: list[bytes]) -> Reply:
     """SSCAN key cursor [MATCH pattern] [COUNT count]"""
-    cursor, page = scan(view, _members(view, arguments[1]), arguments)
+    cursor, page = scan(view, view.collection(arguments[1], Set), arguments)
     return [cursor, view.counted(page)]
 
 

@@ -236,9 +236,9 @@ def zrandmember(view: View, arguments: list[bytes]) -> Reply:
 
 def zscan(view: View, arguments: list[bytes]) -> Reply:
     """ZSCAN key cursor [MATCH pattern] [COUNT count]"""
-    scores = _scores(view, arguments)
-    cursor, page = scan(view, scores, arguments)
-    return [cursor, view.counted(part for member in page for part in (member, double(scores[member])))]
+    source = view.collection(arguments[1], SortedSet)
+    cursor, page = scan(view, source, arguments)
+    return [cursor, view.counted(part for member in page for part in (member, double(source.scores[member])))]
 
 
 _row: Final = rows_of("sorted-set")

@@ -21,8 +21,8 @@ from kvstore.http import HttpServer
 from kvstore.http.routes import ROUTES
 from kvstore.model.auth import VERBS
 from kvstore.redis import RedisServer
+from kvstore.redis.access import BY_ITSELF
 from kvstore.redis.commands import COMMANDS
-from kvstore.redis.connection import BY_ITSELF
 from kvstore.telemetry.metrics import Metrics
 from tests.integration.accounts import Accounts
 from tests.integration.etcd_house import Alone

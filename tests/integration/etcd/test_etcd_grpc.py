@@ -340,7 +340,7 @@ async def test_an_answer_in_parts_is_the_one_that_is_made_whole(
             assert await stub.range(**ALL, **asked) == whole
             assert await etcd.post("kv/range", key="AA==", range_end="AA==", **asked) == as_json
     assert etcd.server._http2 is not None
-    assert etcd.server._http2._room.taken_bytes == 0
+    assert etcd.server.budget.used == 0
 
 
 async def test_a_range_is_not_read_to_its_end_for_a_client_who_has_gone(

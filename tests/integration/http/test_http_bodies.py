@@ -45,10 +45,12 @@ async def test_a_client_that_waits_for_100_continue_gets_it(house: House) -> Non
 async def test_bodies_that_take_too_much_room_together_are_refused_before_they_are_read(
     house: House, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "HTTP_BODIES_BYTES_MAX", 1_000)
+    monkeypatch.setattr(limits, "BUFFER_SMALL_BYTES", 0)
+    monkeypatch.setattr(limits, "BUFFER_STALLED_S", 3_600.0)
+    house.store.budget.bytes_max = 2_000
     slow = await house.wire()
     await slow.send(b"PUT /v1/kv/slow HTTP/1.1\r\nHost: x\r\nContent-Length: 600\r\n\r\n" + b"x" * 100)
-    await eventually(lambda: house.server._anonymous.bodies.taken == 600)
+    await eventually(lambda: house.server.budget.used == 600)
     for head in (b"Content-Length: 600\r\n\r\n" + b"y", b"Transfer-Encoding: chunked\r\n\r\n192\r\n" + b"y" * 0x192):
         wire = await house.wire()
         await wire.send(b"PUT /v1/kv/b HTTP/1.1\r\nHost: x\r\n" + head)
@@ -61,7 +63,7 @@ async def test_bodies_that_take_too_much_room_together_are_refused_before_they_a
     assert (await house.ask("PUT", "/v1/kv/small", body=b"z" * 300)).status == 200
     await slow.send(b"x" * 500)
     assert (await slow.reply()).status == 200
-    assert house.server._anonymous.bodies.taken == 0
+    assert house.server.budget.used == 0
     assert sorted(house.store.records) == [b"slow", b"small"]
 
 
@@ -73,13 +75,13 @@ async def test_room_for_bodies_is_given_back_however_a_request_ends(
     stops, leaves = await house.wire(), await house.wire()
     await stops.send(begun)
     await leaves.send(begun)
-    await eventually(lambda: house.server._anonymous.bodies.taken == 1_200)
+    await eventually(lambda: house.server.budget.used == 1_200)
     leaves.writer.transport.abort()
     assert (await stops.reply()).status == 400
-    await eventually(lambda: house.server._anonymous.bodies.taken == 0)
+    await eventually(lambda: house.server.budget.used == 0)
     house.store.fail = NoQuorum("lost")
     await house.ask("PUT", "/v1/kv/a", body=b"x" * 300_000)
-    assert house.server._anonymous.bodies.taken == 0
+    assert house.server.budget.used == 0
 
 
 @contextmanager

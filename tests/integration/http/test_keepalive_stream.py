@@ -81,7 +81,7 @@ async def test_a_line_above_the_bound_ends_the_stream(house: House) -> None:
     except ConnectionError:
         pass
     assert "longer than" in (await told(wire))["detail"]
-    assert house.server._anonymous.bodies.taken == 0
+    assert house.server.budget.used == 0
 
 
 async def test_silence_ends_the_stream(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,5 +106,5 @@ async def test_a_client_that_breaks_off_leaves_nothing_open(house: House) -> Non
     await say(wire, b'{"ids": [')
     wire.writer.transport.abort()
     async with asyncio.timeout(10):
-        while house.server.listener.connections or house.server._anonymous.bodies.taken:
+        while house.server.listener.connections or house.server.budget.used:
             await asyncio.sleep(0)

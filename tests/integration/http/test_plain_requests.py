@@ -140,7 +140,7 @@ async def answers(said: list[list[bytes]], *, aiohttp: bool) -> list[object]:
                 break
         found.append(await wire.closed())
         wire.writer.close()
-        assert house.server._anonymous.bodies.taken == 0
+        assert house.server.budget.used == 0
     finally:
         await house.server.close()
     return found

@@ -145,7 +145,7 @@ async def test_who_sends_much_and_reads_nothing_is_not_read_any_more(house: Hous
     wire.writer.write(command * count)
     await asyncio.sleep(0.2)
     assert house.server._services is not None
-    assert house.server._services.held < 4 * limits.REDIS_PIPELINE_BYTES_MAX
+    assert house.store.budget.used < 4 * limits.REDIS_PIPELINE_BYTES_MAX
     for _ in range(50):
         assert len(await wire.reply()) == 100_000
 
@@ -166,7 +166,7 @@ async def test_who_does_not_read_is_cut_off(
         await other.ask("PING")
         await asyncio.sleep(0.01)
     assert house.server._services is not None
-    assert house.server._services.held == 0
+    assert house.store.budget.used == 0
 
 
 async def test_a_client_that_hangs_up_is_answered_first(house: House) -> None:

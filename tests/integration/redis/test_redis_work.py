@@ -56,7 +56,7 @@ async def redis(server, monkeypatch):
         ["LRANGE list 500 500"] * 20,
         ["SINTERCARD 2 set set"] * 2,
         ["SRANDMEMBER set"] * 10,
-        ["ZSCAN ranked 0 MATCH absent"] * 3,
+        ["ZSCAN ranked 0 MATCH absent COUNT 1000"] * 3,
         ["XRANGE stream - +"] * 2,
     ],
     ids=lambda queued: f"{queued[0]}, {queued[-1]}",

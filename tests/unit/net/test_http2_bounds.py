@@ -120,30 +120,30 @@ async def test_many_frames_take_several_turns(monkeypatch):
 
 
 async def test_where_memory_ends_who_holds_most_goes(monkeypatch):
-    monkeypatch.setattr(limits, "HTTP2_HELD_BYTES_MAX", 100_000)
+    monkeypatch.setattr(limits, "BUFFER_BYTES_MAX", 100_000)
     door = server(count)
     greedy, modest = Client(door), Client(door)
     modest.say(modest.headers(1), data(1, bytes(10_000)))
     for number in range(1, 21, 2):
         greedy.say(greedy.headers(number), data(number, bytes(10_000)))
-    assert greedy.fault() == (f.ENHANCE_YOUR_CALM, "too much is held for this connection")
+    assert greedy.fault() == (f.ENHANCE_YOUR_CALM, door._budget.refusal().detail)
     modest.say(data(1, bytes(10_000), ends=True))
     assert (await modest.answer(1))[1] == b"20000"
-    assert door._room.taken_bytes == 0
+    assert door._budget.used == 0
 
 
 async def test_answers_that_nobody_takes_count_too(monkeypatch):
     async def large(stream: Stream) -> None:
         await stream.send(bytes(30_000), head=HEAD, trailers=b"")
 
-    monkeypatch.setattr(limits, "HTTP2_HELD_BYTES_MAX", 100_000)
+    monkeypatch.setattr(limits, "BUFFER_BYTES_MAX", 100_000)
     door = server(large)
     client = Client(door, {f.INITIAL_WINDOW_SIZE: 0})
     for number in (1, 3, 5, 7):
         client.ask(number)
     await turns()
-    assert client.fault() == (f.ENHANCE_YOUR_CALM, "too much is held for this connection")
-    assert door._room.taken_bytes == 0
+    assert client.fault() == (f.ENHANCE_YOUR_CALM, door._budget.refusal().detail)
+    assert door._budget.used == 0
 
 
 async def test_who_asks_and_never_reads_is_cut_off():

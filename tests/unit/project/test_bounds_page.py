@@ -27,7 +27,6 @@ KEY_AND_VALUE = f"{limits.KEY_BYTES_MAX:,} bytes; {mib(limits.VALUE_BYTES_MAX)}"
             f"other bodies {limits.ADMIN_BODY_BYTES_MAX >> 10} KiB",
             f"{limits.REDIS_ARGUMENTS_MAX:,} arguments, {mib(limits.REDIS_COMMAND_BYTES_MAX)}",
         ),
-        ("requests in memory, together", mib(limits.HTTP_BODIES_BYTES_MAX), mib(limits.REDIS_INPUT_BYTES_MAX)),
         (
             "waiting on one connection",
             "",
@@ -66,6 +65,15 @@ KEY_AND_VALUE = f"{limits.KEY_BYTES_MAX:,} bytes; {mib(limits.VALUE_BYTES_MAX)}"
 def test_a_bound_of_the_doors(what: str, http: str, redis: str) -> None:
     cells = f"| {what} | {http} | {redis} |"
     assert cells.replace("  ", " ") in PAGE
+
+
+def test_the_memory_budget() -> None:
+    least, most, etcd = map(mib, (limits.BUFFER_BYTES_MIN, limits.BUFFER_BYTES_MAX, limits.ETCD_BUFFER_BYTES_MAX))
+    assert f"at least {least} and at most {most} ({etcd} with" in PAGE
+    assert (
+        f"than {limits.BUFFER_SMALL_BYTES >> 10} KiB and have neither sent nor read for {limits.BUFFER_STALLED_S:g} s"
+        in PAGE
+    )
 
 
 def test_the_bounds_of_the_peer_port() -> None:

@@ -9,11 +9,12 @@ from hypothesis import strategies as st
 
 from kvstore import limits
 from kvstore.redis import requests
+from kvstore.redis.replies import error
 from kvstore.redis.requests import Broken, Refused, Requests
 
 
-def room(size: int) -> bool:
-    return True
+def room(size: int) -> None:
+    """Refuses nothing."""
 
 
 def written(command: list[bytes]) -> bytes:
@@ -190,7 +191,7 @@ def test_what_is_refused_for_its_size_is_skipped() -> None:
 
 
 def test_nothing_is_collected_where_there_is_no_room() -> None:
-    reader = Requests(lambda size: False)
+    reader = Requests(lambda size: error("OVERLOADED", "no room"))
     data = written([b"SET", b"k", b"x" * 300_000]) + written([b"PING"])
     found = [item for start in range(0, len(data), 50_000) for item in reader.take(data[start : start + 50_000])]
     assert isinstance(found[0], Refused)

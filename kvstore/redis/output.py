@@ -1,0 +1,156 @@
+"""The replies of one connection on their way to the socket.
+
+A transport keeps each write whole until its last byte is sent, and cannot drop anything. So once it is above its
+high-water mark, further replies wait here, where they are charged to the memory budget.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Iterable
+from typing import Final
+
+from kvstore import limits
+from kvstore.errors import Overloaded
+from kvstore.util import slices
+from kvstore.util.memory_budget import Evict, MemoryBudget
+
+_CHUNK_OVERHEAD_BYTES: Final = 48
+
+
+class Output:
+    """`on_evict` is called after the backlog was dropped. A client that reads nothing for REDIS_WRITE_S_MAX is
+    disconnected.
+    """
+
+    def __init__(
+        self, transport: asyncio.Transport, loop: asyncio.AbstractEventLoop, budget: MemoryBudget, on_evict: Evict
+    ) -> None:
+        transport.set_write_buffer_limits(high=limits.REDIS_WRITE_BUFFER_BYTES_MAX)
+        self.replies: list[bytes] = []
+        """Encoded replies that the next `flush` sends in one write."""
+        self.paused = False
+        """Whether the client has to read before more is sent."""
+        self._account = budget.account("responses", self._evict)
+        self._transport = transport
+        self._loop = loop
+        self._budget = budget
+        self._on_evict = on_evict
+        self._backlog: deque[bytes] = deque()
+        self._backlog_bytes = 0
+        self._writable: asyncio.Future[None] | None = None
+        self._cut_off: asyncio.TimerHandle | None = None
+        self._closing = False
+
+    @property
+    def unsent_bytes(self) -> int:
+        """What the client has not read yet."""
+        return self._backlog_bytes + self._transport.get_write_buffer_size()
+
+    def flush(self) -> None:
+        """Send `replies`."""
+        replies = self.replies
+        if replies:
+            data = replies[0] if len(replies) == 1 else b"".join(replies)
+            replies.clear()
+            self._write(data)
+
+    def write_chunks(self, chunks: Iterable[bytes]) -> None:
+        """Send `replies`, and then the parts of a large reply without joining them."""
+        self.flush()
+        for chunk in chunks:
+            self._write(chunk)
+
+    def _write(self, data: bytes) -> None:
+        if self._closing:
+            return
+        if self.paused:
+            self._backlog.append(data)
+            self._backlog_bytes += len(data)
+            self._account.add(len(data) + _CHUNK_OVERHEAD_BYTES)
+            return
+        self._transport.write(data)
+        if self.paused:
+            self._charge(len(data))
+
+    def _charge(self, last_write_bytes: int) -> None:
+        in_transport = max(last_write_bytes, self._transport.get_write_buffer_size()) if self.paused else 0
+        self._account.set(in_transport + self._backlog_bytes + _CHUNK_OVERHEAD_BYTES * len(self._backlog))
+
+    def pause(self) -> None:
+        """The transport is above its high-water mark."""
+        self.paused = True
+        self._cut_off_later()
+
+    def resume(self) -> None:
+        """The transport accepts more."""
+        self.paused = False
+        if self._cut_off is not None and not self._closing:
+            self._cut_off.cancel()
+            self._cut_off = None
+        data = b""
+        while self._backlog and not self.paused and not self._transport.is_closing():
+            data = self._backlog.popleft()
+            self._backlog_bytes -= len(data)
+            self._transport.write(data)
+        self._account.touch()
+        self._charge(len(data))
+        if self._closing and not self._backlog:
+            self._loop.call_soon(self._transport.close)  # asyncio's transport must not be closed from this callback
+        if not self.paused:
+            self._wake_writers()
+
+    async def writable(self) -> None:
+        """Return once the client has read most of what was sent, or has disconnected."""
+        if self.paused and not self._closing:
+            if self._writable is None:
+                self._writable = self._loop.create_future()
+            await asyncio.shield(self._writable)
+
+    async def wait_to_send(self, size: int) -> bool:
+        """Wait until the client, the memory budget and this turn of the loop have room for `size` bytes. False if the
+        connection has ended.
+        """
+        await self.writable()
+        while not self._closing:
+            await slices.take(1, size)
+            if self._budget.admits(size):
+                return True
+            await self._budget.wait_for_room(size)
+        return False
+
+    def close(self) -> None:
+        """Close the connection after everything is sent."""
+        self.flush()
+        self._closing = True
+        if not self._backlog:
+            self._transport.close()
+        self._cut_off_later()
+
+    def on_connection_lost(self) -> None:
+        """Drop everything."""
+        self._closing = True
+        if self._cut_off is not None:
+            self._cut_off.cancel()
+        self._drop_backlog()
+        self._account.close()
+        self._wake_writers()
+
+    def _evict(self, reason: Overloaded) -> None:
+        self._drop_backlog()
+        if self._closing:
+            self._transport.abort()
+        else:
+            self._on_evict(reason)
+
+    def _drop_backlog(self) -> None:
+        self._backlog.clear()
+        self._backlog_bytes = 0
+
+    def _wake_writers(self) -> None:
+        if self._writable is not None:
+            self._writable.set_result(None)
+            self._writable = None
+
+    def _cut_off_later(self) -> None:
+        if self._cut_off is None:
+            self._cut_off = self._loop.call_later(limits.REDIS_WRITE_S_MAX, self._transport.abort)

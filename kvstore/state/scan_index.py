@@ -1,0 +1,83 @@
+"""The members of a hash, set or sorted set in the order of their CRC-32, for HSCAN, SSCAN and ZSCAN.
+
+A cursor is a CRC, so it is valid at every node and across changes: a scan returns each member that exists throughout
+exactly once. The index is derived from the members; it is in no snapshot and no digest.
+"""
+
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Iterable, Iterator
+from typing import Final
+from zlib import crc32
+
+UNINDEXED_MAX: Final = 512
+"""A collection gets an index when it grows beyond this."""
+
+_BUCKET_MAX: Final = 256
+_CRC_END: Final = 1 << 32
+
+
+class ScanIndex:
+    """Bucket `i` has the members with a CRC from `_starts[i]` up to the next start, sorted by their bytes."""
+
+    __slots__ = ("_buckets", "_starts")
+
+    def __init__(self, members: Iterable[bytes] = ()) -> None:
+        self._starts = [0]
+        self._buckets = [sorted(members)]
+        self._split(0)
+
+    def copy(self) -> "ScanIndex":
+        """An independent copy."""
+        copied = ScanIndex()
+        copied._starts, copied._buckets = self._starts.copy(), list(map(list.copy, self._buckets))
+        return copied
+
+    def add(self, member: bytes) -> None:
+        """Add a member that is absent."""
+        position = bisect_right(self._starts, crc32(member)) - 1
+        bucket = self._buckets[position]
+        insort(bucket, member)
+        if len(bucket) > _BUCKET_MAX:
+            self._split(position)
+
+    def remove(self, member: bytes) -> None:
+        """Remove a member that is present."""
+        position = bisect_right(self._starts, crc32(member)) - 1
+        bucket = self._buckets[position]
+        del bucket[bisect_left(bucket, member)]
+        if not bucket and position:
+            del self._starts[position], self._buckets[position]
+
+    def page(self, cursor: int, count: int) -> tuple[int, list[bytes]]:
+        """(next cursor, the `count` members from `cursor` on); the cursor is 0 at the end. Members with equal CRCs
+        stay on one page.
+        """
+        page: list[bytes] = []
+        last_crc = -1
+        for crc, member in self._from(cursor):
+            if len(page) >= count and crc != last_crc:
+                return crc, page
+            page.append(member)
+            last_crc = crc
+        return 0, page
+
+    def _from(self, cursor: int) -> Iterator[tuple[int, bytes]]:
+        for position in range(bisect_right(self._starts, cursor) - 1, len(self._starts)):
+            bucket = self._buckets[position]
+            ordered = sorted(zip(map(crc32, bucket), bucket, strict=True))
+            yield from ordered[bisect_left(ordered, (cursor, b"")) :]
+
+    def _split(self, position: int) -> None:
+        """Halve the range of a bucket until it is small enough, or has a single CRC."""
+        starts, bucket = self._starts, self._buckets[position]
+        end = starts[position + 1] if position + 1 < len(starts) else _CRC_END
+        middle = (starts[position] + end) // 2
+        if len(bucket) <= _BUCKET_MAX or middle == starts[position]:
+            return
+        halves: list[list[bytes]] = [[], []]
+        for member in bucket:
+            halves[crc32(member) >= middle].append(member)
+        starts.insert(position + 1, middle)
+        self._buckets[position : position + 1] = halves
+        self._split(position + 1)
+        self._split(position)

@@ -1,0 +1,64 @@
+"""Scans of hashes, sets and sorted sets: complete across changes, and a page costs in proportion to the page."""
+
+import random
+from unittest import mock
+from zlib import crc32
+
+import pytest
+
+from kvstore.state import scan_index
+from kvstore.state.collection import Hash, SortedSet
+from kvstore.state.scan_index import ScanIndex
+
+
+def filled(kind, count):
+    collection = kind()
+    for number in range(count):
+        collection.put(b"m%d" % number, b"" if kind is Hash else float(number))
+    return collection
+
+
+@pytest.mark.parametrize("kind", [Hash, SortedSet])
+@pytest.mark.parametrize("count", [100, 600, 3_000])
+def test_scan_returns_each_lasting_member_once_while_others_come_and_go(kind, count):
+    collection, chance = filled(kind, count), random.Random(count)
+    lasting, seen, cursor = set(collection.members()), [], 0
+    while True:
+        cursor, page = collection.scan(cursor, 50)
+        assert set(page) <= set(collection.members())
+        seen += page
+        if not cursor:
+            break
+        for _ in range(30):
+            collection.put(b"new%d" % chance.randrange(500), b"" if kind is Hash else chance.random())
+            collection.discard(member := b"m%d" % chance.randrange(count))
+            lasting.discard(member)
+        collection = collection.copy()
+    assert len(seen) == len(set(seen))
+    assert lasting <= set(seen)
+
+
+def test_page_examines_few_members_of_a_large_hash():
+    collection = filled(Hash, 20_000)
+    with mock.patch.object(scan_index, "crc32", side_effect=crc32) as examined:
+        _, page = collection.scan(1 << 31, 10)
+    assert len(page) == 10
+    assert examined.call_count <= 512
+
+
+def test_removed_ranges_leave_the_index_but_not_its_copy():
+    ranking = filled(SortedSet, 3_000)
+    copied = ranking.copy()
+    ranking.delete_range(range(600, 3_000))
+    assert sorted(ranking.scan(0, 10_000)[1]) == sorted(ranking.members())
+    assert len(copied.scan(0, 10_000)[1]) == 3_000
+
+
+def test_members_with_equal_crcs_stay_on_one_page():
+    with mock.patch.object(scan_index, "crc32", lambda member: 7 if member < b"z" else 9):
+        index = ScanIndex([b"z", *(b"%d" % number for number in range(300))])
+        index.add(b"a")
+        index.remove(b"0")
+        cursor, page = index.page(0, 10)
+        assert (cursor, len(page)) == (9, 300)
+        assert index.page(cursor, 10) == (0, [b"z"])
