@@ -21,7 +21,8 @@ import structlog
 import uvloop
 
 from kvstore import limits
-from kvstore.auth import Authenticator
+from kvstore.auth import Authenticator, first_start
+from kvstore.auth.authenticator import awaits_auth
 from kvstore.client import AsyncClient, Tls
 from kvstore.config import Address, ConfigError, ServerConfig
 from kvstore.encryption.envelope import NO_KEYS, KeyReloader, Vault, open_vault
@@ -164,7 +165,7 @@ class Server:
     async def start(self) -> None:
         """Opens the data directory, listens, and joins the peers. Raises CorruptData or OSError."""
         config = self._config
-        for path in (config.cluster_token_file, config.join_token_file):
+        for path in (config.cluster_token_file, config.join_token_file, config.root_password_file):
             if path and read_by_everybody(path):
                 log.warning("key_readable_by_everybody", key=path, advice="chmod 600")
         tls = protocols.certificates(config)
@@ -242,6 +243,11 @@ class Server:
         authenticator = protocols.authenticator(config, self._node, self._node.clock, audit)
         self._closers.append(authenticator.close)
         monitoring.guard(self._metrics, self._node, authenticator)
+        if config.auth_required and awaits_auth(self._node.auth):
+            password = first_start.read_root_password(config.root_password_file)
+            self._run_until_closed(
+                first_start.enable_auth(authenticator, lambda: self._node.engine.leads, password, config.initial_users)
+            )
         return authenticator
 
     def _start_certificate_reloads(self, tls: CertificateReloader) -> None:

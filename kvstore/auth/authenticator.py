@@ -15,12 +15,13 @@ from kvstore import limits
 from kvstore.auth import tokens
 from kvstore.auth.passwords import LoginThrottle, Passwords
 from kvstore.auth.tokens import BadToken, KeyFile, ShortToken
-from kvstore.errors import AuthChanged, AuthRefused, Forbidden, KvError, Overloaded, Unauthenticated
+from kvstore.errors import AuthChanged, AuthRefused, Forbidden, KvError, Overloaded, Unauthenticated, Unavailable
 from kvstore.model import commands, permissions
 from kvstore.model.auth import ADMIN, KEY_ADD, Rights, is_name
 from kvstore.model.permissions import Need
 from kvstore.node import queries
 from kvstore.node.store import NodeStore
+from kvstore.state.auth import Auth
 from kvstore.telemetry.audit import AuditSink
 from kvstore.util.clock import Clock, SystemClock
 
@@ -28,6 +29,11 @@ from kvstore.util.clock import Clock, SystemClock
 def signing_key() -> bytes:
     """A new random key for signing tokens."""
     return secrets.token_bytes(limits.SIGNING_KEY_BYTES)
+
+
+def awaits_auth(auth: Auth) -> bool:
+    """Whether auth has never been enabled in this cluster. Enabling adds a signing key, and disabling keeps it."""
+    return not auth.enabled and not auth.keys
 
 
 _ALTERNATIVE: Final = ("DNS", "email")
@@ -72,7 +78,7 @@ class Caller(NamedTuple):
 
 class Authenticator:
     """One for each node. `keys` and `audience` verify JWTs, if any are accepted. `token_s`: the lifetime
-    of its tokens.
+    of its tokens. `required`: admit no client until auth has been enabled (`kvstore.auth.first_start`).
     """
 
     def __init__(
@@ -83,12 +89,14 @@ class Authenticator:
         audience: str = "kvstore",
         token_s: float = 900.0,
         metrics_private: bool = False,
+        required: bool = False,
         clock: Clock | None = None,
         audit: AuditSink | None = None,
     ) -> None:
         self.store = store
-        self.enabled = store.auth.enabled
-        """Whether auth is enabled in the applied state."""
+        self._required = required
+        self.enabled = self._needs_credentials()
+        """Whether auth is enabled in the applied state, or is required and about to be."""
         self.metrics_private = metrics_private
         self.passwords = Passwords()
         self.guards: WeakSet[Any] = WeakSet()
@@ -105,8 +113,23 @@ class Authenticator:
         """The caller of each verified Authorization header. The token may have expired since."""
         store.on_auth_changed(self._changed)
 
+    def _needs_credentials(self) -> bool:
+        return self.store.auth.enabled or (self._required and awaits_auth(self.store.auth))
+
+    def not_ready(self) -> str | None:
+        """Why this node cannot serve clients, or None."""
+        return self.store.ready() or ("auth is being enabled" if self._is_closed() else None)
+
+    def _is_closed(self) -> bool:
+        return self.enabled and not self.store.auth.enabled
+
+    def _check_open(self) -> None:
+        """Not Unauthenticated: the credentials may be right, and the client should try another node."""
+        if self._is_closed():
+            raise Unavailable(f"this node admits no client yet: {self.not_ready()}")
+
     def _changed(self) -> None:
-        was_enabled, self.enabled = self.enabled, self.store.auth.enabled
+        was_enabled, self.enabled = self.enabled, self._needs_credentials()
         self.known.clear()
         if self.enabled and not was_enabled:
             self.store.end_watches()  # they were opened without credentials
@@ -124,8 +147,11 @@ class Authenticator:
     # -- tokens and certificates
 
     def caller(self, authorization: str | None, certificate: Mapping[str, Any] | None = None) -> Caller:
-        """The caller with this Authorization header or, without one, this certificate. Raises Unauthenticated."""
+        """The caller with this Authorization header or, without one, this certificate. Raises Unauthenticated,
+        and Unavailable before auth that is required has been enabled.
+        """
         if authorization is None:
+            self._check_open()
             user = user_of(certificate)
             if user is None:
                 raise Unauthenticated(
@@ -143,7 +169,8 @@ class Authenticator:
         return self._still_valid(caller)
 
     def of_token(self, text: str) -> Caller:
-        """The holder of a token. Raises Unauthenticated."""
+        """The holder of a token. Raises Unauthenticated, Unavailable."""
+        self._check_open()
         try:
             if text.startswith(tokens.PREFIX):
                 short = tokens.read_token(text, self.store.auth.keys)
@@ -184,6 +211,7 @@ class Authenticator:
         """The caller with this password. Raises Unauthenticated, TooManyTries, Overloaded. A password that is still
         queued after `timeout_s` is not checked: its client has moved to another node by then.
         """
+        self._check_open()
         try:
             async with asyncio.timeout(timeout_s):
                 caller = await self._of_password(user, password, address)

@@ -62,6 +62,9 @@ class ServerConfig:
     insecure_bind: bool
     allowed_hosts: tuple[str, ...]
     allowed_origins: tuple[str, ...]
+    auth_required: bool = False
+    root_password_file: str = ""
+    initial_users: tuple[str, ...] = ()
     token_seconds: int
     jwt_keys: str
     connections_per_address: int
@@ -93,6 +96,7 @@ class ServerConfig:
         self._check_peers()
         self._check_advertised()
         self._check_tls()
+        self._check_auth()
         if self.encryption_key_file and self.encryption_key_command:
             raise ConfigError("encryption_key_command: there is an encryption_key_file already; give one of them")
         if self.tls or self.insecure_bind:
@@ -176,6 +180,15 @@ class ServerConfig:
             raise ConfigError(f"tls_client_ca: says nothing without {', '.join(given)}")
         if self.tls and self.join.startswith("http://"):
             raise ConfigError(f"join: {self.join} is not TLS, and this node's cluster speaks nothing else: https://...")
+
+    def _check_auth(self) -> None:
+        if not self.auth_required and (self.root_password_file or self.initial_users):
+            setting = "root_password_file" if self.root_password_file else "initial_users"
+            raise ConfigError(f"{setting}: has no effect without auth_required")
+        if self.auth_required and not self.root_password_file and (not self.tls or self.tls_client_auth == "none"):
+            raise ConfigError(
+                "auth_required: root could not log in; give root_password_file, or use client certificates"
+            )
 
     def _check_timing(self) -> None:
         if self.election_ms_min <= 3 * self.heartbeat_ms:

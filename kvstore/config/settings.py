@@ -22,6 +22,7 @@ from kvstore.config.values import (
     switch,
     token,
     url,
+    user_names,
     whole,
     words,
 )
@@ -254,6 +255,28 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "",
         origins,
         "Other sites whose pages may use this node, like `https://dash.example`; without it only its own page may.",
+    ),
+    _setting(
+        "auth_required",
+        "true|false",
+        False,
+        switch,
+        "Enable auth at the first start of the cluster, and refuse every client until then. Give it to all nodes. "
+        "root logs in with `root_password_file`, or with a client certificate for that name.",
+    ),
+    _setting(
+        "root_password_file",
+        "FILE",
+        "",
+        file_or_none,
+        "File whose first line is the password that `auth_required` gives to root. Later changes of it have no effect.",
+    ),
+    _setting(
+        "initial_users",
+        "NAME,...",
+        "",
+        user_names,
+        "Users that `auth_required` creates, without password or roles; for example for the certificate of Prometheus.",
     ),
     _setting(
         "token_seconds",

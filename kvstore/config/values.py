@@ -15,6 +15,8 @@ from typing import Any, Final, NamedTuple
 from kvstore import limits
 
 NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]*")
+# As kvstore.model.auth.NAME, which this layer cannot import.
+_USER_NAME: Final = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.@+-]{{0,{limits.AUTH_NAME_CHARS_MAX - 1}}}")
 _HOST_LABEL: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?")
 _SIZE: Final = re.compile(r"(\d{1,18})\s*(|B|KiB|MiB|GiB)", re.IGNORECASE)
 _OTHER_SIZE: Final = re.compile(r"(\d{1,9}(?:\.\d{1,9})?)\s*([KMGT])(?:i|B|iB)?", re.IGNORECASE | re.ASCII)
@@ -191,12 +193,12 @@ def token(value: Any) -> str:
     return text(value)
 
 
-def _listed(value: Any) -> list[str]:
-    """Some words, in a list or between commas, in lower case."""
+def _listed(value: Any, *, lower: bool = True) -> list[str]:
+    """Some words, in a list or between commas."""
     given = value.split(",") if isinstance(value, str) else value
     if not isinstance(given, list | tuple):
         raise ValueError(f"{value!r} is not a list of words")
-    return [word for each in given if (word := text(each).strip().lower())]
+    return [word.lower() if lower else word for each in given if (word := text(each).strip())]
 
 
 def words(known: Sequence[str]) -> Callable[[Any], tuple[str, ...]]:
@@ -228,6 +230,14 @@ def origins(value: Any) -> tuple[str, ...]:
             raise ValueError(f"{each!r} is not an origin like https://dash.example")
         found.append(origin[1] + origin[2].removesuffix(USUAL_PORT.get(origin[1], "")))
     return tuple(found)
+
+
+def user_names(value: Any) -> tuple[str, ...]:
+    """Names of users, in a list or between commas; none is allowed."""
+    names = tuple(_listed(value, lower=False))
+    if invalid := [each for each in names if not _USER_NAME.fullmatch(each)]:
+        raise ValueError(f"{invalid[0]!r} is not the name of a user")
+    return names
 
 
 def audience(value: Any) -> str:

@@ -154,7 +154,7 @@ class Gateway:
             return Reply(200, body, content_type=content_type)
         if path == "/version":
             return Reply(200, _encode({"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION}))
-        why_not = self._services.node.ready()
+        why_not = self._services.gate.not_ready()
         health = {"health": "true" if why_not is None else "false", "reason": why_not or ""}
         return Reply(200 if why_not is None else 503, _encode(health))
 

@@ -137,7 +137,7 @@ READYZ: Final = Operation(parse.NOTHING, {200: _OK}, (Unavailable,))
 async def readyz(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """200 when the node can serve, else 503 with the reason."""
     parse.no_options(query)
-    reason = services.store.ready()
+    reason = services.gate.not_ready()
     if reason is not None:
         raise Unavailable(reason, read=True)
     return Answer(200, _PLAIN, b"ok\n")

@@ -82,6 +82,8 @@ class Access:
                 caller = self._session.caller = gate.caller(None, self._transport.get_extra_info("peercert"))
         except Unauthenticated:
             return _NOAUTH
+        except KvError as closed:
+            return error_reply(closed, read=True)
         try:
             self._services.layer.store(caller).check(need)
         except Unauthenticated as expired:

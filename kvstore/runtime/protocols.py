@@ -94,6 +94,7 @@ def authenticator(
         audience=config.jwt_audience,
         token_s=config.token_seconds,
         metrics_private=config.metrics_private,
+        required=config.auth_required,
         clock=clock,
         audit=audit,
     )

@@ -1,0 +1,110 @@
+"""`auth_required`: a cluster admits no client until it has enabled auth by itself."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+
+import pytest
+
+from kvcluster.topology import free_ports
+from kvstore.client import AsyncClient
+from kvstore.config import ConfigError, load
+from kvstore.errors import Unauthenticated
+from kvstore.server import Server
+from tests.integration.house import Wire
+from tests.support.steady import PATIENCE_S, STEADY, eventually
+
+PASSWORD = "correct horse"
+Start = Callable[..., Awaitable[Server]]
+
+
+@pytest.fixture
+async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Start]:
+    monkeypatch.setattr(Server, "_set_up_process", lambda _: None)  # signals and the collector stay the test run's
+    (tmp_path / "password").write_text(f"{PASSWORD}\n")
+    servers: list[Server] = []
+
+    async def start(name: str, **settings: object) -> Server:
+        required = {"auth_required": True, "root_password_file": str(tmp_path / "password"), "initial_users": "Metrics"}
+        own = {"name": name, "data_dir": str(tmp_path / name), "listen": "127.0.0.1:0"}
+        servers.append(Server(load(required | own | settings, STEADY)))
+        await servers[-1].start()
+        return servers[-1]
+
+    yield start
+    await asyncio.gather(*(server.close() for server in servers))
+
+
+def client_of(server: Server, **login: str) -> AsyncClient:
+    return AsyncClient([f"127.0.0.1:{server._protocols['http'].address[1]}"], timeout_s=PATIENCE_S, **login)
+
+
+async def exchange(server: Server, protocol: str, request: bytes) -> bytes:
+    wire = Wire(*await asyncio.open_connection(*server._protocols[protocol].address))
+    try:
+        await wire.send(request)
+        return await wire.reader.readline()
+    finally:
+        wire.writer.close()
+
+
+def http(method: str, path: str, body: str = "") -> bytes:
+    headers = f"Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
+    return f"{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n{body}".encode()
+
+
+async def test_no_protocol_admits_a_client_before_or_after_the_first_election(start: Start) -> None:
+    peers = {name: f"127.0.0.1:{port}" for name, port in zip(("n1", "n2"), free_ports(2), strict=True)}
+    members = [f"{name}={address}" for name, address in peers.items()]
+    first = await start(
+        "n1", listen_peer=peers["n1"], peers=members, listen_redis="127.0.0.1:0", listen_etcd="127.0.0.1:0"
+    )
+    requests = [
+        ("http", http("GET", "/v1/cluster")),
+        ("http", http("POST", "/v1/auth/enable", '{"password": "of an intruder"}')),
+        ("etcd", http("POST", "/v3/cluster/member/list", "{}")),
+    ]
+    for protocol, request in [*requests, ("http", http("GET", "/readyz"))]:
+        assert b" 503 " in await exchange(first, protocol, request), request
+    for command in (b"INFO\r\n", b"AUTH root wrong-password\r\n"):
+        assert b"admits no client yet: the first election" in await exchange(first, "redis", command)
+
+    await start("n2", listen_peer=peers["n2"], peers=members)
+    async with client_of(first, user="root", password=PASSWORD) as root:
+        assert [(user["name"], user["password"]) for user in await root.users()] == [("Metrics", False), ("root", True)]
+    async with client_of(first) as anonymous:
+        with pytest.raises(Unauthenticated):
+            await anonymous.get("k", level="one")
+    assert (await exchange(first, "redis", b"INFO\r\n")).startswith(b"-NOAUTH")
+    assert b" 200 " in await exchange(first, "http", http("GET", "/readyz"))
+
+
+async def test_auth_that_an_administrator_has_disabled_stays_disabled_after_a_restart(start: Start) -> None:
+    server = await start("n1")
+    async with client_of(server, user="root", password=PASSWORD) as root:
+        revision = await root.disable_auth()
+    await server.close()
+    server = await start("n1")
+    await eventually(lambda: server._node.ready() is None)
+    async with client_of(server) as anonymous:
+        await anonymous.put("k", "v")
+        assert (await anonymous.auth_status())["auth_revision"] == revision
+
+
+async def test_a_password_that_is_too_short_ends_the_start(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "password").write_text("short\n")
+    with pytest.raises(ConfigError, match="a password has 8 to"):
+        await start("n1")
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"auth_required": True}, "root could not log in"),
+        ({"initial_users": "a"}, "no effect without auth_required"),
+        ({"auth_required": True, "initial_users": "a b"}, "not the name of a user"),
+    ],
+)
+def test_settings_that_would_lock_root_out_or_do_nothing_are_refused(settings: dict[str, object], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        load(settings)
