@@ -5,6 +5,7 @@ again and again while they are imported, and once more at exit.
 """
 
 import gc
+import sys
 
 # More than a command's imports create.
 _FIRST_COLLECTION_OBJECTS = 150_000
@@ -25,6 +26,10 @@ def _postpone_first_collection() -> None:
 
 def main() -> None:
     """The console script."""
+    if sys.argv[1:2] == ["serve"]:
+        from kvcli.process import stop_signals
+
+        stop_signals.exit_at_once()
     _postpone_first_collection()
     from kvcli import main as program
 

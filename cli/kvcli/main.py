@@ -20,6 +20,7 @@ from kvcli.help.cluster_diagnosis import diagnosis_of
 from kvcli.help.pages import CONTEXT, Group
 from kvcli.help.usage_errors import restated, show_usage
 from kvcli.options import global_options, settings
+from kvcli.process import stop_signals
 from kvstore import __version__
 from kvstore.errors import CannotConnect, KvError, LocalError
 
@@ -157,7 +158,10 @@ def main() -> None:
     its own handler.
     """
     open_closed()
-    signal.signal(signal.SIGTERM, _like_ctrl_c)
+    if sys.argv[1:2] == ["serve"]:
+        stop_signals.exit_at_once()
+    else:
+        signal.signal(signal.SIGTERM, _like_ctrl_c)
     sys.exit(run(sys.argv[1:]))
 
 

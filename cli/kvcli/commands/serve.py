@@ -8,6 +8,7 @@ import click
 
 from kvcli.help.pages import Command, command, own_options
 from kvcli.parsing.setting_flags import setting_flags
+from kvcli.process import stop_signals
 from kvstore.config import load
 
 # The flags needed for a first cluster; more would not fit on a screen.
@@ -17,6 +18,7 @@ _FIRST: Final = (
     "--listen",
     "--listen-peer",
     "--peer",
+    "--advertise",
     "--join",
     "--insecure-bind",
     "--tls-cert",
@@ -50,6 +52,7 @@ def serve(config_path: str | None, **flags: Any) -> int:
     from kvstore.runtime.early_listener import listen_early
 
     config = load(flags, os.environ, config_path)
+    stop_signals.exit_at_once()
     etcd_socket = None if config.listen_etcd is None else listen_early(*config.listen_etcd)
     import_libraries()
     from kvstore.server import run

@@ -152,9 +152,8 @@ def test_the_unit_starts_a_command_that_there_is_with_settings_that_there_are() 
     assert "\nReadWritePaths=-/var/backups/kvstore\n" in unit
 
 
-@pytest.mark.parametrize("name", ["kvstore@.service", "kv-agent.service"])
-def test_a_unit_that_is_stopped_while_it_starts_has_not_failed(name: str) -> None:
-    assert f"\nSuccessExitStatus={Exit.INTERRUPTED.value}\n" in (DEPLOY / "systemd" / name).read_text()
+def test_an_agent_that_is_stopped_while_it_starts_has_not_failed() -> None:
+    assert f"\nSuccessExitStatus={Exit.INTERRUPTED.value}\n" in (DEPLOY / "systemd" / "kv-agent.service").read_text()
 
 
 def test_the_unit_hides_nothing_that_metrics_of_the_process_need(tmp_path: Path) -> None:
