@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import click
@@ -19,20 +20,21 @@ if TYPE_CHECKING:
 
 @command(short_help="Look for what is wrong, and say what to do.")
 @click.option("--all", "everything", is_flag=True, help="Show the checks that found nothing, too.")
+@click.option("--production", is_flag=True, help="Fail without auth, TLS, backups, or a member to spare.")
 @global_options
-def doctor(everything: bool) -> int:
+def doctor(everything: bool, production: bool) -> int:
     """Check every node, and suggest a remedy for each problem: endpoints, leader, quorum and its margin, even sizes,
-    equal contents, alarms, lag, disk, memory, clocks, versions, certificates, open files, and growing tables. One
-    endpoint is enough: the others are discovered.
+    equal contents, alarms, lag, disk, memory, clocks, versions, certificates, auth, backups, open files, and
+    growing tables. One endpoint is enough: the others are discovered.
 
     Exit code 0: fine, perhaps with advice. 1: something is wrong, the cluster works. 3: no endpoint answers.
     4: no quorum or no leader. 8: contents differ, or two leaders in one term. Checks without data are skipped.
-    With auth enabled any user may run it; with metrics_private it needs the permission 'admin'.
+    With auth enabled any user may run it.
     """
     from kvcli.doctor.table import examine
 
     chosen = settings()
-    report = examine(asyncio.run(gather(chosen)))
+    report = examine(replace(asyncio.run(gather(chosen)), production=production))
     if chosen.output in (Mode.JSON, Mode.RAW):
         output.write_json(report.to_json())
     elif chosen.output is Mode.TABLE:

@@ -39,8 +39,7 @@ def top(interval_s: float, once: bool, count: int | None) -> int:
     requests are not counted.
 
     If the output is not a terminal, prints one frame; with -o json, one line per frame until interrupted or --count.
-    Reads /v1/cluster and each node's /metrics, which any user may do unless metrics_private requires the admin
-    permission.
+    Reads /v1/cluster and each node's /metrics, which any user may do.
     """
     chosen = settings()
     lines = chosen.output in (Mode.JSON, Mode.RAW)

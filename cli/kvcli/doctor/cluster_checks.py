@@ -100,17 +100,18 @@ def quorum(evidence: Evidence) -> Outcome:
     view = best(list(evidence.views.values()))
     alive, voters, margin = _margin(view)
     findings = [_unreachable(evidence, view, member) for member in view.members if not member.reachable]
+    fragile = Exit.ABSENT if evidence.production else Exit.OK
     if margin < 0:
         detail = f"{alive} of {voters} voters are reachable, {majority(voters)} are needed"
         todo = "start the others again; if they are lost for good: kv member recover --help"
         findings.append(Finding("no_quorum", detail, todo, Exit.REFUSED))
     elif voters == 1:
         detail = "a cluster of one: while the node is down, nothing can be read or written"
-        findings.append(Finding("single_node", detail, "two more members survive a failure: kv member add", Exit.OK))
+        findings.append(Finding("single_node", detail, "two more members survive a failure: kv member add", fragile))
     elif margin == 0:
         detail = "one more failure, and writes are refused"
         todo = "add members: kv member add" if alive == voters else "bring back the members that are down"
-        findings.append(Finding("no_margin", detail, todo, Exit.OK))
+        findings.append(Finding("no_margin", detail, todo, fragile))
     return Outcome(f"{alive} of {voters} voters reachable, {max(0, margin)} more may fail", findings)
 
 
@@ -136,14 +137,14 @@ def _refusal_remedy(view: ClusterView, name: str, refusal: str) -> str:
     if ANOTHER_DIRECTORY in refusal:  # its disk was lost, most likely
         return replace
     if _ANOTHER_CLUSTER in refusal and view.commit_index <= 1:  # this cluster has never had a leader
-        return "give all first members the same --peer addresses or --cluster-token, and restart them"
+        return "give all first members the same --peer list of all of them and the same --cluster-token; restart them"
     if _ANOTHER_CLUSTER in refusal:
         return (
             f"if {name} alone was restored, start it on its old directory, or on an empty one: {replace}. To go back "
             "to a backup, restore every member from the same file with the same --cluster-token"
         )
     if _EXPIRED in refusal:
-        return "renew the expired certificate (kv cert node NAME --host HOST --force); no restart is needed"
+        return "renew the expired certificate (kv cluster renew, or kv cert node); no restart is needed"
     return f"correct that; {name} runs, and need not be started"
 
 

@@ -25,6 +25,7 @@ FILES_SHARE_MAX: Final = 0.8
 FILES_MIN: Final = 1_024
 LAG_ENTRIES_MANY: Final = 10_000
 GROWTH_SHARE: Final = 0.9
+FULL_BYTES_SHARE: Final = 0.99
 WATCHES_MANY: Final = 10_000
 UNCOVERED_TIMES: Final = 3.0
 
@@ -57,7 +58,7 @@ def metrics(evidence: Evidence) -> Outcome:
         Finding(
             "metrics_unreadable",
             f"the metrics of {name} cannot be read ({reason})",
-            "with metrics_private they need the token of a user with the permission 'admin': --user, KV_TOKEN",
+            "with metrics_private they need the password or token of a user: --user, KV_TOKEN",
             Exit.OK,
         )
         for name, reason in sorted(unreadable.items())
@@ -167,7 +168,7 @@ def certificates(evidence: Evidence) -> Outcome:
     findings = []
     for name, end_s in ends.items():
         left_s = end_s - evidence.now_s
-        todo = f"renew it (kv cert node {name} --host HOST --force) and replace the files; the node reloads them"
+        todo = f"kv cluster renew, or kv cert node {name} --host HOST --force; the node reloads the new files"
         if left_s <= 0:
             detail, _, remedy = expired_message(name, end_s).partition("; ")
             findings.append(Finding("certificate_expired", detail, remedy))
@@ -225,7 +226,11 @@ def growth(evidence: Evidence) -> Outcome:
             continue
         most = max(values.values())
         seen.append(f"{most:,.0f} {what}")
-        if most > GROWTH_SHARE * bound:
+        # No event fits exactly, so the last bytes below the bound are never used.
+        if most >= (bound * FULL_BYTES_SHARE if metric.endswith("_bytes") else bound):
+            detail = f"{most:,.0f} {what}, of {bound:,} at most: new ones are refused"
+            findings.append(Finding("bound_reached", detail, todo))
+        elif most > GROWTH_SHARE * bound:
             detail = f"{most:,.0f} {what}, of {bound:,} at most; beyond that, new ones are refused"
             findings.append(Finding("growth", detail, todo, Exit.OK))
     snapshot_at = evidence.values("kv_snapshot_log_limit_bytes")

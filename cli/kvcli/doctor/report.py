@@ -43,7 +43,7 @@ class Result(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Evidence:
     """The responses of each endpoint; the replicated settings and the feature level, if known; the local time; and the
-    remedy for each endpoint that did not respond.
+    remedy for each endpoint that did not respond. `production`: hold the cluster to the needs of real data.
     """
 
     scrapes: Sequence[Scrape]
@@ -52,6 +52,7 @@ class Evidence:
     now_s: float = 0.0
     todos: Mapping[str, str] = field(default_factory=dict)
     services: Outcome | None = None
+    production: bool = False
 
     @property
     def views(self) -> dict[str, ClusterView]:

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from kvcli.doctor import cluster_checks, node_checks
+from kvcli.doctor import cluster_checks, node_checks, production_checks
 from kvcli.doctor.report import Check, Evidence, Report, judge
 
 CHECKS: Final[dict[str, Check]] = {
@@ -23,6 +23,8 @@ CHECKS: Final[dict[str, Check]] = {
     "versions": node_checks.versions,
     "features": node_checks.features,
     "certificates": node_checks.certificates,
+    "access": production_checks.access,
+    "backups": production_checks.backups,
     "files": node_checks.files,
     "growth": node_checks.growth,
 }

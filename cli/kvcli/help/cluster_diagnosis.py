@@ -19,6 +19,7 @@ from kvstore.errors import (
     NotAVoter,
     Unavailable,
 )
+from kvstore.model.primitives import Level
 
 if TYPE_CHECKING:
     from kvcli.connection.settings import Settings
@@ -50,7 +51,7 @@ async def diagnose(error: KvError | LocalError, chosen: "Settings", credentials:
         return
     views = await cluster_views(chosen, credentials, limits.SITUATION_ASK_S_MAX)
     answered = [view for view in views.values() if not isinstance(view, Exception)]
-    lines = describe(answered)
+    lines = describe(answered, level_one_failed=isinstance(error, KvError) and error.level is Level.ONE)
     if not lines and answered and isinstance(error, (NoQuorum, MembersUnreachable)):
         lines = [f"all nodes are up now, and {best(answered).leader} is the leader: try again"]
     attach_diagnosis(error, lines)
@@ -91,7 +92,7 @@ def down(views: "list[ClusterView]") -> list[str]:
     return [member.name for member in best(views).members if member.name not in alive]
 
 
-def describe(views: "list[ClusterView]") -> list[str]:
+def describe(views: "list[ClusterView]", *, level_one_failed: bool = False) -> list[str]:
     """The problem and its remedy; empty if there is no problem or no node responded."""
     from kvstore.model.membership import majority
 
@@ -106,12 +107,19 @@ def describe(views: "list[ClusterView]") -> list[str]:
         f"{', '.join(unreachable)}"
     )
     if len(voters) - len(lost) < needed:
+        if refused := [member for member in view.members if member.name in lost and member.refusal]:
+            return [
+                f"no leader: {view.node} has no connection to {refused[0].name}: {refused[0].refusal}",
+                "starting it again will not help; kv doctor, with the endpoints of all members, says what does",
+            ]
         missing = needed - (len(voters) - len(lost))
         these = "it" if len(lost) == 1 else f"{missing} of them" if missing < len(lost) else "them"
-        return [
-            f"no leader: {are} (as {_observers(views)} {'sees' if len(views) == 1 else 'see'} it)",
-            f"start {these} again: {needed} of {len(voters)} voters must be running. Until then only --level one works",
-        ]
+        remedy = f"start {these} again: {needed} of {len(voters)} voters must be running"
+        if view.commit_index <= 1:  # it has never had a leader
+            remedy = f"start {', '.join(lost)}: the first election of a new cluster waits for all of its members"
+        elif not level_one_failed:
+            remedy += ". Until then only --level one works"
+        return [f"no leader: {are} (as {_observers(views)} {'sees' if len(views) == 1 else 'see'} it)", remedy]
     if view.leader is None or view.leader in unreachable:
         return [
             "no leader" + (f": {are}" if unreachable else "") + "; an election is in progress: try again in a moment"

@@ -28,6 +28,21 @@ def test_a_lost_majority_is_told_by_name() -> None:
     ]
 
 
+def test_level_one_is_not_advised_where_it_does_not_work() -> None:
+    alone = view("n1", None, "n1")
+    assert describe([alone], level_one_failed=True)[1] == "start 1 of them again: 2 of 3 voters must be running"
+    assert describe([alone._replace(commit_index=1)])[1].startswith("start n2, n3: the first election")
+
+
+def test_members_that_refuse_a_node_are_not_called_down() -> None:
+    alone = view("n1", None, "n1")
+    members = [member._replace(refusal=None if member.reachable else "another cluster id") for member in alone.members]
+    problem, remedy = describe([alone._replace(members=members)])
+    assert problem == "no leader: n1 has no connection to n2: another cluster id"
+    assert "kv doctor" in remedy
+    assert "level one" not in remedy
+
+
 def test_a_node_that_another_one_reaches_is_not_down() -> None:
     views = [view("n1", None, "n1"), view("n2", None, "n2 n3")]
     assert describe(views) == ["no leader; an election is in progress: try again in a moment"]

@@ -35,6 +35,8 @@ HEALTHY: dict[str, float] = {
     "kv_disk_size_bytes": 100 * GIB,
     "kv_data_bytes": 1 << 20,
     "kv_data_limit_bytes": GIB,
+    "kv_auth_enabled": 1,
+    "kv_backup_interval_seconds": 3_600,
     "kv_leases": 3,
     "kv_sessions_open": 4,
     "kv_answers_kept": 5,
@@ -125,6 +127,40 @@ def test_what_to_do_about_an_endpoint_is_what_was_found_out_about_it() -> None:
         "kv cluster up --dir ./demo",
         "start the node there (kv serve), or name others with --endpoints",
     ]
+
+
+class TestProduction:
+    @pytest.mark.parametrize(
+        ("changes", "code"),
+        [
+            ({"kv_auth_enabled": 0.0}, "auth_disabled"),
+            ({"kv_tls_certificate_expires_seconds": None}, "no_tls"),
+            ({"kv_backup_interval_seconds": None}, "no_backups"),
+        ],
+    )
+    def test_a_gap_is_advice_and_fails_in_production(self, changes: dict[str, Any], code: str) -> None:
+        scrapes = cluster(dict.fromkeys(NAMES, metrics(**changes)))
+        for production, exit_code in ((False, Exit.OK), (True, Exit.ABSENT)):
+            report = examine(Evidence(scrapes, now_s=NOW_S, production=production))
+            assert (codes(report), report.exit_code) == ([code], exit_code)
+
+    def test_a_cluster_on_loopback_is_checked_only_for_production(self) -> None:
+        alone = view("n1", "n1", [member("n1", "leader")._replace(http="http://127.0.0.1:1")])
+        scrapes = [
+            Scrape("http://localhost:1", "n1", alone, metrics(kv_auth_enabled=0, kv_backup_interval_seconds=None))
+        ]
+        assert codes(look(*scrapes)) == ["single_node"]
+        report = examine(Evidence(scrapes, now_s=NOW_S, production=True))
+        assert [each.code for each in report.findings if each.exit_code] == [
+            "single_node",
+            "auth_disabled",
+            "no_backups",
+        ]
+
+    def test_a_healthy_cluster_passes_and_one_without_metrics_does_not(self) -> None:
+        assert examine(Evidence(cluster(), now_s=NOW_S, production=True)).exit_code == Exit.OK
+        blind = [told(view(name, "n1", THREE), errors.Forbidden("no")) for name in NAMES]
+        assert examine(Evidence(blind, now_s=NOW_S, production=True)).exit_code == Exit.ABSENT
 
 
 class TestCluster:
@@ -247,6 +283,7 @@ class TestNodes:
             ({"process_max_fds": 256.0}, "files_few", Exit.OK),
             ({"kv_leases": 99_000.0}, "growth", Exit.OK),
             ({"kv_sessions_open": 9_900.0}, "growth", Exit.OK),
+            ({"kv_sessions_open": 10_000.0}, "bound_reached", Exit.ABSENT),
             ({"kv_answers_kept": 199_000.0}, "growth", Exit.OK),
             ({"kv_watches": 20_000.0}, "growth", Exit.OK),
             ({"kv_journal_since_snapshot_bytes": 100.0 * (32 << 20)}, "log_uncovered", Exit.ABSENT),
@@ -257,12 +294,14 @@ class TestNodes:
         assert (report.exit_code, codes(report)) == (expected, [code])
         (found,) = report.findings
         assert found.todo
-        assert "n2" in found.detail or code in ("growth", "versions_differ")
+        assert "n2" in found.detail or code in ("growth", "bound_reached", "versions_differ")
 
     def test_bounds_are_the_replicated_settings(self) -> None:
         busy = cluster({"n1": metrics(kv_leases=4_900.0)})
         assert codes(look(*busy)) == []
         assert codes(look(*busy, leases_max=5_000)) == ["growth"]
+        full = look(*busy, leases_max=4_900)
+        assert (codes(full), full.exit_code) == (["bound_reached"], Exit.ABSENT)
 
     def test_metrics_that_cannot_be_read_are_advice(self) -> None:
         private = errors.Unauthenticated("a token is needed", read=True)
@@ -284,6 +323,8 @@ class TestNodes:
             "features",
             "certificates",
             "files",
+            "access",
+            "backups",
             "growth",
         }
 
