@@ -165,6 +165,12 @@ REDIS_WRITE_BUFFER_BYTES_MAX: Final = 64 << 10
 REDIS_WRITE_S_MAX: Final = 30.0
 REDIS_SHUTDOWN_S_MAX: Final = 5.0
 REDIS_DRAIN_S_MAX: Final = 0.5
+# Sentinel: how often a node checks the leader; after how many checks without one it closes its connections (2 s); how
+# long discovery waits for an election (1 s).
+SENTINEL_CHECK_S: Final = 0.25
+SENTINEL_CUT_OFF_CHECKS: Final = 8
+SENTINEL_ELECTION_POLL_S: Final = 0.025
+SENTINEL_ELECTION_POLLS_MAX: Final = 40
 # Commands between MULTI and EXEC, and keys that are watched for it.
 REDIS_QUEUED_COMMANDS_MAX: Final = 10_000
 REDIS_WATCHED_KEYS_MAX: Final = 10_000

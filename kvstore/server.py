@@ -299,6 +299,8 @@ class Server:
             str(config.advertised("peer")),
             etcd=etcd_url,
         )
+        if isinstance(redis := self._protocols.get("redis"), RedisServer):
+            hello = hello._replace(redis=str(redis.sentinel.address))
         transport = PeerTransport(
             hello=hello,
             cluster_id=identity.cluster_id,

@@ -67,6 +67,7 @@ class ServerConfig:
     initial_users: tuple[str, ...] = ()
     token_seconds: int
     jwt_keys: str
+    redis_master_names: tuple[str, ...]
     connections_per_address: int
     workers: int
     jwt_audience: str

@@ -15,6 +15,7 @@ from kvstore.config.values import (
     directory_or_none,
     file_or_none,
     hosts,
+    master_names,
     name,
     one_of,
     origins,
@@ -294,6 +295,13 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         file_or_none,
         "Keys of tokens (JWT) that others have made, as a JSON key set; read anew when it changes. None are taken "
         "without it. Needs the extra `auth`.",
+    ),
+    _setting(
+        "redis_master_names",
+        "NAME,...",
+        "mymaster",
+        master_names,
+        "Names under which Sentinel clients find this cluster (docs/guides/redis-failover.md). The same on all nodes.",
     ),
     _setting(
         "connections_per_address",

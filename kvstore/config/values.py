@@ -201,6 +201,14 @@ def _listed(value: Any, *, lower: bool = True) -> list[str]:
     return [word.lower() if lower else word for each in given if (word := text(each).strip())]
 
 
+def master_names(value: Any) -> tuple[str, ...]:
+    """At least one name, without spaces."""
+    found = tuple(dict.fromkeys(_listed(value, lower=False)))
+    if not found or any(" " in each or not each.isprintable() for each in found):
+        raise ValueError(f"{value!r} is not a list of names without spaces")
+    return found
+
+
 def words(known: Sequence[str]) -> Callable[[Any], tuple[str, ...]]:
     """Some of `known`, in a list or between commas; none is allowed."""
 

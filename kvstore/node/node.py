@@ -408,6 +408,11 @@ class Node(AppliedState):
         return "no leader is known"
 
     @property
+    def data_bytes_max(self) -> int:
+        """See NodeStore."""
+        return self.quota.bytes_max
+
+    @property
     def intents_pending(self) -> int:
         """How many writes at level ONE this node has acknowledged and not applied yet."""
         return len(self._intents)

@@ -205,6 +205,10 @@ class NodeStore(DataStore, Protocol):
         """The applied state. A snapshot may replace it: do not keep it across an `await`."""
 
     @property
+    def data_bytes_max(self) -> int:
+        """This node's bound on `machine.data_bytes`."""
+
+    @property
     def auth(self) -> Auth:
         """Users and roles in the applied state."""
 

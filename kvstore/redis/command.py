@@ -21,6 +21,7 @@ from kvstore.redis.channels import Channels
 from kvstore.redis.lua import Interpreter
 from kvstore.redis.patterns import Glob, Slices
 from kvstore.redis.replies import RESP2, CommandError, Reply, too_large
+from kvstore.redis.sentinel import Sentinel
 from kvstore.redis.updates import Changes, KeyLeases, Watched
 from kvstore.redis.view import Call, Function
 from kvstore.service import Service
@@ -156,10 +157,13 @@ class Subscription(Protocol):
 class Session:
     """State of one connection. `plain`: the next command is executed as usual, neither queued nor refused."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, local_address: str = "") -> None:
         self.id = next(_IDS)
         self.address = address
-        self.since_s = time.monotonic()
+        self.local_address = local_address
+        self.since_s = self.active_s = time.monotonic()
+        self.buffered_bytes: Callable[[], tuple[int, int]] = lambda: (0, 0)
+        """The bytes that were received and not executed yet, and those that the client has not read."""
         self.name = b""
         self.library: dict[str, str] = {}
         self.last_command = ""
@@ -184,6 +188,8 @@ class Session:
         """What the keys of the selected database begin with."""
         self.uses_collections = False
         """Whether it has used collections or channels; see `Connection._send`."""
+        self.command_uses_collections = False
+        """The same for the current command, transaction or script."""
         self.caller: Caller | None = None
         """The authenticated user."""
 
@@ -270,6 +276,7 @@ class Services:
         meter: RedisMeter,
         commands: Mapping[str, Command],
         peers: Peers,
+        sentinel: Sentinel,
     ) -> None:
         self.layer = layer
         self.store = store = layer.node
@@ -277,6 +284,7 @@ class Services:
         self.meter = meter
         self.commands = commands
         self.peers = peers
+        self.sentinel = sentinel
         self.gate = layer.authenticator
         self.batcher = Batcher(layer, loop, meter)
         self.leases = KeyLeases(loop, self.batcher, lambda lease: bool(store.machine.leases.count(lease)))
@@ -291,8 +299,6 @@ class Services:
         self.port = 0
         self.connections_total = 0
         self.refused_total = 0
-        self.draining = False
-        """Whether the server is closing: new commands are refused."""
 
 
 # Reading arguments: numbers, and options behind them.

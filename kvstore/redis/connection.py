@@ -12,6 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
+from time import monotonic
 from typing import Any, Final, cast
 
 import structlog
@@ -35,6 +36,7 @@ from kvstore.redis.handouts import Deliveries
 from kvstore.redis.output import Output
 from kvstore.redis.replies import (
     LAGGED,
+    MEANINGS,
     NIL_BYTES,
     NO_REPLY,
     OK_BYTES,
@@ -59,7 +61,7 @@ from kvstore.redis.view import Call, Context, View
 
 # What is not queued between MULTI and EXEC.
 CONTROL: Final = frozenset(("EXEC", "DISCARD", "MULTI", "WATCH", "QUIT", "RESET"))
-_TRANSIENT: Final = (b"NOQUORUM ", b"NOLEADER ", b"DISCARDED ", b"TIMEOUT ", b"SHUTTINGDOWN ", b"OVERLOADED ")
+_TRANSIENT: Final = (b"NOQUORUM ", b"NOLEADER ", b"DISCARDED ", b"TIMEOUT ", b"OVERLOADED ")
 
 
 def _unknown(arguments: list[bytes]) -> CommandError:
@@ -107,6 +109,7 @@ class Connection(asyncio.Protocol):
         self._queued_bytes = 0  # received since the queue was last empty
         self._busy = False
         self._reading_paused = False
+        self._retiring = False
         self._ending = False
         self._lost = False
         self._batch_keys: list[bytes] = []
@@ -122,18 +125,20 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        peer = self._transport.get_extra_info("peername")
-        self.session = Session(f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else "")
+        ends = map(self._transport.get_extra_info, ("peername", "sockname"))
+        self.session = Session(*(f"{end[0]}:{end[1]}" if isinstance(end, tuple) else "" for end in ends))
+        self.session.buffered_bytes = lambda: (self._queued_bytes, self.unsent_bytes)
         self._access = Access(self.services, self.session, self._transport)
         self._output = Output(self._transport, self.services.loop, self.services.store.budget, self._evict_output)
         self._out, self._flush = self._output.replies, self._output.flush
         self._deliveries = Deliveries(self.services.handouts, self.services.loop, self._transport)
 
     def data_received(self, data: bytes) -> None:
-        if self._ending:
+        if self._ending or self._retiring:
             return
         if self._deliveries.sent:
             self._deliveries.on_sign_of_life()
+        self.session.active_s = monotonic()
         commands = self._requests.take(data)
         self._queue.extend(commands)
         small = len(data) <= _UNCHARGED_BYTES and not self._input.size
@@ -178,6 +183,7 @@ class Connection(asyncio.Protocol):
         self.session.end_subscriptions()
         self._deliveries.on_connection_lost(reset=exc is not None)
         self._on_close(self)
+        self.session.buffered_bytes = lambda: (0, 0)  # ends the cycle of references
 
     # -- kvstore.redis.command.Client
 
@@ -191,18 +197,21 @@ class Connection(asyncio.Protocol):
         return not self._ending
 
     async def wait_for(self, event: Coroutine[Any, Any, bool]) -> bool:
+        if self._retiring:
+            event.close()
+            raise self._interrupted()
         self._event = self.services.loop.create_task(event)
         try:
             return await self._event
         except asyncio.CancelledError:
-            if self._lost or self._eof or self.services.draining:
-                raise _interrupted() from None
+            if self._lost or self._eof or self._retiring:
+                raise self._interrupted() from None
             raise
         finally:
             self._event = None
 
     async def wait_while_connected(self, event: Coroutine[Any, Any, bool]) -> bool:
-        if not (self._eof or self._ending or self.services.draining):
+        if not (self._eof or self._ending):
             self._event_ends_at_eof = True
             try:
                 result = await self.wait_for(event)
@@ -213,7 +222,13 @@ class Connection(asyncio.Protocol):
             if not (self._eof or self._ending):
                 return result
         event.close()
-        raise _interrupted()
+        raise self._interrupted()
+
+    def _interrupted(self) -> CommandError:
+        """Close the connection in place of a blocking command's reply. The error is only counted and audited."""
+        if not self._deliveries.sent or self._retiring:
+            self.end()
+        return CommandError("the connection was closed while the command waited")
 
     @property
     def unsent_bytes(self) -> int:
@@ -234,6 +249,13 @@ class Connection(asyncio.Protocol):
         self._output.close()
 
     # -- for the server
+
+    def retire(self) -> None:
+        """Close once the commands received so far are answered. Clients retry a lost connection, but not an error."""
+        self._retiring = True
+        self.stop_waiting()
+        if self.idle:
+            self.end()
 
     @property
     def idle(self) -> bool:
@@ -278,6 +300,8 @@ class Connection(asyncio.Protocol):
         """Nothing waits any more."""
         self._queued_bytes = 0
         self._charge_input(0)
+        if self._retiring:
+            self.end()
         if self._reading_paused:
             self._reading_paused = False
             self._transport.resume_reading()
@@ -293,7 +317,7 @@ class Connection(asyncio.Protocol):
                 self._refuse(cast(Broken | Refused | _HungUp, item))
                 continue
             command = BY_NAME.get(item[0]) or find(item[0])
-            if session.plain and not self.services.draining:
+            if session.plain:
                 if command is _GET and len(item) == 2 and session.read_level is not Level.ALL and self._may(READ, item):
                     self._read_batch(session.read_level)
                     break
@@ -330,12 +354,13 @@ class Connection(asyncio.Protocol):
             self.session.aborted = True
         self._send(item.reply)
 
-    def _send(self, reply: Reply) -> None:
+    def _send(self, reply: Reply, *, of_collections: bool = False) -> None:
         """Queue a reply. Job queue libraries survive a lost connection and LOADING, but stop at any other error. So a
-        connection that uses collections or channels gets those in place of an unknown outcome and a transient error.
+        connection that uses collections or channels gets LOADING for a transient error, and a command on them closes
+        the connection in place of an unknown outcome. Other commands must not: a client would silently repeat an INCR.
         """
         if type(reply) is Error and self.session.uses_collections:
-            if reply.startswith(UNKNOWN_OUTCOME.encode()):
+            if of_collections and reply.startswith(UNKNOWN_OUTCOME.encode()):
                 self.end()
                 return
             if reply.startswith(_TRANSIENT):
@@ -575,16 +600,15 @@ class Connection(asyncio.Protocol):
             return refused.reply
         assert command is not None
         if command.group in COLLECTION_GROUPS or command.name == "PUBLISH":
-            session.uses_collections = True
+            session.uses_collections = session.command_uses_collections = True
+        elif session.queue is None:
+            session.command_uses_collections = False
         if session.queue is not None and command.name not in CONTROL:
             session.queue.append((command, arguments))
             session.queued_bytes += sum(map(len, arguments))
             session.queued_memory += memory_of(arguments)
             return QUEUED
         session.last_command = command.name.lower()
-        if self.services.draining and command.name != "QUIT":
-            self.end(error("SHUTTINGDOWN", "this node is stopping; the command was not executed; try another node"))
-            return NO_REPLY
         if command.local is not None:
             return self._local(command, arguments)
         self._busy = True
@@ -632,7 +656,7 @@ class Connection(asyncio.Protocol):
             self.session.end_subscriptions()  # what began while it was lost
             self._deliveries.on_connection_lost(reset=True)
         if reply is not NO_REPLY:
-            self._send(reply)
+            self._send(reply, of_collections=self.session.command_uses_collections)
         if self._deliveries.popped and not self._ending:
             self._flush()
             self._deliveries.on_reply_written()
@@ -650,11 +674,8 @@ class Connection(asyncio.Protocol):
         outcome = "ok"
         if type(reply) is Error:
             outcome = reply.split(b" ", 1)[0].decode("ascii", "replace")
+            outcome = outcome if outcome in MEANINGS else "ERR"  # a script can make up any prefix
         self.services.meter.done((name, outcome))
-
-
-def _interrupted() -> CommandError:
-    return CommandError("this node is stopping, or the connection was closed; try another node", "SHUTTINGDOWN")
 
 
 def _fault(command: Command, fault: Exception) -> Error:

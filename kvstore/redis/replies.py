@@ -266,8 +266,8 @@ MEANINGS: Final = {
     "NOPROTO": "`HELLO` with another protocol than 2 or 3",
     "LAGGED": "a subscriber was too slow: the connection is closed rather than that a message is left out",
     "LOADING": "precedes a transient error on a connection that uses collections or channels; nothing was applied",
-    "SHUTTINGDOWN": "this node stops, or knows no leader any more: the command was not executed, or a subscription "
-    "ends; the connection is closed",
+    "SHUTTINGDOWN": "sent by a stopping node before 0.11, which did not execute the command; later ones just close "
+    "the connection",
 }
 
 # The error class for each prefix: the first in PREFIXES that has it, or one named here.

@@ -2,17 +2,22 @@
 
 import asyncio
 import socket
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from typing import cast
 
 from kvstore import limits
 from kvstore.auth.authenticator import Authenticator
+from kvstore.config import Address
+from kvstore.model.primitives import Level
 from kvstore.net.listener import Listener
 from kvstore.node.store import NodeStore
 from kvstore.redis.command import Services, Session
 from kvstore.redis.commands import COMMANDS
+from kvstore.redis.commands.sentinel import publish_switch
 from kvstore.redis.connection import Connection
 from kvstore.redis.replies import RESP2, encode, error
+from kvstore.redis.sentinel import DEFAULT_MASTER_NAMES, Consensus, Sentinel, SingleNode
 from kvstore.service import Service
 from kvstore.telemetry.logging import SlowRequests
 from kvstore.telemetry.metrics import Metrics, RedisMeter
@@ -20,7 +25,10 @@ from kvstore.tls.listener import CertificateReloader
 
 
 class RedisServer:
-    """Serves `store` at `listen`, a host and a port (0 for a free one); by TLS and nothing else, if there is `tls`."""
+    """Serves `store` at `listen`, a host and a port (0 for a free one); by TLS and nothing else, if there is `tls`.
+
+    `consensus`, `master_names` and `advertised`, which maps the bound port to an address, are for Sentinel.
+    """
 
     def __init__(
         self,
@@ -34,8 +42,14 @@ class RedisServer:
         per_address: int = limits.REDIS_CONNECTIONS_PER_ADDRESS_MAX,
         shutdown_s: float = limits.REDIS_SHUTDOWN_S_MAX,
         drain_s: float = limits.REDIS_DRAIN_S_MAX,
+        consensus: Consensus | None = None,
+        master_names: Sequence[str] = DEFAULT_MASTER_NAMES,
+        advertised: Callable[[int], Address] | None = None,
     ) -> None:
         self.listener = Listener("redis", self, listen, tls, per_address)
+        self.sentinel = Sentinel(consensus or SingleNode(store.name), store.ready, master_names)
+        self._advertised = advertised or partial(Address, listen[0])
+        self._closing = False
         self._layer = Service("redis", store, gate, slow)
         self._meter = RedisMeter(metrics)
         self._shutdown_s = shutdown_s
@@ -57,9 +71,17 @@ class RedisServer:
         """Listens. Raises OSError when the address cannot be had."""
         loop = asyncio.get_running_loop()
         table = {command.name: command for command in COMMANDS}
-        services = self._services = Services(self._layer, loop, self._meter, table, self)
+        services = self._services = Services(self._layer, loop, self._meter, table, self, self.sentinel)
         await self.listener.start(lambda: _Admitted(services, self.listener, self._connections))
         services.port = self.address[1]
+        self.sentinel.address = self._advertised(services.port)
+        self.sentinel.monitor(partial(publish_switch, services), self._on_cut_off)
+
+    def _on_cut_off(self) -> None:
+        """Make clients discover the master again, except those that this node can still serve, at level ONE."""
+        for connection in list(self._connections):
+            if connection.session.read_level is not Level.ONE and connection.session.write_level is not Level.ONE:
+                connection.retire()
 
     def too_many_connections(self, limit: int, *, of_address: bool) -> bytes:
         """See `kvstore.net.listener.Refusals`."""
@@ -74,28 +96,20 @@ class RedisServer:
     async def close(self) -> None:
         """Stops listening, and ends each connection once its commands are answered.
 
-        For `drain_s`, new commands are refused, so that none in flight is lost without a reply; then idle connections
-        are closed. Running commands have `shutdown_s`.
+        For `drain_s`, clients are served as usual and can leave by themselves. Running commands then have `shutdown_s`.
         """
         services, listener = self._services, self.listener
-        if services is None or not listener.started or services.draining:
+        if services is None or not listener.started or self._closing:
             return
-        services.draining = True
-        for connection in self._connections:
-            connection.stop_waiting()
+        self._closing = True
         await listener.stop_accepting()
-        stopping = error("SHUTTINGDOWN", "this node stops: subscribe at another one")
-        for connection in list(self._connections):
-            if connection.session.subscriptions:
-                # Client libraries subscribe to channels again after a lost connection, but not after an error.
-                connection.end(None if connection.session.uses_collections else stopping)
         await listener.drained(self._drain_s)
+        self.sentinel.close()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._shutdown_s
         while self._connections and loop.time() < deadline:
             for connection in list(self._connections):
-                if connection.idle:
-                    connection.end()
+                connection.retire()
             await listener.drained(min(0.05, deadline - loop.time()))
         await listener.close()
         await services.lua.close()

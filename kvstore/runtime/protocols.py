@@ -2,6 +2,7 @@
 
 import gc
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from kvstore import limits
@@ -30,7 +31,7 @@ GC_NEW_OBJECTS: Final = 20_000
 
 
 class ClusterInfo(NamedTuple):
-    """What the etcd API reports about the cluster and this member."""
+    """What the etcd API and Sentinel report about the cluster and this member."""
 
     cluster_id: str
     consensus: "Consensus"
@@ -60,7 +61,16 @@ def servers(
     }
     if config.listen_redis is not None:
         per_address = min(config.connections_per_address, limits.REDIS_CONNECTIONS_PER_ADDRESS_MAX)
-        made["redis"] = RedisServer(store, metrics, listen=config.listen_redis, per_address=per_address, **common)
+        made["redis"] = RedisServer(
+            store,
+            metrics,
+            listen=config.listen_redis,
+            per_address=per_address,
+            consensus=cluster.consensus,
+            master_names=config.redis_master_names,
+            advertised=partial(config.advertised, "redis"),
+            **common,
+        )
     if config.listen_etcd is not None:
         from kvstore.etcd.members import Members
         from kvstore.etcd.server import EtcdServer

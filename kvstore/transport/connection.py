@@ -518,6 +518,7 @@ def peer_of(hello: messages.Hello) -> Peer:
         hello.calls,
         hello.start,
         etcd=hello.etcd,
+        redis=hello.redis,
     )
 
 

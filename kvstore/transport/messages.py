@@ -242,6 +242,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     calls: Annotated[int, msgspec.Meta(ge=1, le=0xFFFF)] = 1
     start: Index = 0
     etcd: _Text = ""
+    redis: _Text = ""
 
 
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):
@@ -431,7 +432,8 @@ class Peer(NamedTuple):
     """The other end of a connection, according to its handshake. `address` is where it can be dialed; `has_log` whether
     its log held anything at that moment; `features` its level (kvstore.model.features); `calls` the version of its
     calls (CALLS). `incarnation` counts the starts of its directory, `start` is a random number of this start. `found`:
-    it was reached at the address that it advertises. `http`, `etcd`: its client URLs.
+    it was reached at the address that it advertises. `http`, `etcd`: its client URLs. `redis`: HOST:PORT
+    for Redis clients; empty without that port, and before 0.11.
     """
 
     name: str
@@ -445,6 +447,7 @@ class Peer(NamedTuple):
     start: int = 0
     found: bool = False
     etcd: str = ""
+    redis: str = ""
 
     def outdates(self, other: "Peer") -> bool:
         """Whether this is a later start of the same data directory. Where copies of it were started as often, chance

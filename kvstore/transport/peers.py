@@ -78,6 +78,7 @@ class PeerTransport:
                 calls=hello.calls,
                 start=self._rng.getrandbits(62),
                 etcd=hello.etcd,
+                redis=hello.redis,
             )
         )
         later = call_later or _loop_call_later

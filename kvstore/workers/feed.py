@@ -36,6 +36,7 @@ class NodeStatus(NamedTuple):
     peers: dict[str, Peer]
     full: bool
     journal_bytes: int
+    data_bytes_max: int
 
 
 class _Writes(Pending):
@@ -214,7 +215,8 @@ class Feed:
         node, engine = self._node, self._node.engine
         peers = {name: peer for name in engine.configuration.names if (peer := engine.peer(name)) is not None}
         members = engine.configuration.as_wire()
-        return NodeStatus(node.ready(), engine.status(), members, peers, engine.full, node.journal_bytes)
+        sizes = node.journal_bytes, node.data_bytes_max
+        return NodeStatus(node.ready(), engine.status(), members, peers, engine.full, *sizes)
 
     def _heartbeat(self) -> None:
         self._timer = self._loop.call_later(limits.WORKER_HEARTBEAT_S, self._heartbeat)

@@ -57,7 +57,7 @@ class ConsensusView:
         self.term = 0
         self.configuration = Configuration(0, ())
         self.full = False
-        self.journal_bytes = 0
+        self.journal_bytes = self.data_bytes_max = 0
         self.not_ready: str | None = _CUT_OFF
         self._applied_index = applied_index
         self._status: Status
@@ -65,7 +65,8 @@ class ConsensusView:
 
     def update(self, wire: Any) -> None:
         """Takes a `NodeStatus`."""
-        self.not_ready, self._status, members, self._peers, self.full, self.journal_bytes = _parse(wire, NodeStatus)
+        self.not_ready, self._status, members, self._peers, self.full, *sizes = _parse(wire, NodeStatus)
+        self.journal_bytes, self.data_bytes_max = sizes
         self.leader, self.term = self._status.leader, self._status.term
         self.configuration = Configuration.from_wire(members)
 
@@ -328,6 +329,11 @@ class Replica(AppliedState):
         """See NodeStore. The notification precedes the request that brought the stamp."""
         if stamp[:2] > self._stamp[:2] and self.link.unsent_bytes <= limits.WORKER_REQUESTS_BYTES_MAX:
             self.link.notify("observe_stamp", stamp)
+
+    @property
+    def data_bytes_max(self) -> int:
+        """See NodeStore."""
+        return self.consensus.data_bytes_max
 
     def ready(self) -> str | None:
         """See NodeStore."""

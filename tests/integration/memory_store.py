@@ -286,6 +286,8 @@ class MemoryStore:
     async def trace_lines(self, since: int, limit: int) -> bytes:
         return self.trace.lines(since, limit)
 
+    data_bytes_max = 1 << 30
+
     def ready(self) -> str | None:
         return self.not_ready
 

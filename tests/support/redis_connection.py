@@ -46,10 +46,10 @@ class RedisConnection:
 class Server:
     """A Redis server on loopback with a store in memory, at a feature level."""
 
-    def __init__(self, level):
+    def __init__(self, level, **options):
         self.store = MemoryStore()
         self.store._apply(commands.set_setting("feature_level", level))
-        self.server = RedisServer(self.store, Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
+        self.server = RedisServer(self.store, Metrics(), listen=("127.0.0.1", 0), drain_s=0.0, **options)
         self.connections = []
 
     async def __aenter__(self):

@@ -73,6 +73,9 @@ def up(nodes: int | None, proxy: bool, redis: bool, etcd: bool, tls: bool, direc
     _print_cluster(document)
     output.message(f'to connect: eval "$(kv cluster env --dir {shlex.quote(str(directory))})"')
     output.message(f"web page: {document['endpoints'][0]}/ui")
+    if address := document["nodes"][0].get("redis"):
+        # Database 0 holds the keys of the other protocols, too.
+        output.message(f"Redis URL: {'rediss' if 'tls' in document else 'redis'}://{address}/1")
 
 
 @cluster.command()

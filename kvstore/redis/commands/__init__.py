@@ -12,6 +12,7 @@ from kvstore.redis.commands import (
     lists,
     pubsub,
     scripts,
+    sentinel,
     server,
     sets,
     sorted_sets,
@@ -36,6 +37,7 @@ COMMANDS: Final[tuple[Command, ...]] = (
     *connection.LEVEL_COMMANDS,
     *connection.COMMANDS,
     *server.COMMANDS,
+    *sentinel.COMMANDS,
 )
 
 BY_NAME: Final = {

@@ -6,7 +6,7 @@ from itertools import islice
 from typing import Final
 
 from kvstore import limits
-from kvstore.auth import tokens
+from kvstore.auth import Caller, tokens
 from kvstore.errors import Unauthenticated
 from kvstore.model import permissions
 from kvstore.model.primitives import Level
@@ -36,6 +36,7 @@ _NO_PASSWORD: Final = (
     "correct?"
 )
 _WRONG: Final = "invalid username-password pair or user is disabled."
+_DEFAULT_USER: Final = "default"
 _PONG: Final = Simple(b"PONG")
 
 
@@ -74,27 +75,40 @@ async def auth(client: Client, arguments: list[bytes]) -> Reply:
 
 
 async def _authenticate(client: Client, user: bytes | None, secret: bytes) -> None:
-    """Raises CommandError (WRONGPASS), or Overloaded for too many tries."""
-    gate, session = client.services.gate, client.session
-    if not gate.enabled:
-        raise CommandError(_NO_PASSWORD)
+    """Credentials are checked also while auth is disabled, so that clients can have them before it is enabled.
+
+    Raises CommandError (WRONGPASS), or Overloaded for too many tries.
+    """
+    gate = client.services.gate
     try:
-        name, text = None if user is None else user.decode(), secret.decode()
-    except UnicodeDecodeError:
-        raise CommandError(_WRONG, "WRONGPASS") from None
-    try:
-        # Many programs know only of users with passwords: a token may stand in the place of one.
-        if name is None or text.startswith(tokens.PREFIX):
-            caller = gate.of_token(text)
-            if name is not None and name != caller.user:
-                raise CommandError(_WRONG, "WRONGPASS")
-        else:
-            address = session.address.rpartition(":")[0]
-            caller = await gate.of_password(name, text, address, limits.REDIS_COMMAND_S_MAX)
-    except Unauthenticated:
+        client.session.caller = await _caller(client, _DEFAULT_USER if user is None else user.decode(), secret.decode())
+    except (Unauthenticated, UnicodeDecodeError):
+        if not gate.enabled and _DEFAULT_USER not in gate.store.auth.users:
+            if user is None:
+                raise CommandError(_NO_PASSWORD) from None
+            if user == _DEFAULT_USER.encode():
+                return  # as in Redis, whose default user then takes any password
         gate.denied_total += 1
         raise CommandError(_WRONG, "WRONGPASS") from None
-    session.caller = caller
+
+
+async def _caller(client: Client, user: str, secret: str) -> Caller:
+    """A token may stand in place of a password: its own user's, or that of `default`, which is the name that clients
+    send when they have none. Raises Unauthenticated.
+    """
+    gate = client.services.gate
+    if user == _DEFAULT_USER or secret.startswith(tokens.PREFIX):
+        try:
+            caller = gate.of_token(secret)
+        except Unauthenticated:
+            if user != _DEFAULT_USER or user not in gate.store.auth.users:
+                raise
+        else:
+            if user not in (_DEFAULT_USER, caller.user):
+                raise Unauthenticated("the token belongs to another user")
+            return caller
+    address = client.session.address.rpartition(":")[0]
+    return await gate.of_password(user, secret, address, limits.REDIS_COMMAND_S_MAX)
 
 
 def select(client: Client, arguments: list[bytes]) -> Reply:
@@ -210,16 +224,41 @@ def _list(client: Client, arguments: list[bytes]) -> Reply:
 
 
 def line(session: Session) -> str:
-    """What CLIENT LIST says of one connection."""
-    kinds = [kind for kind, _ in session.subscriptions]
-    return (
-        f"id={session.id} addr={session.address} name={session.name.decode('ascii')} "
-        f"age={int(time.monotonic() - session.since_s)} db={session.database} sub={kinds.count('subscribe')} "
-        f"psub={kinds.count('psubscribe')} multi={-1 if session.queue is None else len(session.queue)} "
-        f"watch={len(session.watched)} cmd={session.last_command or 'NULL'} resp={session.protocol} "
-        f"lib-name={session.library.get('lib-name', '')} lib-ver={session.library.get('lib-ver', '')} "
-        f"kv-write-level={session.write_level.value} kv-read-level={session.read_level.value}"
-    )
+    """What CLIENT LIST says of one connection. Buffers are not allocated ahead, so `qbuf-free` and `obl` are 0."""
+    kinds, now_s = [kind for kind, _ in session.subscriptions], time.monotonic()
+    received, unsent = session.buffered_bytes()
+    flags = "P" * bool(kinds) + "x" * (session.queue is not None) + "r" * (session.read_level is Level.ONE)
+    fields = {
+        "id": session.id,
+        "addr": session.address,
+        "laddr": session.local_address,
+        "name": session.name.decode("ascii"),
+        "age": int(now_s - session.since_s),
+        "idle": int(now_s - session.active_s),
+        "flags": flags or "N",
+        "db": session.database,
+        "sub": kinds.count("subscribe"),
+        "psub": kinds.count("psubscribe"),
+        "ssub": 0,
+        "multi": -1 if session.queue is None else len(session.queue),
+        "watch": len(session.watched),
+        "qbuf": received,
+        "qbuf-free": 0,
+        "argv-mem": 0,
+        "multi-mem": session.queued_bytes,
+        "obl": 0,
+        "oll": int(unsent > 0),
+        "omem": unsent,
+        "tot-mem": received + unsent + session.queued_bytes,
+        "cmd": session.last_command or "NULL",
+        "user": _DEFAULT_USER if session.caller is None else session.caller.user,
+        "resp": session.protocol,
+        "lib-name": session.library.get("lib-name", ""),
+        "lib-ver": session.library.get("lib-ver", ""),
+        "kv-write-level": session.write_level.value,
+        "kv-read-level": session.read_level.value,
+    }
+    return " ".join(f"{name}={value}" for name, value in fields.items())
 
 
 def _switch(client: Client, arguments: list[bytes]) -> Reply:
@@ -271,7 +310,6 @@ COMMANDS: Final = (
         "connection",
         "6.0.0",
         "Chooses RESP2 or RESP3, and describes the server.",
-        "AUTH is refused while auth is not enabled.",
         served=hello,
         needs="open",
     ),
@@ -283,7 +321,7 @@ COMMANDS: Final = (
         "connection",
         "1.0.0",
         "Authenticates with a password or a token.",
-        "A token alone, or in the place of the password. Refused while auth is not enabled.",
+        "A token alone, or in the place of the password. Valid credentials are accepted before auth is enabled, too.",
         served=auth,
         needs="open",
     ),

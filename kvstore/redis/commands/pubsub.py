@@ -17,6 +17,7 @@ from kvstore.model.results import Change
 from kvstore.redis.command import Client, Command, Session, check_key, upper
 from kvstore.redis.patterns import Glob
 from kvstore.redis.replies import LAGGED, NO_REPLY, CommandError, Error, Push, Reply, error, error_reply, too_large
+from kvstore.redis.sentinel import SWITCH_MASTER
 from kvstore.redis.view import View
 from kvstore.service.guards import GuardedWatch
 
@@ -154,10 +155,9 @@ class Listener:
             self._watch.close()
 
 
-def _ended(why: str) -> Error:
-    if why == "closed":
-        return error("SHUTTINGDOWN", "this node stops, or knows no leader: subscribe at another one")
-    return LAGGED
+def _ended(why: str) -> Error | None:
+    """Client libraries subscribe again after a lost connection, but not after an error."""
+    return None if why == "closed" else LAGGED
 
 
 # The commands. Published messages are delivered by `kvstore.redis.channels`.
@@ -190,6 +190,8 @@ class _Request(NamedTuple):
 def _channel_request(channel: bytes) -> _Request:
     if channel.startswith(_RESERVED):
         return _Request(by_channel(channel), None)
+    if channel == SWITCH_MASTER:
+        return _Request(None, permissions.known)
     return _Request(None, permissions.watched(check_key(channel), prefix=False))
 
 
@@ -287,8 +289,8 @@ def punsubscribe(client: Client, arguments: list[bytes]) -> Reply:
 def publish(view: View, arguments: list[bytes]) -> Reply:
     """PUBLISH channel message"""
     _, channel, message = arguments
-    if check_key(channel).startswith(_RESERVED):
-        raise CommandError("only the store publishes to keyspace channels")
+    if check_key(channel).startswith(_RESERVED) or channel == SWITCH_MASTER:
+        raise CommandError("only the store publishes to keyspace channels and to +switch-master")
     subscribers = view.context.subscribers
     return view.step(steps.PUBLISH, channel, message, shape=lambda _: subscribers(channel))
 

@@ -130,7 +130,7 @@ def _command_of(client: Client, words: list[bytes]) -> Command:
     if any(len(word) > limits.VALUE_BYTES_MAX for word in words):
         raise too_large(f"an argument has {limits.VALUE_BYTES_MAX:,} bytes at most")
     if command.group in COLLECTION_GROUPS:
-        client.session.uses_collections = True
+        client.session.uses_collections = client.session.command_uses_collections = True
     return command
 
 

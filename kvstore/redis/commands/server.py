@@ -1,14 +1,13 @@
 """Commands that describe the server."""
 
-import os
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
-from kvstore import __version__, limits
-from kvstore.redis.command import Client, Command, Services, pattern, upper
+from kvstore import limits
+from kvstore.redis.command import Client, Command, pattern, upper
 from kvstore.redis.commands.connection import REDIS_VERSION
-from kvstore.redis.commands.databases import count_keys
+from kvstore.redis.commands.info import SECTIONS, info
 from kvstore.redis.patterns import Glob
 from kvstore.redis.replies import CommandError, Reply, Simple, Text, syntax_error, too_large, wrong_number
 
@@ -115,7 +114,8 @@ def config(client: Client, arguments: list[bytes]) -> Reply:
     if sum(map(len, arguments[2:])) > limits.REDIS_PATTERN_BYTES_MAX:
         raise too_large(f"patterns of settings have {limits.REDIS_PATTERN_BYTES_MAX:,} bytes at most together")
     globs = [Glob(each.lower()) for each in arguments[2:]]
-    return {key: value for key, value in _CONFIG.items() if any(each.matches(key.encode()) for each in globs)}
+    values = _CONFIG | {"maxmemory": str(client.services.store.data_bytes_max), "port": str(client.services.port)}
+    return {key: values[key] for key in sorted(values) if any(each.matches(key.encode()) for each in globs)}
 
 
 _CONFIG: Final = {
@@ -123,7 +123,6 @@ _CONFIG: Final = {
     "appendonly": "yes",
     "databases": str(limits.REDIS_DATABASES),
     "maxclients": str(limits.REDIS_CONNECTIONS_MAX),
-    "maxmemory": "0",
     "maxmemory-policy": "noeviction",
     "notify-keyspace-events": "KEg$",
     "proto-max-bulk-len": str(limits.VALUE_BYTES_MAX),
@@ -131,94 +130,6 @@ _CONFIG: Final = {
     "timeout": "0",
 }
 
-
-# -- INFO
-
-
-async def info(client: Client, arguments: list[bytes]) -> Reply:
-    """INFO [section...]"""
-    requested = {upper(each).lower() for each in arguments[1:]}
-    every = not requested or not requested.isdisjoint(("default", "all", "everything"))
-    sections = [
-        f"# {title}\r\n" + "".join(f"{key}:{value}\r\n" for key, value in (await section(client)).items())
-        for title, section in _SECTIONS.items()
-        if every or title.lower() in requested
-    ]
-    return Text("\r\n".join(sections))
-
-
-_Section = dict[str, object]
-
-
-async def _server(client: Client) -> _Section:
-    services: Services = client.services
-    up_s = int(time.monotonic() - services.since_s)
-    return {
-        "redis_version": REDIS_VERSION,
-        "redis_mode": "standalone",
-        "kvstore_version": __version__,
-        "process_id": os.getpid(),
-        "tcp_port": services.port,
-        "uptime_in_seconds": up_s,
-        "uptime_in_days": up_s // 86_400,
-    }
-
-
-async def _clients(client: Client) -> _Section:
-    sessions = client.services.peers.sessions()
-    return {
-        "connected_clients": len(sessions),
-        "maxclients": limits.REDIS_CONNECTIONS_MAX,
-        "blocked_clients": client.services.waiters.blocked,
-        "pubsub_clients": sum(bool(session.subscriptions) for session in sessions),
-    }
-
-
-async def _memory(client: Client) -> _Section:
-    size = client.services.store.machine.data_bytes
-    return {"used_memory": size, "used_memory_human": f"{size / (1 << 20):.2f}M"}
-
-
-async def _stats(client: Client) -> _Section:
-    services = client.services
-    return {
-        "total_connections_received": services.connections_total,
-        "rejected_connections": services.refused_total,
-        "total_commands_processed": services.meter.total,
-    }
-
-
-async def _replication(client: Client) -> _Section:
-    """Every node takes writes, so each is a master to a Redis client. The leader is in fields of our own."""
-    view = await client.services.store.cluster()
-    return {
-        "role": "master",
-        "connected_slaves": 0,
-        "kv_node": view.node,
-        "kv_leader": view.leader or "",
-        "kv_term": view.term,
-        "kv_commit_index": view.commit_index,
-        "kv_revision": view.revision,
-        "kv_members": len(view.members),
-        "kv_members_reachable": sum(member.reachable for member in view.members),
-    }
-
-
-async def _keyspace(client: Client) -> _Section:
-    """As this node has applied it."""
-    machine = client.services.store.machine
-    counts = {f"db{database}": count_keys(machine, database) for database in range(limits.REDIS_DATABASES)}
-    return {name: f"keys={count}" for name, count in counts.items() if count}
-
-
-_SECTIONS: Final[dict[str, Callable[[Client], Awaitable[_Section]]]] = {
-    "Server": _server,
-    "Clients": _clients,
-    "Memory": _memory,
-    "Stats": _stats,
-    "Replication": _replication,
-    "Keyspace": _keyspace,
-}
 
 _NONE: Final = (0, 0, 0)
 _STALE: Final = ("loading", "stale")
@@ -267,8 +178,10 @@ COMMANDS: Final = (
         _STALE,
         "server",
         "1.0.0",
-        "Server, clients, memory, stats, replication, keyspace.",
-        f"Short. `redis_version` ({REDIS_VERSION}) is the version whose commands are followed. In `MULTI` only that.",
+        f"{', '.join(SECTIONS).capitalize()}.",
+        f"`redis_version` ({REDIS_VERSION}) is the version whose commands are followed; in `MULTI` there is only that. "
+        "`used_memory` and `maxmemory` are the stored data and `data_bytes_max`. With `workers`, counters are those of "
+        "one process.",
         pure=lambda _view, _arguments: Text(f"# Server\r\nredis_version:{REDIS_VERSION}\r\n"),
         served=info,
         needs="known",

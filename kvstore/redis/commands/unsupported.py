@@ -15,7 +15,7 @@ _REASONS: Final = {
     "there are no functions or read-only scripts; use EVAL": "EVALSHA_RO EVAL_RO FCALL FCALL_RO FUNCTION",
     "channels are not sharded; use PUBLISH and SUBSCRIBE": "SPUBLISH SSUBSCRIBE SUNSUBSCRIBE",
     "every node has all keys, and any node takes any command; see /v1/cluster": """
-        ASKING CLUSTER FAILOVER PSYNC REPLCONF REPLICAOF ROLE SLAVEOF SYNC""",
+        ASKING CLUSTER FAILOVER PSYNC REPLCONF REPLICAOF SLAVEOF SYNC""",
     "the node does this by itself, or kv does it": """
         ACL BGREWRITEAOF BGSAVE DEBUG LASTSAVE LATENCY LOLWUT MEMORY MODULE MONITOR SAVE SHUTDOWN SLOWLOG""",
 }

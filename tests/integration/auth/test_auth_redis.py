@@ -7,7 +7,7 @@ from typing import Any
 import hiredis
 import pytest
 
-from kvstore.model.auth import KEY_ADD, ROLE_GRANT, USER_ADD, USER_GRANT, USER_REVOKE, VERBS
+from kvstore.model.auth import AUTH_DISABLE, AUTH_ENABLE, KEY_ADD, ROLE_GRANT, USER_ADD, USER_GRANT, USER_REVOKE, VERBS
 from kvstore.model.primitives import prefix_end
 from kvstore.redis import RedisServer
 from kvstore.telemetry.metrics import Metrics
@@ -85,6 +85,26 @@ async def test_auth_by_password_by_token_and_in_hello(house: House) -> None:
     assert told[:2] == ["server", "kvstore"]
     assert await line.ask("GET", "b/1") == "theirs"
     assert await (await house.line()).ask("AUTH", "r-read", house.token("r-read")) == "OK"
+
+
+async def test_a_token_is_accepted_as_the_password_of_default(house: House) -> None:
+    line = await house.line()
+    assert str(await line.ask("HELLO", "2", "AUTH", "default", "no token")).startswith("WRONGPASS")
+    await line.ask("HELLO", "2", "AUTH", "default", house.token("r-read"))
+    assert " user=r-read " in await line.ask("CLIENT", "INFO")
+    await line.ask("SUBSCRIBE", "+switch-master")
+    assert await line.ask("PING") == ["pong", ""]
+
+
+async def test_a_login_from_before_auth_is_enabled_stays_valid(house: House) -> None:
+    house.change(AUTH_DISABLE)
+    known, anonymous = await house.line(), await house.line()
+    assert await known.ask("AUTH", "root", ROOT_PASSWORD) == "OK"
+    assert str(await anonymous.ask("AUTH", "root", "wrong wrong")).startswith("WRONGPASS")
+    assert await anonymous.ask("AUTH", "default", "anything") == "OK"
+    house.change(AUTH_ENABLE, b"k" * 32, b"")
+    assert await known.ask("GET", "b/1") == "theirs"
+    assert str(await anonymous.ask("GET", "b/1")).startswith("NOAUTH")
 
 
 async def test_passwords_are_not_tried_for_ever(house: House) -> None:

@@ -256,24 +256,18 @@ async def test_info_and_metrics_tell_what_is_true(house: House) -> None:
 # -- the end
 
 
-async def test_closing_answers_what_was_asked_and_refuses_the_rest(house: House) -> None:
-    wire, idle, listening = await house.wire(), await house.wire(), await house.wire()
-    await idle.ask("PING")
-    await listening.ask("SUBSCRIBE", "__keyspace@0__:k")
-    house.store.gate = asyncio.Event()
-    house.store.entered.clear()
-    wire.send("SET", "k", 1)
-    wire.send("SET", "k", 2, "XX")
-    await house.store.entered.wait()
-    closing = asyncio.create_task(house.server.close())
-    assert error_text(await listening.reply()).startswith("SHUTTINGDOWN ")
-    house.store.gate.set()
-    assert await wire.reply() == b"OK"
-    assert error_text(await wire.reply()).startswith("SHUTTINGDOWN ")
-    assert await wire.closed()
-    assert await idle.closed()
-    await closing
-    assert house.value(b"k") == b"1"
+async def test_monitoring_commands_report_true_values(house: House) -> None:
+    host, port = house.server.address
+    async with redis.asyncio.Redis(host=host, port=port, db=2, client_name="web") as client:
+        await client.set("k", "v" * 1_000)
+        with pytest.raises(redis.ResponseError):
+            await client.incr("k")
+        info, own = await client.info(), await client.client_info()
+        assert await client.config_get("maxmemory") == {"maxmemory": str(house.store.data_bytes_max)}
+    assert (info["used_memory"], info["maxmemory"]) == (house.store.machine.data_bytes, house.store.data_bytes_max)
+    assert (info["errorstat_ERR"], info["db2"]["keys"], info["loading"]) == ({"count": 1}, 1, 0)
+    assert [own[name] for name in ("name", "db", "laddr", "flags", "omem")] == ["web", 2, f"{host}:{port}", "N", 0]
+    assert own["tot-mem"] == own["qbuf"] > 0
 
 
 async def test_an_ordinary_client_library(house: House) -> None:

@@ -4,6 +4,7 @@ import random
 import struct
 import tracemalloc
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import google_crc32c
@@ -222,13 +223,10 @@ def test_greetings_survive_the_wire() -> None:
 
 
 def test_a_hello_of_a_later_version_with_more_fields_is_understood() -> None:
-    later = msgpack.packb(
-        ["hello", 3, "cluster", "n1", "id1", 7, "http://n1:8480", "", True, 5, 2, 9, "http://n1:2379", {"new": [1]}]
-    )
-    known = messages.Hello(
-        3, "cluster", "n1", "id1", 7, "http://n1:8480", features=5, calls=2, start=9, etcd="http://n1:2379"
-    )
-    assert messages.decode_greeting(later) == known
+    released = ["hello", 3, "cluster", "n1", "id1", 7, "http://n1:8480", "", True, 5, 2, 9, "http://n1:2379"]
+    known = partial(messages.Hello, *released[1:])
+    assert messages.decode_greeting(msgpack.packb(released)) == known(redis="")
+    assert messages.decode_greeting(msgpack.packb([*released, "n1:6379", {"new": [1]}])) == known(redis="n1:6379")
     assert messages.speaks(3)
     assert messages.speaks(1)
     assert not messages.speaks(messages.PROTOCOL_VERSION_MIN - 1)

@@ -1,0 +1,153 @@
+"""INFO: the fields that client libraries and redis_exporter read. A field without a true value is left out."""
+
+import os
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from kvstore import __version__, limits
+from kvstore.redis.command import Client, upper
+from kvstore.redis.commands.connection import REDIS_VERSION
+from kvstore.redis.commands.databases import count_keys
+from kvstore.redis.commands.sentinel import run_id
+from kvstore.redis.replies import Reply, Text
+
+_Section = dict[str, object]
+
+
+async def info(client: Client, arguments: list[bytes]) -> Reply:
+    """INFO [section...]"""
+    requested = {upper(each).lower() for each in arguments[1:]}
+    every = not requested or not requested.isdisjoint(("default", "all", "everything"))
+    sections = [
+        f"# {title}\r\n" + "".join(f"{key}:{value}\r\n" for key, value in (await section(client)).items())
+        for title, section in SECTIONS.items()
+        if every or title.lower() in requested
+    ]
+    return Text("\r\n".join(sections))
+
+
+async def _server(client: Client) -> _Section:
+    services = client.services
+    up_s = int(time.monotonic() - services.since_s)
+    return {
+        "redis_version": REDIS_VERSION,
+        "redis_mode": "standalone",
+        "kvstore_version": __version__,
+        "process_id": os.getpid(),
+        "run_id": run_id(services.store.name),
+        "tcp_port": services.port,
+        "server_time_usec": time.time_ns() // 1_000,
+        "uptime_in_seconds": up_s,
+        "uptime_in_days": up_s // 86_400,
+    }
+
+
+async def _clients(client: Client) -> _Section:
+    sessions = client.services.peers.sessions()
+    return {
+        "connected_clients": len(sessions),
+        "maxclients": limits.REDIS_CONNECTIONS_MAX,
+        "blocked_clients": client.services.waiters.blocked,
+        "pubsub_clients": sum(bool(session.subscriptions) for session in sessions),
+    }
+
+
+def _sizes(name: str, size: int) -> _Section:
+    return {name: size, f"{name}_human": f"{size / (1 << 20):.2f}M"}
+
+
+def _resident() -> _Section:
+    """Only Linux reports it."""
+    try:
+        with open("/proc/self/statm") as statm:
+            return _sizes("used_memory_rss", int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE"))
+    except OSError:
+        return {}
+
+
+async def _memory(client: Client) -> _Section:
+    store = client.services.store
+    return {
+        **_sizes("used_memory", store.machine.data_bytes),
+        **_resident(),
+        **_sizes("maxmemory", store.data_bytes_max),
+        "maxmemory_policy": "noeviction",
+    }
+
+
+async def _persistence(client: Client) -> _Section:
+    """A node listens only after it has loaded its data, and its journal is what Redis calls an append-only file."""
+    return {"loading": 0, "aof_enabled": 1}
+
+
+async def _stats(client: Client) -> _Section:
+    services = client.services
+    return {
+        "total_connections_received": services.connections_total,
+        "rejected_connections": services.refused_total,
+        "total_commands_processed": services.meter.total,
+        "total_error_replies": _errors(client).total(),
+        "pubsub_channels": len(services.channels.by_channel),
+        "pubsub_patterns": len(services.channels.by_pattern),
+    }
+
+
+async def _replication(client: Client) -> _Section:
+    """Every node takes writes, so each is a master to a Redis client. The leader is in fields of our own."""
+    view = await client.services.store.cluster()
+    return {
+        "role": "master",
+        "connected_slaves": 0,
+        "master_repl_offset": client.services.store.machine.applied_index,
+        "kv_node": view.node,
+        "kv_leader": view.leader or "",
+        "kv_term": view.term,
+        "kv_commit_index": view.commit_index,
+        "kv_revision": view.revision,
+        "kv_members": len(view.members),
+        "kv_members_reachable": sum(member.reachable for member in view.members),
+    }
+
+
+async def _cpu(client: Client) -> _Section:
+    times = os.times()
+    return {"used_cpu_sys": f"{times.system:.6f}", "used_cpu_user": f"{times.user:.6f}"}
+
+
+def _errors(client: Client) -> Counter[str]:
+    counts: Counter[str] = Counter()
+    for (_, outcome), count in client.services.meter.counts.items():
+        if outcome != "ok":
+            counts[outcome] += int(count)
+    return counts
+
+
+async def _errorstats(client: Client) -> _Section:
+    return {f"errorstat_{prefix}": f"count={count}" for prefix, count in sorted(_errors(client).items())}
+
+
+async def _cluster(client: Client) -> _Section:
+    return {"cluster_enabled": 0}
+
+
+async def _keyspace(client: Client) -> _Section:
+    """As this node has applied it."""
+    machine = client.services.store.machine
+    counts = {f"db{database}": count_keys(machine, database) for database in range(limits.REDIS_DATABASES)}
+    return {name: f"keys={count}" for name, count in counts.items() if count}
+
+
+SECTIONS: Final[dict[str, Callable[[Client], Awaitable[_Section]]]] = {
+    "Server": _server,
+    "Clients": _clients,
+    "Memory": _memory,
+    "Persistence": _persistence,
+    "Stats": _stats,
+    "Replication": _replication,
+    "CPU": _cpu,
+    "Errorstats": _errorstats,
+    "Cluster": _cluster,
+    "Keyspace": _keyspace,
+}

@@ -1,0 +1,137 @@
+"""Failover for Sentinel clients: which node is "the master", and when clients have to discover it again.
+
+The master is the leader's Redis address, which members exchange in their handshakes. Every node accepts writes, so an
+outdated answer costs one hop and never a write.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple, Protocol
+
+from kvstore import limits
+from kvstore.config import Address, parse_address
+from kvstore.model.membership import Configuration, Member
+from kvstore.transport.messages import Peer
+
+SWITCH_MASTER: Final = b"+switch-master"
+DEFAULT_MASTER_NAMES: Final = ("mymaster",)
+
+
+class Consensus(Protocol):
+    """This node's local view of the cluster; see kvstore.raft.interfaces.Engine."""
+
+    name: str
+
+    @property
+    def term(self) -> int:
+        """The current term."""
+
+    @property
+    def leader(self) -> str | None:
+        """The leader's name, if it is known."""
+
+    @property
+    def configuration(self) -> Configuration:
+        """The members."""
+
+    def peer(self, name: str) -> Peer | None:
+        """The handshake of a connected member; None while it is disconnected."""
+
+
+class SingleNode:
+    """The `Consensus` of a store that has no peers."""
+
+    term = 0
+
+    def __init__(self, name: str) -> None:
+        self.name = self.leader = name
+        self.configuration = Configuration(0, (Member(name, "", "", True, ""),))
+
+    def peer(self, name: str) -> Peer | None:
+        """There are none."""
+        return None
+
+
+class Instance(NamedTuple):
+    """A member that accepts Redis clients. Only this node's own address can be a wildcard."""
+
+    name: str
+    address: Address
+    connected: bool
+
+
+class Sentinel:
+    """The cluster as Sentinel clients see it. `names` all stand for the same master. `ready` is `NodeStore.ready`."""
+
+    def __init__(self, consensus: Consensus, ready: Callable[[], str | None], names: Sequence[str]) -> None:
+        self.consensus = consensus
+        self.names = names
+        self.address = Address("", 0)
+        """The advertised address of this node, once it listens."""
+        self.last_master: Instance | None = None
+        self._ready = ready
+        self._addresses: dict[str, Address] = {}
+        self._failed_checks = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def myself(self) -> Instance:
+        """This node."""
+        return Instance(self.consensus.name, self.address, True)
+
+    def others(self) -> list[Instance]:
+        """The other members with a Redis address. A disconnected one is listed with the address that it had."""
+        members = (each for each in self.consensus.configuration.members if each.name != self.consensus.name)
+        return [instance for member in members if (instance := self._instance(member)) is not None]
+
+    def _instance(self, member: Member) -> Instance | None:
+        peer = self.consensus.peer(member.name)
+        if peer is not None:
+            try:
+                address = parse_address(peer.redis)
+                host = parse_address(member.peer).host if address.is_wildcard else address.host
+                self._addresses[member.name] = Address(host, address.port)
+            except ValueError:  # it has no Redis port, or is older than 0.11
+                self._addresses.pop(member.name, None)
+        known = self._addresses.get(member.name)
+        return None if known is None else Instance(member.name, known, peer is not None)
+
+    def master(self) -> Instance | None:
+        """The leader, or this node if the leader advertises no Redis address. None without contact with a leader."""
+        name = self.consensus.leader
+        if name is None or self._ready() is not None:
+            return None
+        if name == self.consensus.name:
+            return self.myself
+        if self.consensus.peer(name) is None:
+            return None
+        member = self.consensus.configuration.member(name)
+        return (member and self._instance(member)) or self.myself
+
+    async def elected_master(self) -> Instance | None:
+        """`master`, after waiting briefly for an election: a client that finds no master backs off for much longer."""
+        for _ in range(limits.SENTINEL_ELECTION_POLLS_MAX):
+            if self.master() is not None or self._failed_checks >= limits.SENTINEL_CUT_OFF_CHECKS:
+                break
+            await asyncio.sleep(limits.SENTINEL_ELECTION_POLL_S)
+        return self.master()
+
+    def monitor(self, on_switch: Callable[[Instance, Instance], None], on_cut_off: Callable[[], None]) -> None:
+        """Until `close`, report each change of master (old, new), and each time that this node loses the cluster."""
+        self._timer = asyncio.get_running_loop().call_later(
+            limits.SENTINEL_CHECK_S, self.monitor, on_switch, on_cut_off
+        )
+        # Checks are counted instead of seconds, so that a stall of this process is not taken for a partition.
+        self._failed_checks = 0 if self._ready() is None else self._failed_checks + 1
+        old, new = self.last_master, self.master()
+        if new is not None:
+            self.last_master = new
+            if old is not None and old.address != new.address:
+                on_switch(old, new)
+        elif old is not None and self._failed_checks == limits.SENTINEL_CUT_OFF_CHECKS:
+            on_cut_off()
+
+    def close(self) -> None:
+        """Stop monitoring."""
+        if self._timer is not None:
+            self._timer.cancel()

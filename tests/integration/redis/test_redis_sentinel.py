@@ -1,0 +1,152 @@
+"""Sentinel's commands and the connections that a node closes, on a cluster view that the tests control."""
+
+import asyncio
+
+import pytest
+import redis.asyncio
+
+from kvstore import limits
+from kvstore.errors import DeadlineExceeded
+from kvstore.model.features import LEVEL
+from kvstore.model.membership import Configuration, Member
+from kvstore.transport.messages import Peer
+from tests.support.redis_connection import Server
+from tests.support.steady import eventually
+
+
+class ClusterView:
+    """n1 is this node; n3 listens on every interface."""
+
+    name, term, leader = "n1", 7, "n2"
+
+    def __init__(self):
+        self.configuration = Configuration(1, tuple(Member(f"n{n}", f"host{n}:8490", "", True, "") for n in (1, 2, 3)))
+        self.addresses = {"n2": "redis2:6379", "n3": "0.0.0.0:6380"}
+
+    def peer(self, name):
+        return Peer(name, "", 1, "", redis=self.addresses[name]) if name in self.addresses else None
+
+
+@pytest.fixture
+def view():
+    return ClusterView()
+
+
+@pytest.fixture
+async def server(view, monkeypatch):
+    monkeypatch.setattr(limits, "SENTINEL_CHECK_S", 0.005)
+    monkeypatch.setattr(limits, "SENTINEL_ELECTION_POLL_S", 0.001)
+    async with Server(LEVEL, consensus=view, master_names=("mymaster", "Cache")) as server:
+        yield server
+
+
+@pytest.fixture
+async def client(server):
+    return await server.connect()
+
+
+def fields(flat):
+    return dict(zip(flat[::2], flat[1::2], strict=True))
+
+
+async def test_the_master_is_the_leader(server, view, client):
+    own = ["127.0.0.1", str(server.server.address[1])]
+    for view.leader, address in (("n2", ["redis2", "6379"]), ("n3", ["host3", "6380"]), ("n1", own)):
+        assert await client("SENTINEL get-master-addr-by-name Cache") == address
+        master = fields(await client("SENTINEL MASTER mymaster"))
+        assert [master[name] for name in ("ip", "port", "flags", "quorum")] == [*address, "master", "2"]
+    assert (await client("ROLE"))[::2] == ["master", []]
+
+
+async def test_a_node_names_itself_if_the_leader_advertises_no_redis_address(server, view, client):
+    view.addresses["n2"] = ""
+    assert await client("SENTINEL get-master-addr-by-name mymaster") == ["127.0.0.1", str(server.server.address[1])]
+
+
+async def test_a_wildcard_is_replaced_by_the_address_that_the_client_reached(server, view, client):
+    view.leader, sentinel = "n1", server.server.sentinel
+    sentinel.address = sentinel.address._replace(host="0.0.0.0")
+    assert (await client("SENTINEL get-master-addr-by-name mymaster"))[0] == "127.0.0.1"
+
+
+async def test_redis_py_discovers_a_master_only_while_the_leader_is_connected(server, view):
+    sentinel = redis.asyncio.Sentinel([server.server.address], min_other_sentinels=2)
+    async with sentinel.sentinels[0]:
+        assert await sentinel.discover_master("Cache") == ("redis2", 6379)
+        assert await sentinel.discover_slaves("Cache") == []
+        del view.addresses["n2"]
+        with pytest.raises(redis.asyncio.sentinel.MasterNotFoundError):
+            await sentinel.discover_master("Cache")
+
+
+async def test_discovery_waits_for_an_election(view, client, monkeypatch):
+    monkeypatch.setattr(limits, "SENTINEL_ELECTION_POLLS_MAX", 100_000)
+    view.leader = None
+    client.write("SENTINEL get-master-addr-by-name mymaster")
+    await asyncio.sleep(0.02)
+    view.leader = "n3"
+    assert await client.read() == ["host3", "6380"]
+
+
+async def test_a_disconnected_member_stays_in_the_list_of_sentinels(view, client):
+    await client("SENTINEL SENTINELS mymaster")
+    del view.addresses["n3"]
+    listed = [(each["ip"], each["flags"]) for each in map(fields, await client("SENTINEL SENTINELS mymaster"))]
+    assert listed == [("redis2", "sentinel"), ("host3", "s_down,sentinel,disconnected")]
+
+
+async def test_unknown_names_and_subcommands_are_refused(client):
+    assert await client("SENTINEL get-master-addr-by-name cache") is None
+    assert "redis_master_names has mymaster, Cache" in await client("SENTINEL REPLICAS other")
+    assert "wrong number of arguments" in await client("SENTINEL MASTER")
+    assert "kv member" in await client("SENTINEL FAILOVER mymaster")
+    assert (await client("SENTINEL CKQUORUM mymaster")).startswith("OK ")
+
+
+async def test_a_new_leader_is_published_under_each_name(server, view, client):
+    await client("SUBSCRIBE +switch-master")
+    view.leader = "n3"
+    for name in ("mymaster", "Cache"):
+        assert await client.read() == ["message", "+switch-master", f"{name} redis2 6379 host3 6380"]
+    assert (await (await server.connect())("PUBLISH +switch-master elsewhere")).startswith("-ERR only the store")
+
+
+async def test_a_node_that_is_cut_off_closes_connections_except_at_level_one(server, client):
+    blocked, local = await server.blocked("BLPOP queue 0"), await server.connect()
+    await local("READONLY")
+    server.store.not_ready = "no quorum"
+    for connection in (client, blocked):
+        with pytest.raises(EOFError):
+            await connection.read()
+    assert await local("GET k") is None
+    assert await (await server.connect())("SENTINEL get-master-addr-by-name mymaster") is None
+
+
+async def test_a_stopping_node_answers_what_it_has_received_and_sends_no_error(server, client):
+    blocked, subscriber = await server.blocked("BLPOP queue 0"), await server.connect()
+    await subscriber("SUBSCRIBE __keyspace@0__:other")
+    server.store.gate = asyncio.Event()
+    server.store.entered.clear()
+    client.writer.write(b"SET k 1\r\nINCR k\r\nBLPOP queue 0\r\n")
+    await server.store.entered.wait()
+    closing = asyncio.create_task(server.server.close())
+    await eventually(lambda: len(server.server.sessions()) == 1)
+    server.store.gate.set()
+    assert [await client.read(), await client.read()] == ["OK", 2]
+    for connection in (client, blocked, subscriber):
+        with pytest.raises(EOFError):
+            await connection.read()
+    await closing
+
+
+async def test_an_unknown_outcome_closes_the_connection_only_for_commands_on_collections(server, client, monkeypatch):
+    def time_out(_op):
+        raise DeadlineExceeded("the leader is gone")
+
+    await client("HSET hash field 1")
+    monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.05)
+    monkeypatch.setattr(server.store, "_judged", time_out)
+    for reply in (await client("INCR n"), await client("SET k v"), await client.transaction("INCR n")):
+        assert reply.startswith("-UNKNOWNOUTCOME")
+    with pytest.raises(EOFError):
+        await client.transaction("RPUSH queue job", "INCR n")
