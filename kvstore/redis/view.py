@@ -13,6 +13,7 @@ of several clients on one key. A command that reads a name after a step has touc
 """
 
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from heapq import merge
 from itertools import groupby
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
@@ -21,7 +22,7 @@ from kvstore.model import steps
 from kvstore.model.commands import KEEP_LEASE, NO_LEASE
 from kvstore.model.features import COLLECTIONS
 from kvstore.model.permissions import Need
-from kvstore.model.primitives import prefix_end
+from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.results import Record
 from kvstore.model.steps import EVENTS, STRING, Guard, Step, StepResult
 from kvstore.model.streams import GROUP_ACK, STREAM_ADD, EventId
@@ -230,12 +231,12 @@ class View:
         """Whether `name` exists."""
         return self.kind(name) is not None
 
-    def names(self, prefix: bytes) -> Iterator[bytes]:
-        """The names with `prefix`. The write does not depend on the result."""
-        changed = [name for name in (*self.writes, *self._undrafted) if name.startswith(prefix)]
-        yield from filter(self.has, changed)
-        for name, _ in groupby(self._machine.names(prefix, prefix_end(prefix))):
-            if name not in self.writes and name not in self._undrafted:
+    def names(self, prefix: bytes, after: bytes | None = None) -> Iterator[bytes]:
+        """The names with `prefix` that follow `after`, ascending. The write does not depend on the result."""
+        start = prefix if after is None else max(prefix, successor(after))
+        changed = [name for name in (*self.writes, *self._undrafted) if name >= start and name.startswith(prefix)]
+        for name, _ in groupby(merge(sorted(changed), self._machine.names(start, prefix_end(prefix)))):
+            if (name not in self.writes and name not in self._undrafted) or self.has(name):
                 yield name
 
     def seems_absent(self, name: bytes) -> bool:

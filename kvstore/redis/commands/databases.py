@@ -14,7 +14,7 @@ from kvstore.model.auth import DELETE, READ
 from kvstore.model.primitives import Level, database_prefix, prefix_end, successor
 from kvstore.model.results import RangeAnswer
 from kvstore.node import queries
-from kvstore.redis.command import Client, Command, integer, options, pattern, upper, value_of
+from kvstore.redis.command import Client, Command, Cursors, integer, options, pattern, upper, value_of
 from kvstore.redis.commands.keys import TYPE_NAMES
 from kvstore.redis.commands.rows import NO_KEYS
 from kvstore.redis.patterns import Glob
@@ -69,9 +69,8 @@ async def _matching(client: Client, glob: Glob, names: list[bytes], until: float
     return [key for key, match in zip(keys, matches, strict=True) if match]
 
 
-async def scan(client: Client, arguments: list[bytes]) -> Reply:
-    """SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]"""
-    services = client.services
+def _scan_options(arguments: list[bytes]) -> tuple[Glob, int, bytes | None]:
+    """(pattern, count, type)"""
     match, count, wanted = b"*", limits.REDIS_SCAN_COUNT_DEFAULT, None
     for name, rest in options(arguments, 2):
         if name == "MATCH":
@@ -84,9 +83,26 @@ async def scan(client: Client, arguments: list[bytes]) -> Reply:
             raise syntax_error()
     if count <= 0:
         raise syntax_error()
-    after = services.cursors.key_of(arguments[1])
-    glob, until = pattern(match), services.loop.time() + limits.REDIS_COMMAND_S_MAX
-    page = await _page(client, client.session.prefix + glob.prefix, after, min(count, limits.REDIS_SCAN_COUNT_MAX))
+    return pattern(match), min(count, limits.REDIS_SCAN_COUNT_MAX), wanted
+
+
+def scan_in_script(cursors: Cursors, view: View, arguments: list[bytes]) -> Reply:
+    """SCAN on a view. Its cursors are valid outside the script, too."""
+    (glob, count, wanted), database = _scan_options(arguments), view.context.prefix
+    view.context.permit(permissions.on_prefix(READ, database + glob.prefix))
+    names = list(islice(view.names(database + glob.prefix, cursors.key_of(arguments[1])), count))
+    view.charge(len(names))
+    cursor = cursors.after(names[-1] if len(names) == count else None)
+    names = [name for name in names if _is_visible(name, database) and glob.matches(name.removeprefix(database))]
+    typed = (name for name in names if wanted is None or TYPE_NAMES[view.kind(name)] == wanted)
+    return [cursor, view.counted(name.removeprefix(database) for name in typed)]
+
+
+async def scan(client: Client, arguments: list[bytes]) -> Reply:
+    """SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]"""
+    services, (glob, count, wanted) = client.services, _scan_options(arguments)
+    after, until = services.cursors.key_of(arguments[1]), services.loop.time() + limits.REDIS_COMMAND_S_MAX
+    page = await _page(client, client.session.prefix + glob.prefix, after, count)
     kind_of = services.store.machine.kind_of
     names = [name for name in page.names if wanted is None or TYPE_NAMES[kind_of(name) or steps.STRING] == wanted]
     return [services.cursors.after(page.last), await _matching(client, glob, names, until)]

@@ -4,7 +4,7 @@ A script runs on a view like any other command: what it reads becomes guards, wh
 again if a guard fails. The idioms of locks and counters need no interpreter (`idioms`); all else needs `lua`.
 """
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Sequence
 from functools import partial
 from hashlib import sha1
@@ -13,15 +13,20 @@ from typing import Final
 from kvstore import limits
 from kvstore.redis import lua
 from kvstore.redis.command import COLLECTION_GROUPS, Client, Command, check_key, integer, upper
-from kvstore.redis.commands import idioms, streams
+from kvstore.redis.commands import databases, idioms, queue_purge, streams
 from kvstore.redis.commands.idioms import Idiom
 from kvstore.redis.replies import OK, CommandError, Error, Reply, too_large, wrong_number
 from kvstore.redis.view import RemainingTtlNeeded, View
+from kvstore.state.collection import Hash, Set
 
 Script = Idiom | bytes
 
 _KEYS_AT: Final = 3
 _STREAM_CHANGES: Final = ("XADD", "XTRIM", "XDEL")  # a draft has no groups of consumers
+_FLAGS: Final = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
+_LOOKUPS: Final = {"HEXISTS": Hash, "HGET": Hash, "SISMEMBER": Set}
+_CALLS_BEFORE_LOOKUP: Final = 8
+_FIELDS_PER_CALL: Final = 100  # sending so many to the script takes about as long as one call
 _NO_LUA: Final = "this script needs Lua, which is not installed on this node: pip install 'kvstore[lua]'"
 
 _cache: Final[OrderedDict[str, Script]] = OrderedDict()
@@ -34,6 +39,27 @@ def _cached(digest: str) -> Script | None:
     return idioms.BY_SHA1.get(digest) or _cache.get(digest)
 
 
+def _flags(text: bytes) -> list[bytes]:
+    """The flags of a first line `#!lua flags=...`. Raises CommandError."""
+    if not text.startswith(b"#!"):
+        return []
+    line, newline, _ = text.partition(b"\n")
+    if not newline:
+        raise CommandError("Invalid script shebang")
+    engine, *options = line.split()
+    if engine != b"#!lua":
+        raise CommandError(f"Unexpected engine in script shebang: {engine.decode('latin-1')}")
+    flags: list[bytes] = []
+    for option in options:
+        if not option.startswith(b"flags="):
+            raise CommandError(f"Unknown lua shebang option: {option.decode('latin-1')}")
+        flags += filter(None, option.removeprefix(b"flags=").split(b","))
+    for flag in flags:
+        if flag not in _FLAGS:
+            raise CommandError(f"Unexpected flag in script shebang: {flag.decode('latin-1')}")
+    return flags
+
+
 def _load(text: bytes) -> tuple[str, Script]:
     """Raises CommandError."""
     digest = sha1(text, usedforsecurity=False).hexdigest()
@@ -44,6 +70,7 @@ def _load(text: bytes) -> tuple[str, Script]:
             raise CommandError(_NO_LUA)
         if len(text) > limits.REDIS_SCRIPT_BYTES_MAX:
             raise too_large(f"a script has {limits.REDIS_SCRIPT_BYTES_MAX:,} bytes at most")
+        _flags(text)
         _cache[digest] = script
         if len(_cache) > limits.REDIS_SCRIPTS_CACHED_MAX:
             _cache.popitem(last=False)
@@ -88,34 +115,69 @@ def evaluate(view: View, arguments: list[bytes]) -> Reply:
     return script.run(view, keys, argv)
 
 
+async def serve_script(client: Client, arguments: list[bytes]) -> Reply:
+    """EVAL and EVALSHA outside a transaction."""
+    command, script = client.services.commands[upper(arguments[0])], _script_of(arguments)
+    keys = command.keys_of(arguments)
+    if keys and isinstance(script, bytes) and (affixes := queue_purge.recognize(script)) is not None:
+        return await queue_purge.purge(client, arguments, keys[0], affixes)
+    return await client.services.changes.execute(command, keys, client.call(command, arguments), client.session)
+
+
 async def run_script(client: Client, view: View, script: bytes, keys: list[bytes], argv: list[bytes]) -> Reply:
     """The reply of a Lua script, whose changes are added to `view`. Raises ScriptAborted, KvError."""
     view.suspended = True
     view.guards()
-    return await client.services.lua.run(script, keys, argv, partial(_execute, client, view))
+    return await client.services.lua.run(script, keys, argv, _ScriptCommands(client, view, script))
 
 
-async def _execute(client: Client, view: View, words: list[bytes]) -> Reply:
-    """One redis.call."""
-    try:
-        command = _command_of(client, words)
-        for position in command.key_positions(words):
-            words[position] = check_key(client.session.prefix + words[position])
-        call = client.call(command, words, nested=True)
-        if command.name in _STREAM_CHANGES:
-            view.stream(words[1])  # raises if the draft cannot predict the result
-        if command.name == "XADD":
-            call = call._replace(function=streams.xadd_in_script)
-        while True:
-            try:
-                return view.resolve(view.run(call))
-            except RemainingTtlNeeded as needed:
-                view.guards()
-                await client.services.changes.load_ttl(needed.lease, view.known_ttls)
-    except CommandError as error:
-        return error.reply
-    finally:
-        view.guards()
+class _ScriptCommands:
+    """The commands of one run of a script. Implements `kvstore.redis.lua.interpreter.Commands`."""
+
+    def __init__(self, client: Client, view: View, script: bytes) -> None:
+        self._client = client
+        self._view = view
+        self._read_only = b"no-writes" in _flags(script)
+        self._repeated: Counter[bytes] = Counter()
+
+    async def execute(self, words: list[bytes]) -> Reply:
+        client, view = self._client, self._view
+        try:
+            command = _command_of(client, words)
+            if self._read_only and command.writes:
+                raise CommandError("Write commands are not allowed from read-only scripts.")
+            for position in command.key_positions(words):
+                words[position] = check_key(client.session.prefix + words[position])
+            call = client.call(command, words, nested=True)
+            if command.name in _STREAM_CHANGES:
+                view.stream(words[1])  # raises if the draft cannot predict the result
+            if command.name == "XADD":
+                call = call._replace(function=streams.xadd_in_script)
+            while True:
+                try:
+                    return view.resolve(view.run(call))
+                except RemainingTtlNeeded as needed:
+                    view.guards()
+                    await client.services.changes.load_ttl(needed.lease, view.known_ttls)
+        except CommandError as error:
+            return error.reply
+        finally:
+            view.guards()
+
+    def lookup(self, words: list[bytes]) -> lua.Lookup | None:
+        """A loop that tests many fields of one hash or set gets all of them, once its calls have cost as much."""
+        name = upper(words[0])
+        if name not in _LOOKUPS:
+            return None
+        source = self._view.collection(words[1], _LOOKUPS[name])
+        self._repeated[words[1]] += 1
+        if (self._repeated[words[1]] - _CALLS_BEFORE_LOOKUP) * _FIELDS_PER_CALL < len(source):
+            return None
+        del self._repeated[words[1]]
+        if name == "HGET":
+            return (dict(source.fields), None) if source.size <= limits.LUA_LOOKUP_BYTES_MAX else None
+        fits = sum(map(len, source.fields)) <= limits.LUA_LOOKUP_BYTES_MAX
+        return (dict.fromkeys(source.fields, 1), 0) if fits else None
 
 
 def _command_of(client: Client, words: list[bytes]) -> Command:
@@ -124,6 +186,8 @@ def _command_of(client: Client, words: list[bytes]) -> Command:
         raise CommandError("Unknown Redis command called from script")
     if not command.fits(len(words)):
         raise CommandError("Wrong number of args calling Redis command from script")
+    if command.name == "SCAN":
+        return command._replace(pure=partial(databases.scan_in_script, client.services.cursors))
     changes_group = command.group == "stream" and command.writes and command.name not in _STREAM_CHANGES
     if command.pure is None or command.group in ("scripting", "transactions") or changes_group:
         raise CommandError("This Redis command is not allowed from script")
@@ -152,12 +216,9 @@ async def script(client: Client, arguments: list[bytes]) -> Reply:
 
 
 async def _compile(client: Client, text: bytes) -> Reply:
-    async def no_commands(_words: list[bytes]) -> Reply:
-        raise lua.ScriptAborted
-
     digest, script = _load(text)
     try:
-        reply = None if isinstance(script, Idiom) else await client.services.lua.run(text, None, (), no_commands)
+        reply = None if isinstance(script, Idiom) else await client.services.lua.compile(text)
     except lua.ScriptAborted as aborted:
         reply = aborted.reply
     if type(reply) is not Error:
@@ -176,6 +237,7 @@ _EVAL: Final = Command(
     "Runs a script.",
     "See Scripts.",
     pure=evaluate,
+    served=serve_script,
     needs="read write delete",
     needs_for=_needs,
     keys_in=_key_positions,

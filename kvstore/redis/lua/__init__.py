@@ -1,5 +1,5 @@
 """Lua scripts. They run in a child process, at the node that received them, and never while the log is applied."""
 
-from kvstore.redis.lua.interpreter import Interpreter, ScriptAborted, is_installed
+from kvstore.redis.lua.interpreter import Interpreter, Lookup, ScriptAborted, is_installed
 
-__all__ = ["Interpreter", "ScriptAborted", "is_installed"]
+__all__ = ["Interpreter", "Lookup", "ScriptAborted", "is_installed"]

@@ -2,17 +2,20 @@
 
 Each message on standard input and output is msgpack, after its length in four bytes.
 
-    node   [script, keys, arguments]      keys is nil if the script is only to be compiled
-    child  [CALL, [word, ...]]            any number of times; the node sends the command's reply
-    child  [RETURN, reply]
+    node   [script, keys, arguments]          keys is nil if the script is only to be compiled
+    child  [SEND, sent, nil]                  any number of times
+    child  [CALL, sent, [protocol, words]]    any number of times; the node answers [reply, lookup], or nil to abort
+    child  [RETURN, sent, reply]
 
-A reply is an integer, bytes, nil, an array, {"ok": bytes} or {"err": bytes}.
+`sent` has [line, words] for each command since the last message whose reply the script does not read (`source`).
+A reply is an integer, bytes, nil, an array, or a map with one of the keys ok, err, double, map, set.
+`lookup` is nil, or [{argument: reply}, default]: the replies of this command on this key for every argument, valid
+until a different command names the key.
 
 Once it has loaded, the process can open no file or socket and start no other process, and its memory is bounded. A
 script that uses up its processor time ends the process.
 """
 
-import json
 import math
 import resource
 import signal
@@ -21,16 +24,22 @@ from collections.abc import Callable
 from hashlib import sha1
 from importlib import import_module
 from pathlib import Path
+from runpy import run_path
 from typing import Any, Final
 
-CALL: Final = 0
-RETURN: Final = 1
+SEND: Final = 0
+CALL: Final = 1
+RETURN: Final = 2
 
 _DEPTH_MAX: Final = 64
-_PACKED_DEPTH_MAX: Final = 16
 _SCRIPTS_MAX: Final = 256
+_SENT_CALLS_MAX: Final = 128
+_SENT_BYTES_MAX: Final = 256 << 10
+# Commands are not charged to the script: each adds this much to its processor time.
+_CALL_CPU_S: Final = 0.00005
 _ADDRESS_SPACE_PER_LUA_BYTE: Final = 16
 _INTEGERS: Final = range(-(1 << 63), 1 << 63)
+_ABORTED: Final = "the script was aborted"
 
 
 class Sandbox:
@@ -38,9 +47,9 @@ class Sandbox:
 
     def __init__(self, memory_bytes: int) -> None:
         lupa, self._msgpack = import_module("lupa.lua51"), import_module("msgspec.msgpack")
-        self._cmsgpack = import_module("msgpack")
+        libraries, source = (run_path(str(Path(__file__).with_name(name))) for name in ("libraries.py", "source.py"))
         self._type_of = lupa.lua_type
-        self._lua = lupa.LuaRuntime(
+        self._lua = lua = lupa.LuaRuntime(
             encoding=None,
             register_eval=False,
             register_builtins=False,
@@ -49,27 +58,50 @@ class Sandbox:
             max_memory=memory_bytes,
         )
         # Metamethods of a script's tables must not run outside its protected call.
-        self._rawget = self._lua.eval(b"rawget")
-        functions: list[Callable[..., Any]] = [self._execute, _sha1hex, self._json_encode, self._json_decode]
-        functions += [self._msgpack_pack, self._msgpack_unpack]
-        source = Path(__file__).with_name("sandbox.lua").read_bytes()
-        self._run = self._lua.execute(source, *map(_guarded, functions), _SCRIPTS_MAX)
+        self._rawget = lua.eval(b"rawget")
+        null = lua.eval(b"newproxy()")
+        serializers = libraries["Serializers"](lua.table_from, lupa.lua_type, null)
+        functions: dict[str, dict[str, Callable[..., Any]]] = {
+            "internal": {"execute": self._execute, "prepared": source["prepared"]},
+            "redis": {"sha1hex": _sha1hex, "setresp": self._set_protocol},
+            "cjson": {"encode": serializers.json_encode, "decode": serializers.json_decode},
+            "cmsgpack": {"pack": serializers.msgpack_pack, "unpack": serializers.msgpack_unpack},
+            "bit": libraries["BIT"],
+            "struct": libraries["STRUCT"],
+        }
+        tables = {
+            library.encode(): lua.table_from({name.encode(): _guarded(each) for name, each in members.items()})
+            for library, members in functions.items()
+        }
+        sandbox = Path(__file__).with_name("sandbox.lua").read_bytes()
+        self._run = lua.execute(sandbox, lua.table_from(tables), null, _SCRIPTS_MAX)
+        self._reset()
+
+    def _reset(self) -> None:
+        self._protocol = 2
+        self._aborted = False
+        self._sent: list[tuple[int, list[bytes]]] = []
+        self._sent_bytes = self._calls = 0
+        self._lookups: dict[bytes, tuple[bytes, dict[bytes, Any], Any]] = {}
 
     def serve(self, cpu_s: float) -> None:
         """Run scripts until the node closes the pipe."""
         while True:
             script, keys, arguments = self._receive()
             signal.setitimer(signal.ITIMER_PROF, cpu_s)
-            tables = () if keys is None else (self._to_lua(keys), self._to_lua(arguments))
+            tables = () if keys is None else (self._lua.table_from(keys), self._lua.table_from(arguments))
             try:
                 reply = self._to_reply(self._run(script, *tables), 0)
             except ValueError as error:
                 reply = {"err": f"ERR {error}".encode()}
             signal.setitimer(signal.ITIMER_PROF, 0)
-            self._send(RETURN, reply)
+            self.send(RETURN, reply)
+            self._reset()
 
-    def _send(self, kind: int, body: Any) -> None:
-        packed = self._msgpack.encode([kind, body])
+    def send(self, kind: int, body: Any) -> None:
+        """Send a message, with the commands that need no reply."""
+        packed = self._msgpack.encode([kind, self._sent, body])
+        self._sent, self._sent_bytes = [], 0
         sys.stdout.buffer.write(len(packed).to_bytes(4, "big") + packed)
         sys.stdout.buffer.flush()
 
@@ -79,110 +111,131 @@ class Sandbox:
             signal.raise_signal(signal.SIGKILL)  # an exception could be caught by the script
         return self._msgpack.decode(sys.stdin.buffer.read(int.from_bytes(head, "big")))
 
-    def _execute(self, table: Any, count: int) -> Any:
-        words = [table[index + 1] for index in range(int(count))]
-        if not words:
+    def _set_protocol(self, protocol: Any) -> tuple[()]:
+        if protocol not in (2, 3):
+            raise ValueError("RESP version must be 2 or 3.")
+        self._protocol = protocol
+        self._lookups.clear()
+        return ()
+
+    def _execute(self, line: int, count: int, *given: Any) -> Any:
+        """One command; with a `line`, the script does not read its reply. Many words come in a table."""
+        if self._aborted:
+            raise ValueError(_ABORTED)
+        values = given if len(given) == count else [given[0][index + 1] for index in range(count)]
+        if not values:
             return self._to_lua({"err": b"ERR Please specify at least one argument for this redis lib call"})
-        if not all(type(word) in (bytes, int, float) for word in words):
+        try:
+            words = [each if type(each) is bytes else _digits(each) for each in values]
+        except TypeError:
             return self._to_lua({"err": b"ERR Lua redis lib command arguments must be strings or integers"})
-        self._send(CALL, [word if type(word) is bytes else b"%.17g" % word for word in words])
-        return self._to_lua(self._receive())
+        self._calls += 1
+        if not self._calls % _SENT_CALLS_MAX:
+            left_s, _ = signal.getitimer(signal.ITIMER_PROF)
+            signal.setitimer(signal.ITIMER_PROF, left_s + _SENT_CALLS_MAX * _CALL_CPU_S)
+        if self._lookups:
+            lookup = self._lookups.get(words[1]) if count == 3 else None
+            if lookup is not None and lookup[0] == words[0]:
+                return self._to_lua(lookup[1].get(words[2], lookup[2]))
+            for word in words:
+                self._lookups.pop(word, None)
+        if line:
+            self._sent.append((line, words))
+            self._sent_bytes += sum(map(len, words))
+            if len(self._sent) >= _SENT_CALLS_MAX or self._sent_bytes >= _SENT_BYTES_MAX:
+                self.send(SEND, None)
+            return None
+        return self._call(words)
+
+    def _call(self, words: list[bytes]) -> Any:
+        self.send(CALL, (self._protocol, words))
+        answer = self._receive()
+        if answer is None:
+            self._aborted = True
+            raise ValueError(_ABORTED)
+        reply, lookup = answer
+        if lookup is not None:
+            self._lookups[words[1]] = (words[0], *lookup)
+        return self._to_lua(reply)
 
     def _to_lua(self, reply: Any) -> Any:
-        if type(reply) is list:
-            return self._lua.table_from([*map(self._to_lua, reply)])
-        if type(reply) is dict:
-            return self._lua.table_from({name.encode(): text for name, text in reply.items()})
-        return False if reply is None else float(reply) if type(reply) is int else reply
+        kind, table = type(reply), self._lua.table_from
+        if kind is list:
+            return table([*map(self._to_lua, reply)])
+        if kind is dict:
+            ((name, body),) = reply.items()
+            if name == "map":
+                body = table({self._to_lua(key): self._to_lua(value) for key, value in body})
+            return table({name.encode(): table(dict.fromkeys(body, True)) if name == "set" else body})
+        if reply is None:
+            return False if self._protocol == 2 else None
+        return float(reply) if kind is int else reply
 
     def _to_reply(self, value: Any, depth: int) -> Any:
-        if value is True or type(value) is bytes:
-            return 1 if value is True else value
+        if type(value) is bytes:
+            return value
+        if type(value) is bool:
+            return int(value) if value or self._protocol == 3 else None
         if type(value) in (int, float):
             return int(value) if math.isfinite(value) and int(value) in _INTEGERS else _INTEGERS.start
         if self._type_of(value) != "table":
             return None
         if depth > _DEPTH_MAX:
             raise ValueError("the script's reply is nested too deeply")
-        for name in ("err", "ok"):
-            if type(text := self._rawget(value, name.encode())) is bytes:
-                return {name: text}
+        typed = self._typed_reply(value, depth + 1)
+        if typed is not None:
+            return typed
         elements: list[Any] = []
         while (element := self._rawget(value, len(elements) + 1)) is not None:
             elements.append(self._to_reply(element, depth + 1))
         return elements
 
-    def _json_encode(self, value: Any, depth: int = 0) -> bytes:
-        if type(value) is bytes:
-            return json.dumps(value.decode("latin-1"), ensure_ascii=False).replace("/", "\\/").encode("latin-1")
-        if type(value) in (int, float):
-            if not math.isfinite(value):
-                raise ValueError("Cannot serialise number: must not be NaN or Inf")
-            return b"%.14g" % value
-        if self._type_of(value) != "table":
-            return {True: b"true", False: b"false"}[value] if type(value) is bool else b"null"
-        if depth > _DEPTH_MAX:
-            raise ValueError("Cannot serialise, excessive nesting")
-        items = {key: self._json_encode(each, depth + 1) for key, each in value.items()}
-        if items and items.keys() == set(range(1, len(items) + 1)):
-            return b"[%b]" % b",".join(items[index + 1] for index in range(len(items)))
-        names = (self._json_encode(key if type(key) is bytes else b"%.14g" % key) for key in items)
-        return b"{%b}" % b",".join(b"%b:%b" % pair for pair in zip(names, items.values(), strict=True))
-
-    def _json_decode(self, text: bytes, null: Any) -> Any:
-        return self._from_data(json.loads(text.decode(errors="surrogateescape"), parse_int=float), null)
-
-    def _from_data(self, value: Any, null: Any) -> Any:
-        """The Lua value for decoded JSON or MessagePack."""
-        if type(value) in (list, dict):
-            items = value.items() if type(value) is dict else enumerate(value, 1)
-            table = {self._from_data(key, null): self._from_data(each, null) for key, each in items}
-            return self._lua.table_from(table)
-        if value is None or type(value) in (bool, bytes):
-            return null if value is None else value
-        return value.encode(errors="surrogateescape") if type(value) is str else float(value)
-
-    def _to_data(self, value: Any, depth: int) -> Any:
-        """What MessagePack encodes for a Lua value. As in Redis, what is nested too deeply becomes nil."""
-        if type(value) in (int, float):
-            return int(value) if math.isfinite(value) and value == int(value) and int(value) in _INTEGERS else value
-        if self._type_of(value) != "table" or depth >= _PACKED_DEPTH_MAX:
-            return value if type(value) in (bool, bytes) else None
-        items = {self._to_data(key, depth + 1): self._to_data(each, depth + 1) for key, each in value.items()}
-        is_array = items.keys() == set(range(1, len(items) + 1))
-        return [items[index + 1] for index in range(len(items))] if is_array else items
-
-    def _msgpack_pack(self, *values: Any) -> bytes:
-        return b"".join(self._cmsgpack.packb(self._to_data(value, 0), use_bin_type=False) for value in values)
-
-    def _msgpack_unpack(self, packed: bytes) -> Any:
-        """All values in `packed`, as a table with their number under `n`."""
-        unpacker = self._cmsgpack.Unpacker(raw=True, strict_map_key=False, max_buffer_size=max(len(packed), 1))
-        unpacker.feed(packed)
-        values: list[Any] = []
-        while unpacker.tell() < len(packed):
-            values.append(unpacker.unpack())
-        return self._from_data({**dict(enumerate(values, 1)), b"n": len(values)}, None)
+    def _typed_reply(self, table: Any, depth: int) -> Any:
+        """The reply for a table with a field that names a type; None for an array."""
+        field = self._rawget
+        for name in ("err", "ok"):
+            if type(text := field(table, name.encode())) is bytes:
+                return {name: text}
+        if type(number := field(table, b"double")) in (int, float):
+            return {"double": float(number)}
+        if type(digits := field(table, b"big_number")) is bytes:
+            return digits
+        verbatim = field(table, b"verbatim_string")
+        if self._type_of(verbatim) == "table" and type(text := field(verbatim, b"string")) is bytes:
+            return text
+        if self._type_of(pairs := field(table, b"map")) == "table":
+            return {"map": [[self._to_reply(part, depth) for part in pair] for pair in pairs.items()]}
+        if self._type_of(members := field(table, b"set")) == "table":
+            return {"set": [self._to_reply(member, depth) for member in members]}
+        return None
 
 
-def _sha1hex(*texts: bytes) -> bytes:
+def _digits(number: Any) -> bytes:
+    if type(number) not in (int, float):
+        raise TypeError
+    return b"%.17g" % number
+
+
+def _sha1hex(*texts: Any) -> bytes:
     if len(texts) != 1:
         raise ValueError("wrong number of arguments")
-    return sha1(texts[0], usedforsecurity=False).hexdigest().encode()
+    text = b"%.14g" % texts[0] if type(texts[0]) in (int, float) else texts[0]
+    return sha1(text if type(text) is bytes else b"", usedforsecurity=False).hexdigest().encode()
 
 
 def _deny(*_: object) -> None:
     raise AttributeError("scripts have no access to Python objects")
 
 
-def _guarded(function: Callable[..., Any]) -> Callable[..., tuple[bytes | None, Any]]:
-    """`function` as one that returns (error message, value): an exception would reach the script as a Python object."""
+def _guarded(function: Callable[..., Any]) -> Callable[..., tuple[Any, ...]]:
+    """`function` as one that returns (error message, *values): an exception would reach Lua as a Python object."""
 
-    def call(*arguments: Any) -> tuple[bytes | None, Any]:
+    def call(*arguments: Any) -> tuple[Any, ...]:
         try:
-            return None, function(*arguments)
+            result = function(*arguments)
         except BaseException as error:
-            return (str(error) or type(error).__name__).encode(errors="replace"), None
+            return ((str(error) or type(error).__name__).encode(errors="replace"),)
+        return (None, *result) if type(result) is tuple else (None, result)
 
     return call
 
@@ -195,7 +248,7 @@ def main(memory_bytes: str, cpu_s: str, *import_path: str) -> None:
         resource.setrlimit(name, (0, 0))
     if sys.platform == "linux":
         resource.setrlimit(resource.RLIMIT_AS, (_ADDRESS_SPACE_PER_LUA_BYTE * int(memory_bytes),) * 2)
-    sandbox._send(RETURN, None)
+    sandbox.send(RETURN, None)
     sandbox.serve(float(cpu_s))
 
 

@@ -2,21 +2,51 @@
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from asyncio.subprocess import Process
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
+from hashlib import sha1
 from importlib.util import find_spec
 from subprocess import DEVNULL, PIPE
-from typing import Any
+from typing import Any, Final, Protocol
 
 import msgspec
 
 from kvstore import limits
 from kvstore.redis.lua import child
-from kvstore.redis.replies import NIL_ARRAY, Error, Pairs, Reply, Simple, double, error, one_line
+from kvstore.redis.replies import (
+    NIL_ARRAY,
+    NO_REPLY,
+    RESP2,
+    Error,
+    Members,
+    Pairs,
+    Reply,
+    Simple,
+    double,
+    error,
+    one_line,
+)
 
-Execute = Callable[[list[bytes]], Awaitable[Reply]]
-"""Runs one command of a script."""
+_Call = tuple[int, list[bytes]]
+_Message = tuple[int, list[_Call], Any]
+_decode: Final[Callable[[bytes], _Message]] = msgspec.msgpack.Decoder(_Message).decode
+# The process has ended, has used up its time, or has sent nonsense.
+_BROKEN: Final = (EOFError, OSError, ValueError, TypeError, RecursionError, msgspec.MsgspecError)
+
+Lookup = tuple[Mapping[bytes, Reply], Reply]
+"""The replies of a command on a key by its last argument, and the reply for any other."""
+
+
+class Commands(Protocol):
+    """The commands of one run of a script."""
+
+    async def execute(self, words: list[bytes]) -> Reply:
+        """The reply of a command. An exception aborts the script, and is raised again by `Interpreter.run`."""
+
+    def lookup(self, words: list[bytes]) -> Lookup | None:
+        """After `execute`: replies that save the script further calls of this kind, if that is worth their size."""
 
 
 class ScriptAborted(Exception):
@@ -42,38 +72,61 @@ class Interpreter:
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
-        self._process: asyncio.subprocess.Process | None = None
+        self._process: Process | None = None
 
-    async def run(
-        self, script: bytes, keys: Sequence[bytes] | None, arguments: Sequence[bytes], execute: Execute
-    ) -> Reply:
-        """The reply of a script. With None for `keys` it is only compiled. Raises ScriptAborted."""
+    async def run(self, script: bytes, keys: Sequence[bytes], arguments: Sequence[bytes], commands: Commands) -> Reply:
+        """The reply of a script. Raises ScriptAborted, and what `commands` raises."""
+        run = _Run(script, commands)
+        try:
+            reply = await self._exchange([script, keys, arguments], run.serve)
+        except ScriptAborted:
+            if run.exception is None:
+                raise
+        if run.exception is not None:
+            raise run.exception
+        return run.error or reply
+
+    async def compile(self, script: bytes) -> Reply:
+        """An Error if `script` is not valid Lua. Raises ScriptAborted."""
+
+        async def result(process: Process) -> Reply:
+            return _from_lua((await _receive(process))[2])
+
+        return await self._exchange([script, None, ()], result)
+
+    async def _exchange(self, request: list[Any], serve: Callable[[Process], Awaitable[Reply]]) -> Reply:
         async with self._lock:
+            started = False
             try:
-                process = await self._started()
+                process, started = await self._started(), True
                 async with asyncio.timeout(limits.LUA_SCRIPT_S_MAX):
-                    _send(process, [script, keys, arguments])
-                    while True:
-                        kind, body = await _receive(process)
-                        if kind == child.RETURN:
-                            return _from_lua(body)
-                        words = msgspec.convert(body, list[bytes], builtin_types=(bytes,))
-                        _send(process, _to_lua(await execute(words)))
+                    _send(process, request)
+                    return await serve(process)
             except BaseException as failure:
-                await self.close()  # it is in the middle of a script
-                if isinstance(failure, EOFError | OSError | ValueError | RecursionError | msgspec.MsgspecError):
+                await self._end()  # it is in the middle of a script
+                if started and isinstance(failure, _BROKEN):
                     raise ScriptAborted from failure
                 raise
 
     async def close(self) -> None:
-        """End the process, if it runs."""
+        """End the process, if it runs. A running script is stopped."""
+        if self._lock.locked():
+            self._kill()
+        async with self._lock:
+            await self._end()
+
+    def _kill(self) -> None:
+        if self._process is not None:
+            with suppress(ProcessLookupError):
+                self._process.kill()
+
+    async def _end(self) -> None:
+        self._kill()
         process, self._process = self._process, None
         if process is not None:
-            with suppress(ProcessLookupError):
-                process.kill()
             await process.communicate()
 
-    async def _started(self) -> asyncio.subprocess.Process:
+    async def _started(self) -> Process:
         if self._process is None or self._process.returncode is not None:
             bounds = (str(limits.LUA_MEMORY_BYTES_MAX), str(limits.LUA_CPU_S_MAX))
             self._process = await asyncio.create_subprocess_exec(
@@ -92,28 +145,77 @@ class Interpreter:
         return self._process
 
 
-def _send(process: asyncio.subprocess.Process, message: Any) -> None:
+class _Run:
+    """Serves the commands of one script. After an `exception`, or an `error` of a command that the script did not wait
+    for, no further command is executed, and the script is aborted at its next call.
+    """
+
+    def __init__(self, script: bytes, commands: Commands) -> None:
+        self._script = script
+        self._commands = commands
+        self.error: Error | None = None
+        self.exception: Exception | None = None
+
+    async def serve(self, process: Process) -> Reply:
+        while True:
+            kind, sent, body = await _receive(process)
+            for line, words in sent:
+                if type(reply := await self._execute(words)) is Error:
+                    digest = sha1(self._script, usedforsecurity=False).hexdigest().encode()
+                    self.error = Error(b"%b script: %b, on @user_script:%d." % (reply, digest, line))
+            if kind == child.RETURN:
+                return _from_lua(body)
+            if kind == child.CALL:
+                _send(process, await self._answer(*msgspec.convert(body, _Call, builtin_types=(bytes,))))
+            else:
+                await asyncio.sleep(0)  # the next message may be buffered already
+
+    async def _execute(self, words: list[bytes]) -> Reply:
+        if self.error is None and self.exception is None:
+            try:
+                return await self._commands.execute(words)
+            except Exception as exception:
+                self.exception = exception
+        return NO_REPLY
+
+    async def _answer(self, protocol: int, words: list[bytes]) -> Any:
+        reply = await self._execute(words)
+        if reply is NO_REPLY:
+            return None
+        lookup = self._commands.lookup(words) if protocol == RESP2 and type(reply) is not Error else None
+        return _to_lua(reply, protocol), lookup
+
+
+def _send(process: Process, message: Any) -> None:
     assert process.stdin is not None
+    if process.stdin.is_closing():  # uvloop would raise RuntimeError
+        raise EOFError
     packed = msgspec.msgpack.encode(message)
     process.stdin.write(len(packed).to_bytes(4, "big") + packed)
 
 
-async def _receive(process: asyncio.subprocess.Process) -> tuple[int, Any]:
+async def _receive(process: Process) -> _Message:
     assert process.stdout is not None
     size = int.from_bytes(await process.stdout.readexactly(4), "big")
     if size > limits.REDIS_REPLY_BYTES_MAX:
         raise ValueError("a message of the script is too large")
-    return msgspec.msgpack.decode(await process.stdout.readexactly(size), type=tuple[int, Any])
+    return _decode(await process.stdout.readexactly(size))
 
 
-def _to_lua(reply: Reply) -> Any:
-    """Scripts see replies as RESP2 has them."""
+def _to_lua(reply: Reply, protocol: int) -> Any:
+    """Scripts see replies as RESP2 has them, unless they call redis.setresp(3)."""
+    if type(reply) in (bytes, int):
+        return reply
     if isinstance(reply, Simple | Error):
         return {"ok" if isinstance(reply, Simple) else "err": bytes(reply)}
-    if isinstance(reply, dict | Pairs):
-        return [_to_lua(part) for pair in (reply.items() if isinstance(reply, dict) else reply) for part in pair]
+    if protocol != RESP2 and isinstance(reply, dict | Members | float):
+        if isinstance(reply, dict):
+            return {"map": _to_lua(list(reply.items()), protocol)}
+        return {"double": reply} if isinstance(reply, float) else {"set": list(reply)}
+    if protocol == RESP2 and isinstance(reply, dict | Pairs):
+        reply = [part for pair in (reply.items() if isinstance(reply, dict) else reply) for part in pair]
     if isinstance(reply, list | tuple):
-        return [*map(_to_lua, reply)]
+        return [each if type(each) is bytes else _to_lua(each, protocol) for each in reply]
     if isinstance(reply, str | float):
         return reply.encode() if isinstance(reply, str) else double(reply)
     return None if reply is NIL_ARRAY else reply
@@ -131,4 +233,10 @@ def _from_lua(value: Any) -> Reply:
             return Simple(one_line(text))
         case {"err": bytes(text)}:
             return Error(one_line(text))
+        case {"double": float(number)}:
+            return number
+        case {"map": list(pairs)}:
+            return {_from_lua(key): _from_lua(each) for key, each in pairs}
+        case {"set": list(members)}:
+            return Members(map(_from_lua, members))
     raise ValueError("a script's reply is malformed")

@@ -1,22 +1,37 @@
 -- The environment of scripts. The Python functions stay upvalues: a script sees only Lua values.
-local execute, sha1hex, json_encode, json_decode, msgpack_pack, msgpack_unpack, scripts_max = ...
+local python, null, scripts_max = ...
 
 string.dump = nil
 getmetatable("").__metatable = false
 
--- Python functions return an error message and a value, and never raise.
-local function checked(python_function)
-    return function(...)
-        local message, value = python_function(...)
-        if message then error(message, 2) end
-        return value
-    end
+-- Python functions return an error message and their values, and never raise.
+local function results(message, ...)
+    if message then error(message, 3) end
+    return ...
 end
 
--- The words go in a table: a call of Python takes fewer arguments than unpack can produce.
-local execute_words = checked(execute)
-local function protected_call(...) return execute_words({...}, select("#", ...)) end
-local function null() end
+local LIBRARIES = {string = string, table = table, math = math}
+for library, functions in pairs(python) do
+    LIBRARIES[library] = {}
+    for name, python_function in pairs(functions) do
+        LIBRARIES[library][name] = function(...) return results(python_function(...)) end
+    end
+end
+local internal, redis = LIBRARIES.internal, LIBRARIES.redis
+LIBRARIES.internal = nil
+
+-- A call of Python takes fewer arguments than unpack can produce.
+local function execute(line, ...)
+    local count = select("#", ...)
+    if count > 64 then return internal.execute(line, count, {...}) end
+    return internal.execute(line, count, ...)
+end
+
+local function call(line, ...)
+    local reply = execute(line, ...)
+    if type(reply) == "table" and reply.err then error(reply) end
+    return reply
+end
 
 local FUNCTIONS = {
     assert = assert, error = error, getmetatable = getmetatable, ipairs = ipairs, next = next, pairs = pairs,
@@ -32,34 +47,32 @@ local function with_message(ok, ...)
 end
 FUNCTIONS.pcall = function(...) return with_message(pcall(...)) end
 
-local decode, unpack_all = checked(json_decode), checked(msgpack_unpack)
-local LIBRARIES = {
-    string = string,
-    table = table,
-    math = math,
-    cjson = {null = null, encode = checked(json_encode), decode = function(text) return decode(text, null) end},
-    cmsgpack = {
-        pack = checked(msgpack_pack),
-        unpack = function(packed)
-            local values = unpack_all(packed)
-            return unpack(values, 1, values.n)
-        end,
-    },
-    redis = {
-        call = function(...)
-            local reply = protected_call(...)
-            if type(reply) == "table" and reply.err then error(reply) end
-            return reply
-        end,
-        pcall = protected_call,
-        sha1hex = checked(sha1hex),
-        error_reply = function(text) return {err = text == "" and "ERR" or text} end,
-        status_reply = function(text) return {ok = text} end,
-        replicate_commands = function() return true end,
-        log = function() end,
-        LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
-    },
-}
+LIBRARIES.cjson.null = null
+
+function redis.call(...) return call(0, ...) end
+function redis.pcall(...) return execute(0, ...) end
+redis.__send = call
+
+function redis.error_reply(text)
+    if type(text) ~= "string" then return {err = "ERR wrong number or type of arguments"} end
+    text = text:gsub("^%-", "")
+    return {err = text:find(" ") and text or "ERR " .. text}
+end
+
+function redis.status_reply(text)
+    return type(text) == "string" and {ok = text} or redis.error_reply()
+end
+
+-- Only a script's effects are ever replicated, and all of them.
+function redis.replicate_commands() return true end
+function redis.set_repl() end
+function redis.log() end
+
+for name, value in pairs({
+    LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+    REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
+    REDIS_VERSION = "7.0.0", REDIS_VERSION_NUM = 0x070000,
+}) do redis[name] = value end
 
 local function copy(source)
     local copied = {}
@@ -86,12 +99,26 @@ local compiled, count = {}, 0
 local function compile(text)
     if not compiled[text] then
         if text:byte(1) == 27 then return nil, "bytecode is not accepted" end
-        local script, message = loadstring(text, "@user_script")
+        local code = text:gsub("^#![^\n]*", "")
+        local script, message = loadstring(code, "@user_script")
         if not script then return nil, message end
         if count >= scripts_max then compiled, count = {}, 0 end
-        compiled[text], count = script, count + 1
+        compiled[text], count = loadstring(internal.prepared(code), "@user_script") or script, count + 1
     end
     return compiled[text]
+end
+
+-- The message of an error that the script has not caught, and the script's line.
+local function describe(problem)
+    local level, frame = 2, nil
+    repeat
+        frame, level = debug.getinfo(level, "Sl"), level + 1
+    until not frame or frame.source == "@user_script"
+    local message = type(problem) == "table" and rawget(problem, "err")
+    if type(message) ~= "string" then
+        message = "ERR " .. ((type(problem) == "string" or type(problem) == "number") and problem or "unknown error")
+    end
+    return {message, frame and frame.currentline or 1}
 end
 
 -- Returns the script's value, or a table with `err`. Without `keys` the script is only compiled.
@@ -99,7 +126,8 @@ return function(text, keys, arguments)
     local script, message = compile(text)
     if not script then return {err = "ERR Error compiling script (new function): " .. message} end
     if not keys then return true end
-    local ok, value = pcall(setfenv(script, environment(keys, arguments)))
-    if ok or (type(value) == "table" and rawget(value, "err")) then return value end
-    return {err = "ERR " .. (type(value) == "string" and value or "the script raised an error")}
+    local ok, value = xpcall(setfenv(script, environment(keys, arguments)), describe)
+    if ok then return value end
+    if type(value) ~= "table" then return {err = "ERR " .. tostring(value)} end -- out of memory: no handler has run
+    return {err = value[1] .. " script: " .. redis.sha1hex(text) .. ", on @user_script:" .. value[2] .. "."}
 end

@@ -8,6 +8,8 @@ import pytest
 
 from kvstore import limits
 from kvstore.model import commands, steps
+from kvstore.redis.commands.scripts import _ScriptCommands
+from kvstore.redis.lua import interpreter
 from tests.support.redis_connection import Server
 
 pytest.importorskip("lupa")
@@ -44,11 +46,12 @@ async def test_values_are_converted_as_in_redis(redis):
             ["m", "1.5"],
         ],
         "return {redis.call('pttl', 'text'), redis.call('type', 'h').ok}": [100_000, "hash"],
-        "redis.call('rpush', 'tq', 'a') return redis.call('keys', 't*')": ["tq", "text"],
-        "return redis.call('incr', 'text')": "-ERR value is not an integer or out of range",
+        "redis.call('rpush', 'tq', 'a') return redis.call('keys', 't*')": ["text", "tq"],
         "return redis.pcall('llen', 'h').err:sub(1, 9)": "WRONGTYPE",
         "return select(2, pcall(redis.call, 'nonsense'))": "ERR Unknown Redis command called from script",
-        "return redis.call('eval', 'return 1', 0)": "-ERR This Redis command is not allowed from script",
+        "return redis.pcall('eval', 'return 1', 0)": "-ERR This Redis command is not allowed from script",
+        "return {type(cjson.null), cjson.encode({1, nil, 3}), {map = {a = 1}}}": ["userdata", "[1,null,3]", ["a", 1]],
+        "#!lua\nreturn {bit.bxor(5, 3), struct.unpack('>H', '\\1\\2')}": [6, 258, 3],
         "return redis.error_reply('MINE a\\r\\nb')": "-MINE a  b",
         'return cjson.encode(cjson.decode(\'{"a":[1,null,"é/",{}]}\'))': '{"a":[1,null,"é\\/",{}]}',
         "return {cmsgpack.pack({1, 'a'}, {k = true}):byte(1, -1)}": [0x92, 1, 0xA1, 97, 0x81, 0xA1, 107, 0xC3],
@@ -60,6 +63,50 @@ async def test_values_are_converted_as_in_redis(redis):
     }.items():
         assert await redis("EVAL", script, 1, "key", "argument") == expected, script
     assert (await redis("SCRIPT", "LOAD", "return (")).startswith("-ERR Error compiling script")
+
+
+async def test_a_failed_call_ends_the_script_although_its_reply_is_not_read(redis):
+    script = "redis.call('set', 'a', 'x')\nredis.call('incr', 'a')\nredis.call('set', 'b', 1) return redis.call('ping')"
+    reply = await redis("EVAL", script, 0)
+    assert reply.startswith("-ERR value is not an integer")
+    assert reply.endswith(", on @user_script:2.")
+    assert await redis("MGET a b") == ["x", None]
+
+
+async def test_a_loop_of_lookups_and_writes_needs_few_round_trips(redis, monkeypatch):
+    await redis("HSET", "jobs", *(part for number in range(0, 2_000, 2) for part in (number, "job")))
+    sent, send = [], interpreter._send
+    monkeypatch.setattr(interpreter, "_send", lambda process, message: sent.append(message) or send(process, message))
+    script = "for i = 1, 2000 do if redis.call('hexists', 'jobs', i) > 0 then redis.call('rpush', 'queue', i) end end"
+    await redis("EVAL", script, 0)
+    assert await redis("LRANGE queue 0 -1") == [str(number) for number in range(2, 2_000, 2)]
+    assert len(sent) < 50
+
+
+async def test_a_script_whose_process_ends_between_two_calls_is_stopped(server, redis, monkeypatch):
+    execute, lua = _ScriptCommands.execute, server.server._services.lua
+
+    async def after_the_end(commands, words):
+        lua._process.kill()
+        await lua._process.wait()
+        return await execute(commands, words)
+
+    monkeypatch.setattr(_ScriptCommands, "execute", after_the_end)
+    assert "the script was stopped" in await redis("EVAL", "return redis.call('set', 'k', 1)", 0)
+    assert [await redis("GET k"), await redis("EVAL", "return 1", 0)] == [None, 1]
+
+
+async def test_the_script_that_empties_a_queue_of_rq_runs_in_slices(redis, monkeypatch):
+    script = """local prefix = "rq:job:" local q = KEYS[1] local count = 0
+        while true do local job_id = redis.call("lpop", q) if job_id == false then break end -- a comment
+        redis.call("del", prefix..job_id) redis.call("del", prefix..job_id..":dependents") count = count + 1 end
+        return count"""
+    await redis("SELECT 1")
+    await redis.transaction(*(f"HSET rq:job:{job} f v" for job in range(21)), "SADD rq:job:3:dependents 4")
+    await redis("RPUSH", "queue", *range(20))
+    monkeypatch.setattr(limits, "REDIS_FLUSHED_KEYS_MAX", 4)
+    monkeypatch.setattr(limits, "REDIS_COMMAND_BYTES_MAX", 2_000)
+    assert [await redis("EVAL", script, 1, "queue"), await redis("KEYS *")] == [20, ["rq:job:20"]]
 
 
 async def test_a_script_is_atomic_in_transactions_and_databases(server, redis):

@@ -4,6 +4,7 @@ import asyncio
 import random
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -74,7 +75,9 @@ class Connection:
         self.reader, self.writer = reader, writer
 
     async def send(self, *words):
-        self.writer.write("".join([f"*{len(words)}\r\n", *(f"${len(word)}\r\n{word}\r\n" for word in words)]).encode())
+        self.writer.write(
+            "".join([f"*{len(words)}\r\n", *(f"${len(word.encode())}\r\n{word}\r\n" for word in words)]).encode()
+        )
         return await asyncio.wait_for(self.reply(), 30)
 
     async def reply(self):
@@ -143,3 +146,20 @@ async def replies_of(connection, commands):
             await connection.send(*words)
         replies = (await connection.send("EXEC"))[1:]
     return [comparable(words, reply) for words, reply in zip(commands, replies, strict=True)]
+
+
+SCRIPTS = (Path(__file__).parents[2] / "golden" / "redis_scripts.lua").read_text().splitlines()
+
+
+@pytest.mark.parametrize("protocol", ["2", "3"])
+async def test_scripts_get_the_replies_of_redis(servers, protocol):
+    pytest.importorskip("lupa")
+    differences = []
+    for connection in servers:
+        await connection.send("HELLO", protocol)
+        await connection.send("SELECT", "1")
+    for script in (line.replace("<newline>", "\n") for line in SCRIPTS if line and not line.startswith("--")):
+        expected, actual = [await connection.send("EVAL", script, "1", "key", "argument") for connection in servers]
+        if expected != actual:
+            differences.append(f"{script}\n    Redis: {expected}\n    here:  {actual}")
+    assert not differences, "\n".join(differences)
