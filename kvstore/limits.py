@@ -88,12 +88,16 @@ TURN_ITEMS_MAX: Final = 2_048
 SLICE_ITEMS_MAX: Final = 512
 SLICE_SMALL_ITEMS_MAX: Final = 64
 SLICE_ITEM_BYTES: Final = 1_024
+# A long response is copied to a socket in chunks of this size, each once the client has made room.
+SEND_CHUNK_BYTES: Final = 32 << 10
 
-# Watches.
+# Watches. One whose queue is full continues from the history, which is scanned a slice at a time. The backlog holds
+# applied changes until they are dispatched.
 WATCHES_MAX: Final = 8_192
 WATCH_QUEUE_CHANGES_MAX: Final = 1_024
 WATCH_QUEUE_BYTES_MAX: Final = 4 << 20
 WATCH_SLICE_CHANGES_MAX: Final = 1_024
+WATCH_BACKLOG_CHANGES_MAX: Final = 16_384
 WATCH_PROGRESS_S: Final = 5.0
 
 # Requests.
@@ -238,6 +242,7 @@ HTTP2_PING_AFTER_S: Final = 60.0
 HTTP2_PING_ANSWER_S_MAX: Final = 20.0
 HTTP2_IDLE_S_MAX: Final = 1_800.0
 GRPC_MESSAGE_BYTES_MAX: Final = TXN_BODY_BYTES_MAX
+GRPC_MESSAGES_AT_ONCE_MAX: Final = 32  # of one stream in one turn of the loop; thousands fit into its window
 
 # A batch: in one request, its values in one answer, what one node sends to the leader at a time, and its reads at ALL.
 BATCH_OPS_MAX: Final = 10_000

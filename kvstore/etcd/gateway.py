@@ -5,7 +5,6 @@ no Content-Type is needed. Strict out, as clients compare texts: names as in the
 bytes in base64, and what is zero, false or empty is left out. Everything that is answered is a JSON object, errors too.
 """
 
-import asyncio
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from typing import Any, Final, NamedTuple
@@ -14,7 +13,9 @@ import msgspec
 from google.protobuf import json_format
 from google.protobuf.message import Message
 
+from kvstore import limits
 from kvstore.etcd.errors import Code, EtcdError
+from kvstore.etcd.events import EventFormat, EventsResponse
 from kvstore.etcd.maintenance import CLUSTER_VERSION, VERSION
 from kvstore.etcd.methods import METHODS, Method
 from kvstore.etcd.metrics import EtcdMetrics
@@ -22,6 +23,7 @@ from kvstore.etcd.proto.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.etcd.service import Call, Parts
 from kvstore.etcd.services import Services
 from kvstore.http.answer import JSON
+from kvstore.util import slices
 
 _ROUTES: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     "etcdserverpb.KV": {
@@ -110,8 +112,10 @@ _STATUS: Final = {
     Code.UNAUTHENTICATED: 401,
 }
 
-_LARGE_BYTES: Final = 64 << 10
-"""To make JSON of a larger message takes so long that others must have their turn meanwhile."""
+# Making JSON of a small message costs about this many items of `kvstore.util.slices`. A larger one is converted field
+# by field.
+_MESSAGE_ITEMS: Final = 8
+_SMALL_BYTES_MAX: Final = 1_024
 
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -172,8 +176,7 @@ class Gateway:
                 call.parts = Parts()
             if not method.server_streams:
                 message = await self._services.unary(method, requests[0], call)
-                large = message.ByteSize() > _LARGE_BYTES
-                answer = await asyncio.to_thread(_shown, message) if large else _shown(message)
+                answer = await _document(message)
                 if call.parts is not None and call.parts.size:
                     return Reply(200, b"", _in_parts(call.parts, answer))
                 return Reply(200, _encode(answer))
@@ -218,6 +221,32 @@ def _shown(message: Message) -> dict[str, Any]:
     return document
 
 
+async def _document(message: Message) -> dict[str, Any]:
+    """`_shown` in slices. A small message, such as the renewal of a lease, does not wait."""
+    if message.ByteSize() <= _SMALL_BYTES_MAX:
+        return _shown(message)
+    document: dict[str, Any] = {}
+    for field, value in message.ListFields():
+        if field.message_type is None:
+            document |= _shown(type(message)(**{field.name: value}))
+        elif isinstance(value, Message):
+            document[field.name] = await _document(value)
+        else:
+            document[field.name] = elements = []
+            for element in value:
+                await slices.take(_MESSAGE_ITEMS, 4 * element.ByteSize())  # it is copied about four times
+                elements.append(await _document(element))
+    return document
+
+
+def _event_json(event: Message) -> bytes:
+    slices.spend(_MESSAGE_ITEMS)
+    return _encode(_shown(event))
+
+
+_EVENTS: Final = EventFormat(_event_json)
+
+
 async def _each(requests: list[Message]) -> AsyncIterator[Message]:
     for request in requests:
         yield request
@@ -228,29 +257,41 @@ async def _in_parts(parts: Parts, end: dict[str, Any]) -> AsyncGenerator[bytes, 
     yield b'{"header":' + _encode(end.pop("header")) + b',"kvs":['
     comma = b""
     for part in parts.taken():
-        yield comma + await asyncio.to_thread(_records, part)
+        yield comma + _encode((await _document(RangeResponse.FromString(part)))["kvs"])[1:-1]
         comma = b","
     last = _encode(end.pop("kvs", []))[1:-1]
     yield (last and comma + last) + b"]" + _encode(end).replace(b"{", b",", 1)
 
 
-def _records(part: bytes) -> bytes:
-    """Those of a serialized RangeResponse, one behind the other."""
-    return _encode(_shown(RangeResponse.FromString(part))["kvs"])[1:-1]
-
-
-async def _lines(first: Message | None, answers: AsyncGenerator[Message, None]) -> AsyncGenerator[bytes, None]:
+async def _lines(
+    first: Message | EventsResponse | None, answers: AsyncGenerator[Message | EventsResponse, None]
+) -> AsyncGenerator[bytes, None]:
     """One line for each answer, the last one for an error."""
     try:
-        if first is None:
-            return
-        yield _encode({"result": _shown(first)}) + b"\n"
-        async for answer in answers:
-            yield _encode({"result": _shown(answer)}) + b"\n"
+        answer = first
+        while answer is not None:
+            if isinstance(answer, EventsResponse):
+                async for chunk in slices.chunks(await _events_line(answer), limits.SEND_CHUNK_BYTES):
+                    yield chunk
+            else:
+                yield _encode({"result": _shown(answer)}) + b"\n"
+            answer = await anext(answers, None)
     except EtcdError as error:
         yield _broken(error)
     finally:
         await answers.aclose()
+
+
+async def _events_line(response: EventsResponse) -> list[bytes]:
+    """The pieces of a line with events."""
+    first, *others = await response.encoded(_EVENTS)
+    envelope = _encode(_shown(response.envelope)).removesuffix(b"}")
+    return [
+        b'{"result":%b,"events":[' % envelope,
+        first,
+        *(piece for each in others for piece in (b",", each)),
+        b"]}}\n",
+    ]
 
 
 def _broken(error: EtcdError) -> bytes:

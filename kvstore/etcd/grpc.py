@@ -11,13 +11,16 @@ from google.protobuf.message import DecodeError, Message
 
 from kvstore import limits
 from kvstore.etcd.errors import STOPPED, Code, EtcdError
+from kvstore.etcd.events import PROTOBUF, EventsResponse
 from kvstore.etcd.methods import METHODS, Method
-from kvstore.etcd.proto.rpc_pb2 import RangeRequest
+from kvstore.etcd.proto.rpc_pb2 import RangeRequest, WatchRequest
 from kvstore.etcd.service import Call, Parts
 from kvstore.etcd.services import Services
 from kvstore.net.http2.connection import Serve
+from kvstore.net.http2.frames import FRAME_BYTES
 from kvstore.net.http2.headers import Headers, encoded
 from kvstore.net.http2.stream import Stream, StreamGone
+from kvstore.util import slices
 from kvstore.util.request_context import REQUEST
 
 _METHODS: Final = {path.encode(): method for path, method in METHODS.items()}
@@ -98,9 +101,13 @@ class Grpc:
             incoming = _messages(stream, method)
         else:
             incoming = _parsed(method, await _single(stream))
+        stream.may_pause = method.request is WatchRequest
         async with aclosing(self._services.stream(method, incoming, call)) as answers:
             async for answer in answers:
-                await stream.send(framed(answer.SerializeToString()), head=b"" if stream.answering else HEAD)
+                if isinstance(answer, EventsResponse):
+                    await _send_events(stream, answer)
+                else:
+                    await stream.send(framed(answer.SerializeToString()), head=b"" if stream.answering else HEAD)
         await stream.send(head=b"" if stream.answering else HEAD, trailers=FINE)
 
     def stop(self) -> None:
@@ -183,6 +190,13 @@ def framed(message: bytes) -> bytes:
     return _PREFIX.pack(0, len(message)) + message
 
 
+async def _send_events(stream: Stream, response: EventsResponse) -> None:
+    """Other streams share the encoded events, so they are copied only a frame at a time."""
+    pieces = [response.envelope.SerializeToString(), *await response.encoded(PROTOBUF)]
+    async for data in slices.chunks([_PREFIX.pack(0, sum(map(len, pieces))), *pieces], FRAME_BYTES):
+        await stream.send(data)
+
+
 def _parsed(method: Method, message: bytes) -> Message:
     try:
         return method.request.FromString(message)
@@ -232,10 +246,12 @@ async def _next(stream: Stream) -> bytes | None:
 
 async def _messages(stream: Stream, method: Method) -> AsyncGenerator[Message, None]:
     with suppress(StreamGone):  # the call itself is ended
+        count = 0
         while (message := await _next(stream)) is not None:
             yield _parsed(method, message)
-            if stream.body:
-                await asyncio.sleep(0)  # thousands of messages fit into one window: others have their turn
+            count += 1
+            if not count % limits.GRPC_MESSAGES_AT_ONCE_MAX:
+                await asyncio.sleep(0)  # not `slices.take`: the renewal of a lease must not queue behind other work
 
 
 # Trailers.

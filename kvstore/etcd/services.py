@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 from kvstore.errors import KvError
 from kvstore.etcd.auth import Auths
 from kvstore.etcd.errors import CANCELLED, INTERNAL, TIMED_OUT, Code, EtcdError, of_error
+from kvstore.etcd.events import EventsResponse
 from kvstore.etcd.locks import Locks
 from kvstore.etcd.maintenance import Maintenance
 from kvstore.etcd.members import Members
@@ -88,7 +89,9 @@ class Services(Auths, Maintenance, Watches, Locks):
                 if method.short != "Authenticate":  # the authenticator audits logins itself
                     self.audit(method.short, kind, call, keys=_keys(request), failed=failed)
 
-    async def stream(self, method: Method, requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Message, None]:
+    async def stream(
+        self, method: Method, requests: AsyncIterator[Any], call: Call
+    ) -> AsyncGenerator[Message | EventsResponse, None]:
         """The answers of a method that gives many, whether it takes one message or many. Raises EtcdError."""
         began = time.perf_counter()
         failed: EtcdError | None = None

@@ -2,7 +2,8 @@
 
 1. Every change is sent once and in order, all changes of one revision in one response, or in parts that say so: a
    client that is cut off resumes after the last revision that it received.
-2. The store ends a watch whose reader is too slow. Here it resumes from the history, unnoticed by the client.
+2. A client may stop reading for as long as it likes. Its watches continue from the history, and are cancelled as
+   compacted if that no longer reaches them.
 3. etcd's watches can begin at exactly the revision that was compacted last, and report its changes; the store's
    begin behind it. So that revision is read from the state that is left. What it has deleted may be forgotten there:
    then the watch ends as one does that begins too early.
@@ -10,7 +11,7 @@
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final
 
 import structlog
@@ -18,15 +19,16 @@ import structlog
 from kvstore import limits
 from kvstore.errors import Compacted, KvError
 from kvstore.etcd.errors import COMPACTED, INTERNAL, NO_LEADER, PERMISSION_DENIED, STOPPED, Code, EtcdError, of_error
-from kvstore.etcd.proto.kv_pb2 import Event, KeyValue
+from kvstore.etcd.events import EventsResponse
 from kvstore.etcd.proto.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
-from kvstore.etcd.records import Span, key_value, span
+from kvstore.etcd.records import Span, span
 from kvstore.etcd.service import Call, Service
 from kvstore.model.primitives import Level, prefix_end, successor
-from kvstore.model.results import Change
 from kvstore.node import queries
 from kvstore.node.store import Watch
+from kvstore.node.watches import Event
 from kvstore.service import Store
+from kvstore.util import slices
 
 _log = structlog.get_logger("kvstore.etcd")
 
@@ -36,11 +38,19 @@ _OF_NONE: Final = -1
 _LEADER_CHECK_S: Final = 1.0
 _CHECKS_WITHOUT_LEADER: Final = 3
 
+# In items of `kvstore.util.slices`: serving a request, and cancelling a watch's task.
+_REQUEST_ITEMS: Final = 48
+_CLOSE_ITEMS: Final = 12
+# What an event takes in a response besides its key and values, about.
+_EVENT_OVERHEAD_BYTES: Final = 32
+
+_Response = WatchResponse | EventsResponse
+
 
 class Watches(Service):
     """One stream for each call."""
 
-    async def watch(self, requests: AsyncIterator[WatchRequest], call: Call) -> AsyncIterator[WatchResponse]:
+    async def watch(self, requests: AsyncIterator[WatchRequest], call: Call) -> AsyncIterator[_Response]:
         """Streams changes until the client disconnects. The end of its requests does not end the stream."""
         stream = _Stream(self, call)
         tasks = [asyncio.ensure_future(stream.read(requests))]
@@ -65,9 +75,11 @@ class _Stream:
         self.call = call
         self._watches: dict[int, _Watched] = {}
         self._next_id = 0
-        self.responses: asyncio.Queue[WatchResponse | EtcdError] = asyncio.Queue(limits.ETCD_WATCH_RESPONSES_MAX)
+        self.responses: asyncio.Queue[_Response | EtcdError] = asyncio.Queue(limits.ETCD_WATCH_RESPONSES_MAX)
         self._progress: int | None = None
         """The revision of a progress request, which is answered once all watches have reached it."""
+        self._behind: set[int] = set()
+        """The watches that have not reached it."""
 
     async def require_leader(self) -> None:
         """Ends the stream once this node has had no leader for a while."""
@@ -79,14 +91,14 @@ class _Stream:
             misses = 0 if self.service.members.consensus.leader else misses + 1
         await self.put(EtcdError(*NO_LEADER))
 
-    async def put(self, response: WatchResponse | EtcdError) -> None:
+    async def put(self, response: _Response | EtcdError) -> None:
         """The next response, or why the stream ends."""
         await self.responses.put(response)
 
     def close(self) -> None:
         """Closes all watches: the client has disconnected."""
         for watch in list(self._watches.values()):
-            watch.close()
+            slices.call(watch.close, _CLOSE_ITEMS)
 
     # -- requests
 
@@ -94,21 +106,27 @@ class _Stream:
         """Handles the client's requests."""
         try:
             async for request in requests:
+                await slices.take(_REQUEST_ITEMS)
                 kind = request.WhichOneof("request_union")
                 if kind == "create_request":
                     await self._create(request.create_request)
                 elif kind == "cancel_request":
                     await self._cancel(request.cancel_request.watch_id)
                 elif kind == "progress_request":
-                    self._progress = self.service.revision()
-                    for watch in self._watches.values():
-                        watch.wake()
-                    await self.report_progress()
+                    await self._request_progress()
         except EtcdError as error:
             await self.put(error)
         except Exception:
             _log.exception("watch_failed")
             await self.put(EtcdError(*INTERNAL))
+
+    async def _request_progress(self) -> None:
+        revision = self._progress = self.service.revision()
+        self._behind = {number for number, watch in self._watches.items() if watch.revision < revision}
+        async for part in slices.split(list(self._watches.values())):
+            for watch in part:
+                watch.wake()
+        await self._report_progress()
 
     async def _create(self, request: WatchCreateRequest) -> None:
         if request.watch_id in self._watches and request.watch_id:
@@ -135,6 +153,8 @@ class _Stream:
         finally:
             self.service.audit("Watch", "watch", self.call, keys=[request.key], failed=failed)
         self._watches[number] = watch
+        if self._progress is not None and watch.revision < self._progress:
+            self._behind.add(number)
         # For a watch from now, a client that resumes after this header must not miss changes since the watch began.
         header = self.service.header(None if request.start_revision else watch.revision)
         await self.put(WatchResponse(header=header, watch_id=number, created=True))
@@ -152,16 +172,23 @@ class _Stream:
         if watch is not None:
             watch.close()
             await self.put(WatchResponse(header=self.service.header(), watch_id=number, canceled=True))
-            await self.report_progress()
+            self._behind.discard(number)
+            await self._report_progress()
+
+    async def _report_progress(self) -> None:
+        """Responds to a pending progress request if all watches have reached its revision."""
+        revision = self._progress
+        if revision is not None and not self._behind:
+            self._progress = None
+            await self.put(WatchResponse(header=self.service.header(revision), watch_id=_OF_NONE))
 
     # -- called by watches
 
-    async def report_progress(self) -> None:
-        """Responds to a pending progress request if all watches have reached its revision."""
-        revision = self._progress
-        if revision is not None and all(watch.revision >= revision for watch in self._watches.values()):
-            self._progress = None
-            await self.put(WatchResponse(header=self.service.header(revision), watch_id=_OF_NONE))
+    async def reached(self, number: int, revision: int) -> None:
+        """A watch has queued all its responses up to `revision`."""
+        if self._progress is not None and revision >= self._progress:
+            self._behind.discard(number)
+            await self._report_progress()
 
     async def ended(self, number: int, **why: Any) -> None:
         """Ends a watch from the server's side. It stays registered until that is sent, so that `close` cancels its
@@ -170,7 +197,8 @@ class _Stream:
         self._watches[number].close()
         await self.put(WatchResponse(header=self.service.header(), watch_id=number, canceled=True, **why))
         self._watches.pop(number, None)
-        await self.report_progress()
+        self._behind.discard(number)
+        await self._report_progress()
 
 
 class _Watched:
@@ -227,24 +255,25 @@ class _Watched:
 
     async def _changed(self, revision: int, deleted: Sequence[bytes]) -> list[Event]:
         """What `revision` has changed, the last one that is compacted, in the order of the keys."""
-        changes = [Change(revision, key, None, None) for key in deleted]
-        changes += [change async for change in self._put(revision)]
-        changes.sort(key=lambda change: change.key)
-        return [event for change in changes if (event := self._event(change)) is not None]
+        events = await slices.each(lambda key: Event.of(revision, key, None, None), deleted)
+        events += [event async for event in self._put(revision)]
+        events.sort(key=lambda event: event.key)
+        return events
 
-    async def _put(self, revision: int) -> AsyncIterator[Change]:
+    async def _put(self, revision: int) -> AsyncIterator[Event]:
         """The puts of `revision`. The permission to watch a key covers them."""
         after: bytes | None = None
         while True:
-            query = queries.key_range(*self._span, limit=limits.RANGE_LIMIT_MAX, after=after, revision=revision)
+            await slices.take()
+            query = queries.key_range(*self._span, limit=limits.SLICE_ITEMS_MAX, after=after, revision=revision)
             page = await self._service.node.view(query, level=Level.ONE, timeout_s=limits.TIMEOUT_MS_DEFAULT / 1000)
+            slices.spend(len(page.records))
             for key, record in page.records:
                 if record.mod_revision == revision:
-                    yield Change(revision, key, record, None)
+                    yield Event.of(revision, key, record, None)
             after = page.next_key
             if after is None:
                 return
-            await asyncio.sleep(0)  # the state of this node is read without a turn of the others
 
     def run(self) -> None:
         """Starts sending events."""
@@ -282,15 +311,14 @@ class _Watched:
                 await self._send(first)
             found = await self._source.changes(loop.time() + limits.ETCD_WATCH_PROGRESS_S)
             if isinstance(found, list):
-                events = [event for change in found if (event := self._event(change)) is not None]
-                await self._send(events)
+                sent = await self._send(found)
                 self.revision = self._source.revision
-                if events:
+                if sent:
                     sent_s = loop.time()
                 elif self._request.progress_notify and loop.time() >= sent_s + limits.ETCD_WATCH_PROGRESS_S:
                     sent_s = loop.time()
-                    await self._respond([])
-                await self._stream.report_progress()
+                    await self._stream.put(self._envelope())
+                await self._stream.reached(self._number, self.revision)
             elif found.why == "compacted":
                 return await self._stream.ended(self._number, compact_revision=found.revision)
             elif found.why == "closed" and self._service.stopping:
@@ -300,26 +328,39 @@ class _Watched:
             else:
                 await self._open(found.revision)
 
-    def _event(self, change: Change) -> Event | None:
-        revision, key, record, before = change
-        deleted = record is None
-        if (WatchCreateRequest.NODELETE if deleted else WatchCreateRequest.NOPUT) in self._filters:
-            return None
-        # What is created had nothing before, even if it was there earlier.
-        shown = self._request.prev_kv and before is not None and (record is None or record.version > 1)
-        previous = key_value(key, before) if shown and before is not None else None
-        if record is None:
-            return Event(type=Event.DELETE, kv=KeyValue(key=key, mod_revision=revision + 1), prev_kv=previous)
-        return Event(kv=key_value(key, record), prev_kv=previous)
+    async def _send(self, events: Sequence[Event]) -> bool:
+        """Queues the events that pass the filters, in responses of about the size that they may have (rule 1). Returns
+        whether there were any.
+        """
+        request = self._request
+        puts, deletes = (kind not in self._filters for kind in (request.NOPUT, request.NODELETE))
+        part: list[Event] = []
+        size = 0
+        async for some in slices.split(events):
+            for event in some:
+                if not (deletes if event.record is None else puts):
+                    continue
+                if size >= limits.ETCD_WATCH_RESPONSE_BYTES:
+                    same_revision = part[-1].revision == event.revision
+                    if request.fragment or not same_revision:
+                        envelope = self._envelope(fragment=same_revision)
+                        await self._stream.put(EventsResponse(envelope, part, request.prev_kv))
+                        part, size = [], 0
+                part.append(event)
+                size += _EVENT_OVERHEAD_BYTES + _bytes_sent(event, prev_kv=request.prev_kv)
+        if part:
+            await self._stream.put(EventsResponse(self._envelope(), part, request.prev_kv))
+        return bool(part)
 
-    async def _send(self, events: Sequence[Event]) -> None:
-        """Rule 1."""
-        for part, fragment in _parts(events, fragments=self._request.fragment):
-            await self._respond(part, fragment=fragment)
-
-    async def _respond(self, events: Sequence[Event], *, fragment: bool = False) -> None:
+    def _envelope(self, *, fragment: bool = False) -> WatchResponse:
         header = self._service.header(self._source.revision)
-        await self._stream.put(WatchResponse(header=header, watch_id=self._number, events=events, fragment=fragment))
+        return WatchResponse(header=header, watch_id=self._number, fragment=fragment)
+
+
+def _bytes_sent(event: Event, *, prev_kv: bool) -> int:
+    if event.previous is None:
+        return event.size
+    return event.size + len(event.key) if prev_kv else event.size - len(event.previous.value)
 
 
 class _Compacted:
@@ -353,21 +394,3 @@ def watched(of: Span) -> tuple[bytes, bool]:
     while prefix and ((last := prefix_end(prefix)) is None or end is None or end > last):
         prefix = prefix[:-1]
     return prefix, True
-
-
-def _parts(events: Sequence[Event], *, fragments: bool) -> Iterator[tuple[list[Event], bool]]:
-    """Responses of about the size that they may have, and whether more of the same revision follows: that only if there
-    may be `fragments`.
-    """
-    part: list[Event] = []
-    size = 0
-    for event in events:
-        if part and size >= limits.ETCD_WATCH_RESPONSE_BYTES:
-            same = part[-1].kv.mod_revision == event.kv.mod_revision
-            if fragments or not same:
-                yield part, same
-                part, size = [], 0
-        part.append(event)
-        size += event.ByteSize()
-    if part:
-        yield part, False

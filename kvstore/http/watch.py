@@ -11,7 +11,7 @@ events and the opening comment have an id too, because a browser (EventSource) r
 """
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import ClassVar, Final
 
 import msgspec
@@ -37,6 +37,8 @@ from kvstore.http.operations import (
 from kvstore.http.request import Request, Services, observe_stamp
 from kvstore.model.results import Change
 from kvstore.node.store import Watch
+from kvstore.node.watches import Event
+from kvstore.util import slices
 
 # A buffering proxy (nginx) would hold changes back.
 _HEADERS: Final = content_type("text/event-stream") + NOT_GATHERED
@@ -119,39 +121,48 @@ async def _events(services: Services, watch: Watch, *, previous: bool) -> AsyncG
     yield b": from revision %d on\nid: %d\n\n" % (watch.revision + 1, watch.revision)
     while True:
         changes = await watch.changes(loop.time() + limits.WATCH_PROGRESS_S)
-        if isinstance(changes, list):
-            if not changes and services.store.ready() is not None:
-                # A node that is cut off from the leader would report for ever that nothing changes.
-                yield _ended("closed", watch.revision + 1)
-                return
-            yield b"".join(_each(changes, previous=previous)) or _control("progress", watch.revision, watch.revision)
-        else:
+        if not isinstance(changes, list):
             yield _ended(changes.why, changes.revision)
+            return
+        if changes:
+            async for part in _encoded(changes, _with_previous if previous else _plain):
+                yield part
+        elif services.store.ready() is None:
+            yield _control("progress", watch.revision, watch.revision)
+        else:
+            # A node that is cut off from the leader would report for ever that nothing changes.
+            yield _ended("closed", watch.revision + 1)
             return
 
 
-def _each(changes: list[Change], *, previous: bool) -> list[bytes]:
-    ends = {change.revision: place for place, change in enumerate(changes)}
-    return [
-        event(change, last=ends[change.revision] == place, previous=previous) for place, change in enumerate(changes)
-    ]
+async def _encoded(events: list[Event], encode_event: Callable[[Change], bytes]) -> AsyncIterator[bytes]:
+    """Whole revisions, in slices. The last event of each revision carries its id."""
+    done = 0
+    async for part in slices.split(events, size=Event.size_of):
+        pieces = []
+        for event in part:
+            done += 1
+            if done == len(events) or events[done].revision != event.revision:
+                pieces.append(b"id: %d\n" % event.revision)
+            pieces.append(event.encoded(encode_event))
+        async for chunk in slices.chunks(pieces, limits.SEND_CHUNK_BYTES):
+            yield chunk
 
 
-def event(change: Change, *, last: bool, previous: bool) -> bytes:
-    """One change. `last`: it is the last one of its revision."""
-    revision, key, record, before = change
-    previous_body: RecordBody | UnsetType | None = UNSET
-    if previous:
-        previous_body = None if before is None else RecordBody.of(key, before)
-    body: PutBody | DeletedBody
+def _plain(change: Change) -> bytes:
+    return _event(change, UNSET)
+
+
+def _with_previous(change: Change) -> bytes:
+    return _event(change, None if change.previous is None else RecordBody.of(change.key, change.previous))
+
+
+def _event(change: Change, previous: RecordBody | UnsetType | None) -> bytes:
+    revision, key, record, _ = change
     if record is None:
-        body = DeletedBody(*keyed(key), revision, previous_body)
-    else:
-        plain = RecordBody.of(key, record)
-        body = PutBody(**msgspec.structs.asdict(plain), previous=previous_body)
-    name = b"delete" if record is None else b"put"
-    mark = b"id: %d\n" % revision if last else b""
-    return b"%bevent: %b\ndata: %b\n\n" % (mark, name, encode(body, _JSON))
+        return b"event: delete\ndata: %b\n\n" % encode(DeletedBody(*keyed(key), revision, previous), _JSON)
+    body = PutBody(**msgspec.structs.asdict(RecordBody.of(key, record)), previous=previous)
+    return b"event: put\ndata: %b\n\n" % encode(body, _JSON)
 
 
 def _ended(why: str, begin: int) -> bytes:

@@ -53,7 +53,7 @@ class AppliedState:
         # Most entries concern none of these, so each is tested before it is called.
         if self.auth.revision != self._auth_revision:
             self._notify_auth_changed()
-        if self.watches.live:
+        if self.watches.active:
             self.watches.applied()  # entry by entry: the next one may compact the changes of this one
         if self._streams.appended:
             self._stream_waits.applied()

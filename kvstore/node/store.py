@@ -10,9 +10,10 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from kvstore.errors import KvError
 from kvstore.model.commands import Op
 from kvstore.model.primitives import Level, Stamp
-from kvstore.model.results import Change, ClusterView, LeaseAnswer, OpResult, ReadAnswer, Receipt, Record
+from kvstore.model.results import ClusterView, LeaseAnswer, OpResult, ReadAnswer, Receipt, Record
 from kvstore.model.streams import EventId
 from kvstore.node.queries import Query
+from kvstore.node.watches import Event
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
 from kvstore.util.memory_budget import MemoryBudget
@@ -133,11 +134,11 @@ class Watch(Protocol):
     def revision(self) -> int:
         """All changes up to this revision have been returned."""
 
-    async def changes(self, at: float) -> list[Change] | Ended:
+    async def changes(self, at: float) -> list[Event] | Ended:
         """The next changes, in whole revisions; an empty list if there are none by loop time `at`."""
 
     def wake(self) -> None:
-        """Makes a waiting `changes` return at once."""
+        """Makes `changes` return an empty list as soon as it has returned all that is applied now."""
 
     def close(self) -> None:
         """Ends it. Idempotent."""

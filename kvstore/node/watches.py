@@ -2,26 +2,46 @@
 
 W1. A watch delivers the changes from its start revision, as the local state machine applied them: ordered by revision,
     and by key within a revision.
-W2. No change is repeated or skipped. If that is impossible, the watch ends with a revision to resume from: `lagged` if
-    its reader was too slow and its queue overflowed, `compacted` if the history no longer reaches its position.
-W3. A watch that starts in the past reads the history in slices until it has caught up. From then on a change is offered
-    only to the watches of its key, so other watches add nothing to the cost of a write.
+W2. No change is repeated or skipped. If the history no longer reaches the position of a watch, it ends: as `lagged` if
+    its reader was too slow, otherwise as `compacted`.
+W3. A watch is synced, unsynced or paused. A synced one is offered the changes of its keys as they are applied, so other
+    watches add nothing to the cost of a write. Unsynced ones start in the past, and share one scan of the history. One
+    whose queue is full is paused; once its reader has emptied the queue, it continues from the history.
+W4. Dispatching changes and waking readers is sliced (`kvstore.util.slices`). A watch reports progress only up to a
+    revision whose changes it has returned.
+W5. Watches that are offered a change together share one `Event`, which is encoded once for each format.
 """
 
 import asyncio
-from collections import deque
-from collections.abc import Callable
-from typing import Literal, NamedTuple
-from weakref import WeakSet
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Container, Sequence
+from itertools import accumulate
+from operator import itemgetter
+from typing import Final, Literal, NamedTuple
+from weakref import WeakKeyDictionary
 
 from kvstore import limits
 from kvstore.errors import Compacted, Overloaded
-from kvstore.model.results import Change
-from kvstore.node.context import Deadlines, Expired
+from kvstore.model.primitives import prefix_end, successor
+from kvstore.model.results import Change, Record
+from kvstore.node.context import Deadlines
 from kvstore.state.changes import RawChange
-from kvstore.state.keyspace import record_of, value_bytes
-from kvstore.state.machine import Compacted as NotKept
+from kvstore.state.keyspace import record_of
 from kvstore.state.machine import Machine
+from kvstore.util import slices
+
+# Costs in items of `kvstore.util.slices`: running a reader up to its next wait, offering it changes, making an event or
+# one of its encodings.
+_READER_ITEMS: Final = 16
+_OFFER_ITEMS: Final = 2
+_EVENT_ITEMS: Final = 2
+# So many dictionary lookups or comparisons are one item.
+_LOOKUPS_PER_ITEM: Final = 8
+
+_Range = tuple[bytes, bytes | None]
+
+_revision: Final = itemgetter(0)
+_key: Final = itemgetter(1)
 
 
 class Watched(NamedTuple):
@@ -31,18 +51,12 @@ class Watched(NamedTuple):
 
     key: bytes
     prefix: bool
-    within: tuple[bytes, bytes | None] | None = None
+    within: _Range | None = None
 
-    def matches(self, key: bytes) -> bool:
-        """Whether `key` is watched."""
-        return (key.startswith(self.key) if self.prefix else key == self.key) and self.reaches(key)
-
-    def reaches(self, key: bytes) -> bool:
-        """Whether `key` is within the range."""
-        if self.within is None:
-            return True
-        start, end = self.within
-        return start <= key and (end is None or key < end)
+    def simplified(self) -> "Watched":
+        """The same target, without a range that excludes nothing."""
+        whole = self.key, prefix_end(self.key) if self.prefix else successor(self.key)
+        return self._replace(within=None) if self.within == whole else self
 
 
 class Ended(NamedTuple):
@@ -52,136 +66,301 @@ class Ended(NamedTuple):
     revision: int
 
 
-class Watch:
-    """One watch; made by `Watches.open`."""
+class Event(Change):
+    """A change with its encodings (W5)."""
 
-    def __init__(self, watches: "Watches", watched: Watched, start: int) -> None:
+    size: int
+    """The bytes of its key and of both values."""
+    _encodings: dict[Callable[[Change], bytes], bytes]
+
+    @classmethod
+    def of(cls, revision: int, key: bytes, record: Record | None, previous: Record | None) -> "Event":
+        """A new event, not yet encoded."""
+        event = cls(revision, key, record, previous)
+        event.size = len(key) + (len(record.value) if record else 0) + (len(previous.value) if previous else 0)
+        event._encodings = {}
+        return event
+
+    def size_of(self) -> int:
+        """`size` as a function, for `slices.split`."""
+        return self.size
+
+    def encoded(self, encode: Callable[[Change], bytes]) -> bytes:
+        """`encode(self)`, computed only once. The function identifies the format, so it must not be a new closure."""
+        encoding = self._encodings.get(encode)
+        if encoding is None:
+            encoding = self._encodings[encode] = encode(self)
+            slices.spend(_EVENT_ITEMS, len(encoding))
+        return encoding
+
+
+class Batch:
+    """The events of one target in some whole revisions. `offsets[n]` is the size of the first n."""
+
+    __slots__ = ("events", "offsets")
+
+    def __init__(self, events: list[Event]) -> None:
+        self.events = events
+        self.offsets = list(accumulate([event.size for event in events], initial=0))
+
+
+class _Reader:
+    """A call of `Watch.changes` that waits. Thousands can be due together, so they resume in slices. `done` and
+    `set_exception` are for `Deadlines`.
+    """
+
+    __slots__ = ("_woken", "future")
+
+    def __init__(self, future: "asyncio.Future[None]") -> None:
+        self.future = future
+        self._woken = False
+
+    def wake(self) -> None:
+        if not self._woken:
+            self._woken = True
+            slices.call(self._resume, _READER_ITEMS)
+
+    def _resume(self) -> None:
+        if not self.future.done():
+            self.future.set_result(None)
+
+    def done(self) -> bool:
+        return self._woken
+
+    def set_exception(self, _expired: Exception) -> None:
+        self.wake()
+
+
+class Watch:
+    """One watch; made by `Watches.open`. It is paused until its first read, so an unread one holds nothing."""
+
+    def __init__(self, watches: "Watches", deadlines: Deadlines, watched: Watched, start: int) -> None:
         self.watched = watched
         self.revision = start - 1
         """All changes up to this revision have been delivered."""
+        self.position = start - 1
+        """All changes up to this revision have been queued. Not updated while the watch is synced: see `offered`."""
+        self.state: Literal["synced", "unsynced", "paused"] = "paused"
+        self.overflowed = False
+        """Whether its queue has been full since it was last synced."""
         self.ended: Ended | None = None
         self._watches = watches
-        self._queue: deque[RawChange] = deque()
+        self._deadlines = deadlines
+        self._queue: list[Event] = []
         self._queue_bytes = 0
-        self._reader: asyncio.Future[None] | None = None
-        self._progress_requested = False
-        """Whether a progress notification was requested."""
-        self._live = False
+        self._reader: _Reader | None = None
+        self._progress_at: int | None = None
+        """The revision for which a progress notification was requested."""
 
-    async def changes(self, at: float) -> list[Change] | Ended:
-        """The next changes, in whole revisions. An empty list at loop time `at` means that everything up to `revision`
-        has been delivered.
+    async def changes(self, at: float) -> list[Event] | Ended:
+        """The next changes, in whole revisions. An empty list, at loop time `at` or after `wake`, means that everything
+        up to `revision` has been delivered.
         """
-        while self.ended is None and not self._live:
-            changes = self._from_history()
-            if changes:
-                return changes
-            await asyncio.sleep(0)
-        if not self._queue and self.ended is None and not self._progress_requested:
-            await self._watches.wait(self, at)
+        if not self._queue and self.ended is None:
+            self._resume()
+            if not self.progress_due:
+                await self._wait(at)
         if self._queue:
-            changes = [_change(each) for each in self._queue]
-            self._queue.clear()
-            self._queue_bytes = 0
-            self.revision = max(self.revision, changes[-1].revision)
-            return changes
+            events, self._queue, self._queue_bytes = self._queue, [], 0
+            self.revision = events[-1].revision
+            self._resume()
+            return events
         if self.ended is not None:
             # The changes that were queued when it ended have been delivered since.
             return self.ended._replace(revision=max(self.ended.revision, self.revision + 1))
-        self._progress_requested = False
-        self.revision = max(self.revision, self._watches.dispatched)
+        if self.progress_due:
+            self._progress_at = None
+            self._watches.awaiting_progress.pop(self, None)
+        self.revision = max(self.revision, self.offered)
         return []
+
+    def wake(self) -> None:
+        """Request a progress notification for the present revision; see kvstore.node.store.Watch."""
+        self._progress_at = self._watches.machine().revision
+        if self.progress_due:
+            self.wake_reader()
+        elif self.ended is None:
+            self._watches.awaiting_progress[self] = None
 
     def close(self) -> None:
         """Close the watch. Idempotent."""
-        self._watches.leave(self)
+        self._queue = []
+        self.end(Ended("closed", self.revision + 1))
 
-    def _from_history(self) -> list[Change]:
-        machine = self._watches.machine()
+    def _resume(self) -> None:
+        if self.state == "paused" and self.ended is None:
+            self._watches.register(self)
+
+    async def _wait(self, at: float) -> None:
+        reader = self._reader = _Reader(self._deadlines.loop.create_future())
+        bucket = self._deadlines.enter(reader, at)
         try:
-            slice_ = machine.changes(self.revision, limits.WATCH_SLICE_CHANGES_MAX)
-        except NotKept as compacted:
-            self.end(Ended("compacted", compacted.revision + 1))
-            return []
-        if not slice_:
-            self._live = True
-            self._watches.join(self)
-            return []
-        self.revision = slice_[-1][0]
-        return [_change(each) for each in slice_ if self.watched.matches(each[1])]
+            await reader.future
+        finally:
+            bucket.pop(reader, None)
+            self._reader = None
 
     # -- called by Watches
 
     @property
-    def queued(self) -> tuple[int, int | None]:
-        """The number of queued changes, and the revision up to which the reader is current; None if it has caught
-        up.
-        """
-        if self._queue:
-            return len(self._queue), self._queue[0][0] - 1
-        return 0, None if self._live or self.ended is not None else self.revision
+    def offered(self) -> int:
+        """All changes up to this revision have been queued or delivered."""
+        return max(self.position, self._watches.dispatched) if self.state == "synced" else self.position
 
-    def offer(self, change: RawChange) -> None:
-        """Queue an applied change of a watched key."""
-        if self.ended is not None or change[0] <= self.revision or not self.watched.reaches(change[1]):
+    @property
+    def progress_due(self) -> bool:
+        """Whether it has reached the revision of a progress request."""
+        return self._progress_at is not None and self.offered >= self._progress_at
+
+    @property
+    def queued(self) -> tuple[int, int]:
+        """The number of queued changes, and the revision up to which the reader is current."""
+        return len(self._queue), self._queue[0].revision - 1 if self._queue else self.offered
+
+    def offer(self, batch: Batch) -> None:
+        """Queue the events above `position`. If they do not all fit, the watch is paused before the first revision that
+        is left out.
+        """
+        events, offsets = batch.events, batch.offsets
+        first = end = bisect_right(events, self.position, key=_revision)
+        if first == len(events):
             return
-        self._queue_bytes += _size(change)
-        self._queue.append(change)
-        full = len(self._queue) > limits.WATCH_QUEUE_CHANGES_MAX or self._queue_bytes > limits.WATCH_QUEUE_BYTES_MAX
-        if full and len(self._queue) > 1:
-            first = self._queue[0][0]
-            self._queue.clear()
-            self.end(Ended("lagged", first))
-        self._wake_reader()
+        room = limits.WATCH_QUEUE_CHANGES_MAX - len(self._queue)
+        room_bytes = limits.WATCH_QUEUE_BYTES_MAX - self._queue_bytes
+        if room > 0 and room_bytes > 0:
+            end = min(first + room, bisect_left(offsets, offsets[first] + room_bytes), len(events))
+            end = bisect_right(events, events[end - 1].revision, lo=end, key=_revision)
+            self._queue += events[first:end]
+            self._queue_bytes += offsets[end] - offsets[first]
+            self.wake_reader()
+        if end < len(events):
+            self._watches.unregister(self)
+            self.position, self.overflowed = events[end].revision - 1, True
 
     def end(self, ended: Ended) -> None:
-        """End the watch."""
+        """End the watch. Its reader still gets the queued changes."""
         if self.ended is None:
             self.ended = ended
-            self._watches.leave(self)
-            self._wake_reader()
+            self._watches.forget(self)
+            self.wake_reader()
 
-    def wake(self) -> None:
-        """Request a progress notification; see kvstore.node.store.Watch. A busy reader receives it with its next
-        call.
-        """
-        self._progress_requested = True
-        self._wake_reader()
+    def wake_reader(self) -> None:
+        """Make a waiting `changes` return."""
+        if self._reader is not None:
+            self._reader.wake()
 
-    def _wake_reader(self) -> None:
-        """Wake the reader."""
-        if self._reader is not None and not self._reader.done():
-            self._reader.set_result(None)
 
-    def waiting(self, future: "asyncio.Future[None] | None") -> None:
-        """Set the future that wakes the reader."""
-        self._reader = future
+class _Index:
+    """Watches by their target, so that a change finds them in a few lookups."""
+
+    def __init__(self) -> None:
+        self.watches: dict[Watch, None] = {}
+        self._targets: dict[tuple[bytes, bool], dict[_Range | None, dict[Watch, None]]] = {}
+        self._prefix_lengths: dict[int, int] = {}
+        """How many of the prefixes have each length."""
+
+    def add(self, watch: Watch) -> None:
+        key, prefix, within = watch.watched
+        if prefix and (key, prefix) not in self._targets:
+            self._prefix_lengths[len(key)] = self._prefix_lengths.get(len(key), 0) + 1
+        self._targets.setdefault((key, prefix), {}).setdefault(within, {})[watch] = None
+        self.watches[watch] = None
+
+    def remove(self, watch: Watch) -> None:
+        key, prefix, within = watch.watched
+        ranges = self._targets[key, prefix]
+        del self.watches[watch], ranges[within][watch]
+        if not ranges[within]:
+            del ranges[within]
+        if not ranges:
+            del self._targets[key, prefix]
+            if prefix:
+                self._prefix_lengths[len(key)] -= 1
+                if not self._prefix_lengths[len(key)]:
+                    del self._prefix_lengths[len(key)]
+
+    async def dispatch(self, changes: Sequence[RawChange], among: Container[Watch]) -> None:
+        """Offer `changes`, which are whole revisions, to the matching watches that are `among` these."""
+        for target, events in (await self._match(changes)).items():
+            by_key: list[Event] = []
+            for within in list(self._targets.get(target, ())):
+                if within is not None and not by_key:
+                    by_key = sorted(events, key=_key)
+                selected = events if within is None else _within(by_key, within)
+                await slices.take(_OFFER_ITEMS + len(selected) // _LOOKUPS_PER_ITEM)
+                if selected:
+                    await _offer(Batch(selected), list(self._targets.get(target, {}).get(within, ())), among)
+
+    async def _match(self, changes: Sequence[RawChange]) -> dict[tuple[bytes, bool], list[Event]]:
+        """The events of each watched key and prefix."""
+        matched: dict[tuple[bytes, bool], list[Event]] = {}
+        targets, lengths = self._targets, self._prefix_lengths
+        async for part in slices.split(changes, weight=_EVENT_ITEMS + len(lengths) // _LOOKUPS_PER_ITEM):
+            for change in part:
+                key = change[1]
+                hits = [(key[:n], True) for n in lengths if n <= len(key) and (key[:n], True) in targets]
+                if (key, False) in targets:
+                    hits.append((key, False))
+                if hits:
+                    event = _event(change)
+                    for target in hits:
+                        matched.setdefault(target, []).append(event)
+        return matched
+
+
+def _event(change: RawChange) -> Event:
+    revision, key, after, before, _ = change
+    return Event.of(
+        revision, key, None if after is None else record_of(after), None if before is None else record_of(before)
+    )
+
+
+def _within(by_key: list[Event], within: _Range) -> list[Event]:
+    """The events in a range, in the order of their revisions."""
+    start, end = within
+    last = len(by_key) if end is None else bisect_left(by_key, end, key=_key)
+    return sorted(by_key[bisect_left(by_key, start, key=_key) : last], key=_revision)
+
+
+async def _offer(batch: Batch, watches: list[Watch], among: Container[Watch]) -> None:
+    async for part in slices.split(watches, weight=_OFFER_ITEMS + len(batch.events) // limits.SLICE_ITEMS_MAX):
+        for watch in part:
+            if watch in among:
+                watch.offer(batch)
 
 
 class Watches:
-    """All watches of this node. `applied` dispatches new changes to them."""
+    """All watches of this process. One task dispatches changes to them, and runs only while there are any."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, deadlines: Deadlines, machine: Callable[[], Machine]) -> None:
         self._loop = loop
         self._deadlines = deadlines
         self.machine = machine
-        self.live = 0
-        """The number of watches that have caught up. `applied` need not be called while it is 0."""
-        self._dispatched = 0
-        self._of_key: dict[bytes, dict[Watch, None]] = {}
-        self._of_prefix: dict[bytes, dict[Watch, None]] = {}
-        self._lengths: dict[int, int] = {}
-        # Weak references: a client may disconnect before its watch is first read.
-        self._all: WeakSet[Watch] = WeakSet()
+        self.active = 0
+        """The number of watches that are not paused. `applied` need not be called while it is 0."""
         self.lagged_total = 0
+        self.awaiting_progress: dict[Watch, None] = {}
+        # Weak references: a client may disconnect before its watch is first read.
+        self._all: WeakKeyDictionary[Watch, None] = WeakKeyDictionary()
+        self._task: asyncio.Task[None] | None = None
+
+        self._synced = _Index()
+        self.dispatched = 0
+        """Changes up to this revision have been offered to the synced watches."""
+        self._dispatching = 0
+        """Those up to this one are being offered. A watch that is behind it cannot be synced."""
+        self._captured = 0
+        """Those up to this one are in the backlog, where a compaction does not reach them."""
+        self._backlog: list[RawChange] = []
+
+        self._unsynced = _Index()
+        self._scanned = 0
+        """Where the present pass over the history stands."""
+        self._scanning: dict[Watch, None] = {}
+        """The unsynced watches that take part in its present step."""
 
     def __len__(self) -> int:
         return len(self._all)
-
-    @property
-    def dispatched(self) -> int:
-        """Changes up to this revision have been dispatched to the watches that have caught up."""
-        return self._dispatched if self.live else self.machine().revision
 
     def open(self, watched: Watched, start: int) -> Watch:
         """A watch of the changes at revision `start` and above. Raises Compacted, or Overloaded."""
@@ -190,8 +369,8 @@ class Watches:
         compacted = self.machine().compacted
         if start <= compacted:
             raise Compacted.at(compacted + 1, f"the history begins at revision {compacted + 1}")
-        watch = Watch(self, watched, start)
-        self._all.add(watch)
+        watch = Watch(self, self._deadlines, watched.simplified(), start)
+        self._all[watch] = None
         return watch
 
     def waiting(self) -> tuple[int, int]:
@@ -199,94 +378,141 @@ class Watches:
         changes = behind = 0
         revision = self.machine().revision
         for watch in list(self._all):
-            queued, since = watch.queued
+            queued, current = watch.queued
             changes += queued
-            behind = max(behind, revision - since if since is not None else 0)
+            behind = max(behind, revision - current)
         return changes, behind
 
-    async def wait(self, watch: Watch, at: float) -> None:
-        """Return when `watch` has changes or has ended, or at loop time `at`."""
-        future: asyncio.Future[None] = self._loop.create_future()
-        watch.waiting(future)
-        try:
-            await self._deadlines.wait(future, at)
-        except Expired:
-            pass
-        finally:
-            watch.waiting(None)
-
-    def join(self, watch: Watch) -> None:
-        """Register a watch that has caught up."""
-        self._dispatched = self.dispatched
-        self.live += 1
-        if watch.watched.prefix:
-            prefix = watch.watched.key
-            if prefix not in self._of_prefix:
-                self._lengths[len(prefix)] = self._lengths.get(len(prefix), 0) + 1
-            self._of_prefix.setdefault(prefix, {})[watch] = None
-        else:
-            self._of_key.setdefault(watch.watched.key, {})[watch] = None
-
-    def leave(self, watch: Watch) -> None:
-        """Unregister a watch."""
-        self._all.discard(watch)
-        table = self._of_prefix if watch.watched.prefix else self._of_key
-        same = table.get(watch.watched.key)
-        if same is None or watch not in same:
-            return
-        del same[watch]
-        self.live -= 1
-        if not same:
-            del table[watch.watched.key]
-            if watch.watched.prefix:
-                length = len(watch.watched.key)
-                self._lengths[length] -= 1
-                if not self._lengths[length]:
-                    del self._lengths[length]
-
     def applied(self) -> None:
-        """Dispatch the changes that were applied since the last call."""
-        machine = self.machine()
-        while self.live and self._dispatched < machine.revision:
-            try:
-                changes = machine.changes(self._dispatched, limits.WATCH_SLICE_CHANGES_MAX)
-            except NotKept as compacted:
-                # A snapshot replaced the state, and its history does not reach back to the watches.
-                self._end_all(Ended("compacted", compacted.revision + 1))
-                self._dispatched = machine.revision
-                return
-            for change in changes:
-                for watch in self._matching(change[1]):
-                    watch.offer(change)
-                    if watch.ended is not None:
-                        self.lagged_total += 1
-            self._dispatched = changes[-1][0]
-
-    def _matching(self, key: bytes) -> list[Watch]:
-        matching = list(self._of_key.get(key, ()))
-        of_prefix, size = self._of_prefix, len(key)
-        for length in self._lengths:
-            if length <= size and key[:length] in of_prefix:
-                matching += of_prefix[key[:length]]
-        return matching
-
-    def _end_all(self, ended: Ended) -> None:
-        for table in (self._of_key, self._of_prefix):
-            for watch in [each for same in table.values() for each in same]:
-                watch.end(ended)
+        """Capture the changes that were applied since the last call, and have them dispatched."""
+        if self.active and self._captured < self.machine().revision:
+            self._capture()
+            self._start()
 
     def close(self) -> None:
         """End all watches; their clients can resume on another node."""
         for watch in list(self._all):
             watch.end(Ended("closed", watch.revision + 1))
 
+    # -- called by a watch
 
-def _change(raw: RawChange) -> Change:
-    revision, key, after, before, _ = raw
-    return Change(
-        revision, key, None if after is None else record_of(after), None if before is None else record_of(before)
-    )
+    def register(self, watch: Watch) -> None:
+        """Make a paused watch synced or unsynced."""
+        if not self.active:
+            self._skip_to_present()
+        self.active += 1
+        self._place(watch)
 
+    def unregister(self, watch: Watch) -> None:
+        """Pause a watch."""
+        if watch.state != "paused":
+            self._displace(watch)
+            self.active -= 1
+            if not self.active:
+                self._backlog = []
 
-def _size(change: RawChange) -> int:
-    return len(change[1]) + sum(value_bytes(record) for record in change[2:4] if record is not None)
+    def forget(self, watch: Watch) -> None:
+        """A watch has ended."""
+        self.unregister(watch)
+        self._all.pop(watch, None)
+        self.awaiting_progress.pop(watch, None)
+
+    def _place(self, watch: Watch) -> None:
+        if watch.position >= self._dispatching:
+            watch.state, watch.overflowed = "synced", False
+            self._synced.add(watch)
+        else:
+            watch.state = "unsynced"
+            self._unsynced.add(watch)
+            self._start()
+
+    def _displace(self, watch: Watch) -> None:
+        (self._synced if watch.state == "synced" else self._unsynced).remove(watch)
+        self._scanning.pop(watch, None)
+        watch.position, watch.state = watch.offered, "paused"
+
+    # -- dispatching
+
+    def _start(self) -> None:
+        if self._task is None:
+            self._task = self._loop.create_task(self._run())
+
+    async def _run(self) -> None:
+        try:
+            while self._unsynced.watches or (self.active and self.dispatched < self.machine().revision):
+                await self._dispatch_backlog()
+                if self._unsynced.watches:
+                    await self._scan_history()
+                if self.awaiting_progress:
+                    await self._report_progress()
+        finally:
+            self._task = None
+
+    def _skip_to_present(self) -> None:
+        self.dispatched = self._dispatching = self._captured = self.machine().revision
+
+    def _capture(self) -> None:
+        """What does not fit into the backlog is captured later, if the history still has it then."""
+        machine, room = self.machine(), limits.WATCH_BACKLOG_CHANGES_MAX - len(self._backlog)
+        if room > 0 and self._captured >= machine.compacted:
+            changes = machine.changes(self._captured, room)
+            self._backlog += changes
+            self._captured = changes[-1][0] if len(changes) >= room else machine.revision
+
+    async def _dispatch_backlog(self) -> None:
+        self._capture()
+        if not self._backlog and self._captured < self.machine().compacted:
+            # A snapshot or a compaction has removed changes. The scan ends the watches that needed them.
+            synced = list(self._synced.watches)
+            for watch in synced:
+                self._displace(watch)
+            self._skip_to_present()
+            for watch in synced:
+                self._place(watch)
+        changes, self._backlog = self._backlog, []
+        self._dispatching = self._captured
+        if changes and self._synced.watches:
+            await self._synced.dispatch(changes, self._synced.watches)
+        self.dispatched = self._dispatching
+
+    async def _scan_history(self) -> None:
+        """One step of a pass over the history (W3). A watch that is behind the pass waits for the next one, so that new
+        watches cannot keep the others from catching up.
+        """
+        await slices.take(1 + len(self._unsynced.watches) // _LOOKUPS_PER_ITEM)
+        machine, waiting = self.machine(), self._unsynced.watches
+        if not waiting:
+            return
+        ahead = [watch for watch in waiting if watch.position >= self._scanned] or list(waiting)
+        begin = min(watch.position for watch in ahead)
+        if begin < machine.compacted:
+            await self._end_compacted([watch for watch in ahead if watch.position < machine.compacted])
+            return
+        changes = machine.changes(begin, limits.WATCH_SLICE_CHANGES_MAX)
+        end = self._scanned = changes[-1][0] if len(changes) >= limits.WATCH_SLICE_CHANGES_MAX else machine.revision
+        self._scanning = {watch: None for watch in ahead if watch.position <= end}
+        await self._unsynced.dispatch(changes, self._scanning)
+        async for part in slices.split(list(self._scanning)):
+            for watch in part:
+                if watch in self._scanning:
+                    watch.position = end
+                    if end >= self._dispatching:
+                        self._displace(watch)
+                        self._place(watch)
+        self._scanning = {}
+
+    async def _end_compacted(self, watches: list[Watch]) -> None:
+        async for part in slices.split(watches, weight=_OFFER_ITEMS):
+            for watch in part:
+                if not watch.overflowed:
+                    watch.end(Ended("compacted", self.machine().compacted + 1))
+                elif watch.ended is None:
+                    self.lagged_total += 1
+                    watch.end(Ended("lagged", watch.position + 1))
+
+    async def _report_progress(self) -> None:
+        async for part in slices.split(list(self.awaiting_progress)):
+            for watch in part:
+                if watch.progress_due:
+                    self.awaiting_progress.pop(watch, None)
+                    watch.wake_reader()

@@ -8,8 +8,8 @@ from kvstore import limits
 from kvstore.auth import Authenticator, Caller
 from kvstore.errors import KvError, Unauthenticated
 from kvstore.model.permissions import Need
-from kvstore.model.results import Change
 from kvstore.node.store import Backup, Ended, Watch
+from kvstore.node.watches import Event
 
 
 class _Closed(NamedTuple):
@@ -35,7 +35,7 @@ class GuardedWatch:
         """All changes up to this revision have been returned."""
         return self._watch.revision
 
-    async def changes(self, at: float) -> list[Change] | Ended:
+    async def changes(self, at: float) -> list[Event] | Ended:
         """The next changes, or the end. Changes that the caller may no longer see are dropped, and the end names the
         first of their revisions: a client that resumes with a new token misses nothing.
         """
@@ -60,7 +60,7 @@ class GuardedWatch:
         self.wake()
 
     def wake(self) -> None:
-        """Makes a waiting `changes` return at once."""
+        """See `kvstore.node.store.Watch`."""
         self._watch.wake()
 
     def close(self) -> None:

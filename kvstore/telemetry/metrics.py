@@ -259,7 +259,7 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
                 "How many revisions the slowest watch is behind.",
                 unit="revisions",
             ),
-            _counter_row("kv_watches_lagged_total", "Watches that ended because their reader was slow."),
+            _counter_row("kv_watches_lagged_total", "Watches that ended because their reader fell behind the history."),
             _gauge_row("kv_sessions_open", "Sessions of clients."),
             _gauge_row("kv_answers_kept", "Answers kept for repetitions of writes."),
         ),

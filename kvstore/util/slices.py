@@ -16,7 +16,7 @@ A piece of work is never interrupted: the last piece of a turn can overdraw the 
 import asyncio
 import math
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final, TypeVar
@@ -30,6 +30,7 @@ U = TypeVar("U")
 
 # Waking a waiter is work too. Counting it bounds the number that one turn wakes.
 _WAKE_ITEMS: Final = 8
+_WRITE_ITEMS: Final = 8
 
 
 async def take(items: int = 1, size: int = 0) -> None:
@@ -87,6 +88,26 @@ async def each(
             raise DeadlineExceeded("it takes too long: request less at a time", read=True)
         results += map(function, part)
     return results
+
+
+async def chunks(pieces: Sequence[bytes], size: int) -> AsyncIterator[bytes]:
+    """Yield the concatenation of `pieces` in chunks of at most `size` bytes, each charged as a write to a socket. Only
+    one chunk is copied at a time, so many connections can send the same pieces.
+    """
+    left = sum(map(len, pieces))
+    number = offset = 0
+    while left:
+        room = min(size, left)
+        left -= room
+        await take(_WRITE_ITEMS, room)
+        chunk = []
+        while room:
+            chunk.append(pieces[number][offset : offset + room])
+            room -= len(chunk[-1])
+            offset += len(chunk[-1])
+            if offset == len(pieces[number]):
+                number, offset = number + 1, 0
+        yield b"".join(chunk)
 
 
 def _cost(items: int, size: int) -> int:

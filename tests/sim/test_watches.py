@@ -120,22 +120,23 @@ def test_what_is_compacted_is_refused_and_said(cluster: SimCluster) -> None:
     assert [row[0] for row in new.told] == [last]
 
 
-def test_a_reader_that_is_too_slow_is_told_where_to_go_on(cluster: SimCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("compacted", [False, True])
+def test_slow_reader_continues_from_the_history_while_it_is_kept(
+    cluster: SimCluster, monkeypatch: pytest.MonkeyPatch, compacted: bool
+) -> None:
     monkeypatch.setattr(limits, "WATCH_QUEUE_CHANGES_MAX", 5)
     reader = Reader(cluster, "n1", b"", prefix=True, start=None)
-    cluster.run_for(0.5)
-    first = put(cluster, b"k")
     cluster.run_for(0.5)
     reader.slow = True
     cluster.run_for(1.5)
     revisions = [put(cluster, b"k") for _ in range(9)]
+    if compacted:
+        cluster.run(cluster.call("n1", lambda node: node.write(commands.compact(revisions[7]), timeout_s=5.0)))
+    cluster.run_for(0.5)
     reader.slow = False
     cluster.run_for(0.5)
-    assert [row[0] for row in reader.told] == [first]
-    assert reader.ended == Ended("lagged", revisions[0])
-    again = Reader(cluster, "n1", b"", prefix=True, start=revisions[0])
-    cluster.run_for(0.5)
-    assert [row[0] for row in again.told] == revisions
+    assert [row[0] for row in reader.told] == (revisions[:5] if compacted else revisions)
+    assert reader.ended == (Ended("lagged", revisions[5]) if compacted else None)
 
 
 def test_a_node_that_gets_a_snapshot_ends_the_watches_that_it_cannot_go_on_with(

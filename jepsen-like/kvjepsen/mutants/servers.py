@@ -22,7 +22,7 @@ from kvstore.model.transactions import TARGET_CREATE_REVISION
 from kvstore.node import leases
 from kvstore.node.datatypes.queues import Handouts
 from kvstore.node.reads import QuorumReads
-from kvstore.node.watches import Watch
+from kvstore.node.watches import Batch, Watch
 from kvstore.raft import rules
 from kvstore.raft.interfaces import ReadDone
 from kvstore.raft.leader import Leadership
@@ -240,9 +240,9 @@ def drifting_pages() -> Iterator[None]:
 def forgetful_watches() -> Iterator[None]:
     """One revision in forty is not delivered to watches that are up to date."""
 
-    def offer(self: Watch, change: Any) -> None:
-        if change[0] % _DROPPED_ONE_IN:
-            whole(self, change)
+    def offer(self: Watch, batch: Batch) -> None:
+        dropping = self.state == "synced"
+        whole(self, Batch([event for event in batch.events if not dropping or event.revision % _DROPPED_ONE_IN]))
 
     whole = Watch.offer
     with mock.patch.object(Watch, "offer", offer):

@@ -21,6 +21,7 @@ from kvstore.net.http2.frames import (
     window_update,
 )
 from kvstore.net.http2.headers import Headers
+from kvstore.util import slices
 
 if TYPE_CHECKING:
     from kvstore.net.http2.connection import Connection
@@ -49,6 +50,7 @@ class Stream:
         "finished",
         "headers",
         "id",
+        "may_pause",
         "on_cancel",
         "receive_window",
         "send_window",
@@ -69,6 +71,8 @@ class Stream:
         """The head of the answer is sent."""
         self.finished = False
         """Nothing more is sent to the client."""
+        self.may_pause = False
+        """The client may stop reading for as long as its connection lives. For responses that hold little meanwhile."""
         self.on_cancel: Callable[[], object] | None = None
         self.receive_window = WINDOW_BYTES
         self.send_window = send_window
@@ -206,10 +210,13 @@ class Stream:
                 connection.send_window -= end - at
                 parts = [data[begin : min(begin + FRAME_BYTES, end)] for begin in range(at, end, FRAME_BYTES)]
                 connection.write(b"".join([frame(DATA, 0, self.id, part) for part in parts]))
+                slices.spend(1, end - at)
                 at = end
                 connection.account.touch()
                 connection.next_turn()
                 await asyncio.sleep(0)  # that of the others
+                if at < size:
+                    await slices.take()
         finally:
             connection.account.add(-size)
             connection.next_turn()
@@ -220,7 +227,7 @@ class Stream:
         """
         connection = self._connection
         try:
-            async with asyncio.timeout(limits.HTTP_WRITE_S_MAX):
+            async with asyncio.timeout(None if self.may_pause else limits.HTTP_WRITE_S_MAX):
                 while not self.finished and (self.send_window <= 0 or not connection.takes(1)):
                     if self.send_window <= 0:
                         connection.next_turn()

@@ -4,6 +4,7 @@ import asyncio
 import json
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from itertools import takewhile
 
 import pytest
 
@@ -196,7 +197,7 @@ async def test_a_stream_of_keepalives_goes_on_over_the_end_of_leaders(steady_clu
         writer.close()
 
 
-async def test_a_watch_that_is_not_read_is_told_so_and_goes_on_where_it_was(steady_cluster: ClusterFactory) -> None:
+async def test_unread_watch_continues_from_the_history(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
     node = cluster.topology.nodes[0]
     async with AsyncClient([node.http], timeout_s=PATIENCE_S) as client, client.watch(prefix=b"w/") as watch:
@@ -204,17 +205,11 @@ async def test_a_watch_that_is_not_read_is_told_so_and_goes_on_where_it_was(stea
             # More than the buffers of two sockets and of one watch hold.
             value = bytes(256 << 10)
             revisions = [(await client.put(b"w/%d" % (n % 9), value)).revision for n in range(100)]
-            told = await asyncio.to_thread(raw.read)  # it ends by itself
-        blocks = [block.split("\n") for block in told.decode().strip().split("\n\n")]
-        seen = [int(mark[4:]) for mark, event, *_ in blocks if event == "event: put"]
-        assert seen == revisions[: len(seen)]
-        assert blocks[-1] == [f"id: {seen[-1]}", "event: lagged", f'data: {{"revision":{revisions[len(seen)]}}}']
-        # The watch of the client library has waited as long, and goes on by itself.
+            ids = (int(line[4:]) for line in raw if line.startswith(b"id: "))
+            seen = await asyncio.to_thread(lambda: {*takewhile(lambda revision: revision < revisions[-1], ids)})
+        assert seen >= set(revisions[:-1])
         found = [(await asyncio.wait_for(anext(watch), PATIENCE_S)).revision for _ in revisions]
         assert found == revisions
-        metrics = await asyncio.to_thread(lambda: urllib.request.urlopen(f"{node.http}/metrics").read().decode())
-        lagged = next(line for line in metrics.splitlines() if line.startswith("kv_watches_lagged"))
-        assert float(lagged.split()[1]) == 2
 
 
 async def test_a_lock_goes_round_in_the_order_of_coming_and_past_one_who_died(kv_cluster: ClusterFactory) -> None:

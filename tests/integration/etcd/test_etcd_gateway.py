@@ -389,7 +389,7 @@ async def test_a_watch_can_begin_at_the_revision_that_a_compaction_names(etcd: E
 async def test_who_reads_slowly_is_told_everything_all_the_same(etcd: EtcdHouse, monkeypatch: Any) -> None:
     monkeypatch.setattr("kvstore.limits.WATCH_QUEUE_CHANGES_MAX", 2)
     wire = await begun(etcd, **ALL)
-    for number in range(20):  # at once: the store ends the watch, whose reader has no turn in between
+    for number in range(20):  # at once: the reader has no turn in between, so its queue fills
         etcd.store._apply(commands.put(b"%d" % number, b""))
     seen: list[int] = []
     while len(seen) < 20:
@@ -401,11 +401,12 @@ async def test_who_reads_slowly_misses_no_delete_that_is_compacted(etcd: EtcdHou
     monkeypatch.setattr("kvstore.limits.WATCH_QUEUE_CHANGES_MAX", 2)
     await put(etcd, "a")
     wire = await begun(etcd, **ALL)
+    for number in range(2):  # they fill the queue
+        etcd.store._apply(commands.put(b"%d" % number, b""))
     deleted = etcd.store.revision + 1
     etcd.store._apply(commands.delete(b"a"))
-    for number in range(4):
-        etcd.store._apply(commands.put(b"%d" % number, b""))
     etcd.store._apply(commands.compact(deleted))
+    assert len((await told(wire))["events"]) == 2
     events = (await told(wire))["events"]
     assert [(event.get("type"), event["kv"]) for event in events] == [
         ("DELETE", {"key": b64("a"), "mod_revision": str(deleted + 1)})

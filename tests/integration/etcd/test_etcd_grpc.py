@@ -603,6 +603,6 @@ async def test_a_stream_of_thousands_of_messages_leaves_others_their_turn(etcd: 
     client.say(client.headers(1, asks=asks.items()), data(1, bytes(15_000)))
     await turns()
     left = len(client.connection._streams[1].body)
-    assert 15_000 - 5 * TURNS <= left < 15_000
+    assert 15_000 - 5 * TURNS * limits.GRPC_MESSAGES_AT_ONCE_MAX <= left < 15_000
     client.transport.close()
     await turns()

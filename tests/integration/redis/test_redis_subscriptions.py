@@ -3,6 +3,7 @@
 from hiredis import ReplyError
 
 from kvstore import limits
+from kvstore.model import commands
 from tests.integration.redis_house import House, error_text, house
 
 __all__ = ["house"]
@@ -68,19 +69,17 @@ async def test_nobody_listens_to_what_nobody_tells(house: House) -> None:
     assert await wire.ask("GET", "k") is None
 
 
-async def test_a_subscriber_that_lags_is_told_and_closed(house: House) -> None:
+async def test_subscriber_that_falls_behind_the_history_gets_lagged(house: House) -> None:
     wire, other = await house.wire(), await house.wire()
     await wire.ask("SUBSCRIBE", "__keyspace@0__:k")
-    assert house.store.watches is not None
-    (watch,) = list(house.store.watches._all)
     (session,) = [each for each in house.server.sessions() if each.subscriptions]
     (connection,) = [each for each in house.server._connections if each.session is session]
     connection.pause_writing()
     for number in range(limits.WATCH_QUEUE_CHANGES_MAX + 200):
         other.send("SET", "k", number)
         await other.reply()
+    house.store._apply(commands.compact(house.store.revision))
     connection.resume_writing()
-    assert watch.ended is not None
     while not isinstance(found := await wire.reply(), ReplyError):
         assert found == [b"message", b"__keyspace@0__:k", b"set"]
     assert error_text(found).startswith("LAGGED ")

@@ -6,6 +6,7 @@ from kvstore.model.commands import delete, put
 from kvstore.node.context import Deadlines
 from kvstore.node.watches import Ended, Watched, Watches
 from kvstore.state.machine import Machine
+from tests.support.steady import eventually
 from tests.support.store.machines import apply
 
 
@@ -56,6 +57,7 @@ async def test_a_watch_that_is_closed_goes_on_elsewhere_behind_what_it_has_told(
     for _ in range(3):
         apply(machine, put(b"k", b""))
         watches.applied()
+    await eventually(lambda: watches.dispatched == 3)
     watches.close()
     told = await watch.changes(in_s(60))
     assert [change.revision for change in told] == [1, 2, 3]  # type: ignore[union-attr]

@@ -123,3 +123,11 @@ def test_each_simulated_node_has_its_own_budget_which_ends_with_its_loop():
     del loops, loop
     gc.collect()
     assert [reference() for reference in references] == [None, None]
+
+
+@pytest.mark.parametrize("size", [1, 3, 100])
+async def test_chunks_concatenate_the_pieces(size):
+    pieces = [b"", b"a", b"bcdefg", b"", b"hi", b""]
+    chunks = [chunk async for chunk in slices.chunks(pieces, size)]
+    assert b"".join(chunks) == b"abcdefghi"
+    assert all(len(chunk) == size for chunk in chunks[:-1])

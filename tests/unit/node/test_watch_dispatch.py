@@ -1,0 +1,161 @@
+"""Many watches: changes are dispatched in slices, share their encodings and one scan, and none is lost or repeated."""
+
+import asyncio
+import random
+from unittest import mock
+
+import pytest
+
+from kvstore import limits
+from kvstore.model.commands import OP_PUT, compact, delete, put
+from kvstore.model.transactions import transaction
+from kvstore.node.context import Deadlines
+from kvstore.node.watches import Ended, Watched, Watches
+from kvstore.state.machine import Machine
+from tests.support.store.machines import apply
+from tests.support.turns import TurnMeter
+
+NEVER = 1e12
+
+
+class Store:
+    def __init__(self):
+        loop = asyncio.get_running_loop()
+        self.machine = Machine()
+        self.watches = Watches(loop, Deadlines(loop), lambda: self.machine)
+
+    def apply(self, *ops):
+        apply(self.machine, *ops)
+        self.watches.applied()
+
+    async def synced(self, watched):
+        watch = self.watches.open(watched, self.machine.revision + 1)
+        watch.wake()
+        assert await watch.changes(NEVER) == []
+        return watch
+
+
+async def read_until_current(watch):
+    """(revision, key) of all changes up to the present revision."""
+    seen = []
+    watch.wake()
+    while events := await watch.changes(NEVER):
+        seen += [event[:2] for event in events]
+    return seen
+
+
+async def test_one_change_reaches_many_watches_in_slices_and_is_encoded_once():
+    store, encode = Store(), mock.Mock(return_value=b"encoded")
+    targets = [Watched(b"config", False), Watched(b"c", True), Watched(b"", True, (b"a", b"d"))]
+    watches = [await store.synced(targets[number % 3]) for number in range(3_000)]
+    readers = [asyncio.ensure_future(watch.changes(NEVER)) for watch in watches]
+    await asyncio.sleep(0)
+    with TurnMeter() as meter:
+        store.apply(put(b"config", b"v"))
+        await asyncio.wait(readers, return_when=asyncio.FIRST_COMPLETED)
+        assert sum(reader.done() for reader in readers) < 1_000
+        results = await asyncio.gather(*readers)
+    assert meter.within_budget
+    assert {event.encoded(encode) for (event,) in results} == {b"encoded"}
+    assert encode.call_count == 1
+
+
+async def test_watches_that_resume_together_share_one_scan():
+    store, keys, changes = Store(), 600, 6_000
+    store.apply(*(put(b"%d" % (number % keys), b"") for number in range(changes)))
+    watches = [store.watches.open(Watched(b"%d" % number, False), 1 + number) for number in range(keys)]
+    with (
+        mock.patch.object(Machine, "changes", autospec=True, side_effect=Machine.changes) as read,
+        TurnMeter() as meter,
+    ):
+        seen = await asyncio.gather(*map(read_until_current, watches))
+    assert seen == [[(revision + 1, b"%d" % key) for revision in range(key, changes, keys)] for key in range(keys)]
+    assert read.call_count <= 3 * changes // limits.WATCH_SLICE_CHANGES_MAX
+    assert meter.within_budget
+
+
+async def test_new_watches_cannot_keep_an_older_one_from_catching_up(monkeypatch):
+    monkeypatch.setattr(limits, "WATCH_SLICE_CHANGES_MAX", 10)
+    monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 10)
+    store = Store()
+    store.apply(*(put(b"other", b"") for _ in range(100)), put(b"k", b""))
+    first = asyncio.ensure_future(store.watches.open(Watched(b"k", False), 1).changes(NEVER))
+    later = []
+    while not first.done():
+        assert len(later) < 2_000
+        later.append(asyncio.ensure_future(store.watches.open(Watched(b"k", False), 1).changes(NEVER)))
+        await asyncio.sleep(0)
+    assert {events[0].revision for events in await asyncio.gather(first, *later)} == {101}
+
+
+async def test_compaction_in_the_same_turn_does_not_end_a_synced_watch():
+    store = Store()
+    watch = await store.synced(Watched(b"k", False))
+    store.apply(put(b"k", b""))
+    store.apply(compact(1))
+    assert await read_until_current(watch) == [(1, b"k")]
+
+
+async def test_snapshot_without_the_history_ends_only_the_watches_that_needed_it():
+    store = Store()
+    behind = await store.synced(Watched(b"k", False))
+    future = store.watches.open(Watched(b"k", False), 4)
+    reading = asyncio.ensure_future(future.changes(NEVER))
+    await asyncio.sleep(0)
+    store.machine = Machine()
+    store.apply(put(b"k", b""), put(b"k", b""), compact(2))
+    assert await behind.changes(NEVER) == Ended("compacted", 3)
+    store.apply(put(b"k", b""), put(b"k", b""))
+    assert [event.revision for event in await reading] == [4]
+
+
+async def test_queue_holds_a_bounded_number_of_bytes(monkeypatch):
+    monkeypatch.setattr(limits, "WATCH_QUEUE_BYTES_MAX", 2_500)
+    store = Store()
+    watch = await store.synced(Watched(b"", True))
+    store.apply(*(put(b"%d" % number, bytes(1_000)) for number in range(7)))
+    assert [len(await watch.changes(NEVER)) for _ in range(3)] == [3, 3, 1]
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_every_change_arrives_once_and_progress_never_overtakes(seed, monkeypatch):
+    """Tiny bounds make watches pause, scan and join in the middle of every kind of slice."""
+    rng, store = random.Random(seed), Store()
+    for name in ("TURN_ITEMS", "SLICE_ITEMS", "WATCH_QUEUE_CHANGES", "WATCH_SLICE_CHANGES", "WATCH_BACKLOG_CHANGES"):
+        monkeypatch.setattr(limits, f"{name}_MAX", rng.choice((1, 3, 20, 200)))
+    keys = [b"a", b"a1", b"a2", b"a3", b"b"]
+    targets = {
+        Watched(b"a", False): keys[:1],
+        Watched(b"a", True): keys[:4],
+        Watched(b"a", True, (b"a1", b"a3")): keys[1:3],
+        Watched(b"", True, (b"a3", None)): keys[3:],
+    }
+
+    async def read(watched, start, watch):
+        seen = []
+        while True:
+            seen += [event[:2] for event in await watch.changes(NEVER)]
+            history = [change[:2] for change in store.machine.changes(start - 1, 10_000)]
+            assert seen == [(at, key) for at, key in history if at <= watch.revision and key in targets[watched]]
+            if written and watch.revision >= store.machine.revision:
+                return
+            for _ in range(rng.choice((0, 0, 1, 30))):
+                await asyncio.sleep(0)
+
+    readers, watches, written = [], [], False
+    for _ in range(150):
+        several = transaction((), tuple((OP_PUT, key, b"", 0) for key in rng.sample(keys, 3)), ())
+        store.apply(rng.choice((put(rng.choice(keys), b""), delete(rng.choice(keys)), several)))
+        if rng.random() < 0.1:
+            watched, start = rng.choice(list(targets)), rng.randint(1, store.machine.revision + 3)
+            watches.append(store.watches.open(watched, start))
+            readers.append(asyncio.ensure_future(read(watched, start, watches[-1])))
+        if watches and rng.random() < 0.2:
+            rng.choice(watches).wake()
+        for _ in range(rng.choice((0, 1, 10))):
+            await asyncio.sleep(0)
+    written = True
+    for watch in watches:
+        watch.wake()
+    async with asyncio.timeout(60):
+        await asyncio.gather(*readers)
