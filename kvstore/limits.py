@@ -56,6 +56,8 @@ RUN_SESSION_WRITES_MAX: Final = 1_000
 RUN_TTL_MS_MAX: Final = 100 * 366 * 86_400_000
 # How often a node checks, for blocked clients and subscribers, that it is still in contact with the cluster.
 QUEUE_CHECK_S: Final = 5.0
+# Blocked clients of one queue whose pops are in flight together.
+QUEUE_WOKEN_MAX: Final = 128
 
 # Leases.
 LEASE_TTL_MS_MIN: Final = 1_000
@@ -160,8 +162,7 @@ REDIS_ATTEMPTS_MAX: Final = 1_024
 REDIS_ROUNDS_MAX: Final = 3
 REDIS_ROUND_PAUSE_S_MAX: Final = 0.05
 REDIS_COMMAND_S_MAX: Final = 5.0
-# What it may do in one turn of the loop that many keys or patterns take.
-REDIS_SLICE_S_MAX: Final = 0.002
+REDIS_SLICE_S_MAX: Final = 0.002  # a released name; TURN_ITEMS_MAX has replaced it
 REDIS_REPLY_BYTES_MAX: Final = 16 << 20
 # The changes that a transaction or script may hold while it is computed. Above what can be written.
 REDIS_PENDING_BYTES_MAX: Final = 4 * REDIS_COMMAND_BYTES_MAX
@@ -209,6 +210,7 @@ REDIS_SCAN_COUNT_DEFAULT: Final = 10
 REDIS_SCAN_COUNT_MAX: Final = RANGE_LIMIT_MAX
 REDIS_SCAN_CURSORS_MAX: Final = 4_096
 REDIS_KEYS_MAX: Final = 100_000
+REDIS_KEYS_PAGE_KEYS_MAX: Final = 2_000
 REDIS_PATTERN_BYTES_MAX: Final = KEY_BYTES_MAX
 REDIS_CLIENT_NAME_BYTES_MAX: Final = 256
 REDIS_CLIENTS_LISTED_MAX: Final = 1_024

@@ -5,7 +5,7 @@
 `view` checks the permission, waits until the state is as fresh as the level requires, and calls the function.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from typing import Generic, NamedTuple, TypeVar
 
 from kvstore import limits
@@ -22,6 +22,7 @@ from kvstore.state.contents import NOTHING_SHOWN
 from kvstore.state.machine import Compacted as NotKept
 from kvstore.state.machine import Machine
 from kvstore.state.stream import Stream
+from kvstore.util import slices
 
 T = TypeVar("T")
 
@@ -52,6 +53,22 @@ class Query(NamedTuple, Generic[T]):
     """The node waits until it has applied this revision."""
     max_staleness_s: float | None = None
     """At level ONE: the node waits until it lacks nothing that was acknowledged longer ago than this."""
+    items: Callable[[T], int] | None = None
+    """For a query that can be expensive: the work (`kvstore.util.slices`) of its result."""
+
+
+async def execute(query: Query[T], state: Callable[[], State]) -> T:
+    """Run `query` on the present state. An expensive one waits for a turn of the loop that has room."""
+    if query.items is None:
+        return query.run(state())
+    await slices.take()
+    result = query.run(state())
+    slices.spend(query.items(result))
+    return result
+
+
+def _length(result: object) -> int:
+    return len(result) if isinstance(result, Sized) else 0
 
 
 def get(
@@ -102,7 +119,8 @@ def key_range(
         read_at = machine.revision if revision is None else revision
         return RangeAnswer(read_at, total, records, next_key, machine.applied_index, state.leader, state.stamp)
 
-    return Query("range", permissions.on_range(READ, start, end), run, min_revision=revision)
+    need = permissions.on_range(READ, start, end)
+    return Query("range", need, run, min_revision=revision, items=lambda page: len(page.records))
 
 
 def _compacted(kept_from: NotKept) -> Compacted:
@@ -138,7 +156,7 @@ def settings() -> Query[tuple[int, dict[str, int]]]:
 
 def leases() -> Query[list[int]]:
     """The ids of all leases, ascending."""
-    return Query("leases", permissions.lease, lambda state: list(state.machine.leases))
+    return Query("leases", permissions.lease, lambda state: list(state.machine.leases), items=_length)
 
 
 def users_and_roles() -> Query[Auth]:
@@ -149,9 +167,14 @@ def users_and_roles() -> Query[Auth]:
 def stream(name: bytes, read: Callable[[Stream | None], T], *, as_consumer: bool = False) -> Query[T]:
     """What `read` returns for the stream `name`; it is passed None if there is no such stream."""
     need = permissions.consumer(name) if as_consumer else permissions.on_key(READ, name)
-    return Query("stream", need, lambda state: read(state.machine.streams.get(name)))
+    return Query("stream", need, lambda state: read(state.machine.streams.get(name)), items=_length)
 
 
 def streams(prefix: bytes) -> Query[list[tuple[bytes, int, int]]]:
     """(name, events, bytes) of the streams that begin with `prefix`, sorted by name."""
-    return Query("streams", permissions.on_prefix(READ, prefix), lambda state: state.machine.streams.listed(prefix))
+    return Query(
+        "streams",
+        permissions.on_prefix(READ, prefix),
+        lambda state: state.machine.streams.listed(prefix),
+        items=_length,
+    )

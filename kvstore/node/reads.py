@@ -34,7 +34,7 @@ from kvstore.node.context import (
 )
 from kvstore.node.hinted.handoff import Drains, VoterStatus
 from kvstore.node.hinted.hints import HintLog
-from kvstore.node.queries import Query, State
+from kvstore.node.queries import Query, State, execute
 from kvstore.node.store import Pending
 from kvstore.raft.interfaces import ReadDone
 from kvstore.state.machine import Machine
@@ -466,8 +466,11 @@ class Reads:
         else:
             await self._admitted(level, self._all_reads.check(query.key, at))
             await self.fresh(Level.ONE, at, query.min_revision)
+        return await execute(query, lambda: self._state(level))
+
+    def _state(self, level: Level) -> State:
         overlay = self._hints.overlay if level is Level.ONE else None
-        return query.run(State(self.machine, overlay, self._site.engine.leader, self._clock.highest()))
+        return State(self.machine, overlay, self._site.engine.leader, self._clock.highest())
 
     # -- the applied state, without waiting
 

@@ -1,25 +1,59 @@
 """Channels of PUBLISH. A message travels through the log, and every node delivers it to its own subscribers."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Protocol
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple, Protocol
 
 from kvstore import limits
+from kvstore.errors import Overloaded
 from kvstore.model.permissions import Need
 from kvstore.node.store import NodeStore
-from kvstore.redis.patterns import Glob
-from kvstore.redis.replies import LAGGED, CommandError, Push, Reply
+from kvstore.redis.patterns import Glob, match_size
+from kvstore.redis.replies import LAGGED, CommandError, Push, Reply, encode
+from kvstore.util import slices
+
+_DELIVERY_ITEMS: Final = 4
+_MESSAGE_OVERHEAD_BYTES: Final = 200
+
+
+class Message:
+    """A message for many subscribers, encoded once for each protocol."""
+
+    __slots__ = ("_encoded", "_push")
+
+    def __init__(self, push: Push) -> None:
+        self._push = push
+        self._encoded: dict[int, bytes] = {}
+
+    def encoded(self, protocol: int) -> bytes:
+        """In RESP2 or RESP3."""
+        if protocol not in self._encoded:
+            self._encoded[protocol] = encode(self._push, protocol)
+        return self._encoded[protocol]
+
+
+class _Published(NamedTuple):
+    number: int
+    channel: bytes
+    payload: bytes
+
+    @property
+    def size(self) -> int:
+        return len(self.channel) + len(self.payload) + _MESSAGE_OVERHEAD_BYTES
+
+
+class _Subscription(NamedTuple):
+    need: Need
+    first: int
+    """The number of the first message that it gets."""
 
 
 class Subscriber(Protocol):
     """A connection."""
 
-    @property
-    def unsent_bytes(self) -> int:
-        """What the client has not read yet."""
-
-    def push(self, reply: Reply) -> None:
-        """Send a message."""
+    def deliver(self, message: Message) -> None:
+        """Send a message, or end a subscriber that is too slow."""
 
     def permit(self, need: Need) -> None:
         """Raises CommandError unless the client has the permission."""
@@ -29,21 +63,25 @@ class Subscriber(Protocol):
 
 
 class Channels:
-    """The subscriptions of one node, each with the permission that it needs."""
+    """The subscriptions of one node. Messages wait in a backlog, and are delivered in order and in slices."""
 
     def __init__(self, store: NodeStore, loop: asyncio.AbstractEventLoop) -> None:
         self._store = store
         self._loop = loop
-        self.by_channel: dict[bytes, dict[Subscriber, Need]] = {}
-        self.by_pattern: dict[bytes, dict[Subscriber, Need]] = {}
+        self.by_channel: dict[bytes, dict[Subscriber, _Subscription]] = {}
+        self.by_pattern: dict[bytes, dict[Subscriber, _Subscription]] = {}
         self._globs: dict[bytes, Glob] = {}
         self._timer: asyncio.TimerHandle | None = None
+        self._published = 0
+        self._backlog: deque[_Published] = deque()
+        self._account = store.budget.account("messages", self._drop_backlog)
+        self._delivering: asyncio.Task[None] | None = None
         store.on_collections_changed(self._on_applied)
 
     def subscribe(self, subscriber: Subscriber, name: bytes, need: Need, *, pattern: bool) -> Callable[[], None]:
         """Subscribe to a channel or a pattern. Returns the function that unsubscribes; repeating it is harmless."""
         table = self.by_pattern if pattern else self.by_channel
-        table.setdefault(name, {})[subscriber] = need
+        table.setdefault(name, {})[subscriber] = _Subscription(need, self._published)
         if pattern and name not in self._globs:
             self._globs[name] = Glob(name)
         if self._timer is None:
@@ -59,32 +97,62 @@ class Channels:
 
     def count(self, channel: bytes) -> int:
         """The number of subscriptions at this node that match `channel`."""
-        return sum(len(subscribers) for _, subscribers in self._matching(channel))
-
-    def _matching(self, channel: bytes) -> Iterator[tuple[list[bytes], dict[Subscriber, Need]]]:
-        if channel in self.by_channel:
-            yield [b"message", channel], self.by_channel[channel]
-        for pattern, glob in list(self._globs.items()):
-            if glob.matches(channel):
-                yield [b"pmessage", pattern, channel], self.by_pattern[pattern]
+        patterns = (pattern for pattern, glob in self._globs.items() if glob.matches(channel))
+        return len(self.by_channel.get(channel, ())) + sum(len(self.by_pattern[pattern]) for pattern in patterns)
 
     def _on_applied(self, filled: Iterable[bytes] | None, published: Sequence[tuple[bytes, bytes]]) -> None:
         if filled is None:
             self._disconnect_all()  # a snapshot has replaced entries that may have held messages
         elif published and (self.by_channel or self.by_pattern):
-            self._loop.call_soon(self._deliver, list(published))
+            added = [_Published(number, *each) for number, each in enumerate(published, self._published)]
+            self._published += len(added)
+            self._backlog.extend(added)
+            self._account.add(sum(each.size for each in added))
+            if self._delivering is None:
+                self._delivering = self._loop.create_task(self._deliver_backlog())
 
-    def _deliver(self, published: list[tuple[bytes, bytes]]) -> None:
-        for channel, message in published:
-            for head, subscribers in self._matching(channel):
-                for subscriber, need in list(subscribers.items()):
-                    try:
-                        subscriber.permit(need)
-                    except CommandError as refused:
-                        subscriber.end(refused.reply)
-                    if subscriber.unsent_bytes > limits.REDIS_SUBSCRIBER_BYTES_MAX:
-                        subscriber.end(LAGGED)
-                    subscriber.push(Push([*head, message]))
+    async def _deliver_backlog(self) -> None:
+        try:
+            while self._backlog:
+                published, account = self._backlog.popleft(), self._account
+                await slices.take()
+                await self._deliver(published, [b"message"], self.by_channel.get(published.channel, {}))
+                weight = 1 + match_size(published.channel) // limits.SLICE_ITEM_BYTES
+                async for globs in slices.split(list(self._globs.items()), weight=weight):
+                    for pattern in [pattern for pattern, glob in globs if glob.matches(published.channel)]:
+                        await self._deliver(published, [b"pmessage", pattern], self.by_pattern.get(pattern, {}))
+                account.add(-published.size)
+        finally:
+            self._delivering = None
+
+    async def _deliver(
+        self, published: _Published, head: list[bytes], subscribers: dict[Subscriber, _Subscription]
+    ) -> None:
+        message, size = Message(Push([*head, published.channel, published.payload])), published.size
+        for subscriber in list(subscribers):
+            if size > limits.BUFFER_SMALL_BYTES:
+                await self._wait_for_room(size)
+            await slices.take(_DELIVERY_ITEMS, size)
+            subscription = subscribers.get(subscriber)
+            if subscription is not None and subscription.first <= published.number:
+                try:
+                    subscriber.permit(subscription.need)
+                except CommandError as refused:
+                    subscriber.end(refused.reply)
+                else:
+                    subscriber.deliver(message)
+
+    async def _wait_for_room(self, size: int) -> None:
+        """Give subscribers time to read large messages, unless the backlog grows meanwhile."""
+        self._account.touch()
+        while self._account.size < limits.REDIS_SUBSCRIBER_BYTES_MAX and not self._store.budget.admits(size):
+            await asyncio.sleep(limits.BUFFER_POLL_S)
+            self._account.touch()
+
+    def _drop_backlog(self, _reason: Overloaded) -> None:
+        self._backlog.clear()
+        self._account = self._store.budget.account("messages", self._drop_backlog)
+        self._disconnect_all(LAGGED)
 
     def _check_contact(self, failures: int) -> None:
         """A node that is cut off would deliver nothing forever. One failure may be just an election."""
@@ -95,8 +163,8 @@ class Channels:
         if self.by_channel or self.by_pattern:
             self._timer = self._loop.call_later(limits.QUEUE_CHECK_S, self._check_contact, failures)
 
-    def _disconnect_all(self) -> None:
-        """Without an error reply: client libraries subscribe again after a lost connection, but not after an error."""
+    def _disconnect_all(self, reason: Reply | None = None) -> None:
+        """Client libraries subscribe again after a lost connection, but not after an error."""
         for subscribers in [*self.by_channel.values(), *self.by_pattern.values()]:
             for subscriber in list(subscribers):
-                subscriber.end()
+                subscriber.end(reason)

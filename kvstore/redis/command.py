@@ -17,9 +17,9 @@ from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level, database_prefix
 from kvstore.node.datatypes.queues import Handouts, Waiters
 from kvstore.redis.batching import Batcher
-from kvstore.redis.channels import Channels
+from kvstore.redis.channels import Channels, Message
 from kvstore.redis.lua import Interpreter
-from kvstore.redis.patterns import Glob, Slices
+from kvstore.redis.patterns import Glob
 from kvstore.redis.replies import RESP2, CommandError, Reply, too_large
 from kvstore.redis.sentinel import Sentinel
 from kvstore.redis.updates import Changes, KeyLeases, Watched
@@ -48,9 +48,8 @@ class Client(Protocol):
     def push(self, reply: Reply) -> None:
         """Sends something that is no answer to a command, or an answer before the last one of it."""
 
-    @property
-    def unsent_bytes(self) -> int:
-        """What the client has not read yet."""
+    def deliver(self, message: Message) -> None:
+        """Sends a published message, or ends a subscriber that is too slow."""
 
     def call(self, command: Command, arguments: list[bytes], *, nested: bool = False) -> Call:
         """The pure form of `command` for this client, authorized at each attempt. `nested`: in a transaction or a
@@ -294,7 +293,6 @@ class Services:
         self.channels = Channels(store, loop)
         self.lua = Interpreter()
         self.cursors = Cursors()
-        self.slices = Slices(loop)
         self.since_s = time.monotonic()
         self.port = 0
         self.connections_total = 0

@@ -9,7 +9,6 @@ a client that does not read for REDIS_WRITE_S_MAX is disconnected.
 """
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from time import monotonic
@@ -27,12 +26,15 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.node.store import Result
 from kvstore.redis.access import Access, need_of
+from kvstore.redis.channels import Message
 from kvstore.redis.command import COLLECTION_GROUPS, Command, Services, Session, check_key
 from kvstore.redis.commands import BY_NAME, find
 from kvstore.redis.commands.scripts import run_script
 from kvstore.redis.commands.streams import check_are_streams
 from kvstore.redis.commands.unsupported import UNSUPPORTED
 from kvstore.redis.handouts import Deliveries
+from kvstore.redis.input import EndOfInput, Input
+from kvstore.redis.large_replies import LargeReply, estimate_bytes
 from kvstore.redis.output import Output
 from kvstore.redis.replies import (
     LAGGED,
@@ -48,16 +50,19 @@ from kvstore.redis.replies import (
     Reply,
     bulk,
     encode,
+    encode_small,
     error,
     error_reply,
     parse_error,
     prefix_of,
+    reply_too_large,
     too_large,
     wrong_number,
     wrong_type,
 )
-from kvstore.redis.requests import Broken, Item, Refused, Requests, memory_of
+from kvstore.redis.requests import Broken, Refused, memory_of
 from kvstore.redis.view import Call, Context, View
+from kvstore.util import slices
 
 # What is not queued between MULTI and EXEC.
 CONTROL: Final = frozenset(("EXEC", "DISCARD", "MULTI", "WATCH", "QUIT", "RESET"))
@@ -83,18 +88,12 @@ _WAS_SET: Final = ("SET", "ok")
 _STRAY: Final = "other"
 _OP_OVERHEAD_BYTES: Final = 32
 _OUT_REPLIES_MAX: Final = 64
-# Input up to this size is not worth the bookkeeping of the memory budget.
-_UNCHARGED_BYTES: Final = 4 << 10
+# The work of a command that needs no task, in items of `kvstore.util.slices`.
+_COMMAND_ITEMS: Final = 2
+_UNSLICED_READS_MAX: Final = 16
 # How a request of a browser begins. A web page decides what follows, so nothing more is executed.
 _HTTP: Final = frozenset((b"POST", b"HOST:"))
 _NO_HTTP: Final = error("ERR", "this port speaks the Redis protocol, not HTTP")
-
-
-class _HungUp:
-    """The client sends no more: the only one is _HUNG_UP."""
-
-
-_HUNG_UP: Final = _HungUp()
 
 
 class Connection(asyncio.Protocol):
@@ -103,12 +102,7 @@ class Connection(asyncio.Protocol):
     def __init__(self, services: Services, on_close: "Callable[[Connection], None]") -> None:
         self.services = services
         self._on_close = on_close
-        self._input = services.store.budget.account("requests", self._evict_input)
-        self._requests = Requests(self._refuse_argument)
-        self._queue: deque[Item | _HungUp] = deque()
-        self._queued_bytes = 0  # received since the queue was last empty
         self._busy = False
-        self._reading_paused = False
         self._retiring = False
         self._ending = False
         self._lost = False
@@ -127,9 +121,11 @@ class Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         ends = map(self._transport.get_extra_info, ("peername", "sockname"))
         self.session = Session(*(f"{end[0]}:{end[1]}" if isinstance(end, tuple) else "" for end in ends))
-        self.session.buffered_bytes = lambda: (self._queued_bytes, self.unsent_bytes)
+        self.session.buffered_bytes = lambda: (self._input.queued_bytes, self._output.unsent_bytes)
         self._access = Access(self.services, self.session, self._transport)
         self._output = Output(self._transport, self.services.loop, self.services.store.budget, self._evict_output)
+        self._input = Input(self._transport, self.session, self.services.store.budget, self._pump)
+        self._queue = self._input.queue
         self._out, self._flush = self._output.replies, self._output.flush
         self._deliveries = Deliveries(self.services.handouts, self.services.loop, self._transport)
 
@@ -139,31 +135,16 @@ class Connection(asyncio.Protocol):
         if self._deliveries.sent:
             self._deliveries.on_sign_of_life()
         self.session.active_s = monotonic()
-        commands = self._requests.take(data)
-        self._queue.extend(commands)
-        small = len(data) <= _UNCHARGED_BYTES and not self._input.size
-        self._queued_bytes += len(data) if small else sum(map(memory_of, commands))
-        if not self._busy:
-            self._pump()
-        if self._queue:
-            self._charge_input(self._queued_bytes)
-            if len(self._queue) > limits.REDIS_PIPELINE_COMMANDS_MAX or (
-                self._queued_bytes > limits.REDIS_PIPELINE_BYTES_MAX
-            ):
-                self._pause_reading()
-        elif self._busy and (not small or not commands):
-            self._charge_input(self._queued_bytes)
+        self._input.feed(data)
 
     def eof_received(self) -> bool:
         """The client sends no more; what it has sent is still answered."""
         self._eof = True
         if self.idle and not self._deliveries.sent:
             return False
-        self._queue.append(_HUNG_UP)
         if self._event_ends_at_eof:
             self.stop_waiting()
-        if not self._busy:
-            self._pump()
+        self._input.feed_eof()
         return True
 
     def pause_writing(self) -> None:
@@ -171,17 +152,15 @@ class Connection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._output.resume()
-        if not self._busy:
-            self._pump()
+        self._pump()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._lost = self._ending = True
         self._output.on_connection_lost()
-        self._queue.clear()
         self._input.close()
         self.stop_waiting()
         self.session.end_subscriptions()
-        self._deliveries.on_connection_lost(reset=exc is not None)
+        self._deliveries.on_connection_lost(reset=exc is not None or self._output.aborted)
         self._on_close(self)
         self.session.buffered_bytes = lambda: (0, 0)  # ends the cycle of references
 
@@ -230,9 +209,12 @@ class Connection(asyncio.Protocol):
             self.end()
         return CommandError("the connection was closed while the command waited")
 
-    @property
-    def unsent_bytes(self) -> int:
-        return self._output.unsent_bytes
+    def deliver(self, message: Message) -> None:
+        if self._output.unsent_bytes > limits.REDIS_SUBSCRIBER_BYTES_MAX:
+            self.end(LAGGED)
+        elif not self._ending:
+            self._out.append(message.encoded(self.session.protocol))
+            self._flush()
 
     def stop_waiting(self) -> None:
         """Interrupt a blocking command."""
@@ -245,7 +227,7 @@ class Connection(asyncio.Protocol):
         if last is not None:
             self._send(last)
         self._ending = True
-        self._queue.clear()
+        self._input.close()
         self._output.close()
 
     # -- for the server
@@ -260,61 +242,38 @@ class Connection(asyncio.Protocol):
     @property
     def idle(self) -> bool:
         """Whether no command is running or queued."""
-        return not self._busy and not self._queue
+        return not self._busy and not self._queue and not self._input.unparsed
 
     # -- in
 
-    def _charge_input(self, queued_bytes: int) -> None:
-        """Charge the memory budget for unexecuted commands. Each call is a sign of progress."""
-        size = queued_bytes + self._requests.waiting + self.session.queued_memory
-        if size > _UNCHARGED_BYTES or self._input.size:
-            self._input.touch()
-            self._input.set(size)
-
-    def _refuse_argument(self, size: int) -> Error | None:
-        return None if self._input.admits(size) else error_reply(self.services.store.budget.refusal())
-
-    def _evict_input(self, reason: Overloaded) -> None:
-        """The error answers the first of the dropped commands; one that is running gets its own reply before."""
-        self._requests = Requests(self._refuse_argument)
-        self.session.end_transaction()
-        self._pause_reading()
-        self._queue.clear()
-        self._queue.append(Broken(reason.detail, "OVERLOADED"))
-        self.services.loop.call_soon(self._pump)
-
     def _evict_output(self, _reason: Overloaded) -> None:
         """After dropped replies an error would seem to answer a command that was executed: only subscribers get one."""
-        if self.session.listens_only and self.unsent_bytes <= limits.REDIS_WRITE_BUFFER_BYTES_MAX * 4:
+        if self.session.listens_only and self._output.unsent_bytes <= limits.REDIS_WRITE_BUFFER_BYTES_MAX * 4:
             self.end(LAGGED)
         else:
-            self._ending = True
-            self._transport.abort()
+            self._abort()
 
-    def _pause_reading(self) -> None:
-        if not self._reading_paused and not self._ending:
-            self._reading_paused = True
-            self._transport.pause_reading()
+    def _abort(self) -> None:
+        self._ending = True
+        self._output.abort()
 
     def _drained(self) -> None:
-        """Nothing waits any more."""
-        self._queued_bytes = 0
-        self._charge_input(0)
-        if self._retiring:
+        """No command is running or queued."""
+        self._input.drained()
+        if self._retiring and self.idle:
             self.end()
-        if self._reading_paused:
-            self._reading_paused = False
-            self._transport.resume_reading()
 
     def _pump(self) -> None:
         """Execute queued commands until one has to wait."""
+        if self._busy:
+            return
         queue, session, out, output = self._queue, self.session, self._out, self._output
         left = limits.REDIS_RUN_COMMANDS_MAX
-        while queue and not self._busy and not self._ending and not output.paused:
+        while left and queue and not self._busy and not self._ending and not output.paused:
             item = queue[0]
             if type(item) is not list:
                 queue.popleft()
-                self._refuse(cast(Broken | Refused | _HungUp, item))
+                self._refuse(cast(Broken | Refused | EndOfInput, item))
                 continue
             command = BY_NAME.get(item[0]) or find(item[0])
             if session.plain:
@@ -331,15 +290,17 @@ class Connection(asyncio.Protocol):
                 if len(out) >= _OUT_REPLIES_MAX:
                     self._flush()
             left -= 1
-            if not left and queue and not self._busy:
-                self._busy = True  # others have their turn first
-                self.services.loop.call_soon(self._resume)
         self._flush()
-        if not queue and not self._busy and not self._ending:
+        if self._busy or self._ending:
+            return
+        if not queue:
             self._drained()
+        elif not left:
+            self._busy = True  # others have their turn first
+            self.services.loop.call_soon(slices.call, self._resume, _COMMAND_ITEMS * limits.REDIS_RUN_COMMANDS_MAX)
 
-    def _refuse(self, item: Broken | Refused | _HungUp) -> None:
-        if isinstance(item, _HungUp):
+    def _refuse(self, item: Broken | Refused | EndOfInput) -> None:
+        if isinstance(item, EndOfInput):
             if self._deliveries.sent:
                 self._flush()
                 self._deliveries.close_after_eof(self.end)
@@ -399,10 +360,18 @@ class Connection(asyncio.Protocol):
                 for key in keys:
                     self._access.audit(_GET, [b"GET", key], None)
             meter.done(_GOT, len(keys))
-            if size := self._reply_to_reads(limits.BUFFER_SMALL_BYTES):
-                self._start(self._reply_to_large_reads(size))
-                return
+            if len(keys) <= _UNSLICED_READS_MAX:
+                self._begin_read_replies()
+            else:
+                slices.call(self._begin_read_replies, len(keys))
+            return
         self._resume()
+
+    def _begin_read_replies(self) -> None:
+        if size := self._reply_to_reads(limits.BUFFER_SMALL_BYTES):
+            self._start(self._reply_to_large_reads(size))
+        else:
+            self._resume()
 
     def _reply_to_reads(self, room: int) -> int:
         """Reply to the GETs of the batch while their values fit into `room` bytes. Returns the size of the next value,
@@ -632,6 +601,44 @@ class Connection(asyncio.Protocol):
         return reply
 
     async def _serve(self, command: Command, arguments: list[bytes]) -> None:
+        reply, chunks = await self._encoded_reply(command, arguments)
+        self._count(command.name, reply)
+        self._access.audit(command, arguments, reply)
+        if self._lost:
+            self.session.end_subscriptions()  # what began while it was lost
+            self._deliveries.on_connection_lost(reset=True)
+        if chunks:
+            self._output.write_chunks(chunks)
+        elif reply is not NO_REPLY:
+            self._send(reply, of_collections=self.session.command_uses_collections)
+        if self._deliveries.popped and not self._ending:
+            self._flush()
+            self._deliveries.on_reply_written()
+        self._resume()
+
+    async def _encoded_reply(self, command: Command, arguments: list[bytes]) -> tuple[Reply, list[bytes]]:
+        """The reply and, unless it is an error, its bytes. A read whose reply finds no room in the memory budget drops
+        its copy of the data, waits, and is executed again.
+        """
+        reply, protocol = await self._reply_to(command, arguments), self.session.protocol
+        if reply is NO_REPLY or type(reply) is Error:
+            return reply, []
+        if (data := encode_small(reply, protocol)) is not None:
+            return reply, [data]
+        size = estimate_bytes(reply)
+        with self.services.store.budget.account("responses", lambda _reason: self._abort()) as held:
+            if "readonly" in command.flags and "blocking" not in command.flags and not held.admits(size):
+                reply = None
+                if not await self._output.wait_to_send(size):
+                    return NO_REPLY, []
+                held.add(size)
+                if type(reply := await self._reply_to(command, arguments)) is Error:
+                    return reply, []
+            held.set(size)
+            chunks = await LargeReply(protocol, held).encode(reply)
+        return (reply_too_large().reply, []) if chunks and chunks[0].startswith(b"-") else (reply, chunks)
+
+    async def _reply_to(self, command: Command, arguments: list[bytes]) -> Reply:
         try:
             if self.services.gate.enabled and command.needs != "open":  # it may be another turn of the loop by now
                 self.permit(need_of(command, arguments))
@@ -650,17 +657,7 @@ class Connection(asyncio.Protocol):
             reply = error_reply(failed, read=command.only_reads)
         except Exception as fault:
             reply = _fault(command, fault)
-        self._count(command.name, reply)
-        self._access.audit(command, arguments, reply)
-        if self._lost:
-            self.session.end_subscriptions()  # what began while it was lost
-            self._deliveries.on_connection_lost(reset=True)
-        if reply is not NO_REPLY:
-            self._send(reply, of_collections=self.session.command_uses_collections)
-        if self._deliveries.popped and not self._ending:
-            self._flush()
-            self._deliveries.on_reply_written()
-        self._resume()
+        return reply
 
     async def _execute(self, command: Command, arguments: list[bytes]) -> Reply:
         if command.group == "stream":

@@ -30,6 +30,8 @@ class Output:
         """Encoded replies that the next `flush` sends in one write."""
         self.paused = False
         """Whether the client has to read before more is sent."""
+        self.aborted = False
+        """Whether the connection was cut with replies unsent."""
         self._account = budget.account("responses", self._evict)
         self._transport = transport
         self._loop = loop
@@ -126,6 +128,11 @@ class Output:
             self._transport.close()
         self._cut_off_later()
 
+    def abort(self) -> None:
+        """Close the connection at once."""
+        self._closing = self.aborted = True
+        self._transport.abort()
+
     def on_connection_lost(self) -> None:
         """Drop everything."""
         self._closing = True
@@ -138,7 +145,7 @@ class Output:
     def _evict(self, reason: Overloaded) -> None:
         self._drop_backlog()
         if self._closing:
-            self._transport.abort()
+            self.abort()
         else:
             self._on_evict(reason)
 
@@ -153,4 +160,4 @@ class Output:
 
     def _cut_off_later(self) -> None:
         if self._cut_off is None:
-            self._cut_off = self._loop.call_later(limits.REDIS_WRITE_S_MAX, self._transport.abort)
+            self._cut_off = self._loop.call_later(limits.REDIS_WRITE_S_MAX, self.abort)

@@ -1,12 +1,8 @@
-"""Patterns of keys and channels, matched in slices of the loop."""
+"""Patterns of keys and channels."""
 
-import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from operator import contains
-from typing import Final, TypeVar
-
-from kvstore import limits
-from kvstore.errors import DeadlineExceeded
+from typing import Final
 
 # Patterns as Redis has them: `*` any bytes, `?` one, `[abc]` and `[a-c]` one of some, `[^a]` one of all others, and a
 # backslash in front of what is meant as it stands. Pure.
@@ -25,6 +21,11 @@ _ESCAPE: Final = 0x5C
 
 _EACH: Final = [bytes((byte,)) for byte in range(256)]
 _ALL: Final = bytes(range(256))
+
+
+def match_size(text: bytes) -> int:
+    """The size (`kvstore.util.slices`) that matching `text` counts as: a pattern may take a step for each byte."""
+    return 32 * len(text)
 
 
 class Glob:
@@ -164,48 +165,3 @@ def _literal_head(piece: list[bytes]) -> bytes:
             break
         head += members
     return bytes(head)
-
-
-# Long work on the loop that all clients share, in slices: one in each turn of the loop, for any client.
-#
-# No client is delayed by more than one slice, however many request such work at once.
-
-T = TypeVar("T")
-U = TypeVar("U")
-
-
-class Slices:
-    """First come, first served, slice by slice."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self._turn = asyncio.Lock()
-        self._end: float | None = None
-        """Of the slice in this turn of the loop, if it has begun."""
-
-    async def each(self, do: Callable[[T], U], items: Iterable[T], until: float = float("inf")) -> list[U]:
-        """What `do` makes of each of `items`. Raises DeadlineExceeded if that is not done at loop time `until`."""
-        done: list[U] = []
-        rest = iter(items)
-        time = self._loop.time
-        while True:
-            async with self._turn:
-                end = self._begun()
-                for item in rest:
-                    done.append(do(item))
-                    if time() >= end:
-                        break
-                else:
-                    return done
-                await asyncio.sleep(0)  # the next caller begins in the next turn of the loop
-            if time() >= until:
-                raise DeadlineExceeded("it takes too long: request less at a time", read=True)
-
-    def _begun(self) -> float:
-        if self._end is None:
-            self._end = self._loop.time() + limits.REDIS_SLICE_S_MAX
-            self._loop.call_soon(self._over)
-        return self._end
-
-    def _over(self) -> None:
-        self._end = None

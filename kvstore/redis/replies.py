@@ -1,7 +1,11 @@
 """Replies to Redis clients, including errors."""
 
-from typing import Any, Final
+import sys
+from collections.abc import Callable, Generator
+from itertools import chain
+from typing import Any, Final, NamedTuple
 
+from kvstore import limits
 from kvstore.errors import (
     AuthChanged,
     AuthNotFound,
@@ -55,6 +59,8 @@ from kvstore.state.steps import ELEMENTS_MAX, RENAMED_EVENTS_MAX, RESULTS_BYTES_
 #     Members     a set; in RESP2 it is an array
 #     Pairs       pairs, such as members with scores; in RESP2 one flat array
 #     NIL_ARRAY   no array, where RESP2 has another nothing for it than None
+#
+# Paged and Stepwise stand for large replies that are built while they are encoded (kvstore.redis.large_replies).
 
 Reply = Any
 """Any of the above, nested."""
@@ -99,6 +105,29 @@ class Pairs(list[tuple[Reply, Reply]]):
     __slots__ = ()
 
 
+class Paged:
+    """An array, set or map of `length` elements. `part` builds those of a slice from a private copy of the data, and
+    each costs `weight` items (`kvstore.util.slices`).
+    """
+
+    __slots__ = ("_length", "part", "weight")
+
+    def __init__(self, length: int, part: Callable[[slice], Reply], weight: int = 1) -> None:
+        self._length = length
+        self.part = part
+        self.weight = weight
+
+    def __len__(self) -> int:
+        return self._length
+
+
+class Stepwise(NamedTuple):
+    """The reply that `steps` returns. It works on copies of `elements` elements, and yields after each slice."""
+
+    steps: Generator[None, None, Reply]
+    elements: int
+
+
 class _NilArray:
     """The only one is NIL_ARRAY."""
 
@@ -116,7 +145,8 @@ QUEUED: Final = Simple(b"QUEUED")
 OK_BYTES: Final = b"+OK\r\n"
 NIL_BYTES: Final = {RESP2: b"$-1\r\n", RESP3: b"_\r\n"}
 
-_ARRAY_MARKS: Final[dict[type, bytes]] = {list: b"*", tuple: b"*", Pairs: b"*", Members: b"~", Push: b">"}
+_ARRAY_MARKS: Final[dict[type, bytes]] = {list: b"*", tuple: b"*", Pairs: b"*", Members: b"~", Push: b">", dict: b"%"}
+AGGREGATES: Final = frozenset(_ARRAY_MARKS)
 _LINE_ENDS: Final = bytes.maketrans(b"\r\n", b"  ")
 
 
@@ -143,11 +173,32 @@ def double(value: float) -> bytes:
 def encode(reply: Reply, protocol: int) -> bytes:
     """`reply` in RESP2 or RESP3."""
     parts: list[bytes] = []
-    _encode(reply, protocol, parts)
+    _encode(reply, protocol, parts, sys.maxsize)
     return b"".join(parts)
 
 
-def _encode(reply: Reply, protocol: int, parts: list[bytes]) -> None:
+def encode_small(reply: Reply, protocol: int) -> bytes | None:
+    """`encode`, or None for a reply that takes more than one slice."""
+    parts: list[bytes] = []
+    try:
+        _encode(reply, protocol, parts, limits.SLICE_ITEMS_MAX)
+    except _NotSmall:
+        return None
+    return b"".join(parts) if sum(map(len, parts)) <= limits.BUFFER_SMALL_BYTES else None
+
+
+class _NotSmall(Exception):
+    """The reply has too many elements, or is not built yet."""
+
+
+def header(kind: type, length: int, protocol: int) -> bytes:
+    """What precedes the elements of one of AGGREGATES."""
+    if protocol == RESP3:
+        return b"%b%d\r\n" % (_ARRAY_MARKS[kind], length)
+    return b"*%d\r\n" % (2 * length if kind is dict or kind is Pairs else length)
+
+
+def _encode(reply: Reply, protocol: int, parts: list[bytes], parts_max: int) -> None:
     kind = type(reply)
     if kind is bytes:
         parts.append(bulk(reply))
@@ -166,20 +217,21 @@ def _encode(reply: Reply, protocol: int, parts: list[bytes]) -> None:
     elif kind is Text:
         written = reply.encode()
         parts.append(bulk(written) if protocol == RESP2 else b"=%d\r\ntxt:%b\r\n" % (len(written) + 4, written))
-    elif kind is dict:
-        parts.append((b"*%d\r\n" % (2 * len(reply))) if protocol == RESP2 else b"%%%d\r\n" % len(reply))
-        for key, value in reply.items():
-            _encode(key, protocol, parts)
-            _encode(value, protocol, parts)
     elif kind is float:
         parts.append(bulk(double(reply)) if protocol == RESP2 else b",%b\r\n" % double(reply))
-    elif kind is Pairs and protocol == RESP2:
-        _encode([part for pair in reply for part in pair], protocol, parts)
-    elif kind in _ARRAY_MARKS:
-        mark = _ARRAY_MARKS[kind] if protocol == RESP3 else b"*"
-        parts.append(b"%b%d\r\n" % (mark, len(reply)))
+    elif kind in AGGREGATES:
+        if len(parts) + len(reply) > parts_max:
+            raise _NotSmall
+        parts.append(header(kind, len(reply), protocol))
+        if kind is dict or (kind is Pairs and protocol == RESP2):
+            reply = chain.from_iterable(reply.items() if kind is dict else reply)
         for each in reply:
-            _encode(each, protocol, parts)
+            if type(each) is bytes:
+                parts.append(b"$%d\r\n%b\r\n" % (len(each), each))
+            else:
+                _encode(each, protocol, parts, parts_max)
+    elif kind is Paged or kind is Stepwise:
+        raise _NotSmall
     else:
         raise TypeError(f"{kind.__name__} is no reply")
 
@@ -244,7 +296,7 @@ MEANINGS: Final = {
     "LEVELONE": "the command's result depends on the present value, which level `one` does not know: `KV.LEVEL quorum`",
     "CONTENDED": "other nodes' clients changed the same keys again and again, or a key was busy for too long; nothing "
     "was applied",
-    "OVERLOADED": "a bounded queue, or a table of the store, is full; nothing was applied; come back in a moment",
+    "OVERLOADED": "the bound that the error names was reached; nothing was applied; try again in a moment",
     "TOOLARGE": "a key, value, command, transaction or answer is above its bound; nothing was applied",
     "WRONGTYPE": "the key holds a value of another type; nothing was applied",
     "NOGROUP": "there is no such stream, or it has no such group",
@@ -308,6 +360,11 @@ def syntax_error() -> CommandError:
 def too_large(text: str) -> CommandError:
     """Something above its bound."""
     return CommandError(text, "TOOLARGE")
+
+
+def reply_too_large() -> CommandError:
+    """The error for a reply above its bound."""
+    return too_large(f"the values of one answer have {limits.REDIS_REPLY_BYTES_MAX:,} bytes at most")
 
 
 class TooMuchWork(CommandError):

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from types import CoroutineType
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 import structlog
 
@@ -39,6 +39,7 @@ from kvstore.redis.batching import Batcher
 from kvstore.redis.lua import ScriptAborted
 from kvstore.redis.replies import CommandError, Reply, TooMuchWork, error_reply, too_large
 from kvstore.redis.view import Call, Deferred, NewLease, Put, RemainingTtlNeeded, View
+from kvstore.util import slices
 
 # Whose turn it is to change a key, among the clients of this node: first come, first served.
 #
@@ -249,6 +250,8 @@ def invalid_time(command: str) -> CommandError:
 
 T = TypeVar("T")
 
+_CALL_ITEMS: Final = 4
+
 _log = structlog.get_logger("kvstore.redis")
 
 
@@ -330,7 +333,11 @@ class Changes:
         await self.fresh(level, keys)
 
         async def compute(known_ttls: dict[int, int]) -> Reply:
-            return self.view(level, known_ttls).run(call)
+            await slices.take(_CALL_ITEMS)
+            view = self.view(level, known_ttls)
+            reply = view.run(call)
+            slices.spend(*view.cost())
+            return reply
 
         return await self._with_ttls(compute, {})
 
@@ -481,6 +488,7 @@ class Changes:
         known_ttls: dict[int, int],
     ) -> tuple[View, list[Reply]]:
         """A view with the changes of `calls`, and their replies. Scripts that were stopped are noted in `aborted`."""
+        await slices.take(_CALL_ITEMS * len(calls))
         view, machine = self.view(level, known_ttls), self._store.machine
         for key, (revision, guard) in watched.items():
             if machine.changed_at(key) > revision or not machine.holds(guard):
@@ -496,6 +504,7 @@ class Changes:
                     aborted[position] = error.reply
                     return await self._compute(calls, level, watched, aborted, known_ttls)
             replies.append(reply)
+        slices.spend(*view.cost())
         view.check_work()
         return view, replies
 

@@ -26,7 +26,7 @@ from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.results import Record
 from kvstore.model.steps import EVENTS, STRING, Guard, Step, StepResult
 from kvstore.model.streams import GROUP_ACK, STREAM_ADD, EventId
-from kvstore.redis.replies import CommandError, Reply, TooMuchWork, step_error, too_large, wrong_type
+from kvstore.redis.replies import CommandError, Reply, TooMuchWork, reply_too_large, step_error, too_large, wrong_type
 from kvstore.state import work
 from kvstore.state.collection import Collection
 from kvstore.state.draft import Draft
@@ -126,6 +126,7 @@ class View:
         self._measured = 0
         self._budget = work.Budget()  # of reads and drafts; the state machine checks that of the steps
         self._read_work = 0  # of the current command
+        self._total_work = 0
         self._records: dict[bytes, Record | None] = {}
         self._guards: dict[bytes, Guard] = {}
         self._unguarded: list[bytes] = []
@@ -172,6 +173,7 @@ class View:
         self._spend(read_work)
 
     def _spend(self, units: int) -> None:
+        self._total_work += units
         self._budget.spend(units)
         if self._budget.exceeded:
             raise TooMuchWork
@@ -179,6 +181,10 @@ class View:
     def charge(self, elements: int, weight: int = work.VISIT) -> None:
         """Count elements that the current command reads."""
         self._read_work += elements * weight
+
+    def cost(self) -> tuple[int, int]:
+        """The items and bytes (`kvstore.util.slices`) of the reads so far."""
+        return (self._total_work + self._read_work) // work.CHANGE, limits.REDIS_REPLY_BYTES_MAX - self._room
 
     # -- what is to be written
 
@@ -325,7 +331,7 @@ class View:
     def _take_room(self, size: int) -> None:
         self._room -= size
         if self._room < 0:
-            raise too_large(f"the values of one answer have {limits.REDIS_REPLY_BYTES_MAX:,} bytes at most")
+            raise reply_too_large()
 
     # -- changes
 

@@ -174,7 +174,7 @@ class Stream:
     def get(self, event: EventId) -> Event | None:
         """One event."""
         place = self._place(event)
-        return None if place is None else _event(self._events[place])
+        return None if place is None else event_of(self._events[place])
 
     def range(
         self, start: EventId = FIRST_ID, end: EventId = LAST_ID, *, limit: int, bytes_max: int, reverse: bool = False
@@ -182,7 +182,7 @@ class Stream:
         """The events from `start` to `end`, both included, from the end if `reverse`: at most `limit`, of at most
         `bytes_max`, but never none for its size.
         """
-        return [*map(_event, self._records(start, end, limit, bytes_max, reverse=reverse))]
+        return [*map(event_of, self.records(start, end, limit, bytes_max, reverse=reverse))]
 
     def count(self, start: EventId, end: EventId) -> int:
         """How many there are from `start` to `end`."""
@@ -326,9 +326,10 @@ class Stream:
         place = self._at(event)
         return place if place < len(self._events) and self._events[place][_ID] == event else None
 
-    def _records(
+    def records(
         self, start: EventId, end: EventId, limit: int, bytes_max: int, *, reverse: bool = False
     ) -> Iterator[bytes]:
+        """`range` as immutable records, which `event_of` decodes."""
         places = range(self._at(start), self._above(end))
         first = True
         for place in islice(reversed(places) if reverse else places, limit):
@@ -346,7 +347,7 @@ class Stream:
 
     def raw(self, start: EventId, limit: int, bytes_max: int) -> Iterator[tuple[EventId, int, bytes]]:
         """The events from `start` on as `pack_delivered` takes them."""
-        for record in self._records(start, LAST_ID, limit, bytes_max):
+        for record in self.records(start, LAST_ID, limit, bytes_max):
             yield _row(record)
 
     def rows(self) -> Iterator[tuple[EventId, int, bytes]]:
@@ -359,7 +360,8 @@ def _row(record: bytes) -> tuple[EventId, int, bytes]:
     return record[_ID], int.from_bytes(record[_REVISION], "big"), record[_FIELDS]
 
 
-def _event(record: bytes) -> Event:
+def event_of(record: bytes) -> Event:
+    """The event in one of `Stream.records`."""
     return Event(record[_ID], int.from_bytes(record[_REVISION], "big"), unpack_fields(record[_FIELDS]))
 
 

@@ -16,7 +16,7 @@ import msgpack
 import structlog
 
 from kvstore import limits, write_failures
-from kvstore.errors import DeadlineExceeded, InternalError, KvError, Overloaded, from_problem
+from kvstore.errors import DeadlineExceeded, InternalError, KvError, NoLeader, Overloaded, from_problem
 from kvstore.node.context import Deadlines
 
 log = structlog.get_logger("kvstore.workers")
@@ -134,8 +134,12 @@ class Link(asyncio.Protocol):
 
     def request(self, name: str, arguments: Sequence[Any], respond: Respond, *, at: float, read: bool) -> None:
         """Sends a request. `respond` is called once, by loop time `at`. `read`: the request changes nothing."""
-        if self.closed.done() or self.unsent_bytes > limits.WORKER_REQUESTS_BYTES_MAX:
-            respond(Overloaded("the node's main process takes no requests at present", read=read, retry_after_s=1.0))
+        if self.closed.done():
+            respond(NoLeader("the node's main process has ended; try another node", read=read))
+            return
+        if self.unsent_bytes > limits.WORKER_REQUESTS_BYTES_MAX:
+            waiting = f"{limits.WORKER_REQUESTS_BYTES_MAX:,} bytes of requests wait for the node's main process already"
+            respond(Overloaded(waiting, read=read))
             return
         number = self._last_number = self._last_number + 1
         self.send(self._packer.pack((name, number, arguments)))

@@ -24,7 +24,7 @@ from kvstore.model.primitives import ZERO_STAMP, Level, Stamp
 from kvstore.model.results import ClusterView, LeaseAnswer, OpResult, ReadAnswer, Receipt, Record
 from kvstore.node.applied import AppliedState
 from kvstore.node.hinted import hints
-from kvstore.node.queries import Query, State
+from kvstore.node.queries import Query, State, execute
 from kvstore.node.reads import Fresh
 from kvstore.node.store import NO_ENTRY, Entry, Pending, Result, Written
 from kvstore.node.watches import Watch, Watched
@@ -289,8 +289,11 @@ class Replica(AppliedState):
         else:
             conditions = query.key, query.min_revision, query.max_staleness_s
             await self.link.call("wait_until_fresh", query.name, conditions, level, timeout_s, timeout_s=timeout_s)
+        return await execute(query, lambda: self._state(level))
+
+    def _state(self, level: Level) -> State:
         overlay = self._overlay if level is Level.ONE else None
-        return query.run(State(self.machine, overlay, self.consensus.leader, self._stamp))
+        return State(self.machine, overlay, self.consensus.leader, self._stamp)
 
     def record_now(self, key: bytes, level: Level) -> Record | None:
         """See NodeStore."""

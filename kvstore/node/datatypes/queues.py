@@ -1,13 +1,14 @@
 """Lists and sorted sets as queues: clients that block until there is an element, and the elements handed out to them.
 
 A blocked client costs no log entry. It waits at its own node, first come, first served. When elements are applied, each
-node wakes as many clients as there are elements; a client whose pop finds nothing keeps its place.
+node wakes as many clients as there are elements, QUEUE_WOKEN_MAX of a queue at a time; a client whose pop finds nothing
+keeps its place.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from kvstore import limits
 from kvstore.errors import KvError, NoLeader, NoQuorum
@@ -15,8 +16,11 @@ from kvstore.model.steps import RELEASE, RETURN, Step
 from kvstore.node import queries
 from kvstore.node.datatypes.runs import RunWriter
 from kvstore.node.store import NodeStore
+from kvstore.util import slices
 
 T = TypeVar("T")
+
+_POP_ITEMS: Final = 32
 
 Interruptible = Callable[[Coroutine[Any, Any, bool]], Awaitable[bool]]
 """Awaits a coroutine, and raises instead if the client disconnects."""
@@ -65,6 +69,7 @@ class Waiters:
                 self._wake(names)
                 woken = self._woken(waiter, min(left_s, limits.QUEUE_CHECK_S))
                 if await (woken if interruptible is None else interruptible(woken)):
+                    await slices.take(_POP_ITEMS)
                     if (result := await attempt()) is not None:
                         return result
                 elif left_s <= limits.QUEUE_CHECK_S:
@@ -93,7 +98,7 @@ class Waiters:
             collection = self._store.machine.collections.get(name) if queue else None
             if not queue or collection is None:
                 continue
-            elements = len(collection)
+            elements = min(len(collection), limits.QUEUE_WOKEN_MAX)
             for waiter in queue:
                 if waiter.kind != collection.kind:
                     continue

@@ -278,8 +278,10 @@ class HintLog:
 
     def _append(self, kind: int, key: bytes, value: bytes, once: bytes | None) -> "asyncio.Future[Hint]":
         size = limits.INTENT_OVERHEAD_BYTES + len(key) + len(value)
-        if len(self) >= limits.INTENTS_PENDING_MAX or self._bytes + size > limits.INTENTS_PENDING_BYTES_MAX:
-            raise Overloaded(f"{len(self)} writes at level one wait for a leader already", retry_after_s=1.0)
+        if len(self) >= limits.INTENTS_PENDING_MAX:
+            raise Overloaded(f"{len(self)} writes at level one wait for a leader already")
+        if self._bytes + size > limits.INTENTS_PENDING_BYTES_MAX:
+            raise Overloaded(f"{self._bytes:,} bytes of writes at level one wait for a leader already")
         if not self._journal.room(size):
             raise StorageFull("this node has no room on disk for another write at level one")
         if kind == OP_PUT and self._quota is not None and self._quota.exceeded(self._bytes):

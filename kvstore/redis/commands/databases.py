@@ -17,11 +17,12 @@ from kvstore.node import queries
 from kvstore.redis.command import Client, Command, Cursors, integer, options, pattern, upper, value_of
 from kvstore.redis.commands.keys import TYPE_NAMES
 from kvstore.redis.commands.rows import NO_KEYS
-from kvstore.redis.patterns import Glob
+from kvstore.redis.patterns import Glob, match_size
 from kvstore.redis.replies import OK, CommandError, Error, Reply, syntax_error, too_large
 from kvstore.redis.view import View
 from kvstore.state import work
 from kvstore.state.machine import Machine
+from kvstore.util import slices
 
 _OTHER_DATABASES: Final = tuple(map(database_prefix, range(1, limits.REDIS_DATABASES)))
 
@@ -57,6 +58,7 @@ async def _page(client: Client, prefix: bytes, after: bytes | None, limit: int, 
     start = prefix if after is None else max(prefix, successor(after))
     others = _other_names(store.machine, start, end if strings.next_key is None else successor(strings.next_key))
     names = sorted({*(key for key, _ in strings.records), *islice(others, limit + 1)})
+    slices.spend(len(names))
     return _Page(names[:limit], names[limit - 1] if len(names) > limit else strings.next_key, strings)
 
 
@@ -64,7 +66,7 @@ async def _matching(client: Client, glob: Glob, names: list[bytes], until: float
     """Those of the selected database that match, without its prefix. Raises KvError, CommandError."""
     database = client.session.prefix
     keys = [name.removeprefix(database) for name in names if _is_visible(name, database)]
-    matches = await client.services.slices.each(glob.matches, keys, until)
+    matches = await slices.each(glob.matches, keys, size=match_size, until=until)
     client.permit(permissions.on_prefix(READ, database + glob.prefix))
     return [key for key, match in zip(keys, matches, strict=True) if match]
 
@@ -117,7 +119,7 @@ async def keys(client: Client, arguments: list[bytes]) -> Reply:
     page: _Page | None = None
     while page is None or page.last is not None:
         after = None if page is None else page.last
-        page = await _page(client, prefix, after, limits.RANGE_LIMIT_MAX, page if pinned else None)
+        page = await _page(client, prefix, after, limits.REDIS_KEYS_PAGE_KEYS_MAX, page if pinned else None)
         matching += await _matching(client, glob, page.names, until)
         if len(matching) > limits.REDIS_KEYS_MAX:
             raise too_large(f"more than {limits.REDIS_KEYS_MAX:,} keys match; use SCAN")

@@ -5,7 +5,7 @@ from typing import Final
 
 from kvstore.model import steps
 from kvstore.redis.command import integer, upper
-from kvstore.redis.commands.rows import add_decimals, number, rows_of, sample, scan
+from kvstore.redis.commands.rows import add_decimals, array, listing, number, rows_of, sample, scan
 from kvstore.redis.replies import OK, CommandError, Pairs, Reply, syntax_error, wrong_number
 from kvstore.redis.view import View
 from kvstore.state.collection import Hash
@@ -61,7 +61,8 @@ def hmget(view: View, arguments: list[bytes]) -> Reply:
 def hgetall(view: View, arguments: list[bytes]) -> Reply:
     """HGETALL key"""
     fields = _fields(view, arguments)
-    return dict(zip(view.counted(fields), view.counted(fields.values()), strict=True))
+    names, values = list(fields), list(fields.values())
+    return listing(view, len(names), lambda part: dict(zip(names[part], values[part], strict=True)))
 
 
 def hrandfield(view: View, arguments: list[bytes]) -> Reply:
@@ -95,8 +96,8 @@ COMMANDS: Final = (
     _row("HGET", 3, lambda view, arguments: hmget(view, arguments)[0], "read", "The value of a field."),
     _row("HMGET", -3, hmget, "read", "The values of several fields."),
     _row("HGETALL", 2, hgetall, "read", "All fields and values."),
-    _row("HKEYS", 2, lambda view, arguments: view.counted(_fields(view, arguments)), "read", "All fields."),
-    _row("HVALS", 2, lambda view, arguments: view.counted(_fields(view, arguments).values()), "read", "All values."),
+    _row("HKEYS", 2, lambda view, arguments: array(view, [*_fields(view, arguments)]), "read", "All fields."),
+    _row("HVALS", 2, lambda view, arguments: array(view, [*_fields(view, arguments).values()]), "read", "All values."),
     _row("HLEN", 2, lambda view, arguments: len(_fields(view, arguments)), "read", "The number of fields."),
     _row(
         "HEXISTS",

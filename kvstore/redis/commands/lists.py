@@ -10,6 +10,7 @@ from kvstore.redis.commands.rows import (
     NO_KEYS,
     POPS,
     TWO_KEYS,
+    array,
     at_least,
     blocking,
     count_of,
@@ -124,7 +125,7 @@ def lrange(view: View, arguments: list[bytes]) -> Reply:
     source = view.collection(arguments[1], List)
     positions = index_range(start, stop, len(source))
     view.charge(min(positions.start, len(source) - positions.stop), work.COMPARE)
-    return view.counted(source.slice(positions))
+    return array(view, source.slice(positions))
 
 
 def lpos(view: View, arguments: list[bytes]) -> Reply:

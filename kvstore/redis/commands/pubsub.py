@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from itertools import chain
+from itertools import chain, compress
 from typing import Final, NamedTuple
 
 import structlog
@@ -15,11 +15,12 @@ from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
 from kvstore.model.results import Change
 from kvstore.redis.command import Client, Command, Session, check_key, upper
-from kvstore.redis.patterns import Glob
+from kvstore.redis.patterns import Glob, match_size
 from kvstore.redis.replies import LAGGED, NO_REPLY, CommandError, Error, Push, Reply, error, error_reply, too_large
 from kvstore.redis.sentinel import SWITCH_MASTER
 from kvstore.redis.view import View
 from kvstore.service.guards import GuardedWatch
+from kvstore.util import slices
 
 # Keyspace notifications, built on the store's watches.
 #
@@ -37,6 +38,13 @@ SET: Final = b"set"
 DEL: Final = b"del"
 
 Messages = Callable[[Change], list[Push]]
+
+_CHANGE_ITEMS: Final = 4
+_PATTERN_SIZE: Final = 8  # compiling a pattern costs so many times as much as matching a text of its length
+
+
+def _change_size(change: Change) -> int:
+    return match_size(change.key)
 
 
 def channels_of(change: Change) -> tuple[tuple[bytes, bytes], tuple[bytes, bytes]]:
@@ -138,14 +146,14 @@ class Listener:
                     # Cut off from the leader, this node would stay silent forever.
                     client.end(_ended("closed"))
                     return
-                messages = await client.services.slices.each(self._messages, changes)
-                if not self._watch.allowed():
-                    client.end(self._refusal())
-                    return
-                for message in chain.from_iterable(messages):
-                    client.push(message)
-                if not await client.writable():
-                    return
+                async for part in slices.split(changes, weight=_CHANGE_ITEMS, size=_change_size):
+                    if not self._watch.allowed():
+                        client.end(self._refusal())
+                        return
+                    for message in chain.from_iterable(map(self._messages, part)):
+                        client.push(message)
+                    if not await client.writable():
+                        return
         except KvError as failed:
             client.end(error_reply(failed))
         except Exception as fault:
@@ -226,13 +234,15 @@ def _check_count(session: Session, kind: str, new: Collection[bytes]) -> None:
 async def _subscribe(client: Client, kind: str, names: list[bytes], parse: Callable[[bytes], _Request]) -> Reply:
     session, services = client.session, client.services
     _check_count(session, kind, {name for name in names if (kind, name) not in session.subscriptions})
-    requests = await services.slices.each(parse, names)  # all are checked before one begins
+    # All are checked before one begins.
+    requests = await slices.each(parse, names, size=lambda name: _PATTERN_SIZE * match_size(name))
     for topic, need in requests:
         client.permit(permissions.both(need or permissions.known, _need_of(topic)))
     if any(need is not None for _, need in requests):
         session.uses_collections = True
         await services.changes.fresh(Level.QUORUM, ())  # so that no earlier message is delivered
     for name, (topic, need) in zip(names, requests, strict=True):
+        await slices.take(_CHANGE_ITEMS)
         if (kind, name) not in session.subscriptions:
             subscription = _Subscription()
             if topic is not None:
@@ -295,7 +305,7 @@ def publish(view: View, arguments: list[bytes]) -> Reply:
     return view.step(steps.PUBLISH, channel, message, shape=lambda _: subscribers(channel))
 
 
-def pubsub(client: Client, arguments: list[bytes]) -> Reply:
+async def pubsub(client: Client, arguments: list[bytes]) -> Reply:
     """PUBSUB CHANNELS [pattern] | NUMSUB channel... | NUMPAT"""
     action, given, channels = upper(arguments[1]), arguments[2:], client.services.channels
     if action == "NUMPAT" and not given:
@@ -307,7 +317,8 @@ def pubsub(client: Client, arguments: list[bytes]) -> Reply:
         raise CommandError(f"PUBSUB {action} is not supported with these arguments")
     glob = _channel_glob(given[0] if given else b"*")
     client.permit(permissions.watched(glob.prefix, prefix=True))
-    return [channel for channel in channels.by_channel if glob.matches(channel)]
+    names = list(channels.by_channel)
+    return list(compress(names, await slices.each(glob.matches, names, size=match_size)))
 
 
 _NONE: Final = (0, 0, 0)
@@ -397,7 +408,7 @@ COMMANDS: Final = (
         "2.8.0",
         "CHANNELS, NUMSUB, NUMPAT.",
         "Of this node.",
-        local=pubsub,
+        served=pubsub,
         needs="channels",
     ),
 )

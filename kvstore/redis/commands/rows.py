@@ -1,5 +1,6 @@
 """What the commands of keys and collections share: their rows, numbers, pops and scans."""
 
+import asyncio
 import math
 import random
 import re
@@ -8,9 +9,10 @@ from decimal import Context, Decimal
 from typing import Any, Final
 
 from kvstore import limits
+from kvstore.errors import Overloaded
 from kvstore.model import steps
 from kvstore.redis.command import Client, Command, Served, integer, options, pattern, upper, value_of
-from kvstore.redis.replies import NIL_ARRAY, CommandError, Reply, syntax_error, too_large
+from kvstore.redis.replies import NIL_ARRAY, CommandError, Paged, Pairs, Reply, syntax_error, too_large
 from kvstore.redis.view import Function, View
 from kvstore.state import work
 from kvstore.state.collection import Scannable
@@ -163,8 +165,18 @@ def blocking(kind: int, *, timeout_at: int = -1, sources: slice = slice(None)) -
         keys = command.keys_of(arguments)
 
         async def attempt() -> Reply:
-            reply = await services.changes.execute(command, keys, client.call(command, arguments), client.session)
-            return None if reply is NIL_ARRAY else reply
+            """A client that is prepared to wait also waits for room among the node's pending writes."""
+            until = services.loop.time() + limits.REDIS_COMMAND_S_MAX
+            while True:
+                call = client.call(command, arguments)
+                try:
+                    reply = await services.changes.execute(command, keys, call, client.session)
+                except Overloaded:
+                    if services.loop.time() >= until:
+                        raise
+                    await client.wait_while_connected(asyncio.sleep(limits.RUN_RETRY_S, result=True))
+                else:
+                    return None if reply is NIL_ARRAY else reply
 
         reply = await attempt()
         if reply is None:
@@ -181,7 +193,26 @@ def blocking(kind: int, *, timeout_at: int = -1, sources: slice = slice(None)) -
     return serve
 
 
-# Reads of hashes, sets and sorted sets.
+# Reads of collections.
+
+
+def listing(view: View, length: int, part: Callable[[slice], Reply]) -> Reply:
+    """The reply of `length` elements that `part` builds from a copy; see `Paged`. A small one is built at once, and so
+    is one that a script may need. Raises CommandError.
+    """
+    if length > limits.SLICE_ITEMS_MAX and not view.suspended:
+        view.charge(length, work.COMPARE)
+        return Paged(length, part)
+    reply = part(slice(None))
+    view.counted((member for member, _ in reply) if type(reply) is Pairs else reply)
+    if type(reply) is dict:
+        view.counted(reply.values())
+    return reply
+
+
+def array(view: View, elements: list[bytes]) -> Reply:
+    """`listing` for a list that nothing else changes."""
+    return listing(view, len(elements), elements.__getitem__)
 
 
 def sample(view: View, members: Collection[bytes], count: int) -> list[bytes]:

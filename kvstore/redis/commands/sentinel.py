@@ -5,6 +5,7 @@ from hashlib import sha1
 from typing import Final, cast
 
 from kvstore.model.membership import majority
+from kvstore.redis.channels import Message
 from kvstore.redis.command import Client, Command, Services, Session, upper
 from kvstore.redis.replies import NIL_ARRAY, CommandError, Push, Reply, Simple, wrong_number
 from kvstore.redis.sentinel import SWITCH_MASTER, Instance, Sentinel
@@ -123,7 +124,7 @@ def publish_switch(services: Services, old: Instance, new: Instance) -> None:
         session = cast(Client, subscriber).session
         for name in services.sentinel.names:
             message = " ".join((name, *_host_and_port(session, old), *_host_and_port(session, new)))
-            subscriber.push(Push([b"message", SWITCH_MASTER, message]))
+            subscriber.deliver(Message(Push([b"message", SWITCH_MASTER, message])))
 
 
 COMMANDS: Final = (

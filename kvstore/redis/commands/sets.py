@@ -1,11 +1,12 @@
 """Sets."""
 
-from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import chain
-from typing import Final
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
+from itertools import chain, islice
+from typing import Final, TypeVar, cast
 
+from kvstore import limits
 from kvstore.model import steps
-from kvstore.redis.command import integer, options, value_of
+from kvstore.redis.command import INTEGER_MAX, integer, options, value_of
 from kvstore.redis.commands.rows import (
     ALL_KEYS,
     NO_KEYS,
@@ -15,15 +16,22 @@ from kvstore.redis.commands.rows import (
     count_of,
     counted_keys,
     keys_after_count,
+    listing,
     rows_of,
     sample,
     scan,
 )
-from kvstore.redis.replies import Members, Reply, syntax_error
+from kvstore.redis.replies import Members, Paged, Reply, Stepwise, syntax_error
 from kvstore.redis.view import Function, View
 from kvstore.state.collection import Set
 
-_Combine = Callable[[Sequence[Collection[bytes]]], Iterable[bytes]]
+T = TypeVar("T")
+
+_Steps = Generator[None, None, T]
+"""A computation that yields after each slice."""
+_Combine = Callable[[Sequence[Collection[bytes]]], _Steps[dict[bytes, None]]]
+
+_MEMBERS_PER_ITEM: Final = 8
 
 
 def _members(view: View, key: bytes) -> Collection[bytes]:
@@ -92,33 +100,99 @@ def sscan(view: View, arguments: list[bytes]) -> Reply:
     return [cursor, view.counted(page)]
 
 
-def _intersection(sets: Sequence[Collection[bytes]]) -> Iterable[bytes]:
-    members = min(sets, key=len)
-    for each in sets:
-        members = list(filter(each.__contains__, members))
+def smembers(view: View, arguments: list[bytes]) -> Reply:
+    """SMEMBERS key"""
+    members = list(_members(view, arguments[1]))
+    return listing(view, len(members), lambda part: Members(members[part]))
+
+
+# Unions, intersections and differences. They only iterate over their operands, which can therefore be lists.
+
+
+def _slice_length() -> int:
+    return limits.SLICE_ITEMS_MAX * _MEMBERS_PER_ITEM
+
+
+def _parts(members: Iterable[bytes]) -> Iterator[list[bytes]]:
+    rest = iter(members)
+    while part := list(islice(rest, _slice_length())):
+        yield part
+
+
+def _union(sets: Sequence[Collection[bytes]]) -> _Steps[dict[bytes, None]]:
+    members: dict[bytes, None] = {}
+    for part in _parts(chain.from_iterable(sets)):
+        members.update(dict.fromkeys(part))
+        yield
     return members
 
 
-def _union(sets: Sequence[Collection[bytes]]) -> Iterable[bytes]:
-    return dict.fromkeys(chain.from_iterable(sets))
-
-
-def _difference(sets: Sequence[Collection[bytes]]) -> Iterable[bytes]:
-    first, *others = sets
-    members = dict.fromkeys(first)
+def _intersection(sets: Sequence[Collection[bytes]]) -> _Steps[dict[bytes, None]]:
+    smallest, *others = sorted(sets, key=len)
+    members = yield from _union([smallest])
     for other in others:
-        for member in other if len(other) < len(members) else [*filter(other.__contains__, members)]:
-            members.pop(member, None)
+        common: dict[bytes, None] = {}
+        for part in _parts(other):
+            common.update(dict.fromkeys(filter(members.__contains__, part)))
+            yield
+        members = common
     return members
+
+
+def _difference(sets: Sequence[Collection[bytes]]) -> _Steps[dict[bytes, None]]:
+    members = yield from _union(sets[:1])
+    for part in _parts(chain.from_iterable(sets[1:])):
+        for member in part:
+            members.pop(member, None)
+        yield
+    return members
+
+
+def _narrowed(combine: _Combine, sets: list[Collection[bytes]]) -> list[Collection[bytes]]:
+    """The operands without members that cannot matter, if a small set decides which can."""
+    if combine is _union:
+        return sets
+    candidates = min(sets, key=len) if combine is _intersection else sets[0]
+    if len(candidates) > _slice_length():
+        return sets
+    return [[*filter(each.__contains__, candidates)] if len(each) > len(candidates) else each for each in sets]
+
+
+def _finish(steps: _Steps[T]) -> T:
+    """Run all steps at once."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return cast(T, end.value)
+
+
+def _read(view: View, combine: _Combine, keys: Iterable[bytes], *, count_up_to: int | None = None) -> Reply:
+    """The members of the result, or their number. Large operands are copied, and combined while the reply is sent."""
+    sets = _narrowed(combine, _operands(view, keys))
+    total = sum(map(len, sets))
+    if total <= _slice_length() or view.suspended:
+        members = _finish(combine(sets))
+        return Members(view.counted(members)) if count_up_to is None else min(len(members), count_up_to)
+
+    def steps(copies: list[list[bytes]]) -> _Steps[Reply]:
+        members = yield from combine(copies)
+        if count_up_to is not None:
+            return min(len(members), count_up_to)
+        yield
+        listed = list(members)
+        return Paged(len(listed), lambda part: Members(listed[part]))
+
+    return Stepwise(steps(list(map(list, sets))), total)
 
 
 def _combined(combine: _Combine) -> Function:
-    return lambda view, arguments: Members(view.counted(combine(_operands(view, arguments[1:]))))
+    return lambda view, arguments: _read(view, combine, arguments[1:])
 
 
 def _stored(combine: _Combine) -> Function:
     def run(view: View, arguments: list[bytes]) -> Reply:
-        target, members = arguments[1], tuple(combine(_operands(view, arguments[2:])))
+        target, members = arguments[1], tuple(_finish(combine(_narrowed(combine, _operands(view, arguments[2:])))))
         return view.defer([(steps.DELETE, (target,)), (steps.SET_ADD, (target,), members)], lambda _, added: added)
 
     return run
@@ -131,8 +205,7 @@ def sintercard(view: View, arguments: list[bytes]) -> Reply:
         if name != "LIMIT":
             raise syntax_error()
         limit = at_least(value_of(rest), 0, "LIMIT can't be negative")
-    count = sum(1 for _ in _intersection(_operands(view, (arguments[each] for each in positions))))
-    return min(count, limit or count)
+    return _read(view, _intersection, (arguments[each] for each in positions), count_up_to=limit or INTEGER_MAX)
 
 
 _row: Final = rows_of("set")
@@ -143,7 +216,7 @@ COMMANDS: Final = (
     _row("SREM", -3, srem, "write", "Removes members."),
     _row("SPOP", -2, spop, POPS, "Pops random members.", blind=False),
     _row("SMOVE", 4, smove, POPS, "Moves a member to another set.", keys=TWO_KEYS, blind=False),
-    _row("SMEMBERS", 2, _combined(_union), "read", "All members."),
+    _row("SMEMBERS", 2, smembers, "read", "All members."),
     _row("SCARD", 2, lambda view, arguments: len(_members(view, arguments[1])), "read", "The number of members."),
     _row("SISMEMBER", 3, lambda view, arguments: smismember(view, arguments)[0], "read", "Whether it is a member."),
     _row("SMISMEMBER", -3, smismember, "read", "Whether each is a member."),

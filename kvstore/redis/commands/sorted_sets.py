@@ -14,6 +14,7 @@ from kvstore.redis.commands.rows import (
     blocking,
     count_of,
     counted_keys,
+    listing,
     multi_pop_arguments,
     number,
     pop,
@@ -137,9 +138,12 @@ def zrange(view: View, arguments: list[bytes], *, by: str | None = None, reverse
         source = view.collection(arguments[1], SortedSet)
         chosen = index_range(start, stop, len(source))
         ranks = range(len(source))[::direction][chosen.start : chosen.stop]
-    entries = source.slice(ranks[::direction])[::direction] if ranks else []
-    members = view.counted(member for _, member in entries)
-    return Pairs((member, score) for score, member in entries) if with_scores else members
+    entries = source.slice(ranks[::direction]) if ranks else []
+    if reverse:
+        entries.reverse()
+    if with_scores:
+        return listing(view, len(entries), lambda part: Pairs((member, score) for score, member in entries[part]))
+    return listing(view, len(entries), lambda part: [member for _, member in entries[part]])
 
 
 def _count(parse: Callable[[bytes, bytes], _Ranks]) -> Function:

@@ -35,6 +35,7 @@ from kvstore.redis.replies import (
     NIL_ARRAY,
     RESP3,
     CommandError,
+    Paged,
     Reply,
     error_reply,
     syntax_error,
@@ -45,7 +46,7 @@ from kvstore.redis.replies import (
 from kvstore.redis.view import Function, View
 from kvstore.service import Store
 from kvstore.state import work
-from kvstore.state.stream import UNKNOWN, Group, Stream
+from kvstore.state.stream import UNKNOWN, Group, Stream, event_of
 from kvstore.util.clock import SystemClock
 
 T = TypeVar("T")
@@ -55,6 +56,9 @@ _COUNT_DEFAULT: Final = 100
 _SEQUENCE_MAX: Final = (1 << 64) - 1
 _ID_LOW: Final = "The ID specified in XADD is equal or smaller than the target stream top item"
 _UNBOUNDED: Final = 1 << 62
+# The cost of decoding an event, which may consist of many short fields.
+_EVENT_ITEMS: Final = 2
+_EVENT_BYTES_PER_ITEM: Final = 64
 
 
 def store_of(client: Client) -> Store:
@@ -187,6 +191,17 @@ def event_reply(event: Event | EventId) -> Reply:
     return [show_id(event.id), _pairs(event.fields)] if isinstance(event, Event) else [show_id(event), NIL_ARRAY]
 
 
+def _events_reply(records: Iterable[bytes]) -> Reply:
+    """The reply for `Stream.records`."""
+    listed = list(records)
+
+    def part(positions: slice) -> Reply:
+        return [event_reply(event_of(record)) for record in listed[positions]]
+
+    items = _EVENT_ITEMS * len(listed) + sum(map(len, listed)) // _EVENT_BYTES_PER_ITEM
+    return part(slice(None)) if items <= limits.SLICE_ITEMS_MAX else Paged(len(listed), part, items // len(listed))
+
+
 def count_of(written: bytes) -> int:
     """An argument that says how many, within the bound on that. Raises CommandError."""
     return min(max(integer(written), 0), limits.EVENTS_AT_ONCE_MAX)
@@ -278,8 +293,7 @@ def _range_reader(arguments: list[bytes]) -> _Reader:
         if not count:
             return NIL_ARRAY
         size = limits.REDIS_REPLY_BYTES_MAX
-        events = [] if stream is None else stream.range(first, last, limit=count, bytes_max=size, reverse=reverse)
-        return [*map(event_reply, events)]
+        return [] if stream is None else _events_reply(stream.records(first, last, count, size, reverse=reverse))
 
     return read
 
@@ -383,10 +397,10 @@ async def xread(client: Client, arguments: list[bytes]) -> Reply:
             else id_of(written)
         )
 
-    def after(event: EventId) -> Callable[[Stream | None], list[Event]]:
+    def after(event: EventId) -> _Reader:
         start, size = id_after(event), limits.REDIS_REPLY_BYTES_MAX // len(behind)
         return lambda stream: (
-            [] if stream is None or start is None else stream.range(start, limit=options.most, bytes_max=size)
+            [] if stream is None or start is None else _events_reply(stream.records(start, LAST_ID, options.most, size))
         )
 
     until = loop.time() + (options.wait_s or 0.0)
@@ -398,7 +412,7 @@ async def xread(client: Client, arguments: list[bytes]) -> Reply:
                 queries.stream(name, after(event)), level=level, timeout_s=limits.REDIS_COMMAND_S_MAX
             )
             if events:
-                result.append((name, [*map(event_reply, events)]))
+                result.append((name, events))
         left_s = until - loop.time()
         if result or options.wait_s is None or left_s <= 0:
             return by_stream(client, result)
@@ -472,9 +486,8 @@ def _stream_row(stream: Stream, rest: list[bytes]) -> Reply:
         raise syntax_error()
     count = count_of(rest[2]) if len(rest) == 3 else 10
     count = count or limits.EVENTS_AT_ONCE_MAX
-    events = stream.range(limit=count, bytes_max=limits.REDIS_REPLY_BYTES_MAX)
     return whole | {
-        "entries": [*map(event_reply, events)],
+        "entries": _events_reply(stream.records(FIRST_ID, LAST_ID, count, limits.REDIS_REPLY_BYTES_MAX)),
         "groups": [_whole_group(stream, name, group, count) for name, group in sorted(stream.groups.items())],
     }
 
@@ -568,6 +581,8 @@ def _read_row(
 
     def pure(view: View, arguments: list[bytes]) -> Reply:
         reply = reader(arguments)(view.stream(arguments[1]))
+        if type(reply) is Paged:
+            reply = reply.part(slice(None))
         if isinstance(reply, list):  # of events
             view.charge(len(reply), work.CHANGE)
             view.counted(part for _, fields in reply for part in fields)

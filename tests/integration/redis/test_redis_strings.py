@@ -227,7 +227,8 @@ async def test_others_are_served_while_many_keys_are_matched(
 ) -> None:
     for number in range(2_000):
         house.store._apply(commands.put(b"a%d" % number, b""))
-    monkeypatch.setattr(limits, "REDIS_SLICE_S_MAX", 0.0)  # a slice has one key then
+    monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 1)
+    monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 4)
     wire, other = await house.wire(), await house.wire()
     matching = asyncio.create_task(wire.ask(*asked))
     await other.ask("SET", "k", 1)
@@ -240,7 +241,7 @@ async def test_others_are_served_while_many_keys_are_matched(
 async def test_matching_has_an_end(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(100):
         house.store._apply(commands.put(b"a%d" % number, b""))
-    monkeypatch.setattr(limits, "REDIS_SLICE_S_MAX", 0.0)
+    monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 1)
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.0)
     wire = await house.wire()
     assert error_text(await wire.ask("KEYS", "*[ab]*")).startswith("TIMEOUT ")
