@@ -140,6 +140,11 @@ class Machine:
         """How many sessions there are."""
         return len(self._contents.sessions)
 
+    @property
+    def sessions_crowded(self) -> bool:
+        """See `Sessions.crowded`."""
+        return self._contents.sessions.crowded(self._contents.settings)
+
     def session_user(self, number: int) -> str | None:
         """Whose session it is; see `Sessions.user`."""
         return self._contents.sessions.user(number)

@@ -6,6 +6,7 @@ from itertools import islice
 from typing import Any, Final
 
 from kvstore.model.commands import is_idempotency_key, key_of_all
+from kvstore.model.features import FEATURE_LEVEL, SESSION_EVICTION
 from kvstore.model.results import EXPIRED, FULL, ONCE_CONFLICT, OpResult
 from kvstore.model.settings import (
     ANSWERS_MAX,
@@ -28,11 +29,17 @@ from kvstore.model.settings import (
 # S4. A sequence that has an answer gets the same answer, whatever its condition would say now; another request under
 #     that sequence is a conflict.
 # S5. The answers of one session and of all of them are bounded, in number and bytes, and so is the number of sessions.
-#     What would exceed a bound is refused; no answer is forgotten early to make room. Once half of all are taken, a
+#     What would exceed a bound is refused; no answer is forgotten early, except by S7. Once half of all are taken, a
 #     session may hold few more, so that a few clients that have gone away cannot keep out all others; and a session
 #     that never had an answer makes room for a new one.
 # S6. A session that was opened for a user is that user's for good: no other one may use or close it. Nodes see to that;
 #     they can, because a number always says whose it is. One that was opened for nobody is everybody's.
+# S7. From feature level 8, idle sessions are closed early, least recently used first, when S5 would refuse or restrict
+#     another one. Most belong to processes that have ended. If one does not, its client opens a new session; a retry in
+#     the old one is answered "expired", so no write is applied twice. The sessions of nodes are never closed early.
+
+NODE_USER: Final = "kvstore.runs"
+"""The user of the sessions in which nodes write for Redis clients, so that no client can use or close them."""
 
 RawAnswer = tuple[int, int, int, int, bytes]
 """(request digest, status, revision, version, detail)"""
@@ -43,6 +50,8 @@ _FULL: Final = OpResult(FULL, 0, 0)
 
 _SCARCE_SHARE: Final = 16
 _UNUSED_LOOKED_AT_MAX: Final = 64
+# The default deadline of a call: a session that was used more recently may still be retrying. Part of the format.
+_IDLE_MS_MIN: Final = 5_000
 # Clients number their writes from 1: in a snapshot the user of a session stands as the answer of this one.
 _USER: Final = 0
 
@@ -88,7 +97,8 @@ class Sessions:
 
     def open(self, now_ms: int, settings: Mapping[str, int], user: str = "") -> int | None:
         """The number of a new session of `user`, or None if there are too many."""
-        if len(self._sessions) >= settings[SESSIONS_MAX] and not self._close_unused():
+        full = len(self._sessions) >= settings[SESSIONS_MAX]
+        if full and not self._close_idle(now_ms, settings) and not self._close_unused():
             return None
         number = self.next_number
         self.next_number += 1
@@ -101,6 +111,24 @@ class Sessions:
             return None
         session = self._sessions.get(number)
         return "" if session is None else session.user
+
+    def crowded(self, settings: Mapping[str, int]) -> bool:
+        """Whether the sessions are halfway to a point at which S7 is needed."""
+        return (
+            2 * len(self._sessions) >= settings[SESSIONS_MAX]
+            or 4 * self.answers >= settings[ANSWERS_MAX]
+            or 2 * self.bytes >= settings[KEPT_ANSWERS_BYTES_MAX]
+        )
+
+    def _close_idle(self, now_ms: int, settings: Mapping[str, int]) -> bool:
+        """S7: close one session. False if none is idle."""
+        if settings.get(FEATURE_LEVEL, 1) >= SESSION_EVICTION:
+            for number, session in islice(self._sessions.items(), _UNUSED_LOOKED_AT_MAX):
+                if now_ms - session.used_ms < _IDLE_MS_MIN:
+                    break
+                if session.user != NODE_USER:
+                    return self.close(number)
+        return False
 
     def _close_unused(self) -> bool:
         """Make room by a session, among those used least lately, that never had an answer."""
@@ -135,6 +163,9 @@ class Sessions:
         if kept is not None:
             return OpResult(*kept[1:]) if kept[0] == digest else _CONFLICT
         answers_max = settings[ANSWERS_MAX]
+        while 2 * self.answers >= answers_max or self.bytes >= settings[KEPT_ANSWERS_BYTES_MAX]:
+            if not self._close_idle(now_ms, settings):
+                break
         share = settings[SESSION_ANSWERS_MAX]
         if 2 * self.answers >= answers_max:
             share = min(share, _SCARCE_SHARE)

@@ -25,9 +25,8 @@ from kvstore.model.primitives import Level
 from kvstore.model.settings import SESSION_WINDOW_MS
 from kvstore.model.steps import Guard, Step, StepResult, unpack_results
 from kvstore.node.store import NodeStore
+from kvstore.state.sessions import NODE_USER
 
-# The owner of the sessions, so that no client can use or close them.
-_OWNER: Final = "kvstore.runs"
 _TRANSIENT: Final = (NoLeader, NoQuorum, Discarded)
 
 
@@ -123,7 +122,7 @@ class RunWriter:
     async def _open(self, timeout_s: float) -> None:
         try:
             with suppress(KvError):
-                op = commands.checked(commands.open_session(_OWNER), self.auth_revision)
+                op = commands.checked(commands.open_session(NODE_USER), self.auth_revision)
                 written = await self._store.write(op, timeout_s=timeout_s)
                 self._session = _Session(written.result.revision, self._loop.time())
         finally:

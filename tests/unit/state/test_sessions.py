@@ -1,12 +1,14 @@
-"""Sessions: rules S1 to S6 of kvstore/state/sessions.py, seen through the machine."""
+"""Sessions: rules S1 to S7 of kvstore/state/sessions.py, seen through the machine."""
 
 import random
 
 import pytest
 
 from kvstore.model.commands import Op, close_session, delete, open_session, put, set_setting
+from kvstore.model.features import FEATURE_LEVEL, SESSION_EVICTION
 from kvstore.model.results import APPLIED, EXPIRED, FULL, NOT_FOUND, ONCE_CONFLICT, PRECONDITION_FAILED, OpResult
 from kvstore.state.machine import Machine
+from kvstore.state.sessions import NODE_USER
 from tests.support.store.machines import apply, load, small_machine
 
 GONE = [OpResult(EXPIRED, 0, 0)]
@@ -281,3 +283,36 @@ def test_a_session_says_for_good_whose_it_is() -> None:
     assert load(machine.snapshot()).session_user(mine.revision) == "ann"
     apply(machine, close_session(mine.revision))
     assert machine.session_user(mine.revision) == ""
+
+
+def evicting_machine(**settings: int) -> Machine:
+    machine = small_machine(**settings)
+    apply(machine, set_setting(FEATURE_LEVEL, SESSION_EVICTION))
+    return machine
+
+
+def test_longest_idle_session_makes_room_and_its_retry_is_not_applied() -> None:
+    machine = evicting_machine(sessions_max=3)
+    (of_node,) = (result.revision for result in apply(machine, open_session(NODE_USER), at=1_000))
+    sessions = [of_node, opened(machine), opened(machine)]
+    apply(machine, *(put(b"k", b"v", once=(each, 1, 1)) for each in sessions), at=1_000)
+    assert apply(machine, open_session(), at=5_999) == REFUSED  # its client may still be retrying
+    assert opened(machine, at=6_000) == 4
+    retries = apply(machine, *(put(b"k", b"v", once=(each, 1, 1)) for each in sessions))
+    assert [result.status for result in retries] == [APPLIED, EXPIRED, APPLIED]
+    assert machine.get(b"k").version == 3
+
+
+def test_answers_of_idle_sessions_do_not_restrict_an_active_one() -> None:
+    machine = evicting_machine(answers_max=64, session_answers_max=31)
+    for session in [opened(machine, at=1_000) for _ in range(4)]:
+        apply(machine, *(put(b"k", b"v", once=(session, number, 1)) for number in range(1, 17)))
+    active = opened(machine, at=6_000)
+    results = apply(machine, *(put(b"k", b"v", once=(active, number, 1)) for number in range(1, 32)))
+    assert {result.status for result in results} == {APPLIED}
+
+
+def test_no_session_is_evicted_below_its_feature_level() -> None:
+    machine = small_machine(sessions_max=1)
+    apply(machine, put(b"k", b"v", once=(opened(machine, at=1_000), 1, 1)))
+    assert apply(machine, open_session(), at=60_000) == REFUSED
