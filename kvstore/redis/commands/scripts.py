@@ -27,7 +27,7 @@ _FLAGS: Final = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"al
 _LOOKUPS: Final = {"HEXISTS": Hash, "HGET": Hash, "SISMEMBER": Set}
 _CALLS_BEFORE_LOOKUP: Final = 8
 _FIELDS_PER_CALL: Final = 100  # sending so many to the script takes about as long as one call
-_NO_LUA: Final = "this script needs Lua, which is not installed on this node: pip install 'kvstore[lua]'"
+_NO_LUA: Final = "this script needs Lua, which is not installed on this node: pip install lupa"
 
 _cache: Final[OrderedDict[str, Script]] = OrderedDict()
 """The scripts that this process has seen, by SHA1, least recently used first."""

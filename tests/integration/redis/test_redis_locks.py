@@ -114,8 +114,8 @@ async def test_without_lua_other_scripts_are_refused(house: House, monkeypatch: 
     monkeypatch.setattr(lua, "is_installed", lambda: False)
     wire = await house.wire()
     mine = "return redis.call('flushall')"
-    assert "kvstore[lua]" in error_text(await wire.ask("EVAL", mine, 0))
-    assert "kvstore[lua]" in error_text(await wire.ask("SCRIPT", "LOAD", mine))
+    assert "pip install lupa" in error_text(await wire.ask("EVAL", mine, 0))
+    assert "pip install lupa" in error_text(await wire.ask("SCRIPT", "LOAD", mine))
     assert error_text(await wire.ask("EVALSHA", "0" * 40, 0)).startswith("NOSCRIPT ")
     release = await wire.ask("SCRIPT", "LOAD", Lock.LUA_RELEASE_SCRIPT)
     assert await wire.ask("SCRIPT", "EXISTS", release, "0" * 40, release.upper()) == [1, 0, 1]
@@ -126,6 +126,6 @@ async def test_without_lua_other_scripts_are_refused(house: House, monkeypatch: 
     await wire.ask("MULTI")
     assert await wire.ask("EVALSHA", release, 1, "k", "mine") == b"QUEUED"
     assert await wire.ask("EVAL", mine, 0) == b"QUEUED"
-    assert "kvstore[lua]" in error_text((await wire.ask("EXEC"))[1])
+    assert "pip install lupa" in error_text((await wire.ask("EXEC"))[1])
     await wire.ask("KV.LEVEL", "one")
     assert error_text(await wire.ask("EVALSHA", release, 1, "k", "mine")).startswith("LEVELONE ")
