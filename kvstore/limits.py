@@ -447,6 +447,12 @@ ENCRYPTED_CHUNK_BYTES: Final = 64 << 10
 ENDPOINTS_MAX: Final = 64
 CLIENT_CONNECTIONS_MAX: Final = 256
 CLIENT_STREAMS_MAX: Final = 8_192
+CLIENT_LEASE_CONNECTIONS_MAX: Final = 64
+CLIENT_LOCKS_JOINING_MAX: Final = 32
+# Keepalives that become due within this time share one request.
+CLIENT_KEEPALIVE_GATHER_S: Final = 0.02
+# How long a node may be silent before it is probed, and then before it counts as frozen.
+CLIENT_PROBE_S_MIN: Final = 0.25
 # What is held of one revision until its last change has arrived; and how long a watch may be silent: progress comes
 # more often.
 CLIENT_WATCH_BYTES_MAX: Final = 64 << 20

@@ -1,7 +1,7 @@
 """Global options (`--endpoints`, `-o`, `--timeout`, TLS and credentials), allowed before or after the command's name.
 
-Precedence: the option nearest to the command, then the `KV_*` variable, then the file (kvcli.connection.profile), then
-the default. Commands read them with `settings()`, not as parameters.
+Precedence: the option nearest to the command, then the `KV_*` variable, then KV_URL and the profile
+(kvcli.connection.profile), then the default. Commands read them with `settings()`, not as parameters.
 """
 
 import os
@@ -12,7 +12,7 @@ import click
 
 from kvcli.connection import profile
 from kvcli.connection.client_pool import kept_open
-from kvcli.connection.credentials import Credentials
+from kvcli.connection.credentials import Credentials, Identity
 from kvcli.connection.settings import Settings
 from kvcli.help.cluster_diagnosis import diagnose
 from kvcli.help.usage_errors import did_you_mean
@@ -29,7 +29,6 @@ DEFAULT_ENDPOINT: Final = "127.0.0.1:8480"
 DEFAULT_TIMEOUT_S: Final = 5.0
 
 _META: Final = "kvcli."
-_TIMEOUT_S_MAX: Final = 600.0
 _COMPLETIONS: Final = {"MODE": click.Choice(list(map(str, Mode))).shell_complete, "FILE": click.Path().shell_complete}
 
 
@@ -49,15 +48,14 @@ def global_options(command: F) -> F:
 
 def settings() -> Settings:
     """The options of the command that runs now. Raises click.UsageError for a variable that cannot be used."""
-    tls = _tls()
+    tls, meta = _tls(), click.get_current_context().meta
+    flags = {name: meta[_META + name] for name in ("user", "token_file", "password_file") if meta.get(_META + name)}
     return Settings(
         _resolve("endpoints", _endpoints, f"http{'' if tls is None else 's'}://{DEFAULT_ENDPOINT}"),
         _resolve("output", _mode, None),
         _resolve("timeout", _timeout, DEFAULT_TIMEOUT_S),
         tls,
-        _resolve("user", str, None),
-        _resolve("token_file", str, None),
-        _resolve("password_file", str, None),
+        Identity(**profile.identity(flags)),
     )
 
 
@@ -135,10 +133,7 @@ def _resolve(name: str, parse: Callable[[str], Any], default: Any) -> Any:
     meta = click.get_current_context().meta
     if _META + name in meta:
         return meta[_META + name]
-    source = f"KV_{name.upper()}"
-    text = os.environ.get(source)
-    if not text:
-        source, text = profile.lookup(name)
+    source, text = profile.lookup(name)
     try:
         return parse(text) if text else parse(default) if isinstance(default, str) else default
     except ValueError as wrong:
@@ -146,11 +141,7 @@ def _resolve(name: str, parse: Callable[[str], Any], default: Any) -> Any:
 
 
 def _named(name: str) -> bool:
-    return (
-        _META + name in click.get_current_context().meta
-        or bool(os.environ.get(f"KV_{name.upper()}"))
-        or profile.lookup(name)[1] is not None
-    )
+    return _META + name in click.get_current_context().meta or profile.lookup(name)[1] is not None
 
 
 def _tls() -> "Tls | None":
@@ -172,7 +163,7 @@ def _path(text: str) -> str:
 
 
 def _endpoints(text: str) -> tuple[str, ...]:
-    from kvstore.client.calls import parse_endpoints
+    from kvstore.client.endpoints import parse_endpoints
 
     return parse_endpoints(text.split(","))
 
@@ -185,13 +176,9 @@ def _mode(text: str) -> Mode:
 
 
 def _timeout(text: str) -> float:
-    try:
-        seconds = float(text)
-    except ValueError:
-        raise ValueError(f"{text!r} is not a number of seconds") from None
-    if not 0 < seconds <= _TIMEOUT_S_MAX:
-        raise ValueError(f"{text} is not between 0 and {_TIMEOUT_S_MAX:g} seconds")
-    return seconds
+    from kvstore.client.config import parse_timeout
+
+    return parse_timeout(text)
 
 
 # Flags, metavar, help, name in the environment and the file, parser.
@@ -199,7 +186,8 @@ _COMMON: Final[tuple[tuple[tuple[str, ...], str, str, str, Callable[[str], Any]]
     (
         ("--endpoints",),
         "URL,...",
-        f"Nodes to connect to. [env: KV_ENDPOINTS; default: http://{DEFAULT_ENDPOINT}]",
+        f"Nodes to connect to; KV_URL can name them with credentials. "
+        f"[env: KV_ENDPOINTS; default: http://{DEFAULT_ENDPOINT}]",
         "endpoints",
         _endpoints,
     ),

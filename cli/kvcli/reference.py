@@ -105,8 +105,8 @@ def page() -> str:
 def _common(root: click.Context) -> Iterator[str]:
     yield "## Options of every command\n"
     yield (
-        "Before the command's name or after it. The one nearest to the command wins; then the variable; then the\n"
-        "table `[client]` of the TOML file that `KV_CONFIG` names (endpoints, output, timeout, cacert, cert, key);\n"
+        "Before the command's name or after it. The one nearest to the command wins; then the variable; then\n"
+        "`KV_URL` and the [profile](configuration.md#for-clients) that `KV_CONFIG` names;\n"
         "then the default.\n"
     )
     yield "| option | meaning |\n|---|---|"

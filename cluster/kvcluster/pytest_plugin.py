@@ -1,25 +1,28 @@
-"""Fixture `kv_cluster`: real clusters in temporary directories, always stopped again, whatever becomes of the test.
+"""Fixtures for the tests of applications.
 
-    def test_it(kv_cluster):
-        cluster = kv_cluster(nodes=3)
-        with Client(cluster.endpoints) as client:
-            ...
+    kv_store            an empty InProcessStore for one test; `Client.from_env()` connects to it
+    kv_cluster          starts real clusters for one test
+    kv_session_cluster  starts real clusters that last for the whole session
 
-Enable it with `pytest_plugins = ["kvcluster.pytest_plugin"]` in the conftest.py at the root of your tests, or with
-`pytest -p kvcluster.pytest_plugin`. It is not enabled by being installed: other tests should not have to load it.
+Enable them with `pytest_plugins = ["kvcluster.pytest_plugin"]` in the conftest.py at the root of your tests, or with
+`pytest -p kvcluster.pytest_plugin`. They are not enabled by being installed: other tests should not have to load them.
 docs/guides/python-client.md has an example that kills a leader.
 """
 
-from collections.abc import Generator, Iterator, Mapping
-from contextlib import ExitStack
+import shutil
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import pytest
 
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import NO_ENV, PROGRAM, START_S_DEFAULT, Cluster
 from kvcluster.topology import FILE_NAME
+
+if TYPE_CHECKING:
+    from kvstore.testing import InProcessStore
 
 _FAILED = pytest.StashKey[bool]()
 
@@ -54,8 +57,34 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 
 @pytest.fixture
+def kv_store(monkeypatch: pytest.MonkeyPatch) -> "Iterator[InProcessStore]":
+    """An empty store in this process. KV_ENDPOINTS names it, and the other variables of clients are unset."""
+    from kvstore.testing import InProcessStore
+
+    with InProcessStore() as store:
+        for name, value in store.environment.items():
+            monkeypatch.setenv(name, value)
+        yield store
+
+
+@pytest.fixture
 def kv_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[ClusterFactory]:
-    """A function that starts clusters. All their processes are killed after the test."""
+    """A function that starts clusters. After the test they are killed; their files are kept only if it has failed."""
+    with _clusters(tmp_path, lambda: request.node.stash.get(_FAILED, False)) as start:
+        yield start
+
+
+@pytest.fixture(scope="session")
+def kv_session_cluster(
+    tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
+) -> Iterator[ClusterFactory]:
+    """As `kv_cluster`, for fixtures of any scope. The clusters run until the end of the session."""
+    with _clusters(tmp_path_factory.mktemp("kv-clusters"), lambda: request.session.testsfailed > 0) as start:
+        yield start
+
+
+@contextmanager
+def _clusters(parent: Path, failed: Callable[[], bool]) -> Iterator[ClusterFactory]:
     started: dict[Path, Cluster | None] = {}
 
     def start(
@@ -69,25 +98,28 @@ def kv_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Clust
         tls: bool = False,
         program: str = PROGRAM,
     ) -> Cluster:
-        directory = tmp_path / f"cluster-{len(started) + 1}"
+        directory = parent / f"cluster-{len(started) + 1}"
         started[directory] = None
         started[directory] = cluster = bring_up(
             directory, nodes, timeout_s, env=env, proxy=proxy, redis=redis, etcd=etcd, tls=tls, program=program
         )
         return cluster
 
-    yield start
-    with ExitStack() as finishing:
-        for directory, cluster in started.items():
-            if (directory / FILE_NAME).exists():
-                shown = request.node.stash.get(_FAILED, False)
-                finishing.callback(_finish, cluster or Cluster.open(directory), shown=shown)
+    try:
+        yield start
+    finally:
+        with ExitStack() as finishing:
+            for directory, cluster in started.items():
+                if (directory / FILE_NAME).exists():
+                    finishing.callback(_finish, cluster or Cluster.open(directory), directory, failed=failed())
 
 
-def _finish(cluster: Cluster, *, shown: bool) -> None:
+def _finish(cluster: Cluster, directory: Path, *, failed: bool) -> None:
     with ExitStack() as killing:
         for name in cluster.topology.processes:
             killing.callback(cluster.kill, name)
-    for name in cluster.topology.processes:
-        if shown:
+    if failed:
+        for name in cluster.topology.processes:
             print(f"--- end of the log of {name}\n{cluster.log_tail(name)}")
+    else:
+        shutil.rmtree(directory, ignore_errors=True)  # each node has reserved 60 MiB for its journals

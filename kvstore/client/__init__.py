@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING
 
 from kvstore.client.arguments import Duration, LevelName
 from kvstore.client.batches import BatchOp, BatchResult, Delete, Get, Put
-from kvstore.client.calls import DEFAULT_ENDPOINT, parse_endpoints
 from kvstore.client.client import AsyncClient
+from kvstore.client.config import InvalidConfig
 from kvstore.client.data import Data
+from kvstore.client.endpoints import DEFAULT_ENDPOINT, parse_endpoints
 from kvstore.client.events import Event
 from kvstore.client.leases import AsyncLease
 from kvstore.client.locks import AlreadyDone, AsyncElection, AsyncLock, Leader, LockTimeout
@@ -22,6 +23,22 @@ from kvstore.client.mirror import AsyncMirror
 from kvstore.client.results import KeptAlive, LeaseView, RangeDeleted, RangePage, WriteResult
 from kvstore.client.transport import traced
 from kvstore.client.watch import AsyncWatch, WatchEvent
+from kvstore.errors import (
+    CannotConnect,
+    Compacted,
+    ConnectionLost,
+    DeadlineExceeded,
+    Forbidden,
+    KvError,
+    LeaseLost,
+    LocalError,
+    NotFound,
+    Overloaded,
+    PreconditionFailed,
+    Unauthenticated,
+    Unavailable,
+)
+from kvstore.model.results import Record
 from kvstore.tls.certificates import Tls
 
 if TYPE_CHECKING:
@@ -38,25 +55,40 @@ __all__ = [
     "AsyncWatch",
     "BatchOp",
     "BatchResult",
+    "CannotConnect",
     "Client",
+    "Compacted",
+    "ConnectionLost",
     "Data",
+    "DeadlineExceeded",
     "Delete",
     "Duration",
     "Election",
     "Event",
+    "Forbidden",
     "Get",
+    "InvalidConfig",
     "KeptAlive",
+    "KvError",
     "Leader",
     "Lease",
+    "LeaseLost",
     "LeaseView",
     "LevelName",
+    "LocalError",
     "Lock",
     "LockTimeout",
     "Mirror",
+    "NotFound",
+    "Overloaded",
+    "PreconditionFailed",
     "Put",
     "RangeDeleted",
     "RangePage",
+    "Record",
     "Tls",
+    "Unauthenticated",
+    "Unavailable",
     "Watch",
     "WatchEvent",
     "WriteResult",

@@ -13,6 +13,7 @@ from kvstore.client.data import Data, as_bytes
 from kvstore.client.results import WriteResult, foreign, record_from_json, write_from_json
 from kvstore.client.retry import Attempts, Failover, Pacing, needs_no_name, problem
 from kvstore.client.sessions import Session, Sessions
+from kvstore.client.spans import span
 from kvstore.client.transport import AttemptFailed, Request
 from kvstore.errors import (
     BadRequest,
@@ -250,9 +251,10 @@ class Batches:
             if results[position] is None:
                 by_kind.setdefault(kind_of(op, sessions=self._sessions is not None), []).append(position)
         parts = [(kind, part) for kind, positions in by_kind.items() for part in _parts(ops, positions)]
-        responses = await _gather(
-            [self._part(kind, [ops[position] for position in part], deadline) for kind, part in parts]
-        )
+        with span("POST", "/v1/batch"):
+            responses = await _gather(
+                [self._part(kind, [ops[position] for position in part], deadline) for kind, part in parts]
+            )
         for (_, part), part_results in zip(parts, responses, strict=True):
             for position, result in zip(part, part_results, strict=True):
                 results[position] = result

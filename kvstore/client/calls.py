@@ -6,63 +6,27 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import TracebackType
 from typing import ClassVar, Final, Self
-from urllib.parse import quote, quote_from_bytes, urlsplit
+from urllib.parse import quote, quote_from_bytes
 
 from kvstore import limits
 from kvstore.balancing import Balancer
+from kvstore.client import config
 from kvstore.client.arguments import Duration, seconds
 from kvstore.client.batches import key_problem
 from kvstore.client.data import Data, as_bytes, maybe_bytes
 from kvstore.client.discovery import DiscoveringTransport, Members
+from kvstore.client.endpoints import DEFAULT_ENDPOINT, DEFAULT_PORT, parse_endpoints
 from kvstore.client.retry import Choice, Failover, Pacing, needs_no_name
 from kvstore.client.sessions import Sessions
 from kvstore.client.transport import AuthorizedTransport, NotSent, Reply, Request, StampedTransport, Stream, Transport
 from kvstore.errors import BadRequest, KeyTooLong, Overloaded
 from kvstore.tls.certificates import Tls
 
-DEFAULT_PORT: Final = 8480
-DEFAULT_ENDPOINT: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
 JSON: Final = {"Accept": "application/json"}
 JSON_BODY: Final = {**JSON, "Content-Type": "application/json"}
 
 _ENDPOINTS: Final = "KV_ENDPOINTS"
 _DOTS: Final = {b".": "%2E", b"..": "%2E%2E"}
-
-
-def parse_endpoints(texts: str | Iterable[str], default_port: int = DEFAULT_PORT) -> tuple[str, ...]:
-    """Endpoints as `scheme://host[:port]`, in order, without duplicates. One string may hold several, separated by
-    commas. A host without a scheme gets http, and `default_port` unless it has a port; a URL keeps its usual meaning.
-
-    Raises ValueError for an invalid address, for none and for too many.
-    """
-    parts = texts.split(",") if isinstance(texts, str) else list(texts) if isinstance(texts, Iterable) else [texts]
-    if not all(isinstance(part, str) for part in parts):
-        raise TypeError("'endpoints' must be a string or a list of strings, such as \"http://127.0.0.1:8480\"")
-    endpoints = tuple(dict.fromkeys(_endpoint(part.strip(), default_port) for part in parts if part.strip()))
-    if not endpoints:
-        raise ValueError("no endpoint is given")
-    if len(endpoints) > limits.ENDPOINTS_MAX:
-        raise ValueError(f"{len(endpoints)} endpoints are given, at most {limits.ENDPOINTS_MAX} are allowed")
-    return endpoints
-
-
-def _endpoint(text: str, default_port: int) -> str:
-    if "@" in text:
-        # The message does not repeat it: it may hold a password.
-        raise ValueError("an endpoint is http://HOST:PORT, without a user and a password before HOST")
-    parts = urlsplit(text if "://" in text else f"http://{text}")
-    try:
-        port = parts.port
-    except ValueError as error:
-        raise ValueError(f"{text!r} is not an endpoint: {error}") from error
-    if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise ValueError(f"{text!r} is not an endpoint; write http://HOST:PORT")
-    if parts.path.strip("/") or parts.query or parts.fragment:
-        raise ValueError(f"{text!r} is not an endpoint: it must end after the port")
-    if port is None and "://" not in text:
-        port = default_port
-    host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-    return f"{parts.scheme}://{host}" + (f":{port}" if port is not None else "")
 
 
 def bounds(prefix: Data | None, start: Data | None, end: Data | None, *, read: bool) -> list[tuple[str, bytes | None]]:
@@ -127,8 +91,11 @@ class Calls:
     ) -> None:
         by_default = False
         if endpoints is None:
-            endpoints, tls = os.environ.get(_ENDPOINTS, "").strip(), tls or _tls_from_environment()
-            by_default = not endpoints
+            sources = config.environment(read_profile=None)
+            setting, tls = config.lookup(sources, "endpoints"), tls or config.tls_of(sources)
+            endpoints, by_default = "" if setting is None else setting.text, setting is None
+            if token is user is password is None and getattr(tls, "cert", None) is None:
+                token, user, password = _credentials(sources)
         if (user is None) != (password is None):
             raise ValueError("'user' and 'password' must be given together")
         if tls is not None and not isinstance(tls, Tls):
@@ -233,9 +200,13 @@ def _http_transport(tls: Tls | None) -> Transport:
     return HttpTransport(tls)
 
 
-def _tls_from_environment() -> Tls | None:
-    cacert, cert, key = (os.environ.get(name) or None for name in ("KV_CACERT", "KV_CERT", "KV_KEY"))
-    return Tls(cacert, cert, key) if cacert or cert or key else None
+def _credentials(sources: list[config.Source]) -> tuple[str | None, str | None, str | None]:
+    """Token, user and password. Incomplete ones are ignored: they are meant for `kv`, which can prompt."""
+    try:
+        found = config.credentials_of(sources)
+    except config.InvalidConfig:
+        found = {}
+    return found.get("token"), found.get("user") if "password" in found else None, found.get("password")
 
 
 class _DefaultEndpointTransport:

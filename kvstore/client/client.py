@@ -6,7 +6,7 @@ The rules for retries are in retry.py, those of sessions in sessions.py, the res
 import json
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
+from typing import Any, TypeVar, cast, overload
 from urllib.parse import quote
 
 from kvstore import limits
@@ -23,20 +23,20 @@ from kvstore.client.arguments import (
 )
 from kvstore.client.batches import AutoBatcher, Batches, BatchOp, BatchResult, Delete, Get, Put, normalized
 from kvstore.client.calls import JSON, bounds, key_path, query
+from kvstore.client.config import Configurable
 from kvstore.client.coordination import LeaseCalls, TransactionCalls
+from kvstore.client.counters import Counters
 from kvstore.client.data import Data, as_bytes, printable
 from kvstore.client.events import EventCalls
 from kvstore.client.messages import name_key
 from kvstore.client.mirror import AsyncMirror
 from kvstore.client.results import RangePage, WriteResult, parse_range, parse_receipt, parse_record, parse_write
 from kvstore.client.retry import Pacing
+from kvstore.client.tasks import Cleanups
 from kvstore.client.transport import Request, Transport
 from kvstore.errors import KvError, LocalError, NotFound, TooLarge, Unavailable
 from kvstore.model.results import Receipt, Record
 from kvstore.tls.certificates import Tls
-
-if TYPE_CHECKING:
-    from kvstore.client.counters import Counters
 
 T = TypeVar("T")
 
@@ -44,7 +44,7 @@ _BYTES = {"Accept": "application/octet-stream"}
 _NO_HEADERS: dict[str, str] = {}
 
 
-class AsyncClient(TransactionCalls, LeaseCalls, EventCalls, ClusterCalls, SnapshotCalls, AuthCalls):
+class AsyncClient(TransactionCalls, LeaseCalls, EventCalls, ClusterCalls, SnapshotCalls, AuthCalls, Configurable):
     """The client for programs with an event loop: `async with AsyncClient() as kv: await kv.put("k", "v")`. It belongs
     to one event loop. In a forked child it reconnects.
 
@@ -76,7 +76,8 @@ class AsyncClient(TransactionCalls, LeaseCalls, EventCalls, ClusterCalls, Snapsh
         pacing: Pacing | None = None,
     ) -> None:
         """`endpoints`: `http://host:port` or `https://...`, as a list or one string with commas. By default those of
-        KV_ENDPOINTS, or else http://127.0.0.1:8480. `timeout_s`: the default for every method.
+        KV_ENDPOINTS or KV_URL, or else http://127.0.0.1:8480; only then do certificates and credentials come from the
+        environment, too. `from_env` reads all that `kv` reads. `timeout_s`: the default for every method.
 
         `token` is sent as it is; for `user` and `password` the client gets and renews tokens itself.
 
@@ -119,13 +120,18 @@ class AsyncClient(TransactionCalls, LeaseCalls, EventCalls, ClusterCalls, Snapsh
         super()._open()
         self._batches = Batches(self._failover, self._sessions, self._pacing, self._get_alone)
         self._auto_batcher = AutoBatcher(self._batches)
+        self._closings = Cleanups()
         self._counters: Counters | None = None
         self._mirrors: dict[int, AsyncMirror[Any]] = {}
 
     async def close(self) -> None:
         """Stops mirrors, ends the loops over watches and `follow`, and closes the session and every connection."""
         self._reopen_if_forked()
+        await self._closings.run(self._close())
+
+    async def _close(self) -> None:
         try:
+            await self._leases.revocations.wait()
             for mirror in list(self._mirrors.values()):
                 await mirror.close()
             for watch in list(self._watches):
@@ -231,8 +237,6 @@ class AsyncClient(TransactionCalls, LeaseCalls, EventCalls, ClusterCalls, Snapsh
         ttl = None if ttl is None else lifetime(ttl)
         self._reopen_if_forked()
         if self._counters is None:
-            from kvstore.client.counters import Counters
-
             self._counters = Counters(self, self._pacing)
         return await self._counters.increment(as_bytes("key", key), by, ttl, self._timeout(timeout_s))
 
@@ -374,17 +378,29 @@ class AsyncClient(TransactionCalls, LeaseCalls, EventCalls, ClusterCalls, Snapsh
                 f"The value of '{printable(key)}' is not JSON ({error}). Read it with get_text() or get_value()."
             ) from None
 
-    def mirror(self, prefix: Data, *, decode: Callable[[bytes], Any] = bytes.decode) -> AsyncMirror[Any]:
+    @overload
+    def mirror(self, prefix: Data, *, level: LevelName = ...) -> AsyncMirror[str]: ...
+
+    @overload
+    def mirror(self, prefix: Data, *, decode: Callable[[bytes], T], level: LevelName = ...) -> AsyncMirror[T]: ...
+
+    def mirror(
+        self, prefix: Data, *, decode: Callable[[bytes], Any] = bytes.decode, level: LevelName = "quorum"
+    ) -> AsyncMirror[Any]:
         """A live, read-only mapping of the keys with `prefix`, by their names without it:
         `settings = await client.mirror("config/")`, then `settings["color"]`. Reads come from memory; one watch keeps
         the mapping current until it or the client is closed.
 
         `decode` turns the bytes of a value into what the mapping holds: text by default, or `json.loads`, `int`,
         `bytes`. A value that it refuses is left out and logged.
+
+        `level="one"`: without a majority it starts with the data of one node, and is `stale` until a majority is back.
         """
         if not callable(decode):
             raise TypeError(f"'decode' must be a function such as json.loads, not {type(decode).__name__}")
-        return AsyncMirror(self, as_bytes("prefix", prefix), lambda _, record: decode(record.value))
+        if level not in ("one", "quorum"):
+            raise InvalidArgument(f"'level' of a mirror must be one or quorum, not {level!r}", read=True)
+        return AsyncMirror(self, as_bytes("prefix", prefix), lambda _, record: decode(record.value), level)
 
     async def batch(self, ops: Sequence[BatchOp], *, timeout_s: Duration | None = None) -> list[BatchResult]:
         """Executes any number of `ops` (Put, Delete, Get) and returns the result of each, in order: what its own call

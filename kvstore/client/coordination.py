@@ -4,7 +4,7 @@ import json
 import weakref
 from collections.abc import Iterator, Sequence
 from datetime import date, datetime
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from kvstore import limits
 from kvstore.client import txn
@@ -21,8 +21,9 @@ from kvstore.client.arguments import (
 )
 from kvstore.client.calls import JSON, JSON_BODY, Calls, bounds, query
 from kvstore.client.data import Data, as_bytes, maybe_bytes
-from kvstore.client.leases import AsyncLease
-from kvstore.client.locks import AsyncElection, AsyncLock
+from kvstore.client.leases import AsyncLease, LeaseGroup
+from kvstore.client.lock_queue import LocalContenders
+from kvstore.client.locks import AsyncElection, AsyncLock, LockClient
 from kvstore.client.results import (
     KeptAlive,
     LeaseView,
@@ -38,9 +39,6 @@ from kvstore.client.results import (
 from kvstore.client.transport import Request
 from kvstore.client.txn import Comparison, Step, TxnResult
 from kvstore.client.watch import AsyncWatch
-
-if TYPE_CHECKING:
-    from kvstore.client.client import AsyncClient
 
 
 class TransactionCalls(Calls):
@@ -158,6 +156,11 @@ class TransactionCalls(Calls):
 class LeaseCalls(Calls):
     """Leases, locks and elections."""
 
+    def _open(self) -> None:
+        self._leases = LeaseGroup()
+        self._contenders = LocalContenders()
+        super()._open()
+
     async def grant(
         self, ttl_seconds: Duration | None = None, *, ttl: Duration | None = None, timeout_s: Duration | None = None
     ) -> int:
@@ -176,8 +179,9 @@ class LeaseCalls(Calls):
     async def keep_alive(self, lease_ids: int | Sequence[int], *, timeout_s: Duration | None = None) -> KeptAlive:
         """Renews one lease or several. The result says which were renewed, and which no longer exist."""
         ids = [lease_number("lease_ids", each) for each in ([lease_ids] if isinstance(lease_ids, int) else lease_ids)]
+        body = json.dumps({"ids": ids}).encode()
         # Like a read it can be repeated safely.
-        request = Request("POST", "/v1/leases/keepalive", "", JSON_BODY, json.dumps({"ids": ids}).encode(), write=False)
+        request = Request("POST", "/v1/leases/keepalive", "", JSON_BODY, body, write=False, urgent=True)
         return parse_kept_alive((await self._send(request, timeout_s)).body)
 
     async def lease_status(self, lease_id: int | HasId, *, timeout_s: Duration | None = None) -> LeaseView:
@@ -199,7 +203,8 @@ class LeaseCalls(Calls):
         `ttl` (older name: `ttl_seconds`): how long it outlives this process. The end of the block raises LeaseLost if
         the lease was lost meanwhile.
         """
-        return AsyncLease(self, lifetime(ttl, ttl_seconds), self._timeout(timeout_s), self._pacing)
+        self._reopen_if_forked()
+        return AsyncLease(self, lifetime(ttl, ttl_seconds), self._timeout(timeout_s), self._pacing, self._leases)
 
     def lock(
         self,
@@ -222,11 +227,12 @@ class LeaseCalls(Calls):
         `NAME.done/LABEL` is written, and every later block with this label raises AlreadyDone instead of running.
 
         `lock.token` is the fencing token; `lock.guard` is a comparison that holds as long as the lock is held.
+        As a decorator, `@client.lock("name")` holds the lock during each call of a function.
         """
         if once in ("", b""):
             raise InvalidArgument("'once' must not be empty: it labels the run")
         return AsyncLock(
-            cast("AsyncClient", self),
+            cast(LockClient, self),
             as_bytes("name", name),
             as_bytes("value", value),
             lifetime(ttl, ttl_seconds),
@@ -252,7 +258,7 @@ class LeaseCalls(Calls):
         replaced. `wait_s`: how long to campaign before LockTimeout is raised; None for ever.
         """
         return AsyncElection(
-            cast("AsyncClient", self),
+            cast(LockClient, self),
             as_bytes("name", name),
             as_bytes("value", value),
             lifetime(ttl, ttl_seconds),

@@ -7,6 +7,9 @@
 3. A connection whose exchange did not complete normally is not reused.
 4. Connections belong to the process and the event loop that opened them. A forked child leaves them alone: closing one
    would remove it from the epoll set that it shares with its parent, which would then receive nothing on it.
+5. Short requests, requests that wait (streams and long polls) and keepalives have separate budgets of connections.
+6. A node that leaves a movable request unanswered and sends nothing else is probed on another connection. A slow node
+   responds to the probe and keeps its requests; those at a frozen node time out at once.
 """
 
 import asyncio
@@ -17,7 +20,7 @@ import socket
 import ssl
 import weakref
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, cast
 
 import httptools
@@ -47,6 +50,8 @@ _FORGOTTEN: Final = (
 
 # The delay before the next address of a host is tried in parallel (RFC 8305).
 _NEXT_S: Final = 0.25
+_TIMER_SLACK_S: Final = 0.01
+_PROBE: Final = Request("GET", "/livez", "", {}, None, write=False, timed=False, urgent=True)
 _ENDPOINT: Final = re.compile(r"(https?)://(\[([^\]]+)\]|([^:/]+))(?::([0-9]+))?")
 
 
@@ -59,10 +64,12 @@ class HttpTransport:
         self._parsed: dict[str, _Address] = {}
         self._context: ssl.SSLContext | None = None  # for new TLS connections
         self._idle: dict[str, list[_Connection]] = {}  # by endpoint
-        # Streams stay open, and would exhaust a pool that they shared with requests.
         self._free = asyncio.Semaphore(limits.CLIENT_CONNECTIONS_MAX)
         self._free_streams = asyncio.Semaphore(limits.CLIENT_STREAMS_MAX)
+        self._free_urgent = asyncio.Semaphore(limits.CLIENT_LEASE_CONNECTIONS_MAX)
         self._open: set[_Connection] = set()
+        self._contacts: dict[str, _Contact] = {}  # by endpoint
+        self._probes: dict[str, asyncio.Task[None]] = {}  # by endpoint
         self._binding: LoopBinding | None = None
         self._finalizer: weakref.finalize[Any, HttpTransport] | None = None
 
@@ -70,16 +77,21 @@ class HttpTransport:
         """See Transport.send. A connection is tried for at most `CONNECT_S_MAX`."""
         loop = self._bind().loop
         ends = loop.time() + total_s
-        await _acquire(self._free, total_s)
+        slots = self._free_streams if request.waits_s else self._free_urgent if request.urgent else self._free
+        await _acquire(slots, total_s)
         try:
             connection = await self._connection(endpoint, min(idle_s, ends - loop.time()))
             try:
-                await connection.exchange(request, ends, idle_s, whole=True)
+                started = loop.time()
+                on_silence = self._probe_if_silent if request.movable else None
+                await connection.exchange(request, ends, idle_s, whole=True, on_silence=on_silence)
+                if not request.waits_s:
+                    connection.contact.response_s = loop.time() - started
                 return connection.reply()
             finally:
                 self._release(connection)
         finally:
-            self._free.release()
+            slots.release()
 
     async def open(self, endpoint: str, request: Request, *, begin_s: float, idle_s: float) -> Stream:
         """See Transport.open."""
@@ -109,7 +121,10 @@ class HttpTransport:
         self._binding = None
         connections, self._open = self._open, set()
         self._idle.clear()
+        probes, self._probes = self._probes, {}
         if not dead:
+            for probe in probes.values():
+                probe.cancel()
             for connection in connections:
                 connection.abort()
             # The loop closes the sockets in its next iteration; if it stopped before that, they would stay open.
@@ -127,6 +142,25 @@ class HttpTransport:
                 self._finalizer.detach()  # the error explains it; no warning is needed
             raise
         return self._binding
+
+    def _probe_if_silent(self, connection: "_Connection") -> None:
+        """Rule 6."""
+        endpoint, contact = connection.endpoint, connection.contact
+        probe = self._probes.get(endpoint)
+        if (probe is None or probe.done()) and connection.loop.time() - contact.received_at >= contact.patience_s / 2:
+            self._probes[endpoint] = connection.loop.create_task(self._probe(endpoint, contact))
+
+    async def _probe(self, endpoint: str, contact: "_Contact") -> None:
+        received_at = contact.received_at
+        ends = asyncio.get_running_loop().time() + contact.patience_s
+        try:
+            await self.send(endpoint, _PROBE, total_s=contact.patience_s, idle_s=contact.patience_s)
+        except AttemptFailed:
+            # A node that refuses the connection is stopping, and still answers the requests that it has.
+            if contact.received_at == received_at and asyncio.get_running_loop().time() >= ends - _TIMER_SLACK_S:
+                for connection in self._open:
+                    if connection.endpoint == endpoint:
+                        connection.give_up_if_movable()
 
     def stream_ended(self, connection: "_Connection") -> None:
         """Releases the slot of a stream."""
@@ -158,7 +192,10 @@ class HttpTransport:
             if connection.reusable and connection.loop.time() - connection.idle_since < limits.CLIENT_KEEP_ALIVE_S_MAX:
                 return connection
             self._discard(connection)
+        started = asyncio.get_running_loop().time()
         connection = await _connect(endpoint, address, context, within_s)
+        connection.contact.response_s = connection.loop.time() - started
+        connection.contact = self._contacts.setdefault(endpoint, connection.contact)
         self._open.add(connection)
         return connection
 
@@ -204,6 +241,19 @@ class _Address(NamedTuple):
         return cls(tls, match[3] or match[4], int(match[5] or (443 if tls else 80)), endpoint.partition("://")[2])
 
 
+class _Contact:
+    """When an endpoint last sent anything, and how long its last response took (at first: connecting to it)."""
+
+    def __init__(self) -> None:
+        self.received_at = float("-inf")
+        self.response_s = 0.0
+
+    @property
+    def patience_s(self) -> float:
+        """How long silence is normal. A distant or busy node gets more time."""
+        return limits.CLIENT_PROBE_S_MIN + 2 * self.response_s
+
+
 class _Headers(dict[str, str]):
     """Headers with lower-case names and case-insensitive lookup."""
 
@@ -226,6 +276,7 @@ class _Connection(asyncio.Protocol):
         self.loop = loop
         self.endpoint = endpoint
         self.context = context
+        self.contact = _Contact()
         self.idle_since = 0.0
         self.status = 0
         self.headers = _Headers()
@@ -241,6 +292,7 @@ class _Connection(asyncio.Protocol):
         self._failure: AttemptFailed | None = None
         self._waiter: asyncio.Future[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._on_silence: Callable[[_Connection], None] | None = None
         self._ends = self._idle_s = self._received_at = 0.0
 
     @property
@@ -253,14 +305,23 @@ class _Connection(asyncio.Protocol):
         parts = self._parts
         return Reply(self.status, self.headers, parts[0] if len(parts) == 1 else b"".join(parts))
 
-    async def exchange(self, request: Request, ends: float, idle_s: float, *, whole: bool) -> None:
+    async def exchange(
+        self,
+        request: Request,
+        ends: float,
+        idle_s: float,
+        *,
+        whole: bool,
+        on_silence: "Callable[[_Connection], None] | None" = None,
+    ) -> None:
         """Sends `request` and waits for the `whole` response, or only its head. Raises AttemptFailed: TimedOut at
-        `ends`, and after being idle for `idle_s`.
+        `ends`, and after being idle for `idle_s`. `on_silence` is called at intervals while a movable request waits.
         """
         head = _head(request, self._authority)
         self._parts = deque()
         self._size = 0
         self._whole = whole
+        self._on_silence = on_silence
         self._head_received = self._done = False
         assert self._transport is not None
         if request.body is None or len(request.body) > limits.CLIENT_JOINED_BYTES_MAX:
@@ -269,7 +330,10 @@ class _Connection(asyncio.Protocol):
                 self._transport.write(request.body)
         else:
             self._transport.write(head + request.body)
-        await self._wait(ends, idle_s)
+        try:
+            await self._wait(ends, idle_s)
+        finally:
+            self._on_silence = None
 
     async def read(self, idle_s: float) -> bytes:
         """The body received since the last call, b"" at its end. Raises AttemptFailed."""
@@ -288,12 +352,17 @@ class _Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
+    def give_up_if_movable(self) -> None:
+        """The node is frozen."""
+        if self._on_silence is not None:
+            self._wake(TimedOut("no response, not even to a probe"))
+
     async def _wait(self, ends: float, idle_s: float) -> None:
         if self._failure is not None:
             raise self._failure
         self._ends, self._idle_s, self._received_at = ends, idle_s, self.loop.time()
         self._waiter = self.loop.create_future()
-        self._timer = self.loop.call_at(min(ends, self._received_at + idle_s), self._check_timeout)
+        self._timer = self._next_check(self._received_at)
         try:
             await self._waiter
         finally:
@@ -302,11 +371,18 @@ class _Connection(asyncio.Protocol):
 
     def _check_timeout(self) -> None:
         now = self.loop.time()
-        until = min(self._ends, self._received_at + self._idle_s)
-        if now < until:
-            self._timer = self.loop.call_at(until, self._check_timeout)
-        else:
+        if now >= min(self._ends, self._received_at + self._idle_s):
             self._wake(TimedOut("no response in time"))
+            return
+        if self._on_silence is not None:
+            self._on_silence(self)
+        self._timer = self._next_check(now)
+
+    def _next_check(self, now: float) -> asyncio.TimerHandle:
+        at = min(self._ends, self._received_at + self._idle_s)
+        if self._on_silence is not None:
+            at = min(at, now + self.contact.patience_s)
+        return self.loop.call_at(at, self._check_timeout)
 
     def _wake(self, failure: AttemptFailed | None = None) -> None:
         if self._waiter is not None and not self._waiter.done():
@@ -326,7 +402,7 @@ class _Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)  # that of uvloop is no instance of it
 
     def data_received(self, data: bytes) -> None:
-        self._received_at = self.loop.time()
+        self._received_at = self.contact.received_at = self.loop.time()
         if self._done:
             self.abort("the server sent an unsolicited response")
             return
@@ -491,7 +567,10 @@ def _head(request: Request, authority: str) -> bytes:
 def _distrust(error: ssl.SSLError) -> str:
     if reason_of(error) in (EXPIRED, NOT_YET_VALID):
         return f"{_tls_reason(error)}; check its dates, and the clock of this machine"
-    return f"{_tls_reason(error)}; name its CA with --cacert, KV_CACERT or Tls(cacert=...), or a host that it is for"
+    return (
+        f"{_tls_reason(error)}; name its CA with --cacert, KV_CACERT (for kv and Client.from_env()) or "
+        "Tls(cacert=...), or a host that it is for"
+    )
 
 
 def _tls_reason(error: ssl.SSLError) -> str:
@@ -501,7 +580,10 @@ def _tls_reason(error: ssl.SSLError) -> str:
     if reason_of(error) == REJECTED and "EXPIRED" in error.reason:
         return "no TLS: the client certificate has expired; renew it with 'kv cert client NAME --force' or at your CA"
     if reason_of(error) == REJECTED:
-        return reason + "; show one that is trusted there: --cert and --key, KV_CERT and KV_KEY, Tls(cert=, key=)"
+        return (
+            f"{reason}; show one that is trusted there: --cert and --key, KV_CERT and KV_KEY (for kv and "
+            "Client.from_env()), Tls(cert=, key=)"
+        )
     return reason
 
 

@@ -6,9 +6,11 @@
    the lease does not exist, the lease is lost, even if the cluster still has it. A lost lease stays lost.
 3. A stopped or slow process notices the loss late. A write that must not happen after a loss therefore depends on a
    comparison in a transaction (see locks.py), not on `lost`.
+4. A lease is revoked at its end even if the task that ends it is cancelled. A failure to revoke it is logged.
 """
 
 import asyncio
+import logging
 import math
 import os
 from types import TracebackType
@@ -18,8 +20,10 @@ from kvstore import limits
 from kvstore.client.arguments import Duration, optional_seconds
 from kvstore.client.results import KeptAlive
 from kvstore.client.retry import Pacing
-from kvstore.errors import KvError, LeaseLost, LocalError
+from kvstore.client.tasks import Cleanups
+from kvstore.errors import Forbidden, KvError, LeaseLost, LeaseNotFound, LocalError
 
+_log: Final = logging.getLogger("kvstore.client")
 # The event loop's clock stands still while the machine is suspended; after resuming, a sleep is at most this late.
 _STEP_S: Final = 1.0
 
@@ -38,16 +42,66 @@ class _Leases(Protocol):
     async def keep_alive(self, lease_ids: list[int], *, timeout_s: float | None = None) -> KeptAlive: ...
 
 
+class KeepAliveBatch:
+    """The keepalives that become due within CLIENT_KEEPALIVE_GATHER_S, as one request."""
+
+    def __init__(self, client: _Leases) -> None:
+        self.open = True
+        self._ids: list[int] = []
+        self._timeout_s = math.inf
+        self._callers = 0
+        self._task = asyncio.create_task(self._send(client))
+
+    async def is_gone(self, lease_id: int, timeout_s: float) -> bool:
+        """Renews the lease, and returns whether it no longer exists. The shortest timeout of all callers applies."""
+        self._ids.append(lease_id)
+        self._timeout_s = min(self._timeout_s, timeout_s)
+        self.open = len(self._ids) < limits.LEASES_KEPT_ALIVE_MAX
+        self._callers += 1
+        try:
+            return lease_id in await asyncio.shield(self._task)
+        finally:
+            self._callers -= 1
+            if not self._callers:
+                self.open = False
+                self._task.cancel()
+
+    async def _send(self, client: _Leases) -> set[int]:
+        await asyncio.sleep(limits.CLIENT_KEEPALIVE_GATHER_S)
+        self.open = False
+        return set((await client.keep_alive(self._ids, timeout_s=self._timeout_s)).gone)
+
+
+class LeaseGroup:
+    """What the leases of one client share: requests for keepalives, and the revocations that `close` waits for."""
+
+    def __init__(self) -> None:
+        self.revocations = Cleanups()
+        self.size = 0
+        self._batch: KeepAliveBatch | None = None
+
+    async def is_gone(self, client: _Leases, lease_id: int, timeout_s: float) -> bool:
+        """Renews the lease, and returns whether it no longer exists."""
+        if self.size == 1:
+            return lease_id in (await client.keep_alive([lease_id], timeout_s=timeout_s)).gone
+        if self._batch is None or not self._batch.open:
+            self._batch = KeepAliveBatch(client)
+        return await self._batch.is_gone(lease_id, timeout_s)
+
+
 class AsyncLease:
     """A lease that is kept alive while its `async with` block runs. Created by `AsyncClient.lease`. Each block gets
     a new lease. If it was lost meanwhile, the end of the block raises LeaseLost, unless the block itself raised.
     """
 
-    def __init__(self, client: _Leases, ttl_seconds: float, timeout_s: float, pacing: Pacing) -> None:
+    def __init__(
+        self, client: _Leases, ttl_seconds: float, timeout_s: float, pacing: Pacing, group: LeaseGroup | None = None
+    ) -> None:
         self.ttl_seconds = ttl_seconds
         self._client = client
         self._timeout_s = timeout_s
         self._pacing = pacing
+        self._group = group or LeaseGroup()
         self._id = 0
         self._expires_at = math.inf
         self._lost = asyncio.Event()
@@ -122,7 +176,11 @@ class AsyncLease:
         self._keeping = asyncio.create_task(self._run())
 
     async def end(self) -> None:
-        """Revokes it; if that fails, it expires by itself. Can be called repeatedly."""
+        """Revokes it; if that fails, it expires by itself, and a warning is logged. Can be called repeatedly."""
+        await self._end(f"Lease {self._id} was not revoked")
+
+    async def _end(self, failure: str, *, strict: bool = False) -> None:
+        """Rule 4. `failure` begins the message of one. If `strict`, a missing permission raises Forbidden."""
         keeping, self._keeping = self._keeping, None
         if keeping is None or self._inherited:
             return
@@ -130,16 +188,31 @@ class AsyncLease:
             self._lose(self._expired())
         self._expires_at = math.inf
         keeping.cancel()
-        await asyncio.gather(keeping, return_exceptions=True)
-        if self._revoked:
-            return
+        await self._group.revocations.run(self._revoke(self._id, keeping, failure, strict=strict))
+
+    async def _revoke(self, lease_id: int, keeping: asyncio.Task[None], failure: str, *, strict: bool) -> None:
+        lost, revoked = self.lost, self._revoked
+        await asyncio.wait([keeping])
         try:
-            await self._client.revoke(self._id, timeout_s=min(self._timeout_s, self.ttl_seconds))
-        except (KvError, LocalError):
-            return
+            if not revoked:
+                await self._client.revoke(lease_id, timeout_s=min(self._timeout_s, self.ttl_seconds))
+        except LeaseNotFound:
+            pass
+        except (KvError, LocalError) as error:
+            message = f"{failure}, and expires within {self.ttl_seconds:g} s: {error}"
+            if isinstance(error, Forbidden):
+                message += ". The user needs the permissions 'lease', and 'delete' on those keys."
+                if strict:
+                    raise Forbidden(message, request_id=error.request_id) from None
+            if not lost:
+                _log.warning("%s", message)
 
     async def _run(self) -> None:
-        await asyncio.gather(self._keep_alive(), self._expire())
+        self._group.size += 1
+        try:
+            await asyncio.gather(self._keep_alive(), self._expire())
+        finally:
+            self._group.size -= 1
 
     async def _keep_alive(self) -> None:
         """Rule 1."""
@@ -150,8 +223,7 @@ class AsyncLease:
             due = sent + third_s
             try:
                 timeout_s = max(min(third_s, self._expires_at - sent), 0.001)
-                renewed = await self._client.keep_alive([self._id], timeout_s=timeout_s)
-                if self._id in renewed.gone:
+                if await self._group.is_gone(self._client, self._id, timeout_s):
                     self._revoked = True
                     self._lose(f"the cluster has no lease {self._id} any more: it expired or was revoked")
                 elif not self.lost:

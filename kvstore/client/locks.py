@@ -2,7 +2,8 @@
 
 1. A contender for the lock NAME puts the key NAME/<lease id as 16 hexadecimal digits> with a lease that keeps itself
    alive. The key with the lowest create_revision holds the lock; the others wait in that order.
-2. Each waits for the deletion of the key just before its own, so a release wakes one contender, not all.
+2. Each waits for the deletion of the key just before its own, so a release wakes one contender, not all
+   (lock_queue.py).
 3. The fencing token is the create_revision of the holder's key, and is higher than that of every earlier holder.
 4. A lock is lost with its lease. The holder may notice that late, so a write that must not happen then has `guard`
    among its comparisons.
@@ -14,45 +15,46 @@
 """
 
 import asyncio
-import re
-from collections.abc import AsyncIterator, Awaitable, Sequence
+import copy
+import functools
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from types import TracebackType
-from typing import ClassVar, Final, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, Protocol, Self, TypeVar
 
 from kvstore.client import txn
 from kvstore.client.arguments import Duration, optional_seconds
 from kvstore.client.data import Data, printable
 from kvstore.client.leases import AsyncLease
-from kvstore.client.results import RangePage, WriteResult
+from kvstore.client.lock_queue import LocalContenders, Place, Reader, contender_key, contenders, is_contender
+from kvstore.client.results import WriteResult
 from kvstore.client.txn import Comparison, Step, TxnResult
-from kvstore.client.watch import AsyncWatch
-from kvstore.errors import Compacted, ConnectionLost, KvError, LeaseLost, LeaseNotFound, LocalError
+from kvstore.errors import Compacted, KvError, LeaseLost, LeaseNotFound, LocalError
 from kvstore.model.results import Record
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
-_LEASE_ID: Final = re.compile(rb"[0-9a-f]{16}")
 # How long a LockTimeout may be delayed in order to name the holder.
 _HOLDER_TIMEOUT_S: Final = 2.0
 
 
-class _Store(Protocol):
+class LockClient(Reader, Protocol):
+    """What locks and elections need of a client."""
+
+    _contenders: LocalContenders
+
     async def put(
         self, key: bytes, value: bytes, *, if_absent: bool = ..., lease: int | None = ..., timeout_s: float | None = ...
     ) -> WriteResult: ...
 
     async def get(self, key: bytes, *, timeout_s: float | None = ...) -> Record | None: ...
 
-    async def range(
-        self, *, prefix: bytes | None = ..., cursor: str | None = ..., timeout_s: float | None = ...
-    ) -> RangePage: ...
-
     async def txn(
         self, compare: Sequence[Comparison] = ..., then: Sequence[Step] = ..., *, timeout_s: float | None = ...
     ) -> TxnResult: ...
-
-    def watch(self, key: bytes | None = ..., *, prefix: bytes | None = ..., start: int | None = ...) -> AsyncWatch: ...
 
     def lease(self, ttl_seconds: float = ..., *, timeout_s: float | None = ...) -> AsyncLease: ...
 
@@ -101,10 +103,12 @@ class AsyncLock:
     """
 
     _subject: ClassVar = "the lock"
+    key: bytes
+    token: int
 
     def __init__(
         self,
-        client: _Store,
+        client: LockClient,
         name: str | bytes,
         value: bytes,
         ttl_seconds: float,
@@ -114,17 +118,39 @@ class AsyncLock:
         once: bytes | None = None,
     ) -> None:
         self.name = name.encode() if isinstance(name, str) else name
-        self.key = b""
-        self.token = 0
         self._client = client
         self._value = value
         self._ttl_seconds = ttl_seconds
         self._timeout_s = timeout_s
         self._wait_s = wait_s
         self._done_key = None if once is None else self.name + b".done/" + once
-        self._lease = client.lease(ttl_seconds, timeout_s=timeout_s)
+        self._reset()
+
+    def _reset(self) -> None:
+        self.key = b""
+        self.token = 0
+        self._lease = self._client.lease(self._ttl_seconds, timeout_s=self._timeout_s)
         self._local = asyncio.Lock()
         self._held = False
+
+    def _another(self) -> Self:
+        """A lock object with the same arguments that is not held."""
+        other = copy.copy(self)
+        other._reset()
+        return other
+
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+        """As a decorator of a coroutine function: each call runs in an `async with` block of this lock."""
+        if not inspect.iscoroutinefunction(function):
+            raise TypeError("A lock of AsyncClient decorates a coroutine function. For a plain function use Client.")
+
+        @functools.wraps(function)
+        async def locked(*args: P.args, **kwargs: P.kwargs) -> T:
+            async with self._another():
+                result: T = await function(*args, **kwargs)
+                return result
+
+        return locked
 
     @property
     def guard(self) -> Comparison:
@@ -159,7 +185,7 @@ class AsyncLock:
             try:
                 await self._check_not_done(self._done_key)
             except BaseException:
-                await self.release()
+                await self._release(strict=False)
                 raise
         return self
 
@@ -170,8 +196,10 @@ class AsyncLock:
         try:
             if error is None and self._done_key is not None and not lease._inherited:
                 await self._record_done(self._done_key)
-        finally:
-            await self.release()
+        except BaseException:
+            await self._release(strict=False)
+            raise
+        await self._release(strict=error is None)
         if error is None:
             lease.check()
 
@@ -186,12 +214,20 @@ class AsyncLock:
         await self._acquire(self._wait_s if wait_s is None else optional_seconds("wait_s", wait_s))
 
     async def release(self) -> None:
-        """Releases the lock. Does nothing if it is not held."""
+        """Releases the lock. Does nothing if it is not held. Raises Forbidden if the user may not delete its key; after
+        that, and after any other failure, which is logged, the lock stays held until its `ttl` has passed.
+        """
+        await self._release(strict=True)
+
+    async def _release(self, *, strict: bool) -> None:
+        """Unless `strict`, it raises nothing that would hide the exception of a block."""
         if not self._held:
             return
         self._held = False
         try:
-            await self._lease.end()
+            await self._lease._end(
+                f"The key of {self._subject} '{printable(self.name)}' was not deleted", strict=strict
+            )
         finally:
             self._local.release()
 
@@ -228,13 +264,20 @@ class AsyncLock:
         """Joins the queue, and returns once it is the first."""
         self.key, self.token = b"", 0
         lease = self._lease = self._client.lease(self._ttl_seconds, timeout_s=self._timeout_s)
+        local = self._client._contenders
         try:
-            await lease.begin()
-            self.key = self.name + b"/%016x" % lease.id
-            put = await self._client.put(
-                self.key, self._value, if_absent=True, lease=lease.id, timeout_s=self._timeout_s
-            )
-            await self._unless_lost(self._wait_until_first(put.revision or 0, until))
+            with ExitStack() as waiting:
+                async with local.joining(until):
+                    await lease.begin()
+                    self.key = contender_key(self.name, lease.id)
+                    waiting.enter_context(local.waiting(self.key))
+                    put = await self._client.put(
+                        self.key, self._value, if_absent=True, lease=lease.id, timeout_s=self._timeout_s
+                    )
+                    place = Place(self._client, self.name, self.key, put.revision or 0, self._timeout_s)
+                    await place.locate()
+                await self._unless_lost(place.wait_until_first(local, until))
+            self.check()
             self.token = put.revision or 0
         except LeaseNotFound:  # this process, or its network, stalled for longer than the lease lives
             await lease.end()
@@ -252,30 +295,6 @@ class AsyncLock:
         error = LockTimeout(f"{self._subject} is held by {current}")
         error.holder, error.since = current
         return error
-
-    async def _wait_until_first(self, own_revision: int, until: float | None) -> None:
-        """Rules 1 and 2. Raises TimeoutError if another key is still ahead at `until`."""
-        while True:
-            revision, queue = await contenders(self._client, self.name, self._timeout_s)
-            ahead = [(record.create_revision, key) for key, record in queue if record.create_revision < own_revision]
-            if self.key not in [key for key, _ in queue]:
-                raise LeaseLost(f"'{printable(self.key)}' was deleted while it waited for the lock")
-            if not ahead:
-                return
-            if until is not None and asyncio.get_running_loop().time() >= until:
-                raise TimeoutError
-            try:
-                async with (
-                    asyncio.timeout_at(until),
-                    self._client.watch(max(ahead)[1], start=revision + 1) as watch,
-                ):
-                    async for event in watch:
-                        if event.kind == "delete":
-                            break
-                    else:
-                        raise ConnectionLost("the client was closed while it waited for the lock")
-            except Compacted:
-                continue
 
     async def _unless_lost(self, work: Awaitable[T]) -> T:
         """The result of `work`. Raises LeaseLost as soon as the lease is lost."""
@@ -303,7 +322,7 @@ class AsyncElection:
 
     def __init__(
         self,
-        client: _Store,
+        client: LockClient,
         name: str | bytes,
         value: bytes,
         ttl_seconds: float,
@@ -371,7 +390,9 @@ class AsyncElection:
             raise LeaseLost(f"'{printable(self.key)}' does not lead any more")
 
     async def resign(self) -> None:
-        """Hands leadership to the next candidate. Does nothing if this one does not lead."""
+        """Hands leadership to the next candidate. Does nothing if this one does not lead. Raises as a lock's
+        `release` does.
+        """
         await self._lock.release()
 
     async def leader(self) -> Leader | None:
@@ -394,7 +415,7 @@ class AsyncElection:
                         event = await anext(watch, None)
                         if event is None:
                             return
-                        if not _is_contender(self._lock.name, event.key):
+                        if not is_contender(self._lock.name, event.key):
                             continue
                         if event.record is None:
                             candidates.pop(event.key, None)
@@ -404,7 +425,7 @@ class AsyncElection:
                 continue
 
 
-async def holder(client: _Store, name: bytes, timeout_s: float) -> Holder | None:
+async def holder(client: Reader, name: bytes, timeout_s: float) -> Holder | None:
     """The holder of the lock or election `name`; None if it has none, or it cannot be read."""
     try:
         _, queue = await contenders(client, name, timeout_s)
@@ -414,24 +435,8 @@ async def holder(client: _Store, name: bytes, timeout_s: float) -> Holder | None
     return None if leader is None else Holder(leader, _written_at(dict(queue)[leader.key]))
 
 
-async def contenders(client: _Store, name: bytes, timeout_s: float) -> tuple[int, list[tuple[bytes, Record]]]:
-    """A revision, and the keys that hold or wait for `name` at that revision."""
-    queue: list[tuple[bytes, Record]] = []
-    cursor: str | None = None
-    while True:
-        page = await client.range(prefix=name + b"/", cursor=cursor, timeout_s=timeout_s)
-        queue += [item for item in page.records if _is_contender(name, item[0])]
-        cursor = page.cursor
-        if cursor is None:
-            return page.revision, queue
-
-
 def _written_at(record: Record) -> datetime:
     return datetime.fromtimestamp(record.stamp.ms / 1000, UTC)
-
-
-def _is_contender(name: bytes, key: bytes) -> bool:
-    return _LEASE_ID.fullmatch(key[len(name) + 1 :]) is not None
 
 
 def _leader(queue: list[tuple[bytes, Record]]) -> Leader | None:

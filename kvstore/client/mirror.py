@@ -4,32 +4,56 @@
 2. While no node can be reached it keeps its contents, and `age_s` grows.
 3. If the watch cannot be resumed, for example because the history was compacted, the prefix is read again.
 4. Only the event loop changes the mapping. Other threads may read it without a lock.
+5. At level one a mirror that finds no majority starts with the data of one node, of unknown age. That may include
+   writes that are still pending, so it reads the prefix again at level quorum before it follows changes.
 """
 
 import asyncio
 import inspect
 import logging
+import math
 import os
-import weakref
-from collections.abc import Awaitable, Callable, Generator, ItemsView, Iterator, KeysView, Mapping, ValuesView
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Generator,
+    ItemsView,
+    Iterator,
+    KeysView,
+    Mapping,
+    ValuesView,
+)
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import Any, Final, Protocol, Self, TypeVar, overload
 
 from kvstore import limits
-from kvstore.client.arguments import Duration
+from kvstore.client.arguments import Duration, LevelName
+from kvstore.client.calls import INHERITED
 from kvstore.client.data import printable
+from kvstore.client.results import RangePage
+from kvstore.client.retry import Pacing
 from kvstore.client.watch import AsyncWatch
-from kvstore.errors import Compacted, KvError, LocalError
+from kvstore.errors import CannotConnect, Compacted, DeadlineExceeded, KvError, LocalError, Unavailable
 from kvstore.model.results import Record
 
-if TYPE_CHECKING:
-    from kvstore.client.client import AsyncClient
-
+T = TypeVar("T")
 V = TypeVar("V")
 C = TypeVar("C", bound=Callable[[set[str]], object])
 
 log: Final = logging.getLogger("kvstore.client")
 _ABSENT: Final[Any] = object()
+
+
+class _Store(Protocol):
+    _pacing: Pacing
+    _mirrors: "dict[int, AsyncMirror[Any]]"
+
+    async def range(self, *, prefix: bytes, count_only: bool, timeout_s: Duration | None) -> RangePage: ...
+
+    def pages(self, *, prefix: bytes, level: LevelName, timeout_s: Duration | None) -> AsyncIterator[RangePage]: ...
+
+    def watch(self, *, prefix: bytes, start: int) -> AsyncWatch: ...
 
 
 class MirrorMapping(Mapping[str, V]):
@@ -38,11 +62,26 @@ class MirrorMapping(Mapping[str, V]):
     def _current(self) -> dict[str, V]:
         raise NotImplementedError
 
+    def age_s(self) -> float:
+        """Seconds since a node last confirmed that no change is missing."""
+        raise NotImplementedError
+
+    @property
+    def stale(self) -> bool:
+        """Whether changes may be missing: it has started without a majority, or has not heard from one for 12 s."""
+        return self.age_s() > limits.CLIENT_WATCH_SILENCE_S_MAX
+
     def __getitem__(self, name: str) -> V:
         return self._current()[name]
 
     def __contains__(self, name: object) -> bool:
         return name in self._current()
+
+    @overload
+    def get(self, name: str, /) -> V | None: ...
+
+    @overload
+    def get(self, name: str, default: V | T) -> V | T: ...
 
     def get(self, name: str, default: Any = None) -> Any:
         """The value of `name`, or `default` if there is no such key."""
@@ -79,7 +118,9 @@ class AsyncMirror(MirrorMapping[V]):
     are left out.
     """
 
-    def __init__(self, client: "AsyncClient", prefix: bytes, decode: Callable[[bytes, Record], V]) -> None:
+    def __init__(
+        self, client: _Store, prefix: bytes, decode: Callable[[bytes, Record], V], level: LevelName = "quorum"
+    ) -> None:
         self.revision = 0
         self.unreadable: set[str] = set()
         # None before the start, and in a forked child until it is started again.
@@ -89,16 +130,20 @@ class AsyncMirror(MirrorMapping[V]):
         self._decode = decode
         self._callbacks: list[Callable[[set[str]], object]] = []
         self._inherited: dict[str, V] = {}
-        self._read_at = 0.0
+        self._level = level
+        self._read_at = -math.inf
+        self._provisional = False  # rule 5
         self._reset()
 
     def _reset(self) -> None:
+        self._pid = os.getpid()
         self._watch: AsyncWatch | None = None
         self._follower: asyncio.Task[None] | None = None
         self._loading = asyncio.Lock()
         self._callback_tasks: set[asyncio.Task[None]] = set()
 
     def _current(self) -> dict[str, V]:
+        self._notice_fork()
         if self._entries is None:
             raise RuntimeError("The mirror is not started in this process. Use 'await' or 'async with' on it.")
         return self._entries
@@ -107,7 +152,9 @@ class AsyncMirror(MirrorMapping[V]):
         return f"<mirror of '{printable(self._prefix)}' at revision {self.revision}: {len(self._entries or ())} keys>"
 
     def age_s(self) -> float:
-        """Seconds since a node last confirmed that no change is missing. Up to 5 is normal."""
+        """Seconds since a node last confirmed that no change is missing. Up to 5 is normal; infinite after a start
+        without a majority.
+        """
         since_read = self._client._pacing.now() - self._read_at
         silent = None if self._watch is None else self._watch.silent_s()
         return since_read if silent is None else min(silent, since_read)
@@ -127,7 +174,7 @@ class AsyncMirror(MirrorMapping[V]):
         """
         self._current()
         page = await self._client.range(prefix=self._prefix, count_only=True, timeout_s=timeout_s)
-        if page.revision != self.revision:
+        if page.revision != self.revision or self._provisional:
             await self._load(timeout_s)
 
     def __await__(self) -> Generator[Any, None, Self]:
@@ -144,9 +191,16 @@ class AsyncMirror(MirrorMapping[V]):
 
     async def begin(self) -> None:
         """Reads the prefix and starts to follow it. Raises as a read does; then it has not started."""
+        self._notice_fork()
         if self._follower is None:
-            await self._load()
+            await (self._load_from_any_node() if self._level == "one" else self._load())
             self._start()
+
+    async def _load_from_any_node(self) -> None:
+        try:
+            await self._load(limits.READ_ATTEMPT_S_MAX)
+        except (Unavailable, DeadlineExceeded, CannotConnect):
+            await self._load(level="one")
 
     async def _resume(self) -> None:
         """Starts again in a forked child. Without a node it goes on with the parent's entries until one responds."""
@@ -158,7 +212,7 @@ class AsyncMirror(MirrorMapping[V]):
 
     async def close(self) -> None:
         """Stops following; the contents stay readable. Closing the client does this, too."""
-        _started.pop(id(self), None)
+        self._notice_fork()
         self._client._mirrors.pop(id(self), None)
         follower, self._follower = self._follower, None
         if follower is not None and not follower.done():
@@ -168,22 +222,29 @@ class AsyncMirror(MirrorMapping[V]):
     def _start(self) -> None:
         if self._follower is None:
             self._follower = asyncio.create_task(self._follow())
-            _started[id(self)] = self._client._mirrors[id(self)] = self
+            self._client._mirrors[id(self)] = self
 
-    def _forked(self) -> None:
-        self._inherited, self._entries = self._entries or self._inherited, None
-        self._reset()
+    def _notice_fork(self) -> None:
+        """No task follows the store in a child, so a mirror must not go on serving the parent's entries unnoticed. The
+        process id is compared, because uWSGI forks without running Python's fork hooks.
+        """
+        if self._pid != os.getpid():
+            if self._follower is not None:
+                INHERITED.append(vars(self).copy())
+                self._inherited, self._entries = self._entries or self._inherited, None
+            self._reset()
 
-    async def _load(self, timeout_s: Duration | None = None) -> None:
+    async def _load(self, timeout_s: Duration | None = None, level: LevelName = "quorum") -> None:
         """Reads the whole prefix."""
         async with self._loading:
             before, started = self.revision, self._client._pacing.now()
             records: list[tuple[bytes, Record]] = []
             revision = 0
-            async for page in self._client.pages(prefix=self._prefix, timeout_s=timeout_s):
+            async for page in self._client.pages(prefix=self._prefix, level=level, timeout_s=timeout_s):
                 revision = page.revision
                 records += page.records
-            self._read_at = started
+            self._provisional = level == "one"
+            self._read_at = -math.inf if self._provisional else started
             if before <= revision < self.revision:
                 return  # the watch was faster
             if revision < before and self._watch is not None:
@@ -196,6 +257,8 @@ class AsyncMirror(MirrorMapping[V]):
             self._notify({name for name in {*old, *entries} if old.get(name, _ABSENT) != entries.get(name, _ABSENT)})
 
     async def _follow(self) -> None:
+        if self._provisional:
+            await self._reload()
         while True:
             self._watch = watch = self._client.watch(prefix=self._prefix, start=self.revision + 1)
             try:
@@ -207,12 +270,14 @@ class AsyncMirror(MirrorMapping[V]):
                 await asyncio.sleep(limits.CLIENT_WATCH_BACKOFF_S_MAX)
             finally:
                 watch.close()
-            while True:
-                try:
-                    await self._load()
-                    break
-                except (KvError, LocalError):
-                    await asyncio.sleep(limits.CLIENT_WATCH_BACKOFF_S_MAX)
+            await self._reload()
+
+    async def _reload(self) -> None:
+        while True:
+            try:
+                return await self._load()
+            except (KvError, LocalError):
+                await asyncio.sleep(limits.CLIENT_WATCH_BACKOFF_S_MAX)
 
     async def _apply_changes(self, watch: AsyncWatch) -> None:
         changes: dict[bytes, Record | None] = {}
@@ -268,15 +333,3 @@ class AsyncMirror(MirrorMapping[V]):
             await result
         except Exception:
             log.exception("A callback of the mirror of '%s' failed", printable(self._prefix))
-
-
-_started: Final[weakref.WeakValueDictionary[int, AsyncMirror[Any]]] = weakref.WeakValueDictionary()
-
-
-def _after_fork() -> None:
-    """No task follows the store in the child, so its mirrors must not go on serving the parent's entries unnoticed."""
-    for mirror in list(_started.values()):
-        mirror._forked()
-
-
-os.register_at_fork(after_in_child=_after_fork)

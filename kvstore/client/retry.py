@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from kvstore import limits
 from kvstore.balancing import ALGORITHMS, Balancer, Node
 from kvstore.client.results import decode_json
+from kvstore.client.spans import span
 from kvstore.client.transport import AttemptFailed, Broken, NotSent, Reply, Request, Stream, Transport
 from kvstore.errors import (
     CannotConnect,
@@ -37,6 +38,7 @@ from kvstore.errors import (
     Overloaded,
     PreconditionFailed,
     StorageFull,
+    Unauthenticated,
     UpgradeIncomplete,
     from_problem,
 )
@@ -132,7 +134,8 @@ def _weights(endpoints: tuple[str, ...], weights: Mapping[str, int], *, chosen: 
 # 2. A read changes nothing, and a named write (with a session sequence or an idempotency key) is applied once however
 #    often it arrives. Both are also retried, at any endpoint, after a broken connection, a timeout, and an error whose
 #    outcome is unknown. A silent node (it may be paused) costs an attempt READ_ATTEMPT_S_MAX or WRITE_ATTEMPT_S_MAX,
-#    doubled each round, not the whole deadline. A single endpoint gets all of it.
+#    doubled each round, not the whole deadline. A single endpoint gets all of it. In the first round the transport
+#    gives up sooner on a node that does not respond to a probe either.
 # 3. An unnamed write whose outcome is unknown is never retried. It raises ConnectionLost or DeadlineExceeded.
 # 4. Once the outcome of an attempt is unknown, only a response about the write itself decides it: it was applied, its
 #    condition failed, its key was absent, or its name belongs to another request. The cluster gives every attempt the
@@ -144,12 +147,16 @@ def _weights(endpoints: tuple[str, ...], weights: Mapping[str, int], *, chosen: 
 # 7. Failures that waiting will not change (connection refused, no quorum, a member missing for ALL, storage full, a
 #    learner, a member of an older version, a response that is not from a node) are final once every endpoint has
 #    returned nothing else for RETRY_SETTLED_ROUNDS_MAX rounds. The client waits for an election, and for anything while
-#    the outcome of an attempt is unknown.
+#    the outcome of an attempt is unknown. An error whose Retry-After exceeds the longest timeout is final at once.
 # 8. No attempt starts with less than RETRY_REMAINING_S_MIN left: it would turn "not applied" into "unknown".
 # 9. A write at ONE gets a random idempotency key. While the cluster has no room for more of them, it is sent without
 #    one, under rule 3.
 
 _SETTLED: Final = (NotSent, NoQuorum, MembersUnreachable, StorageFull, NotAVoter, UpgradeIncomplete)
+_HOW_TO_AUTHENTICATE: Final = (
+    "A client takes user= and password=, or token=. Client.from_env() reads KV_USER, KV_PASSWORD, KV_TOKEN and all "
+    "else that kv reads."
+)
 _FOREIGN: Final = (InternalError,)
 # Results of the state machine: every attempt of a named write gets the same one.
 _RESULTS: Final = (NotFound, LeaseNotFound, PreconditionFailed, IdempotencyConflict)
@@ -181,6 +188,10 @@ class Failover:
 
     async def send(self, request: Request, timeout_s: float) -> Reply:
         """The first successful response. Raises KvError, CannotConnect or ConnectionLost."""
+        with span(request.method, request.path):
+            return await self._send(request, timeout_s)
+
+    async def _send(self, request: Request, timeout_s: float) -> Reply:
         deadline = self._pacing.now() + timeout_s
         count = len(self.endpoints)
         history = Attempts(self.endpoints, write=request.write, named=request.named)
@@ -213,14 +224,15 @@ class Failover:
         return self._choice.first(self._pacing.now())
 
     async def attempt(self, index: int, request: Request, remaining: float, rounds: int) -> Reply:
-        idle = remaining
+        idle, movable = remaining, False
         if (request.named or not request.write) and len(self.endpoints) > 1:
             first = limits.WRITE_ATTEMPT_S_MAX if request.write else limits.READ_ATTEMPT_S_MAX
             idle = min(remaining, first * 2.0 ** min(rounds, 10) + request.waits_s)
+            movable = not rounds and not request.waits_s
         if request.timed:
             # The node's timeout is a little shorter, because its error says more than a local timeout can.
             timeout_ms = max(1, int(min((idle - request.waits_s) * 900, limits.TIMEOUT_MS_MAX)))
-            request = request._replace(query=f"{request.query}&timeout_ms={timeout_ms}".lstrip("&"))
+            request = request._replace(query=f"{request.query}&timeout_ms={timeout_ms}".lstrip("&"), movable=movable)
         self._choice.begun(index)
         try:
             return await self._transport.send(
@@ -304,6 +316,8 @@ class Attempts:
 
     def settled(self, failure: KvError | AttemptFailed) -> bool:
         """Whether, with this failure, waiting will not change the result (rules 7 and 9)."""
+        if isinstance(failure, KvError) and (failure.retry_after_s or 0) > limits.TIMEOUT_MS_MAX / 1000:
+            return True
         if needs_no_name(failure) and not self.outcome_unknown:
             return True
         final = _FOREIGN if self.outcome_unknown else _SETTLED + _FOREIGN
@@ -342,6 +356,8 @@ def problem(reply: Reply, *, read: bool) -> KvError:
         body["status"] = reply.status
     error = from_problem(body)
     error.retry_after_s = _seconds(reply.headers.get("Retry-After"))
+    if isinstance(error, Unauthenticated):
+        error.add_note(_HOW_TO_AUTHENTICATE)
     return error
 
 

@@ -4,6 +4,7 @@
 2. An interrupted caller (Ctrl-C) returns at once; its operation is cancelled, and may have taken effect.
 3. `close` cancels the operations in progress: their callers get ConnectionLost. Later calls raise RuntimeError.
 4. The thread does not survive a fork. In the child its methods raise WrongLoop instead of waiting for ever.
+5. Under gevent and eventlet the thread is a greenlet (greenlets.py), and a waiting caller lets the others run.
 """
 
 import asyncio
@@ -13,10 +14,12 @@ import inspect
 import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import nullcontext
 from types import GenericAlias
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, get_args, get_origin
 
 from kvstore import limits
+from kvstore.client import greenlets
 from kvstore.client.transport import LoopBinding
 from kvstore.errors import ConnectionLost
 
@@ -30,13 +33,14 @@ class LoopThread:
     """An event loop in a thread. It runs until `close`, or until this object is garbage collected."""
 
     def __init__(self) -> None:
-        self._loop = loop = asyncio.new_event_loop()
+        green = greenlets.threads_are_greenlets()
+        self._loop = loop = greenlets.new_event_loop() if green else asyncio.new_event_loop()
         self._binding = LoopBinding(loop)
         self._lock = threading.Lock()
         self._open: set[concurrent.futures.Future[Any]] = set()
         self._closed = False
         # A daemon, so that a program that forgets to close can exit; its calls have all returned by then.
-        self._thread = threading.Thread(target=_serve, args=(loop,), name="kvstore-client", daemon=True)
+        self._thread = threading.Thread(target=_serve, args=(loop, green), name="kvstore-client", daemon=True)
         self._thread.start()
         self._finalizer = weakref.finalize(self, _stop, self._binding)
 
@@ -116,13 +120,14 @@ class LoopThread:
             self._thread.join(limits.CLIENT_CLOSE_S_MAX)
 
 
-def _serve(loop: asyncio.AbstractEventLoop) -> None:
-    try:
-        loop.run_forever()
-    finally:
-        loop.run_until_complete(_cancel(asyncio.all_tasks(loop)))
-        loop.run_until_complete(loop.shutdown_asyncgens())
-        loop.close()
+def _serve(loop: asyncio.AbstractEventLoop, green: bool) -> None:
+    with greenlets.private_asyncio_state() if green else nullcontext():
+        try:
+            loop.run_forever()
+        finally:
+            loop.run_until_complete(_cancel(asyncio.all_tasks(loop)))
+            loop.run_until_complete(loop.shutdown_asyncgens())
+            loop.close()
 
 
 async def _cancel(tasks: set[asyncio.Task[Any]]) -> None:

@@ -9,18 +9,20 @@ with Client("http://127.0.0.1:8480") as client:
 Each method runs the one of AsyncClient in the event loop of a thread, and waits (see runner.py).
 """
 
+import functools
 import inspect
 import os
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from datetime import date
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, overload
 
 from kvstore.balancing import Balancer
 from kvstore.client.arguments import Duration, LevelName
 from kvstore.client.calls import INHERITED
 from kvstore.client.client import AsyncClient
+from kvstore.client.config import Configurable
 from kvstore.client.data import Data
 from kvstore.client.leases import AsyncLease
 from kvstore.client.locks import AsyncElection, AsyncLock
@@ -31,6 +33,7 @@ from kvstore.client.txn import Comparison
 from kvstore.client.watch import AsyncWatch, WatchEvent
 from kvstore.tls.certificates import Tls
 
+P = ParamSpec("P")
 T = TypeVar("T")
 V = TypeVar("V")
 C = TypeVar("C", bound=Callable[[set[str]], object])
@@ -90,11 +93,9 @@ class Mirror(MirrorMapping[V]):
         client._runner().run(mirror.begin())
 
     def _current(self) -> dict[str, V]:
-        entries = self._wrapped._entries
-        if entries is None:
+        if self._wrapped._entries is None or self._wrapped._pid != os.getpid():
             self._client._runner().run(self._wrapped._resume())
-            return self._wrapped._current()
-        return entries
+        return self._wrapped._current()
 
     def __repr__(self) -> str:
         return repr(self._wrapped)
@@ -112,7 +113,9 @@ class Mirror(MirrorMapping[V]):
         return self._wrapped.unreadable.copy()
 
     def age_s(self) -> float:
-        """Seconds since a node last confirmed that no change is missing. Up to 5 is normal."""
+        """Seconds since a node last confirmed that no change is missing. Up to 5 is normal; infinite after a start
+        without a majority.
+        """
         self._current()
         return self._wrapped.age_s()
 
@@ -290,9 +293,27 @@ class Lock(_LockLike[AsyncLock]):
     LeaseLost, unless the block itself raised.
     """
 
-    def __init__(self, runner: LoopThread, lock: AsyncLock) -> None:
+    def __init__(self, runner: LoopThread, lock: AsyncLock, client: "Client | None" = None) -> None:
         super().__init__(runner, lock)
         self.name = lock.name
+        self._client = client
+
+    def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
+        """As a decorator: each call runs in a `with` block of this lock, also in a forked child."""
+        deferred = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+        if not callable(function) or any(test(function) for test in deferred):
+            raise TypeError(
+                "A lock of Client decorates a plain function: a generator or a coroutine would run after the release. "
+                "For a coroutine function use AsyncClient."
+            )
+
+        @functools.wraps(function)
+        def locked(*args: P.args, **kwargs: P.kwargs) -> T:
+            runner = self._thread if self._client is None else self._client._runner()
+            with Lock(runner, self._wrapped._another()):
+                return function(*args, **kwargs)
+
+        return locked
 
     acquire = blocking(AsyncLock.acquire)
     release = blocking(AsyncLock.release)
@@ -313,7 +334,7 @@ class Election(_LockLike[AsyncElection]):
     observe = blocking_iterator(AsyncElection.observe, endless=True)
 
 
-class Client(Wrapper[AsyncClient]):
+class Client(Wrapper[AsyncClient], Configurable):
     """The client for programs without an event loop: `with Client() as kv: kv.put("k", "v")`. Threads may share it. In
     a forked child it reconnects. After `close`, every method raises RuntimeError.
 
@@ -343,7 +364,8 @@ class Client(Wrapper[AsyncClient]):
         transport: Transport | None = None,
     ) -> None:
         """`endpoints`: `http://host:port` or `https://...`, as a list or one string with commas. By default those of
-        KV_ENDPOINTS, or else http://127.0.0.1:8480. `timeout_s`: the default for every method.
+        KV_ENDPOINTS or KV_URL, or else http://127.0.0.1:8480; only then do certificates and credentials come from the
+        environment, too. `from_env` reads all that `kv` reads. `timeout_s`: the default for every method.
 
         `token` is sent as it is; for `user` and `password` the client gets and renews tokens itself. `tls`: the trusted
         CAs and the client's certificate; with KV_ENDPOINTS, by default what KV_CACERT, KV_CERT and KV_KEY name.
@@ -509,15 +531,25 @@ class Client(Wrapper[AsyncClient]):
     grant_permission = blocking(AsyncClient.grant_permission)
     revoke_permission = blocking(AsyncClient.revoke_permission)
 
-    def mirror(self, prefix: Data, *, decode: Callable[[bytes], Any] = bytes.decode) -> Mirror[Any]:
+    @overload
+    def mirror(self, prefix: Data, *, level: LevelName = ...) -> Mirror[str]: ...
+
+    @overload
+    def mirror(self, prefix: Data, *, decode: Callable[[bytes], T], level: LevelName = ...) -> Mirror[T]: ...
+
+    def mirror(
+        self, prefix: Data, *, decode: Callable[[bytes], Any] = bytes.decode, level: LevelName = "quorum"
+    ) -> Mirror[Any]:
         """A live, read-only mapping of the keys with `prefix`, by their names without it:
         `settings = client.mirror("config/")`, then `settings["color"]`. Reads come from memory; one watch keeps the
         mapping current until it or the client is closed.
 
         `decode` turns the bytes of a value into what the mapping holds: text by default, or `json.loads`, `int`,
         `bytes`. A value that it refuses is left out and logged. Raises as a read does.
+
+        `level="one"`: without a majority it starts with the data of one node, and is `stale` until a majority is back.
         """
-        return Mirror(self, self._wrapped.mirror(prefix, decode=decode))
+        return Mirror(self, self._wrapped.mirror(prefix, decode=decode, level=level))
 
     def watch(
         self,
@@ -584,11 +616,12 @@ class Client(Wrapper[AsyncClient]):
         `NAME.done/LABEL` is written, and every later block with this label raises AlreadyDone instead of running.
 
         `lock.token` is the fencing token; `lock.guard` is a comparison that holds as long as the lock is held.
+        As a decorator, `@client.lock("name")` holds the lock during each call of a function.
         """
         lock = self._wrapped.lock(
             name, ttl_seconds, ttl=ttl, wait_s=wait_s, once=once, value=value, timeout_s=timeout_s
         )
-        return Lock(self._runner(), lock)
+        return Lock(self._runner(), lock, self)
 
     def elect(
         self,

@@ -24,7 +24,9 @@ class Request(NamedTuple):
 
     If `timed`, each attempt adds `timeout_ms` to the query. A write is `named` if it carries a session sequence or an
     idempotency key, so that it is applied once however often it arrives, or if applying it twice is harmless.
-    `waits_s`: how long the request asks the node to wait before it responds.
+    `waits_s`: how long the request asks the node to wait before it responds. An `urgent` request, such as a
+    keepalive, must not wait behind others. If `movable`, it will be repeated at another endpoint, so the attempt
+    may be given up as soon as the node is found to be frozen.
     """
 
     method: str
@@ -36,6 +38,8 @@ class Request(NamedTuple):
     timed: bool = True
     named: bool = False
     waits_s: float = 0.0
+    urgent: bool = False
+    movable: bool = False
 
 
 class Reply(NamedTuple):

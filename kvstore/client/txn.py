@@ -237,6 +237,21 @@ class TxnResult(NamedTuple):
     revision: int
     results: list[StepDone]
 
+    @property
+    def gets(self) -> list[GetDone]:
+        """The results of the Get steps, in order. Unlike `results` they need no `isinstance` for a type checker."""
+        return [each for each in self.results if isinstance(each, GetDone)]
+
+    @property
+    def puts(self) -> list[PutDone]:
+        """The results of the Put steps, in order."""
+        return [each for each in self.results if isinstance(each, PutDone)]
+
+    @property
+    def ranges(self) -> list[RangeDone]:
+        """The results of the Range steps, in order."""
+        return [each for each in self.results if isinstance(each, RangeDone)]
+
 
 _NAMES: Final = {
     Put: "put",

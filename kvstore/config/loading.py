@@ -395,15 +395,26 @@ What must fit together:
 
 ## For clients
 
-The same file may say, under `[client]`, what every other command of `kv` takes: `endpoints` (a list), `output`,
-`timeout` in seconds, `cacert`, `cert` and `key`. The flag and the variable (`KV_ENDPOINTS`, `KV_OUTPUT`, `KV_TIMEOUT`,
-`KV_CACERT`, `KV_CERT`, `KV_KEY`) go before it.
+The table `[client]` of the file that `KV_CONFIG` names is a profile: every other command of `kv` reads it, and so does
+`Client.from_env()`. Its keys are `endpoints` (a list), `timeout` in seconds, `output`, `cacert`, `cert`, `key`, and
+either `user` with `password_file` or `password`, or `token_file` or `token`. A relative path starts at the profile's
+folder; a file that exists only in the working directory is found there.
 
 ```toml
 [client]
 endpoints = ["https://kv1.example:8480", "https://kv2.example:8480"]
-cacert = "/etc/kv/ca.pem"
+cacert = "ca.pem"
+user = "app"
+password_file = "app.password"
 ```
+
+`KV_URL` holds the same in one line: `kvs://app:PASSWORD@kv1.example,kv2.example:8480?cacert=/etc/kv/ca.pem`, or
+`kv://` without TLS. Its parameters are `cacert`, `cert`, `key`, `password_file`, `token`, `token_file` and `timeout`.
+Percent-encode special characters.
+
+A flag wins over the variable (`KV_` and the key in upper case), the variable over `KV_URL`, and that over the profile.
+The first of them with a user or a token decides the identity; a password is never taken from one that names another
+user.
 """
 
 

@@ -1,11 +1,13 @@
-"""A test kit: a whole cluster on virtual time, a simulated network and simulated disks, decided by one seed.
+"""Test kits. `InProcessStore` is for the tests of applications: one node in their own process.
 
+The rest simulates a whole cluster on virtual time, a simulated network and simulated disks, decided by one seed.
 `SimCluster` runs the real nodes; `Invariants` says what must hold at every moment; `SimDisk`, `SimNetwork` and
 `VirtualTime` can be used alone.
 """
 
 from kvstore.testing.cluster import NodeFailed, SimCluster
 from kvstore.testing.disk import KEPT, LOST, PowerLoss, SimDisk
+from kvstore.testing.in_process import InProcessStore
 from kvstore.testing.invariants import InvariantBroken, Invariants
 from kvstore.testing.loop import NothingLeft, OutOfTime, SimClock, SimLoop, VirtualTime
 from kvstore.testing.network import SimNetwork
@@ -13,6 +15,7 @@ from kvstore.testing.network import SimNetwork
 __all__ = [
     "KEPT",
     "LOST",
+    "InProcessStore",
     "InvariantBroken",
     "Invariants",
     "NodeFailed",

@@ -25,9 +25,9 @@ import msgspec
 from click.testing import CliRunner
 
 import kvstore.redis
-from kvcli.connection import profile
 from kvcli.main import cli
 from kvcli.reference import walk
+from kvstore.client import config as client_config
 from kvstore.config.settings import SETTINGS
 from kvstore.http import openapi
 from kvstore.model.settings import CHANGEABLE
@@ -56,6 +56,7 @@ MODULES: dict[str, tuple[str, ...] | None] = {
     "kvstore.availability": None,
     "kvstore.testing": None,
     "kvstore.client.tables": None,
+    "kvstore.client.pydantic_settings": ("KvSettingsSource",),
     "kvstore.huey": None,
     "kvcluster.faults": None,
     "kvcluster.pytest_plugin": None,
@@ -378,7 +379,7 @@ def settings() -> Table:
         words = {f"flag {row.flag}", f"variable {row.env}", _default(row.default)}
         words |= {"many"} if row.repeatable else {"switch"} if row.is_switch else set()
         found[f"[serve] {row.name}"] = frozenset(words | {f"takes {choice}" for choice in row.choices})
-    found |= {f"[client] {name}": frozenset() for name in profile.NAMES}
+    found |= {f"[client] {name}": frozenset() for name in client_config.NAMES}
     return found | {f"cluster {name}": frozenset() for name in CHANGEABLE}
 
 

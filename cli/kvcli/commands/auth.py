@@ -5,7 +5,7 @@ import sys
 import click
 
 from kvcli import output
-from kvcli.connection.credentials import new_password, password_of
+from kvcli.connection.credentials import new_password
 from kvcli.help.pages import command, group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode
@@ -71,7 +71,7 @@ def token() -> None:
     chosen = settings()
     if chosen.user is None:
         raise click.UsageError("Missing user. Set --user or KV_USER.")
-    user, password = chosen.user, password_of(chosen.user, chosen.password_file)
+    user, password = chosen.user, chosen.identity.read_password()
     text, lasts_s = run_with_client(lambda client: client.get_token(user, password), anonymous=True)
     if chosen.output is Mode.JSON:
         output.write_json({"token": text, "user": user, "expires_seconds": lasts_s})

@@ -10,6 +10,7 @@ from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
 from kvcli.process.child import WithCommand, child_command, run_while_held
+from kvstore.errors import Forbidden
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Leader
@@ -62,7 +63,10 @@ async def _lead(client: "AsyncClient", name: bytes, value: bytes, ttl: float, co
         }
         return await run_while_held(command, environment, election, "leadership")
     finally:
-        await election.resign()
+        try:
+            await election.resign()
+        except Forbidden as error:  # the exit code stays that of the command
+            output.message(error.detail)
 
 
 async def _listen(client: "AsyncClient", name: bytes, mode: Mode) -> int:

@@ -12,6 +12,7 @@ from kvcli.exit_codes import Exit
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client
 from kvcli.process.child import WithCommand, child_command, run_while_held
+from kvstore.errors import Forbidden
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient
@@ -72,7 +73,10 @@ async def _hold(client: "AsyncClient", name: bytes, ttl: float, wait_s: float | 
         environment = {"KV_LOCK_TOKEN": str(held.token), "KV_LOCK_KEY": held.key.decode("utf-8", "surrogateescape")}
         return await run_while_held(command, environment, held, "the lock")
     finally:
-        await held.release()
+        try:
+            await held.release()
+        except Forbidden as error:  # the exit code stays that of the command
+            output.message(error.detail)
 
 
 async def _report_holder(client: "AsyncClient", name: bytes) -> None:

@@ -7,14 +7,13 @@ import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final, NamedTuple
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import click
 
 from kvcli import output
-from kvstore.util.text_files import NotText, first_line, read_by_everybody
-
-_FILE_BYTES_MAX: Final = 8_192
+from kvstore.util.text_files import read_by_everybody
 
 
 class Credentials(NamedTuple):
@@ -29,7 +28,7 @@ class Credentials(NamedTuple):
 
 
 # Passwords cached by `kv shell`, so that it prompts once. None outside a shell.
-_remembered: dict[tuple[str, str | None], str] | None = None
+_remembered: "dict[Identity, str] | None" = None
 
 
 @contextmanager
@@ -43,40 +42,42 @@ def remembering() -> Iterator[None]:
         _remembered = None
 
 
-def without_prompt(user: str | None, token_file: str | None, password_file: str | None) -> Credentials:
-    """The credentials that are available without a prompt or standard input. Raises click.UsageError."""
-    if user is None:
-        return Credentials() if token_file == "-" else load_credentials(None, token_file, None)
-    if (known := (_remembered or {}).get((user, password_file))) is not None:
-        return Credentials(None, user, known)
-    if password_file not in (None, "-") or os.environ.get("KV_PASSWORD"):
-        return load_credentials(user, None, password_file)
-    return Credentials()
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """Where the credentials come from; see `kvstore.client.config.identity`. The file - is standard input."""
 
+    user: str | None = None
+    password_file: str | None = None
+    password: str | None = field(default=None, repr=False)
+    token_file: str | None = None
+    token: str | None = field(default=None, repr=False)
 
-def load_credentials(user: str | None, token_file: str | None, password_file: str | None) -> Credentials:
-    """The credentials from options and environment. On a terminal, prompts for a missing password."""
-    # A variable that was read from a file may end with a newline.
-    token = os.environ.get("KV_TOKEN", "").strip() or None
-    if token_file:
-        token = read_secret(token_file, "--token-file")
-    if user is None:
-        return Credentials(token)
-    password = (_remembered or {}).get((user, password_file)) or password_of(user, password_file)
-    if _remembered is not None:
-        _remembered[user, password_file] = password
-    return Credentials(None, user, password)
+    def without_prompt(self) -> Credentials:
+        """The credentials that are available without a prompt or standard input. Raises click.UsageError."""
+        if self.user is None:
+            available = self.token_file != "-"
+        else:
+            available = self in (_remembered or {}) or self.password_file not in (None, "-") or bool(self.password)
+        return self.load() if available else Credentials()
 
+    def load(self) -> Credentials:
+        """The credentials. On a terminal, prompts for a missing password. Raises click.UsageError."""
+        if self.user is None:
+            return Credentials(read_secret(self.token_file, "--token-file") if self.token_file else self.token)
+        password = (_remembered or {}).get(self) or self.read_password()
+        if _remembered is not None:
+            _remembered[self] = password
+        return Credentials(None, self.user, password)
 
-def password_of(user: str, password_file: str | None) -> str:
-    """The password of `user`: from a file, from KV_PASSWORD, or typed. Raises click.UsageError."""
-    if password_file:
-        return read_secret(password_file, "--password-file")
-    if from_environment := os.environ.get("KV_PASSWORD"):
-        return from_environment
-    if not sys.stdin.isatty():
-        raise click.UsageError("Missing password. Set KV_PASSWORD, or use --password-file (- for standard input).")
-    return str(click.prompt(f"Password of {user}", hide_input=True, err=True))
+    def read_password(self) -> str:
+        """The password of `user`: from a file, as it was given, or typed. Raises click.UsageError."""
+        if self.password_file:
+            return read_secret(self.password_file, "--password-file")
+        if self.password:
+            return self.password
+        if not sys.stdin.isatty():
+            raise click.UsageError("Missing password. Set KV_PASSWORD, or use --password-file (- for standard input).")
+        return str(click.prompt(f"Password of {self.user}", hide_input=True, err=True))
 
 
 def new_password(user: str, password_file: str | None) -> str:
@@ -95,21 +96,14 @@ def new_password(user: str, password_file: str | None) -> str:
 
 def read_secret(file: str, option: str) -> str:
     """The first line of `file`, - for standard input. Raises click.UsageError."""
-    if file == "-":
-        data = sys.stdin.buffer.readline(_FILE_BYTES_MAX)
-    else:
-        try:
-            with open(file, "rb") as opened:
-                data = opened.read(_FILE_BYTES_MAX)
-        except OSError as failed:
-            # The file name is not echoed: the user may have passed the secret itself.
-            raise click.UsageError(f"{option}: {failed.strerror}; it takes the name of a file") from failed
-        if read_by_everybody(file):
-            output.message(f"{option}: every user on this machine can read {file}: chmod 600 {shlex.quote(file)}")
+    from kvstore.client import config
+
     try:
-        text = first_line(data)
-    except NotText as wrong:
-        raise click.UsageError(f"{option}: {file} {wrong}") from None
-    if not text:
-        raise click.UsageError(f"{option}: the first line of {file} is empty")
-    return text
+        if file == "-":
+            return config.secret_in(sys.stdin.buffer.readline(config.SECRET_BYTES_MAX), file)
+        secret = config.read_secret(file)
+    except ValueError as error:
+        raise click.UsageError(f"{option}: {error}") from None
+    if read_by_everybody(file):
+        output.message(f"{option}: every user on this machine can read {file}: chmod 600 {shlex.quote(file)}")
+    return secret

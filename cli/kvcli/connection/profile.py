@@ -1,52 +1,52 @@
-"""Defaults for the global options: the `[client]` table of the TOML file that KV_CONFIG names, which may also hold the
-`[serve]` table.
-
-    [client]
-    endpoints = ["https://kv1.example:8480", "https://kv2.example:8480"]
-    cacert = "/etc/kv/ca.pem"
-
-Flags and variables take precedence.
+"""Defaults for the global options: `KV_*` variables, KV_URL, and the profile that KV_CONFIG names. They are read by
+kvstore.client.config, as for `Client.from_env()`. Flags take precedence.
 """
 
 import os
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Final
+from typing import TYPE_CHECKING
 
 import click
 
-from kvcli.help.usage_errors import did_you_mean
-
-VARIABLE: Final = "KV_CONFIG"
-TABLE: Final = "client"
-NAMES: Final = ("endpoints", "output", "timeout", "cacert", "cert", "key")
+if TYPE_CHECKING:
+    from kvstore.client.config import Source
 
 
 def lookup(name: str) -> tuple[str, str | None]:
-    """The value's source, and the value as a variable would hold it (None if unset).
+    """The value's source, and the value as a variable would hold it (None if unset). Raises click.UsageError."""
+    variable = f"KV_{name.upper()}"
+    text = os.environ.get(variable)
+    if text or not (os.environ.get("KV_URL") or os.environ.get("KV_CONFIG")):
+        return variable, text or None  # a command that connects to no node need not import the client
+    from kvstore.client import config
 
-    Raises click.UsageError for an invalid file.
+    return config.lookup(_sources(), name) or ("", None)
+
+
+def identity(flags: Mapping[str, str]) -> dict[str, str]:
+    """The user and the password or its file, or the token or its file, as far as `flags` and the defaults name them.
+    Raises click.UsageError.
     """
-    path = os.environ.get(VARIABLE)
-    if not path:
-        return "", None
-    return f"{path}: {TABLE}.{name}", _read(path).get(name)
+    from kvstore.client import config
+
+    variables, *others = _sources()
+    first = {**variables, **{name: config.Setting(name, text) for name, text in flags.items()}}
+    return {name: setting.text for name, setting in config.identity([first, *others]).items()}
+
+
+def _sources() -> "list[Source]":
+    from kvstore.client import config
+
+    try:
+        return config.environment(_read)
+    except config.InvalidConfig as error:
+        raise click.UsageError(str(error)) from None
 
 
 @lru_cache(maxsize=1)
-def _read(path: str) -> Mapping[str, str]:
-    from kvstore.config.loading import ConfigError, read_tables
+def _read(path: str) -> "Source":
+    """Once for all options: the file may be a pipe."""
+    from kvstore.client import config
 
-    try:
-        table = read_tables(path).get(TABLE, {})
-    except ConfigError as wrong:
-        raise click.UsageError(str(wrong)) from None
-    found: dict[str, str] = {}
-    for key, value in table.items():
-        if key not in NAMES:
-            suggestion = did_you_mean(key, NAMES)
-            raise click.UsageError(
-                f"{path}: no such setting: {TABLE}.{key}; known settings are {', '.join(NAMES)}.{suggestion}"
-            )
-        found[key] = ",".join(map(str, value)) if isinstance(value, list) else str(value)
-    return found
+    return config.profile(path)

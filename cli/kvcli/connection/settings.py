@@ -1,11 +1,11 @@
 """The resolved global options of one invocation, and the client that they describe."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import click
 
-from kvcli.connection.credentials import Credentials, load_credentials, without_prompt
+from kvcli.connection.credentials import Credentials, Identity
 from kvcli.output import Mode
 
 if TYPE_CHECKING:
@@ -20,9 +20,12 @@ class Settings:
     chosen_output: Mode | None
     timeout_s: float
     tls: "Tls | None" = None
-    user: str | None = None
-    token_file: str | None = None
-    password_file: str | None = None
+    identity: Identity = field(default_factory=Identity)
+
+    @property
+    def user(self) -> str | None:
+        """The name of the user, if one is given."""
+        return self.identity.user
 
     @property
     def output(self) -> Mode:
@@ -32,12 +35,12 @@ class Settings:
     @property
     def credentials(self) -> Credentials:
         """The credentials, prompting for a password if necessary. Raises click.UsageError."""
-        return load_credentials(self.user, self.token_file, self.password_file)
+        return self.identity.load()
 
     @property
     def known_credentials(self) -> Credentials:
         """The credentials that are available without a prompt. Raises click.UsageError."""
-        return without_prompt(self.user, self.token_file, self.password_file)
+        return self.identity.without_prompt()
 
     def client(
         self,

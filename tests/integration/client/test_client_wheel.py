@@ -19,7 +19,7 @@ sys.path.insert(0, sys.argv[1])
 import kvstore
 from kvstore.client import Client, Put
 for module in pkgutil.walk_packages(kvstore.__path__, "kvstore."):
-    if module.name != "kvstore.huey":  # for applications that have huey
+    if module.name not in ("kvstore.huey", "kvstore.client.pydantic_settings"):  # for applications that have those
         importlib.import_module(module.name)
 with Client(sys.argv[2], timeout_s=60) as kv:
     kv.batch([Put("config/color", "blue")])

@@ -46,7 +46,7 @@ def test_a_flag_goes_before_a_variable_and_that_before_the_file(
     monkeypatch.setenv("KV_CONFIG", str(file))
     from_file = chosen()
     assert from_file.endpoints == ("https://a:1", "https://b:2")
-    assert (from_file.tls, from_file.timeout_s, from_file.output) == (Tls("file.pem"), 7.0, "json")
+    assert (from_file.tls, from_file.timeout_s, from_file.output) == (Tls(str(tmp_path / "file.pem")), 7.0, "json")
     monkeypatch.setenv("KV_CACERT", "variable.pem")
     assert chosen().tls == Tls("variable.pem")
     assert chosen("--cacert", "flag.pem", "--cert", "c", "--key", "k").tls == Tls("flag.pem", "c", "k")

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from kvstore.client import AsyncClient, Delete, Get, Put, txn
-from kvstore.client.calls import DEFAULT_ENDPOINT, parse_endpoints
+from kvstore.client.endpoints import DEFAULT_ENDPOINT, parse_endpoints
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import NotSent, Request, Stream
 from kvstore.errors import CannotConnect

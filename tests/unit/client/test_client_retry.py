@@ -5,8 +5,9 @@ import pytest
 
 from kvstore import limits
 from kvstore.client import Put, WriteResult
-from kvstore.client.calls import key_path, parse_endpoints, query
+from kvstore.client.calls import key_path, query
 from kvstore.client.client import AsyncClient
+from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.transport import AttemptFailed, Broken, NotSent, Reply, TimedOut
 from kvstore.errors import (
     BadRequest,

@@ -11,11 +11,12 @@ import click
 import pytest
 
 from kvcli.connection import profile
-from kvcli.connection.credentials import load_credentials, read_secret
+from kvcli.connection.credentials import Identity, read_secret
 from kvcli.shell import script
 from kvjepsen.formats import BadHistory, read_history
 from kvjepsen.run.plan import read_scenario
 from kvstore.auth.tokens import parse as parse_token_keys
+from kvstore.client import InvalidConfig
 from kvstore.config.loading import ConfigError, load
 from kvstore.encryption.keys import BadKeys, KeySource
 from kvstore.tls.authority import make_ca, make_node
@@ -67,7 +68,7 @@ def test_settings_passwords_and_keys_are_read(saved: Callable[[str], bytes], tmp
 
     settings = put("kv.toml", '[serve]\nname = "n7"\n\n[client]\ncacert = "Käthe.pem"\n')
     assert load(path=settings).name == "n7"
-    assert profile._read(settings) == {"cacert": "Käthe.pem"}
+    assert profile._read(settings)["cacert"].text == str(Path(settings).with_name("Käthe.pem"))
     assert read_secret(put("password", "päss word\n"), "--password-file") == "päss word"
     keys = KeySource(put("keys", f"# new\n7 {'QUJD' * 10}QUI=\n")).load()
     assert (keys.active, keys.keys) == (7, {7: b"ABC" * 10 + b"AB"})
@@ -78,7 +79,7 @@ def test_settings_passwords_and_keys_are_read(saved: Callable[[str], bytes], tmp
 
 def test_a_variable_made_from_a_file_has_its_line_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KV_TOKEN", "kv1.abc\r\n")
-    assert load_credentials(None, None, None).token == "kv1.abc"
+    assert Identity(**profile.identity({})).load().token == "kv1.abc"
 
 
 def test_what_cannot_be_read_is_named(tmp_path: Path) -> None:
@@ -87,7 +88,7 @@ def test_what_cannot_be_read_is_named(tmp_path: Path) -> None:
     file.chmod(0o600)
     for read, error in (
         (lambda: load(path=str(file)), ConfigError),
-        (lambda: profile._read(str(file)), click.UsageError),
+        (lambda: profile._read(str(file)), InvalidConfig),
         (lambda: read_secret(str(file), "--password-file"), click.UsageError),
         (lambda: KeySource(str(file)).load(), BadKeys),
     ):

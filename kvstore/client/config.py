@@ -1,0 +1,255 @@
+"""Where a client connects and as whom: from `KV_*` variables, a URL or a profile. `kv` reads them through this module,
+too.
+
+    KV_URL=kvs://app:secret@kv1.example,kv2.example?cacert=/etc/kv/ca.pem
+
+    [client]                                # a profile: the TOML file that KV_CONFIG names
+    endpoints = ["https://kv1.example:8480", "https://kv2.example:8480"]
+    cacert = "ca.pem"
+    user = "app"
+    password_file = "app.password"
+
+1. A setting comes from the first source that has it: its own variable, then KV_URL, then the profile.
+2. The first source with a user or a token decides the identity. A user's password never comes from a source that names
+   another user.
+3. No message repeats a secret, or a URL, which may hold one.
+"""
+
+import difflib
+import os
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, Self, TypeVar
+from urllib.parse import unquote
+
+from kvstore.client.endpoints import DEFAULT_ENDPOINT, parse_endpoints
+from kvstore.tls.certificates import Tls
+from kvstore.util.text_files import NotText, first_line
+
+T = TypeVar("T")
+
+_FILES: Final = ("cacert", "cert", "key", "password_file", "token_file")
+NAMES: Final = ("endpoints", "output", "timeout", "user", "password", "token", *_FILES)
+"""The keys of a profile. The variable of each is `KV_` and its name in upper case."""
+SECRET_BYTES_MAX: Final = 8_192
+
+_URL_PARAMETERS: Final = ("timeout", "token", *_FILES)
+_SCHEMES: Final = {"kv": "http", "kvs": "https"}
+_TIMEOUT_S_MAX: Final = 600.0
+
+
+class InvalidConfig(ValueError):
+    """A variable, URL or profile that cannot be used. The message names it."""
+
+
+class Setting(NamedTuple):
+    """A value as a variable would hold it, and its origin for messages."""
+
+    origin: str
+    text: str
+
+    def __repr__(self) -> str:
+        return f"Setting({self.origin!r})"
+
+    def parsed(self, parse: Callable[[str], T]) -> T:
+        """The result of `parse`. Raises InvalidConfig in place of its ValueError."""
+        try:
+            return parse(self.text)
+        except ValueError as error:
+            raise InvalidConfig(f"{self.origin}: {error}") from None
+
+
+Source = Mapping[str, Setting]
+
+
+def variables() -> Source:
+    """The settings that have a variable of their own."""
+    found = {name: Setting(f"KV_{name.upper()}", os.environ.get(f"KV_{name.upper()}", "")) for name in NAMES}
+    for name in ("endpoints", "token"):  # a variable that was read from a file may end with a newline
+        found[name] = found[name]._replace(text=found[name].text.strip())
+    return {name: setting for name, setting in found.items() if setting.text}
+
+
+def url(text: str, origin: str = "The URL") -> Source:
+    """The settings in `kv[s]://[USER[:PASSWORD]@]HOST[:PORT],...[?NAME=VALUE&...]`. Raises InvalidConfig."""
+    scheme, _, rest = text.partition("://")
+    if scheme not in _SCHEMES:
+        raise InvalidConfig(f"{origin} must begin with kv://, or with kvs:// for TLS")
+    authority, _, parameters = rest.partition("?")
+    login, _, hosts = authority.rpartition("@")
+    hint = "Percent-encode special characters in a password."
+    try:
+        if "://" in hosts or "@" in parameters:
+            raise ValueError
+        endpoints = [each.replace("http", _SCHEMES[scheme], 1) for each in parse_endpoints(hosts)]
+    except ValueError:
+        raise InvalidConfig(f"{origin} must be {scheme}://USER:PASSWORD@HOST:PORT,HOST:PORT. {hint}") from None
+    user, _, password = login.partition(":")
+    if password and not user:
+        raise InvalidConfig(f"{origin} has a password, but no user. A token goes into ?token=")
+    found = {"endpoints": ",".join(endpoints), "user": unquote(user), "password": unquote(password)}
+    for parameter in filter(None, parameters.split("&")):
+        name, _, value = parameter.partition("=")
+        if name not in _URL_PARAMETERS:
+            raise InvalidConfig(f"{origin} has an unknown parameter; known are {', '.join(_URL_PARAMETERS)}. {hint}")
+        found[name] = os.path.expanduser(unquote(value)) if name in _FILES else unquote(value)
+    return {name: Setting(f"{origin}: {name}", value) for name, value in found.items() if value}
+
+
+def profile(path: str | os.PathLike[str]) -> Source:
+    """The settings in the table `[client]` of a TOML file. Raises InvalidConfig."""
+    from kvstore.config.loading import ConfigError, read_tables
+
+    path = os.path.expanduser(path)
+    try:
+        table = read_tables(path).get("client", {})
+    except ConfigError as error:
+        raise InvalidConfig(str(error)) from None
+    found = {}
+    for name, value in table.items():
+        if name not in NAMES:
+            advice = "".join(f" Did you mean '{each}'?" for each in difflib.get_close_matches(name, NAMES, n=1))
+            raise InvalidConfig(
+                f"{path}: no such setting: client.{name}; known settings are {', '.join(NAMES)}.{advice}"
+            )
+        text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
+        if text:
+            found[name] = Setting(f"{path}: client.{name}", _file_of_profile(path, text) if name in _FILES else text)
+    return found
+
+
+def _file_of_profile(profile_path: str, text: str) -> str:
+    """A relative path starts at the profile's folder; or, if the file exists only there, at the working directory."""
+    file = os.path.expanduser(text)
+    in_folder = os.path.join(os.path.dirname(os.path.abspath(profile_path)), file)
+    return file if os.path.exists(file) and not os.path.exists(in_folder) else in_folder
+
+
+def environment(read_profile: Callable[[str], Source] | None = profile) -> list[Source]:
+    """The sources of rule 1, in order. Raises InvalidConfig."""
+    sources = [variables()]
+    if text := os.environ.get("KV_URL", "").strip():
+        sources.append(url(text, "KV_URL"))
+    if read_profile is not None and (path := os.environ.get("KV_CONFIG")):
+        sources.append(read_profile(path))
+    return sources
+
+
+def lookup(sources: Sequence[Source], name: str) -> Setting | None:
+    """Rule 1."""
+    return next((source[name] for source in sources if name in source), None)
+
+
+def identity(sources: Sequence[Source]) -> dict[str, Setting]:
+    """Rule 2: `user`, and `password_file` or `password` if one is given; or `token_file` or `token`; or nothing."""
+    for source in sources:
+        if "user" in source:
+            user = source["user"]
+            own = [each for each in sources if each.get("user", user).text == user.text]
+            return {"user": user, **_first(own, "password_file", "password")}
+        if token := _first([source], "token_file", "token"):
+            return token
+    return {}
+
+
+def _first(sources: Sequence[Source], *names: str) -> dict[str, Setting]:
+    return next(({name: source[name]} for source in sources for name in names if name in source), {})
+
+
+def read_secret(path: str) -> str:
+    """The first line of a file. Raises ValueError."""
+    try:
+        with open(path, "rb") as file:
+            return secret_in(file.read(SECRET_BYTES_MAX), path)
+    except OSError as error:
+        # The name is not repeated: it may be the secret itself.
+        raise ValueError(f"{error.strerror}; it takes the name of a file") from None
+
+
+def secret_in(data: bytes, path: str) -> str:
+    """The first line of `data`, which was read from `path`. Raises ValueError."""
+    try:
+        text = first_line(data)
+    except NotText as error:
+        raise ValueError(f"{path} {error}") from None
+    if not text:
+        raise ValueError(f"the first line of {path} is empty")
+    return text
+
+
+def parse_timeout(text: str) -> float:
+    """Seconds. Raises ValueError."""
+    try:
+        seconds = float(text)
+    except ValueError:
+        raise ValueError(f"{text!r} is not a number of seconds") from None
+    if not 0 < seconds <= _TIMEOUT_S_MAX:
+        raise ValueError(f"{text} is not between 0 and {_TIMEOUT_S_MAX:g} seconds")
+    return seconds
+
+
+def tls_of(sources: Sequence[Source]) -> Tls | None:
+    """The certificates, if any are named. Raises InvalidConfig for a certificate without a key, or the reverse."""
+    settings = [lookup(sources, name) for name in ("cacert", "cert", "key")]
+    if not any(settings):
+        return None
+    cacert, cert, key = (None if setting is None else setting.text for setting in settings)
+    try:
+        return Tls(cacert, cert, key)
+    except ValueError as error:
+        raise InvalidConfig(f"{', '.join(each.origin for each in settings[1:] if each)}: {error}") from None
+
+
+def credentials_of(sources: Sequence[Source]) -> dict[str, str]:
+    """`token`, or `user` and if there is one `password`, with files read. Raises InvalidConfig."""
+    return {
+        name.removesuffix("_file"): setting.parsed(read_secret) if name in _FILES else setting.text
+        for name, setting in identity(sources).items()
+    }
+
+
+def arguments(sources: Sequence[Source], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """The keyword arguments of a client: `overrides`, and for the rest what `sources` say. Raises InvalidConfig."""
+    found = dict(overrides)
+    if "tls" not in found:
+        found["tls"] = tls_of(sources)
+    if "timeout_s" not in found and (timeout := lookup(sources, "timeout")):
+        found["timeout_s"] = timeout.parsed(parse_timeout)
+    if "endpoints" not in found:
+        default = DEFAULT_ENDPOINT if found["tls"] is None else DEFAULT_ENDPOINT.replace("http", "https")
+        setting = lookup(sources, "endpoints") or Setting("The default endpoint", default)
+        found["endpoints"] = setting.parsed(parse_endpoints)
+        if found["tls"] is not None and (clear := [each for each in found["endpoints"] if each.startswith("http:")]):
+            raise InvalidConfig(f"{setting.origin}: certificates are configured, but {clear[0]} is not TLS")
+    if "token" not in found:
+        given = {name: Setting(name, found[name]) for name in ("user", "password") if found.get(name)}
+        found |= credentials_of([given, *sources])
+        if found.get("user") and not found.get("password"):
+            raise InvalidConfig(
+                f"The user '{found['user']}' has no password. Set KV_PASSWORD or KV_PASSWORD_FILE, or give it in the "
+                "URL or the profile."
+            )
+    return found
+
+
+class Configurable:
+    """The constructors that both clients have. `options` are arguments of the class, and take precedence."""
+
+    @classmethod
+    def from_env(cls, **options: Any) -> Self:
+        """A client with the settings that `kv` reads: KV_ENDPOINTS, KV_TIMEOUT, KV_CACERT, KV_CERT, KV_KEY, KV_USER,
+        KV_PASSWORD, KV_PASSWORD_FILE, KV_TOKEN and KV_TOKEN_FILE; then KV_URL; then the profile that KV_CONFIG names.
+        `options` are arguments of the class, and take precedence. Raises InvalidConfig, a ValueError.
+        """
+        return cls(**arguments(environment(), options))
+
+    @classmethod
+    def from_url(cls, address: str, /, **options: Any) -> Self:
+        """A client for `kv://USER:PASSWORD@HOST:PORT,HOST:PORT`, or `kvs://...?cacert=FILE` with TLS. Other parameters:
+        cert, key, token, token_file, password_file, timeout. No variable is read. Raises InvalidConfig, a ValueError.
+        """
+        return cls(**arguments([url(address)], options))
+
+    @classmethod
+    def from_profile(cls, path: str | os.PathLike[str], /, **options: Any) -> Self:
+        """A client for the table `[client]` of a TOML file. No variable is read. Raises InvalidConfig, a ValueError."""
+        return cls(**arguments([profile(path)], options))

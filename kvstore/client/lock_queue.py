@@ -1,0 +1,167 @@
+"""The queue of a lock: its keys, and how a contender finds the one to wait for without reading all of them.
+
+The queue is ordered by create_revision, but a range is read in the order of keys, which is that of lease ids. The two
+orders differ only among contenders that arrived at nearly the same time. So a contender reads backwards from the
+highest key that existed when it arrived, and stops at the first page with an older key. It holds the lock only after
+it has read to the beginning without finding one, so mutual exclusion does not depend on the orders being similar.
+"""
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Final, Protocol
+
+from kvstore import limits
+from kvstore.client.data import printable
+from kvstore.client.results import RangePage
+from kvstore.client.watch import AsyncWatch
+from kvstore.errors import Compacted, ConnectionLost, LeaseLost
+from kvstore.model.results import Record
+
+_LEASE_ID: Final = re.compile(rb"[0-9a-f]{16}")
+_FIRST_PAGE_KEYS: Final = 4
+
+
+class Reader(Protocol):
+    """The methods of a client that read a queue."""
+
+    async def range(
+        self,
+        *,
+        prefix: bytes | None = ...,
+        start: bytes | None = ...,
+        end: bytes | None = ...,
+        limit: int | None = ...,
+        cursor: str | None = ...,
+        reverse: bool = ...,
+        revision: int | None = ...,
+        timeout_s: float | None = ...,
+    ) -> RangePage: ...
+
+    def watch(self, key: bytes | None = ..., *, prefix: bytes | None = ..., start: int | None = ...) -> AsyncWatch: ...
+
+
+def contender_key(name: bytes, lease_id: int) -> bytes:
+    """The key that the owner of this lease puts in order to contend for `name`."""
+    return name + b"/%016x" % lease_id
+
+
+def is_contender(name: bytes, key: bytes) -> bool:
+    """Whether `key`, which is under NAME/, belongs to the queue of `name`."""
+    return _LEASE_ID.fullmatch(key[len(name) + 1 :]) is not None
+
+
+async def contenders(client: Reader, name: bytes, timeout_s: float) -> tuple[int, list[tuple[bytes, Record]]]:
+    """A revision, and the keys that hold or wait for `name` at that revision."""
+    queue: list[tuple[bytes, Record]] = []
+    cursor: str | None = None
+    while True:
+        page = await client.range(prefix=name + b"/", cursor=cursor, timeout_s=timeout_s)
+        queue += [item for item in page.records if is_contender(name, item[0])]
+        cursor = page.cursor
+        if cursor is None:
+            return page.revision, queue
+
+
+class LocalContenders:
+    """The contenders of one client, for all of its locks."""
+
+    def __init__(self) -> None:
+        self._joining = asyncio.Semaphore(limits.CLIENT_LOCKS_JOINING_MAX)
+        self._waiting: dict[bytes, asyncio.Event] = {}
+
+    @asynccontextmanager
+    async def joining(self, until: float | None) -> AsyncIterator[None]:
+        """Admits a few contenders at a time to their queues, so that the requests of a burst do not time out behind
+        each other. At `until` a contender goes ahead in any case: a free lock must not cause a LockTimeout.
+        """
+        admitted = False
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(until):
+                admitted = await self._joining.acquire()
+        try:
+            yield
+        finally:
+            if admitted:
+                self._joining.release()
+
+    @contextmanager
+    def waiting(self, key: bytes) -> Iterator[None]:
+        """The contender with `key` does not hold its lock before the end of the block."""
+        done = self._waiting[key] = asyncio.Event()
+        try:
+            yield
+        finally:
+            self._waiting.pop(key, None)
+            done.set()
+
+    def end_of_wait(self, key: bytes) -> asyncio.Event | None:
+        """If `key` is a waiting contender of this client, the event that is set when it acquires or gives up."""
+        return self._waiting.get(key)
+
+
+class Place:
+    """The place of `key`, which was created at `revision`, in the queue of `name`."""
+
+    def __init__(self, client: Reader, name: bytes, key: bytes, revision: int, timeout_s: float) -> None:
+        self._client = client
+        self._name = name
+        self._key = key
+        self._revision = revision
+        self._timeout_s = timeout_s
+        self._end = name + b"/g"  # every older contender is below this key
+        self._ahead: tuple[bytes, int] | None = None  # an older contender, and the revision at which it was seen
+
+    async def locate(self) -> None:
+        """The first read, at the revision of the arrival: later contenders cannot lengthen it."""
+        try:
+            await self._read(self._revision)
+        except Compacted:
+            await self._read(None)
+
+    async def wait_until_first(self, local: LocalContenders, until: float | None) -> None:
+        """Raises TimeoutError if another key is still ahead at `until`, and LeaseLost if its own was deleted."""
+        while self._ahead is not None:
+            if until is not None and asyncio.get_running_loop().time() >= until:
+                raise TimeoutError
+            key, revision = self._ahead
+            async with asyncio.timeout_at(until):
+                # Behind a waiting task of the same client no watch, and so no connection, is needed.
+                end_of_wait = local.end_of_wait(key)
+                await (self._deletion(key, revision) if end_of_wait is None else end_of_wait.wait())
+            await self._read(None)
+
+    async def _deletion(self, key: bytes, after: int) -> None:
+        with suppress(Compacted):
+            async with self._client.watch(key, start=after + 1) as watch:
+                async for event in watch:
+                    if event.kind == "delete":
+                        return
+            raise ConnectionLost("the client was closed while it waited for the lock")
+
+    async def _read(self, revision: int | None) -> None:
+        """Finds an older contender. Pages may be of different revisions, because older contenders only disappear."""
+        end, size, present = self._end, _FIRST_PAGE_KEYS, False
+        while True:
+            page = await self._client.range(
+                start=self._name + b"/0",
+                end=end,
+                limit=size,
+                reverse=True,
+                revision=revision,
+                timeout_s=self._timeout_s,
+            )
+            if end == self._end and page.records:
+                self._end = page.records[0][0] + b"\0"
+            queue = [(record.create_revision, key) for key, record in page.records if is_contender(self._name, key)]
+            present = present or (self._revision, self._key) in queue
+            if older := [contender for contender in queue if contender[0] < self._revision]:
+                self._ahead = max(older)[1], page.revision
+                return
+            if page.cursor is None:
+                break
+            end, size = page.records[-1][0], min(4 * size, limits.RANGE_LIMIT_DEFAULT)
+        if not present:
+            raise LeaseLost(f"'{printable(self._key)}' was deleted while it waited for the lock")
+        self._ahead = None

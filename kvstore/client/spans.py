@@ -1,0 +1,59 @@
+"""OpenTelemetry: a span for each request of a client, with its retries, in applications that use that API.
+
+The API is never imported here. An application that traces has imported it, and any other pays nothing. Spans hold
+neither keys nor values.
+"""
+
+import sys
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, Final
+
+from kvstore import __version__
+from kvstore.errors import KvError, LocalError, NotFound, PreconditionFailed
+from kvstore.util.request_context import REQUEST
+
+_NO_SPAN: Final = nullcontext()
+_RANGE_OPERATIONS: Final = {"GET": "range", "DELETE": "delete_range"}
+
+
+def span(method: str, path: str) -> AbstractContextManager[None]:
+    """The span of a request. Keepalives get none: they would go on for hours in the trace that took the lease."""
+    trace = sys.modules.get("opentelemetry.trace")
+    if not hasattr(trace, "get_tracer") or path == "/v1/leases/keepalive":
+        return _NO_SPAN
+    return _span(trace, _operation(method, path))
+
+
+def _operation(method: str, path: str) -> str:
+    _, _, resource, *argument = path.split("/", 3)
+    if resource == "kv":
+        return method.lower() if argument else _RANGE_OPERATIONS[method]
+    return resource if resource in ("txn", "batch") else f"{method} {resource}"
+
+
+@contextmanager
+def _span(trace: Any, operation: str) -> Iterator[None]:
+    with trace.get_tracer("kvstore.client", __version__).start_as_current_span(
+        f"kvstore {operation}",
+        kind=trace.SpanKind.CLIENT,
+        attributes={"db.system.name": "kvstore", "db.operation.name": operation},
+        record_exception=False,  # its message may name the key
+        set_status_on_exception=False,
+    ) as current:
+        request_id, parent = REQUEST.get() or ("", "")
+        if not parent and (context := current.get_span_context()).is_valid:
+            parent = f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
+        before = REQUEST.set((request_id, parent))
+        try:
+            yield
+        except (NotFound, PreconditionFailed):
+            raise  # ordinary results
+        except (KvError, LocalError) as error:
+            current.set_status(trace.StatusCode.ERROR)
+            current.set_attribute("error.type", type(error).__name__)
+            if isinstance(error, KvError) and error.outcome is not None:
+                current.set_attribute("kvstore.outcome", error.outcome)
+            raise
+        finally:
+            REQUEST.reset(before)

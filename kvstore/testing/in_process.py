@@ -1,0 +1,185 @@
+"""`InProcessStore`: one real node in a thread of the test's own process, with its files in memory.
+
+```python
+with InProcessStore() as store, store.client() as client:
+    client.put("code", "4711")
+```
+
+State machine, consensus and protocols are those of `kv serve`, and clients connect over loopback. Only the disk is
+replaced.
+"""
+
+import asyncio
+import random
+import threading
+from collections.abc import Callable, MutableMapping
+from contextlib import AsyncExitStack
+from functools import partial
+from types import TracebackType
+from typing import Any, Final, Self
+
+import structlog
+
+from kvstore.auth import Authenticator
+from kvstore.client import AsyncClient, Client, config
+from kvstore.client.runner import LoopThread
+from kvstore.errors import Outcome
+from kvstore.node.node import Node
+from kvstore.node.recovery.directory import Bootstrap, open_directory
+from kvstore.raft.context import RaftSettings
+from kvstore.redis import RedisServer
+from kvstore.telemetry.metrics import Metrics
+from kvstore.testing.disk import SimDisk
+from kvstore.testing.write_faults import FaultyHttpServer, WriteFault
+from kvstore.transport.messages import Message, Peer
+from kvstore.util.clock import SystemClock
+
+_HOST: Final = "127.0.0.1"
+_NAME: Final = "n1"
+_SEGMENT_BYTES: Final = 64 << 10
+_TIMEOUT_S: Final = 60.0
+_POLL_S: Final = 0.001
+
+
+class InProcessStore:
+    """An empty store that runs until `close`, or until the end of its `with` block. Any thread may use it.
+
+    `endpoint` is its URL for `Client`, `AsyncClient` and KV_ENDPOINTS; `redis_url` is that for Redis clients.
+    """
+
+    def __init__(self) -> None:
+        self._parts = AsyncExitStack()
+        self._clients: list[Client] = []
+        self._thread = LoopThread()
+        try:
+            self._thread.run(self._start())
+        except BaseException:
+            self.close()
+            raise
+        self.endpoint = f"http://{_HOST}:{self._http.address[1]}"
+        self.redis_url = f"redis://{_HOST}:{self._redis.address[1]}"
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """Variables that make `Client.from_env()` and `kv` use this store. Those that could name another are empty."""
+        unset = {f"KV_{name.upper()}": "" for name in (*config.NAMES, "url", "config")}
+        return unset | {"KV_ENDPOINTS": self.endpoint}
+
+    def client(self, **options: Any) -> Client:
+        """A `Client` with these options. It is closed with the store."""
+        self._clients.append(client := Client(self.endpoint, **options))
+        return client
+
+    def async_client(self, **options: Any) -> AsyncClient:
+        """An `AsyncClient` with these options, for `async with`."""
+        return AsyncClient(self.endpoint, **options)
+
+    def fail_next_write(self, outcome: Outcome = "not_applied", *, applied: bool | None = None) -> None:
+        """Makes the next write of a `Client` or `AsyncClient` fail, as if its retries had failed too.
+
+        "not_applied" raises NoQuorum. "committed" raises DeadlineExceeded, and the write takes effect. "unknown" raises
+        DeadlineExceeded, and `applied` decides whether it takes effect. Each call fails one more write.
+        """
+        self._http.faults.append(WriteFault.of(outcome, applied))
+
+    def close(self) -> None:
+        """Closes the clients from `client`, and discards the store. Can be called repeatedly."""
+        while self._clients:
+            self._clients.pop().close()
+        self._thread.close(self._parts.aclose())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    async def _start(self) -> None:
+        loop, rng = asyncio.get_running_loop(), random.SystemRandom()
+        self._parts.callback(_mute_this_thread())
+        bootstrap = Bootstrap(_NAME, {_NAME: f"{_HOST}:0"}, "", None)
+        node = self._node = Node(
+            opened=open_directory(SimDisk(), "data", bootstrap, rng, segment_bytes=_SEGMENT_BYTES),
+            settings=RaftSettings(),
+            clock=SystemClock(),
+            rng=rng,
+            loop=loop,
+            offload=_run_now,
+            beside=_InlineDisk(loop),
+            hints_beside=_InlineDisk(loop),
+            synced=lambda _seconds: None,
+            on_members=lambda _configuration: None,
+            on_failure=lambda _error: None,  # the node has logged it, and fails all further requests
+        )
+        self._parts.push_async_callback(node.close)
+        authenticator = Authenticator(node, clock=node.clock)
+        self._parts.callback(authenticator.close)
+        metrics = Metrics()
+        options: dict[str, Any] = {"listen": (_HOST, 0), "gate": authenticator, "shutdown_s": 0.0, "drain_s": 0.0}
+        self._http, self._redis = FaultyHttpServer(node, metrics, **options), RedisServer(node, metrics, **options)
+        for server in (self._http, self._redis):
+            await server.start()
+            self._parts.push_async_callback(server.close)
+        node.start(_NoPeers(), f"http://{_HOST}:{self._http.address[1]}")
+        await _until(lambda: node.ready() is None)
+
+
+class _NoPeers:
+    """The peer transport of a node without peers."""
+
+    def send(self, peer: str, message: Message) -> bool:
+        return False
+
+    def peer(self, name: str) -> Peer | None:
+        return None
+
+    def refusal(self, name: str) -> str | None:
+        return None
+
+
+class _InlineDisk:
+    """See `kvstore.storage.disk.Beside`. A disk in memory needs no thread."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._done: Callable[[], None] | None = None
+
+    def start(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
+        work()
+        self._done = partial(done, None)
+        self._loop.call_soon(self.finish)
+
+    def finish(self) -> None:
+        done, self._done = self._done, None
+        if done is not None:
+            done()
+
+
+async def _run_now(work: Callable[[], Any]) -> Any:
+    return work()
+
+
+async def _until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(_TIMEOUT_S):
+        while not condition():
+            await asyncio.sleep(_POLL_S)
+
+
+def _mute_this_thread() -> Callable[[], None]:
+    """Drops the node's log lines below errors, and leaves the application's own use of structlog as it is. Returns the
+    function that undoes this.
+    """
+    thread = threading.get_ident()
+
+    def drop(_logger: object, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+        if threading.get_ident() == thread and method in ("debug", "info", "warning"):
+            raise structlog.DropEvent
+        return event
+
+    processors = structlog.get_config()["processors"]
+    if not isinstance(processors, list):
+        return lambda: None
+    processors.insert(0, drop)
+    return partial(processors.remove, drop)

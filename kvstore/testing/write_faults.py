@@ -1,0 +1,68 @@
+"""An HTTP server whose next write can be made to fail with a chosen outcome."""
+
+import asyncio
+import copy
+from collections import deque
+from typing import Any, Final, NamedTuple
+
+from kvstore import limits
+from kvstore.errors import DeadlineExceeded, KvError, NoQuorum, Outcome
+from kvstore.http.answer import Answer, problem
+from kvstore.http.connection import Connections
+from kvstore.http.request import Request
+from kvstore.http.server import HttpServer
+
+# What the client sends by itself, at times that a test does not choose.
+_BACKGROUND: Final = ("/v1/sessions", "/v1/auth/token", "/v1/leases/keepalive")
+# Longer than any timeout, so the client raises the error at once instead of retrying until its deadline.
+_FINAL: Final = b"Retry-After: %d\r\n" % (2 * limits.TIMEOUT_MS_MAX // 1000)
+_DETAIL: Final = "this failure was requested by fail_next_write()"
+
+
+class WriteFault(NamedTuple):
+    """The error of a write, and whether it is executed nevertheless."""
+
+    error: KvError
+    applied: bool
+
+    @classmethod
+    def of(cls, outcome: Outcome, applied: bool | None) -> "WriteFault":
+        """The fault that a cluster would show with this outcome. Raises ValueError for an impossible combination."""
+        if outcome not in ("not_applied", "unknown", "committed"):
+            raise ValueError(f"'outcome' must be not_applied, unknown or committed, not {outcome!r}")
+        if outcome == "unknown":
+            if applied is None:
+                raise ValueError("An unknown outcome needs applied=True or applied=False. Test both.")
+            return cls(DeadlineExceeded(_DETAIL), applied)
+        if applied not in (None, outcome == "committed"):
+            raise ValueError(f"applied={applied} contradicts the outcome {outcome}")
+        if outcome == "committed":
+            return cls(DeadlineExceeded(_DETAIL, outcome="committed"), True)
+        return cls(NoQuorum(_DETAIL), False)
+
+
+class FaultyHttpServer(HttpServer):
+    """Each of `faults` fails one write, in order. Other threads may append to it."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.faults: deque[WriteFault] = deque()
+
+    async def start(self) -> None:
+        """Without the shortcut for plain requests, so that all of them pass through `serve`."""
+        self._loop = asyncio.get_running_loop()
+        self._connections = Connections(self, self._loop)
+        await self.listener.start(self._connections.accept)
+
+    async def serve(self, request: Request) -> Answer:
+        """See HttpServer."""
+        if not self.faults or not _is_write(request):
+            return await super().serve(request)
+        fault = self.faults.popleft()
+        if fault.applied:
+            await super().serve(request)
+        return problem(copy.copy(fault.error), request_id="", read=False, level=None, headers=_FINAL)
+
+
+def _is_write(request: Request) -> bool:
+    return request.method not in ("GET", "HEAD", "OPTIONS") and not request.raw_path.startswith(_BACKGROUND)

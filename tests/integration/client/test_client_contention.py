@@ -1,0 +1,181 @@
+"""One client under the habits of real applications: many waiters, cancellation, missing permissions, frozen nodes."""
+
+import asyncio
+import random
+import socket
+from collections.abc import AsyncIterator
+
+import anyio
+import pytest
+
+from kvstore import limits
+from kvstore.client import AsyncClient, Forbidden, LeaseLost, Record
+from kvstore.client.http_transport import HttpTransport
+from kvstore.client.lock_queue import LocalContenders, Place, contender_key
+from kvstore.client.transport import Reply, Request, TimedOut
+from kvstore.testing import InProcessStore
+from tests.support.steady import PATIENCE_S, eventually
+
+
+class Recording(HttpTransport):
+    def __init__(self) -> None:
+        super().__init__()
+        self.requests: list[Request] = []
+        self.received_bytes = 0
+
+    async def send(self, endpoint: str, request: Request, **times: float) -> Reply:
+        self.requests.append(request)
+        reply = await super().send(endpoint, request, **times)
+        self.received_bytes += len(reply.body)
+        return reply
+
+
+@pytest.fixture
+async def client(kv_store: InProcessStore) -> AsyncIterator[AsyncClient]:
+    async with kv_store.async_client(timeout_s=PATIENCE_S) as client:
+        yield client
+
+
+async def test_long_polls_leave_connections_for_short_requests(
+    kv_store: InProcessStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "CLIENT_CONNECTIONS_MAX", 2)
+    transport = Recording()
+    async with kv_store.async_client(timeout_s=PATIENCE_S, transport=transport) as client:
+        await client.add_group("jobs", "workers")
+        polls = [asyncio.create_task(client.consume("jobs", "workers", f"w{n}", wait_s=300)) for n in range(3)]
+        await eventually(lambda: sum(request.waits_s > 0 for request in transport.requests) == 3)
+        assert await client.get("k") is None
+        for poll in polls:
+            poll.cancel()
+
+
+async def test_keepalives_pass_a_full_pool_and_share_requests(kv_store: InProcessStore) -> None:
+    transport = Recording()
+    async with kv_store.async_client(timeout_s=PATIENCE_S, transport=transport) as client:
+        ids = [await client.grant(600) for _ in range(5)]
+        await client.revoke(ids[2])
+        free, transport._free = transport._free, asyncio.Semaphore(0)
+        transport.requests.clear()
+        gone = await asyncio.gather(*(client._leases.is_gone(client, each, PATIENCE_S) for each in ids))
+        assert (gone, len(transport.requests)) == ([False, False, True, False, False], 1)
+        transport._free = free
+
+
+@pytest.mark.parametrize("tasks", [120, pytest.param(3_000, marks=pytest.mark.long)])
+async def test_waiters_are_served_in_turn_at_constant_cost(kv_store: InProcessStore, tasks: int) -> None:
+    transport, tokens = Recording(), []
+    async with kv_store.async_client(timeout_s=PATIENCE_S, transport=transport) as client:
+
+        async def take_turn() -> None:
+            async with client.lock("stock", ttl=600) as lock:
+                tokens.append(lock.token)
+                await asyncio.sleep(0)
+                assert tokens[-1] == lock.token
+
+        await asyncio.gather(*(take_turn() for _ in range(tasks)))
+    assert tokens == sorted(set(tokens))
+    assert len(tokens) == tasks
+    assert transport.received_bytes / tasks < 6_000  # one read of the queue of 120 takes 24,000
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_order_of_arrival_decides_whatever_the_order_of_keys(client: AsyncClient, seed: int) -> None:
+    ids = random.Random(seed).sample(range(1, 100), 12)
+    for nested in ("l/0/other", "l/zz", "l/00000000000000040"):
+        await client.put(nested, "")
+    places = []
+    for each in ids:
+        key = contender_key(b"l", each)
+        places.append(Place(client, b"l", key, (await client.put(key, "")).revision, PATIENCE_S))
+    for place in places:
+        await place.locate()
+    for first, place in enumerate(places):
+        await place.wait_until_first(LocalContenders(), None)
+        for later in places[first + 1 :]:
+            await later._read(None)
+            assert later._ahead is not None
+        await client.delete(place._key)
+
+
+async def test_waiter_whose_key_was_deleted_does_not_get_the_lock(client: AsyncClient) -> None:
+    second = client.lock("l")
+    async with client.lock("l") as first, client.watch(prefix="l/", start=first.token + 1) as watch:
+        waiting = asyncio.create_task(second.acquire())
+        await client.delete((await anext(watch)).key)
+    with pytest.raises(LeaseLost, match="was deleted while it waited"):
+        await waiting
+
+
+async def test_anyio_cancellation_releases_holder_waiter_and_lease(
+    kv_store: InProcessStore, client: AsyncClient
+) -> None:
+    with anyio.CancelScope() as scope:
+        async with kv_store.async_client(timeout_s=PATIENCE_S) as own, own.lease(600), own.lock("l", 600) as held:
+
+            async def cancel_when_queued() -> None:
+                async with client.watch(prefix="l/", start=held.token + 1) as watch:
+                    await anext(watch)
+                scope.cancel()
+
+            cancelling = asyncio.create_task(cancel_when_queued())
+            await own.lock("l", 600).acquire()
+    await cancelling
+    assert scope.cancelled_caught
+    await own._closings.wait()
+    assert await client.leases() == []
+
+
+def test_release_without_delete_permission_names_it(kv_store: InProcessStore, caplog: pytest.LogCaptureFixture) -> None:
+    root = kv_store.client(timeout_s=PATIENCE_S)
+    root.add_role("apps")
+    root.grant_permission("apps", ["read", "write", "watch", "lease"], prefix="app/")
+    root.add_user("app", "long enough")
+    root.grant_role("app", "apps")
+    root.enable_auth("long enough")
+    app = kv_store.client(user="app", password="long enough", timeout_s=PATIENCE_S)
+    with pytest.raises(Forbidden, match="'app/a' was not deleted.* 600 s.*'delete'"), app.lock("app/a", 600):
+        pass
+    with pytest.raises(KeyError), app.lock("app/b", 600):
+        raise KeyError  # is not hidden
+    with app.lease(600) as lease:
+        app.put("app/c", "", lease=lease)
+    assert ["'delete'" in record.message for record in caplog.records] == [True, True]
+
+
+async def test_frozen_node_is_left_after_a_probe_and_the_write_counts_once(
+    kv_store: InProcessStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "CLIENT_PROBE_S_MIN", 0.01)
+    monkeypatch.setattr(limits, "WRITE_ATTEMPT_S_MAX", 3600.0)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        endpoints = [f"http://127.0.0.1:{frozen.getsockname()[1]}", kv_store.endpoint]
+        async with AsyncClient(endpoints, timeout_s=PATIENCE_S) as client:
+            await client.put("k", "v")
+            record = await client.get("k")
+    assert isinstance(record, Record)
+    assert record.version == 1
+
+
+async def test_slow_node_that_answers_probes_keeps_its_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "CLIENT_PROBE_S_MIN", 0.03)
+    probes, frozen = [], False
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while head := await reader.read(1_000):
+            if b"/livez" in head:
+                probes.append(head)
+            else:
+                await eventually(lambda: len(probes) >= 2)
+            if not frozen:
+                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        writer.close()
+
+    transport, request = HttpTransport(), Request("GET", "/slow", "", {}, None, write=False, movable=True)
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        endpoint = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        assert (await transport.send(endpoint, request, total_s=PATIENCE_S, idle_s=PATIENCE_S)).status == 200
+        frozen = True
+        with pytest.raises(TimedOut, match="probe"):
+            await transport.send(endpoint, request, total_s=PATIENCE_S, idle_s=PATIENCE_S)
+        await transport.close()
