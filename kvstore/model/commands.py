@@ -27,6 +27,11 @@ and gets a revision of its own. They are plain tuples, because tens of thousands
     (OP_CONSUME, action: int, stream: bytes, arguments: tuple)                  likewise
     (OP_RUN, guards, steps [, once])                        see `kvstore.model.steps`
     (OP_LARGE_TXN, comparisons, then, otherwise)            a transaction with higher bounds
+    (OP_EXPIRE_KEYS, count: int)                            delete at most so many keys whose deadline has passed
+    (OP_CHECKPOINT, term: int, ((lease, remaining_ms), ...), convert: 0 | 1)    see `kvstore.state.expiry`; void
+                                                            unless the entry is of that term
+
+From feature level 8 on, the envelope has a seventh member: a `ClockReading` (`kvstore.state.deadlines`).
 
 `lease`: an id, 0 for none, -1 to keep the one that the key has. A plain put gives the key none.
 `condition`: None for none; 0, the key must be absent; -1, it must exist; n > 0, its mod_revision must be n.
@@ -77,6 +82,8 @@ OP_OPEN_SESSION_OF: Final = 15
 OP_STREAM: Final = 16
 OP_CONSUME: Final = 17
 OP_RUN: Final = 18
+OP_EXPIRE_KEYS: Final = 19
+OP_CHECKPOINT: Final = 22
 OP_LARGE_TXN: Final = 30
 
 NO_LEASE: Final = 0
@@ -103,6 +110,8 @@ FIELDS: Final = {
     OP_STREAM: 4,
     OP_CONSUME: 4,
     OP_RUN: 3,
+    OP_EXPIRE_KEYS: 2,
+    OP_CHECKPOINT: 4,
     OP_LARGE_TXN: 4,
 }
 
@@ -131,6 +140,13 @@ class Origin(NamedTuple):
     wall_ms: int = 0
 
 
+class ClockReading(NamedTuple):
+    """The expiry clock when an entry was made. `resumed`: the leader has continued it after a downtime."""
+
+    ms: int
+    resumed: bool = False
+
+
 class Command(NamedTuple):
     """A decoded envelope. `session` is reserved; `origin` is there for intents only."""
 
@@ -139,6 +155,7 @@ class Command(NamedTuple):
     stamp: Stamp
     session: Any = None
     origin: Origin | None = None
+    clock: ClockReading | None = None
 
 
 def put(
@@ -190,6 +207,16 @@ def revoke(lease: int, once: Once | None = None) -> Op:
 def expire(term: int, leases: Sequence[int]) -> Op:
     """The expiry of leases that the leader of `term` has not seen renewed in time."""
     return (OP_EXPIRE, term, tuple(leases))
+
+
+def expire_keys(count: int) -> Op:
+    """The expiry of at most `count` due keys. With 0 it only logs the expiry clock."""
+    return (OP_EXPIRE_KEYS, count)
+
+
+def checkpoint(term: int, leases: Sequence[tuple[int, int]], *, convert: bool = False) -> Op:
+    """The remaining time in milliseconds of some leases, as the leader of `term` knows it."""
+    return (OP_CHECKPOINT, term, tuple(leases), int(convert))
 
 
 def compact(revision: int) -> Op:
@@ -304,9 +331,10 @@ def op_digest(op: Op) -> int:
     return int.from_bytes(blake2b(msgpack.packb(op), digest_size=8).digest(), "little")
 
 
-def encode(ops: list[Op], stamp: Stamp) -> bytes:
+def encode(ops: list[Op], stamp: Stamp, clock: ClockReading | None = None) -> bytes:
     """The envelope of independent operations, ready for the log."""
-    packed: bytes = msgpack.packb((ENVELOPE_VERSION, KIND_OPS, ops, tuple(stamp), None, None))
+    envelope = (ENVELOPE_VERSION, KIND_OPS, ops, tuple(stamp), None, None)
+    packed: bytes = msgpack.packb(envelope if clock is None else (*envelope, clock))
     return packed
 
 
@@ -325,12 +353,16 @@ def encode_clock_step(stamp: Stamp) -> bytes:
 def decode(data: bytes) -> Command:
     """The envelope in `data`. Raises UnknownCommand for anything that `encode` of a known version did not write."""
     try:
-        version, kind, ops, stamp, session, origin = msgpack.unpackb(data, use_list=False, strict_map_key=True)
+        version, kind, ops, stamp, session, origin, *more = msgpack.unpackb(data, use_list=False, strict_map_key=True)
         stamp = Stamp(*stamp)
         if origin is not None:
             origin = Origin(*origin)
+        clock = None
+        if more:
+            (reading,) = more
+            clock = ClockReading(*reading)
     except (ValueError, TypeError, msgpack.UnpackException) as broken:
         raise UnknownCommand(f"not a command envelope: {broken}") from broken
     if version != ENVELOPE_VERSION or kind not in (KIND_OPS, KIND_INTENTS, KIND_CLOCK):
         raise UnknownCommand(f"command version {version!r}, kind {kind!r} is not known to this build")
-    return Command(kind, ops, stamp, session, origin)
+    return Command(kind, ops, stamp, session, origin, clock)

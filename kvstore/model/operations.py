@@ -20,12 +20,14 @@ from kvstore.model.commands import (
     NO_LEASE,
     OP_AUTH,
     OP_CHECKED,
+    OP_CHECKPOINT,
     OP_CLOSE_SESSION,
     OP_COMPACT,
     OP_CONSUME,
     OP_DELETE,
     OP_DELETE_RANGE,
     OP_EXPIRE,
+    OP_EXPIRE_KEYS,
     OP_GRANT,
     OP_LARGE_TXN,
     OP_OPEN_SESSION,
@@ -53,6 +55,11 @@ from kvstore.model.transactions import STEP_GET, STEP_RANGE, TARGET_CHANGE
 _INT64_MAX: Final = (1 << 63) - 1
 _OP_OVERHEAD_BYTES: Final = 32
 _FIELD_OVERHEAD_BYTES: Final = 12
+
+LEADER_ONLY: Final = frozenset({OP_EXPIRE, OP_CHECKPOINT})
+"""The kinds that are never forwarded."""
+UNCHECKED: Final = LEADER_ONLY | {OP_EXPIRE_KEYS}
+"""The kinds that nodes propose for themselves, and never for a user."""
 
 
 def _always(_op: Op) -> bool:
@@ -124,10 +131,15 @@ def _is_setting(name: Any, value: Any) -> bool:
 
 
 def _is_checked(auth_revision: Any, op: Any) -> bool:
-    """Only the leader proposes OP_EXPIRE, so it is never checked for a user."""
     if type(auth_revision) is not int or not 0 < auth_revision <= _INT64_MAX or type(op) is not tuple or not op:
         return False
-    return op[0] not in (OP_CHECKED, OP_EXPIRE) and is_well_formed(op)
+    return op[0] != OP_CHECKED and is_well_formed(op) and op[0] not in UNCHECKED
+
+
+def _is_checkpoint(term: Any, leases: Any, convert: Any) -> bool:
+    if type(leases) is not tuple or not _are_counts(term, convert) or convert > 1:
+        return False
+    return all(type(pair) is tuple and len(pair) == 2 and _are_int64(*pair) for pair in leases)
 
 
 def _is_transaction(comparisons: Any, then: Any, otherwise: Any, *, large: bool = False) -> bool:
@@ -295,6 +307,21 @@ OPERATIONS: Final[dict[int, Operation]] = {
         permission=lambda *_: permissions.never,
         frees_room=_always,
     ),
+    OP_CHECKPOINT: Operation(
+        "lease checkpoint",
+        well_formed=_is_checkpoint,
+        permission=lambda *_: permissions.never,
+        frees_room=_always,
+        feature_level=lambda _: features.DEADLINES,
+    ),
+    OP_EXPIRE_KEYS: Operation(
+        "key expiry",
+        well_formed=lambda count: _are_int64(count),
+        permission=lambda *_: permissions.never,
+        within_limits=lambda op: op[1] <= limits.KEYS_EXPIRED_AT_ONCE_MAX,
+        frees_room=_always,
+        feature_level=lambda _: features.DEADLINES,
+    ),
     OP_OPEN_SESSION: Operation(
         "new session",
         well_formed=lambda: True,
@@ -439,9 +466,11 @@ _ENVELOPES: Final = ((KIND_OPS, True), (KIND_INTENTS, False), (KIND_CLOCK, True)
 
 def check_command(command: Command) -> None:
     """Raises UnknownCommand unless this build can apply every part of `command`. Called before any part is applied."""
-    kind, ops, stamp, session, origin = command
+    kind, ops, stamp, session, origin, clock = command
     if session is not None or (kind, origin is None) not in _ENVELOPES or (kind == KIND_CLOCK and ops):
         raise UnknownCommand(f"kind {kind!r} with session {session!r} and origin {origin!r} is not known to this build")
+    if clock is not None and not (kind == KIND_OPS and type(clock.ms) is int and type(clock.resumed) is bool):
+        raise UnknownCommand(f"malformed reading of the expiry clock {clock!r}")
     ms, counter, node, sequence = stamp
     if not (
         type(ms) is type(counter) is type(sequence) is int

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from kvstore.limits import STAMP_COUNTER_TOLD_MAX
+from kvstore.limits import REDIS_DATABASES, STAMP_COUNTER_TOLD_MAX
 from kvstore.util.clock import Clock
 
 # The levels a request may choose.
@@ -102,6 +102,10 @@ class HybridClock:
 def database_prefix(database: int) -> bytes:
     """All Redis databases share the store's keyspace: the keys of each but the first have a prefix."""
     return b"__db%d__:" % database if database else b""
+
+
+DATABASE_PREFIXES: Final = tuple(map(database_prefix, range(1, REDIS_DATABASES)))
+"""Of all databases but the first."""
 
 
 def prefix_end(prefix: bytes) -> bytes | None:

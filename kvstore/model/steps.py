@@ -44,6 +44,7 @@ R5. POP with `hold_ms` moves the elements into a hand-out, whose id is that of a
     hand-out: the client has received it. RETURN, or the end of the lease, puts the elements back where they came from.
     Deleting the name discards its hand-outs.
 R6. A run that would take too much work (`kvstore.state.work`) is refused with TOO_LARGE, and nothing is applied.
+R7. `ttl_ms` becomes a deadline (`kvstore.state.deadlines`); before feature level 8, a lease.
 """
 
 import math
@@ -52,7 +53,7 @@ from typing import Any, Final
 
 import msgpack
 
-from kvstore.limits import KEY_BYTES_MAX, LEASE_TTL_MS_MIN, RUN_STEPS_MAX, RUN_TTL_MS_MAX, VALUE_BYTES_MAX
+from kvstore.limits import KEY_BYTES_MAX, RUN_STEPS_MAX, RUN_TTL_MS_MAX, VALUE_BYTES_MAX
 from kvstore.model import streams
 
 LIST: Final = 1
@@ -134,6 +135,19 @@ def unpack_results(detail: bytes) -> tuple[StepResult, ...]:
     return results
 
 
+def ttl_ms_of(step: Step) -> int:
+    """The time to live that `step` sets; 0 if it sets none."""
+    ttl_ms: int = step[3] if step[0] == PUT else step[2] if step[0] == EXPIRE else 0
+    return max(ttl_ms, 0)
+
+
+def with_ttl_at_least(step: Step, ttl_ms: int) -> Step:
+    """`step`, with a shorter time to live rounded up."""
+    if not 0 < ttl_ms_of(step) < ttl_ms:
+        return step
+    return (*step[:3], ttl_ms) if step[0] == PUT else (*step[:2], ttl_ms, step[3])
+
+
 def frees_room(steps: Sequence[Step]) -> bool:
     """Whether the steps may be applied while the store is full."""
     return all(step[0] in _FREEING or (step[0] == STREAM and step[2] in streams.FREEING) for step in steps)
@@ -158,10 +172,8 @@ def _step_within_limits(step: Step) -> bool:
     action, names = step[:2]
     if action in (STREAM, CONSUME):
         return streams.within_bounds(step[2], names[0], step[3], consumes=action == CONSUME)
-    if action in (PUT, EXPIRE):
-        ttl_ms = step[3 if action == PUT else 2]
-        if ttl_ms > 0 and not LEASE_TTL_MS_MIN <= ttl_ms <= RUN_TTL_MS_MAX:
-            return False
+    if ttl_ms_of(step) > RUN_TTL_MS_MAX:
+        return False
     parts = (part for argument in step[2:] for part in (argument if type(argument) is tuple else (argument,)))
     return all(len(name) <= KEY_BYTES_MAX for name in names) and all(
         type(part) is not bytes or len(part) <= VALUE_BYTES_MAX for part in parts

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
+from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.context import AppliedWaits, Deadlines
 from kvstore.node.datatypes.streams import StreamWaits
 from kvstore.node.store import CollectionsListener
@@ -16,11 +17,15 @@ class AppliedState:
     entry that they apply to `machine`, and `_notify_replaced` after `_set_machine` with the state of a snapshot.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, deadlines: Deadlines, machine: Machine) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, deadlines: Deadlines, machine: Machine, monotonic: Callable[[], float]
+    ) -> None:
         self._loop = loop
         self.deadlines = deadlines
         self.budget = MemoryBudget(loop.time)
         self._set_machine(machine)
+        self.expiry_clock = ExpiryClock(monotonic, lambda: self.machine)
+        self.clock_ms = self.expiry_clock.now_ms
         self.watches = Watches(loop, deadlines, lambda: self.machine)
         self.end_watches = self.watches.close
         self._stream_waits = StreamWaits(loop, deadlines, lambda: self.machine)
@@ -50,6 +55,7 @@ class AppliedState:
         self._collections = machine.collections
 
     def _notify_applied(self) -> None:
+        self.expiry_clock.applied()
         # Most entries concern none of these, so each is tested before it is called.
         if self.auth.revision != self._auth_revision:
             self._notify_auth_changed()
@@ -61,6 +67,7 @@ class AppliedState:
             self._collections.notify(self._collections_listeners)
 
     def _notify_replaced(self) -> None:
+        self.expiry_clock.replaced()
         self.watches.applied()
         self._stream_waits.wake_all()
         for listener in self._collections_listeners:

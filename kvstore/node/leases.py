@@ -1,20 +1,20 @@
 """Leases: renewed by their clients, expired by the leader.
 
-Only the leader knows when a lease was last renewed, so keepalives need no log entry. Therefore:
+A keepalive of a short lease needs no log entry, so only the leader knows when that was last renewed. A long lease
+(above `LONG_LEASE_MS`) has a checkpoint in the replicated state, which each keepalive moves. Therefore:
 
 1. A keepalive is acknowledged only after the leader has confirmed its leadership (rule R11), so any later leader starts
-   after it.
-2. A new leader restarts every lease with its full TTL, once it has applied an entry of its term. So a leader change
-   never ends a lease early.
+   after it; that of a long lease, only once its checkpoint is committed.
+2. A new leader, once it has applied an entry of its term, gives a short lease its whole time to live. A long lease gets
+   what its checkpoint leaves, but at least `LONG_LEASE_MS`: its holder could not renew it without a leader.
 3. The command that expires a lease names the leader's term, and is void in an entry of another term. While it is in
    flight, a keepalive waits for its outcome.
-4. A leader that was paused (a timer fires late) restarts all leases as in 2, because no client could renew them.
-
-One timer serves all leases. A renewal only updates a dict; the heap entry is checked at its old deadline.
+4. A stall of the leader does not count against leases, because no client could renew them.
+5. Long leases from before feature level 8 get their checkpoints in bounded entries, and those of Redis keys become
+   deadlines. The first long lease that is granted raises the level, as soon as every member knows it.
 """
 
 import asyncio
-import heapq
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -24,21 +24,18 @@ import structlog
 from kvstore import limits
 from kvstore.errors import BadRequest, DeadlineExceeded, KvError, LeaseNotFound, NoLeader
 from kvstore.model import commands
+from kvstore.model.features import DEADLINES
 from kvstore.model.results import APPLIED, LeaseAnswer
 from kvstore.node.context import Expired, NodeContext, NotSent, PeerGone
-from kvstore.node.proposals import NotProposed, Proposals
+from kvstore.node.lease_timers import LeaseTimers
+from kvstore.node.proposals import Features, NotProposed, Proposals
 from kvstore.raft.interfaces import Engine
+from kvstore.state.deadlines import LONG_LEASE_MS
 from kvstore.state.machine import Machine
 
 log = structlog.get_logger()
 
 CALL_KEEP_ALIVE: Final = "keep_alive"
-
-# A timer that is later than this means that the process was paused.
-_LATE_S: Final = 0.5
-_AGAIN_S: Final = 1.0
-# The heap is purged when it holds this many more ended leases than live ones.
-_ENDED_MAX: Final = 1_000
 
 
 class LeaseKeeper:
@@ -48,17 +45,21 @@ class LeaseKeeper:
         self,
         site: NodeContext,
         proposals: Proposals,
+        features: Features,
         machine: Callable[[], Machine],
+        clock_ms: Callable[[], int],
         catch_up: Callable[[float], Awaitable[None]],
     ) -> None:
         self._site = site
         self._engine: Engine = site.engine
         self._proposals = proposals
+        self._features = features
         self._machine = machine
+        self._clock_ms = clock_ms
         self._catch_up = catch_up
         # Used on the leader only.
-        self._timers: _Timers | None = None
-        self._starting: asyncio.Task[None] | None = None
+        self._timers: LeaseTimers | None = None
+        self._leading: asyncio.Task[None] | None = None
         self._ending: dict[int, asyncio.Future[Any]] = {}
         self.expired_total = 0
         site.calls.serve(CALL_KEEP_ALIVE, self._serve)
@@ -137,175 +138,108 @@ class LeaseKeeper:
         timers = self._timers
         if timers is None or self._engine.status().term != term or not self._engine.leads:
             raise NoLeader("this node does not lead, or has only begun to")
-        now = self._site.loop.time()
         granted = self._machine().leases
-        times = []
-        for lease in leases:
-            ttl_ms = granted.ttl_ms(lease) or 0
-            if ttl_ms and renew:
-                timers.renew(lease, now + ttl_ms / 1000)
-            times.append((ttl_ms, int(timers.left_s(lease) * 1000) if ttl_ms else 0))
-        return times
+        ttls_ms = {lease: ttl_ms for lease in leases if (ttl_ms := granted.ttl_ms(lease))}
+        if renew:
+            await self._renew(timers, term, ttls_ms, at)
+        return [
+            (ttls_ms[lease], min(int(timers.remaining_s(lease) * 1000), ttls_ms[lease])) if lease in ttls_ms else (0, 0)
+            for lease in leases
+        ]
+
+    async def _renew(self, timers: LeaseTimers, term: int, ttls_ms: dict[int, int], at: float) -> None:
+        """Rule 1."""
+        for lease, ttl_ms in ttls_ms.items():
+            timers.renew(lease, ttl_ms / 1000)
+        long = [(lease, ttl_ms) for lease, ttl_ms in ttls_ms.items() if ttl_ms > LONG_LEASE_MS]
+        if not long or self._machine().feature_level < DEADLINES:
+            return
+        try:
+            results, _ = await self._site.deadlines.wait(self._proposals.add(commands.checkpoint(term, long)), at)
+        except Expired:
+            raise DeadlineExceeded("the keepalive was not committed in time") from None
+        except (KvError, NotProposed):
+            raise NoLeader("the keepalive was not committed") from None
+        if results[0].status != APPLIED or timers is not self._timers:
+            raise NoLeader("this node has stopped leading")
+        for lease, ttl_ms in long:  # the timers may have been reloaded from the former checkpoints meanwhile
+            timers.renew(lease, ttl_ms / 1000)
 
     def leadership_changed(self) -> None:
-        """Rule 2. Called from inside a step of the engine, so it must not start another one."""
-        if self._timers is not None:
-            self._timers.close()
-            self._timers = None
-        if self._engine.leads and self._starting is None:
-            self._starting = self._site.loop.create_task(self._start())
-
-    async def _start(self) -> None:
-        try:
-            while self._engine.leads and self._timers is None:
-                term = self._engine.status().term
-                try:
-                    await self._catch_up(self._site.in_s(_AGAIN_S))
-                except KvError:
-                    continue
-                if self._engine.leads and self._engine.status().term == term:
-                    self._timers = _Timers(self._site.loop, self._machine, self._due)
-                    self._timers.granted()
-        finally:
-            self._starting = None
+        """Called from inside a step of the engine, so it must not start another one."""
+        self.close()
+        if self._engine.leads:
+            self._leading = self._site.loop.create_task(self._lead())
 
     def applied(self) -> None:
         """Start the timers of new leases."""
         if self._timers is not None:
             self._timers.granted()
 
-    def _due(self, leases: list[int]) -> None:
-        """Rule 3: propose the expiry of `leases`, in commands of bounded size."""
-        term = self._engine.status().term
-        granted = self._machine().leases
-        batch: list[int] = []
-        keys = 0
-        for lease in leases:
-            batch.append(lease)
-            keys += granted.count(lease)
-            if len(batch) == limits.LEASES_EXPIRED_AT_ONCE_MAX or keys > limits.LEASE_KEYS_EXPIRED_AT_ONCE_MAX:
-                self._propose(term, batch)
-                batch, keys = [], 0
-        if batch:
-            self._propose(term, batch)
-
-    def _propose(self, term: int, leases: list[int]) -> None:
-        future = self._proposals.add(commands.expire(term, leases))
-        for lease in leases:
-            self._ending[lease] = future
-
-        def done(ended: "asyncio.Future[Any]") -> None:
-            for lease in leases:
-                self._ending.pop(lease, None)
-            if not ended.cancelled() and ended.exception() is None and ended.result()[0][0].status == APPLIED:
-                self.expired_total += len(leases)
-                log.info("leases_expired", count=len(leases))
-            elif self._timers is not None:
-                # Retry later: a lease that lives longer does no harm.
-                for lease in leases:
-                    self._timers.begin(lease, self._site.loop.time() + _AGAIN_S)
-
-        future.add_done_callback(done)
+    def advance(self, seconds: float) -> None:
+        """Count `seconds` as passed for all leases. For tests that move the node's clock."""
+        if self._timers is not None:
+            self._timers.advance(seconds)
 
     def close(self) -> None:
         """Stop expiring leases."""
         if self._timers is not None:
             self._timers.close()
-            self._timers = None
-        if self._starting is not None:
-            self._starting.cancel()
+        if self._leading is not None:
+            self._leading.cancel()
+        self._timers = self._leading = None
 
-
-class _Timers:
-    """The deadlines of all leases, on one leader in one term."""
-
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, machine: Callable[[], Machine], due: Callable[[list[int]], None]
-    ) -> None:
-        self._loop = loop
-        self._machine = machine
-        self._due = due
-        self._ends: dict[int, float] = {}
-        """The deadline of each lease in the heap."""
-        self._heap: list[tuple[float, int]] = []
-        self._seen = 0
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = 0.0
-
-    def granted(self) -> None:
-        """Start the timers of leases that were granted since the last call."""
-        granted = self._machine().leases
-        if granted.next_id <= self._seen + 1:
-            return
-        new = granted if not self._seen else range(self._seen + 1, granted.next_id)
-        for lease in new:
-            ttl_ms = granted.ttl_ms(lease)
-            if ttl_ms is not None:
-                self.begin(lease, self._loop.time() + ttl_ms / 1000)
-        self._seen = granted.next_id - 1
-        if len(self._ends) > 2 * len(granted) + _ENDED_MAX:
-            # Each put of a key with a long TTL leaves an ended lease in the heap.
-            self._ends = {lease: at for lease, at in self._ends.items() if lease in granted}
-            self._heap = [timed for timed in self._heap if timed[1] in granted]
-            heapq.heapify(self._heap)
-
-    def begin(self, lease: int, at: float) -> None:
-        """Set the deadline of `lease` to loop time `at`. It may be in the heap already, after a restart of all
-        timers.
-        """
-        if lease not in self._ends:
-            heapq.heappush(self._heap, (at, lease))
-        self._ends[lease] = at
-        self._arm()
-
-    def renew(self, lease: int, at: float) -> None:
-        """Move the deadline of `lease`, which is in the heap, to loop time `at`."""
-        self._ends[lease] = at
-
-    def left_s(self, lease: int) -> float:
-        """The remaining time of `lease`."""
-        return max(self._ends[lease] - self._loop.time(), 0.0)
-
-    def _arm(self) -> None:
-        if not self._heap:
-            return
-        at = self._heap[0][0]
-        if self._timer is not None:
-            if self._timer_at <= at:
+    async def _lead(self) -> None:
+        """Rules 2 and 5, until leadership changes."""
+        term = self._engine.status().term
+        while self._timers is None:
+            with suppress(KvError):
+                await self._catch_up(self._site.in_s(limits.EXPIRY_RETRY_S))
+                self._timers = LeaseTimers(self._site.loop, self._machine, self._clock_ms, self._expire)
+            if not self._engine.leads:
                 return
-            self._timer.cancel()
-        self._timer_at = at
-        self._timer = self._loop.call_later(max(at - self._loop.time(), 0.0), self._fire)
+        timers = self._timers
+        while True:
+            with suppress(KvError, NotProposed):
+                await self._checkpoint(timers, term)
+            await asyncio.sleep(limits.EXPIRY_RETRY_S)
 
-    def _fire(self) -> None:
-        now = self._loop.time()
-        self._timer = None
-        if now - self._timer_at > _LATE_S:
-            self._restart_all()
-            return
-        granted = self._machine().leases
-        due: list[int] = []
-        while self._heap and self._heap[0][0] <= now:
-            _, lease = heapq.heappop(self._heap)
-            if lease not in granted:
-                del self._ends[lease]
-            elif self._ends[lease] > now:
-                heapq.heappush(self._heap, (self._ends[lease], lease))
-            else:
-                del self._ends[lease]
-                due.append(lease)
-        self._arm()
-        if due:
-            self._due(due)
+    async def _checkpoint(self, timers: LeaseTimers, term: int) -> None:
+        if timers.needs_checkpoints and (raise_level := self._features.before(commands.checkpoint(term, ()))):
+            await self._proposals.add(raise_level)
+        machine = self._machine()
+        while (waiting := timers.without_checkpoint) and machine.feature_level >= DEADLINES:
+            some = waiting[-limits.LEASES_CHECKPOINTED_AT_ONCE_MAX :]
+            del waiting[-len(some) :]
+            remaining = [
+                (lease, int(timers.remaining_s(lease) * 1000) + 1)
+                for lease in some
+                if lease in machine.leases and machine.deadlines.leases.get(lease) is None
+            ]
+            try:
+                await self._proposals.add(commands.checkpoint(term, remaining, convert=True))
+            except KvError:
+                waiting += some
+                raise
 
-    def _restart_all(self) -> None:
-        """Rule 4: restart all leases after a pause of unknown length."""
-        self._heap.clear()
-        self._ends.clear()
-        self._seen = 0
-        self.granted()
+    def _expire(self, leases: list[int]) -> None:
+        """Rule 3."""
+        timers = self._timers
+        future = self._proposals.add(commands.expire(self._engine.status().term, leases))
+        for lease in leases:
+            self._ending[lease] = future
 
-    def close(self) -> None:
-        """Cancel the timer."""
-        if self._timer is not None:
-            self._timer.cancel()
+        def done(ended: "asyncio.Future[Any]") -> None:
+            for lease in leases:
+                if self._ending.get(lease) is ended:
+                    del self._ending[lease]
+            expired = not ended.cancelled() and ended.exception() is None and ended.result()[0][0].status == APPLIED
+            if expired:
+                self.expired_total += len(leases)
+                log.info("leases_expired", count=len(leases))
+            if timers is not None and timers is self._timers:
+                for lease in () if expired else leases:  # a lease that lives longer does no harm
+                    timers.renew(lease, limits.EXPIRY_RETRY_S)
+                timers.resume()
+
+        future.add_done_callback(done)

@@ -23,6 +23,7 @@ from kvstore.node.clocks.clock import ClockWatch, resume_clock
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
 from kvstore.node.context import Alarms, AppliedWaits, Calls, Deadlines, Expired, Fence, LeaderWatch, NodeContext
 from kvstore.node.datatypes.streams import claim_refusal
+from kvstore.node.expiry import KeyExpiry
 from kvstore.node.hinted.handoff import Drains, Forwarder, LocalWrites, Receipts, Retirement, VoterStatus
 from kvstore.node.hinted.hints import HintLog, OverlaySubscriber, Pending
 from kvstore.node.leases import LeaseKeeper
@@ -106,7 +107,7 @@ class Node(AppliedState):
         """`synced`, `intents_synced` and `committed` receive durations in seconds: of a journal sync, of a hint log
         sync, and from the creation of an entry on the leader until it is applied there.
         """
-        super().__init__(loop, Deadlines(loop), opened.machine)
+        super().__init__(loop, Deadlines(loop), opened.machine, clock.monotonic)
         self.name = opened.identity.name
         self.trace = ProtocolTrace(self.name, clock.wall_ms)
         self._wall_ms = clock.wall_ms
@@ -149,7 +150,13 @@ class Node(AppliedState):
         features = Features(site, lambda: self.machine)
         self._log_clock = LogClock(site, steady, self._clock, features, opened.journal.entries, lambda: self.machine)
         self._proposals = Proposals(
-            loop, self.engine, self._log_clock.next_stamp, self._log_clock.now_ms, clock.monotonic, committed
+            loop,
+            self.engine,
+            self._log_clock.next_stamp,
+            self._log_clock.now_ms,
+            clock.monotonic,
+            committed,
+            self.expiry_clock.reading,
         )
         self._intents = HintLog(
             journal=opened.intents,
@@ -198,9 +205,11 @@ class Node(AppliedState):
             self._clock,
             self._applied_waits,
             self._revision_waits,
+            self.clock_ms,
         )
         catch_up = self.reads.catch_up
-        self.leases = LeaseKeeper(site, self._proposals, lambda: self.machine, catch_up)
+        self.leases = LeaseKeeper(site, self._proposals, features, lambda: self.machine, self.clock_ms, catch_up)
+        self.expiry = KeyExpiry(site, self._proposals, self.expiry_clock, lambda: self.machine)
         # The part of NodeStore that the services implement themselves.
         self.submit, self.view, self.read = self._writes.submit, self.reads.view, self.reads.read
         self.freshen, self.read_now, self.record_now = self.reads.wait, self.reads.read_now, self.reads.record_now
@@ -208,7 +217,15 @@ class Node(AppliedState):
         self.observe_stamp = self._clock.observe
         self._receipts = Receipts(site, self._intents, lambda: self.machine, catch_up)
         self.clock_watch = ClockWatch(
-            site, clock, steady, self._clock, self._log_clock, self._intents, self.alarms, lambda: self.machine
+            site,
+            clock,
+            steady,
+            self._clock,
+            self._log_clock,
+            self.expiry_clock,
+            self._intents,
+            self.alarms,
+            lambda: self.machine,
         )
         self.membership = Membership(site, self._applied_waits, self._retirement, opened.identity.identity)
         self.removal = RemovalCheck(site)
@@ -272,6 +289,7 @@ class Node(AppliedState):
 
     async def hand_over(self, timeout_s: float) -> None:
         """Before a stop, transfers leadership if this node has it and another can take it within `timeout_s`."""
+        await self.expiry.log_clock(timeout_s / 4)
         if not self.engine.leads:
             return
         future: asyncio.Future[KvError | None] = self._loop.create_future()
@@ -288,6 +306,7 @@ class Node(AppliedState):
         """Stops. Requests that still wait end with an unknown outcome."""
         self._end_waits()
         self.leases.close()
+        self.expiry.close()
         self.membership.close()
         self.clock_watch.close()
         self.fence.close()
@@ -501,6 +520,8 @@ class Node(AppliedState):
         self._clock.resume(*time)
         if self.engine.leadership is None:
             self._log_clock.applied(time)
+        else:
+            self.expiry.check()
         if self._intents.due:
             self._intents.settle(index, self._journal.durable_commit)
             self._drained_waits.reached(self._intents.drained_position)
@@ -549,6 +570,7 @@ class Node(AppliedState):
             self._proposals.leadership_lost()
         self.clock_watch.leadership_changed()
         self.leases.leadership_changed()
+        self.expiry.check()
         self._leaders.changed()
         if status.leader is not None:
             self._calls.leader_is(status.leader)

@@ -35,10 +35,16 @@ class State(NamedTuple):
     """At level ONE, this node's own writes that are not applied yet."""
     leader: str | None
     stamp: Stamp
+    clock_ms: int = 0
+    """The expiry clock."""
 
     def record(self, key: bytes) -> Record | None:
         """The present record of `key`."""
         return self.machine.get(key) if self.overlay is None else self.overlay.record(self.machine, key)
+
+    def remaining_ms(self, name: bytes, *, stream: bool = False) -> int | None:
+        """See `Machine.remaining_ms`."""
+        return self.machine.remaining_ms(name, self.clock_ms, stream=stream)
 
 
 class Query(NamedTuple, Generic[T]):

@@ -326,7 +326,9 @@ class Reads:
         clock: HybridClock,
         applied: AppliedWaits,
         revisions: AppliedWaits,
+        clock_ms: Callable[[], int],
     ) -> None:
+        self._clock_ms = clock_ms
         self._site = site
         self.machine = machine
         self._hints = hints
@@ -470,7 +472,7 @@ class Reads:
 
     def _state(self, level: Level) -> State:
         overlay = self._hints.overlay if level is Level.ONE else None
-        return State(self.machine, overlay, self._site.engine.leader, self._clock.highest())
+        return State(self.machine, overlay, self._site.engine.leader, self._clock.highest(), self._clock_ms())
 
     # -- the applied state, without waiting
 

@@ -263,6 +263,9 @@ class NodeStore(DataStore, Protocol):
     async def receipt(self, text: str, *, timeout_s: float) -> Receipt:
         """The outcome of a write at level ONE. Raises MembersUnreachable if only an unreachable node can know it."""
 
+    def clock_ms(self) -> int:
+        """This process's estimate of the expiry clock, for `Machine.remaining_ms`."""
+
     def stamp(self) -> Stamp:
         """The highest stamp that this node has seen."""
 

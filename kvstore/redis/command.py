@@ -22,7 +22,7 @@ from kvstore.redis.lua import Interpreter
 from kvstore.redis.patterns import Glob
 from kvstore.redis.replies import RESP2, CommandError, Reply, too_large
 from kvstore.redis.sentinel import Sentinel
-from kvstore.redis.updates import Changes, KeyLeases, Watched
+from kvstore.redis.updates import Changes, Watched
 from kvstore.redis.view import Call, Function
 from kvstore.service import Service
 from kvstore.telemetry.metrics import RedisMeter
@@ -286,8 +286,7 @@ class Services:
         self.sentinel = sentinel
         self.gate = layer.authenticator
         self.batcher = Batcher(layer, loop, meter)
-        self.leases = KeyLeases(loop, self.batcher, lambda lease: bool(store.machine.leases.count(lease)))
-        self.changes = Changes(store, loop, self.batcher, self.leases)
+        self.changes = Changes(store, loop, self.batcher)
         self.waiters = Waiters(store, loop)
         self.handouts = Handouts(self.changes.runs, loop)
         self.channels = Channels(store, loop)

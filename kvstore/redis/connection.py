@@ -109,7 +109,6 @@ class Connection(asyncio.Protocol):
         self._batch_keys: list[bytes] = []
         self._batch_ops: list[Op] = []
         self._batch_auth_revision = 0
-        self._batch_leases: dict[bytes, int] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._event: asyncio.Task[bool] | None = None
         self._event_ends_at_eof = False
@@ -423,7 +422,6 @@ class Connection(asyncio.Protocol):
             size += op_size
             queue.popleft()
         self._busy = True
-        self._batch_leases = self.services.leases.held(plain(op)[1] for op in ops)
         self._batch_ops = ops
         self.services.batcher.write(level, ops, self._write_done)
 
@@ -469,13 +467,6 @@ class Connection(asyncio.Protocol):
                 self._access.audit(_SET, [b"SET", plain(op)[1]], reply)
         if failed < len(results):
             meter.done(_WAS_SET, len(results) - failed)
-        if self._batch_leases:
-            made = {
-                plain(op)[1]
-                for op, result in zip(self._batch_ops, results, strict=True)
-                if isinstance(result, OpResult)
-            }
-            self.services.leases.released({key: lease for key, lease in self._batch_leases.items() if key in made})
         self._resume()
 
     def _resume(self) -> None:

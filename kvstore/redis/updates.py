@@ -24,7 +24,7 @@ from kvstore.errors import (
     WrongType,
 )
 from kvstore.model import commands, transactions
-from kvstore.model.commands import KEEP_LEASE, NO_LEASE, OP_DELETE, OP_PUT, Op
+from kvstore.model.commands import NO_LEASE, OP_DELETE, OP_PUT, Op
 from kvstore.model.features import COLLECTIONS
 from kvstore.model.operations import op_bytes, within_limits
 from kvstore.model.primitives import Level
@@ -36,9 +36,10 @@ from kvstore.node import queries
 from kvstore.node.datatypes.runs import RunWriter
 from kvstore.node.store import NodeStore
 from kvstore.redis.batching import Batcher
+from kvstore.redis.key_leases import KeyLeases
 from kvstore.redis.lua import ScriptAborted
 from kvstore.redis.replies import CommandError, Reply, TooMuchWork, error_reply, too_large
-from kvstore.redis.view import Call, Deferred, NewLease, Put, RemainingTtlNeeded, View
+from kvstore.redis.view import Call, Deferred, NewTtl, Put, RemainingTtlNeeded, View
 from kvstore.util import slices
 
 # Whose turn it is to change a key, among the clients of this node: first come, first served.
@@ -102,132 +103,15 @@ class KeyQueue:
         del self._queues[key]
 
 
-# Times to live, on leases: each key that has one gets a lease of its own. A run grants and ends it in the same step.
-# What follows serves clusters that do not accept runs yet.
-#
-# The lease is granted first, then the key is put with it. If this node dies in between, a lease without keys is left,
-# which ends by itself. A lease that its key does not need any more is revoked in the background, so that they do not
-# pile up: after an overwrite, a delete, PERSIST or another time to live, if it was granted by this node and this node
-# made that change. Any other one ends by itself, in its own time.
-#
-# What revokes a lease must be sure that its key is off it: a revoked lease takes its keys along. So a write notes which
-# lease its keys have (`held`) before it is handed over, and only that one is dropped once it is made (`released`): it
-# was known by then because the put that attached it was committed, so the write lies behind that put in the log. What
-# other writes attach meanwhile is theirs.
-#
-# A lease that the clients of the HTTP API made is never revoked: this only knows what it granted.
-
-
-class KeyLeases:
-    """The leases that this node granted to keys; it remembers a bounded number of them."""
-
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, batcher: Batcher, has_keys: Callable[[int], bool] | None = None
-    ) -> None:
-        self._loop = loop
-        self._has_keys = has_keys
-        self._batcher = batcher
-        self._of_key: dict[bytes, int] = {}
-        self._unneeded: list[int] = []
-        self._revoking: asyncio.Task[None] | None = None
-
-    def __len__(self) -> int:
-        return len(self._of_key)
-
-    async def granted(self, writes: Mapping[bytes, Put | None], new_leases: dict[bytes, tuple[int, int]]) -> None:
-        """Grant the new leases that `writes` need: key -> (lease, time to live), added to `new_leases` unless they are
-        in it already. Raises KvError: nothing was put.
-        """
-        wanted = [
-            (key, put.lease.ttl_ms)
-            for key, put in writes.items()
-            if put is not None
-            and isinstance(put.lease, NewLease)
-            and new_leases.get(key, (0, 0))[1] != put.lease.ttl_ms
-        ]
-        if not wanted:
-            return
-        ops = [self._batcher.checked(Level.QUORUM, commands.grant(ttl_ms)) for _, ttl_ms in wanted]
-        failed: KvError | None = None
-        for (key, ttl_ms), result in zip(wanted, await self._batcher.written(Level.QUORUM, ops), strict=True):
-            if isinstance(result, KvError):
-                # That a lease may have been granted is no unknown outcome of the put.
-                failed = result
-                failed.outcome = "not_applied"
-            else:
-                if key in new_leases:
-                    self._drop(new_leases[key][0])
-                assert isinstance(result, OpResult)
-                new_leases[key] = (result.revision, ttl_ms)
-        if failed is not None:
-            self.unused(new_leases)
-            raise failed
-
-    def unused(self, new_leases: dict[bytes, tuple[int, int]]) -> None:
-        """Leases that were granted for a write that was not made."""
-        for lease, _ in new_leases.values():
-            self._drop(lease)
-        new_leases.clear()
-
-    def held(self, keys: Iterable[bytes]) -> dict[bytes, int]:
-        """The leases that `keys` are known to have, before a write of them is handed over."""
-        of_key = self._of_key
-        return {key: of_key[key] for key in keys if key in of_key} if of_key else {}
-
-    def released(self, held: Mapping[bytes, int]) -> None:
-        """The write was made, and took its keys off what they `held`."""
-        for key, lease in held.items():
-            if self._of_key.get(key) == lease:
-                del self._of_key[key]
-                self._drop(lease)
-
-    def written(
-        self,
-        writes: Mapping[bytes, Put | None],
-        new_leases: Mapping[bytes, tuple[int, int]],
-        held: Mapping[bytes, int],
-    ) -> None:
-        """`writes` were made, with `new_leases`."""
-        off = {key: lease for key, lease in held.items() if (put := writes[key]) is None or put.lease != KEEP_LEASE}
-        self.released(off)
-        for key, put in writes.items():
-            if put is not None and isinstance(put.lease, NewLease):
-                self._of_key[key] = new_leases[key][0]
-                if len(self._of_key) > limits.REDIS_LEASES_KEPT_MAX:
-                    del self._of_key[next(iter(self._of_key))]
-
-    def _drop(self, lease: int) -> None:
-        if len(self._unneeded) < limits.REDIS_LEASES_KEPT_MAX:
-            self._unneeded.append(lease)
-        if self._revoking is None:
-            self._revoking = self._loop.create_task(self._revoke())
-
-    async def _revoke(self) -> None:
-        """Those that do not get through end by themselves."""
-        try:
-            while self._unneeded:
-                some = self._unneeded[: limits.REDIS_RUN_COMMANDS_MAX]
-                del self._unneeded[: len(some)]
-                with suppress(KvError):
-                    if self._has_keys is not None:  # RENAME takes a lease along to another key
-                        await self._batcher.freshened(Level.QUORUM)
-                        some = [lease for lease in some if not self._has_keys(lease)]
-                    if some:
-                        ops = [self._batcher.checked(Level.QUORUM, commands.revoke(lease)) for lease in some]
-                        await self._batcher.written(Level.QUORUM, ops)
-        finally:
-            self._revoking = None
-
-
 def ttl_ms_of(amount: int, unit_ms: int, command: str) -> int:
-    """A time to live in milliseconds, not below the shortest that a lease may have. Raises CommandError."""
+    """A time to live in milliseconds. Raises CommandError."""
     ttl_ms = amount * unit_ms
     if not 0 < ttl_ms < (1 << 63) - time.time() * 1_000:
         raise invalid_time(command)
     if ttl_ms > limits.RUN_TTL_MS_MAX:
         days = limits.RUN_TTL_MS_MAX // 86_400_000
         raise CommandError(f"invalid expire time in '{command}' command: a time to live is {days:,} days at most")
-    return max(ttl_ms, limits.LEASE_TTL_MS_MIN)
+    return ttl_ms
 
 
 def invalid_time(command: str) -> CommandError:
@@ -288,11 +172,11 @@ class WatchLost(Exception):
 class Changes:
     """Executes the commands of all connections."""
 
-    def __init__(self, store: NodeStore, loop: asyncio.AbstractEventLoop, batcher: Batcher, leases: KeyLeases) -> None:
+    def __init__(self, store: NodeStore, loop: asyncio.AbstractEventLoop, batcher: Batcher) -> None:
         self._store = store
         self._loop = loop
         self._batcher = batcher
-        self._leases = leases
+        self._leases = KeyLeases(loop, batcher, lambda lease: bool(store.machine.leases.count(lease)))
         self.runs = RunWriter(store, loop)
         self.turns = KeyQueue(loop)
         self._waiting: dict[tuple[bytes, Level], deque[tuple[Call, asyncio.Future[Reply]]]] = {}
@@ -363,7 +247,7 @@ class Changes:
     def view(self, level: Level, remaining_ms: dict[int, int]) -> View:
         """A view of the applied state."""
         store = self._store
-        return View(store.machine, lambda key: store.record_now(key, level), remaining_ms)
+        return View(store.machine, lambda key: store.record_now(key, level), remaining_ms, store.clock_ms())
 
     # -- writes
 
@@ -435,48 +319,40 @@ class Changes:
         if watched and level is Level.ONE:
             level = Level.QUORUM
         until = self._loop.time() + limits.REDIS_COMMAND_S_MAX
-        granted: dict[bytes, tuple[int, int]] = {}
         known_ttls: dict[int, int] = {}
         compute = partial(self._compute, calls, level, watched, {})
         since = {key: each.revision for key, each in watched.items()}
-        try:
-            for _ in range(limits.REDIS_ATTEMPTS_MAX):
-                at = self._batcher.auth_revision if all(call.check is not None for call in calls) else 0
-                view, replies = await self._with_ttls(compute, known_ttls)
-                if view.maybe_stale:
-                    await self._batcher.freshened(Level.QUORUM)
-                    view, replies = await self._with_ttls(compute, known_ttls)
-                if not view.changes:
-                    await self.fresh(level, list(view.reads))
-                    view, replies = await self._with_ttls(compute, known_ttls)
-                    if not view.changes and self._is_current(view):
-                        return replies
-                try:
-                    if not view.changes:
-                        results = None
-                    elif _needs_run(view):
-                        results = await self.write_run(view, level, at)
-                    else:
-                        results = await self._write_transaction(view, level, at, granted, since)
-                    if results is not None:
-                        return [each.resolve(results) if type(each) is Deferred else each for each in replies]
-                except (EventNotPending, WrongType):
-                    pass  # another client was faster: compute it again
-                except AuthChanged:
-                    await self._batcher.auth_changed(at)
-                except UpgradeIncomplete:
-                    if not since or _needs_run(view):
-                        raise
-                    since = {}  # an older member cannot compare that: the check at this node has to do
-                if self._loop.time() >= until:
-                    break
+        for _ in range(limits.REDIS_ATTEMPTS_MAX):
+            at = self._batcher.auth_revision if all(call.check is not None for call in calls) else 0
+            view, replies = await self._with_ttls(compute, known_ttls)
+            if view.maybe_stale:
                 await self._batcher.freshened(Level.QUORUM)
-        except KvError as failed:
-            if failed.outcome != "not_applied":
-                granted.clear()  # the keys are put with them, or may still be
-            raise
-        finally:
-            self._leases.unused(granted)
+                view, replies = await self._with_ttls(compute, known_ttls)
+            if not view.changes:
+                await self.fresh(level, list(view.reads))
+                view, replies = await self._with_ttls(compute, known_ttls)
+                if not view.changes and self._is_current(view):
+                    return replies
+            try:
+                if not view.changes:
+                    results = None
+                elif _needs_run(view) or await self._sets_deadlines(view):
+                    results = await self.write_run(view, level, at)
+                else:
+                    results = await self._write_transaction(view, level, at, since)
+                if results is not None:
+                    return [each.resolve(results) if type(each) is Deferred else each for each in replies]
+            except (EventNotPending, WrongType):
+                pass  # another client was faster: compute it again
+            except AuthChanged:
+                await self._batcher.auth_changed(at)
+            except UpgradeIncomplete:
+                if not since or _needs_run(view):
+                    raise
+                since = {}  # an older member cannot compare that: the check at this node has to do
+            if self._loop.time() >= until:
+                break
+            await self._batcher.freshened(Level.QUORUM)
         raise contended()
 
     async def _compute(
@@ -528,24 +404,30 @@ class Changes:
         finally:
             self._batcher.meter.waited("write", level.value, self._loop.time() - began_s)
 
+    async def _sets_deadlines(self, view: View) -> bool:
+        """Whether `view` sets a time to live, and the cluster has deadlines by now."""
+        if not view.new_ttls_ms:
+            return False
+        view.guards()  # before the applied state can change
+        return await self.runs.enable_deadlines(limits.REDIS_COMMAND_S_MAX)
+
     async def _write_transaction(
-        self,
-        view: View,
-        level: Level,
-        auth_revision: int,
-        granted: dict[bytes, tuple[int, int]],
-        since: Mapping[bytes, int],
+        self, view: View, level: Level, auth_revision: int, since: Mapping[bytes, int]
     ) -> Sequence[StepResult] | None:
         """The same as a transaction, which older members understand. The only steps are new events."""
-        await self._leases.granted(view.writes, granted)
-        held = self._leases.held(view.writes)
-        op = _operation(view.writes, view.reads, granted, since, _stream_operations(view))
-        result = await self._batcher.one(level, op if level is Level.ONE else commands.checked(op, auth_revision))
+        leases = await self._leases.grant(view.new_ttls_ms)
+        try:
+            op = _operation(view.writes, view.reads, leases, since, _stream_operations(view))
+            result = await self._batcher.one(level, op if level is Level.ONE else commands.checked(op, auth_revision))
+        except (CommandError, KvError) as error:
+            if isinstance(error, CommandError) or error.outcome == "not_applied":
+                self._leases.discard(leases.values())
+            raise
         succeeded, answers = (True, ()) if op[0] == OP_PUT else transactions.unpacked(result.detail)
         if not succeeded:
+            self._leases.discard(leases.values())
             return None
-        self._leases.written(view.writes, granted, held)
-        granted.clear()
+        self._leases.attached(leases)
         event_ids = answers[len(view.writes) :][: len(view.steps)]
         return [(NO_ERROR, OpResult(APPLIED, result.revision, 0, event_id)) for event_id in event_ids]
 
@@ -561,8 +443,7 @@ def _needs_run(view: View) -> bool:
         return True
     if len(view.writes) + len(view.reads) + len(view.steps) + len(view.acknowledged) > limits.TXN_OPS_MAX:
         return True
-    leases = (put.lease for put in view.writes.values() if put is not None)
-    return any(isinstance(lease, NewLease) and lease.ttl_ms > limits.LEASE_TTL_MS_MAX for lease in leases) or not all(
+    return max(view.new_ttls_ms.values(), default=0) > limits.LEASE_TTL_MS_MAX or not all(
         step[0] == STREAM and step[2] != GROUP_ACK and in_transaction(step[2], step[1][0], step[3])
         for step in view.steps
     )
@@ -571,7 +452,7 @@ def _needs_run(view: View) -> bool:
 def _operation(
     writes: Mapping[bytes, Put | None],
     compared: Mapping[bytes, int],
-    granted: Mapping[bytes, tuple[int, int]],
+    leases: Mapping[bytes, int],
     watched: Mapping[bytes, int],
     others: Sequence[transactions.Step] = (),
 ) -> Op:
@@ -583,7 +464,7 @@ def _operation(
         if put is None:
             steps.append((OP_DELETE, key))
         else:
-            lease = granted[key][0] if isinstance(put.lease, NewLease) else put.lease
+            lease = leases[key] if isinstance(put.ttl, NewTtl) else put.ttl
             steps.append((OP_PUT, key, put.value, lease))
     steps += others
     if not compared and len(steps) == 1 and steps[0][0] == OP_PUT and steps[0][3] == NO_LEASE:

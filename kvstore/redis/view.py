@@ -36,14 +36,14 @@ from kvstore.state.stream import Stream
 C = TypeVar("C", bound=Collection)
 
 
-class NewLease(NamedTuple):
-    """A lease that is yet to be granted, for `ttl_ms` milliseconds."""
+class NewTtl(NamedTuple):
+    """A time to live that begins now."""
 
     ttl_ms: int
 
 
-Lease = int | NewLease
-"""NO_LEASE, KEEP_LEASE or a new one."""
+Ttl = int | NewTtl
+"""NO_LEASE for none, KEEP_LEASE for the present one, or a new one."""
 
 _ELEMENT_OVERHEAD_BYTES: Final = 8
 
@@ -52,7 +52,7 @@ class Put(NamedTuple):
     """The new value of a string."""
 
     value: bytes
-    lease: Lease
+    ttl: Ttl
 
 
 class Context(NamedTuple):
@@ -115,9 +115,14 @@ def _unchanged(value: Any) -> Reply:
 
 
 class View:
-    """`read` returns the record of a key in `machine`; `remaining_ms` has the remaining time of some leases."""
+    """`read` returns the record of a key in `machine`; `remaining_ms` has the remaining time of some leases;
+    `clock_ms` is the expiry clock, which stands still for the commands of one view.
+    """
 
-    def __init__(self, machine: Machine, read: Callable[[bytes], Record | None], remaining_ms: dict[int, int]) -> None:
+    def __init__(
+        self, machine: Machine, read: Callable[[bytes], Record | None], remaining_ms: dict[int, int], clock_ms: int = 0
+    ) -> None:
+        self._clock_ms = clock_ms
         self._machine = machine
         self._read = read
         self.known_ttls = remaining_ms
@@ -192,6 +197,11 @@ class View:
     def changes(self) -> bool:
         """Whether there is something to write."""
         return bool(self.writes or self.steps or any(self.acknowledged.values()))
+
+    @property
+    def new_ttls_ms(self) -> dict[bytes, int]:
+        """The times to live that `writes` set."""
+        return {key: put.ttl.ttl_ms for key, put in self.writes.items() if put and isinstance(put.ttl, NewTtl)}
 
     @property
     def reads(self) -> dict[bytes, int]:
@@ -296,12 +306,12 @@ class View:
 
     def has_ttl(self, name: bytes) -> bool:
         """Whether `name` has a time to live."""
-        return self._lease(name) != NO_LEASE
+        return self._ttl(name) != NO_LEASE
 
     def remaining_ms(self, name: bytes) -> int | None:
         """The remaining time to live of `name`; None if it has none. Raises RemainingTtlNeeded."""
-        lease = self._lease(name)
-        if isinstance(lease, NewLease):
+        lease = self._ttl(name)
+        if isinstance(lease, NewTtl):
             return lease.ttl_ms
         if lease == NO_LEASE:
             return None
@@ -309,18 +319,21 @@ class View:
             raise RemainingTtlNeeded(lease)
         return self.known_ttls[lease]
 
-    def _lease(self, name: bytes) -> Lease:
+    def _ttl(self, name: bytes) -> Ttl:
+        """The remaining time of `name` if it is known here; else its lease, or NO_LEASE."""
         put = self.writes.get(name)
-        if put is not None and put.lease != KEEP_LEASE:
-            return put.lease
-        kind, state = self.kind(name), self._state_of(name)
-        if kind == STRING:
+        if put is not None and put.ttl != KEEP_LEASE:
+            return put.ttl
+        is_string, state = self.kind(name) == STRING, self._state_of(name)
+        if is_string:
             record = self._record(name) if state is self._machine else state.get(name)
-            lease = NO_LEASE if record is None else record.lease
+            if record is None or not record.mod_revision:  # a pending write at level ONE removes the time to live
+                return NO_LEASE
+            lease = record.lease
         else:
             lease = state.collections.lease_of(name)
-        new_ttl_ms = None if state is self._machine else state.leases.ttl_ms(lease)
-        return lease if new_ttl_ms is None else NewLease(new_ttl_ms)
+        remaining_ms = state.remaining_ms(name, self._clock_ms, stream=not is_string)
+        return lease if remaining_ms is None else NewTtl(remaining_ms)
 
     def _record(self, key: bytes) -> Record | None:
         if key not in self._records:
@@ -335,19 +348,19 @@ class View:
 
     # -- changes
 
-    def put(self, key: bytes, value: bytes, lease: Lease = KEEP_LEASE) -> None:
+    def put(self, key: bytes, value: bytes, ttl: Ttl = KEEP_LEASE) -> None:
         """Set a string, whatever the name holds. Raises CommandError if the value is too large."""
         if len(value) > limits.VALUE_BYTES_MAX:
             raise too_large(f"a value has {limits.VALUE_BYTES_MAX:,} bytes at most")
         if key in self._undrafted or self._machine.kind_of(key) not in (None, STRING):
             if self.kind(key) == EVENTS:
                 self.delete(key)
-            self._add(_as_step(key, Put(value, lease)))
+            self._add(_as_step(key, Put(value, ttl)))
             return
-        if lease == KEEP_LEASE and key in self.writes:
+        if ttl == KEEP_LEASE and key in self.writes:
             before = self.writes[key]
-            lease = NO_LEASE if before is None else before.lease
-        self._write(key, Put(value, lease))
+            ttl = NO_LEASE if before is None else before.ttl
+        self._write(key, Put(value, ttl))
 
     def delete(self, name: bytes) -> None:
         """Delete a name of any type."""
@@ -359,7 +372,7 @@ class View:
     def set_ttl(self, name: bytes, ttl_ms: int) -> None:
         """Give an existing name a time to live; 0 for none."""
         if not self.upgraded and self.kind(name) == STRING:
-            self.put(name, self.get(name) or b"", NewLease(ttl_ms) if ttl_ms else NO_LEASE)
+            self.put(name, self.get(name) or b"", NewTtl(ttl_ms) if ttl_ms else NO_LEASE)
         else:
             self._add((steps.EXPIRE, (name,), ttl_ms, steps.ALWAYS))
 
@@ -433,7 +446,7 @@ class View:
     def _drafted_state(self, name: bytes) -> Machine:
         """The draft, after all steps that `name` depends on."""
         if self._draft is None:
-            self._draft = Draft()
+            self._draft = Draft(self._clock_ms)
         names = list(self._undrafted) if self._entangled else [name]
         self._entangled = False
         for position in sorted({position for each in names for position in self._undrafted[each]}):
@@ -465,6 +478,6 @@ def _step_bytes(step: Step) -> int:
 def _as_step(key: bytes, put: Put | None) -> Step:
     if put is None:
         return (steps.DELETE, (key,))
-    if isinstance(put.lease, NewLease):
-        return (steps.PUT, (key,), put.value, put.lease.ttl_ms)
-    return (steps.PUT, (key,), put.value, steps.KEEP_TTL if put.lease == KEEP_LEASE else 0)
+    if isinstance(put.ttl, NewTtl):
+        return (steps.PUT, (key,), put.value, put.ttl.ttl_ms)
+    return (steps.PUT, (key,), put.value, steps.KEEP_TTL if put.ttl == KEEP_LEASE else 0)

@@ -170,7 +170,10 @@ def write(
     pack: RecordPacker,
     lease: int = NO_LEASE,
 ) -> int:
-    """Put `value` under `key`, whose record is `old` now, at `revision`. Returns the version that the key has then."""
+    """Put `value` under `key`, whose record is `old` now, at `revision`. Returns the version that the key has then.
+
+    The key's deadline is removed, unless `lease` is KEEP_LEASE.
+    """
     if old is None:
         create, version, replaced, prior, had = revision, 1, 0, 0, NO_LEASE
         contents.records_bytes += KEY_OVERHEAD_BYTES + len(key) + len(value)
@@ -181,6 +184,8 @@ def write(
         create, prior, version, had, replaced = metadata(old)
         version += 1
         contents.records_bytes += len(value) - value_bytes(old)
+        if lease != KEEP_LEASE:
+            contents.deadlines.strings.pop(key)
     if lease != had:
         if lease == KEEP_LEASE:
             lease = had
@@ -203,6 +208,7 @@ def bury(contents: "Contents", revision: int, key: bytes, old: PackedRecord | No
         _, prior, _, had, replaced = metadata(old)
         if had:
             contents.leases.detach(had, key)
+        contents.deadlines.strings.pop(key)
     elif contents.tombstones.get(key) is not None:
         _, prior, replaced = contents.tombstones.remove(key)
     added = tombstone_hasher(stamp)(key, revision)

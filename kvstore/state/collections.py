@@ -3,8 +3,9 @@
 C1. A collection is never empty: with its last element it is deleted.
 C2. `version` counts changes. A collection has the version of its last change, and so do the names that were deleted
     most recently; `floor` is at least that of every name that was forgotten. Guards compare with these.
-C3. A time to live, and a hand-out, is a lease that has no keys. When the lease ends the name is deleted, or the
-    elements are returned; when the time to live is removed or the hand-out released, the lease ends.
+C3. A hand-out is a lease that has no keys. When the lease ends the elements are returned; when the hand-out is
+    released, the lease ends. A time to live is a deadline; one from before feature level 8 is such a lease too, until
+    the leader has converted it (`expiry`).
 C4. A snapshot sees collections as they were when it began: while it is read, a collection is copied before its first
     change.
 """
@@ -18,6 +19,7 @@ import msgpack
 
 from kvstore.model.steps import LIST, SORTED_SET
 from kvstore.state.collection import TYPES, Collection
+from kvstore.state.deadline_index import DeadlineIndex
 from kvstore.state.keyspace import DIGEST_MASK, Keyspace, Walk
 from kvstore.state.leases import Leases
 
@@ -62,8 +64,9 @@ class Collections:
     `notify` after each entry.
     """
 
-    def __init__(self, leases: Leases) -> None:
+    def __init__(self, leases: Leases, deadlines: DeadlineIndex[bytes]) -> None:
         self._leases = leases
+        self._deadlines = deadlines
         self._table: Keyspace[Collection] = Keyspace()
         self._deleted: OrderedDict[bytes, int] = OrderedDict()
         self._generation = 0
@@ -132,8 +135,11 @@ class Collections:
         self.bytes += size
 
     def detach(self, name: bytes) -> Collection:
-        """Remove a collection from the table and return it. Its lease stays: the caller stores it under a new name."""
+        """Remove a collection from the table and return it. Its deadline is removed. Its lease stays: the caller stores
+        it under a new name.
+        """
         collection = self._table.remove(name)
+        self._deadlines.pop(name)
         self._add(-collection.counted_digest, -collection.counted_size)
         self.touch(name)
         return collection
@@ -160,8 +166,16 @@ class Collections:
         collection = self.get(name)
         return self._stream_leases.get(name, 0) if collection is None else collection.lease
 
-    def expire(self, name: bytes, lease: int) -> None:
-        """Give the collection or stream of that name another lease; 0 for none."""
+    def has_ttl(self, name: bytes) -> bool:
+        """Whether the collection or stream of that name has a deadline or a lease."""
+        return self._deadlines.get(name) is not None or bool(self.lease_of(name))
+
+    def expire(self, name: bytes, lease: int = 0, deadline: int | None = None) -> None:
+        """Replace the time to live of the collection or stream of that name by a lease, a deadline, or none."""
+        if deadline is None:
+            self._deadlines.pop(name)
+        else:
+            self._deadlines.put(name, deadline)
         collection = self.get(name)
         if collection is None:
             self._set_lease(name, self.detach_stream_lease(name), lease)

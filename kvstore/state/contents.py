@@ -6,15 +6,17 @@ from typing import Final
 from sortedcontainers import SortedDict
 
 from kvstore.limits import PAST_KEYS_MAX
-from kvstore.model.features import CLOCK_STEPS, FEATURE_LEVEL
+from kvstore.model.commands import ClockReading
+from kvstore.model.features import CLOCK_STEPS, DEADLINES, FEATURE_LEVEL
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.results import Record
-from kvstore.model.settings import HISTORY_BYTES_MAX, default_settings
+from kvstore.model.settings import CLOCK_DRIFT_MS_MAX, HISTORY_BYTES_MAX, default_settings, raise_feature_level
 from kvstore.state.applied_hints import AppliedHints
 from kvstore.state.auth import Auth
 from kvstore.state.changes import History
 from kvstore.state.clock_steps import ClockSteps
 from kvstore.state.collections import Collections
+from kvstore.state.deadlines import DEADLINE_BYTES, Deadlines
 from kvstore.state.keyspace import DIGEST_MASK, Keyspace, PackedRecord, RawStamp, RawTombstone, raw_stamp, record_of
 from kvstore.state.leases import Leases
 from kvstore.state.sessions import IdempotencyKeys, Sessions
@@ -36,6 +38,7 @@ class Contents:
         "auth",
         "clock_steps",
         "collections",
+        "deadlines",
         "digest",
         "expires_ms",
         "history",
@@ -67,7 +70,8 @@ class Contents:
         self.records: Keyspace[PackedRecord] = Keyspace()
         self.records_bytes = 0
         self.tombstones: Keyspace[RawTombstone] = Keyspace(by_age=True)
-        self.leases = Leases()
+        self.deadlines = Deadlines()
+        self.leases = Leases(self.deadlines)
         self.history = History()
         self.sessions = Sessions()
         self.idempotency_keys = IdempotencyKeys()
@@ -75,7 +79,7 @@ class Contents:
         self.auth = Auth()
         self.streams = Streams()
         self.clock_steps = ClockSteps()
-        self.collections = Collections(self.leases)
+        self.collections = Collections(self.leases, self.deadlines.others)
 
     def expire(self, now_ms: int) -> None:
         """Forget what is too old at log time `now_ms`, which the next entry brings."""
@@ -98,6 +102,12 @@ class Contents:
         self.settings[FEATURE_LEVEL] = max(self.settings.get(FEATURE_LEVEL, 1), CLOCK_STEPS)
         self.last_stamp, self.expires_ms = stamp, 0
 
+    def advance_expiry_clock(self, reading: ClockReading, term: int) -> None:
+        """Take the reading of the entry that is being applied (rules D of `deadlines`)."""
+        if not self.deadlines.running:
+            raise_feature_level(self.settings, DEADLINES)
+        self.deadlines.advance(reading, term, self.last_stamp[0], self.settings[CLOCK_DRIFT_MS_MAX])
+
     def moment(self, now_ms: int) -> Moment:
         """What operations on streams need to know, at log time `now_ms`."""
         return Moment(now_ms, self.revision, self.settings)
@@ -108,11 +118,12 @@ class Contents:
         The history counts only above its default bound, so that deleting keys frees room without a compaction.
         """
         history_bytes = max(0, self.history.size_bytes - _DEFAULT_HISTORY_BYTES)
-        return self.records_bytes + self.streams.bytes + self.collections.bytes + history_bytes
+        deadline_bytes = DEADLINE_BYTES * self.deadlines.key_count
+        return self.records_bytes + self.streams.bytes + self.collections.bytes + deadline_bytes + history_bytes
 
     def whole_digest(self) -> int:
-        """`digest` with the streams and collections, which keep their own."""
-        return (self.digest + self.streams.digest + self.collections.digest) & DIGEST_MASK
+        """`digest` with the streams, collections and deadlines, which keep their own."""
+        return (self.digest + self.streams.digest + self.collections.digest + self.deadlines.digest) & DIGEST_MASK
 
 
 # What the store looked like at an older revision: the present, laid over with the records of the keys that changed
@@ -178,9 +189,10 @@ class _Overlay:
 #     of it; its history is compacted, so that a watch or a read of it fails with Compacted.
 # N2. The counters that ids are made from go on there too: a lease or a session that the old cluster has given out after
 #     the backup is never another client's here.
-# N3. All the rest stays: records, tombstones, stamps, leases, sessions, idempotency keys, and the marks and results of
-#     level ONE writes. What was answered is answered the same. Of a write that is not in here the receipt says "lost":
-#     its sequence is above the mark, or its epoch is not among those that are kept, and not older than they are.
+# N3. All the rest stays: records, tombstones, stamps, leases, deadlines, sessions, idempotency keys, and the marks and
+#     results of level ONE writes. What was answered is answered the same. Of a write that is not in here the receipt
+#     says "lost": its sequence is above the mark, or its epoch is not among those that are kept, and not older than
+#     they are. The time since the backup counts as downtime (rule D5 of `deadlines`).
 # N4. Users and roles stay, but not the keys that sign tokens: what one cluster has signed is nothing to the other. If
 #     it is opened, auth is not enabled in the new one; that is the way back in after root's password is lost.
 
@@ -194,6 +206,7 @@ def reset_for_new_cluster(contents: Contents, *, opened: bool = False) -> None:
     contents.history.compacted = contents.revision
     contents.leases.next_id += REVISIONS_SKIPPED
     contents.sessions.next_number += REVISIONS_SKIPPED
+    contents.deadlines.resumed_term = 0  # the new cluster has terms of its own
     before = contents.auth.digest
     contents.auth.reset_for_new_cluster(opened=opened)
     contents.digest = (contents.digest - before + contents.auth.digest) & DIGEST_MASK

@@ -9,18 +9,20 @@ from typing import Final
 from kvstore.model.steps import Step, StepResult
 from kvstore.state import changes, steps, work
 from kvstore.state.contents import Contents
+from kvstore.state.deadline_index import DeadlineIndex
 from kvstore.state.keyspace import record_packer
 from kvstore.state.machine import Machine
 
-# Above the id of every real lease, so that the draft's own leases can be recognized.
+# Above the id of every real lease, so that the draft's hand-outs collide with none.
 _FIRST_LEASE: Final = 1 << 62
 
 
 class Draft:
-    """`machine` shows the names that were loaded. Its leases are only those that the steps have granted."""
+    """`machine` shows the names that were loaded. Its expiry clock stands at `now_ms`."""
 
-    def __init__(self) -> None:
+    def __init__(self, now_ms: int) -> None:
         self._contents = Contents()
+        self._contents.deadlines.running, self._contents.deadlines.clock_ms = True, now_ms
         self._contents.leases.next_id = _FIRST_LEASE
         self._loaded: set[bytes] = set()
         self._apply = steps.stepwise(self._contents, self._contents.last_stamp)
@@ -36,11 +38,18 @@ class Draft:
         if record is not None:
             pack = record_packer(contents.last_stamp)
             changes.write(contents, contents.revision + 1, name, record.value, None, pack, record.lease)
+            self._copy_deadline(contents.deadlines.strings, source, name, stream=False)
         if collection is not None:
             contents.collections.store(name, collection.copy())
         elif (stream := source.streams.get(name)) is not None:
             contents.streams.adopt(name, stream.without_groups())
             contents.collections.expire(name, source.collections.lease_of(name))
+        self._copy_deadline(contents.deadlines.others, source, name, stream=True)
+
+    def _copy_deadline(self, index: DeadlineIndex[bytes], source: Machine, name: bytes, *, stream: bool) -> None:
+        deadlines = self._contents.deadlines
+        if (remaining_ms := source.remaining_ms(name, deadlines.clock_ms, stream=stream)) is not None:
+            index.put(name, deadlines.after(remaining_ms))
 
     def work(self, step: Step) -> int:
         """The work of applying a step whose names are loaded."""

@@ -360,6 +360,12 @@ class Keyspace(Generic[V]):
         self._keys.remove(key)
         return value
 
+    def interned(self, key: bytes) -> bytes:
+        """The map's own object for `key`, so that another index shares it. Raises KeyError if it is absent."""
+        if key not in self._values:
+            raise KeyError(key)
+        return next(self._keys.irange(key))
+
     def oldest(self) -> bytes:
         """The existing key that was inserted first. Raises StopIteration if there is none."""
         return next(iter(self._values))

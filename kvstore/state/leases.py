@@ -4,8 +4,8 @@ L1. A lease's id comes from a counter and is never given again.
 L2. A key is attached to one lease at most. A put attaches it to the lease that it names, or to none; a delete detaches
     it.
 L3. A lease ends with all keys that are attached to it, at one revision: revoked by a client, or expired by the leader
-    of the term in which the entry stands. Time does not pass here: how long ago a lease was kept alive only the leader
-    knows.
+    of the term in which the entry stands. Only the leader knows how long ago a short lease was kept alive. A long one
+    has a checkpoint: a deadline (`deadlines`) that its grant sets and each keepalive moves.
 L4. A lease that a put has granted to its key is that key's own: it ends as soon as no key is attached to it any more,
     for whatever reason. One that was granted for itself waits for keys.
 L5. The number of leases is bounded, and so is that of the keys of one, so that its end is no longer than one entry may
@@ -15,13 +15,16 @@ L5. The number of leases is bounded, and so is that of the keys of one, so that 
 from collections.abc import Iterator
 from typing import Any
 
+from kvstore.state.deadlines import LONG_LEASE_MS, Deadlines
+
 
 class Leases:
     """Id -> time to live, and the keys of each."""
 
-    __slots__ = ("_keys", "_own", "_ttls", "next_id")
+    __slots__ = ("_deadlines", "_keys", "_own", "_ttls", "next_id")
 
-    def __init__(self) -> None:
+    def __init__(self, deadlines: Deadlines) -> None:
+        self._deadlines = deadlines
         self._ttls: dict[int, int] = {}
         self._keys: dict[int, set[bytes]] = {}
         self._own: set[int] = set()
@@ -49,6 +52,10 @@ class Leases:
         """How many keys are attached to it."""
         return len(self._keys.get(lease, ()))
 
+    def is_own(self, lease: int) -> bool:
+        """Whether a put has granted it to its key (L4)."""
+        return lease in self._own
+
     def ends_without(self, lease: int) -> bool:
         """Whether `lease` ends when one key more is detached from it (L4)."""
         return lease in self._own and len(self._keys[lease]) == 1
@@ -60,6 +67,8 @@ class Leases:
         self._ttls[lease] = ttl_ms
         if own:
             self._own.add(lease)
+        if ttl_ms > LONG_LEASE_MS and self._deadlines.running:
+            self._deadlines.leases.put(lease, self._deadlines.after(ttl_ms))
         return lease
 
     def end(self, lease: int) -> None:
@@ -67,6 +76,7 @@ class Leases:
         assert lease not in self._keys
         self._ttls.pop(lease, None)
         self._own.discard(lease)
+        self._deadlines.leases.pop(lease)
 
     def attach(self, lease: int, key: bytes) -> None:
         """`key` goes with `lease`."""

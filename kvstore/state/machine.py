@@ -27,6 +27,8 @@
 13. Events are no keys: rules E of `streams`. They take no revision.
 14. Nor are lists, hashes, sets and sorted sets (`collections`). Only a run (`steps`) can replace one by a string: any
     other put of its name is refused, and an intent is superseded.
+15. A key of any type can have a deadline on the expiry clock: rules D of `deadlines`. A put removes it, unless it keeps
+    the key's lease.
 """
 
 from collections.abc import Generator, Iterator, Mapping
@@ -46,6 +48,7 @@ from kvstore.state.auth import Auth
 from kvstore.state.changes import RawChange
 from kvstore.state.collections import Collections
 from kvstore.state.contents import NOTHING_SHOWN, Contents, Past, Shown, reset_for_new_cluster
+from kvstore.state.deadlines import Deadlines
 from kvstore.state.keyspace import (
     RawStamp,
     raw_stamp,
@@ -242,6 +245,8 @@ class Machine:
         if stamp[0] >= contents.expires_ms:
             contents.expire(stamp[0])
         contents.last_stamp = stamp
+        if command.clock is not None:
+            contents.advance_expiry_clock(command.clock, term)
         if command.origin is not None:
             results = apply_intents(contents, command.origin, command.ops, stamp)
         else:
@@ -380,6 +385,31 @@ class Machine:
     def leases(self) -> Leases:
         """The leases; read-only."""
         return self._contents.leases
+
+    def lease_remaining_ms(self, lease: int, now_ms: int | None = None) -> int | None:
+        """The remaining time of a lease by its checkpoint, or its whole time to live if it has none; None if there is
+        no such lease. `now_ms` as for `remaining_ms`.
+        """
+        deadlines = self._contents.deadlines
+        remaining_ms = deadlines.remaining_ms(deadlines.leases.get(lease), now_ms)
+        return self._contents.leases.ttl_ms(lease) if remaining_ms is None else remaining_ms
+
+    # -- deadlines
+
+    @property
+    def deadlines(self) -> Deadlines:
+        """The deadlines and the expiry clock; read-only."""
+        return self._contents.deadlines
+
+    def remaining_ms(self, name: bytes, now_ms: int | None = None, *, stream: bool = False) -> int | None:
+        """The time until the deadline of a key of any type; None if it has none. It may have a lease instead.
+
+        `now_ms` is a reading of the expiry clock, by default that of the last entry. `stream`: of the stream, where a
+        string has the same name.
+        """
+        deadlines = self._contents.deadlines
+        index = deadlines.others if stream or self._contents.records.get(name) is None else deadlines.strings
+        return deadlines.remaining_ms(index.get(name), now_ms)
 
     # -- streams
 

@@ -9,12 +9,14 @@ from kvstore.model.commands import (
     NO_LEASE,
     OP_AUTH,
     OP_CHECKED,
+    OP_CHECKPOINT,
     OP_CLOSE_SESSION,
     OP_COMPACT,
     OP_CONSUME,
     OP_DELETE,
     OP_DELETE_RANGE,
     OP_EXPIRE,
+    OP_EXPIRE_KEYS,
     OP_GRANT,
     OP_LARGE_TXN,
     OP_OPEN_SESSION,
@@ -35,6 +37,7 @@ from kvstore.model.commands import (
     split_once,
 )
 from kvstore.model.features import FEATURE_LEVEL
+from kvstore.model.operations import UNCHECKED
 from kvstore.model.results import (
     APPLIED,
     AUTH_OLD,
@@ -62,7 +65,7 @@ from kvstore.model.settings import (
     LEASES_MAX,
     raise_feature_level,
 )
-from kvstore.state import changes, steps
+from kvstore.state import changes, expiry, steps
 from kvstore.state.contents import Contents
 from kvstore.state.keyspace import DIGEST_MASK, PackedRecord, RawStamp, RecordPacker, metadata, record_packer
 from kvstore.state.transactions import transact
@@ -133,7 +136,7 @@ def _put_now(contents: Contents, entry: Entry, key: bytes, value: bytes, once: t
 def _admitted(contents: Contents, entry: Entry, op: Op) -> tuple[Op, OpResult | None]:
     """The operation itself, and why it is not applied, if it is not (rules A2 to A4 of `auth`)."""
     at, op = (op[1], op[2]) if op[0] == OP_CHECKED else (0, op)
-    if at == contents.auth.revision or op[0] == OP_EXPIRE or op[:2] == (OP_SET, FEATURE_LEVEL):
+    if at == contents.auth.revision or op[0] in UNCHECKED or op[:2] == (OP_SET, FEATURE_LEVEL):
         return op, None
     body, once = split_once(op)
     kept = None if once is None else _answered(contents, entry, op_digest(body), once)
@@ -270,6 +273,20 @@ def _expire(contents: Contents, entry: Entry, _: str, term: int, leases: tuple[i
     return OpResult(APPLIED, contents.revision, len(ended))
 
 
+def _checkpoint(
+    contents: Contents, entry: Entry, _: str, term: int, leases: tuple[tuple[int, int], ...], convert: int
+) -> OpResult:
+    if term != entry.term:
+        return OpResult(STALE_TERM, 0, 0)
+    expiry.checkpoint(contents, leases, convert=bool(convert))
+    return OpResult(APPLIED, contents.revision, 0)
+
+
+def _expire_keys(contents: Contents, entry: Entry, _: str, count: int) -> OpResult:
+    expired = expiry.expire_keys(contents, count, entry.stamp)
+    return OpResult(APPLIED, contents.revision, expired)
+
+
 def _compact(contents: Contents, _entry: Entry, _: str, revision: int) -> OpResult:
     compacted = contents.history.compacted
     if not compacted < revision <= contents.revision:
@@ -316,6 +333,8 @@ _EFFECTS: Final[dict[int, Callable[..., OpResult]]] = {
     OP_GRANT: _grant,
     OP_REVOKE: _revoke,
     OP_EXPIRE: _expire,
+    OP_CHECKPOINT: _checkpoint,
+    OP_EXPIRE_KEYS: _expire_keys,
     OP_COMPACT: _compact,
     OP_SET: _set,
     OP_AUTH: _auth,

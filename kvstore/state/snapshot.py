@@ -15,10 +15,11 @@ larger record travels alone). In this order:
     8 history     [[revision, key, prior, record before | None], ...], in the order of the changes
     9 auth        rows of `auth`: users, roles, signing keys. These are secrets
    10 streams     rows of `streams`: each stream with its events and groups
-   11 collections rows of `collections`: lists, hashes, sets and sorted sets, hand-outs, times to live of streams
+   11 collections rows of `collections`: lists, hashes, sets and sorted sets, hand-outs, leases of streams
+   12 deadlines   rows of `deadlines`: of strings, of other keys, and of leases
 
 Of a state that never had users or roles neither the frames nor the member `auth` of the header exist, and likewise
-with streams and collections: an older version reads it.
+with streams, collections and deadlines: an older version reads it. The format is 4 once the expiry clock runs, else 3.
 
 A change's record after it is not written: it is the one before the next change of its key, or the present one.
 Records, tombstones and collections are walked while they change (copy on write). The rest is copied at once.
@@ -53,7 +54,8 @@ from kvstore.state.keyspace import (
     value_bytes,
 )
 
-FORMAT: Final = 3
+FORMAT: Final = 4
+_FORMAT_WITHOUT_DEADLINES: Final = 3
 
 _HEADER: Final = 0
 _RECORDS: Final = 1
@@ -67,6 +69,7 @@ _HISTORY: Final = 8
 _AUTH: Final = 9
 _STREAMS: Final = 10
 _COLLECTIONS: Final = 11
+_DEADLINES: Final = 12
 
 # What the header says of the frames behind it.
 _COUNTED: Final = (
@@ -82,7 +85,7 @@ _COUNTED: Final = (
 )
 
 # Parts of the header that are absent while the state has nothing of their kind.
-_OPTIONAL: Final = frozenset({"auth", "streams", "collections", "clock_steps"})
+_OPTIONAL: Final = frozenset({"auth", "streams", "collections", "clock_steps", "deadlines"})
 
 # All that a record has besides key and value: seven integers, a node name, and msgpack's own bytes.
 _OVERHEAD_BYTES: Final = 400
@@ -115,6 +118,7 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
     auth = [*contents.auth.rows()]
     history = contents.history.rows()
     streams = contents.streams.rows()
+    deadlines = contents.deadlines.rows()
     records = contents.records.walk()
     tombstones = contents.tombstones.walk()
     walk, collections = contents.collections.rows()
@@ -141,6 +145,8 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
             yield _pack(_STREAMS, some)
         for some in _sized(collections):
             yield _pack(_COLLECTIONS, some)
+        for some in _sized(deadlines):
+            yield _pack(_DEADLINES, some)
     finally:
         records.close()
         tombstones.close()
@@ -167,7 +173,7 @@ def _chunks(rows: Iterable[Any], size: int) -> Iterator[list[Any]]:
 
 
 def _sized(rows: Iterable[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
-    """The rows of streams or collections in frames of bounded size: their bytes are what is large."""
+    """Rows with names or elements in frames of bounded size: their bytes are what is large."""
     some: list[tuple[Any, ...]] = []
     room = SNAPSHOT_FRAME_BYTES_MAX
     for row in rows:
@@ -205,7 +211,7 @@ def _header(contents: Contents) -> dict[str, Any]:
         "roles": len(auth.roles),
     }
     return {
-        "format": FORMAT,
+        "format": FORMAT if contents.deadlines.running else _FORMAT_WITHOUT_DEADLINES,
         "index": contents.index,
         "term": contents.term,
         "revision": contents.revision,
@@ -228,6 +234,7 @@ def _header(contents: Contents) -> dict[str, Any]:
         **({"streams": [len(streams), streams.events, streams.bytes]} if len(streams) else {}),
         **({"clock_steps": contents.clock_steps.row()} if contents.clock_steps.ages_from_ms else {}),
         **({"collections": contents.collections.header()} if contents.collections.version else {}),
+        **({"deadlines": contents.deadlines.header()} if contents.deadlines.running else {}),
     }
 
 
@@ -268,6 +275,7 @@ class SnapshotLoader:
             _AUTH: contents.auth.add_row,
             _STREAMS: contents.streams.loader(),
             _COLLECTIONS: add_collection_row,
+            _DEADLINES: self._add_deadline,
         }
         self._attached: list[tuple[int, bytes]] = []
         self._changes: list[tuple[int, bytes, int, PackedRecord | None]] = []
@@ -278,6 +286,8 @@ class SnapshotLoader:
             frame_type, payload = msgpack.unpackb(frame, use_list=False, strict_map_key=True)
             if (frame_type == _HEADER) != (self._header is None) or frame_type < self._last_type:
                 raise CorruptSnapshot(f"a frame of type {frame_type!r} where it cannot stand")
+            if self._last_type < _DEADLINES == frame_type:
+                self._finish_keys()
             self._last_type = frame_type
             if frame_type == _HEADER:
                 self._add_header(payload)
@@ -305,7 +315,8 @@ class SnapshotLoader:
         header, contents = self._header, self._contents
         if header is None:
             raise CorruptSnapshot("no header")
-        contents.records.finish_loading()
+        if self._last_type < _DEADLINES:
+            self._finish_keys()
         # Age is the order of insertion.
         for _, key, tombstone in sorted(self._graves):
             contents.tombstones.put(key, tombstone)
@@ -319,15 +330,11 @@ class SnapshotLoader:
         for lease, key in self._attached:
             _check(lease in contents.leases, f"lease {lease}, which a key is attached to, but which does not exist")
             contents.leases.attach(lease, key)
-        try:
-            self._finish_collections()
-        except ValueError as wrong:
-            raise CorruptSnapshot(f"collections: {wrong}") from wrong
         self._restore_history()
         actual = _header(contents)
         if auth_header != actual.get("auth"):
             raise CorruptSnapshot("auth: the header does not say what the frames hold")
-        for name in ("streams", "collections"):
+        for name in ("streams", "collections", "deadlines"):
             if list(header.get(name, ())) != actual.get(name, []):
                 raise CorruptSnapshot(f"{name}: the header does not say what the frames hold")
         for name in _COUNTED:
@@ -335,8 +342,29 @@ class SnapshotLoader:
                 raise CorruptSnapshot(f"{name}: the header says {header[name]}, the frames hold {actual[name]}")
         return contents
 
+    def _finish_keys(self) -> None:
+        """All keys have been read."""
+        self._contents.records.finish_loading()
+        try:
+            self._finish_collections()
+        except ValueError as error:
+            raise CorruptSnapshot(f"collections: {error}") from error
+
+    def _add_deadline(self, row: Any) -> None:
+        kind, deadline, name = row
+        contents, deadlines = self._contents, self._contents.deadlines
+        if kind == 0:
+            deadlines.load(deadlines.strings, contents.records.interned(name), deadline)
+        elif kind == 1:
+            _check(contents.collections.get(name) is not None or contents.streams.get(name) is not None, "deadline")
+            deadlines.load(deadlines.others, name, deadline)
+        else:
+            _check(kind == 2 and type(name) is int and name in contents.leases, "checkpoint")
+            deadlines.load(deadlines.leases, name, deadline)
+
     def _add_header(self, header: dict[str, Any]) -> None:
-        if header["format"] != FORMAT or header.keys() - _OPTIONAL != self._expected:
+        expected_format = FORMAT if "deadlines" in header else _FORMAT_WITHOUT_DEADLINES
+        if header["format"] != expected_format or header.keys() - _OPTIONAL != self._expected:
             raise CorruptSnapshot(f"format {header['format']!r} with {sorted(header)} is not known to this build")
         for name in ("index", "term", "revision", "digest", "sessions_next", "leases_next", "compaction_revision"):
             _check(type(header[name]) is int and header[name] >= 0, name)
@@ -356,6 +384,8 @@ class SnapshotLoader:
         contents.settings = dict(settings)
         if "clock_steps" in header:
             contents.clock_steps = ClockSteps.from_row(header["clock_steps"])
+        if "deadlines" in header:
+            contents.deadlines.load_header(header["deadlines"])
         contents.sessions.next_number = header["sessions_next"]
         contents.leases.next_id = header["leases_next"]
         contents.history.compacted = header["compaction_revision"]

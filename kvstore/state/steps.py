@@ -43,11 +43,12 @@ class _StepError(Exception):
 
 
 class _String(NamedTuple):
-    """A string that is yet to be written: with `lease`, or with a new lease of `ttl_ms`."""
+    """A string that is yet to be written: with `lease` or `deadline`, or with a new lease of `ttl_ms` (R7)."""
 
     value: bytes
     lease: int = NO_LEASE
     ttl_ms: int = 0
+    deadline: int | None = None
 
 
 def kind_of(contents: Contents, name: bytes) -> int | None:
@@ -95,7 +96,7 @@ def _lacks_room(contents: Contents, now_ms: int, to_apply: Sequence[Step]) -> Op
     for step in to_apply:
         if step[0] == steps.STREAM and step[2] == STREAM_ADD:
             events.append((STREAM_ADD, step[1][0], step[3]))
-        leases += (step[0] == steps.PUT and step[3] > 0) or (step[0] == steps.EXPIRE and step[2] > 0)
+        leases += not contents.deadlines.running and steps.ttl_ms_of(step) > 0
     if leases and len(contents.leases) + leases > contents.settings[LEASES_MAX]:
         return OpResult(FULL, 0, 0)
     refusal = contents.streams.refusal(contents.moment(now_ms), events) if events else None
@@ -128,9 +129,17 @@ def change_stream(contents: Contents, now_ms: int, action: int, name: bytes, arg
     """Apply OP_STREAM. A stream cannot take the name of a collection, and its time to live ends with it."""
     if contents.collections.get(name) is not None:
         return OpResult(WRONG_TYPE, 0, 0)
-    if action == STREAM_REMOVE and contents.collections.lease_of(name):
-        contents.collections.expire(name, NO_LEASE)
+    if action == STREAM_REMOVE and contents.collections.has_ttl(name):
+        contents.collections.expire(name)
     return contents.streams.change(contents.moment(now_ms), action, name, arguments)
+
+
+def delete_other(contents: Contents, name: bytes, now_ms: int) -> None:
+    """Delete a collection or a stream."""
+    contents.collections.delete(name)
+    if contents.streams.get(name) is not None:
+        change_stream(contents, now_ms, STREAM_REMOVE, name, ())
+        contents.collections.touch(name)
 
 
 def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
@@ -139,11 +148,10 @@ def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
     name = contents.collections.name_of(lease)
     if name is None:
         return keys
-    state = _Run(contents, stamp)
     if lease in contents.collections.handouts:
-        state.return_handouts((lease,))
+        _Run(contents, stamp).return_handouts((lease,))
         return keys
-    state.delete_other(name)
+    delete_other(contents, name, stamp[0])
     return keys + 1
 
 
@@ -153,6 +161,7 @@ class _Run:
     def __init__(self, contents: Contents, stamp: RawStamp) -> None:
         self._contents = contents
         self._collections = contents.collections
+        self._deadlines = contents.deadlines
         self._stamp = stamp
         self._strings: dict[bytes, _String | None] = {}
         self._room = RESULTS_BYTES_MAX
@@ -172,6 +181,8 @@ class _Run:
             if string is not None:
                 lease = contents.leases.grant(string.ttl_ms, own=True) if string.ttl_ms else string.lease
                 changes.write(contents, revision, key, string.value, old, pack, lease)
+                if string.deadline is not None:
+                    self._deadlines.strings.put(key if old is None else contents.records.interned(key), string.deadline)
             elif old is not None:
                 changes.bury(contents, revision, key, old, self._stamp)
         self._strings.clear()
@@ -183,7 +194,13 @@ class _Run:
         if packed is None:
             return None
         record = record_of(packed)
-        return _String(record.value, record.lease)
+        return _String(record.value, record.lease, deadline=self._deadlines.strings.get(name))
+
+    def _expiring(self, value: bytes, ttl_ms: int) -> _String:
+        """A string with a new time to live; 0 for none."""
+        if ttl_ms and self._deadlines.running:
+            return _String(value, deadline=self._deadlines.after(ttl_ms))
+        return _String(value, ttl_ms=ttl_ms)
 
     def _kind(self, name: bytes) -> int | None:
         if name in self._strings:
@@ -218,7 +235,7 @@ class _Run:
     def put(self, value: bytes, ttl_ms: int, name: bytes) -> int:
         self._collections.delete(name)
         old = self._string(name) if ttl_ms == steps.KEEP_TTL else None
-        self._strings[name] = _String(value, NO_LEASE, max(ttl_ms, 0)) if old is None else old._replace(value=value)
+        self._strings[name] = self._expiring(value, max(ttl_ms, 0)) if old is None else old._replace(value=value)
         return 1
 
     def delete(self, name: bytes) -> int:
@@ -226,27 +243,24 @@ class _Run:
         if kind == STRING:
             self._strings[name] = None
         else:
-            self.delete_other(name)
+            delete_other(self._contents, name, self._stamp[0])
         return int(kind is not None)
-
-    def delete_other(self, name: bytes) -> None:
-        """Delete a collection or a stream."""
-        self._collections.delete(name)
-        if self._contents.streams.get(name) is not None:
-            change_stream(self._contents, self._stamp[0], STREAM_REMOVE, name, ())
-            self._collections.touch(name)
 
     def expire(self, ttl_ms: int, condition: int, name: bytes) -> int:
         if self._kind(name) is None:
             return 0
         string = self._string(name)
-        volatile = self._collections.lease_of(name) if string is None else string.lease or string.ttl_ms
+        volatile = self._collections.has_ttl(name) if string is None else string != _String(string.value)
         if condition == (steps.IF_PERSISTENT if volatile else steps.IF_VOLATILE):
             return 0
-        if string is None:
-            self._collections.expire(name, self._contents.leases.grant(ttl_ms) if ttl_ms else NO_LEASE)
+        if string is not None:
+            self._strings[name] = self._expiring(string.value, ttl_ms)
+        elif not ttl_ms:
+            self._collections.expire(name)
+        elif self._deadlines.running:
+            self._collections.expire(name, deadline=self._deadlines.after(ttl_ms))
         else:
-            self._strings[name] = _String(string.value, NO_LEASE, ttl_ms)
+            self._collections.expire(name, self._contents.leases.grant(ttl_ms))
         return 1
 
     def rename(self, only_if_absent: int, source: bytes, target: bytes) -> int:
@@ -262,14 +276,17 @@ class _Run:
         if string is not None:
             self._strings[target], self._strings[source] = string, None
             return 1
-        self.delete_other(target)
+        delete_other(self._contents, target, self._stamp[0])
+        deadline = self._deadlines.others.pop(source)
         if kind == EVENTS:
             self._contents.streams.rename(self._contents.moment(self._stamp[0]), source, target)
-            collections.expire(target, collections.detach_stream_lease(source))
+            collections.expire(target, collections.detach_stream_lease(source), deadline)
             collections.touch(source)
         else:
             collections.writable(cast(Collection, collections.get(source)), source)
             self._store(target, collections.detach(source), filled=True)
+            if deadline is not None:
+                self._deadlines.others.put(target, deadline)
         return 1
 
     # -- lists

@@ -252,6 +252,9 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _gauge_row("kv_handouts", "Pops whose elements are held until the client has received them."),
             _gauge_row("kv_leases", "Leases."),
             _counter_row("kv_leases_expired_total", "Leases that this node expired as leader."),
+            _gauge_row("kv_keys_with_deadline", "Keys of all types that a Redis client has given a time to live."),
+            _counter_row("kv_keys_expired_total", "Keys that this node expired at their deadlines as leader."),
+            _gauge_row("kv_expiry_overdue_seconds", "How long the oldest due key has been waiting for its expiry."),
             _gauge_row("kv_watches", "Watches open on this node."),
             _gauge_row("kv_watch_queue_changes", "Changes that wait for the readers of all watches.", unit="changes"),
             _gauge_row(

@@ -112,7 +112,7 @@ class Replica(AppliedState):
     """Implements `NodeStore` once `loaded` is done, until the link closes."""
 
     def __init__(self, name: str, link: Link, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__(loop, link.deadlines, Machine())
+        super().__init__(loop, link.deadlines, Machine(), loop.time)
         self.name = name
         self.link = link
         self.loaded: asyncio.Future[None] = loop.create_future()
@@ -138,6 +138,7 @@ class Replica(AppliedState):
             intents_removed=self._overlay.remove,
             stamp=self._set_stamp,
             status=self.consensus.update,
+            expiry_clock=self.expiry_clock.received,
             heartbeat=self._on_heartbeat,
         )
         link.notify("load")
@@ -293,7 +294,7 @@ class Replica(AppliedState):
 
     def _state(self, level: Level) -> State:
         overlay = self._overlay if level is Level.ONE else None
-        return State(self.machine, overlay, self.consensus.leader, self._stamp)
+        return State(self.machine, overlay, self.consensus.leader, self._stamp, self.clock_ms())
 
     def record_now(self, key: bytes, level: Level) -> Record | None:
         """See NodeStore."""

@@ -16,9 +16,11 @@ from kvstore.errors import (
     InternalError,
     KvError,
     LeaseNotFound,
+    UpgradeIncomplete,
 )
 from kvstore.model import commands
 from kvstore.model.commands import Command, Once, Op, Origin
+from kvstore.model.features import DEADLINES, FEATURE_LEVEL
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import (
     APPLIED,
@@ -82,6 +84,9 @@ class MemoryStore:
         self.pending: list[Op] = []
         self.handed_over = 0
         self.counter = 0
+        self.has_older_member = False
+        self.now_ms = 0
+        """The expiry clock. It stands still unless a test moves it."""
         self.trace = ProtocolTrace(self.name, lambda: MS)
         self.alarms: list[dict[str, str]] = []
         self.fail: Exception | None = None
@@ -291,6 +296,9 @@ class MemoryStore:
     def ready(self) -> str | None:
         return self.not_ready
 
+    def clock_ms(self) -> int:
+        return self.now_ms
+
     def stamp(self) -> Stamp:
         return Stamp(MS, self.counter, self.name, 0)
 
@@ -324,7 +332,12 @@ class MemoryStore:
         return results
 
     def _apply(self, op: Op) -> OpResult:
-        return self._next(Command(commands.KIND_OPS, [op], self._tick()))[0]
+        if op[0] == commands.OP_EXPIRE_KEYS and self.machine.feature_level < DEADLINES:
+            if self.has_older_member:
+                raise UpgradeIncomplete("n2 must be upgraded", missing=("n2",))
+            self._apply(commands.set_setting(FEATURE_LEVEL, DEADLINES))
+        clock = commands.ClockReading(self.now_ms) if self.machine.feature_level >= DEADLINES else None
+        return self._next(Command(commands.KIND_OPS, [op], self._tick(), clock=clock))[0]
 
     def _judged(self, op: Op) -> OpResult:
         """Applies what was submitted. Tests replace it to interfere."""
@@ -342,7 +355,7 @@ class MemoryStore:
             for position, op in enumerate(self.pending):
                 value = op[2] if op[0] == commands.OP_PUT else None
                 overlay.add(op[1], hints.Pending(position, Stamp(op[-3], op[-2], self.name, 0), value))
-        return State(self.machine, overlay, self.name, self.stamp())
+        return State(self.machine, overlay, self.name, self.stamp(), self.now_ms)
 
     def _hint(self, body: Op, once: Once | None) -> str:
         """Takes a write at level ONE, and returns its receipt."""

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from kvstore.model.primitives import Level
 from kvstore.redis.batching import Batcher
 from kvstore.redis.commands import find
-from kvstore.redis.updates import Changes, KeyLeases
+from kvstore.redis.updates import Changes
 from kvstore.redis.view import Call
 from kvstore.service import Service
 from kvstore.telemetry.metrics import Metrics, RedisMeter
@@ -66,13 +66,12 @@ class House:
         loop = asyncio.get_running_loop()
         self.store = MemoryStore()
         lane = Batcher(Service("redis", self.store, None), loop, RedisMeter(Metrics()))
-        self.leases = KeyLeases(loop, lane)
-        self.changes = Changes(self.store, loop, lane, self.leases)
+        self.changes = Changes(self.store, loop, lane)
 
     def content(self) -> dict[bytes, tuple[bytes, int | None]]:
         """Of each key the value, and how long it lives."""
-        ttl_ms = self.store.machine.leases.ttl_ms
-        return {key: (record.value, ttl_ms(record.lease)) for key, record in self.store.records.items()}
+        remaining_ms = self.store.machine.remaining_ms
+        return {key: (record.value, remaining_ms(key)) for key, record in self.store.records.items()}
 
 
 def call_of(command: list[bytes]) -> Call:
@@ -124,13 +123,11 @@ def test_calls_on_one_key_at_the_same_time_do_what_they_do_one_by_one(commands: 
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(commands_of(KEYS), max_size=12))
-def test_no_lease_is_left_that_no_key_has(commands: list[list[bytes]]) -> None:
+def test_times_to_live_leave_no_lease_and_no_deadline_without_a_key(commands: list[list[bytes]]) -> None:
     async def check() -> None:
         house, _ = await one_by_one(commands)
-        for _ in range(10):  # what is revoked in the background
-            await asyncio.sleep(0)
-        leased = {record.lease for record in house.store.records.values() if record.lease}
-        assert set(house.store.machine.leases) == leased
-        assert {house.leases.held([key])[key] for key in house.content() if house.leases.held([key])} == leased
+        machine = house.store.machine
+        assert not len(machine.leases)
+        assert machine.deadlines.key_count == sum(ttl_ms is not None for _, ttl_ms in house.content().values())
 
     asyncio.run(check())

@@ -19,8 +19,8 @@ from kvstore.model.commands import OP_PUT
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED
 from kvstore.model.transactions import TARGET_CREATE_REVISION
-from kvstore.node import leases
 from kvstore.node.datatypes.queues import Handouts
+from kvstore.node.lease_timers import LeaseTimers
 from kvstore.node.reads import QuorumReads
 from kvstore.node.watches import Batch, Watch
 from kvstore.raft import rules
@@ -265,12 +265,11 @@ def guard_ignored() -> Iterator[None]:
 def short_leases() -> Iterator[None]:
     """A leader lets leases end when half of their time is over."""
 
-    def renew(self: Any, lease: int, at: float) -> None:
-        now = self._loop.time()
-        whole(self, lease, now + (at - now) / 2)
+    def renew(self: Any, lease: int, seconds: float) -> None:
+        whole(self, lease, seconds / 2)
 
-    whole = leases._Timers.renew
-    with mock.patch.object(leases._Timers, "renew", renew):
+    whole = LeaseTimers.renew
+    with mock.patch.object(LeaseTimers, "renew", renew):
         yield
 
 

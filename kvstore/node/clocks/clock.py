@@ -10,8 +10,9 @@ import structlog
 from kvstore import limits
 from kvstore.errors import BadRequest, KvError
 from kvstore.model import commands
-from kvstore.model.features import CLOCK_STEPS
+from kvstore.model.features import CLOCK_STEPS, DEADLINES
 from kvstore.model.primitives import HybridClock, Stamp
+from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
 from kvstore.node.context import CLOCK_DRIFT, Alarm, Alarms, Expired, NodeContext, NotSent, PeerGone
 from kvstore.node.recovery.directory import Opened
@@ -46,7 +47,8 @@ def resume_clock(clock: HybridClock, opened: Opened) -> None:
 # time by its clock (`kvstore.node.clocks.log_clock`).
 #
 # The request carries the leader's applied index and log time, so that a follower can continue log time although no
-# entry was written since it started. Versions below feature level 7 send and expect an empty request.
+# entry was written since it started. Versions below feature level 7 send and expect an empty request. From level 8
+# on, the term and the reading of the expiry clock follow.
 
 log = structlog.get_logger()
 
@@ -67,6 +69,7 @@ class ClockWatch:
         steady: SteadyClock,
         hybrid: HybridClock,
         log_clock: LogClock,
+        expiry_clock: ExpiryClock,
         hints: Sized,
         alarms: Alarms,
         machine: Callable[[], Machine],
@@ -76,6 +79,7 @@ class ClockWatch:
         self._steady = steady
         self._hybrid = hybrid
         self._log_clock = log_clock
+        self._expiry_clock = expiry_clock
         self._hints = hints
         self._alarms = alarms
         self._machine = machine
@@ -105,11 +109,13 @@ class ClockWatch:
             return
         if self._led_term is not None:
             self._log_clock.end()
+            self._expiry_clock.follow()
         if self._task is not None:
             self._task.cancel()
         self._led_term, self._task = term, None
         if term is not None:
             self._log_clock.begin()
+            self._expiry_clock.lead(term, self._log_clock.unapplied())
             self._task = self._site.loop.create_task(self._compare())
 
     def _check(self) -> None:
@@ -183,6 +189,8 @@ class ClockWatch:
         peer = self._site.engine.peer(name)
         current = peer is not None and peer.features >= CLOCK_STEPS
         request = self._log_clock.reading() if current else []
+        if peer is not None and peer.features >= DEADLINES:
+            request += self._expiry_clock.shared() or ()
         began_s, began_ms = self._clock.monotonic(), self._clock.wall_ms()
         try:
             response = await self._site.calls.call(name, CALL_CLOCK, request, self._site.in_s(RESPONSE_S_MAX))
@@ -202,7 +210,10 @@ class ClockWatch:
 
     async def _serve(self, peer: str, body: list[Any]) -> list[Any]:
         follows = peer == self._site.engine.leader
-        match body:
+        match body[2:]:
+            case [int(term), int(expiry_ms)] if follows and 0 <= expiry_ms <= limits.REVISION_MAX:
+                self._expiry_clock.received(term, expiry_ms)
+        match body[:2]:
             case [int(index), int(log_ms)] if 0 <= log_ms <= limits.REVISION_MAX:
                 if follows and index == self._machine().applied_index:
                     self._log_clock.set(log_ms)

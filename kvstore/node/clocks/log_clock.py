@@ -134,11 +134,14 @@ class LogClock:
         """For followers: the applied index that a reading is valid for (0: none), and the reading."""
         return [self._machine().applied_index if self._settled else 0, self.now_ms()]
 
+    def unapplied(self) -> Sequence[tuple[bytes, int, int]]:
+        """The entries of the log that are not applied yet, last first."""
+        return self._entries[max(self._machine().applied_index + 1 - self._entries[0][1], 0) :][::-1]
+
     def begin(self) -> None:
         """This node has become the leader. If log time needs a correction, writes wait for `release`."""
         machine = self._machine()
-        unapplied = self._entries[max(machine.applied_index + 1 - self._entries[0][1], 0) :]
-        stamped = ((command, index) for command, index, _ in reversed(unapplied) if command[:1] == REGULAR)
+        stamped = ((command, index) for command, index, _ in self.unapplied() if command[:1] == REGULAR)
         last, self._inherited_index = next(stamped, (None, 0))
         founding = last is None and not machine.last_time[0]
         if last is not None:

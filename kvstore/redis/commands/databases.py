@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from kvstore import limits
 from kvstore.model import permissions, steps
 from kvstore.model.auth import DELETE, READ
-from kvstore.model.primitives import Level, database_prefix, prefix_end, successor
+from kvstore.model.primitives import DATABASE_PREFIXES, Level, database_prefix, prefix_end, successor
 from kvstore.model.results import RangeAnswer
 from kvstore.node import queries
 from kvstore.redis.command import Client, Command, Cursors, integer, options, pattern, upper, value_of
@@ -23,8 +23,6 @@ from kvstore.redis.view import View
 from kvstore.state import work
 from kvstore.state.machine import Machine
 from kvstore.util import slices
-
-_OTHER_DATABASES: Final = tuple(map(database_prefix, range(1, limits.REDIS_DATABASES)))
 
 
 class _Page(NamedTuple):
@@ -41,7 +39,7 @@ def _other_names(machine: Machine, start: bytes, end: bytes | None) -> Iterator[
 
 
 def _is_visible(name: bytes, database: bytes) -> bool:
-    return bool(database) or not name.startswith(_OTHER_DATABASES)
+    return bool(database) or not name.startswith(DATABASE_PREFIXES)
 
 
 async def _page(client: Client, prefix: bytes, after: bytes | None, limit: int, previous: _Page | None = None) -> _Page:
@@ -147,7 +145,7 @@ def _count(machine: Machine, prefix: bytes) -> int:
 
 def count_keys(machine: Machine, database: int) -> int:
     """The number of keys of all types in a database."""
-    hidden = 0 if database else sum(_count(machine, prefix) for prefix in _OTHER_DATABASES)
+    hidden = 0 if database else sum(_count(machine, prefix) for prefix in DATABASE_PREFIXES)
     return _count(machine, database_prefix(database)) - hidden
 
 

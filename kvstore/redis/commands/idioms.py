@@ -14,7 +14,7 @@ from kvstore.redis.commands.keys import ttl_of
 from kvstore.redis.commands.strings import incrby
 from kvstore.redis.replies import OK, Reply
 from kvstore.redis.updates import ttl_ms_of
-from kvstore.redis.view import NewLease, View
+from kvstore.redis.view import NewTtl, View
 
 
 class Idiom(NamedTuple):
@@ -25,8 +25,8 @@ class Idiom(NamedTuple):
     needs: str
 
 
-def _new_lease(written: bytes) -> NewLease:
-    return NewLease(ttl_ms_of(integer(written), 1, "pexpire"))
+def _new_ttl(written: bytes) -> NewTtl:
+    return NewTtl(ttl_ms_of(integer(written), 1, "pexpire"))
 
 
 def _acquire(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
@@ -34,7 +34,7 @@ def _acquire(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
     if any(view.has(key) for key in keys):
         return 0
     for key in keys:
-        view.put(key, argv[0], _new_lease(argv[1]) if argv[1] else NO_LEASE)
+        view.put(key, argv[0], _new_ttl(argv[1]) if argv[1] else NO_LEASE)
     return len(keys)
 
 
@@ -47,7 +47,7 @@ def _renew(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
     if any(view.get(key) != argv[0] for key in keys):
         return 0
     for key in keys:
-        view.put(key, argv[0], _new_lease(argv[1]))
+        view.put(key, argv[0], _new_ttl(argv[1]))
     return len(keys)
 
 

@@ -81,8 +81,7 @@ async def _delete_at_one(client: Client, keys: list[bytes]) -> int:
 
 async def _delete_strings(client: Client, keys: list[bytes]) -> tuple[int, list[bytes]]:
     """(number of deleted strings, the keys that held none)"""
-    batcher, leases, level = client.services.batcher, client.services.leases, client.session.write_level
-    held = leases.held(keys)
+    batcher, level = client.services.batcher, client.session.write_level
     if len(keys) == 1:
         try:
             await batcher.one(level, batcher.checked(level, commands.delete(keys[0])))
@@ -92,7 +91,6 @@ async def _delete_strings(client: Client, keys: list[bytes]) -> tuple[int, list[
     else:
         op = transactions.transaction((), [(OP_DELETE, key) for key in keys], ())
         deleted = transactions.unpacked((await batcher.one(level, batcher.checked(level, op))).detail)[1]
-    leases.released(held)
     return sum(deleted), [key for key, existed in zip(keys, deleted, strict=True) if not existed]
 
 
@@ -208,7 +206,6 @@ _DEL: Final = _row(
 )
 _RENAMES: Final = "read write delete"
 _EXPIRE_DIFFERS: Final = "0 and less delete the key, and need `delete`. See Times to live."
-_FROM_LEADER: Final = "Queries the leader, at every level."
 
 
 def _expire_row(name: str, option: str, summary: str) -> Command:
@@ -229,7 +226,7 @@ COMMANDS: Final = (
     _expire_row("PEXPIRE", "PX", "Sets a time to live in milliseconds."),
     _expire_row("EXPIREAT", "EXAT", "Sets the time of expiry in seconds since 1970."),
     _expire_row("PEXPIREAT", "PXAT", "Sets the time of expiry in milliseconds since 1970."),
-    _row("TTL", 2, ttl, "read", "The remaining time to live in seconds.", differs=_FROM_LEADER),
-    _row("PTTL", 2, pttl, "read", "The remaining time to live in milliseconds.", differs=_FROM_LEADER),
+    _row("TTL", 2, ttl, "read", "The remaining time to live in seconds."),
+    _row("PTTL", 2, pttl, "read", "The remaining time to live in milliseconds."),
     _row("PERSIST", 2, persist, "write", "Removes the time to live."),
 )

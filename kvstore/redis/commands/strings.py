@@ -10,7 +10,7 @@ from kvstore.redis.commands.keys import EXPIRY_OPTIONS, ttl_of
 from kvstore.redis.commands.rows import add_decimals, number
 from kvstore.redis.replies import OK, CommandError, Reply, syntax_error, wrong_number
 from kvstore.redis.updates import invalid_time, ttl_ms_of
-from kvstore.redis.view import Lease, NewLease, View
+from kvstore.redis.view import NewTtl, Ttl, View
 
 
 def get(view: View, arguments: list[bytes]) -> Reply:
@@ -32,7 +32,7 @@ class _SetOptions(NamedTuple):
     must_be_absent: bool
     must_exist: bool
     returns_old: bool
-    lease: Lease
+    ttl: Ttl
     expired: bool
 
 
@@ -44,7 +44,7 @@ def _option_ttl_ms(option: str, written: bytes, command: str) -> int:
 
 def _set_options(arguments: list[bytes]) -> _SetOptions:
     absent = exist = returns_old = expired = False
-    lease: Lease | None = None
+    ttl: Ttl | None = None
     said = ""
     for name, rest in options(arguments, 3):
         if name in (*EXPIRY_OPTIONS, "KEEPTTL"):
@@ -52,10 +52,10 @@ def _set_options(arguments: list[bytes]) -> _SetOptions:
                 raise syntax_error()
             said = name
         if name in EXPIRY_OPTIONS:
-            lease = NewLease(_option_ttl_ms(name, value_of(rest), "set"))
-            expired = not lease.ttl_ms
+            ttl = NewTtl(_option_ttl_ms(name, value_of(rest), "set"))
+            expired = not ttl.ttl_ms
         elif name == "KEEPTTL":
-            lease = KEEP_LEASE
+            ttl = KEEP_LEASE
         elif name == "NX":
             absent = True
         elif name == "XX":
@@ -68,7 +68,7 @@ def _set_options(arguments: list[bytes]) -> _SetOptions:
             raise syntax_error()
     if absent and exist:
         raise syntax_error()
-    return _SetOptions(absent, exist, returns_old, NO_LEASE if lease is None else lease, expired)
+    return _SetOptions(absent, exist, returns_old, NO_LEASE if ttl is None else ttl, expired)
 
 
 def set_(view: View, arguments: list[bytes]) -> Reply:
@@ -82,7 +82,7 @@ def set_(view: View, arguments: list[bytes]) -> Reply:
     if (parsed.must_be_absent or parsed.must_exist) and view.has(key) is parsed.must_be_absent:
         return old
     if not parsed.expired:
-        view.put(key, value, parsed.lease)
+        view.put(key, value, parsed.ttl)
     elif view.has(key):
         view.delete(key)
     return old if parsed.returns_old else OK
@@ -128,14 +128,14 @@ def setnx(view: View, arguments: list[bytes]) -> Reply:
 def setex(view: View, arguments: list[bytes]) -> Reply:
     """SETEX key seconds value"""
     _, key, seconds, value = arguments
-    view.put(key, value, NewLease(ttl_ms_of(integer(seconds), 1_000, "setex")))
+    view.put(key, value, NewTtl(ttl_ms_of(integer(seconds), 1_000, "setex")))
     return OK
 
 
 def psetex(view: View, arguments: list[bytes]) -> Reply:
     """PSETEX key milliseconds value"""
     _, key, milliseconds, value = arguments
-    view.put(key, value, NewLease(ttl_ms_of(integer(milliseconds), 1, "psetex")))
+    view.put(key, value, NewTtl(ttl_ms_of(integer(milliseconds), 1, "psetex")))
     return OK
 
 

@@ -8,7 +8,7 @@ the payloads whose numbers in `messages` stand in front; the second is compresse
 import json
 from typing import Any, get_args
 
-from kvstore.model import auth, steps, streams
+from kvstore.model import auth, features, steps, streams
 from kvstore.model import commands as log
 from kvstore.model.primitives import Stamp
 from kvstore.transport import messages
@@ -131,6 +131,9 @@ OPERATIONS = (
     log.run([], STEPS[:1], (41, 10, 6)),
     (log.OP_LARGE_TXN, *TXN[1:]),
 )
+HAS_DEADLINES = features.LEVEL >= 8
+if HAS_DEADLINES:
+    OPERATIONS += (log.expire_keys(1_000), log.checkpoint(4, [(2, 90_000)], convert=True))
 
 INTENTS = [
     (log.OP_PUT, b"k", b"v", STAMP.ms, 0, None),
@@ -157,7 +160,8 @@ def message_fields(message: Any) -> dict[str, Any]:
 
 def envelope_fields(data: bytes) -> dict[str, Any]:
     """The same of an entry of the log."""
-    return {name: plain(value) for name, value in log.decode(data)._asdict().items()}
+    fields = log.decode(data)._asdict().items()
+    return {name: plain(value) for name, value in fields if (name, value) != ("clock", None)}
 
 
 def payload(frame: bytes) -> bytes:
@@ -179,6 +183,8 @@ def main() -> None:
     entries = [*(log.encode([each], STAMP) for each in OPERATIONS), log.encode(list(OPERATIONS), STAMP)]
     entries.append(log.encode_intents(INTENTS, STAMP, ORIGIN))
     entries.append(log.encode_clock_step(STAMP))
+    if HAS_DEADLINES:
+        entries.append(log.encode([log.put(b"k", b"v")], STAMP, log.ClockReading(86_400_000, resumed=True)))
     told = {
         "greetings": [[type(each).__name__, message_fields(each), payload(frame).hex()] for each, frame in greetings],
         "messages": [[type(each).__name__, message_fields(each), payload(frame).hex()] for each, frame in spoken],

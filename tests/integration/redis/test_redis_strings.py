@@ -126,16 +126,16 @@ async def test_a_lost_comparison_is_tried_again_and_an_unknown_outcome_is_not(ho
 # -- times to live
 
 
-async def test_a_time_to_live_is_a_lease_of_its_own(house: House) -> None:
+async def test_time_to_live_is_a_deadline_in_milliseconds(house: House) -> None:
     wire = await house.wire()
     assert await wire.ask("SET", "k", "v", "EX", 100) == b"OK"
     assert await wire.ask("TTL", "k") == 100
     assert await wire.ask("PTTL", "k") == 100_000
-    lease = house.store.records[b"k"].lease
-    assert house.store.machine.leases.keys(lease) == [b"k"]
+    assert not len(house.store.machine.leases)
+    house.store.now_ms += 1_234
     assert await wire.ask("SET", "k", "w", "KEEPTTL") == b"OK"
     assert await wire.ask("APPEND", "k", "x") == 2
-    assert house.store.records[b"k"].lease == lease
+    assert await wire.ask("PTTL", "k") == 98_766
     assert await wire.ask("EXPIRE", "k", 7) == 1
     assert await wire.ask("TTL", "k") == 7
     assert await wire.ask("PERSIST", "k") == 1
@@ -143,7 +143,7 @@ async def test_a_time_to_live_is_a_lease_of_its_own(house: House) -> None:
     assert [await wire.ask("TTL", "k"), await wire.ask("TTL", "absent")] == [-1, -2]
     assert await wire.ask("SETEX", "k", 5, "v") == b"OK"
     assert await wire.ask("PSETEX", "k", 20, "v") == b"OK"
-    assert await wire.ask("PTTL", "k") == limits.LEASE_TTL_MS_MIN
+    assert await wire.ask("PTTL", "k") == 20
     assert await wire.ask("EXPIRE", "k", 0) == 1
     assert await wire.ask("EXISTS", "k") == 0
     assert await wire.ask("EXPIRE", "k", 10) == 0
@@ -168,20 +168,43 @@ async def test_options_of_expire(house: House) -> None:
     assert error_text(await wire.ask("EXPIRE", "k", 1 << 60)) == "ERR invalid expire time in 'expire' command"
 
 
-async def test_leases_that_are_not_needed_any_more_are_revoked(house: House) -> None:
-    wire = await house.wire()
+async def test_time_to_live_is_a_lease_while_a_member_is_older(house: House) -> None:
+    house.store.has_older_member = True
+    leases, wire = house.store.machine.leases, await house.wire()
     for number in range(5):
-        await wire.ask("SET", "k", number, "EX", 100)
-    await wire.ask("SET", "other", 1, "EX", 100)
-    await wire.ask("SET", "k", "plain")
-    await wire.ask("DEL", "other")
-    await wire.ask("SET", "k", 1, "NX", "EX", 100)
-    for _ in range(100):
-        if not len(house.store.machine.leases):
+        await wire.ask("SET", "k", number, "PX", 20)
+    assert await wire.ask("PTTL", "k") == limits.LEASE_TTL_MS_MIN
+    assert await wire.ask("SET", "k", "other", "NX", "EX", 100) is None
+    for _ in range(100):  # the previous leases are revoked in the background
+        if len(leases) == 1:
             break
         await wire.ask("PING")
-    assert len(house.store.machine.leases) == 0
-    assert house.value(b"k") == b"plain"
+    assert [leases.keys(lease) for lease in leases] == [[b"k"]]
+    assert house.value(b"k") == b"4"
+    await wire.ask("RPUSH", "list", "x")
+    assert await wire.ask("PEXPIRE", "list", 20, "LT") == 1
+    assert await wire.ask("PTTL", "list") == limits.LEASE_TTL_MS_MIN
+
+
+async def test_transaction_reads_the_deadlines_that_its_steps_have_moved(house: House) -> None:
+    wire = await house.wire()
+    await wire.ask("SET", "string", "v", "PX", 5_000)
+    await wire.ask("RPUSH", "list", "x")
+    await wire.ask("PEXPIRE", "list", 7_000)
+    house.store.now_ms += 1_000
+    await wire.ask("MULTI")
+    for command in (
+        "RENAME string s",
+        "RENAME list l",
+        "PTTL s",
+        "PTTL l",
+        "PEXPIRE l 30",
+        "PTTL l",
+        "PERSIST s",
+        "PTTL s",
+    ):
+        await wire.ask(*command.split())
+    assert await wire.ask("EXEC") == [b"OK", b"OK", 4_000, 6_000, 1, 30, 1, -1]
 
 
 async def test_a_lease_of_somebody_else_is_told_and_left_alone(house: House) -> None:

@@ -5,13 +5,25 @@ from typing import Any
 
 import msgpack
 
-from kvstore.model.commands import KIND_INTENTS, KIND_OPS, Command, Op, Origin, decode, encode, encode_intents
+from kvstore.model.commands import (
+    KIND_INTENTS,
+    KIND_OPS,
+    ClockReading,
+    Command,
+    Op,
+    Origin,
+    decode,
+    encode,
+    encode_intents,
+)
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import OpResult
 from kvstore.model.settings import default_settings
 from kvstore.state.machine import Machine
 
-_SECTIONS = "header records tombstones sessions idempotency_keys origins runs leases history auth streams"
+_SECTIONS = (
+    "header records tombstones sessions idempotency_keys origins runs leases history auth streams collections deadlines"
+)
 _NAMES = dict(enumerate(_SECTIONS.split()))
 
 
@@ -57,9 +69,11 @@ def contents_of(frames: Iterable[bytes]) -> dict[str, Any]:
     return found
 
 
-def apply(machine: Machine, *ops: Op, at: int = 0, node: str = "n1") -> list[OpResult]:
-    """An entry of client operations at log time `at`, or right after the last one if that is behind."""
-    data = encode(list(ops), Stamp(at, 0, node, 0))
+def apply(machine: Machine, *ops: Op, at: int = 0, node: str = "n1", clock_ms: int | None = None) -> list[OpResult]:
+    """An entry of client operations at log time `at`, or right after the last one if that is behind. `clock_ms` is its
+    reading of the expiry clock.
+    """
+    data = encode(list(ops), Stamp(at, 0, node, 0), None if clock_ms is None else ClockReading(clock_ms))
     return machine.apply(machine.applied_index + 1, machine.applied_term or 1, decode(data))
 
 

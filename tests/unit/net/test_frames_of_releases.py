@@ -60,6 +60,6 @@ def test_entries_of_the_log_are_understood_and_ours_are_the_same(told: dict[str,
         if command.kind == commands.KIND_CLOCK:
             assert commands.encode_clock_step(command.stamp) == data
         elif command.origin is None:
-            assert commands.encode(list(command.ops), command.stamp) == data
+            assert commands.encode(list(command.ops), command.stamp, command.clock) == data
         else:
             assert commands.encode_intents(list(command.ops), command.stamp, command.origin) == data

@@ -5,9 +5,11 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from kvstore import limits
 from kvstore.model.commands import grant, revoke
 from kvstore.model.results import APPLIED, OpResult
-from kvstore.node.leases import LeaseKeeper, _Timers
+from kvstore.node.lease_timers import LeaseTimers
+from kvstore.node.leases import LeaseKeeper
 from kvstore.node.store import NO_ENTRY
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply
@@ -28,6 +30,9 @@ class Loop:
         self.timers[handle] = self.now + seconds, call
         return handle
 
+    def create_task(self, work: Any) -> Any:
+        return asyncio.get_running_loop().create_task(work)
+
     def run_until(self, end: float) -> None:
         while (first := min(self.timers, key=lambda each: self.timers[each][0], default=None)) is not None:
             at, call = self.timers[first]
@@ -39,24 +44,48 @@ class Loop:
         self.now = end
 
 
-def test_a_lease_whose_end_was_refused_keeps_no_other_alive() -> None:
-    """A disk without room may refuse it, and make the leader stand still before it does."""
-    machine, loop = Machine(), Loop()
-    due: list[int] = []
-    timers = _Timers(loop, lambda: machine, due.extend)  # type: ignore[arg-type]
+def timers_of(machine: Machine, loop: Loop, due: list[int]) -> LeaseTimers:
+    def expire(leases: list[int]) -> None:
+        due.extend(leases)
+        timers.resume()
+
+    timers = LeaseTimers(loop, lambda: machine, lambda: 0, expire)
+    return timers
+
+
+async def test_lease_gains_only_the_length_of_a_stall() -> None:
+    machine, loop, due = Machine(), Loop(), []
+    timers = timers_of(machine, loop, due)
     apply(machine, grant(2_000), grant(3_000), grant(60_000))
     timers.granted()
-    loop.run_until(2.0)
+    loop.run_until(2.1)
     assert due == [1]
-    loop.now = 5.0  # it stood still, and gives all of them their whole time again
-    loop.run_until(5.0)
+    timers.renew(1, 1.5)  # its expiry was refused, and is tried again
+    loop.now = 7.1
+    loop.run_until(7.8)
     assert due == [1]
-    timers.begin(1, loop.now + 1.0)  # the end of the first one was refused: it is tried again
-    apply(machine, revoke(1))
-    loop.run_until(8.0)
+    loop.run_until(8.2)
     assert due == [1, 2]
-    loop.run_until(66.0)
-    assert due == [1, 2, 3]
+    loop.run_until(64.8)
+    assert due == [1, 2, 1]
+    loop.run_until(65.2)
+    assert due == [1, 2, 1, 3]
+
+
+async def test_new_leader_starts_timers_in_slices() -> None:
+    machine, loop, due = Machine(), Loop(), []
+    count = 4 * limits.TURN_ITEMS_MAX
+    apply(machine, *[grant(2_000)] * count)
+    timers = timers_of(machine, loop, due)
+    assert timers.remaining_s(count) == 2.0
+    timers.renew(count, 2.0)
+    while (before := len(timers)) <= count:
+        await asyncio.sleep(0)
+        assert len(timers) - before <= limits.TURN_ITEMS_MAX
+    loop.run_until(1.99)
+    assert not due
+    loop.run_until(2.01)
+    assert sorted(due) == list(machine.leases)
 
 
 async def test_a_keepalive_leaves_a_turn_to_what_is_told_of_the_end_that_it_waited_for() -> None:
@@ -80,11 +109,11 @@ async def test_a_keepalive_leaves_a_turn_to_what_is_told_of_the_end_that_it_wait
     )
     ends: asyncio.Future[Any] = loop.create_future()
     proposals: Any = SimpleNamespace(add=lambda _op: ends)
-    keeper = LeaseKeeper(site, proposals, lambda: machine, caught_up)
+    keeper = LeaseKeeper(site, proposals, None, lambda: machine, lambda: 0, caught_up)
     apply(machine, grant(60_000))
     keeper.leadership_changed()
     await asyncio.sleep(0)
-    keeper._propose(1, [1])
+    keeper._expire([1])
     ends.set_result(([OpResult(APPLIED, 1, 1)], NO_ENTRY))  # its callbacks have their turn later
     apply(machine, revoke(1))
     assert await keeper._query_locally([1], 0.0, renew=True) == [(0, 0)]

@@ -46,7 +46,7 @@ async def reads() -> Reads:
     status = SimpleNamespace(refusal=lambda *_, **__: None, acts_alone=True, serves_from=0)
     some: Any = None
     return Reads(
-        site, Machine(), some, cast(Any, status), QuorumReads(site), some, some, AppliedWaits(), AppliedWaits()
+        site, Machine(), some, cast(Any, status), QuorumReads(site), some, some, AppliedWaits(), AppliedWaits(), int
     )
 
 

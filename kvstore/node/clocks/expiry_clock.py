@@ -1,0 +1,115 @@
+"""A process's estimate of the expiry clock, on which deadlines run (`kvstore.state.deadlines`).
+
+No key expires early as long as the clock never advances faster than real time along the log. Therefore:
+
+1. An estimate is a reading that this process has received, plus its own monotonic time since. No wall clock is read.
+2. A leader's clock can be behind its predecessor's, never ahead of it. So a reading of a later term replaces the
+   estimate, and within a term the highest one counts.
+3. A new leader continues from its estimate, unless its log ends with a reading of a later term.
+4. Entries can be old when they are applied. Only a reading that the leader sends directly (`ClockWatch`) proves that
+   the estimate is current. A leader without that proof marks its entries as `resumed` (rule D4).
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from kvstore.model import commands
+from kvstore.model.commands import KIND_OPS, ClockReading
+from kvstore.model.features import DEADLINES
+from kvstore.raft.core import REGULAR
+from kvstore.state.machine import Machine
+
+# Monotonic clocks run at slightly different rates. An old estimate is discounted by this share of its age when it is
+# compared with a new reading, so that a fast follower does not get ahead of the leader during a long term.
+_RATE_ERROR_MAX: Final = 0.001
+
+
+class ExpiryClock:
+    """`monotonic` returns seconds."""
+
+    def __init__(self, monotonic: Callable[[], float], machine: Callable[[], Machine]) -> None:
+        self._monotonic = monotonic
+        self._machine = machine
+        self._term = -1
+        self._offset_ms = 0.0  # the estimate minus the monotonic clock
+        self._observed_at_ms = 0.0
+        self._applied = (0, 0)  # term and value of the last applied reading
+        self._is_current = False
+        # As the leader.
+        self._led_term = 0
+        self._led_offset_ms = 0.0
+        self._resumed = False
+        self._inherited = False  # whether the log had a reading that was not applied
+        self.replaced()
+
+    def now_ms(self) -> int:
+        """The estimate; on the leader, the clock itself."""
+        return int(self._monotonic() * 1000 + (self._led_offset_ms if self._led_term else self._offset_ms))
+
+    def applied(self) -> None:
+        """Entries have been applied."""
+        deadlines = self._machine().deadlines
+        reading = deadlines.clock_term, deadlines.clock_ms
+        if reading != self._applied:
+            self._applied = reading
+            self._observe(*reading)
+            if self._led_term and deadlines.resumed_term == self._led_term:
+                self._is_current = True
+
+    def replaced(self) -> None:
+        """The state has been loaded from a snapshot."""
+        machine = self._machine()
+        self._applied = machine.deadlines.clock_term, machine.deadlines.clock_ms
+        self._observe(machine.applied_term, machine.deadlines.clock_ms)
+
+    def received(self, term: int, ms: int) -> None:
+        """Take what `shared` has returned on the leader. It counts once this log is known to match that leader's."""
+        if term == self._machine().applied_term:
+            self._observe(term, ms)
+            self._is_current = True
+
+    def _observe(self, term: int, ms: int) -> None:
+        if term < self._term:
+            return
+        now_ms = self._monotonic() * 1000
+        offset_ms = ms - now_ms
+        if term == self._term:
+            offset_ms = max(offset_ms, self._offset_ms - (now_ms - self._observed_at_ms) * _RATE_ERROR_MAX)
+        self._term, self._offset_ms, self._observed_at_ms = term, offset_ms, now_ms
+
+    # -- on the leader
+
+    def lead(self, term: int, unapplied: Iterable[tuple[bytes, int, int]]) -> None:
+        """Begin to lead `term`. `unapplied`: the entries of the log that are not applied yet, last first."""
+        self.applied()
+        self._led_term, self._led_offset_ms = term, self._offset_ms
+        self._resumed, self._inherited = not self._is_current, False
+        for data, _, entry_term in unapplied:
+            if data[:1] == REGULAR and (command := commands.decode(data[1:])).kind == KIND_OPS:
+                if command.clock is not None:
+                    self._inherited = True
+                    offset_ms = command.clock.ms - self._monotonic() * 1000
+                    self._led_offset_ms = offset_ms if entry_term > self._term else max(offset_ms, self._offset_ms)
+                break
+
+    def follow(self) -> None:
+        """Cease to lead."""
+        self._led_term = 0
+
+    @property
+    def resuming(self) -> bool:
+        """Whether this leader has yet to log that it continues the clock after a downtime."""
+        return bool(self._led_term) and not self._is_current
+
+    def reading(self) -> ClockReading | None:
+        """The reading for the next entry; None below feature level 8."""
+        if self._inherited or self._machine().feature_level >= DEADLINES:
+            return ClockReading(self.now_ms(), self._resumed)
+        return None
+
+    def shared(self) -> tuple[int, int] | None:
+        """(term, reading) for followers. None until a downtime is logged: a successor would not know of it."""
+        machine = self._machine()
+        if machine.applied_term != self._led_term or (self.resuming and len(machine.deadlines)):
+            return None
+        return self._led_term, self.now_ms()

@@ -1,0 +1,96 @@
+"""The leader's part in the expiry of keys: one timer for the nearest deadline, and one entry in flight.
+
+Which keys are due is decided when the entry is applied (`kvstore.state.expiry`), so a new leader has nothing to load.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from kvstore import limits
+from kvstore.errors import KvError
+from kvstore.model import commands
+from kvstore.node.clocks.expiry_clock import ExpiryClock
+from kvstore.node.context import Expired, NodeContext
+from kvstore.node.proposals import NotProposed, Proposals
+from kvstore.state.machine import Machine
+
+
+class KeyExpiry:
+    """Expires due keys, and logs the expiry clock while the cluster is idle."""
+
+    def __init__(
+        self, site: NodeContext, proposals: Proposals, clock: ExpiryClock, machine: Callable[[], Machine]
+    ) -> None:
+        self._site = site
+        self._proposals = proposals
+        self._clock = clock
+        self._machine = machine
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = 0.0
+        self._paused_until = 0.0
+        self._in_flight = False
+        self._closed = False
+        self.expired_total = 0
+
+    @property
+    def overdue_s(self) -> float:
+        """How long ago the nearest deadline of a key has passed; 0 if it has not."""
+        return max(self._clock.now_ms() - self._machine().deadlines.find_earliest(), 0) / 1000
+
+    def check(self) -> None:
+        """Bring the timer forward if necessary. To be called when entries were applied or the leader has changed."""
+        if self._in_flight or self._closed or (wait_ms := self._wait_ms()) is None:
+            return
+        loop = self._site.loop
+        at = max(loop.time() + wait_ms / 1000, self._paused_until)
+        if self._timer is not None:
+            if self._timer_at <= at + limits.EXPIRY_PAUSE_S:
+                return
+            self._timer.cancel()
+        self._timer, self._timer_at = loop.call_later(at - loop.time(), self._fire), at
+
+    def _wait_ms(self) -> int | None:
+        """The time until an entry may be needed; None if this node has none to propose."""
+        deadlines = self._machine().deadlines
+        if not self._site.engine.leads or not len(deadlines):
+            return None
+        if self._clock.resuming:
+            return 0
+        log_at_ms = deadlines.clock_ms + int(limits.EXPIRY_CLOCK_LOG_S * 1000)
+        return max(min(deadlines.earliest_ms + 1, log_at_ms) - self._clock.now_ms(), 0)
+
+    def _fire(self) -> None:
+        self._timer = None
+        self._machine().deadlines.find_earliest()
+        if self._wait_ms() == 0:
+            self._in_flight = True
+            self._proposals.add(commands.expire_keys(limits.KEYS_EXPIRED_AT_ONCE_MAX)).add_done_callback(self._done)
+        else:
+            self.check()
+
+    def _done(self, proposal: "asyncio.Future[Any]") -> None:
+        self._in_flight = False
+        if proposal.cancelled() or proposal.exception() is not None:
+            pause_s = limits.EXPIRY_RETRY_S if self._site.engine.leads else 0.0
+        else:
+            self.expired_total += proposal.result()[0][0].version
+            deadlines = self._machine().deadlines
+            pause_s = 0.0 if deadlines.find_earliest() < deadlines.clock_ms else limits.EXPIRY_PAUSE_S
+        self._paused_until = self._site.in_s(pause_s)
+        self.check()
+
+    async def log_clock(self, timeout_s: float) -> None:
+        """Before a stop, log the clock if deadlines exist, so that a restart continues from now."""
+        if self._wait_ms() is not None:
+            with suppress(Expired, KvError, NotProposed):
+                await self._site.deadlines.wait(
+                    self._proposals.add(commands.expire_keys(0)), self._site.in_s(timeout_s)
+                )
+
+    def close(self) -> None:
+        """Stop."""
+        self._closed = True
+        if self._timer is not None:
+            self._timer.cancel()

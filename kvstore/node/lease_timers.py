@@ -1,0 +1,170 @@
+"""The timers of all leases, on one leader in one term (rules 2 and 4 of `kvstore.node.leases`).
+
+One timer of the event loop serves a heap. A renewal only updates a dict; the heap entry is checked at its old time.
+Times are in lease time: loop time without the stalls of this process.
+"""
+
+import asyncio
+import heapq
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from kvstore import limits
+from kvstore.state.deadlines import LONG_LEASE_MS
+from kvstore.state.machine import Machine
+from kvstore.util import slices
+
+# The heap is rebuilt when it holds this many more ended leases than live ones.
+ENDED_MAX: Final = 1_000
+
+
+class LeaseTimers:
+    """`on_due` receives a bounded number of leases whose time is over, and is not called again before `resume`.
+    `clock_ms` reads the expiry clock.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        machine: Callable[[], Machine],
+        clock_ms: Callable[[], int],
+        on_due: Callable[[list[int]], None],
+    ) -> None:
+        self._loop = loop
+        self._machine = machine
+        self._clock_ms = clock_ms
+        self._on_due = on_due
+        self._ends: dict[int, float] = {}
+        self._heap: list[tuple[float, int]] = []
+        self._next_id = machine().leases.next_id
+        self._credits = machine().deadlines.credits
+        self._stalled_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+        self._armed_at = self._timer_at = 0.0
+        self._paused = False
+        self.without_checkpoint: list[int] = []
+        """Long leases that lacked a checkpoint when their timers started."""
+        self.needs_checkpoints = False
+        """Whether one of those was granted in this term."""
+        self._loading = loop.create_task(self._load(list(machine().leases)))
+
+    def __len__(self) -> int:
+        return len(self._heap)
+
+    def granted(self) -> None:
+        """Start the timers of leases that were granted since the last call."""
+        leases, lacking = self._machine().leases, len(self.without_checkpoint)
+        self._start(range(self._next_id, leases.next_id))
+        self._next_id = leases.next_id
+        self.needs_checkpoints |= len(self.without_checkpoint) > lacking
+        # Each put of a key with a long time to live leaves an ended lease in the heap.
+        if len(self._heap) > 2 * len(leases) + ENDED_MAX and self._loading.done():
+            self._reload()
+
+    def renew(self, lease: int, seconds: float) -> None:
+        """Let `lease` end in `seconds`."""
+        at = self._now() + seconds
+        if at < self._ends.get(lease, float("inf")):
+            heapq.heappush(self._heap, (at, lease))
+        self._ends[lease] = at
+        self._arm()
+
+    def remaining_s(self, lease: int) -> float:
+        """The remaining time of an existing lease."""
+        end = self._ends.get(lease)
+        return self._first_s(lease) if end is None else max(end - self._now(), 0.0)
+
+    def resume(self) -> None:
+        """The leases of the last call of `on_due` have been dealt with."""
+        self._paused = False
+        self._arm()
+
+    def advance(self, seconds: float) -> None:
+        """Count `seconds` as passed."""
+        self._stalled_s -= seconds
+        self._arm()
+
+    def close(self) -> None:
+        """Cancel the timer."""
+        self._loading.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _first_s(self, lease: int) -> float:
+        """Rule 2."""
+        machine = self._machine()
+        least_ms = min(machine.leases.ttl_ms(lease) or 0, LONG_LEASE_MS)
+        return max(machine.lease_remaining_ms(lease, self._clock_ms()) or 0, least_ms) / 1000
+
+    def _start(self, leases: Iterable[int]) -> None:
+        machine, now = self._machine(), self._now()
+        for lease in leases:
+            ttl_ms = machine.leases.ttl_ms(lease)
+            if ttl_ms is None:
+                self._ends.pop(lease, None)
+                continue
+            # One more millisecond, because a checkpoint is rounded down.
+            first = now + self._first_s(lease) + 0.001
+            at = self._ends[lease] = min(self._ends.get(lease, first), first)
+            heapq.heappush(self._heap, (at, lease))
+            if ttl_ms > LONG_LEASE_MS and machine.deadlines.leases.get(lease) is None:
+                self.without_checkpoint.append(lease)
+        self._arm()
+
+    async def _load(self, leases: list[int]) -> None:
+        async for part in slices.split(leases):
+            self._start(part)
+
+    def _reload(self) -> None:
+        """Rebuild the heap in slices: without ended leases, and with checkpoints that have moved forward."""
+        self._heap, self.without_checkpoint = [], []
+        self._loading = self._loop.create_task(self._load(list(self._ends)))
+
+    def _now(self) -> float:
+        """Lease time. Rule 4: a stall is taken to have begun halfway through the wait for the timer."""
+        now = self._loop.time()
+        if self._timer is not None and now - self._timer_at > limits.LEASE_STALL_S_MIN:
+            self._stalled_s += now - (self._armed_at + self._timer_at) / 2
+            self._armed_at = self._timer_at = now
+        return now - self._stalled_s
+
+    def _arm(self) -> None:
+        if not self._ends:
+            return
+        now, wait_s = self._now(), limits.LEASE_CHECK_S
+        if self._heap and not self._paused:
+            wait_s = min(max(self._heap[0][0] - now, 0.0), wait_s)
+        armed_at = self._loop.time()
+        if self._timer is not None:
+            if self._timer_at <= armed_at + wait_s + 0.001:
+                return
+            self._timer.cancel()
+        self._armed_at, self._timer_at = armed_at, armed_at + wait_s
+        self._timer = self._loop.call_later(wait_s, self._fire)
+
+    def _fire(self) -> None:
+        now = self._now()
+        self._timer = None
+        if self._credits != self._machine().deadlines.credits and self._loading.done():
+            self._credits = self._machine().deadlines.credits
+            self._reload()
+        if not self._paused and (due := self._take_due(now)):
+            self._paused = True
+            self._on_due(due)
+        self._arm()
+
+    def _take_due(self, now: float) -> list[int]:
+        leases, heap = self._machine().leases, self._heap
+        due: list[int] = []
+        keys = 0
+        for _ in range(limits.LEASES_EXPIRED_AT_ONCE_MAX):
+            if not heap or heap[0][0] > now + 1e-6 or keys > limits.LEASE_KEYS_EXPIRED_AT_ONCE_MAX:
+                break
+            _, lease = heapq.heappop(heap)
+            end = self._ends.get(lease)
+            if end is not None and end > now + 1e-6 and lease in leases:
+                heapq.heappush(heap, (end, lease))
+            elif self._ends.pop(lease, None) is not None and lease in leases:
+                due.append(lease)
+                keys += leases.count(lease)
+        return due

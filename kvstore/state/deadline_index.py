@@ -1,0 +1,93 @@
+"""A map from names to deadlines that is also ordered by deadline, at under 100 bytes an entry.
+
+A sorted list of (deadline, name) tuples would take 64 bytes more, and one that sorts by a key function removes in
+linear time among equal deadlines. So the order is kept in chunks: an array of deadlines and a parallel list of names.
+"""
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator
+from hashlib import blake2b
+from typing import Final, Generic, TypeVar
+
+from kvstore.state.keyspace import DIGEST_MASK
+
+N = TypeVar("N", bytes, int)
+
+_CHUNK_ENTRIES_MAX: Final = 1_024
+
+
+class DeadlineIndex(Generic[N]):
+    """Ordered by (deadline, name), so the order does not depend on the history. `digest` is a sum of hashes, for which
+    `tag` distinguishes this index from others.
+    """
+
+    __slots__ = ("_chunks", "_deadlines", "_last", "_tag", "digest", "get")
+
+    def __init__(self, tag: bytes) -> None:
+        self._tag = tag
+        self._deadlines: dict[N, int] = {}
+        self._chunks: list[tuple[array[int], list[N]]] = []
+        self._last: list[tuple[int, N]] = []  # the last entry of each chunk
+        self.get: Callable[[N], int | None] = self._deadlines.get
+        self.digest = 0
+
+    def __len__(self) -> int:
+        return len(self._deadlines)
+
+    def put(self, name: N, deadline: int) -> None:
+        """Set or replace the deadline of `name`."""
+        self.pop(name)
+        self._deadlines[name] = deadline
+        self.digest = (self.digest + self._hash(name, deadline)) & DIGEST_MASK
+        if not self._chunks:
+            self._chunks.append((array("q"), []))
+            self._last.append((deadline, name))
+        chunk, position = self._locate(name, deadline)
+        deadlines, names = self._chunks[chunk]
+        deadlines.insert(position, deadline)
+        names.insert(position, name)
+        self._last[chunk] = (deadlines[-1], names[-1])
+        if len(names) > _CHUNK_ENTRIES_MAX:
+            half = len(names) // 2
+            self._chunks[chunk : chunk + 1] = [(deadlines[:half], names[:half]), (deadlines[half:], names[half:])]
+            self._last.insert(chunk, (deadlines[half - 1], names[half - 1]))
+
+    def pop(self, name: N) -> int | None:
+        """Remove the deadline of `name` and return it; None if it has none."""
+        deadline = self._deadlines.pop(name, None)
+        if deadline is None:
+            return None
+        self.digest = (self.digest - self._hash(name, deadline)) & DIGEST_MASK
+        chunk, position = self._locate(name, deadline)
+        deadlines, names = self._chunks[chunk]
+        del deadlines[position], names[position]
+        if names:
+            self._last[chunk] = (deadlines[-1], names[-1])
+        else:
+            del self._chunks[chunk], self._last[chunk]
+        return deadline
+
+    def between(self, start: int, end: int) -> Iterator[tuple[int, N]]:
+        """(deadline, name) from `start` up to `end` (exclusive), ascending. Not to be held across a change."""
+        for chunk in range(bisect_left(self._last, (start,)), len(self._chunks)):
+            deadlines, names = self._chunks[chunk]
+            for position in range(bisect_left(deadlines, start), len(names)):
+                if deadlines[position] >= end:
+                    return
+                yield deadlines[position], names[position]
+
+    def frozen(self) -> Iterator[tuple[int, N]]:
+        """All entries as they are at this call, ascending. Copies 16 bytes for each."""
+        chunks = [(deadlines[:], names[:]) for deadlines, names in self._chunks]
+        return (entry for chunk in chunks for entry in zip(*chunk, strict=True))
+
+    def _locate(self, name: N, deadline: int) -> tuple[int, int]:
+        chunk = min(bisect_left(self._last, (deadline, name)), len(self._last) - 1)
+        deadlines, names = self._chunks[chunk]
+        first = bisect_left(deadlines, deadline)
+        return chunk, bisect_left(names, name, first, bisect_right(deadlines, deadline, first))
+
+    def _hash(self, name: N, deadline: int) -> int:
+        data = b"%b %d %b" % (self._tag, deadline, name if isinstance(name, bytes) else b"%d" % name)
+        return int.from_bytes(blake2b(data, digest_size=8).digest(), "little")

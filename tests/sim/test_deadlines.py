@@ -1,0 +1,203 @@
+"""Deadlines of keys and checkpoints of long leases keep time through elections, restarts, stalls and clock jumps."""
+
+import asyncio
+
+import pytest
+
+from kvstore import limits
+from kvstore.model import commands, steps
+from kvstore.node import lease_timers, leases
+from kvstore.node.datatypes.runs import RunWriter
+from kvstore.state import deadlines, expiry
+from kvstore.state import leases as lease_table
+from kvstore.testing import SimCluster
+from tests.support.store.sim_levels import NODES, isolate, leader_and_followers, new_lease, run_until, running
+
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture(autouse=True)
+def _short_delays(monkeypatch):
+    monkeypatch.setattr(deadlines, "DOWNTIME_CREDIT_DELAY_MS", 8_000)
+    monkeypatch.setattr(limits, "CLOCK_JUMP_ACCEPTED_S", 1.5)
+    for module in (leases, lease_timers, lease_table, expiry):
+        monkeypatch.setattr(module, "LONG_LEASE_MS", 2_000)
+
+
+def call(cluster, request, name=None):
+    return cluster.run(cluster.call(name or cluster.leader(), request))
+
+
+def set_keys(cluster, ttl_ms, *keys, name=None):
+    run = [(steps.PUT, (key,), b"v", ttl_ms) for key in keys]
+    call(
+        cluster,
+        lambda node: RunWriter(node, asyncio.get_running_loop()).write((), run, auth_revision=0, timeout_s=5),
+        name,
+    )
+    return cluster.time.now + ttl_ms / 1000
+
+
+def remaining_s(cluster, key, name=None):
+    node = running(cluster, name or cluster.leader())
+    return node.machine.remaining_ms(key, node.clock_ms()) / 1000
+
+
+def lease_remaining_s(cluster, lease):
+    return call(cluster, lambda node: node.lease(lease, timeout_s=2.0)).left_ms / 1000
+
+
+def replace_leader(cluster):
+    old = cluster.leader()
+    cluster.kill(old)
+    cluster.run_for(1.5)
+    cluster.start(old)
+    cluster.run_for(2.0)
+
+
+def restart_all(cluster, down_s=0.0, wall_ms=0):
+    for name in NODES:
+        cluster.kill(name)
+        cluster.jump_clock(name, wall_ms)
+    cluster.run_for(down_s)
+    cluster.start_all()
+    cluster.run_for(2.0)
+
+
+def test_short_time_to_live_is_kept_to_a_few_milliseconds(cluster):
+    leader, follower, _ = leader_and_followers(cluster)
+    due = set_keys(cluster, 300, b"k", name=follower)
+    run_until(cluster, lambda: running(cluster, leader).machine.get(b"k") is None)
+    assert cluster.time.now == pytest.approx(due, abs=0.03)
+
+
+def test_every_node_knows_the_remaining_time_through_elections_and_clock_jumps(cluster):
+    due = set_keys(cluster, HOUR_MS, b"k")
+    for jump_ms in (0, 6 * HOUR_MS, -12 * HOUR_MS):
+        for name in NODES:
+            cluster.jump_clock(name, jump_ms)
+        cluster.run_for(4.0)
+        replace_leader(cluster)
+        for name in NODES:
+            assert remaining_s(cluster, b"k", name) == pytest.approx(due - cluster.time.now, abs=0.1)
+    assert not running(cluster, cluster.leader()).machine.deadlines.downtime_pending
+
+
+def test_fast_follower_does_not_get_ahead_during_a_long_term():
+    cluster = SimCluster(NODES, seed=1)
+    cluster._rates = {"n1": 1.0, "n2": 1.0004, "n3": 1.0008}
+    cluster.start_all()
+    cluster.run_for(2.0)
+    if cluster.leader() != "n1":
+        call(cluster, lambda node: node.transfer_leader("n1", timeout_s=2.0))
+    set_keys(cluster, HOUR_MS, b"k")
+    cluster.run_for(20.0)
+    assert remaining_s(cluster, b"k", "n3") >= remaining_s(cluster, b"k", "n1") - 0.003
+    cluster.close()
+
+
+def test_downtime_is_credited_later_and_not_to_new_keys(cluster):
+    old_due = set_keys(cluster, HOUR_MS, b"old")
+    lease = call(cluster, lambda node: new_lease(node, HOUR_MS, timeout_s=2.0))
+    restart_all(cluster, down_s=600.0)
+    assert remaining_s(cluster, b"old") > 3_590
+    new_due = set_keys(cluster, 60_000, b"new")
+    replace_leader(cluster)
+    cluster.run_for(limits.EXPIRY_CLOCK_LOG_S + 1)
+    for left_s in (remaining_s(cluster, b"old"), lease_remaining_s(cluster, lease)):
+        assert 0 < left_s - (old_due - cluster.time.now) < 3
+    assert remaining_s(cluster, b"new") == pytest.approx(new_due - cluster.time.now, abs=0.1)
+
+
+def test_wall_clocks_that_are_wrong_at_a_restart_can_be_corrected(cluster):
+    due = set_keys(cluster, HOUR_MS, b"k")
+    restart_all(cluster, wall_ms=6 * HOUR_MS)
+    for name in NODES:
+        cluster.jump_clock(name, -6 * HOUR_MS)
+    cluster.run_for(limits.EXPIRY_CLOCK_LOG_S + 1)
+    assert not running(cluster, cluster.leader()).machine.deadlines.downtime_pending
+    assert 0 <= remaining_s(cluster, b"k") - (due - cluster.time.now) < 3
+
+
+def test_node_that_kept_running_follows_the_clock_of_a_restarted_majority(cluster):
+    """Its own estimate is ahead by the downtime. Continuing from that would end new keys early."""
+    set_keys(cluster, HOUR_MS, b"old")
+    cluster.run_for(2.0)
+    leader, survivor, other = leader_and_followers(cluster)
+    isolate(cluster, survivor)
+    for name in (leader, other):
+        cluster.kill(name)
+    cluster.run_for(20.0)
+    cluster.start_all()
+    cluster.run_for(2.0)
+    due = set_keys(cluster, 15_000, b"lock")
+    cluster.network.heal_all()
+    cluster.run_for(3.0)
+    call(cluster, lambda node: node.transfer_leader(survivor, timeout_s=2.0))
+    assert remaining_s(cluster, b"lock", survivor) == pytest.approx(due - cluster.time.now, abs=0.1)
+
+
+def test_stop_logs_the_clock_and_a_stall_does_not_delay_keys():
+    cluster = SimCluster(("n1",), seed=2)
+    cluster.start_all()
+    cluster.run_for(1.0)
+    due = set_keys(cluster, HOUR_MS, b"k")
+    cluster.pause("n1")
+    cluster.run_for(5.0)
+    cluster.resume("n1")
+    cluster.run(cluster.stop("n1"))
+    cluster.start("n1")
+    cluster.run_for(1.0)
+    assert remaining_s(cluster, b"k") == pytest.approx(due - cluster.time.now, abs=0.1)
+    cluster.close()
+
+
+def test_keys_that_are_due_together_go_in_bounded_entries(cluster, monkeypatch):
+    monkeypatch.setattr(limits, "KEYS_EXPIRED_AT_ONCE_MAX", 10)
+    set_keys(cluster, 1_000, *(b"%d" % number for number in range(100)))
+    node = running(cluster, cluster.leader())
+    index = node.machine.applied_index
+    cluster.run_for(1.5)
+    assert (len(node.machine), node.expiry.expired_total, node.expiry.overdue_s) == (0, 100, 0)
+    cluster.run_for(limits.EXPIRY_CLOCK_LOG_S + 1)
+    assert node.machine.applied_index == index + 10
+
+
+def test_long_lease_keeps_its_remaining_time_and_its_keepalives_through_elections(cluster):
+    lease = call(cluster, lambda node: new_lease(node, HOUR_MS, timeout_s=2.0))
+    due = cluster.time.now + 3_600
+    cluster.run_for(2.0)
+    for election in range(5):
+        if election == 3:
+            call(cluster, lambda node: node.keep_alive([lease], timeout_s=2.0), leader_and_followers(cluster)[1])
+            due = cluster.time.now + 3_600
+        replace_leader(cluster)
+        assert lease_remaining_s(cluster, lease) == pytest.approx(due - cluster.time.now, abs=0.1)
+
+
+def test_long_lease_outlives_an_outage_in_which_it_could_not_be_renewed(cluster):
+    lease = call(cluster, lambda node: new_lease(node, 5_000, timeout_s=2.0))
+    cluster.run_for(2.0)
+    cluster.partition(*([name] for name in NODES))
+    cluster.run_for(8.0)
+    cluster.network.heal_all()
+    run_until(cluster, lambda: cluster.leader() is not None)
+    cluster.run_for(1.0)
+    assert call(cluster, lambda node: node.keep_alive([lease], timeout_s=2.0)) == [5_000]
+
+
+def test_leases_become_deadlines_once_every_member_knows_them(cluster, monkeypatch):
+    leader, absent, _ = leader_and_followers(cluster)
+    call(cluster, lambda node: node.write(commands.run((), ()), timeout_s=2.0))
+    monkeypatch.setattr(limits, "LEASES_CHECKPOINTED_AT_ONCE_MAX", 7)
+    cluster.kill(absent)
+    cluster.run_for(0.5)
+    due = set_keys(cluster, HOUR_MS, *(b"__db1__:%d" % number for number in range(20)))
+    cluster.run_for(3.0)
+    machine = running(cluster, leader).machine
+    assert (machine.feature_level, len(machine.leases)) == (7, 20)
+    cluster.start(absent)
+    cluster.run_for(4.0)
+    assert (machine.feature_level, len(machine.leases), machine.deadlines.key_count) == (8, 0, 20)
+    assert remaining_s(cluster, b"__db1__:0", absent) == pytest.approx(due - cluster.time.now, abs=0.1)
+    assert cluster.converged()

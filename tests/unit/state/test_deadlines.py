@@ -1,0 +1,248 @@
+"""Deadlines in the state machine: what sets, keeps and removes them, expiry, downtime, checkpoints and snapshots."""
+
+import random
+import tracemalloc
+
+import msgpack
+import pytest
+
+from kvstore.model import commands, steps
+from kvstore.model.commands import KEEP_LEASE, KIND_OPS, ClockReading, Command, Origin, UnknownCommand
+from kvstore.model.primitives import Stamp
+from kvstore.model.streams import STREAM_ADD, STREAM_REMOVE, pack_fields
+from kvstore.state import deadline_index
+from kvstore.state.deadline_index import DeadlineIndex
+from kvstore.state.deadlines import DEADLINE_BYTES, DOWNTIME_CREDIT_DELAY_MS
+from kvstore.state.machine import Machine
+from kvstore.state.snapshot import CorruptSnapshot
+from tests.support.store.machines import apply, apply_intents, header_of, intent_put, load
+
+HOUR_MS = 3_600_000
+EVENT = (b"", pack_fields([b"n", b"1"]), None, 0)
+CREATE = {
+    "string": (steps.PUT, (b"k",), b"v", 0),
+    "list": (steps.PUSH, (b"k",), 1, (b"x",), 0),
+    "stream": (steps.STREAM, (b"k",), STREAM_ADD, EVENT),
+}
+
+
+def run(*to_apply):
+    return commands.run((), to_apply)
+
+
+def put(key, ttl_ms):
+    return (steps.PUT, (key,), b"v", ttl_ms)
+
+
+def expire(key, ttl_ms, condition=steps.ALWAYS):
+    return (steps.EXPIRE, (key,), ttl_ms, condition)
+
+
+def expired(machine, clock_ms, count=1_000):
+    return apply(machine, commands.expire_keys(count), clock_ms=clock_ms)[0].version
+
+
+def restored(machine):
+    copy = load(machine.snapshot())
+    assert (copy.digest, copy.data_bytes) == (machine.digest, machine.data_bytes)
+    assert list(copy.snapshot()) == list(machine.snapshot())
+    return copy
+
+
+@pytest.mark.parametrize("kind", CREATE)
+def test_key_of_any_type_expires_after_its_deadline_and_takes_it_along_when_renamed(kind):
+    machine = Machine()
+    apply(machine, run(CREATE[kind], expire(b"k", 300), (steps.RENAME, (b"k", b"new"), 0)), clock_ms=1_000)
+    apply(machine, run(expire(b"new", 9_000, steps.IF_PERSISTENT)), clock_ms=1_100)
+    machine = restored(machine)
+    assert (machine.remaining_ms(b"new"), machine.remaining_ms(b"new", 1_250)) == (200, 50)
+    assert (machine.remaining_ms(b"k"), len(machine.leases)) == (None, 0)
+    assert expired(machine, 1_300) == 0
+    assert expired(machine, 1_301) == 1
+    assert (machine.kind_of(b"new"), len(machine.deadlines), machine.data_bytes) == (None, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("kind", "op"),
+    [
+        ("string", commands.put(b"k", b"w")),
+        ("string", commands.put(b"k", b"w", ttl_ms=5_000)),
+        ("string", commands.delete(b"k")),
+        ("string", commands.delete_range(b"", None)),
+        ("string", run((steps.DELETE, (b"k",)), put(b"k", steps.KEEP_TTL))),
+        ("list", run((steps.POP, (b"k",), steps.LIST, 0, 1, 0), CREATE["list"])),
+        ("list", run(put(b"k", steps.KEEP_TTL))),
+        ("stream", commands.stream(STREAM_REMOVE, b"k")),
+        *((kind, run(expire(b"k", 0))) for kind in CREATE),
+        *((kind, run(put(b"other", 0), (steps.RENAME, (b"other", b"k"), 0))) for kind in CREATE),
+    ],
+)
+def test_deadline_is_removed(kind, op):
+    machine = Machine()
+    apply(machine, run(CREATE[kind], expire(b"k", 300)), clock_ms=0)
+    apply(machine, op, clock_ms=1)
+    assert not len(restored(machine).deadlines)
+
+
+def test_put_keeps_the_deadline_only_if_it_keeps_the_lease():
+    machine = Machine()
+    apply(machine, run(put(b"k", 300)), clock_ms=0)
+    apply(machine, commands.put(b"k", b"w", lease=KEEP_LEASE), run(put(b"k", steps.KEEP_TTL)), clock_ms=100)
+    assert machine.remaining_ms(b"k") == 200
+    apply_intents(machine, Origin("n2", 7, 0, 1), intent_put(b"k", b"x", 500))
+    assert machine.remaining_ms(b"k") is None
+
+
+def test_string_and_stream_of_one_name_have_their_own_deadlines():
+    machine = Machine()
+    apply(machine, run(CREATE["stream"], expire(b"k", 500)), commands.put(b"k", b"v"), clock_ms=0)
+    apply(machine, run(expire(b"k", 900)), clock_ms=0)
+    assert (machine.remaining_ms(b"k"), machine.remaining_ms(b"k", stream=True)) == (900, 500)
+    assert expired(machine, 501) == 1
+    assert (machine.kind_of(b"k"), machine.streams.get(b"k")) == (steps.STRING, None)
+
+
+def test_expiry_is_bounded_and_takes_the_nearest_deadlines_at_one_revision():
+    machine = Machine()
+    apply(machine, run(*(put(b"%d" % number, 100 - number) for number in range(10))), clock_ms=0)
+    assert expired(machine, 200, count=4) == 4
+    assert [(revision, key) for revision, key, *_ in machine.changes(1, 100)] == [(2, b"%d" % n) for n in (6, 7, 8, 9)]
+
+
+def test_deadlines_count_in_the_digest_and_not_against_leases_max():
+    first, second = Machine(), Machine()
+    for machine, ttl_ms in ((first, 500), (second, 501)):
+        apply(machine, commands.set_setting("leases_max", 1_000), clock_ms=0)
+        apply(machine, run(*(put(b"%d" % number, ttl_ms) for number in range(1_001))), clock_ms=0)
+        assert len(machine) == 1_001
+    assert first.digest != second.digest
+
+
+@pytest.mark.long
+def test_deadline_takes_at_most_100_bytes_and_is_counted():
+    def filled(ttl_ms):
+        machine = Machine()
+        tracemalloc.start()
+        for number in range(5_000):
+            apply(machine, run(put(b"session:%09d" % number, ttl_ms)), clock_ms=number)
+        size = tracemalloc.get_traced_memory()[0]
+        tracemalloc.stop()
+        return size, machine.data_bytes
+
+    (plain, plain_counted), (volatile, volatile_counted) = filled(0), filled(HOUR_MS)
+    assert volatile - plain <= 100 * 5_000
+    assert volatile_counted - plain_counted == DEADLINE_BYTES * 5_000
+
+
+def test_snapshot_has_the_deadlines_of_its_beginning():
+    machine = Machine()
+    apply(machine, run(put(b"a", 100), put(b"b", 200)), clock_ms=0)
+    digest, frames = machine.digest, machine.snapshot()
+    apply(machine, run(put(b"b", 0), put(b"c", 300)), commands.expire_keys(10), clock_ms=150)
+    copy = load(frames)
+    assert (copy.digest, copy.remaining_ms(b"a"), copy.remaining_ms(b"b")) == (digest, 100, 200)
+
+
+def test_snapshot_has_format_4_only_once_the_clock_runs():
+    machine = Machine()
+    apply(machine, run(put(b"k", 5_000)))
+    assert (header_of(list(machine.snapshot()))["format"], len(machine.leases)) == (3, 1)
+    apply(machine, clock_ms=0)
+    assert (header_of(list(machine.snapshot()))["format"], machine.feature_level) == (4, 8)
+
+
+@pytest.mark.parametrize(
+    "rows", [[], [(0, 101, b"k")], [(0, 100, b"absent")], [(1, 100, b"k")], [(2, 100, 1)], [(0, 1 << 50, b"k")]]
+)
+def test_snapshot_with_wrong_deadlines_is_corrupt(rows):
+    machine = Machine()
+    apply(machine, run(put(b"k", 100)), clock_ms=0)
+    with pytest.raises(CorruptSnapshot):
+        load([*list(machine.snapshot())[:-1], msgpack.packb((12, rows))])
+
+
+@pytest.mark.parametrize("reading", [ClockReading("1"), ClockReading(1, 1)])
+def test_malformed_reading_is_an_unknown_command(reading):
+    with pytest.raises(UnknownCommand):
+        Machine().apply(2, 1, Command(KIND_OPS, [], Stamp(1, 0, "n1", 0), clock=reading))
+
+
+# -- downtime
+
+
+def resume(machine, *ops, at, clock_ms):
+    command = Command(KIND_OPS, ops, Stamp(at, 0, "n1", 0), clock=ClockReading(clock_ms, resumed=True))
+    machine.apply(machine.applied_index + 1, machine.applied_term + 1, command)
+
+
+def test_downtime_is_credited_after_ten_minutes_and_only_to_earlier_deadlines():
+    machine, delay = Machine(), DOWNTIME_CREDIT_DELAY_MS
+    apply(machine, run(put(b"old", 10 * HOUR_MS)), commands.grant(10 * HOUR_MS), at=1_000, clock_ms=1_000)
+    resume(machine, run(put(b"new", HOUR_MS)), at=2 * HOUR_MS, clock_ms=1_000)
+    machine = restored(machine)
+    apply(machine, at=2 * HOUR_MS + delay - 1, clock_ms=999 + delay)
+    assert machine.remaining_ms(b"old") == 10 * HOUR_MS - delay + 1
+    apply(machine, at=2 * HOUR_MS + delay, clock_ms=1_000 + delay)
+    machine, exact = restored(machine), 8 * HOUR_MS + 1_000 - delay
+    assert machine.remaining_ms(b"old") == machine.lease_remaining_ms(1) == exact + 2 * machine.clock_drift_ms_max
+    assert machine.remaining_ms(b"new") == HOUR_MS - delay
+
+
+def test_downtimes_in_quick_succession_add_up():
+    machine = Machine()
+    apply(machine, run(put(b"first", 10 * HOUR_MS)), at=0, clock_ms=0)
+    resume(machine, run(put(b"second", 10 * HOUR_MS)), at=HOUR_MS, clock_ms=0)
+    resume(machine, at=3 * HOUR_MS, clock_ms=0)
+    apply(machine, at=4 * HOUR_MS, clock_ms=HOUR_MS)
+    assert [machine.remaining_ms(key) // HOUR_MS for key in (b"first", b"second")] == [6, 7]
+    resume(machine, at=6 * HOUR_MS, clock_ms=HOUR_MS)
+    apply(machine, at=7 * HOUR_MS, clock_ms=2 * HOUR_MS)
+    assert [machine.remaining_ms(key) // HOUR_MS for key in (b"first", b"second")] == [3, 4]
+    assert [expired(machine, hours * HOUR_MS + 5_000) for hours in (4, 5, 6)] == [0, 1, 1]
+
+
+# -- leases
+
+
+def test_only_long_leases_have_checkpoints_and_those_end_with_them():
+    machine = Machine()
+    apply(machine, commands.grant(60_000), commands.grant(HOUR_MS), clock_ms=0)
+    apply(machine, commands.checkpoint(2, [(2, 5)]), clock_ms=1_000)  # of another term
+    assert [restored(machine).lease_remaining_ms(lease) for lease in (1, 2, 3)] == [60_000, HOUR_MS - 1_000, None]
+    apply(machine, commands.checkpoint(1, [(1, 5), (2, HOUR_MS), (3, 5)]), clock_ms=2_000)
+    assert [machine.lease_remaining_ms(lease) for lease in (1, 2)] == [60_000, HOUR_MS]
+    apply(machine, commands.revoke(2), clock_ms=2_000)
+    assert not len(machine.deadlines)
+
+
+def test_upgrade_converts_only_leases_that_are_certainly_of_redis_keys():
+    machine, cached, shared, renewed = Machine(), b"__db1__:cached", b"__db1__:shared", b"__db1__:renewed"
+    names = (cached, shared, renewed, b"database 0")
+    apply(machine, *(run(put(name, HOUR_MS)) for name in names), run(CREATE["list"], expire(b"k", HOUR_MS)))
+    apply(machine, commands.put(b"sharer", b"v", lease=2))
+    before, revision = machine.get(cached), machine.revision
+    apply(machine, commands.checkpoint(1, [(3, HOUR_MS)]), clock_ms=0)
+    apply(machine, commands.checkpoint(1, [(lease, 90_000) for lease in range(1, 6)], convert=True), clock_ms=0)
+    machine = restored(machine)
+    assert list(machine.leases) == [2, 3, 4]
+    assert [machine.remaining_ms(name) for name in (*names, b"k")] == [90_000, None, None, None, 90_000]
+    assert (machine.get(cached), machine.revision) == (before._replace(lease=0), revision)
+    assert machine.lease_remaining_ms(4) == 90_000
+
+
+def test_index_agrees_with_a_sorted_list(monkeypatch):
+    monkeypatch.setattr(deadline_index, "_CHUNK_ENTRIES_MAX", 4)
+    rng, index, model = random.Random(1), DeadlineIndex(b"test"), {}
+    for _ in range(3_000):
+        name, deadline = b"%d" % rng.randrange(60), rng.randrange(20)
+        if rng.random() < 0.55:
+            index.put(name, deadline)
+            model[name] = deadline
+        else:
+            assert index.pop(name) == model.pop(name, None)
+        ordered = sorted((at, key) for key, at in model.items())
+        assert list(index.frozen()) == ordered
+        assert list(index.between(deadline, 15)) == [entry for entry in ordered if deadline <= entry[0] < 15]
+    for name in model:
+        index.pop(name)
+    assert index.digest == 0
