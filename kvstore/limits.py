@@ -67,6 +67,8 @@ LEASES_BODY_BYTES_MAX: Final = 512 << 10
 KEEPALIVE_SILENCE_S_MAX: Final = 600.0
 LEASES_EXPIRED_AT_ONCE_MAX: Final = 1_024
 LEASE_KEYS_EXPIRED_AT_ONCE_MAX: Final = 1_024
+# A lease whose time to live is above this has a checkpoint. Part of the log's format.
+LONG_LEASE_MS: Final = 60_000
 LEASES_CHECKPOINTED_AT_ONCE_MAX: Final = 500
 # While leases exist the leader looks at the time so often. A look that is later than LEASE_STALL_S_MIN is a stall.
 LEASE_CHECK_S: Final = 0.2
@@ -75,6 +77,8 @@ LEASE_STALL_S_MIN: Final = 0.2
 # Deadlines of keys: the keys of one expiry entry, and the pause after one that has left no due key.
 KEYS_EXPIRED_AT_ONCE_MAX: Final = 1_000
 EXPIRY_PAUSE_S: Final = 0.01
+# After a restart of the whole cluster, the downtime counts against deadlines so much later. Part of the log's format.
+DOWNTIME_CREDIT_DELAY_MS: Final = 600_000
 # While deadlines exist, the expiry clock is logged at least so often.
 EXPIRY_CLOCK_LOG_S: Final = 10.0
 # The pause before a refused expiry, or a refused rise of the feature level for deadlines, is tried again.

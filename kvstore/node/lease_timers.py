@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from kvstore import limits
-from kvstore.state.deadlines import LONG_LEASE_MS
 from kvstore.state.machine import Machine
 from kvstore.util import slices
 
@@ -93,7 +92,7 @@ class LeaseTimers:
     def _first_s(self, lease: int) -> float:
         """Rule 2."""
         machine = self._machine()
-        least_ms = min(machine.leases.ttl_ms(lease) or 0, LONG_LEASE_MS)
+        least_ms = min(machine.leases.ttl_ms(lease) or 0, limits.LONG_LEASE_MS)
         return max(machine.lease_remaining_ms(lease, self._clock_ms()) or 0, least_ms) / 1000
 
     def _start(self, leases: Iterable[int]) -> None:
@@ -107,7 +106,7 @@ class LeaseTimers:
             first = now + self._first_s(lease) + 0.001
             at = self._ends[lease] = min(self._ends.get(lease, first), first)
             heapq.heappush(self._heap, (at, lease))
-            if ttl_ms > LONG_LEASE_MS and machine.deadlines.leases.get(lease) is None:
+            if ttl_ms > limits.LONG_LEASE_MS and machine.deadlines.leases.get(lease) is None:
                 self.without_checkpoint.append(lease)
         self._arm()
 

@@ -30,7 +30,6 @@ from kvstore.node.context import Expired, NodeContext, NotSent, PeerGone
 from kvstore.node.lease_timers import LeaseTimers
 from kvstore.node.proposals import Features, NotProposed, Proposals
 from kvstore.raft.interfaces import Engine
-from kvstore.state.deadlines import LONG_LEASE_MS
 from kvstore.state.machine import Machine
 
 log = structlog.get_logger()
@@ -151,7 +150,7 @@ class LeaseKeeper:
         """Rule 1."""
         for lease, ttl_ms in ttls_ms.items():
             timers.renew(lease, ttl_ms / 1000)
-        long = [(lease, ttl_ms) for lease, ttl_ms in ttls_ms.items() if ttl_ms > LONG_LEASE_MS]
+        long = [(lease, ttl_ms) for lease, ttl_ms in ttls_ms.items() if ttl_ms > limits.LONG_LEASE_MS]
         if not long or self._machine().feature_level < DEADLINES:
             return
         try:

@@ -18,13 +18,11 @@ from heapq import merge
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
+from kvstore import limits
 from kvstore.model.commands import ClockReading
 from kvstore.state.deadline_index import DeadlineIndex, N
 
 # Part of the format: these decide what applying does.
-DOWNTIME_CREDIT_DELAY_MS: Final = 600_000
-LONG_LEASE_MS: Final = 60_000
-"""A lease whose time to live is above this has a deadline: its checkpoint."""
 _MS_BITS: Final = 44
 _MS_MAX: Final = (1 << _MS_BITS) - 1
 _EPOCH_MAX: Final = (1 << 19) - 1
@@ -123,7 +121,7 @@ class Deadlines:
             if self._in_use(epoch)
         }
         self._epoch = max(self._ended, default=-1) + 1
-        self._credit_at_ms = self.clock_ms + DOWNTIME_CREDIT_DELAY_MS if self._ended else 0
+        self._credit_at_ms = self.clock_ms + limits.DOWNTIME_CREDIT_DELAY_MS if self._ended else 0
 
     def _in_use(self, epoch: int) -> bool:
         span = epoch << _MS_BITS, (epoch + 1) << _MS_BITS

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from itertools import islice, takewhile
 from typing import Final
 
+from kvstore import limits
 from kvstore.model.primitives import DATABASE_PREFIXES
 from kvstore.state import changes, steps
 from kvstore.state.contents import Contents
-from kvstore.state.deadlines import LONG_LEASE_MS
 from kvstore.state.keyspace import DIGEST_MASK, RawStamp, metadata, record_of, record_packer, record_stamp
 
 # Part of the format. Freeing a collection takes time in proportion to its length.
@@ -44,7 +44,7 @@ def checkpoint(contents: Contents, leases: Sequence[tuple[int, int]], *, convert
         name = _redis_key_of(contents, lease) if convert else None
         if name is not None:
             _convert(contents, lease, name, deadlines.after(remaining_ms))
-        elif (contents.leases.ttl_ms(lease) or 0) > LONG_LEASE_MS:
+        elif (contents.leases.ttl_ms(lease) or 0) > limits.LONG_LEASE_MS:
             deadlines.leases.put(lease, deadlines.after(remaining_ms))
 
 

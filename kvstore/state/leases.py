@@ -15,7 +15,8 @@ L5. The number of leases is bounded, and so is that of the keys of one, so that 
 from collections.abc import Iterator
 from typing import Any
 
-from kvstore.state.deadlines import LONG_LEASE_MS, Deadlines
+from kvstore import limits
+from kvstore.state.deadlines import Deadlines
 
 
 class Leases:
@@ -67,7 +68,7 @@ class Leases:
         self._ttls[lease] = ttl_ms
         if own:
             self._own.add(lease)
-        if ttl_ms > LONG_LEASE_MS and self._deadlines.running:
+        if ttl_ms > limits.LONG_LEASE_MS and self._deadlines.running:
             self._deadlines.leases.put(lease, self._deadlines.after(ttl_ms))
         return lease
 

@@ -6,10 +6,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.model import commands, steps
-from kvstore.node import lease_timers, leases
 from kvstore.node.datatypes.runs import RunWriter
-from kvstore.state import deadlines, expiry
-from kvstore.state import leases as lease_table
 from kvstore.testing import SimCluster
 from tests.support.store.sim_levels import NODES, isolate, leader_and_followers, new_lease, run_until, running
 
@@ -18,10 +15,9 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture(autouse=True)
 def _short_delays(monkeypatch):
-    monkeypatch.setattr(deadlines, "DOWNTIME_CREDIT_DELAY_MS", 8_000)
+    monkeypatch.setattr(limits, "DOWNTIME_CREDIT_DELAY_MS", 8_000)
     monkeypatch.setattr(limits, "CLOCK_JUMP_ACCEPTED_S", 1.5)
-    for module in (leases, lease_timers, lease_table, expiry):
-        monkeypatch.setattr(module, "LONG_LEASE_MS", 2_000)
+    monkeypatch.setattr(limits, "LONG_LEASE_MS", 2_000)
 
 
 def call(cluster, request, name=None):
@@ -69,6 +65,13 @@ def test_short_time_to_live_is_kept_to_a_few_milliseconds(cluster):
     due = set_keys(cluster, 300, b"k", name=follower)
     run_until(cluster, lambda: running(cluster, leader).machine.get(b"k") is None)
     assert cluster.time.now == pytest.approx(due, abs=0.03)
+
+
+def test_first_run_with_a_time_to_live_raises_the_level_and_gets_a_deadline(cluster):
+    run = commands.run((), [(steps.PUT, (b"k",), b"v", 5_000)])
+    machine = running(cluster, cluster.leader()).machine
+    call(cluster, lambda node: node.write(run, timeout_s=2.0), leader_and_followers(cluster)[1])
+    assert (machine.feature_level, machine.remaining_ms(b"k"), len(machine.leases)) == (8, 5_000, 0)
 
 
 def test_every_node_knows_the_remaining_time_through_elections_and_clock_jumps(cluster):

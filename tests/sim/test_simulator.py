@@ -56,6 +56,14 @@ FOUND_BY = {
     "given-and-forgotten": [101, 138, 154, *range(155, 250)],
     "events-appended-twice": range(1, 10),
 }
+# The same for the checks of times to live, in plans without streams and queues.
+EXPIRY_FOUND_BY = {
+    "early-deadlines": range(1, 30),
+    "downtime-for-all-keys": range(1, 300),
+    "clock-from-zero": range(1, 100),
+    "keepalives-unlogged": range(1, 300),
+    "checkpoints-ignored": range(1, 300),
+}
 LEVELS = {mutant.__name__.replace("_", "-") for mutant in LEVEL_MUTANTS}
 EVENTS = {mutant.__name__.replace("_", "-") for mutant in EVENT_MUTANTS}
 # Random search hardly ever finds these: a directed schedule in this folder shows them.
@@ -147,13 +155,13 @@ FAILED_ONCE_WITH_EVERYTHING = [134642900793, 743845899997, 537075272036]
 
 def test_what_failed_once_holds_now() -> None:
     # Times to live, copies of directories, streams, clocks that are set and queues came later than these plans.
-    replay = partial(simulate, timing=False, queues=False)
+    replay = partial(simulate, timing=False, queues=False, expiry=False)
     assert problems([replay(seed, ttls=False, copies=False, events=False) for seed in FAILED_ONCE]) == {}
     assert problems([replay(seed, events=False) for seed in FAILED_ONCE_WITH_COPIES]) == {}
     assert problems([replay(seed) for seed in FAILED_ONCE_WITH_EVENTS]) == {}
     assert problems([replay(seed, members=True) for seed in FAILED_ONCE_WITH_MEMBERS_AND_EVENTS]) == {}
     assert problems([replay(seed, ttls=False, members=True, events=False) for seed in FAILED_ONCE_WITH_MEMBERS]) == {}
-    assert problems([simulate(seed, members=True) for seed in FAILED_ONCE_WITH_EVERYTHING]) == {}
+    assert problems([simulate(seed, members=True, expiry=False) for seed in FAILED_ONCE_WITH_EVERYTHING]) == {}
 
 
 def test_a_node_that_takes_longer_to_stop_than_it_was_to_be_away_comes_back() -> None:
@@ -201,7 +209,7 @@ def test_of_two_copies_the_one_that_remembers_a_vote_stays() -> None:
 def test_a_rule_that_is_switched_off_is_missed(mutant):
     events = mutant in EVENTS
     runs = (
-        simulate(seed, ttls=False, events=events, timing=False, queues=False, mutant=mutant).problem
+        simulate(seed, ttls=False, events=events, timing=False, queues=False, expiry=False, mutant=mutant).problem
         for seed in FOUND_BY[mutant]
     )
     found = next(filter(None, runs), None)
@@ -210,8 +218,15 @@ def test_a_rule_that_is_switched_off_is_missed(mutant):
     assert mutant not in LEVELS or not found.startswith("NodeFailed"), found
 
 
+@pytest.mark.parametrize("mutant", EXPIRY_FOUND_BY)
+def test_early_or_late_expiry_is_detected(mutant):
+    schedules = (make_schedule(seed, events=False, queues=False) for seed in EXPIRY_FOUND_BY[mutant])
+    found = next(filter(None, (run(schedule, mutant).problem for schedule in schedules if schedule.expiry)), "")
+    assert found.startswith(("Broken: expired early", "Broken: expired late")), found
+
+
 def test_every_mutant_is_found_by_seeds_or_by_a_directed_schedule():
-    assert set(FOUND_BY) | DIRECTED == set(MUTANTS)
+    assert set(FOUND_BY) | set(EXPIRY_FOUND_BY) | DIRECTED == set(MUTANTS)
 
 
 @pytest.mark.parametrize("occasion", OCCASIONS)

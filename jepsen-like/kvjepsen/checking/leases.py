@@ -7,14 +7,39 @@ the grant, or the keepalive, was requested. The store's own count begins later. 
     a read at QUORUM that began after its answer, and ended before its time was over, shows the key;
     a keepalive likewise does not report the lease as expired.
 
-Nothing else promises that a key is gone but time: the final reads find none.
+The final reads find no key. Before that, lateness is judged in served time, which passes between two acknowledged
+operations that follow each other closely. A read at QUORUM does not show
+
+    a key with a deadline (`check_deadlines`), once writes were served for its time to live and `_LATE_NS` more;
+    a leased key, once the cluster has served for `_LEASE_LATE_NS` since the last keepalive, without a gap or a fault.
 """
 
-from collections.abc import Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, pairwise
+from typing import Final
 
 from kvjepsen.checking.verdict import Findings, Result, first
 from kvjepsen.records import FINAL, GONE, History, Operation
+
+_GAP_NS_MAX: Final = 200 * 10**6
+_LATE_NS: Final = 2 * 10**9
+# Twice the workload's longest time to live, because a transfer of leadership leaves no gap, and `_LATE_NS`.
+_LEASE_LATE_NS: Final = 6 * 10**9 + _LATE_NS
+
+
+class _ServedTime:
+    """The time in which `operations` were acknowledged without a gap."""
+
+    def __init__(self, operations: Iterable[Operation]) -> None:
+        self._times = sorted(op.ended_ns for op in operations if op.outcome == "ok" and op.ended_ns is not None)
+        steps = (later - earlier for earlier, later in pairwise(self._times))
+        self._served = [0, *accumulate(step if step <= _GAP_NS_MAX else 0 for step in steps)]
+
+    def between(self, start_ns: int, end_ns: int) -> int:
+        first, last = bisect_right(self._times, start_ns), bisect_right(self._times, end_ns) - 1
+        return self._served[last] - self._served[first] if first < last else 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,6 +54,34 @@ class Leases(Result):
 
 def check(history: History) -> Leases:
     """Every leased key of the history."""
+    served = _ServedTime(op for op in history.operations if op.linearizable)
+    faults = [fault.t_ns or 0 for fault in history.faults]
+
+    def is_late(renewals: Sequence[Operation], read_ns: int) -> bool:
+        since_ns = read_ns - _LEASE_LATE_NS
+        # A keepalive whose outcome is unknown may arrive at any time.
+        if any(op.outcome == "info" or op.ended_ns is None or op.ended_ns > since_ns for op in renewals):
+            return False
+        faultless = not any(since_ns <= fault_ns <= read_ns for fault_ns in faults)
+        return faultless and served.between(since_ns, read_ns) >= _LEASE_LATE_NS - _GAP_NS_MAX
+
+    return _check(history, is_late)
+
+
+def check_deadlines(history: History) -> Leases:
+    """Every key of the history that was put once, by `attach`, with a time to live."""
+    served = _ServedTime(op for op in history.operations if op.f == "attach")
+
+    def is_late(renewals: Sequence[Operation], read_ns: int) -> bool:
+        (put,) = renewals
+        ttl_ns: int = put.value - put.t_ns
+        return put.ended_ns is not None and served.between(put.ended_ns, read_ns) > ttl_ns + _LATE_NS
+
+    return _check(history, is_late)
+
+
+def _check(history: History, is_late: Callable[[Sequence[Operation], int], bool]) -> Leases:
+    """`is_late` takes all attempts to put or renew a key, and the time at which a read that showed it began."""
     found = Findings()
     keys = keepalives = judged = expired = 0
     for operations in history.by_key().values():
@@ -42,7 +95,11 @@ def check(history: History) -> Leases:
             promised = _promise(renewals, probe)
             judged += promised is not None
             if promised is not None and _shows_expiry(probe):
-                found.note("too early", "a key is gone while its lease was kept alive in time", promised, probe)
+                found.note("too early", "a key is gone before its time to live is over", promised, probe)
+        attempts = [op for op in operations if op.f in ("attach", "keep")]
+        shown = [probe for probe in probes if probe.f == "read" and probe.shown is not None and probe.client != FINAL]
+        if shown and is_late(attempts, shown[-1].t_ns or 0):
+            found.note("too late", "a key is there long after its time to live", attempts[-1], shown[-1])
         expired += any(_shows_expiry(probe) for probe in probes)
         for read in operations:
             if read.f == "read" and read.client == FINAL and read.outcome == "ok" and read.shown is not None:

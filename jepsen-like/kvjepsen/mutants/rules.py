@@ -11,6 +11,7 @@ from typing import Any, Final
 from unittest import mock
 
 from kvjepsen.mutants.events import EVENT_MUTANTS
+from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
 from kvstore.node.recovery import directory
 from kvstore.raft import rules
@@ -242,6 +243,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         losses_unnoticed,
         *LEVEL_MUTANTS,
         *EVENT_MUTANTS,
+        *EXPIRY_MUTANTS,
     )
 }
 OCCASIONS: Final[dict[str, Mutant]] = {

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 from unittest import mock
 
 from kvjepsen.mutants.events import given_and_forgotten, sent_once
+from kvjepsen.mutants.expiry import early_deadlines, late_deadlines, late_leases
 from kvjepsen.mutants.levels import all_at_a_majority, quorum_read_here, sessions_without_answers
 from kvjepsen.mutants.rules import vote_forgotten
 from kvjepsen.mutants.workers import worker_keeps_role, worker_reads_early
@@ -415,6 +416,9 @@ MUTANTS: Final[dict[str, tuple[Mutant, Hunt]]] = {
     "forgetful-watches": (forgetful_watches, Hunt(("watch",), ("kill",))),
     "guard-ignored": (guard_ignored, Hunt(("lock",), ("kill",))),
     "short-leases": (short_leases, Hunt(("lease",), ("kill",))),
+    "late-leases": (late_leases, Hunt(("lease",), ())),
+    "early-deadlines": (early_deadlines, Hunt(("deadline",), ("kill-leader",), doors=(REDIS,))),
+    "late-deadlines": (late_deadlines, Hunt(("deadline",), ("kill-leader",), doors=(REDIS,))),
     "given-and-forgotten": (given_and_forgotten, Hunt(("events",), ("kill", "kill-leader"))),
     "sent-once": (sent_once, Hunt(("events",), ("webhook",))),
     "watch-ignored": (watch_ignored, Hunt(("register",), ("kill",), doors=(REDIS,))),

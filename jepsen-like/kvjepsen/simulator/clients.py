@@ -184,7 +184,7 @@ class Clients:
             staleness_s = operation.staleness_s
             return lambda node: node.get(key, level=level, max_staleness_s=staleness_s, timeout_s=timeout_s)
         return lambda node: node.range(
-            b"", None, level=level, limit=KEYS, after=None, reverse=False, timeout_s=timeout_s
+            b"k", None, level=level, limit=KEYS, after=None, reverse=False, timeout_s=timeout_s
         )
 
     def _accept(self, operation: Operation, answered: Answered, answer: Any, start: int) -> None:

@@ -57,7 +57,8 @@ class Operation(NamedTuple):
 
 class Schedule(NamedTuple):
     """One run, whole. `tight`: the bounds of replication are so small that they are met all the time. The first
-    `sessions` clients number their writes and repeat what they got no answer to.
+    `sessions` clients number their writes and repeat what they got no answer to. `expiry`: keys and leases are
+    written and watched until they expire (`kvjepsen.simulator.expiry`).
     """
 
     seed: int
@@ -67,6 +68,7 @@ class Schedule(NamedTuple):
     faults: tuple[Fault, ...]
     clients: tuple[tuple[Operation, ...], ...]
     sessions: int = 0
+    expiry: bool = False
 
     def lines(self) -> list[str]:
         """The plan for people."""
@@ -78,7 +80,8 @@ class Schedule(NamedTuple):
         operations = sum(len(client) for client in self.clients)
         return [
             f"seed {self.seed}: {len(self.nodes)} nodes, {len(self.clients)} clients with {operations} operations"
-            + (", tight bounds" if self.tight else ""),
+            + (", tight bounds" if self.tight else "")
+            + (", times to live" if self.expiry else ""),
             *faults,
         ]
 
@@ -134,6 +137,7 @@ def make_schedule(
     events: bool = True,
     timing: bool = True,
     queues: bool = True,
+    expiry: bool = True,
 ) -> Schedule:
     """The plan of `seed`: faults begin within `seconds`, each client has so many operations.
 
@@ -141,6 +145,7 @@ def make_schedule(
     puts last for a time only. `copies`: in a quarter of those without changes of members, a data directory is put back
     from a copy, or runs twice. `events`: in a third of them, further clients share a stream. `timing`: in
     some, clocks are set far off, and in some, disks are slow. `queues`: in a third, further clients push and pop jobs.
+    `expiry`: in a third of those without copies, times to live are checked, and the cluster may be down for seconds.
     All the rest of a plan is the same without them.
     """
     rng = random.Random(f"{seed} schedule")
@@ -170,7 +175,12 @@ def make_schedule(
         clients += _on_events(random.Random(f"{seed} events"), nodes, pace_s, operations)
     if queues:
         clients += _on_queues(random.Random(f"{seed} queues"), nodes, 3 * pace_s, operations // 3)
-    return Schedule(seed, tight, nodes, spares, tuple(sorted(faults)), clients, sessions)
+    rng = random.Random(f"{seed} expiry")
+    expiry = expiry and rng.random() < 0.35 and not any(fault.kind in COPIES for fault in faults)
+    if expiry and rng.random() < 0.4:
+        at_s = round(rng.uniform(1.0, seconds / 2), 4)
+        faults.append(Fault(at_s, round(at_s + rng.uniform(2.5, 4.0), 4), "blackout", nodes))
+    return Schedule(seed, tight, nodes, spares, tuple(sorted(faults)), clients, sessions, expiry)
 
 
 def _copies(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[Fault]:

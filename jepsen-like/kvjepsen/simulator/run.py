@@ -10,7 +10,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
@@ -23,6 +23,7 @@ from kvjepsen.simulator.checks import Answered, History
 from kvjepsen.simulator.clients import Clients
 from kvjepsen.simulator.clocks import JUMP_ACCEPTED_S
 from kvjepsen.simulator.events import StreamCall
+from kvjepsen.simulator.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, Expiry
 from kvjepsen.simulator.faults import Faults
 from kvjepsen.simulator.plan import PUT, SET_CLOCK, Operation, Schedule, make_schedule, shrink
 from kvjepsen.simulator.queues import Outcome
@@ -67,6 +68,13 @@ def _tight_bounds() -> Iterator[None]:
         yield
 
 
+def _expiry_limits(schedule: Schedule) -> AbstractContextManager[Any]:
+    """Wall clocks that are wrong while a downtime is credited may end keys early, so it is not credited then."""
+    wrong_clocks = any(fault.kind in (SET_CLOCK, "clock-jump") for fault in schedule.faults)
+    delay_ms = limits.DOWNTIME_CREDIT_DELAY_MS if wrong_clocks else CREDIT_DELAY_MS
+    return mock.patch.multiple(limits, LONG_LEASE_MS=LONG_LEASE_MS, DOWNTIME_CREDIT_DELAY_MS=delay_ms)
+
+
 class NotHealed(AssertionError):
     """Everything was put right, but the cluster did not come to agree, or to take writes."""
 
@@ -98,6 +106,7 @@ class Run:
         self.history.astray = self.cluster.invariants.astray
         self.cluster.invariants.losing = self._losing
         self.clients = Clients(self.cluster, self.history, schedule, self._promising, self._saw)
+        self.expiry = Expiry(self.cluster, schedule.seed)
 
     def _note(self, line: str) -> None:
         self._hash.update(line.encode())
@@ -123,6 +132,7 @@ class Run:
         try:
             with (
                 _tight_bounds() if self.schedule.tight else nullcontext(),
+                _expiry_limits(self.schedule) if self.schedule.expiry else nullcontext(),
                 mock.patch.object(limits, "CLOCK_JUMP_ACCEPTED_S", JUMP_ACCEPTED_S),
             ):
                 self._execute()
@@ -140,6 +150,7 @@ class Run:
         counts.update(self.history.counts())
         counts["events"] = self.clients.events.acknowledged
         counts["jobs"] = self.clients.queues.acknowledged
+        counts["expired"] = self.expiry.expired
         counts["elections"] = self.cluster.invariants.elections_total
         counts["entries"] = len(self.cluster.invariants.committed)
         counts["faults"] = self.faults.total
@@ -159,6 +170,7 @@ class Run:
             cluster.loop.call_later(fault.at_s, self.faults.strike, fault)
         sets_clocks = any(fault.kind == SET_CLOCK for fault in self.schedule.faults)
         preparing = cluster.loop.create_task(self.faults.clocks.prepare()) if sets_clocks else None
+        expiring = cluster.loop.create_task(self.expiry.run()) if self.schedule.expiry else None
         cluster.run(self.clients.run(), timeout_s=600.0)
         if preparing is not None:
             preparing.cancel()
@@ -166,6 +178,8 @@ class Run:
         if last >= cluster.time.now:
             cluster.run_for(last - cluster.time.now + 0.001)
         self.faults.heal()
+        if expiring is not None:
+            cluster.run(expiring, timeout_s=2 * HEAL_S_MAX)
         cluster.run(self._agree(), timeout_s=2 * HEAL_S_MAX)
         machine = self.history.check(cluster.invariants.committed, cluster.wiped, self.faults.forgotten)
         self.clients.events.check(machine)
@@ -191,11 +205,13 @@ class Run:
         self.clients.queues.lost()
         self.history.lost([*self.cluster.invariants.committed, *lost.entries], lost.start)
 
-    def _leases(self) -> list[int]:
-        """Those that have not ended, as the leader knows them."""
+    def _leases(self) -> list[int | bytes]:
+        """The leases and the keys with a deadline that have not ended, as the leader knows them."""
         leader = self.cluster.leader()
         node = None if leader is None else self.cluster.node(leader)
-        return [] if node is None else list(node.machine.leases)
+        if node is None:
+            return []
+        return [*node.machine.leases, *(name for _, name, _ in node.machine.deadlines.ascending())]
 
     # -- the end
 
@@ -285,12 +301,15 @@ def simulate(
     events: bool = True,
     timing: bool = True,
     queues: bool = True,
+    expiry: bool = True,
     mutant: str | None = None,
     trace: Callable[[str], None] | None = None,
 ) -> Result:
     """The run of one seed."""
     return run(
-        make_schedule(seed, members=members, ttls=ttls, copies=copies, events=events, timing=timing, queues=queues),
+        make_schedule(
+            seed, members=members, ttls=ttls, copies=copies, events=events, timing=timing, queues=queues, expiry=expiry
+        ),
         mutant,
         trace,
     )
@@ -397,7 +416,8 @@ class Totals:
 
 
 _SHOWN: Final = (
-    "acknowledged", "reads", "events", "unknown", "entries", "elections", "faults", "crashes", "delivered", "lost",
+    "acknowledged", "reads", "events", "expired", "unknown", "entries", "elections", "faults", "crashes", "delivered",
+    "lost",
 )  # fmt: skip
 
 

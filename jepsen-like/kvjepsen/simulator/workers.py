@@ -198,7 +198,7 @@ def simulate_workers(seed: int, mutant: str | None = None, trace: Callable[[str]
     """The run of one seed. No data directory goes back to a copy: a watch might then see changes that are lost."""
     silence_logs()
     with collected_by_hand(), MUTANTS[mutant]() if mutant else nullcontext():
-        run = WorkersRun(make_schedule(seed, members=True, copies=False), trace)
+        run = WorkersRun(make_schedule(seed, members=True, copies=False, expiry=False), trace)
         result = run.execute()
     result.counts["worker_requests"] = run.cluster.worker_requests_total
     result.counts["worker_starts"] = run.cluster.worker_starts_total

@@ -5,6 +5,7 @@ from typing import Final
 from kvjepsen.workloads.append import Append
 from kvjepsen.workloads.bank import Bank
 from kvjepsen.workloads.counter import Counters
+from kvjepsen.workloads.deadline import ExpiringKeys
 from kvjepsen.workloads.events import Streams
 from kvjepsen.workloads.jobs import Jobs
 from kvjepsen.workloads.lease import LeasedKeys
@@ -30,6 +31,7 @@ _ALL: Final[tuple[type[Workload], ...]] = (
     LeasedKeys,
     Streams,
     Jobs,
+    ExpiringKeys,
     Roles,
 )
 

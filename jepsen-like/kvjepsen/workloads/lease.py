@@ -15,6 +15,7 @@ _PREFIX: Final = b"lease/"
 _TTL_S: Final = (1.0, 3.0)
 _ABANDONED_SHARE: Final = 0.03
 _KEPT_SHARE: Final = 0.15
+_WATCHED_SHARE: Final = 0.2
 _GONE_S_MAX: Final = 60.0
 _ASK_AGAIN_S: Final = 0.2
 
@@ -38,6 +39,7 @@ class LeasedKeys(Workload):
         super().__init__(arena, rate_hz)
         self._keys: list[str] = []
         self._held: dict[Worker, _Held] = {}
+        self._abandoned: list[str] = []
 
     def keys(self) -> Iterable[str]:
         return self._keys
@@ -48,12 +50,20 @@ class LeasedKeys(Workload):
         if held is None:
             await self._begin(worker)
         elif chance < _ABANDONED_SHARE:
-            del self._held[worker]
+            self._abandoned.append(self._held.pop(worker).key)
         elif chance < _ABANDONED_SHARE + _KEPT_SHARE:
             await self._keep(worker, held)
+        elif self._abandoned and chance > 1 - _WATCHED_SHARE:
+            key = self._abandoned[0]
+            if await self._is_gone(worker, key) and key in self._abandoned:
+                self._abandoned.remove(key)
         else:
-            raw = held.key.encode()
-            await worker.read(held.key, lambda: worker.client.get(raw, timeout_s=READ_S_MAX), self.show, level="quorum")
+            await self._is_gone(worker, held.key)
+
+    async def _is_gone(self, worker: Worker, key: str) -> bool:
+        raw = key.encode()
+        record = await worker.read(key, lambda: worker.client.get(raw, timeout_s=READ_S_MAX), self.show, level="quorum")
+        return worker.served and record is None
 
     async def _begin(self, worker: Worker) -> None:
         ttl_s = worker.rng.choice(_TTL_S)
@@ -87,5 +97,5 @@ class LeasedKeys(Workload):
 
     @staticmethod
     def checks(history: History) -> list[Check]:
-        promise = "a key stays while its lease is kept alive in time, and is gone in the end"
+        promise = "a key stays while its lease is kept alive in time, and is gone soon after that ends"
         return [check_of("lease", promise, leases.check(history), history)]

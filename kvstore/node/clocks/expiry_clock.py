@@ -10,18 +10,19 @@ No key expires early as long as the clock never advances faster than real time a
    the estimate is current. A leader without that proof marks its entries as `resumed` (rule D4).
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from kvstore.model import commands
-from kvstore.model.commands import KIND_OPS, ClockReading
-from kvstore.model.features import DEADLINES
+from kvstore.model.commands import KIND_OPS, ClockReading, Op
+from kvstore.model.features import DEADLINES, FEATURE_LEVEL
 from kvstore.raft.core import REGULAR
 from kvstore.state.machine import Machine
 
 # Monotonic clocks run at slightly different rates. An old estimate is discounted by this share of its age when it is
 # compared with a new reading, so that a fast follower does not get ahead of the leader during a long term.
 _RATE_ERROR_MAX: Final = 0.001
+_RAISE_LEVEL: Final = commands.set_setting(FEATURE_LEVEL, DEADLINES)
 
 
 class ExpiryClock:
@@ -39,7 +40,7 @@ class ExpiryClock:
         self._led_term = 0
         self._led_offset_ms = 0.0
         self._resumed = False
-        self._inherited = False  # whether the log had a reading that was not applied
+        self._is_logged = False  # whether entries carry readings
         self.replaced()
 
     def now_ms(self) -> int:
@@ -83,11 +84,11 @@ class ExpiryClock:
         """Begin to lead `term`. `unapplied`: the entries of the log that are not applied yet, last first."""
         self.applied()
         self._led_term, self._led_offset_ms = term, self._offset_ms
-        self._resumed, self._inherited = not self._is_current, False
+        self._resumed, self._is_logged = not self._is_current, False
         for data, _, entry_term in unapplied:
             if data[:1] == REGULAR and (command := commands.decode(data[1:])).kind == KIND_OPS:
                 if command.clock is not None:
-                    self._inherited = True
+                    self._is_logged = True
                     offset_ms = command.clock.ms - self._monotonic() * 1000
                     self._led_offset_ms = offset_ms if entry_term > self._term else max(offset_ms, self._offset_ms)
                 break
@@ -101,11 +102,10 @@ class ExpiryClock:
         """Whether this leader has yet to log that it continues the clock after a downtime."""
         return bool(self._led_term) and not self._is_current
 
-    def reading(self) -> ClockReading | None:
-        """The reading for the next entry; None below feature level 8."""
-        if self._inherited or self._machine().feature_level >= DEADLINES:
-            return ClockReading(self.now_ms(), self._resumed)
-        return None
+    def reading(self, ops: Sequence[Op]) -> ClockReading | None:
+        """The reading for the next entry, which has `ops`; None before the one that raises the feature level to 8."""
+        self._is_logged = self._is_logged or self._machine().feature_level >= DEADLINES or _RAISE_LEVEL in ops
+        return ClockReading(self.now_ms(), self._resumed) if self._is_logged else None
 
     def shared(self) -> tuple[int, int] | None:
         """(term, reading) for followers. None until a downtime is logged: a successor would not know of it."""

@@ -38,8 +38,12 @@ def test_a_run_with_every_workload_passes_and_tells_of_everything(tmp_path: Path
     assert all(load_s >= plan.seconds for _, _, load_s in seen)
     assert all(elapsed_s < load_s for phase, elapsed_s, load_s in seen if phase in ("before", "faults"))
 
-    # `jobs` speaks only the Redis protocol, and `roles` needs auth, so each has a scenario instead.
-    assert set(document["operations"]["by_workload"]) == set(plan.workloads) == set(WORKLOADS) - {"jobs", "roles"}
+    # `jobs` and `deadline` speak only Redis, and `roles` needs auth, so each has a scenario instead.
+    assert (
+        set(document["operations"]["by_workload"])
+        == set(plan.workloads)
+        == set(WORKLOADS) - {"jobs", "deadline", "roles"}
+    )
     counts = {check["check"]: check["counts"] for check in document["checks"] if check["verdict"] == "valid"}
     done = {
         "linearizable": ("keys",),

@@ -176,7 +176,8 @@ async def test_streams_are_keys_like_any_other(server, redis):
     assert [await redis(each) for each in ("EXISTS s", "TYPE s", "KEYS *", "DBSIZE")] == [1, "stream", ["s"], 1]
     assert (await redis("GET s")).startswith("-WRONGTYPE")
     assert [await redis(each) for each in ("EXPIRE s 100", "RENAME s t", "TTL t", "XLEN t")] == [1, "OK", 100, 1]
-    server.store._apply(commands.expire(3, list(server.store.machine.leases)))
+    server.store.now_ms += 100_001
+    server.store._apply(commands.expire_keys(1))
     assert await redis("EXISTS t") == 0
     assert [await redis(each) for each in ("XADD s 1-1 f v", "DEL s", "XLEN s")] == ["1-1", 1, 0]
     assert [await redis(each) for each in ("XADD s 1-1 f v", "SET s v")] == ["1-1", "OK"]
@@ -184,8 +185,9 @@ async def test_streams_are_keys_like_any_other(server, redis):
 
 
 @pytest.mark.parametrize("server", [6], indirect=True)
-async def test_a_renamed_key_keeps_the_lease_that_this_node_has_granted(redis):
-    for command in ("SET a v EX 100", "RENAME a b", "SET a w", "PING", "GET a", "GET a"):
+async def test_a_renamed_key_keeps_the_lease_that_this_node_has_granted(server, redis):
+    server.store.has_older_member = True
+    for command in ("SET a v EX 100", "RENAME a b", "SET a w EX 5", "PING", "GET a", "GET a"):
         await redis(command)
     assert await redis("TTL b") == 100
 

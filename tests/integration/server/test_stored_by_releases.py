@@ -155,14 +155,14 @@ async def test_a_directory_holds_what_it_held(stored: Path, tmp_path: Path, monk
     listen = {"listen_redis": f"127.0.0.1:{redis_port}"} if "redis" in told else {}
 
     def compare(doors: list[Door]) -> None:
-        if listen:
-            assert redis(redis_port, [command for command, _ in told["redis"]]) == told["redis"]
         for door in doors:
             door.token = told.get("token")  # signed by the release
             assert_arrived(door, told)
             found = contents(door, told["compacted"], told["revision"], receipts=told["receipts"])
             assert_holds(found, told["contents"])
             assert_repeated(door, told)
+        if listen:  # last, because EXPIRE raises the feature level, which turns leases into deadlines
+            assert redis(redis_port, [command for command, _ in told["redis"]]) == told["redis"]
         written = doors[0]("PUT", "/v1/kv/next", b"goes on")
         assert written["revision"] == told["revision"] + len(told["pending"]) + 1
 

@@ -48,7 +48,10 @@ def test_together_the_scenarios_use_every_fault_and_every_workload() -> None:
         ({"doors": ()}, "at least one protocol"),
         ({"doors": ("grpc",)}, "there is no protocol 'grpc'"),
         ({"doors": ("http", "http")}, "named twice"),
-        ({"doors": ("redis",)}, "lock, lease, events: cannot use the protocol redis; register, counter, jobs can"),
+        (
+            {"doors": ("redis",)},
+            "lock, lease, events: cannot use the protocol redis; register, counter, jobs, deadline can",
+        ),
         ({"nodes": 0}, "0 nodes"),
         ({"seconds": 0.5}, "0.5 s"),
         ({"rate_hz": 0.0}, "0 operations a second"),
@@ -157,7 +160,7 @@ def test_the_command_of_a_plan_names_the_endpoints_of_a_cluster_of_others() -> N
     assert "--endpoints" not in Plan().command()
 
 
-OVER_HTTP = tuple(name for name in WORKLOADS if name not in ("jobs", "roles"))
+OVER_HTTP = tuple(name for name in WORKLOADS if name not in ("jobs", "deadline", "roles"))
 
 
 @pytest.mark.parametrize(
@@ -165,9 +168,9 @@ OVER_HTTP = tuple(name for name in WORKLOADS if name not in ("jobs", "roles"))
     [
         ({}, OVER_HTTP, ("http",)),
         ({"workloads": "all"}, OVER_HTTP, ("http",)),
-        ({"workloads": "all", "doors": "redis"}, ("register", "counter", "jobs"), ("redis",)),
-        ({"doors": "redis"}, ("register", "counter", "jobs"), ("redis",)),
-        ({"doors": "http,redis"}, (*OVER_HTTP, "jobs"), ("http", "redis")),
+        ({"workloads": "all", "doors": "redis"}, ("register", "counter", "jobs", "deadline"), ("redis",)),
+        ({"doors": "redis"}, ("register", "counter", "jobs", "deadline"), ("redis",)),
+        ({"doors": "http,redis"}, (*OVER_HTTP, "jobs", "deadline"), ("http", "redis")),
         ({"doors": "redis", "workloads": "counter"}, ("counter",), ("redis",)),
         ({"mutant": "watch-ignored"}, ("register",), ("redis",)),
     ],
@@ -182,7 +185,7 @@ def test_where_no_workload_is_named_those_run_that_know_the_door(
 
 
 def test_all_workloads_of_a_scenario_are_those_that_know_its_doors() -> None:
-    assert _plan("redis-door", {"workloads": "all"}).workloads == ("register", "counter", "jobs")
+    assert _plan("redis-door", {"workloads": "all"}).workloads == ("register", "counter", "jobs", "deadline")
     assert _plan("split", {"workloads": "all"}).workloads == OVER_HTTP
 
 

@@ -61,3 +61,20 @@ def test_a_key_that_stays_is_accused(level: str) -> None:
 
 def test_nothing_judged_is_nothing_shown() -> None:
     assert leases.check(history(ATTACHED)).verdict is Verdict.UNKNOWN
+
+
+def served(until_ms: int, outage: range = range(0)) -> list[Operation]:
+    """Acknowledged puts of other keys, every 100 ms."""
+    times = (at for at in range(100, until_ms, 100) if at not in outage)
+    return [op("attach", 1 << 60, (at, at + 1), key=f"other{at}") for at in times]
+
+
+@pytest.mark.parametrize(("outage", "found"), [(range(0), {"too late"}), (range(500, 2_000), set())])
+def test_key_with_a_deadline_is_late_only_while_writes_are_served(outage: range, found: set[str]) -> None:
+    result = leases.check_deadlines(history(ATTACHED, *served(3_000, outage), read(1, 3_010, 3_011)))
+    assert {finding.kind for finding in result.findings} == found
+
+
+@pytest.mark.parametrize(("outage", "found"), [(range(0), {"too late"}), (range(8_000, 9_000), set())])
+def test_lease_is_late_only_without_a_gap_in_service(outage: range, found: set[str]) -> None:
+    assert kinds(ATTACHED, KEPT, *served(12_000, outage), read(1, 11_910, 11_911)) == found

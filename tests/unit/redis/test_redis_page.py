@@ -75,7 +75,7 @@ def test_the_bounds() -> None:
     for text in (
         f"has {limits.REDIS_SUBSCRIPTIONS_MAX} subscriptions at most",
         f"has {limits.REDIS_QUEUED_COMMANDS_MAX:,} commands at most",
-        f"The shortest is {limits.LEASE_TTL_MS_MIN:,} ms",
+        f"rounded up to {limits.LEASE_TTL_MS_MIN:,} ms",
         f"The longest is {limits.RUN_TTL_MS_MAX // 86_400_000:,} days",
         f"up to {limits.REDIS_ATTEMPTS_MAX:,} times within {limits.REDIS_COMMAND_S_MAX:g} s",
     ):

@@ -6,13 +6,14 @@ import tracemalloc
 import msgpack
 import pytest
 
+from kvstore.limits import DOWNTIME_CREDIT_DELAY_MS
 from kvstore.model import commands, steps
 from kvstore.model.commands import KEEP_LEASE, KIND_OPS, ClockReading, Command, Origin, UnknownCommand
 from kvstore.model.primitives import Stamp
 from kvstore.model.streams import STREAM_ADD, STREAM_REMOVE, pack_fields
 from kvstore.state import deadline_index
 from kvstore.state.deadline_index import DeadlineIndex
-from kvstore.state.deadlines import DEADLINE_BYTES, DOWNTIME_CREDIT_DELAY_MS
+from kvstore.state.deadlines import DEADLINE_BYTES
 from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot
 from tests.support.store.machines import apply, apply_intents, header_of, intent_put, load

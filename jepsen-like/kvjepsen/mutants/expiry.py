@@ -1,0 +1,90 @@
+"""Rules of deadlines and leases switched off: keys or leases then expire early or late."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest import mock
+
+from kvstore.node.clocks.expiry_clock import ExpiryClock
+from kvstore.node.lease_timers import LeaseTimers
+from kvstore.state import expiry
+from kvstore.state.deadlines import Deadlines
+
+
+@contextmanager
+def _scaled_deadlines(factor: float) -> Iterator[None]:
+    after = Deadlines.after
+    with mock.patch.object(Deadlines, "after", lambda self, ttl_ms: after(self, int(ttl_ms * factor))):
+        yield
+
+
+@contextmanager
+def early_deadlines() -> Iterator[None]:
+    """D2 off: a deadline comes after nine tenths of the time to live."""
+    with _scaled_deadlines(0.9):
+        yield
+
+
+@contextmanager
+def late_deadlines() -> Iterator[None]:
+    """D2 off: a deadline comes after three times the time to live."""
+    with _scaled_deadlines(3.0):
+        yield
+
+
+@contextmanager
+def downtime_for_all_keys() -> Iterator[None]:
+    """D5 off: a downtime also counts against deadlines that were set after it."""
+    ms = Deadlines._ms
+
+    def credited(self: Deadlines, deadline: int) -> int:
+        return min(
+            ms(self, deadline), deadline % (1 << 44) - max((e.credit_ms for e in self._ended.values()), default=0)
+        )
+
+    with mock.patch.object(Deadlines, "_ms", credited):
+        yield
+
+
+@contextmanager
+def clock_from_zero() -> Iterator[None]:
+    """A new leader starts the expiry clock at zero, so deadlines wait until it has caught up."""
+    lead = ExpiryClock.lead
+
+    def restarted(self: ExpiryClock, *arguments: Any) -> None:
+        lead(self, *arguments)
+        self._led_offset_ms -= self.now_ms()
+
+    with mock.patch.object(ExpiryClock, "lead", restarted):
+        yield
+
+
+@contextmanager
+def keepalives_unlogged() -> Iterator[None]:
+    """A keepalive does not move the checkpoint of a long lease, so the next leader ends the lease early."""
+    checkpoint = expiry.checkpoint
+
+    def first_only(contents: Any, leases: Any, *, convert: bool) -> None:
+        checkpoint(contents, leases if convert else (), convert=convert)
+
+    with mock.patch.object(expiry, "checkpoint", first_only):
+        yield
+
+
+@contextmanager
+def checkpoints_ignored() -> Iterator[None]:
+    """A new leader gives every lease its whole time to live."""
+    with mock.patch.object(LeaseTimers, "_first_s", lambda self, lease: self._machine().leases.ttl_ms(lease) / 1000):
+        yield
+
+
+@contextmanager
+def late_leases() -> Iterator[None]:
+    """A keepalive gives a lease ten times its time to live."""
+    renew = LeaseTimers.renew
+    with mock.patch.object(LeaseTimers, "renew", lambda self, lease, seconds: renew(self, lease, 10 * seconds)):
+        yield
+
+
+EXPIRY_MUTANTS = (early_deadlines, downtime_for_all_keys, clock_from_zero, keepalives_unlogged, checkpoints_ignored)
+"""Those for the simulator."""

@@ -1,0 +1,166 @@
+"""Times to live in a simulated run: keys with deadlines, short leases and long ones, judged by the simulator's time.
+
+1. Never early. On no node is a key or lease gone before its time to live has passed since its write, or its last
+   acknowledged keepalive, was requested.
+2. Not late. A key is gone once the cluster has served writes for its time to live, plus `_SLACK_S`. The same holds for
+   a long lease, except that each new leader may give it `LONG_LEASE_MS`. A short lease, and any time to live from
+   before feature level 8, starts again with each leader.
+
+The cluster serves writes between two probes that one leader has acknowledged promptly.
+"""
+
+import asyncio
+import random
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any, Final
+
+from kvjepsen.simulator.checks import Broken
+from kvstore.errors import CannotConnect, ConnectionLost, KvError
+from kvstore.model import commands, steps
+from kvstore.model.features import DEADLINES
+from kvstore.node.datatypes.runs import RunWriter
+from kvstore.state.machine import Machine
+from kvstore.testing import SimCluster
+from kvstore.testing.cluster import SimNode
+
+LONG_LEASE_MS: Final = 1_500
+CREDIT_DELAY_MS: Final = 1_500
+"""In place of the limits, so that a short run has long leases and credits downtime."""
+
+_SUBJECTS: Final = 10
+_TTLS_MS: Final = {"string": (50, 700, 3_000, 6_000), "list": (300, 4_000), "lease": (1_000, 4_000, 6_000)}
+_TIMEOUT_S: Final = 1.0
+_PROBE_S: Final = 0.1
+_PROBE_GAP_S_MAX: Final = 0.19
+# A refused expiry is tried again after a second.
+_SLACK_S: Final = 1.2
+# Simulated monotonic clocks are off by up to 0.02 %.
+_RATE_MIN: Final = 0.9995
+
+
+@dataclass(slots=True)
+class _Subject:
+    """A key, or a lease if `name` is a number. `index`: an entry at which it existed. `served_s`: how long the cluster
+    had served writes when its time began; None if a keepalive with unknown outcome may have extended it.
+    """
+
+    name: bytes | int
+    ttl_s: float
+    index: int
+    promised_until_s: float
+    served_s: float | None
+    keeps_time: bool
+
+    def exists(self, machine: Machine) -> bool:
+        return self.name in machine.leases if isinstance(self.name, int) else machine.kind_of(self.name) is not None
+
+
+class Expiry:
+    """The times to live of one run, and the checks on them."""
+
+    def __init__(self, cluster: SimCluster, seed: int) -> None:
+        self._cluster = cluster
+        self._seed = seed
+        self._living: list[_Subject] = []
+        self._served_s = 0.0
+        self._term_served_from_s = 0.0
+        self.expired = 0
+
+    async def run(self) -> None:
+        """Write keys and leases, and watch them until all are gone. Raises Broken."""
+        writing = asyncio.gather(*(self._live(number) for number in range(_SUBJECTS)))
+        last_term, last_s = 0, 0.0
+        while not writing.done() or self._living:
+            await asyncio.sleep(_PROBE_S)
+            leader = self._cluster.leader()
+            node = None if leader is None else await self._request(leader, _probe)
+            if node is None or not node.engine.leads:
+                continue
+            now_s = self._cluster.time.now
+            if node.engine.term != last_term:
+                self._term_served_from_s = self._served_s
+            elif now_s - last_s <= _PROBE_GAP_S_MAX:
+                self._served_s += now_s - last_s
+            last_term, last_s = node.engine.term, now_s
+            self._check_not_late(node.machine)
+            if writing.done():
+                writing.result()
+        await writing
+
+    async def _live(self, number: int) -> None:
+        """Create one subject, perhaps renew it, and check rule 1 at the end of each promise."""
+        rng, time = random.Random(f"{self._seed} expiry {number}"), self._cluster.time
+        kind = rng.choice(("string", "string", "list", "lease", "lease"))
+        ttl_ms, key = rng.choice(_TTLS_MS[kind]), b"__db1__:expiring/%d" % number
+        await asyncio.sleep(rng.uniform(0.5, 6.0))
+        began_s = time.now
+        created = await self._request(rng.choice(self._cluster.first_names), lambda n: _create(n, kind, key, ttl_ms))
+        if created is None:
+            return
+        (name, keeps_time), ttl_s = created, ttl_ms / 1000
+        index = self._cluster.invariants.commit_index
+        subject = _Subject(name, ttl_s, index, began_s + ttl_s * _RATE_MIN, self._served_s, keeps_time)
+        self._living.append(subject)
+        if isinstance(name, int) and rng.random() < 0.6:
+            await asyncio.sleep(max(began_s + rng.uniform(0.5, 0.9) * ttl_s - time.now, 0.0))
+            self._check_not_early(subject)
+            began_s, subject.served_s = time.now, None
+            via = rng.choice(self._cluster.first_names)
+            if await self._request(via, lambda node: node.keep_alive([name], timeout_s=_TIMEOUT_S)) == [ttl_ms]:
+                subject.promised_until_s, subject.served_s = began_s + ttl_s * _RATE_MIN, self._served_s
+        await asyncio.sleep(max(subject.promised_until_s - time.now - 1e-4, 0.0))
+        self._check_not_early(subject)
+
+    def _check_not_early(self, subject: _Subject) -> None:
+        if self._cluster.time.now >= subject.promised_until_s:
+            return
+        for name in self._cluster.processes:
+            node = self._cluster.node(name)
+            if node is not None and node.machine.applied_index >= subject.index and not subject.exists(node.machine):
+                raise Broken(f"expired early on {name}: {subject}")
+
+    def _check_not_late(self, machine: Machine) -> None:
+        for subject in list(self._living):
+            if machine.applied_index < subject.index:
+                continue
+            if not subject.exists(machine):
+                self._living.remove(subject)
+                self.expired += 1
+            elif subject.served_s is not None and self._served_s > self._due_s(subject, subject.served_s) + _SLACK_S:
+                raise Broken(f"expired late: {subject}, and writes were served for {self._served_s:.2f} s")
+
+    def _due_s(self, subject: _Subject, began_s: float) -> float:
+        """Rule 2, in served time."""
+        if not subject.keeps_time:
+            return max(began_s, self._term_served_from_s) + max(subject.ttl_s, 1.0)
+        if isinstance(subject.name, int):
+            return max(began_s + subject.ttl_s, self._term_served_from_s + LONG_LEASE_MS / 1000)
+        return began_s + subject.ttl_s
+
+    async def _request(self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, Any]]) -> Any:
+        """The result; None if the request has failed, or its outcome is unknown."""
+        try:
+            return await asyncio.wait_for(self._cluster.call(name, request), 2 * _TIMEOUT_S)
+        except (KvError, CannotConnect, ConnectionLost, TimeoutError):
+            return None
+
+
+async def _probe(node: SimNode) -> SimNode:
+    """A write without an effect, which a full disk accepts too."""
+    await node.write(commands.close_session(0), timeout_s=_TIMEOUT_S)
+    return node
+
+
+async def _create(node: SimNode, kind: str, key: bytes, ttl_ms: int) -> tuple[bytes | int, bool]:
+    """The key or the id of the lease, and whether it certainly has a deadline."""
+    if kind == "lease":
+        keeps_time = node.machine.feature_level >= DEADLINES and ttl_ms > LONG_LEASE_MS
+        return (await node.write(commands.grant(ttl_ms), timeout_s=_TIMEOUT_S)).result.revision, keeps_time
+    writer = RunWriter(node, asyncio.get_running_loop())
+    keeps_time = await writer.enable_deadlines(_TIMEOUT_S)
+    run: list[steps.Step] = [(steps.PUT, (key,), b"v", ttl_ms)]
+    if kind == "list":
+        run = [(steps.PUSH, (key,), 1, (b"x",), 0), (steps.EXPIRE, (key,), ttl_ms, steps.ALWAYS)]
+    await writer.write((), run, auth_revision=0, timeout_s=_TIMEOUT_S)
+    return key, keeps_time

@@ -1,0 +1,73 @@
+"""Deadlines: clients set keys with a time to live over the Redis protocol, and read each until it is gone."""
+
+import asyncio
+import time
+from collections.abc import Iterable
+from typing import Any, Final
+
+from kvjepsen.checking import leases
+from kvjepsen.records import History
+from kvjepsen.workloads.redis import RedisRegister
+from kvjepsen.workloads.workload import READ_S_MAX, REDIS, WRITE_S_MAX, Arena, Check, Worker, Workload, check_of
+from kvstore.client import LevelName
+
+_PREFIX: Final = b"deadline/"
+_TTLS_MS: Final = (200, 1_000, 3_000, 6_000)
+_WRITES_SHARE: Final = 0.2
+_GONE_S_MAX: Final = 60.0
+_POLL_S: Final = 0.2
+
+
+class ExpiringKeys(Workload):
+    """Eight clients that share the keys which have not been seen gone."""
+
+    name = "deadline"
+    title = "keys live for their time to live, and no longer"
+    speaks = (REDIS,)
+
+    def __init__(self, arena: Arena, rate_hz: float) -> None:
+        super().__init__(arena, rate_hz)
+        self._keys: list[str] = []
+        self._living: list[str] = []
+
+    def keys(self) -> Iterable[str]:
+        return self._keys
+
+    async def work(self, worker: Worker) -> None:
+        if not self._living or worker.rng.random() < _WRITES_SHARE:
+            await self._set(worker)
+            return
+        key = worker.rng.choice(self._living)
+        seen = await RedisRegister(worker).read(key, "quorum", READ_S_MAX)
+        if seen is not None and seen.value is None and key in self._living:
+            self._living.remove(key)
+
+    async def _set(self, worker: Worker) -> None:
+        key, ttl_ms = f"{_PREFIX.decode()}{len(self._keys)}", worker.rng.choice(_TTLS_MS)
+        self._keys.append(key)
+
+        async def send() -> Any:
+            assert worker.redis is not None
+            command = (b"SET", key.encode(), b"1", b"PX", b"%d" % ttl_ms)
+            (reply,) = await worker.redis.request(command, timeout_s=WRITE_S_MAX)
+            if isinstance(reply, Exception):
+                raise reply
+
+        await worker.change("attach", key, time.monotonic_ns() + ttl_ms * 10**6, send)
+        if worker.served:
+            self._living.append(key)
+
+    async def settle(self) -> None:
+        """Wait until all keys have expired, or have had more than enough time for it."""
+        until = time.monotonic() + _GONE_S_MAX
+        async with self.arena.access.client(list(self.arena.nodes.values()), timeout_s=_GONE_S_MAX) as client:
+            while (await client.range(prefix=_PREFIX)).count and time.monotonic() < until:
+                await asyncio.sleep(_POLL_S)
+
+    async def final_read_by_redis(self, worker: Worker, key: str, level: LevelName) -> None:
+        await RedisRegister(worker).read(key, level, READ_S_MAX)
+
+    @staticmethod
+    def checks(history: History) -> list[Check]:
+        promise = "a key lives for its time to live, and is gone once the cluster has served writes for 2 s more"
+        return [check_of("deadline", promise, leases.check_deadlines(history), history)]
