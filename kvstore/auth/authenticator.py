@@ -114,14 +114,14 @@ class Authenticator:
         store.on_auth_changed(self._changed)
 
     def _needs_credentials(self) -> bool:
-        return self.store.auth.enabled or (self._required and awaits_auth(self.store.auth))
+        return self.store.auth.enabled or self._is_closed()
 
     def not_ready(self) -> str | None:
         """Why this node cannot serve clients, or None."""
         return self.store.ready() or ("auth is being enabled" if self._is_closed() else None)
 
     def _is_closed(self) -> bool:
-        return self.enabled and not self.store.auth.enabled
+        return self._required and awaits_auth(self.store.auth)
 
     def _check_open(self) -> None:
         """Not Unauthenticated: the credentials may be right, and the client should try another node."""

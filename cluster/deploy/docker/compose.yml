@@ -21,7 +21,7 @@ x-node: &node
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   ulimits:
-    nofile: 16384
+    nofile: 32768
   networks: [kvstore]
   healthcheck:
     # /readyz answers 503 until there is a leader, which the urllib of Python raises.
