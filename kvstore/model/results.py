@@ -43,7 +43,7 @@ class OpResult(NamedTuple):
     NOT_FOUND (a delete of an absent key): `revision` is the store's, version 0.
     SUPERSEDED (a level ONE write that is older than what the key has): nothing changed; `revision` and `version` 0.
     ONCE_CONFLICT: another request used this idempotency key or sequence. EXPIRED: the session has, or its answer was
-    acknowledged. FULL: too many sessions, answers or keys are kept. DUPLICATE, GAP (`revision` is the mark) and
+    acknowledged. FULL: the setting in `detail` allows no more. DUPLICATE, GAP (`revision` is the mark) and
     WRONG_EPOCH: see kvstore.state.applied_hints. TOO_LARGE: it would change, attach or read more than one operation
     may; `version` says how many or how much. LEASE_NOT_FOUND: a lease that it names is not there. STALE_TERM: the
     leader that wanted it leads no more. COMPACTED (`revision` is how far): a compaction to where nothing is left, or
@@ -62,6 +62,15 @@ class OpResult(NamedTuple):
     revision: int
     version: int
     detail: bytes = b""
+
+
+STREAM_BOUNDS: Final = "bounds"
+"""In place of a setting: the stream is at its own bounds, and a group still needs its oldest event."""
+
+
+def bound_reached(setting: str, status: int = FULL) -> OpResult:
+    """FULL or STREAM_FULL because of `setting`. Members before 0.11 name none, so the name must never be stored."""
+    return OpResult(status, 0, 0, setting.encode())
 
 
 class Record(NamedTuple):

@@ -23,7 +23,7 @@ from kvstore.errors import (
     TooLarge,
     WrongType,
 )
-from kvstore.model import commands
+from kvstore.model import commands, settings
 from kvstore.model.commands import OP_DELETE, Op
 from kvstore.model.primitives import Level
 from kvstore.model.results import (
@@ -40,6 +40,7 @@ from kvstore.model.results import (
     NOT_FOUND,
     ONCE_CONFLICT,
     PRECONDITION_FAILED,
+    STREAM_BOUNDS,
     STREAM_FULL,
     STREAM_NOT_FOUND,
     SUPERSEDED,
@@ -65,6 +66,31 @@ def refusal(result: OpResult, level: Level, leader: str | None, *, of: Op | None
     return error
 
 
+_COUNTED: Final = {
+    settings.LEASES_MAX: "leases",
+    settings.SESSIONS_MAX: "sessions",
+    settings.SESSION_ANSWERS_MAX: "unconfirmed answers of this session",
+    settings.ANSWERS_MAX: "unconfirmed answers of all sessions",
+    settings.KEPT_ANSWERS_BYTES_MAX: "bytes of kept answers",
+    settings.IDEMPOTENCY_KEYS_MAX: "idempotency keys",
+    settings.STREAMS_BYTES_MAX: "bytes of events",
+    "streams_max": "streams",
+    "stream_groups_max": "groups of this stream",
+    "stream_consumers_max": "consumers in this group",
+    "stream_pending_max": "pending events in this group",
+}
+
+
+def _bound(result: OpResult, unnamed: str) -> str:
+    """The bound that was reached. `unnamed`: the candidates, if the result names none."""
+    setting = result.detail.decode()
+    if setting == STREAM_BOUNDS:
+        return "the stream is full and a group still needs its oldest event"
+    if setting in _COUNTED:
+        return f"there are too many {_COUNTED[setting]} ({setting})"
+    return f"there are too many {unnamed}"
+
+
 _REFUSALS: Final[dict[int, Callable[[OpResult], KvError]]] = {
     PRECONDITION_FAILED: lambda result: PreconditionFailed(
         f"the key's mod_revision is {result.revision}" if result.revision else "the key is absent"
@@ -76,9 +102,7 @@ _REFUSALS: Final[dict[int, Callable[[OpResult], KvError]]] = {
     EXPIRED: lambda _: IdempotencyExpired(
         "the session has expired, or this write was answered before and its answer is not kept any more"
     ),
-    FULL: lambda _: Overloaded(
-        "too many leases, sessions, answers or idempotency keys are kept already", retry_after_s=5.0
-    ),
+    FULL: lambda result: Overloaded(_bound(result, "leases, sessions, answers or idempotency keys"), retry_after_s=5.0),
     TOO_LARGE: lambda result: TooLarge(
         f"one operation would change, attach or read too much ({result.version:,}); do it in smaller parts"
     ),
@@ -89,10 +113,7 @@ _REFUSALS: Final[dict[int, Callable[[OpResult], KvError]]] = {
     STREAM_NOT_FOUND: lambda result: StreamNotFound(
         f"there is no such {'group of consumers' if result.version else 'stream'}"
     ),
-    STREAM_FULL: lambda _: StreamFull(
-        "the stream is full and a group still needs its oldest event, or there are too many streams, groups, "
-        "consumers, pending events or bytes of events"
-    ),
+    STREAM_FULL: lambda result: StreamFull(_bound(result, "streams, groups, consumers, events or pending events")),
     GROUP_EXISTS: lambda _: GroupExists("the stream has a group of this name already"),
     EVENT_ID_LOW: lambda _: EventIdLow("the id of a new event must be above that of the last one"),
     EVENT_NOT_PENDING: lambda _: EventNotPending("an event to be acknowledged is not pending (any more)"),

@@ -54,6 +54,7 @@ from kvstore.model.results import (
     TOO_LARGE,
     WRONG_TYPE,
     OpResult,
+    bound_reached,
 )
 from kvstore.model.settings import (
     ANSWER_BYTES_MAX,
@@ -63,6 +64,7 @@ from kvstore.model.settings import (
     LARGE_ANSWER_BYTES_MAX,
     LEASE_KEYS_MAX,
     LEASES_MAX,
+    SESSIONS_MAX,
     raise_feature_level,
 )
 from kvstore.state import changes, expiry, steps
@@ -205,7 +207,7 @@ def _put_ttl(
         return _WRONG_TYPE
     freed = old is not None and contents.leases.ends_without(metadata(old)[3])
     if len(contents.leases) - freed >= contents.settings[LEASES_MAX]:
-        return OpResult(FULL, 0, 0)
+        return bound_reached(LEASES_MAX)
     lease, revision = contents.leases.grant(ttl_ms, own=True), contents.revision + 1
     version = changes.write(contents, revision, key, value, old, entry.pack, lease)
     return OpResult(APPLIED, revision, version)
@@ -255,7 +257,7 @@ def _consume(
 
 def _grant(contents: Contents, _entry: Entry, _: str, ttl_ms: int) -> OpResult:
     if len(contents.leases) >= contents.settings[LEASES_MAX]:
-        return OpResult(FULL, 0, 0)
+        return bound_reached(LEASES_MAX)
     return OpResult(APPLIED, contents.leases.grant(ttl_ms), 0)
 
 
@@ -313,7 +315,7 @@ def _auth(contents: Contents, _entry: Entry, _: str, action: int, arguments: tup
 
 def _open_session(contents: Contents, entry: Entry, _: str, user: str = "") -> OpResult:
     number = contents.sessions.open(entry.stamp[0], contents.settings, user)
-    return OpResult(FULL, 0, 0) if number is None else OpResult(APPLIED, number, 0)
+    return bound_reached(SESSIONS_MAX) if number is None else OpResult(APPLIED, number, 0)
 
 
 def _close_session(contents: Contents, _entry: Entry, _: str, session: int) -> OpResult:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from kvstore.model.commands import is_idempotency_key, key_of_all
 from kvstore.model.features import FEATURE_LEVEL, SESSION_EVICTION
-from kvstore.model.results import EXPIRED, FULL, ONCE_CONFLICT, OpResult
+from kvstore.model.results import EXPIRED, ONCE_CONFLICT, OpResult, bound_reached
 from kvstore.model.settings import (
     ANSWERS_MAX,
     IDEMPOTENCY_KEYS_MAX,
@@ -46,7 +46,6 @@ RawAnswer = tuple[int, int, int, int, bytes]
 
 _CONFLICT: Final = OpResult(ONCE_CONFLICT, 0, 0)
 _EXPIRED: Final = OpResult(EXPIRED, 0, 0)
-_FULL: Final = OpResult(FULL, 0, 0)
 
 _SCARCE_SHARE: Final = 16
 _UNUSED_LOOKED_AT_MAX: Final = 64
@@ -166,13 +165,12 @@ class Sessions:
         while 2 * self.answers >= answers_max or self.bytes >= settings[KEPT_ANSWERS_BYTES_MAX]:
             if not self._close_idle(now_ms, settings):
                 break
-        share = settings[SESSION_ANSWERS_MAX]
-        if 2 * self.answers >= answers_max:
-            share = min(share, _SCARCE_SHARE)
-        if len(session.answers) >= share or self.answers >= answers_max:
-            return _FULL
+        if len(session.answers) >= settings[SESSION_ANSWERS_MAX]:
+            return bound_reached(SESSION_ANSWERS_MAX)
+        if self.answers >= answers_max or (2 * self.answers >= answers_max and len(session.answers) >= _SCARCE_SHARE):
+            return bound_reached(ANSWERS_MAX)
         if self.bytes >= settings[KEPT_ANSWERS_BYTES_MAX]:
-            return _FULL
+            return bound_reached(KEPT_ANSWERS_BYTES_MAX)
         return None
 
     def keep(self, number: int, sequence: int, digest: int, result: OpResult) -> None:
@@ -309,9 +307,11 @@ class IdempotencyKeys:
         kept = self._find(key)
         if kept is not None:
             return OpResult(*kept[2:6]) if kept[1] == digest else _CONFLICT
-        full = len(self._kept) - self.of_intents >= settings[IDEMPOTENCY_KEYS_MAX]
-        full = full or self._bytes >= settings[KEPT_ANSWERS_BYTES_MAX]
-        return _FULL if bounded and full else None
+        if bounded and len(self._kept) - self.of_intents >= settings[IDEMPOTENCY_KEYS_MAX]:
+            return bound_reached(IDEMPOTENCY_KEYS_MAX)
+        if bounded and self._bytes >= settings[KEPT_ANSWERS_BYTES_MAX]:
+            return bound_reached(KEPT_ANSWERS_BYTES_MAX)
+        return None
 
     def _find(self, key: bytes) -> RawKept | None:
         kept = self._kept.get(key)

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from kvstore.model import steps
 from kvstore.model.commands import NO_LEASE
-from kvstore.model.results import APPLIED, FULL, STREAM_FULL, TOO_LARGE, WRONG_TYPE, OpResult
+from kvstore.model.results import APPLIED, STREAM_FULL, TOO_LARGE, WRONG_TYPE, OpResult, bound_reached
 from kvstore.model.settings import LEASES_MAX
 from kvstore.model.steps import EVENTS, LIST, STRING, Guard, Step, StepResult
 from kvstore.model.streams import STREAM_ADD, STREAM_REMOVE
@@ -98,7 +98,7 @@ def _lacks_room(contents: Contents, now_ms: int, to_apply: Sequence[Step]) -> Op
             events.append((STREAM_ADD, step[1][0], step[3]))
         leases += not contents.deadlines.running and steps.ttl_ms_of(step) > 0
     if leases and len(contents.leases) + leases > contents.settings[LEASES_MAX]:
-        return OpResult(FULL, 0, 0)
+        return bound_reached(LEASES_MAX)
     refusal = contents.streams.refusal(contents.moment(now_ms), events) if events else None
     return refusal if refusal is not None and refusal.status == STREAM_FULL else None
 
@@ -140,6 +140,11 @@ def delete_other(contents: Contents, name: bytes, now_ms: int) -> None:
     if contents.streams.get(name) is not None:
         change_stream(contents, now_ms, STREAM_REMOVE, name, ())
         contents.collections.touch(name)
+
+
+def _storable(result: OpResult) -> OpResult:
+    """A session keeps the results of steps, so they must be equal on members of all versions: see `bound_reached`."""
+    return result._replace(detail=b"") if result.status == STREAM_FULL else result
 
 
 def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
@@ -479,12 +484,13 @@ class _Run:
     # -- streams and channels
 
     def stream(self, action: int, arguments: tuple[Any, ...], name: bytes) -> OpResult:
-        return change_stream(self._contents, self._stamp[0], action, name, arguments)
+        return _storable(change_stream(self._contents, self._stamp[0], action, name, arguments))
 
     def consume(self, action: int, arguments: tuple[Any, ...], name: bytes) -> OpResult:
         if self._room < 0:
             raise _StepError(steps.RESULT_TOO_LARGE)
-        result = self._contents.streams.consume(self._contents.moment(self._stamp[0]), action, name, arguments)
+        moment = self._contents.moment(self._stamp[0])
+        result = _storable(self._contents.streams.consume(moment, action, name, arguments))
         self._room -= len(result.detail)
         return result
 

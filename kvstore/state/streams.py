@@ -31,10 +31,12 @@ from kvstore.model.results import (
     EVENT_NOT_PENDING,
     GROUP_EXISTS,
     NOT_FOUND,
+    STREAM_BOUNDS,
     STREAM_FULL,
     STREAM_NOT_FOUND,
     TOO_LARGE,
     OpResult,
+    bound_reached,
 )
 from kvstore.model.settings import stream_bound
 from kvstore.model.streams import (
@@ -183,7 +185,7 @@ class Streams:
         if stream is None or group is None:
             return _NO_GROUP
         if arguments[1] not in group.consumers and _full(group.consumers, moment, "stream_consumers_max"):
-            return _FULL
+            return _refused("stream_consumers_max")
         self._changed.add(name)
         if action == CONSUME_NEW:
             self.appended.add(name)  # another one may get what is left
@@ -216,13 +218,13 @@ class Streams:
                 return OpResult(EVENT_NOT_PENDING, 0, 0)
         new = sum(name not in self._streams for name in added)
         if new and len(self._streams) + new > stream_bound(moment.settings, "streams_max"):
-            return _FULL
+            return _refused("streams_max")
         if self.bytes + sum(map(sum, added.values())) > stream_bound(moment.settings, "streams_bytes_max"):
-            return _FULL
+            return _refused("streams_bytes_max")
         for name, sizes in added.items():
             stream = self._streams.get(name)
             if stream is not None and stream.excess(len(sizes), sum(sizes)) is None:
-                return _FULL
+                return _NEEDED_BY_GROUP
             if stream is not None and _exhausted(stream.last_id, len(sizes)):
                 return _ID_LOW
         return None
@@ -242,11 +244,13 @@ class Streams:
         if stream is not None and 0 < stream.bounds.bytes < size:
             return OpResult(TOO_LARGE, 0, size)
         excess = 0 if stream is None else stream.excess(1, size)
-        if excess is None or self.bytes + size > stream_bound(moment.settings, "streams_bytes_max"):
-            return _FULL
+        if excess is None:
+            return _NEEDED_BY_GROUP
+        if self.bytes + size > stream_bound(moment.settings, "streams_bytes_max"):
+            return _refused("streams_bytes_max")
         stream = self._get_or_create(moment, name)
         if stream is None:
-            return _FULL
+            return _refused("streams_max")
         if excess:
             self._drop(name, stream, excess)
         self.bytes += stream.append(event, moment.revision, packed)
@@ -305,7 +309,7 @@ class Streams:
     def _bound(self, moment: Moment, name: bytes, events: int, size: int, ms: int, discard: int) -> OpResult:
         stream = self._get_or_create(moment, name)
         if stream is None:
-            return _FULL
+            return _refused("streams_max")
         stream.bounds = Bounds(events, size, ms, discard)
         (self._aging.add if ms else self._aging.discard)(name)
         self._changed.add(name)
@@ -314,11 +318,11 @@ class Streams:
     def _create_group(self, moment: Moment, name: bytes, group: bytes, start: bytes, read: int, make: int) -> OpResult:
         stream = self._get_or_create(moment, name) if make else self._streams.get(name)
         if stream is None:
-            return _FULL if make else _NO_STREAM
+            return _refused("streams_max") if make else _NO_STREAM
         if group in stream.groups:
             return OpResult(GROUP_EXISTS, 0, 0)
         if _full(stream.groups, moment, "stream_groups_max"):
-            return _FULL
+            return _refused("stream_groups_max")
         stream.groups[group] = Group(name, group, start or stream.last_id, read)
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, 0)
@@ -358,7 +362,7 @@ class Streams:
         if consumer in target.consumers:
             return OpResult(APPLIED, moment.revision, 0)
         if _full(target.consumers, moment, "stream_consumers_max"):
-            return _FULL
+            return _refused("stream_consumers_max")
         target.consumer(consumer, moment.now_ms)
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, 1)
@@ -507,10 +511,14 @@ def _name(item: tuple[bytes, Any]) -> bytes:
     return item[0]
 
 
-_FULL: Final = OpResult(STREAM_FULL, 0, 0)
+_NEEDED_BY_GROUP: Final = bound_reached(STREAM_BOUNDS, STREAM_FULL)
 _ID_LOW: Final = OpResult(EVENT_ID_LOW, 0, 0)
 _NO_STREAM: Final = OpResult(STREAM_NOT_FOUND, 0, 0)
 _NO_GROUP: Final = OpResult(STREAM_NOT_FOUND, 0, 1)
+
+
+def _refused(setting: str) -> OpResult:
+    return bound_reached(setting, STREAM_FULL)
 
 
 def _full(existing: Any, moment: Moment, bound: str) -> bool:
@@ -544,7 +552,7 @@ def _new(
     member = group.consumer(consumer, moment.now_ms)
     room = stream_bound(moment.settings, "stream_pending_max") - len(group.pending)
     if room <= 0 and not no_ack:
-        return _FULL
+        return _refused("stream_pending_max")
     start = id_after(group.last_id)
     count = count if no_ack else min(count, room)
     given = list(stream.raw(start, count, bytes_max)) if start is not None else []

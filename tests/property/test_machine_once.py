@@ -96,7 +96,7 @@ class Model:
             if len(self.sessions) == SMALL["sessions_max"]:
                 unused = [each for each in self.sessions if each["floor"] == 1 and not each["answers"]]
                 if not unused:
-                    return OpResult(FULL, 0, 0)
+                    return OpResult(FULL, 0, 0, b"sessions_max")
                 self.sessions.remove(unused[0])
             self.sessions.append({"number": self.next_session, "used_ms": entry.ms, "floor": 1, "answers": {}})
             self.next_session += 1
@@ -133,7 +133,8 @@ class Model:
         if 2 * self.answers() >= SMALL["answers_max"]:
             share = SCARCE_SHARE
         if len(session["answers"]) >= share or self.answers() == SMALL["answers_max"]:
-            return OpResult(FULL, 0, 0)
+            own = len(session["answers"]) >= SMALL["session_answers_max"]
+            return OpResult(FULL, 0, 0, b"session_answers_max" if own else b"answers_max")
         result = self._execute(request, entry)
         session["answers"][sequence] = (request, result)
         return result
@@ -143,7 +144,7 @@ class Model:
             if each["key"] == key:
                 return each["result"] if each["request"] == request else OpResult(ONCE_CONFLICT, 0, 0)
         if len([each for each in self.keys if not each["one"]]) >= SMALL["idempotency_keys_max"]:
-            return OpResult(FULL, 0, 0)
+            return OpResult(FULL, 0, 0, b"idempotency_keys_max")
         result = self._execute(request, entry)
         self.keys.append({"key": key, "ms": entry.ms, "request": request, "result": result, "one": False})
         return result

@@ -147,7 +147,7 @@ class Model:
             return OpResult(PRECONDITION_FAILED, had[2], had[3])
         freed = had[4] in self.own and self.attached(had[4]) == [key]
         if len(self.leases) - freed == SMALL["leases_max"]:
-            return OpResult(FULL, 0, 0)
+            return OpResult(FULL, 0, 0, b"leases_max")
         lease, self.next_lease = self.next_lease, self.next_lease + 1
         self.leases[lease] = ttl_ms
         self.change({key: (value, lease)}, set())

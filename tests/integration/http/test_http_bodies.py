@@ -174,3 +174,38 @@ async def test_the_time_of_a_request_runs_from_its_head_also_while_its_body_come
     told = reply.json
     assert (told["code"], told["outcome"], told["retry_safe"]) == ("overloaded", "not_applied", True)
     assert house.store.records == {}
+
+
+async def test_stalled_upload_gives_way_to_another_and_gets_the_reason(house: House) -> None:
+    budget, now = house.store.budget, [0.0]
+    budget.bytes_max, budget.clock = 3 << 20, lambda: now[0]
+    stalled = await house.wire()
+    await stalled.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000\r\n\r\n")
+    await eventually(lambda: budget.used)
+    now[0] += limits.BUFFER_STALLED_S + 1
+    assert (await house.ask("PUT", "/v1/kv/b", body=bytes(1_000_000))).status == 200
+    refused = await stalled.reply()
+    assert (refused.status, refused.json["retry_safe"]) == (429, True)
+    assert "buffer_bytes_max" in refused.json["detail"]
+
+
+async def test_unread_response_is_charged_and_large_reads_are_refused_until_it_is_evicted(house: House) -> None:
+    await house.ask("PUT", "/v1/kv/a", body=bytes(1_000_000))
+    await house.ask("PUT", "/v1/kv/small", body=b"v")
+    budget, now = house.store.budget, [0.0]
+    budget.bytes_max, budget.clock = 3 << 20, lambda: now[0]
+    unread = await house.wire()
+    await unread.send(b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n" * 100)
+
+    async def refused() -> bool:
+        return (await house.ask("GET", "/v1/kv/a")).status == 429
+
+    await eventually(refused)
+    assert (await house.ask("GET", "/v1/kv/small")).status == 200
+
+    def evicted() -> bool:
+        now[0] += limits.BUFFER_STALLED_S + 1
+        return budget.admits(1_000_000) and budget.evictions["responses"]
+
+    await eventually(evicted)
+    assert (await house.ask("GET", "/v1/kv/a")).status == 200

@@ -16,7 +16,7 @@ from tests.support.store.machines import (
 )
 
 CONFLICT = OpResult(ONCE_CONFLICT, 0, 0)
-REFUSED = OpResult(FULL, 0, 0)
+REFUSED = OpResult(FULL, 0, 0, b"idempotency_keys_max")
 
 
 def origin(first_sequence: int = 1) -> Origin:

@@ -6,13 +6,21 @@ import pytest
 
 from kvstore.model.commands import Op, close_session, delete, open_session, put, set_setting
 from kvstore.model.features import FEATURE_LEVEL, SESSION_EVICTION
-from kvstore.model.results import APPLIED, EXPIRED, FULL, NOT_FOUND, ONCE_CONFLICT, PRECONDITION_FAILED, OpResult
+from kvstore.model.results import (
+    APPLIED,
+    EXPIRED,
+    FULL,
+    NOT_FOUND,
+    ONCE_CONFLICT,
+    PRECONDITION_FAILED,
+    OpResult,
+    bound_reached,
+)
 from kvstore.state.machine import Machine
 from kvstore.state.sessions import NODE_USER
 from tests.support.store.machines import apply, load, small_machine
 
 GONE = [OpResult(EXPIRED, 0, 0)]
-REFUSED = [OpResult(FULL, 0, 0)]
 
 
 def opened(machine: Machine, at: int = 0) -> int:
@@ -184,7 +192,7 @@ def test_the_answers_of_all_sessions_are_bounded() -> None:
     machine = small_machine(answers_max=3)
     one, other = opened(machine), opened(machine)
     apply(machine, *(put(b"k", b"v", once=(one, sequence, 1)) for sequence in (1, 2, 3)))
-    assert apply(machine, put(b"k", b"w", once=(other, 1, 1))) == REFUSED
+    assert apply(machine, put(b"k", b"w", once=(other, 1, 1))) == [bound_reached("answers_max")]
     assert apply(machine, put(b"k", b"v", once=(one, 1, 1))) == [OpResult(APPLIED, 1, 1)]
     apply(machine, close_session(one))
     assert machine.answers_kept == 0
@@ -196,7 +204,7 @@ def test_answers_of_expired_sessions_make_room() -> None:
     old = opened(machine, at=1_000)
     apply(machine, put(b"k", b"v", once=(old, 1, 1)), put(b"k", b"v", once=(old, 2, 1)), at=1_000)
     young = opened(machine, at=1_050)
-    assert apply(machine, put(b"k", b"v", once=(young, 1, 1)), at=1_099) == REFUSED
+    assert apply(machine, put(b"k", b"v", once=(young, 1, 1)), at=1_099) == [bound_reached("answers_max")]
     assert apply(machine, put(b"k", b"v", once=(young, 1, 1)), at=1_100)[0].status == APPLIED
     assert machine.answers_kept == 1
 
@@ -227,7 +235,7 @@ def test_the_number_of_sessions_is_bounded() -> None:
     machine = small_machine(sessions_max=2, session_window_ms=100)
     first, second = opened(machine, at=1_000), opened(machine, at=1_050)
     assert apply(machine, put(b"k", b"v", once=(first, 1, 1)), put(b"k", b"v", once=(second, 1, 1)), at=1_055)
-    assert apply(machine, open_session(), at=1_060) == REFUSED
+    assert apply(machine, open_session(), at=1_060) == [bound_reached("sessions_max")]
     assert apply(machine, put(b"k", b"v", once=(first, 2, 2)))[0].status == APPLIED
     assert apply(machine, close_session(second), open_session()) == [OpResult(APPLIED, 3, 0), OpResult(APPLIED, 3, 0)]
     # The window of the first began anew with its use at 1,060.
@@ -296,7 +304,7 @@ def test_longest_idle_session_makes_room_and_its_retry_is_not_applied() -> None:
     (of_node,) = (result.revision for result in apply(machine, open_session(NODE_USER), at=1_000))
     sessions = [of_node, opened(machine), opened(machine)]
     apply(machine, *(put(b"k", b"v", once=(each, 1, 1)) for each in sessions), at=1_000)
-    assert apply(machine, open_session(), at=5_999) == REFUSED  # its client may still be retrying
+    assert apply(machine, open_session(), at=5_999) == [bound_reached("sessions_max")]  # it may still be retrying
     assert opened(machine, at=6_000) == 4
     retries = apply(machine, *(put(b"k", b"v", once=(each, 1, 1)) for each in sessions))
     assert [result.status for result in retries] == [APPLIED, EXPIRED, APPLIED]
@@ -315,4 +323,4 @@ def test_answers_of_idle_sessions_do_not_restrict_an_active_one() -> None:
 def test_no_session_is_evicted_below_its_feature_level() -> None:
     machine = small_machine(sessions_max=1)
     apply(machine, put(b"k", b"v", once=(opened(machine, at=1_000), 1, 1)))
-    assert apply(machine, open_session(), at=60_000) == REFUSED
+    assert apply(machine, open_session(), at=60_000) == [bound_reached("sessions_max")]

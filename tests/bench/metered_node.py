@@ -1,0 +1,116 @@
+"""`kv` with a meter for the turns of its event loop, for `tests.bench.stalls`.
+
+A timer fires in every turn, like those of heartbeats and elections. The CPU time of the loop's thread between two
+firings is a turn. At SIGUSR1 the longest turn since the last signal is written to the file named by REPORT_VARIABLE.
+"""
+
+import asyncio
+import gc
+import json
+import os
+import runpy
+import signal
+import time
+from collections import Counter
+from pathlib import Path
+from typing import NamedTuple
+
+import kvstore
+from kvcluster.supervisor import PROGRAM as KV
+from kvstore.node.node import Node
+from kvstore.state.machine import Machine
+from kvstore.util.atomic_file import write_atomically
+
+PROGRAM = "tests.bench.metered_node"
+REPORT_VARIABLE = "STALLS_REPORT"
+
+_TICK_S = 0.001
+_SAMPLE_S = 0.005
+_PRODUCT = str(Path(kvstore.__file__).parent) + os.sep
+
+
+class Longest(NamedTuple):
+    """`turn_ms` is without the longest log entry that the turn applied; `entry_ms` is the longest entry of any turn.
+    `where`: the functions that the longest turn spent most time in.
+    """
+
+    turn_ms: float = 0.0
+    entry_ms: float = 0.0
+    where: str = ""
+
+
+class Meter:
+    def __init__(self):
+        self.longest = Longest()
+        self._turn_began_s = None
+        self._entry_s = 0.0
+        self._collection_began_s = 0.0
+        self._places_s = Counter()
+        self._sampled_s = 0.0
+
+    def tick(self):
+        now_s = time.thread_time()
+        if self._turn_began_s is not None:
+            turn_ms = 1_000 * (now_s - self._turn_began_s - self._entry_s)
+            if turn_ms > self.longest.turn_ms:
+                where = ", ".join(f"{place} {1_000 * s:.0f}" for place, s in self._places_s.most_common(3))
+                self.longest = self.longest._replace(turn_ms=turn_ms, where=where)
+            self.longest = self.longest._replace(entry_ms=max(self.longest.entry_ms, 1_000 * self._entry_s))
+        self._turn_began_s = self._sampled_s = now_s
+        self._entry_s = 0.0
+        self._places_s.clear()
+        asyncio.get_running_loop().call_later(_TICK_S, self.tick)
+
+    def timed(self, apply):
+        def timed_apply(*arguments):
+            began_s = time.thread_time()
+            try:
+                return apply(*arguments)
+            finally:
+                self._entry_s = max(self._entry_s, time.thread_time() - began_s)
+
+        return timed_apply
+
+    def sample(self, _signal, frame):
+        """Attributes the time since the last sample to the innermost function of the product."""
+        while frame is not None and not frame.f_code.co_filename.startswith(_PRODUCT):
+            frame = frame.f_back
+        now_s = time.thread_time()
+        if frame is not None:
+            module = frame.f_code.co_filename.removeprefix(_PRODUCT).removesuffix(".py")
+            self._places_s[f"{module}:{frame.f_code.co_qualname}"] += now_s - self._sampled_s
+        self._sampled_s = now_s
+
+    def on_collection(self, phase, _info):
+        if phase == "start":
+            self._collection_began_s = time.thread_time()
+        else:
+            self._sampled_s = time.thread_time()
+            self._places_s["garbage collection"] += self._sampled_s - self._collection_began_s
+
+    def report(self):
+        write_atomically(Path(os.environ[REPORT_VARIABLE]), json.dumps(self.longest), durable=False)
+        self.longest = Longest()
+
+
+def main():
+    meter, start = Meter(), Node.start
+
+    def metered_start(node, *arguments):
+        meter.tick()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, meter.report)
+        signal.signal(signal.SIGPROF, meter.sample)
+        signal.siginterrupt(signal.SIGPROF, False)
+        signal.setitimer(signal.ITIMER_PROF, _SAMPLE_S, _SAMPLE_S)
+        gc.callbacks.append(meter.on_collection)
+        return start(node, *arguments)
+
+    Node.start, Machine.apply = metered_start, meter.timed(Machine.apply)
+    try:
+        runpy.run_module(KV, run_name="__main__")
+    finally:
+        signal.setitimer(signal.ITIMER_PROF, 0)
+
+
+if __name__ == "__main__":
+    main()

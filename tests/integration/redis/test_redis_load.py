@@ -1,0 +1,302 @@
+"""Heavy but legal load through the Redis protocol: turns of the loop stay short, and memory stays within its budget."""
+
+import asyncio
+import socket
+
+import pytest
+
+from kvstore import limits
+from kvstore.errors import Overloaded
+from kvstore.model.features import COLLECTIONS
+from kvstore.redis import large_replies, replies
+from tests.support.redis_connection import Server
+from tests.support.steady import eventually
+from tests.support.turns import TurnMeter
+
+MIB = 1 << 20
+COUNT = 600
+NAMES = [f"m{number:04}" for number in range(COUNT)]
+
+
+@pytest.fixture
+async def server():
+    async with Server(COLLECTIONS) as server:
+        yield server
+
+
+@pytest.fixture
+async def redis(server):
+    return await server.connect()
+
+
+@pytest.fixture
+def small_slices(monkeypatch):
+    monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 16)
+    monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 64)
+    monkeypatch.setattr(limits, "SLICE_SMALL_ITEMS_MAX", 8)
+    monkeypatch.setattr(limits, "REDIS_KEYS_PAGE_KEYS_MAX", 16)
+
+
+async def fill(redis):
+    await redis("RPUSH", "list", *NAMES)
+    await redis("SADD", "set", *NAMES)
+    await redis("SADD", "even", *NAMES[::2])
+    await redis("HSET", "hash", *(part for name in NAMES for part in (name, name.upper())))
+    await redis("ZADD", "ranked", *(part for score, name in enumerate(NAMES) for part in (score, name)))
+    await redis("MSET", *(part for name in NAMES for part in (name, name)))
+    await redis.transaction(*(f"XADD stream {number}-1 f v" for number in range(COUNT)))
+
+
+class EncodedElements:
+    """Counts the strings that are encoded in each turn of the loop, whether or not their work was charged."""
+
+    def __init__(self, monkeypatch):
+        self.most = self._count = 0
+        for name in ("encode", "encode_small"):
+            monkeypatch.setattr(large_replies, name, self._counting(getattr(replies, name)))
+
+    def _counting(self, encode):
+        def counted(reply, protocol):
+            data = encode(reply, protocol)
+            if not self._count:
+                asyncio.get_running_loop().call_soon(setattr, self, "_count", 0)
+            self._count += (data or b"").count(b"$")
+            self.most = max(self.most, self._count)
+            return data
+
+        return counted
+
+
+LARGE_READS = [
+    "HGETALL hash",
+    "HKEYS hash",
+    "HVALS hash",
+    "LRANGE list 1 -2",
+    "SMEMBERS set",
+    "SUNION even set",
+    "SINTER set even",
+    "SDIFF set even",
+    "ZRANGE ranked 0 -1",
+    "ZREVRANGEBYSCORE ranked +inf 3 WITHSCORES",
+    "XRANGE stream - +",
+    "XREVRANGE stream + -",
+    "XREAD STREAMS stream 0",
+    "KEYS m*",
+]
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+async def test_large_replies_are_encoded_in_slices_and_equal_those_built_at_once(server, redis, monkeypatch, protocol):
+    await fill(redis)
+    clients = [await server.connect() for _ in range(3)]
+    for client in (redis, *clients):
+        await client("HELLO", protocol)
+    monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 100 * COUNT)
+    expected = [await redis(command) for command in LARGE_READS]
+    monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 16)
+    monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 64)
+    for command, reply in zip(LARGE_READS, expected, strict=True):
+        encoded = EncodedElements(monkeypatch)
+        assert await asyncio.gather(*(client(command) for client in clients)) == [reply] * 3, command
+        assert 0 < encoded.most <= 4 * limits.TURN_ITEMS_MAX, command
+    assert await redis.transaction(*LARGE_READS[:12]) == expected[:12]
+    assert await redis("SINTERCARD 2 set even LIMIT 299") == 299
+    assert server.store.budget.used == 0
+
+
+async def test_large_reply_shows_one_state_although_writes_run_between_its_slices(server, redis, small_slices):
+    await redis("RPUSH", "list", *NAMES * 5)
+    writer = await server.connect()
+    redis.write("LRANGE list 0 -1")
+    while not server.store.budget.usage()["responses"]:
+        await asyncio.sleep(0)
+    assert await writer("LTRIM list 0 0") == "OK"
+    assert server.store.budget.usage()["responses"]
+    assert await redis.read() == NAMES * 5
+
+
+async def test_expensive_reads_that_are_ready_together_run_in_separate_turns(server, redis, small_slices):
+    await redis("RPUSH", "list", *NAMES * 10)
+    with TurnMeter() as one:
+        await redis("LPOS list absent")
+    clients = [await server.connect() for _ in range(10)]
+    with TurnMeter() as ten:
+        await asyncio.gather(*(client("LPOS list absent") for client in clients))
+    assert limits.TURN_ITEMS_MAX < one.longest <= ten.longest < 2 * one.longest
+
+
+async def test_sliced_reply_above_the_bound_is_an_error_in_its_place(redis, small_slices, monkeypatch):
+    await redis("RPUSH", "list", *NAMES)
+    monkeypatch.setattr(limits, "REDIS_REPLY_BYTES_MAX", COUNT * 13 - 1)
+    assert (await redis("LRANGE list 0 -1")).startswith("-TOOLARGE ")
+    first, second, length = await redis.transaction("LRANGE list 1 -1", "LRANGE list 1 -1", "LLEN list")
+    assert (first, second[:10], length) == (NAMES[1:], "-TOOLARGE ", COUNT)
+
+
+async def test_scan_cursors_fit_a_double(redis):
+    await fill(redis)
+    for command in (["SCAN"], ["HSCAN", "hash"], ["SSCAN", "set"], ["ZSCAN", "ranked"]):
+        cursor, seen, pages = "0", set(), 0
+        while not pages or cursor != "0":
+            cursor, page = await redis(*command, f"{float(cursor):.0f}", "COUNT", 100)
+            seen, pages = seen | set(page), pages + 1
+        assert (seen >= set(NAMES), pages >= COUNT // 100) == (True, True), command
+
+
+# Blocked clients and subscribers.
+
+
+async def test_blocked_workers_pop_a_few_at_a_time_and_all_get_a_job(server, redis, monkeypatch):
+    monkeypatch.setattr(limits, "QUEUE_WOKEN_MAX", 4)
+    workers = [await server.blocked("BLPOP jobs 0") for _ in range(30)]
+    write, in_flight = server.store.write, []
+
+    async def bounded(op, **options):
+        assert len(in_flight) <= 5  # and the release of hand-outs
+        in_flight.append(op)
+        try:
+            await asyncio.sleep(0)
+            return await write(op, **options)
+        finally:
+            in_flight.pop()
+
+    monkeypatch.setattr(server.store, "write", bounded)
+    await redis("RPUSH", "jobs", *NAMES[:30])
+    assert [await worker.read() for worker in workers] == [["jobs", name] for name in NAMES[:30]]
+
+
+async def test_blocked_worker_keeps_waiting_while_writes_are_refused_and_others_get_loading(server, redis, monkeypatch):
+    await redis("RPUSH jobs a")
+    write, refused = server.store.write, []
+
+    async def overloaded(op, **options):
+        if len(refused) < 3:
+            refused.append(op)
+            raise Overloaded("16384 writes are waiting already")
+        return await write(op, **options)
+
+    monkeypatch.setattr(server.store, "write", overloaded)
+    assert await redis("LPOP jobs") == "-LOADING OVERLOADED 16384 writes are waiting already"
+    assert await redis("BLPOP jobs 0") == ["jobs", "a"]
+
+
+async def test_one_mset_of_many_keys_reaches_a_keyspace_subscriber(server, redis):
+    subscriber, keys = await server.connect(), [f"page:{number:04}" for number in range(1_500)]
+    await subscriber("SUBSCRIBE __keyevent@0__:set")
+    await redis("MSET", *(part for key in keys for part in (key, 1)))
+    assert [(await subscriber.read())[2] for _ in keys] == keys
+
+
+async def test_messages_reach_many_subscribers_in_slices_and_in_order(server, redis, small_slices):
+    subscribers = [await server.connect() for _ in range(40)]
+    for number, subscriber in enumerate(subscribers):
+        await subscriber("PSUBSCRIBE new*" if number % 2 else "SUBSCRIBE news")
+    late = await server.connect()
+    with TurnMeter() as meter:
+        await redis.transaction(*(f"PUBLISH news {name}" for name in NAMES[:10]))
+        await late("SUBSCRIBE news")
+        await redis("PUBLISH news last")
+        for subscriber in subscribers:
+            assert [(await subscriber.read())[-1] for _ in range(11)] == [*NAMES[:10], "last"]
+    assert await late.read() == ["message", "news", "last"]
+    assert meter.total > 40 * 11 * 4
+    assert meter.longest <= 2 * limits.TURN_ITEMS_MAX
+
+
+# The memory budget.
+
+
+@pytest.fixture
+def budget(server, monkeypatch):
+    """Of 8 MiB, with a clock that the test advances, and the most that was in use after any charge."""
+    budget = server.store.budget
+    budget.bytes_max, budget.now, budget.peak = 8 * MIB, 0.0, 0
+    budget.clock = lambda: budget.now
+    account_class = type(budget.account("requests"))
+    add = account_class.add
+
+    def recording(account, size):
+        add(account, size)
+        budget.peak = max(budget.peak, budget.used)
+
+    monkeypatch.setattr(account_class, "add", recording)
+    return budget
+
+
+async def connect_without_reading(server):
+    """A client that reads only when asked to, behind small socket buffers."""
+    client = await server.connect()
+    await client("PING")
+    port = client.writer.get_extra_info("sockname")[1]
+    (served,) = (each for each in server.server._connections if each.session.address.endswith(f":{port}"))
+    served._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
+    client.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
+    return client
+
+
+async def test_open_transactions_share_the_budget_and_the_largest_gets_the_reason(server, budget):
+    clients = [await server.connect() for _ in range(5)]
+    for number, client in enumerate(clients):
+        await client("MULTI")
+        for _ in range(40 if number else 60):
+            assert await client("SET", "k", "x" * 40_000) == "QUEUED"
+    assert (await clients[0].read()).startswith("-OVERLOADED the buffers of this node's clients are full (buffer_bytes")
+    assert budget.peak <= budget.bytes_max
+    assert await clients[-1]("EXEC") == ["OK"] * 40
+
+
+@pytest.mark.parametrize("command", ["LRANGE list 0 -1", "GET k"])
+async def test_large_reads_wait_behind_unread_replies_until_those_count_as_stalled(server, redis, budget, command):
+    await redis("RPUSH", "list", *["x" * 1_000] * 1_000)
+    await redis("SET", "k", "x" * 1_000_000)
+    expected = await redis(command)
+    idle = [await connect_without_reading(server) for _ in range(12)]
+    for client in idle:
+        client.write(command)
+    await eventually(lambda: budget.used > 2 * MIB)
+    assert await (await server.connect())("LLEN list") == 1_000
+    assert not budget.evictions["responses"]
+
+    def evicted_as_time_passes():
+        budget.now += 1
+        return budget.evictions["responses"] >= 4
+
+    await eventually(evicted_as_time_passes)
+    for client in idle:
+        client.writer.transport.abort()
+    assert await redis(command) == expected
+    assert budget.peak <= budget.bytes_max // 2 + MIB
+
+
+async def test_stuck_subscribers_are_evicted_and_a_prompt_one_gets_everything(server, redis, budget):
+    stuck = [await connect_without_reading(server) for _ in range(6)]
+    prompt = await server.connect()
+    for subscriber in (*stuck, prompt):
+        await subscriber("SUBSCRIBE news")
+    for _ in range(80):
+        await redis("PUBLISH", "news", "x" * 50_000)
+        assert len((await prompt.read())[2]) == 50_000
+    assert budget.peak <= budget.bytes_max
+    assert budget.evictions["responses"] >= 4
+    reasons = [asyncio.create_task(read_until_error(subscriber)) for subscriber in stuck]
+    assert (await next(asyncio.as_completed(reasons))).startswith("-LAGGED ")
+    for reading in reasons:
+        reading.cancel()
+
+
+async def read_until_error(client):
+    while type(reply := await client.read()) is list:
+        pass
+    return reply
+
+
+async def test_popped_element_returns_if_its_unread_reply_is_dropped(server, redis, budget):
+    await redis("RPUSH", "jobs", "x" * 1_000_000)
+    worker = await connect_without_reading(server)
+    worker.write("LPOP jobs")
+    await eventually(lambda: server.handouts and budget.usage()["responses"])
+    budget.bytes_max = 0
+    budget.enforce()
+    budget.bytes_max = 8 * MIB
+    await eventually(lambda: not server.handouts)
+    assert await redis("LLEN jobs") == 1

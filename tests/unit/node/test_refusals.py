@@ -1,0 +1,56 @@
+"""A refusal for lack of room names the one bound that was reached."""
+
+import asyncio
+
+import pytest
+
+from kvstore.errors import NoLeader
+from kvstore.model import commands, steps
+from kvstore.model.primitives import Level
+from kvstore.model.results import FULL, STREAM_FULL, OpResult
+from kvstore.model.streams import STREAM_ADD, STREAM_BOUND, pack_fields
+from kvstore.node.refusals import refusal
+from kvstore.state.machine import Machine
+from kvstore.workers.link import Link
+from tests.support.store.machines import apply, with_settings
+
+EVENT = (b"", pack_fields([b"f", b"v"]), None, 0)
+
+
+@pytest.mark.parametrize(
+    ("setting", "counted", "first", "second"),
+    [
+        ("leases_max", "leases", commands.grant(5_000), commands.grant(5_000)),
+        ("idempotency_keys_max", "idempotency keys", *(commands.put(b"k", b"v", once=key) for key in (b"a", b"b"))),
+        (
+            "streams_max",
+            "streams",
+            commands.stream(STREAM_ADD, b"a", *EVENT),
+            commands.stream(STREAM_ADD, b"b", *EVENT),
+        ),
+    ],
+)
+def test_refusal_names_the_setting(setting, counted, first, second):
+    *_, result = apply(with_settings(Machine(), **{setting: 1}), first, second)
+    error = refusal(result, Level.QUORUM, None)
+    assert (error.status, error.retry_safe) == (429, True)
+    assert error.detail == f"there are too many {counted} ({setting})"
+
+
+def test_refusal_by_an_older_leader_names_the_candidates():
+    assert "leases, sessions" in refusal(OpResult(FULL, 0, 0), Level.QUORUM, None).detail
+
+
+def test_result_of_a_step_stays_as_older_members_store_it():
+    machine = with_settings(Machine(), streams_max=1)
+    apply(machine, commands.stream(STREAM_ADD, b"a", *EVENT))
+    (result,) = apply(machine, commands.run((), [(steps.STREAM, (b"b",), STREAM_BOUND, (1, 0, 0, 0))]))
+    assert steps.unpack_results(result.detail) == ((steps.NO_ERROR, (STREAM_FULL, 0, 0, b"")),)
+
+
+async def test_worker_without_its_main_process_is_unavailable_rather_than_overloaded():
+    link = Link(asyncio.get_running_loop())
+    link.close("the other process has ended")
+    with pytest.raises(NoLeader) as raised:
+        await link.call("write", timeout_s=1.0, read=False)
+    assert raised.value.outcome == "not_applied"
