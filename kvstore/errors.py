@@ -429,6 +429,10 @@ class CorruptData(LocalError):
         self.advice = advice
 
 
+class NewerFormat(CorruptData):
+    """A data file was written by a newer version. As far as this version can tell, it is intact."""
+
+
 def _leaves(cls: type[KvError]) -> list[type[KvError]]:
     return [cls] + [leaf for sub in cls.__subclasses__() for leaf in _leaves(sub)]
 

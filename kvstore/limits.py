@@ -27,6 +27,20 @@ RANGE_PAGE_BYTES_MAX: Final = 8 << 20
 CURSOR_CHARS_MAX: Final = 8_192
 PAST_KEYS_MAX: Final = 500_000
 
+# Keys of all types. A page of a dump, which is also what one request restores: the results of its steps must fit into
+# a session's kept answer. The copies of large keys that are being dumped.
+DUMP_ELEMENTS_MAX: Final = 1_000
+DUMP_BYTES_MAX: Final = 1 << 20
+DUMP_COPIES_MAX: Final = 16
+DUMP_COPY_KEPT_S: Final = 60.0
+RESTORE_BODY_BYTES_MAX: Final = 8 << 20
+# One request of a delete in parts, and of a usage report.
+DELETE_PART_KEYS_MAX: Final = 500
+DELETE_PART_BYTES_MAX: Final = 16 << 20
+USAGE_PAGE_KEYS_MAX: Final = 2_000
+USAGE_DEPTH_MAX: Final = 16
+USAGE_LARGEST_MAX: Final = 1_000
+
 # Transactions: comparisons and operations of all lists together. What one may read or change is replicated.
 TXN_OPS_MAX: Final = 128
 TXN_BODY_BYTES_MAX: Final = 4 << 20

@@ -8,6 +8,14 @@ IMPORT_BATCH_OPS_MAX: Final = 256
 IMPORT_BATCH_BYTES_MAX: Final = 256 << 10
 # Holds a record of `kv get -o json`: the largest value as base64, and as text with six characters for each byte.
 IMPORT_LINE_BYTES_MAX: Final = 8 << 20
+# From a Redis server: the keys and the elements that one round trip reads, and by how much the deadline of a copy may
+# differ from the original, which includes the time that retries took.
+IMPORT_REDIS_KEYS_MAX: Final = 200
+IMPORT_REDIS_ELEMENTS_MAX: Final = 10_000
+IMPORT_REDIS_REPLY_BYTES_MAX: Final = 1 << 30
+IMPORT_REDIS_REQUEST_S_MAX: Final = 30.0
+IMPORT_DEADLINE_EARLY_MS_MAX: Final = 5_000
+IMPORT_DEADLINE_LATE_MS_MAX: Final = 60_000
 
 # A measurement by `kv bench`: its length, what is in flight, and what is remembered of it (8 bytes for each call).
 BENCH_S_MAX: Final = 600.0

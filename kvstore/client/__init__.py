@@ -38,6 +38,7 @@ from kvstore.errors import (
     Unauthenticated,
     Unavailable,
 )
+from kvstore.model.dumps import KeyInfo, KeyPart
 from kvstore.model.results import Record
 from kvstore.tls.certificates import Tls
 
@@ -69,6 +70,8 @@ __all__ = [
     "Get",
     "InvalidConfig",
     "KeptAlive",
+    "KeyInfo",
+    "KeyPart",
     "KvError",
     "Leader",
     "Lease",

@@ -28,6 +28,7 @@ from kvstore.client.coordination import LeaseCalls, TransactionCalls
 from kvstore.client.counters import Counters
 from kvstore.client.data import Data, as_bytes, printable
 from kvstore.client.events import EventCalls
+from kvstore.client.keyspace import KeyspaceCalls
 from kvstore.client.messages import name_key
 from kvstore.client.mirror import AsyncMirror
 from kvstore.client.results import RangePage, WriteResult, parse_range, parse_receipt, parse_record, parse_write
@@ -44,7 +45,9 @@ _BYTES = {"Accept": "application/octet-stream"}
 _NO_HEADERS: dict[str, str] = {}
 
 
-class AsyncClient(TransactionCalls, LeaseCalls, EventCalls, ClusterCalls, SnapshotCalls, AuthCalls, Configurable):
+class AsyncClient(
+    TransactionCalls, LeaseCalls, EventCalls, KeyspaceCalls, ClusterCalls, SnapshotCalls, AuthCalls, Configurable
+):
     """The client for programs with an event loop: `async with AsyncClient() as kv: await kv.put("k", "v")`. It belongs
     to one event loop. In a forked child it reconnects.
 

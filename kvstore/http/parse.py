@@ -385,7 +385,7 @@ def range_delete_options(query: str) -> RangeDeleteOptions:
     if not given.keys() & {"prefix", "start", "end"}:
         raise BadRequest("no keys are named: give prefix, or start and end; an empty prefix means all keys")
     level, dry_run = DELETE_LEVEL.of(given), DRY_RUN.of(given)
-    return RangeDeleteOptions(level, timeout_s(given), *_bounds(given), dry_run)
+    return RangeDeleteOptions(level, timeout_s(given), *bounds(given), dry_run)
 
 
 def watch_options(query: str, last_event_id: str | None) -> WatchOptions:
@@ -460,7 +460,7 @@ def read_options(query: str) -> ReadOptions:
 def range_options(query: str) -> RangeOptions:
     """Options of a range GET. Raises BadRequest, or KeyTooLong for a bound above the length of a key."""
     given = RANGE.parse(query)
-    start, end = _bounds(given)
+    start, end = bounds(given)
     reverse = REVERSE.of(given)
     options = RangeOptions(
         level=READ_LEVEL.of(given),
@@ -634,7 +634,8 @@ def timeout_s(given: Given) -> float:
     return (limits.TIMEOUT_MS_DEFAULT if timeout_ms is None else timeout_ms) / 1_000
 
 
-def _bounds(given: Given) -> tuple[bytes, bytes | None]:
+def bounds(given: Given) -> tuple[bytes, bytes | None]:
+    """Start and end of the range that `prefix`, or `start` and `end`, name. Raises BadRequest."""
     prefix, start, end = PREFIX.of(given), START.of(given), END.of(given)
     if prefix is not None:
         if start is not None or end is not None:

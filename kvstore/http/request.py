@@ -6,7 +6,7 @@ import asyncio
 import base64
 import time
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Final, Protocol, TypeVar
 
 import msgspec
@@ -30,6 +30,7 @@ from kvstore.http.answer import (
 from kvstore.http.report_files import Reports
 from kvstore.model.commands import Once
 from kvstore.model.permissions import sees_any
+from kvstore.node.datatypes.keys import ExpiringCopies
 from kvstore.node.store import Pending
 from kvstore.service import Store
 from kvstore.telemetry.metrics import Metrics
@@ -142,6 +143,7 @@ class Services:
     reports: Reports
     caller: Caller | None = None
     audited: bool = False
+    dump_copies: ExpiringCopies = field(default_factory=ExpiringCopies)
 
 
 async def read_body(

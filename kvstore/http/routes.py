@@ -5,7 +5,7 @@ from typing import Final, Literal, NamedTuple
 
 from aiohttp import hdrs
 
-from kvstore.http import auth, batch, cluster, jobs, kv, leases, streams, txn, ui, watch
+from kvstore.http import auth, batch, cluster, jobs, keyspace, kv, leases, streams, txn, ui, watch
 from kvstore.http.answer import Answer
 from kvstore.http.operations import Operation
 from kvstore.http.parse import LEVEL
@@ -116,6 +116,11 @@ ROUTES: Final = (
     Route("POST", "/v1/batch", batch.post_batch, EACH, batch.POST_BATCH),
     Route("DELETE", "/v1/kv", txn.delete_range, on_range(DELETE), txn.DELETE_RANGE),
     Route("POST", "/v1/txn", txn.transact, EACH, txn.TRANSACT),
+    Route("GET", "/v1/keys", keyspace.get_keys, on_range(READ), keyspace.GET_KEYS),
+    Route("DELETE", "/v1/keys", keyspace.delete_keys, on_range(DELETE), keyspace.DELETE_KEYS),
+    Route("GET", "/v1/dump", keyspace.get_dump, on_range(READ), keyspace.GET_DUMP),
+    Route("POST", "/v1/restore", keyspace.post_restore, EACH, keyspace.POST_RESTORE),
+    Route("GET", "/v1/usage", keyspace.get_usage, on_range(READ), keyspace.GET_USAGE),
     Route("GET", "/v1/revision", txn.revision_at, KNOWN, txn.REVISION_AT),
     Route("POST", "/v1/compact", txn.compact, anywhere(ADMIN), txn.COMPACT),
     Route("GET", "/v1/watch", watch.get_watch, on_range(WATCH), watch.GET_WATCH),

@@ -187,6 +187,18 @@ def _stream_permission(op: Op, _subject: Subject) -> Need:
     return on_key(WRITE, name) if arguments[2] is None else both(on_key(WRITE, name), on_key(DELETE, name))
 
 
+def _step_permission(step: steps.Step, subject: Subject) -> Need:
+    """The steps of a restore or a delete. The Redis server authorizes the commands that its runs are made of."""
+    action, names, *arguments = step
+    if action == steps.STREAM:
+        return _stream_permission((OP_STREAM, arguments[0], names[0], arguments[1]), subject)
+    if action == steps.CONSUME:
+        return permissions.consumer(names[0])
+    if action in (steps.PUT, steps.EXPIRE, steps.PUSH, steps.HASH_SET, steps.SET_ADD, steps.SCORE):
+        return on_key(WRITE, names[0])
+    return on_key(DELETE, names[0]) if action == steps.DELETE else permissions.never
+
+
 def _transaction_needs(op: Op, subject: Subject) -> Iterator[Need]:
     """Everything that it compares, reads and changes, in both branches."""
     for comparison in op[1]:
@@ -374,7 +386,7 @@ OPERATIONS: Final[dict[int, Operation]] = {
     OP_RUN: Operation(
         "run of steps",
         well_formed=steps.is_well_formed,
-        permission=lambda *_: permissions.never,  # the Redis server authorizes the commands that it is made of
+        permission=lambda op, subject: both(*(_step_permission(step, subject) for step in op[2])),
         within_limits=lambda op: steps.within_limits(op[1], op[2]),
         idempotent=True,
         frees_room=lambda op: steps.frees_room(op[2]),

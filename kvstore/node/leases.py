@@ -74,6 +74,10 @@ class LeaseKeeper:
         await self._catch_up(at)
         return LeaseAnswer(lease, ttl_ms, left_ms, tuple(self._machine().lease_keys(lease)))
 
+    async def remaining_ms(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
+        """The remaining time of each lease, 0 for one that does not exist."""
+        return [left_ms for _, left_ms in await self._query(leases, self._site.in_s(timeout_s), renew=False)]
+
     async def keep_alive(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
         """Renew each lease. Returns their TTLs in milliseconds, 0 for a lease that does not exist."""
         return [ttl_ms for ttl_ms, _ in await self._query(leases, self._site.in_s(timeout_s), renew=True)]

@@ -214,6 +214,7 @@ class Node(AppliedState):
         self.submit, self.view, self.read = self._writes.submit, self.reads.view, self.reads.read
         self.freshen, self.read_now, self.record_now = self.reads.wait, self.reads.read_now, self.reads.record_now
         self.keep_alive, self.lease = self.leases.keep_alive, self.leases.lease
+        self.remaining_ms = self.leases.remaining_ms
         self.observe_stamp = self._clock.observe
         self._receipts = Receipts(site, self._intents, lambda: self.machine, catch_up)
         self.clock_watch = ClockWatch(

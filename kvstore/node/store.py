@@ -260,6 +260,9 @@ class NodeStore(DataStore, Protocol):
     async def lease(self, lease: int, *, timeout_s: float) -> LeaseAnswer:
         """A lease with its remaining time, which only the leader knows. Raises LeaseNotFound."""
 
+    async def remaining_ms(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
+        """The remaining time of each lease, 0 for one that does not exist."""
+
     async def receipt(self, text: str, *, timeout_s: float) -> Receipt:
         """The outcome of a write at level ONE. Raises MembersUnreachable if only an unreachable node can know it."""
 

@@ -1,4 +1,4 @@
-"""A Redis client for benchmarks and for the harness: it sends each command once.
+"""A Redis client for benchmarks, imports and the harness: it sends each command once.
 
 Nothing is retried, whatever its outcome, so what is counted or recorded is what was requested. There is one connection
 at a time. It is opened on demand, and dropped as soon as replies can no longer be matched to commands: after a timeout,
@@ -39,13 +39,20 @@ def parsed(address: str) -> tuple[str, int]:
 
 class RedisClient:
     """One caller; one `request` at a time. `first`: what every new connection begins with, KV.LEVEL say. `tls`: for
-    a server that speaks it.
+    a server that speaks it. A reply above `reply_bytes_max` ends the connection.
     """
 
-    def __init__(self, address: str, *first: Command, tls: Tls | None = None) -> None:
+    def __init__(
+        self,
+        address: str,
+        *first: Command,
+        tls: Tls | None = None,
+        reply_bytes_max: int = 2 * limits.REDIS_REPLY_BYTES_MAX,
+    ) -> None:
         """Raises ValueError, BadCertificates."""
         self._host, self._port = parsed(address)
         self._first = first
+        self._new_line = lambda: _Line(reply_bytes_max)
         self._context = None if tls is None else tls.context()
         self._line: _Line | None = None
 
@@ -83,7 +90,7 @@ class RedisClient:
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout_at(until):
-                _, line = await loop.create_connection(_Line, self._host, self._port, ssl=self._context)
+                _, line = await loop.create_connection(self._new_line, self._host, self._port, ssl=self._context)
         except (OSError, TimeoutError) as failed:
             raise CannotConnect(f"{self._host}:{self._port}: {failed or 'no answer in time'}") from failed
         self._line = line
@@ -102,7 +109,8 @@ class _Refusal(Exception):
 class _Line(asyncio.Protocol):
     """One connection. `lost`: of no use any more."""
 
-    def __init__(self) -> None:
+    def __init__(self, reply_bytes_max: int) -> None:
+        self._reply_bytes_max = reply_bytes_max
         self.lost = False
         self._reader = hiredis.Reader(replyError=_Refusal)
         self._answers: list[Any] = []
@@ -173,7 +181,7 @@ class _Line(asyncio.Protocol):
             return
         if len(self._answers) > self._wanted:
             self.end("the server sent an unexpected reply")
-        elif self._bytes > 2 * limits.REDIS_REPLY_BYTES_MAX:
+        elif self._bytes > self._reply_bytes_max:
             self.end("a reply above every bound")
         elif len(self._answers) == self._wanted:
             self._done()

@@ -135,6 +135,10 @@ class Store:
         rights = self._authenticator.rights(self.caller)
         return answer._replace(keys=tuple(key for key in answer.keys if rights.on_key(READ, key)))
 
+    async def remaining_ms(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
+        """The remaining time of leases whose keys the caller has read."""
+        return await self._read(permissions.known, partial(self._node.remaining_ms, leases, timeout_s=timeout_s))
+
     async def receipt(self, text: str, *, timeout_s: float) -> Receipt:
         """The outcome of a write at level ONE."""
         return await self._read(permissions.known, partial(self._node.receipt, text, timeout_s=timeout_s))

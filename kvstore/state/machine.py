@@ -437,6 +437,10 @@ class Machine:
         tables = (contents.records.keys, contents.collections.names, contents.streams.names)
         return merge(*(names(start, end) for names in tables))
 
+    def string_names(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
+        """Those of `names` that hold a string."""
+        return self._contents.records.keys(start, end)
+
     def guard_of(self, name: bytes) -> Guard:
         """A guard that holds until `name` changes."""
         return steps.guard_of(self._contents, name)

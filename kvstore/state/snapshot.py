@@ -38,6 +38,7 @@ from typing import Any, Final
 import msgpack
 
 from kvstore.limits import SNAPSHOT_FRAME_BYTES_MAX, SNAPSHOT_FRAME_RECORDS
+from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.state.changes import RawChange
 from kvstore.state.clock_steps import ClockSteps
 from kvstore.state.contents import Contents
@@ -249,6 +250,15 @@ def _tombstone_size(key: bytes, tombstone: RawTombstone) -> int:
 def _pack(frame_type: int, payload: Any) -> bytes:
     packed: bytes = msgpack.packb((frame_type, payload))
     return packed
+
+
+def is_newer(first_frame: bytes) -> bool:
+    """Whether the header names a format or a feature level that this build does not know."""
+    try:
+        _, header = msgpack.unpackb(first_frame)
+        return bool(header["format"] > FORMAT or header["settings"].get(FEATURE_LEVEL, 1) > LEVEL)
+    except (ValueError, TypeError, KeyError, AttributeError, msgpack.UnpackException):
+        return False
 
 
 class SnapshotLoader:

@@ -176,6 +176,10 @@ class Stream:
         place = self._place(event)
         return None if place is None else event_of(self._events[place])
 
+    def at(self, index: int) -> Event:
+        """The event with `index` events before it."""
+        return event_of(self._events[self._first + index])
+
     def range(
         self, start: EventId = FIRST_ID, end: EventId = LAST_ID, *, limit: int, bytes_max: int, reverse: bool = False
     ) -> list[Event]:

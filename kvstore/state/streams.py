@@ -108,6 +108,11 @@ class Streams:
         """The names from `start` up to `end` (exclusive; None: no upper bound), ascending."""
         return self._streams.irange(start, end, inclusive=(True, False))
 
+    def count(self, start: bytes, end: bytes | None) -> int:
+        """The number of `names`. Logarithmic."""
+        high = len(self._streams) if end is None else self._streams.bisect_left(end)
+        return max(0, high - self._streams.bisect_left(start))
+
     def weight(self, name: bytes) -> int:
         """The number of events, consumers and pending events of a stream: the work of `rename`."""
         stream = self._streams[name]

@@ -17,7 +17,7 @@ from kvstore import limits
 from kvstore.encryption.cipher import TAG_BYTES, BrokenSeal, Cipher
 from kvstore.encryption.envelope import WRAPPED_BYTES, Vault
 from kvstore.encryption.keys import PLAIN
-from kvstore.errors import CorruptData
+from kvstore.errors import CorruptData, NewerFormat
 from kvstore.storage.disk import Disk, File
 
 MAGIC: Final = b"kvseal\r\n"
@@ -122,7 +122,7 @@ def _read_header(file: File, path: str) -> _Header:
     if _value(data[12:]) != crc:
         raise CorruptData(path, len(MAGIC), "the header of the encrypted file has a wrong checksum", _ADVICE)
     if version != FORMAT_VERSION or flags or length != _START or not key_id:
-        raise CorruptData(path, 16, f"format version {version}, flags {flags} of an encrypted file", _NEWER)
+        raise NewerFormat(path, 16, f"format version {version}, flags {flags} of an encrypted file", _NEWER)
     fixed_end = _PREAMBLE.size + _HEADER.size
     return _Header(key_id, data[fixed_end:], MAGIC + data[_PREAMBLE.size : fixed_end])
 

@@ -27,7 +27,7 @@ import msgpack
 from kvstore import limits
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.encryption.keys import PLAIN
-from kvstore.errors import CorruptData, StorageFull
+from kvstore.errors import CorruptData, NewerFormat, StorageFull
 from kvstore.model.membership import Configuration
 from kvstore.storage.disk import Disk, File
 from kvstore.storage.encrypted_file import create_sealed, open_clear
@@ -365,7 +365,7 @@ def _read_header(file: File, path: str) -> tuple[int, int, Configuration, bytes]
         raise CorruptData(path, len(MAGIC), "the snapshot's header has a wrong checksum", ADVICE)
     version, flags, key_id, index, term = _HEADER.unpack_from(data, _PREAMBLE.size)
     if version != FORMAT_VERSION or flags or key_id:
-        raise CorruptData(path, 16, f"format version {version}, flags {flags}, key {key_id} are not known here", _NEWER)
+        raise NewerFormat(path, 16, f"format version {version}, flags {flags}, key {key_id} are not known here", _NEWER)
     try:
         configuration = Configuration.from_wire(msgpack.unpackb(data[_PREAMBLE.size + _HEADER.size : length]))
     except (ValueError, msgpack.UnpackException) as broken:

@@ -106,6 +106,7 @@ class Feed:
             check_fence=self._check_fence,
             keep_alive=lambda leases, timeout_s: node.keep_alive(leases, timeout_s=timeout_s),
             lease=lambda lease, timeout_s: node.lease(lease, timeout_s=timeout_s),
+            remaining_ms=lambda leases, timeout_s: node.remaining_ms(leases, timeout_s=timeout_s),
             receipt=lambda text, timeout_s: node.receipt(text, timeout_s=timeout_s),
             trace_lines=node.trace_lines,
             cluster=node.cluster,

@@ -351,6 +351,10 @@ class Replica(AppliedState):
         """See NodeStore."""
         return _parse(await self.link.call("lease", lease, timeout_s, timeout_s=timeout_s), LeaseAnswer)
 
+    async def remaining_ms(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
+        """See NodeStore."""
+        return list(await self.link.call("remaining_ms", leases, timeout_s, timeout_s=timeout_s))
+
     async def receipt(self, text: str, *, timeout_s: float) -> Receipt:
         """See NodeStore."""
         return _parse(await self.link.call("receipt", text, timeout_s, timeout_s=timeout_s), Receipt)

@@ -193,6 +193,9 @@ class MemoryStore:
         await self._enter("keep_alive", leases, timeout_s)
         return [self.machine.leases.ttl_ms(lease) or 0 for lease in leases]
 
+    async def remaining_ms(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
+        return [self.machine.leases.ttl_ms(lease) or 0 for lease in leases]
+
     async def lease(self, lease: int, *, timeout_s: float) -> LeaseAnswer:
         (ttl_ms,) = await self.keep_alive([lease], timeout_s=timeout_s)
         if not ttl_ms:

@@ -64,6 +64,10 @@ def txn(**lists: Any) -> Http:
     return Http("POST /v1/txn", {name.rstrip("_"): steps for name, steps in lists.items()})
 
 
+def restore(kind: str, value: list[Any]) -> Http:
+    return Http("POST /v1/restore", {"parts": [{"key": "a/restored", "type": kind, "value": value}]})
+
+
 OPEN_ROUTES = {
     *("/", "/livez", "/readyz", "/openapi.json", "/docs", "/ui", "/ui/{file}"),
     *("/metrics", "/v1/metrics/recent", "/v1/auth/token"),
@@ -82,9 +86,12 @@ OPERATIONS = [
     ]),
     Operation("range", "read", "a/", [
         Http("GET /v1/kv?prefix=a/"), *redis("SCAN 0 MATCH a/*, KEYS a/*"), Etcd("Range", **RANGE),
+        Http("GET /v1/keys?prefix=a/"), Http("GET /v1/dump?prefix=a/"), Http("GET /v1/usage?prefix=a/"),
+        Http("GET /v1/keys?key=a/1"), Http("GET /v1/dump?key=a/1"),
     ]),
     Operation("range of all", "read", "", [
         Http("GET /v1/kv?prefix="), Http("GET /v1/kv?start=a/&end=c"),
+        Http("GET /v1/keys"), Http("GET /v1/dump"), Http("GET /v1/usage"),
         *redis("DBSIZE, SCAN 0, SCAN 0 MATCH a/* MATCH *, KEYS *"),
         Etcd("Range", key=b"\0", range_end=b"\0"),
     ]),
@@ -118,14 +125,19 @@ OPERATIONS = [
         *redis("DEL a/1, UNLINK a/1, EXPIRE a/1 0, PEXPIRE a/1 -1, EXPIRE a/1 -9"),
         Etcd("DeleteRange", **ONE),
     ]),
+    Operation("restore a string", "write", "a/", [restore("string", ["x"])]),
+    Operation("restore a collection", "write delete", "a/", [
+        restore("list", ["x"]), restore("stream", [{"id": "1-1", "fields": [["f", "v"]]}]),
+    ]),
+    Operation("restore a group", "read watch delete", "a/", [restore("stream", [{"group": "g", "after": "0-0"}])]),
     Operation("delete and get", "read delete", "a/", [Redis("GETDEL a/1"), Etcd("DeleteRange", **ONE, prev_kv=True)]),
     Operation("delete range", "delete", "a/", [
-        Http("DELETE /v1/kv?prefix=a/"),
+        Http("DELETE /v1/kv?prefix=a/"), Http("DELETE /v1/keys?prefix=a/"),
         txn(then=[{"op": "txn", "compare": [], "then": [{"op": "delete_range", "prefix": "a/"}]}]),
         Etcd("DeleteRange", **RANGE),
     ]),
     Operation("delete of all", "delete", "", [
-        Http("DELETE /v1/kv?prefix="),
+        Http("DELETE /v1/kv?prefix="), Http("DELETE /v1/keys?prefix="),
         *redis("DEL a/1 b/1, FLUSHDB, FLUSHALL"),
         Etcd("DeleteRange", key=b"\0", range_end=b"\0"),
     ]),

@@ -2,7 +2,8 @@
 
 import secrets
 import sys
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
@@ -12,10 +13,17 @@ from kvcli.exit_codes import Exit
 from kvcli.help import completing
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
-from kvcli.output import Mode
+from kvcli.output import Mode, printable
+from kvstore.errors import KvError, LocalError, NotFound, TooLarge
 
 if TYPE_CHECKING:
-    from kvstore.client import LevelName
+    from kvstore.client import AsyncClient, LevelName, WriteResult
+
+
+class _Range(NamedTuple):
+    prefix: bytes | None
+    start: bytes | None
+    end: bytes | None
 
 
 @command(short_help="Delete a key, or a range of keys.")
@@ -29,6 +37,7 @@ if TYPE_CHECKING:
 )
 @click.option("--start", metavar="KEY", help="First key of the range.")
 @click.option("--end", metavar="KEY", help="End of the range (exclusive).")
+@click.option("--all-types", is_flag=True, help="Also collections and streams; any number of keys, in parts.")
 @click.option("--dry-run", is_flag=True, help="Count the keys of the range without deleting them.")
 @click.option("--yes", is_flag=True, help="Do not ask before deleting all keys.")
 @global_options
@@ -40,13 +49,15 @@ def delete(
     prefix: str | None,
     start: str | None,
     end: str | None,
+    all_types: bool,
     dry_run: bool,
     yes: bool,
 ) -> int:
     """Delete KEY. Exit code 1 if it does not exist (level one does not check).
 
-    With --prefix, or --start and --end, delete a range of keys at one revision and print their number. On a terminal,
-    deleting all keys needs confirmation.
+    With --prefix, or --start and --end, delete the strings of a range at one revision and print their number: by
+    default at most 10,000. With --all-types, delete any number of keys of every type, a few hundred at a time; that is
+    not atomic, and can be repeated after an interruption. On a terminal, deleting all keys needs confirmation.
 
     Levels, receipts and idempotency keys work as in 'kv put'.
     """
@@ -63,24 +74,53 @@ def delete(
         )
     if ranged and if_revision is not None:
         raise click.UsageError("--if-revision requires a single key.")
-    if key is None:
-        if not (prefix or start or end or dry_run or yes) and sys.stdin.isatty() and not _confirmed():
-            output.message("nothing was deleted.")
-            return Exit.REFUSED
-        _range(prefix, start, end, level, dry_run, idempotency_key)
-        return Exit.OK
-    target = key_bytes(key)
-    with idempotent(target, level, idempotency_key) as name:
-        removed = run_with_client(
-            lambda client: client.delete(target, level=level, if_revision=if_revision, idempotency_key=name)
-        )
+    if all_types and (level == "one" or if_revision is not None or idempotency_key is not None):
+        raise click.UsageError("--all-types cannot be combined with --level one, --if-revision or --idempotency-key.")
+    if key is not None:
+        target = key_bytes(key)
+        return _key_of_any_type(target, level) if all_types else _string(target, level, if_revision, idempotency_key)
+    if not (prefix or start or end or dry_run or yes) and sys.stdin.isatty() and not _confirmed(all_types):
+        output.message("nothing was deleted.")
+        return Exit.REFUSED
+    bounds = _Range(*(None if each is None else key_bytes(each) for each in (prefix, start, end)))
+    if all_types:
+        run_with_client(lambda client: _in_parts(client, bounds, level, dry_run))
+    else:
+        run_with_client(lambda client: _strings(client, bounds, level, dry_run, idempotency_key))
+    return Exit.OK
+
+
+def _string(key: bytes, level: "LevelName", if_revision: int | None, idempotency_key: str | None) -> int:
+    async def remove(client: "AsyncClient", name: str | None) -> "WriteResult":
+        try:
+            return await client.delete(key, level=level, if_revision=if_revision, idempotency_key=name)
+        except NotFound as error:
+            with suppress(KvError, LocalError):  # deleting needs no permission to read
+                async for info in client.list_keys(key=key):
+                    error.detail = f"'{printable(key, 200)}' is a {info.type}; --all-types deletes it"
+            raise
+
+    with idempotent(key, level, idempotency_key) as name:
+        removed = run_with_client(lambda client: remove(client, name))
     output.write_write(removed, settings().output)
     return Exit.OK
 
 
-def _confirmed() -> bool:
+def _key_of_any_type(key: bytes, level: "LevelName") -> int:
+    deleted = run_with_client(lambda client: client.delete_keys(key=key, level=level)).deleted
+    if not deleted:
+        output.message(f"key '{printable(key, 200)}' does not exist.")
+        return Exit.ABSENT
+    _show(deleted, None, dry_run=False)
+    return Exit.OK
+
+
+def _confirmed(all_types: bool) -> bool:
     """Ask for confirmation to delete all keys."""
-    count = run_with_client(lambda client: client.delete_range(prefix=b"", dry_run=True)).deleted
+    if all_types:
+        count = sum(run_with_client(lambda client: client.count_keys(b"")))
+    else:
+        count = run_with_client(lambda client: client.delete_range(prefix=b"", dry_run=True)).deleted
     try:
         return not count or click.confirm(f"kv: delete {_all(count)}?", err=True)
     except click.Abort:
@@ -92,21 +132,54 @@ def _all(keys: int) -> str:
     return "the only key" if keys == 1 else f"all {keys:,} keys"
 
 
-def _range(
-    prefix: str | None, start: str | None, end: str | None, level: "LevelName", dry_run: bool, name: str | None
-) -> None:
-    bounds = [None if each is None else key_bytes(each) for each in (prefix, start, end)]
+async def _strings(client: "AsyncClient", bounds: _Range, level: "LevelName", dry_run: bool, name: str | None) -> None:
+    from kvcli.display.typed_keys import other_types
+
+    prefix, start, end = bounds
     once = name or secrets.token_hex(16)
-    result = run_with_client(
-        lambda client: client.delete_range(
-            prefix=bounds[0], start=bounds[1], end=bounds[2], dry_run=dry_run, level=level, idempotency_key=once
+    try:
+        result = await client.delete_range(
+            prefix=prefix, start=start, end=end, dry_run=dry_run, level=level, idempotency_key=once
         )
-    )
+    except TooLarge as error:
+        error.add_note("To delete any number of keys in parts, including collections and streams, add --all-types.")
+        raise
+    _show(result.deleted, result.revision, dry_run=dry_run)
+    with suppress(KvError, LocalError):  # the keys are deleted, whatever happens here
+        if left := other_types(await client.count_keys(prefix, start=start, end=end)):
+            output.message(f"not removed: {left} in this range. --all-types deletes keys of every type.")
+
+
+async def _in_parts(client: "AsyncClient", bounds: _Range, level: "LevelName", dry_run: bool) -> None:
+    """Deletes as many keys as there were at first, so that it ends even while a client keeps writing."""
+    from kvcli.display.progress import Progress
+
+    prefix, start, end = bounds
+    if dry_run:
+        _show(sum(await client.count_keys(prefix, start=start, end=end)), None, dry_run=True)
+        return
+    deleted, left = await client.delete_keys(prefix, start=start, end=end, level=level)
+    total = deleted + left
+    with Progress("deleted", total) as progress:
+        progress.advance(units=deleted)
+        try:
+            while left and progress.keys < total:
+                deleted, left = await client.delete_keys(prefix, start=start, end=end, level=level)
+                progress.advance(units=deleted)
+        except BaseException:
+            progress.message(f"stopped after {progress.keys:,} of {total:,} keys; the command may be repeated")
+            raise
+    _show(progress.keys, None, dry_run=False)
+    if left:
+        output.message(f"{left:,} keys are left, because a client is still writing to this range.")
+
+
+def _show(deleted: int, revision: int | None, *, dry_run: bool) -> None:
     mode = settings().output
     if mode is Mode.JSON:
-        output.write_json(result._asdict())
+        output.write_json({"deleted": deleted, "revision": revision, "dry_run": dry_run})
     elif mode is Mode.RAW:
-        output.write_line(str(result.deleted))
+        output.write_line(str(deleted))
     else:
-        keys = f"{result.deleted} key{'' if result.deleted == 1 else 's'}"
-        output.write_line(f"{keys} {'would be removed' if dry_run else 'removed'}, revision {result.revision}")
+        keys = f"{deleted} key{'' if deleted == 1 else 's'} {'would be removed' if dry_run else 'removed'}"
+        output.write_line(keys if revision is None else f"{keys}, revision {revision}")

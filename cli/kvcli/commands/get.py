@@ -15,7 +15,7 @@ from kvcli.output import Mode, printable
 from kvstore import limits
 
 if TYPE_CHECKING:
-    from kvstore.client import LevelName, RangePage
+    from kvstore.client import AsyncClient, LevelName, RangePage
     from kvstore.model.results import Record
 
 _CELL_CHARS = 60
@@ -42,6 +42,7 @@ _COLUMNS = ["key", "create_revision", "mod_revision", "version", "bytes", "value
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="With --prefix: at most N keys.")
 @click.option("--keys-only", is_flag=True, help="With --prefix: print keys without values.")
 @click.option("--count-only", is_flag=True, help="With --prefix: print the number of keys.")
+@click.option("--all-types", is_flag=True, help="With --prefix: also list collections and streams, with their sizes.")
 @global_options
 def get(
     key: str,
@@ -54,18 +55,23 @@ def get(
     limit: int | None,
     keys_only: bool,
     count_only: bool,
+    all_types: bool,
 ) -> int:
-    """Print the value of KEY, byte for byte. On a terminal a newline is added (not with -o raw).
+    """Print the value of KEY, byte for byte. On a terminal a newline is added (not with -o raw). Of a list, hash,
+    set, sorted set or stream, print one element per line, and its type and size to standard error.
 
     Level quorum is never stale. Level one reads from one node: it needs no majority, may be stale, and includes that
     node's pending writes at level one. Level all reads from every voter, sees every write acknowledged at level one,
     and exits with code 8 if the voters disagree.
 
     With --prefix, print one line per key: key, tab, value, with unprintable characters escaped (-o raw: only the
-    values, without separators). Long lists are read in pages, all at one revision.
+    values, without separators). Long lists are read in pages, all at one revision. They hold only strings, unless
+    --all-types is given; with -o json that prints the lines of 'kv export'.
     """
     if not prefix and (limit is not None or keys_only or count_only):
         raise click.UsageError("--limit, --keys-only and --count-only require --prefix.")
+    if all_types and (not prefix or revision is not None or at is not None):
+        raise click.UsageError("--all-types requires --prefix, and cannot be combined with --revision or --at.")
     if count_only and (limit is not None or keys_only):
         raise click.UsageError("--count-only cannot be combined with --limit or --keys-only.")
     if prefix and (level == "all" or max_staleness_ms is not None or min_revision is not None):
@@ -80,31 +86,52 @@ def get(
     if at is not None:
         revision = _revision_at(at, revision)
     name = key_bytes(key)
-    if count_only:
-        page = run_with_client(
-            lambda client: client.range(prefix=name, level=level, revision=revision, count_only=True)
-        )
-        _count(page, settings().output)
+    mode = settings().output
+
+    async def show_range(client: "AsyncClient") -> int:
+        from kvcli.transfer.typed_output import TypedOutput
+
+        typed = TypedOutput(client, level, mode)
+        if all_types:
+            await (typed.count(name) if count_only else typed.listing(name, limit, keys_only=keys_only))
+            return Exit.OK
+        if count_only:
+            _count(await client.range(prefix=name, level=level, revision=revision, count_only=True), mode)
+        else:
+            await show_pages(client.pages(prefix=name, limit=limit, revision=revision, level=level), keys_only, mode)
+        if not past:
+            await typed.mention_other_types(name)
         return Exit.OK
-    if prefix:
-        mode = settings().output
-        run_with_client(
-            lambda client: show_pages(
-                client.pages(prefix=name, limit=limit, revision=revision, level=level), keys_only, mode
-            )
-        )
-        return Exit.OK
-    record = run_with_client(
-        lambda client: client.get(
+
+    async def show_key(client: "AsyncClient") -> int:
+        record = await client.get(
             name, level=level, max_staleness_ms=max_staleness_ms, min_revision=min_revision, revision=revision
         )
-    )
-    if record is None:
-        output.message(f"key '{printable(name, 200)}' does not exist.")
-        if name.endswith(b"*"):
+        if record is None:
+            return await _show_other_type(client, name, level, mode, past=past)
+        show_record(name, record, mode)
+        return Exit.OK
+
+    return run_with_client(show_range if prefix else show_key)
+
+
+async def _show_other_type(client: "AsyncClient", key: bytes, level: "LevelName", mode: Mode, *, past: bool) -> int:
+    from kvcli.transfer.typed_output import TypedOutput
+
+    typed = TypedOutput(client, "quorum" if level == "all" else level, mode)
+    info = await typed.other_type(key)
+    if info is None:
+        output.message(f"key '{printable(key, 200)}' does not exist.")
+        if key.endswith(b"*"):
             output.continued("Wildcards are not supported. To list keys, use --prefix without the *.")
         return Exit.ABSENT
-    show_record(name, record, settings().output)
+    if past:
+        output.message(f"'{printable(key, 200)}' is a {info.type}, which has no history. Use 'kv snapshot get'.")
+        return Exit.ABSENT
+    if level == "all":
+        output.message(f"'{printable(key, 200)}' is a {info.type}, which is read at level one or quorum.")
+        return Exit.INVALID
+    await typed.contents(info)
     return Exit.OK
 
 

@@ -6,7 +6,7 @@ import stat
 import sys
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
@@ -15,29 +15,47 @@ from kvcli.exit_codes import Exit, explain
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode
+from kvstore import limits as store_limits
+from kvstore.errors import LocalError
 
 if TYPE_CHECKING:
     from kvcli.transfer.data_files import Item, Problem
     from kvcli.transfer.importer import Summary
+    from kvcli.transfer.redis_source import RedisSource
     from kvstore.client import AsyncClient, LevelName
 
 _LISTED = 20
 _PROBLEMS_MAX = 1_000
 _TURN = 1_000
 _FORMS = ["ndjson", "json", "env", "etcd", "consul"]
+_REDIS_SCHEMES = ("redis://", "rediss://")
 
 
-@command(name="import", short_help="Write many keys, from a file or a directory tree.")
-@click.argument("file", required=False, type=click.Path(exists=True, dir_okay=False, allow_dash=True))
+class _Source(click.Path):
+    """A file, or the URL of a Redis server."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return value if str(value).startswith(_REDIS_SCHEMES) else super().convert(value, param, ctx)
+
+
+@command(name="import", short_help="Write many keys, from files or a Redis server.")
+@click.argument("file", required=False, type=_Source(exists=True, dir_okay=False, allow_dash=True))
 @click.option(
     "--tree", metavar="DIR", type=click.Path(exists=True, file_okay=False), help="Import the files below DIR instead."
 )
 @click.option("--format", "form", type=Choice(_FORMS), help="Format of FILE. [default: detected]")
 @click.option("--strip-prefix", metavar="P", default="", help="Import only keys with prefix P, and remove it.")
 @click.option("--prefix", metavar="P", default="", help="Prepend P to every key.")
+@click.option(
+    "--database",
+    type=click.IntRange(0, store_limits.REDIS_DATABASES - 1),
+    metavar="N",
+    help="Write to this Redis database. [default: that of the URL]",
+)
+@click.option("--no-verify", is_flag=True, help="Do not compare the copy with the Redis server.")
 @click.option("--include", metavar="GLOB", multiple=True, help="With --tree: only matching names or relative paths.")
 @click.option("--skip-too-large", is_flag=True, help="Skip values above the size limit.")
-@click.option("--skip-leased", is_flag=True, help="Skip keys that had a lease in etcd.")
+@click.option("--skip-leased", is_flag=True, help="Skip keys that had a lease, and would no longer expire.")
 @click.option("--level", type=Choice(["quorum", "all"]), default="quorum", show_default=True)
 @click.option(
     "--in-flight",
@@ -62,6 +80,8 @@ def import_(
     form: str | None,
     strip_prefix: str,
     prefix: str,
+    database: int | None,
+    no_verify: bool,
     include: tuple[str, ...],
     skip_too_large: bool,
     skip_leased: bool,
@@ -70,14 +90,18 @@ def import_(
     give_up: float,
 ) -> int:
     """Import keys from FILE (- is standard input): an export of kv, etcdctl or consul, a JSON object, or NAME=VALUE
-    lines. A file is validated before anything is written; a pipe is imported as it arrives.
+    lines. A file is validated before anything is written; a pipe is imported as it arrives. Keys whose deadline
+    has passed are skipped.
+
+    If FILE is redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE] (rediss:// for TLS), copy all types with their times to
+    live, and then compare every key with the original. REDISCLI_AUTH may hold the password.
 
     With --tree, every file below DIR becomes a key named by its relative path. Symbolic links are skipped and listed,
     except those of a mounted ConfigMap.
 
     Failed writes and writes with unknown outcome are retried, so no other client should write these keys meanwhile. A
     summary goes to standard error (-o json: standard output), also after Ctrl-C. Exit code 0 if everything was written
-    or deliberately skipped, 7 if lines or files could not be imported.
+    or deliberately skipped, 7 if keys could not be imported or differ.
     """
     if (file is None) == (tree is None):
         raise click.UsageError("Give either a FILE (- for standard input) or --tree DIR.")
@@ -87,8 +111,16 @@ def import_(
         raise click.UsageError("--format cannot be combined with --tree, which imports files unchanged.")
     from kvcli.transfer.data_files import Renaming, Tree, from_file
     from kvcli.transfer.importer import Summary
+    from kvstore.model.primitives import database_prefix
 
-    renaming = Renaming(key_bytes(strip_prefix), key_bytes(prefix))
+    if file is not None and file.startswith(_REDIS_SCHEMES):
+        if form:
+            raise click.UsageError("--format cannot be combined with the URL of a Redis server.")
+        redis = _redis_source(file, database, key_bytes(strip_prefix), key_bytes(prefix), skip_too_large)
+        return _print_summary(
+            run_with_client(lambda client: _copy(client, redis, level, in_flight, give_up, verify=not no_verify))
+        )
+    renaming = Renaming(key_bytes(strip_prefix), database_prefix(database or 0) + key_bytes(prefix))
     with ExitStack() as stack:
         total: int | None = None
         if tree is not None:
@@ -120,6 +152,38 @@ def import_(
         )
 
 
+def _redis_source(url: str, database: int | None, strip: bytes, prefix: bytes, skip_too_large: bool) -> "RedisSource":
+    from kvcli.transfer.data_files import Renaming
+    from kvcli.transfer.redis_source import RedisSource, parse_url
+    from kvstore.model.primitives import database_prefix
+
+    try:
+        server = parse_url(url, os.environ.get("REDISCLI_AUTH"))
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="'FILE'") from None
+    target = server.database if database is None else database
+    if target >= store_limits.REDIS_DATABASES:
+        raise click.UsageError(f"The store has no database {target}. Choose another with --database.")
+    return RedisSource(server, Renaming(strip, database_prefix(target) + prefix), skip_too_large)
+
+
+async def _copy(
+    client: "AsyncClient", redis: "RedisSource", level: "LevelName", in_flight: int, give_up_s: float, *, verify: bool
+) -> "Summary":
+    from kvcli.display.progress import Progress
+    from kvcli.transfer.verification import compare
+
+    async with redis:
+        for note in await redis.notes():
+            output.message(note)
+        summary = await _import(client, redis.items(), None, level, in_flight, give_up_s)
+        if verify and not summary.interrupted and summary.fatal is None:
+            failed = {problem.where for problem in summary.problems}
+            with Progress("verified") as progress:
+                summary.verified, summary.different = await compare(client, redis, failed, progress)
+    return summary
+
+
 def _can_be_read_twice(source: "BinaryIO") -> bool:
     try:
         return stat.S_ISREG(os.fstat(source.fileno()).st_mode)
@@ -134,8 +198,8 @@ async def _validate(items: "AsyncIterator[Item | Problem]") -> "tuple[int, list[
     count, problems = 0, []
     async for item in items:
         if not isinstance(item, Problem):
-            count += 1
-            if count % _TURN == 0:
+            count += item.ends_key
+            if item.part is not None or count % _TURN == 0:
                 await asyncio.sleep(0)  # lets Ctrl-C interrupt
         elif not item.by_rule:
             problems.append(item)
@@ -163,7 +227,7 @@ async def _import(
             if (task := asyncio.current_task()) is not None:
                 task.uncancel()
             return importer.summary
-        except OSError:
+        except (OSError, LocalError):
             progress.message(f"{importer.summary.keys:,} keys were imported; the rest could not be read")
             raise
 
@@ -173,6 +237,7 @@ def _print_summary(summary: "Summary", total: int | None = None) -> int:
 
     _list("skipped", [problem for problem in summary.problems if problem.by_rule])
     _list("not imported", [problem for problem in summary.problems if not problem.by_rule])
+    _list("differs", summary.different)
     if summary.interrupted:
         output.message("interrupted. The same command may be run again.")
     elif summary.fatal is not None:
@@ -189,9 +254,14 @@ def _print_summary(summary: "Summary", total: int | None = None) -> int:
         )
         if summary.leased:
             output.message(
-                f"{summary.leased:,} of them had a lease in etcd and will not expire here. "
-                "Use --skip-leased to skip such keys."
+                f"{summary.leased:,} of them had a lease and will not expire here. Use --skip-leased to skip such keys."
             )
+        if summary.expired:
+            output.message(f"skipped {summary.expired:,} keys whose deadline has passed")
+        if summary.different:
+            output.message(f"{len(summary.different):,} keys differ. Stop the writers of the Redis server, and repeat.")
+        elif summary.verified is not None:
+            output.message(f"verified: {summary.verified:,} keys are equal to the originals")
     return summary.exit_code
 
 

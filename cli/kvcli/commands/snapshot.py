@@ -3,7 +3,6 @@
 import asyncio
 import os
 import random
-from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
@@ -17,14 +16,12 @@ from kvcli.output import Mode, printable
 from kvcli.parsing.keys import KEY_SETTINGS, vault_of
 from kvcli.parsing.setting_flags import setting_flags
 from kvcli.transfer.data_files import in_place
-from kvstore import limits
-from kvstore.errors import LocalError
+from kvstore.errors import LocalError, NewerFormat
 
 if TYPE_CHECKING:
-    from kvstore.client import LevelName, RangePage
+    from kvstore.client import LevelName
     from kvstore.encryption.envelope import Vault
     from kvstore.node.recovery.new_cluster import Backup
-    from kvstore.state.machine import Machine
 
 # The settings that define a member; the others are given when it starts.
 _MEMBER: Final = (
@@ -68,16 +65,23 @@ def save(file: str, level: "LevelName", config_path: str | None, **flags: Any) -
 
     FILE is created or replaced only when the backup is complete and its checksums match. Standard output, pipes and
     devices get an unchecked stream: verify it at its destination. Pending writes at level one are not included. If the
-    node uses encryption at rest, the backup is encrypted; the keys are needed only to show its contents.
+    node uses encryption at rest, the backup is encrypted; the keys are needed only to show its contents. A backup of
+    a cluster that is newer than this kv is saved, but may not be verified.
     """
     vault = vault_of(flags, config_path)
     with in_place(file, private=True) as target:  # it contains every key
         sink = target.file if target.path else _Stream(target.file)
         run_with_client(lambda client: client.backup(sink, level=level))
         target.file.flush()
-        backup = None if target.path is None else _inspect(target.path, vault)
+        backup, advice = None, "Run 'kv snapshot verify' at its destination."
+        try:
+            backup = None if target.path is None else _inspect(target.path, vault)
+        except NewerFormat:
+            advice = "The cluster is newer than this kv: run 'kv snapshot verify' of the cluster's version."
     if backup is None:
-        output.message("saved but not verified. Run 'kv snapshot verify' at its destination.")
+        output.message(f"saved but not verified. {advice}")
+        if target.path is not None and output_mode() is Mode.JSON:
+            output.write_json({"file": file, "bytes": os.path.getsize(file), "verified": False})
     else:
         _show(file, backup)
 
@@ -100,45 +104,42 @@ def verify(file: str, config_path: str | None, **flags: Any) -> None:
 @click.argument("file", type=click.Path(exists=True, dir_okay=False))
 @click.argument("key")
 @click.option("--prefix", is_flag=True, help="List every key that begins with KEY.")
+@click.option("--all-types", is_flag=True, help="With --prefix: also list collections and streams, with their sizes.")
 @setting_flags(KEY_SETTINGS)
 @global_options
-def get(file: str, key: str, prefix: bool, config_path: str | None, **flags: Any) -> int:
-    """Print the value of KEY in the backup FILE, or with --prefix a list of keys, as 'kv get' does. Needs no running
-    node.
+def get(file: str, key: str, prefix: bool, all_types: bool, config_path: str | None, **flags: Any) -> int:
+    """Print the value or the elements of KEY in the backup FILE, or with --prefix a list of keys, as 'kv get' does.
+    Needs no running node. 'kv import' reads the output of -o json.
     """
     from kvcli.commands.get import show_pages, show_record
+    from kvcli.transfer.backup_reader import BackupReader
+    from kvcli.transfer.typed_output import TypedOutput
     from kvstore.node.recovery.new_cluster import verify as verified
     from kvstore.storage.backup_files import BackupDisk
 
+    if all_types and not prefix:
+        raise click.UsageError("--all-types requires --prefix.")
     name, mode = key_bytes(key), output_mode()
-    machine = verified(BackupDisk(), file, vault_of(flags, config_path))[1]
-    if prefix:
-        asyncio.run(show_pages(_pages(machine, name), False, mode))
+    backup, machine = verified(BackupDisk(), file, vault_of(flags, config_path))
+    reader = BackupReader(machine)
+    typed = TypedOutput(reader, "one", mode, clock_ms=lambda: backup.stamp_ms)
+
+    async def show() -> int:
+        if all_types:
+            await typed.listing(name)
+        elif prefix:
+            await show_pages(reader.pages(name), False, mode)
+            await typed.mention_other_types(name)
+        elif (record := machine.get(name)) is not None:
+            show_record(name, record, mode)
+        elif (info := await typed.other_type(name)) is not None:
+            await typed.contents(info)
+        else:
+            output.message(f"key {printable(name, 200)!r} does not exist in {file}")
+            return Exit.ABSENT
         return Exit.OK
-    record = machine.get(name)
-    if record is None:
-        output.message(f"key {printable(name, 200)!r} does not exist in {file}")
-        return Exit.ABSENT
-    show_record(name, record, mode)
-    return Exit.OK
 
-
-async def _pages(machine: "Machine", prefix: bytes) -> "AsyncIterator[RangePage]":
-    from kvstore.client import RangePage
-    from kvstore.model.primitives import prefix_end
-
-    after: bytes | None = None
-    while True:
-        records, count, after = machine.range(
-            prefix,
-            prefix_end(prefix),
-            limit=limits.RANGE_LIMIT_DEFAULT,
-            after=after,
-            bytes_max=limits.SNAPSHOT_CHUNK_BYTES,
-        )
-        yield RangePage(machine.revision, count, records, None)
-        if after is None:
-            return
+    return asyncio.run(show())
 
 
 @snapshot.command("restore", short_help="Create a data directory from a backup.")
@@ -230,6 +231,8 @@ def _show(file: str, backup: "Backup | int") -> None:
         "term": backup.snapshot.term,
         "last_write": _time(backup.stamp_ms),
         "members": list(backup.snapshot.configuration.names),
+        "collections": backup.collections,
+        "streams": backup.streams,
     }
     if backup.snapshot.key_id:
         summary["key"] = backup.snapshot.key_id
@@ -240,9 +243,16 @@ def _show(file: str, backup: "Backup | int") -> None:
         output.write_rows(["", "backup"], [[name, _plain(value)] for name, value in summary.items()], mode)
     else:
         wrote = f"last write {summary['last_write'] or 'never'}"
-        output.write_line(
-            f"{file}: revision {backup.revision}, {backup.keys:,} keys, {backup.snapshot.size:,} bytes, {wrote}"
-        )
+        keys = f"{backup.keys:,} keys{_types(backup)}"
+        output.write_line(f"{file}: revision {backup.revision}, {keys}, {backup.snapshot.size:,} bytes, {wrote}")
+
+
+def _types(backup: "Backup") -> str:
+    from kvcli.display.typed_keys import counted_types
+
+    strings = backup.keys - backup.collections - backup.streams
+    counts = {"string": strings, "collection": backup.collections, "stream": backup.streams}
+    return "" if strings == backup.keys else f" ({counted_types(counts)})"
 
 
 def _plain(value: Any) -> str:

@@ -32,6 +32,7 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         "delete": (
             ("kv delete greeting", ""),
             ("kv delete --prefix config/ --dry-run", "only count the keys"),
+            ("kv delete --prefix junk/ --all-types", "any number of keys, in parts"),
         ),
         "txn": (("kv txn < change.txt", ""), ("kv txn --level all < change.json", "")),
         "watch": (
@@ -215,10 +216,11 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         "settings set": (("kv settings set history_revisions_max 200000", ""),),
         # -- data
         "import": (
-            ("kv import data.ndjson", ""),
+            ("kv import data.ndjson", "or: --tree DIR"),
             ("etcdctl get --prefix '' -w json | kv import -", "or: consul kv export"),
-            ("kv import --tree conf --prefix config/", "each file below conf"),
+            ("kv import redis://old:6379/1", "all types, verified"),
         ),
+        "du": (("kv du", ""), ("kv du --database 1 --depth 2", "a Redis database in more detail")),
         "export": (
             ("kv export all.ndjson", ""),
             ("kv export | kv import - --endpoints new:8480", "from one cluster to another"),
@@ -234,6 +236,7 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         "snapshot get": (
             ("kv snapshot get backup.kvsnap color", "recover a deleted key"),
             ("kv snapshot get backup.kvsnap config/ --prefix", ""),
+            ("kv snapshot get backup.kvsnap queue -o json | kv import -", "any type"),
         ),
         "snapshot restore": (("kv snapshot restore backup.kvsnap --name n1 --data-dir new/n1", ""),),
         "compact": (("kv compact 100000", ""),),

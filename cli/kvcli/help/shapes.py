@@ -13,6 +13,10 @@ _INSTANCE: Final = (
 _DEPLOYMENT: Final = (
     "release, version, status, created_at_ms, updated_at_ms, reason, log: [], deployed_by, change, skipped: {}"
 )
+_BACKUP: Final = (
+    "{file, bytes, revision, compacted, keys, leases, digest, index, term, last_write, members: [], collections, "
+    "streams}"
+)
 
 SHAPES: Final[dict[str, str]] = {
     "put": "{key, revision, version, level, required, acked, outcome, receipt}",
@@ -64,10 +68,14 @@ SHAPES: Final[dict[str, str]] = {
     "settings set": "{feature_level, settings: {NAME: {value, min, max, unit}}}",
     "import": (
         "{complete, interrupted, keys, unknown, leased, bytes, seconds, retries, longest_pause_seconds, skipped: [], "
-        "failed: []}"
+        "failed: [], expired, verified, different: []}"
     ),
-    "snapshot save": "{file, bytes, revision, compacted, keys, leases, digest, index, term, last_write, members: []}",
-    "snapshot verify": "{file, bytes, revision, compacted, keys, leases, digest, index, term, last_write, members: []}",
+    "du": (
+        "{keys, memory_bytes, databases: [{database, keys, memory_bytes}], prefixes: [{prefix, database, keys, "
+        "memory_bytes}], largest: [{key, type, length, memory_bytes, ttl_ms, lease}]}"
+    ),
+    "snapshot save": _BACKUP,
+    "snapshot verify": _BACKUP,
     "snapshot get": "{key, value, value_base64, create_revision, mod_revision, version, lease, stamp}",
     "snapshot restore": "{cluster_id, name, data_dir}",
     "compact": "{compacted}",
@@ -201,7 +209,7 @@ WITHOUT: Final[dict[str, str]] = {
     "config export": "an env file; config show has JSON",
     "run": "the output is that of the command it runs",
     "lock": "the output is that of the command it runs",
-    "export": "use --format json: a list of {key, value}, with key_base64 and value_base64 for binary data",
+    "export": "use --format json: a list of {key, value}; docs/guides/keyspace.md describes other types",
     "member recover": "use the exit code",
     "completion": "it prints a shell script",
     "help": "it prints text",

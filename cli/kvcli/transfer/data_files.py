@@ -17,11 +17,13 @@ from kvcli.output import printable
 from kvcli.transfer.scanner import Broken, Number, Scanner, TooLong
 from kvstore import limits as store_limits
 from kvstore.client.results import bytes_field, key_json, value_field
+from kvstore.model.dumps import KeyPart, part_from_json, size_problem, split, whole_number
 from kvstore.util import env_files
 from kvstore.util.atomic_file import replacing
 from kvstore.util.text_files import Decoder, NotText
 
-# The items of exports and imports in JSON: `{"key"|"key_base64", "value"|"value_base64"}`, and those of others:
+# The items of exports and imports in JSON: `{"key"|"key_base64", "value"|"value_base64"}` for a string without a time
+# to live; the parts of `kvstore.model.dumps`, with `expires_at_ms` in place of `ttl_ms`; and those of other programs:
 #
 # {"key": base64, "value": base64, "create_revision", "mod_revision", ...}    etcdctl get --prefix '' -w json
 # {"key": text, "value": base64, "flags"}                                     consul kv export
@@ -168,12 +170,22 @@ _FOREIGN: Final = (
 
 
 class Item(NamedTuple):
-    """A key to write. `where` is its origin, for messages; `leased` means that it had a lease there."""
+    """A key to write. `where` is its origin, for messages; `leased` means that it had a lease there.
+
+    A key of another type than string, or with a deadline, has its contents in `part` instead of `value`.
+    """
 
     key: bytes
     value: bytes
     where: str
     leased: bool = False
+    part: KeyPart | None = None
+    expires_at_ms: int | None = None
+
+    @property
+    def ends_key(self) -> bool:
+        """Whether no further part of the key follows."""
+        return self.part is None or not self.part.more
 
 
 class Problem(NamedTuple):
@@ -199,6 +211,8 @@ class Pair(NamedTuple):
     key: bytes
     value: bytes
     leased: bool = False
+    part: KeyPart | None = None
+    expires_at_ms: int | None = None
 
 
 class Renaming(NamedTuple):
@@ -226,7 +240,7 @@ async def from_file(
     """The keys in `source`, in format `form` or the detected one. An unreadable line yields a Problem, and reading
     continues unless it was the first line or the start of the next is unknown.
     """
-    scanner = Scanner(_text(source))
+    scanner, order = Scanner(_text(source)), _PartOrder()
     try:
         pairs = _variables(scanner, name) if await _is_env(scanner, form) else _items(scanner, form)
         async for line, found in pairs:
@@ -236,10 +250,52 @@ async def from_file(
             elif (key := renaming(found.key)) is not None:
                 if found.leased and skip_leased:
                     yield Problem(where, "it had a lease", by_rule=True)
-                else:
+                elif found.part is None:
                     yield _checked(key, found.value, where, skip_too_large, leased=found.leased)
+                elif problem := order.problem(found.part, where):
+                    yield problem
+                else:
+                    for item in items_of(found.part._replace(key=key), found.expires_at_ms, where, skip_too_large):
+                        yield item
+        for problem in order.incomplete():
+            yield problem
     except (Broken, NotText, env_files.EnvSyntaxError) as error:
         yield Problem(f"{name}:{error.line}", f"{error}; the rest was not read", by_rule=False)
+
+
+class _PartOrder:
+    """Checks that the parts of each key are complete and in order."""
+
+    def __init__(self) -> None:
+        self._expected: dict[tuple[bytes, str], tuple[int, str]] = {}
+
+    def problem(self, part: KeyPart, where: str) -> Problem | None:
+        """Takes the next part of the file."""
+        name = part.key, part.type
+        expected, _ = self._expected.pop(name, (0, ""))
+        if part.part not in (0, expected):
+            return Problem(where, "an earlier part of this key is missing", by_rule=False)
+        if part.more:
+            self._expected[name] = part.part + 1, where
+        return None
+
+    def incomplete(self) -> list[Problem]:
+        """The keys whose last part has not come."""
+        reason = "the rest of this key is missing; the file may be truncated"
+        return [Problem(where, reason, by_rule=False) for _, where in self._expected.values()]
+
+
+def items_of(part: KeyPart, expires_at_ms: int | None, where: str, skip_too_large: bool) -> Iterator[Item | Problem]:
+    """`part` as items that each fit into a request, or the reason why it cannot be stored."""
+    plain = part.type == "string" and expires_at_ms is None and part.ttl_ms is None
+    item = _checked(part.key, part.elements[0] if plain else b"", where, skip_too_large)
+    if plain or isinstance(item, Problem):
+        yield item
+    elif reason := size_problem(part):
+        # A key is skipped whole or not at all.
+        yield Problem(where, reason, by_rule=skip_too_large and not (part.part or part.more))
+    else:
+        yield from (item._replace(part=each, expires_at_ms=expires_at_ms) for each in split(part))
 
 
 async def pieces(source: BinaryIO) -> AsyncIterator[bytes]:
@@ -393,14 +449,23 @@ def _is_empty_answer(value: dict[str, Any]) -> bool:
     return "header" in value and value.keys() <= {"header", "count", "more"}
 
 
+def _is_typed(item: dict[str, Any]) -> bool:
+    """A plain item may have members that are ignored, but a deadline is never one of them."""
+    return ("type" in item and isinstance(item.get("value"), list)) or item.get("expires_at_ms") is not None
+
+
 def _pair(found: Any, form: str | None) -> Pair | ValueError:
     if isinstance(found, ValueError):
         return found
     try:
         if isinstance(found, Member):
             return Pair(found.name.encode(), plain_value(found.value))
+        if form in (None, JSON, OURS) and isinstance(found, dict) and _is_typed(found):
+            part, expires_at = part_from_json(found), found.get("expires_at_ms")
+            deadline = None if expires_at is None else whole_number("expires_at_ms", expires_at)
+            return Pair(part.key, b"", part=part, expires_at_ms=deadline)
         key, value = decode_item(found, OURS if form == JSON else form)
-        return Pair(key, value, leased=(form or form_of(found)) == ETCD and str(found.get("lease", 0)) != "0")
+        return Pair(key, value, leased=str(found.get("lease") or 0) != "0")
     except ValueError as wrong:
         return ValueError(f"{found.name!r}: {wrong}") if isinstance(found, Member) else wrong
 

@@ -1,16 +1,18 @@
 """Write many keys in concurrent batches, surviving the loss of a leader.
 
-Every write is an unconditional put of fixed bytes, so it is safe to repeat after an unknown outcome as long as no other
-client writes these keys. This is the only place where a write is repeated blindly. Duplicate keys are applied in order:
-each key has at most one write in flight.
+A string is an unconditional put of fixed bytes, so it is safe to repeat after an unknown outcome as long as no other
+client writes these keys. This is the only place where a write is repeated blindly. Other types, and keys with a
+deadline, are restored under an idempotency key, because their later parts append. Duplicate keys and the parts of a key
+are applied in order: each key has at most one write in flight.
 
 A batch is sent when it is full or nothing else is in flight, so slow input is written as it arrives.
 """
 
 import asyncio
 import random
+import secrets
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -18,14 +20,18 @@ from kvcli import limits
 from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
 from kvcli.transfer.data_files import Item, Problem
+from kvcli.transfer.exporter import now_ms
 from kvstore import limits as store_limits
-from kvstore.client import AsyncClient, BatchResult, LevelName, Put
-from kvstore.errors import KvError, LocalError, StorageFull
+from kvstore.client import AsyncClient, KeyPart, LevelName, Put
+from kvstore.errors import BadRequest, KvError, LocalError, RouteNotFound, StorageFull, WrongType
 
 _BACKOFF_S_MIN: Final = 0.025
 _BACKOFF_S_MAX: Final = 1.0
 _PATIENT_TRIES: Final = 8
 _LAST_S: Final = 2.0
+
+_Attempt = Callable[[list[Item]], Awaitable[Sequence[object]]]
+"""Sends items once. The result of each is an error, or anything else if it was written."""
 
 
 @dataclass
@@ -33,8 +39,9 @@ class Summary:
     """The result of an import.
 
     `keys` were acknowledged, `unknown` have an unknown outcome, and the rest were not written. `leased` of the keys had
-    a lease in the source. `fatal` is the error that ended the import early; `longest_pause_s` is the longest time
-    without an acknowledgement.
+    a lease in the source; `expired` keys were skipped because their deadline has passed. `fatal` is the error that
+    ended the import early; `longest_pause_s` is the longest time without an acknowledgement. `verified` keys were
+    compared with the source and are equal; `different` are not.
     """
 
     keys: int = 0
@@ -43,6 +50,9 @@ class Summary:
     retries: int = 0
     unknown: int = 0
     leased: int = 0
+    expired: int = 0
+    verified: int | None = None
+    different: list[Problem] = field(default_factory=list)
     longest_pause_s: float = 0.0
     problems: list[Problem] = field(default_factory=list)
     fatal: KvError | LocalError | None = None
@@ -55,7 +65,7 @@ class Summary:
             return Exit.INTERRUPTED
         if self.fatal is not None:
             return self.fatal.exit_code
-        return Exit.OK if all(problem.by_rule for problem in self.problems) else Exit.INVALID
+        return Exit.OK if all(problem.by_rule for problem in self.problems + self.different) else Exit.INVALID
 
     def to_json(self) -> dict[str, Any]:
         """The document of `-o json`."""
@@ -71,6 +81,9 @@ class Summary:
             "longest_pause_seconds": round(self.longest_pause_s, 3),
             "skipped": [{"where": p.where, "reason": p.reason} for p in self.problems if p.by_rule],
             "failed": [{"where": p.where, "reason": p.reason} for p in self.problems if not p.by_rule],
+            "expired": self.expired,
+            "verified": self.verified,
+            "different": [{"where": p.where, "reason": p.reason} for p in self.different],
         }
 
 
@@ -88,7 +101,8 @@ class Importer:
         self._give_up_s = give_up_s
         self._progress = progress
         self._batch: list[Item] = []  # the next one
-        self._batch_bytes = 0
+        self._batch_bytes = self._batch_elements = 0
+        self._failed: set[bytes] = set()  # keys whose further parts are dropped
         self._keys: set[bytes] = set()  # of the next batch and those in flight
         self._requests: set[asyncio.Task[None]] = set()
         self._ended = asyncio.Event()  # a request has finished
@@ -127,25 +141,40 @@ class Importer:
             if isinstance(item, Problem):
                 self.summary.problems.append(item)
                 continue
-            while not self._over and not self._takes(item):
+            size, elements = _size(item), _elements(item)
+            while not self._over and not self._takes(item.key, size, elements):
                 await self._send()
             if self._over:
                 return
+            if self._skips(item):
+                continue
             if not self._batch:
                 asyncio.get_running_loop().call_soon(self._send_small)
             self._batch.append(item)
-            self._batch_bytes += len(item.key) + len(item.value)
+            self._batch_bytes += len(item.key) + size
+            self._batch_elements += elements
             self._keys.add(item.key)
         while self._batch and not self._over:
             await self._send()
 
-    def _takes(self, item: Item) -> bool:
-        """Whether `item` can go into the next batch."""
-        if item.key in self._keys:
+    def _skips(self, item: Item) -> bool:
+        """Whether the key has expired, or an earlier part of it has failed. Parts that were written expire, too."""
+        if item.part is None:
             return False
-        size = self._batch_bytes + len(item.key) + len(item.value)
+        if not item.part.part:
+            self._failed.discard(item.key)
+        expired = item.expires_at_ms is not None and item.expires_at_ms <= now_ms()
+        self.summary.expired += expired and item.ends_key
+        return expired or item.key in self._failed
+
+    def _takes(self, key: bytes, size: int, elements: int) -> bool:
+        """Whether an item can go into the next batch."""
+        if key in self._keys:
+            return False
         return not self._batch or (
-            len(self._batch) < limits.IMPORT_BATCH_OPS_MAX and size <= limits.IMPORT_BATCH_BYTES_MAX
+            len(self._batch) < limits.IMPORT_BATCH_OPS_MAX
+            and self._batch_bytes + len(key) + size <= limits.IMPORT_BATCH_BYTES_MAX
+            and self._batch_elements + elements <= store_limits.DUMP_ELEMENTS_MAX
         )
 
     async def _send(self) -> None:
@@ -166,7 +195,7 @@ class Importer:
             self._begin()
 
     def _begin(self) -> None:
-        batch, self._batch, self._batch_bytes = self._batch, [], 0
+        batch, self._batch, self._batch_bytes, self._batch_elements = self._batch, [], 0, 0
         request = asyncio.get_running_loop().create_task(self._write(batch))
         self._requests.add(request)
         request.add_done_callback(self._end)
@@ -188,6 +217,21 @@ class Importer:
             await asyncio.gather(*late, return_exceptions=True)
 
     async def _write(self, batch: list[Item]) -> None:
+        """Put the plain strings, then restore the rest. A put cannot replace a collection, but a restore does."""
+        typed = [item for item in batch if item.part is not None]
+
+        async def put(items: list[Item]) -> Sequence[object]:
+            results = await self._client.batch([Put(item.key, item.value, self._level) for item in items])
+            typed.extend(item for item, result in zip(items, results, strict=True) if isinstance(result, WrongType))
+            return results
+
+        try:
+            await self._retry([item for item in batch if item.part is None], put)
+            await self._retry(typed, _Restore(self._client, self._level))
+        finally:
+            self._keys.difference_update([item.key for item in batch])
+
+    async def _retry(self, batch: list[Item], attempt: _Attempt) -> None:
         """Retry until each item is written or permanently refused."""
         left, tries, sent = batch, 0, False
         failing: dict[bytes, float] = {}  # time of the first failure
@@ -195,7 +239,7 @@ class Importer:
         try:
             while left and not self._over:
                 sent = True
-                results = await self._client.batch([Put(item.key, item.value, self._level) for item in left])
+                results = await attempt(left)
                 sent = False
                 tries += 1
                 left = self._not_written(left, results, failing, unknown, tries)
@@ -204,13 +248,12 @@ class Importer:
                     ceiling = min(_BACKOFF_S_MAX, _BACKOFF_S_MIN * 2.0 ** min(tries, 10))
                     await asyncio.sleep(random.uniform(_BACKOFF_S_MIN, ceiling))
         finally:
-            self._keys.difference_update([item.key for item in batch])
             self.summary.unknown += sum(sent or item.key in unknown for item in left)
 
     def _not_written(
         self,
         batch: list[Item],
-        results: Sequence[BatchResult],
+        results: Sequence[object],
         failing: dict[bytes, float],
         unknown: set[bytes],
         tries: int,
@@ -218,13 +261,15 @@ class Importer:
         """The items of `batch` that need a retry."""
         now = time.monotonic()
         again: list[Item] = []
-        count = size = 0
+        written: list[Item] = []
         for item, result in zip(batch, results, strict=True):
             if not isinstance(result, (KvError, LocalError)):
-                count += 1
-                size += len(item.value)
+                written.append(item)
                 self.summary.leased += item.leased
+            elif isinstance(result, WrongType):
+                continue  # it is restored instead
             elif result.exit_code == Exit.INVALID:
+                self._failed.add(item.key)
                 self.summary.problems.append(Problem(item.where, str(result), by_rule=False))
             else:
                 again.append(item)
@@ -234,7 +279,8 @@ class Importer:
                     self.summary.fatal = result
                 else:
                     self._tell(result, tries)
-        if count:
+        if written:
+            count, size = sum(item.ends_key for item in written), sum(map(_size, written))
             self.summary.longest_pause_s = max(self.summary.longest_pause_s, now - self._last_write)
             self._last_write = now
             self.summary.keys += count
@@ -248,3 +294,39 @@ class Importer:
             return
         self._told.add(type(error))
         self._progress.message(f"{error}; retrying for up to {self._give_up_s:g} s")
+
+
+class _Restore:
+    """The attempts to restore one batch. Once an outcome is unknown, the same request is repeated."""
+
+    def __init__(self, client: AsyncClient, level: LevelName) -> None:
+        self._client = client
+        self._level = level
+        self._in_doubt: tuple[list[KeyPart], str] | None = None
+
+    async def __call__(self, items: list[Item]) -> Sequence[object]:
+        parts, name = self._in_doubt or ([_part(item) for item in items], secrets.token_hex(16))
+        try:
+            errors = await self._client.restore(parts, level=self._level, idempotency_key=name)
+        except RouteNotFound:
+            return [BadRequest("a cluster older than 0.11 imports only strings without a time to live")] * len(items)
+        except (KvError, LocalError) as error:
+            if error.exit_code == Exit.UNKNOWN:
+                self._in_doubt = parts, name
+            return [error] * len(items)
+        return [error and BadRequest(error) for error in errors]
+
+
+def _part(item: Item) -> KeyPart:
+    part = item.part or KeyPart(item.key, "string", [item.value])
+    if item.expires_at_ms is None:
+        return part
+    return part._replace(ttl_ms=min(max(item.expires_at_ms - now_ms(), 1), store_limits.RUN_TTL_MS_MAX))
+
+
+def _size(item: Item) -> int:
+    return len(item.value) if item.part is None else item.part.size
+
+
+def _elements(item: Item) -> int:
+    return 1 if item.part is None else len(item.part.elements)

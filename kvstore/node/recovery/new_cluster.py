@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from kvstore import limits
 from kvstore.encryption.envelope import NO_KEYS, Vault
-from kvstore.errors import CorruptData, LocalError
+from kvstore.errors import CorruptData, LocalError, NewerFormat
 from kvstore.model import commands
 from kvstore.model.membership import Configuration
 from kvstore.node.hinted.hints import DIRECTORY as INTENTS
@@ -44,12 +44,13 @@ from kvstore.node.recovery.directory import (
 from kvstore.node.recovery.directory import NAME as LOCK
 from kvstore.raft.core import REGULAR
 from kvstore.state.machine import Machine, MachineLoader
-from kvstore.state.snapshot import CorruptSnapshot
+from kvstore.state.snapshot import CorruptSnapshot, is_newer
 from kvstore.storage.backup_files import BackupDisk
 from kvstore.storage.disk import Disk, write_whole
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, check_snapshot, read_snapshot, snapshot_head
 
 _ADVICE: Final = "This backup cannot be used. Take an older one, or save it again."
+_NEWER: Final = "A newer version of kvstore has written this backup: use that version, or a later one."
 # Entries that an empty directory may contain: those of a new volume, and those of a refused start.
 _NOTHING: Final = frozenset({"lost+found", LOCK, f"{UNFINISHED}.tmp"})
 _SNAPSHOTS: Final = "snapshots"
@@ -64,7 +65,7 @@ class NotEmpty(LocalError):
 
 
 class Backup(NamedTuple):
-    """The summary of a backup. `stamp_ms` is the wall clock time of its last write."""
+    """The summary of a backup. `keys` are of all types; `stamp_ms` is the wall clock time of its last write."""
 
     snapshot: SnapshotInfo
     revision: int
@@ -73,6 +74,8 @@ class Backup(NamedTuple):
     leases: int
     digest: int
     stamp_ms: int
+    collections: int = 0
+    streams: int = 0
 
 
 class Remains(NamedTuple):
@@ -92,7 +95,7 @@ class Remains(NamedTuple):
 
 def inspect(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Backup:
     """The summary in a backup's header, after verifying all checksums. Raises CorruptData and WrongKey."""
-    with _as_backup_errors(path):
+    with _as_backup_errors(disk, path, vault):
         info = check_snapshot(disk, path, vault)
         loader = Machine.loader()
         for frame in read_snapshot(disk, path, vault):
@@ -105,7 +108,7 @@ def verify(disk: Disk, path: str, vault: Vault = NO_KEYS) -> tuple[Backup, Machi
     """The summary and the state of a backup, which is fully read, counted and hashed. Raises CorruptData and
     WrongKey.
     """
-    with _as_backup_errors(path):
+    with _as_backup_errors(disk, path, vault):
         info = snapshot_head(disk, path, vault)
         loader = Machine.loader()
         for frame in read_snapshot(disk, path, vault):
@@ -148,10 +151,9 @@ def examine(disk: Disk, directory: str, bootstrap: Bootstrap, rng: random.Random
     machine, name = opened.machine, opened.identity.name
     intents = unapplied(opened.intents, machine, name)
     voters = opened.journal.configuration.voters
+    keys = len(machine) + len(machine.collections) + len(machine.streams)
     _close(opened)
-    return Remains(
-        opened.identity, index, term, max(index - committed, 0), machine.revision, len(machine), intents, voters
-    )
+    return Remains(opened.identity, index, term, max(index - committed, 0), machine.revision, keys, intents, voters)
 
 
 def recover(
@@ -182,26 +184,33 @@ def recover(
 
 
 @contextmanager
-def _as_backup_errors(path: str) -> Iterator[None]:
+def _as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[None]:
     """Report damage with the remedy for a backup, instead of that for a node's own files."""
     try:
         yield
+    except NewerFormat as newer:
+        raise NewerFormat(path, newer.offset, newer.problem, _NEWER) from newer
     except CorruptData as broken:
         raise CorruptData(path, broken.offset, broken.problem, _ADVICE) from broken
     except CorruptSnapshot as broken:
+        if is_newer(next(read_snapshot(disk, path, vault), b"")):
+            raise NewerFormat(path, 0, "an unknown format", _NEWER) from broken
         raise CorruptData(path, 0, str(broken), _ADVICE) from broken
 
 
 def _summary(info: SnapshotInfo, loader: MachineLoader) -> Backup:
     header = loader.header
+    collections, streams = header.get("collections", (0, 0, 0))[2], header.get("streams", (0,))[0]
     return Backup(
         info,
         header["revision"],
         header["compaction_revision"],
-        header["records"],
+        header["records"] + collections + streams,
         header["leases"],
         header["digest"],
         header["last_stamp"][0],
+        collections,
+        streams,
     )
 
 

@@ -70,6 +70,7 @@ def test_every_document_has_the_members_that_are_told(
     kv(f"receipt {receipt} --wait")
     Path("data").write_text('{"key":"c","value":"3"}\n')
     kv("import data")
+    kv("du")
     lease = kv("lease grant 30").one["id"]
     kv("lease list")
     kv(f"lease show {lease}")

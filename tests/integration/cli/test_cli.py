@@ -232,7 +232,7 @@ async def test_level_one_prints_a_receipt_and_says_how_to_go_on(kv: Kv, store: M
 
 async def test_options_of_reads_reach_the_store(kv: Kv, store: MemoryStore) -> None:
     await kv("get", "k", "--level", "one", "--max-staleness-ms", "300", "--min-revision", "0")
-    assert store.calls[-1][:5] == ("get", b"k", Level.ONE, 0, 0.3)
+    assert store.calls[-2][:5] == ("get", b"k", Level.ONE, 0, 0.3)
 
 
 async def test_a_value_is_read_as_it_was_at_a_time(kv: Kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> None:

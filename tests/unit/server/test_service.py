@@ -32,7 +32,12 @@ CALLS: dict[str, tuple[tuple[Any, ...], dict[str, Any]]] = {
     "remove_member": (("n2",), {"force": False}),
     "transfer_leader": ((None,), {}),
 }
-FOR_EVERY_USER = {"receipt": (("n1.1.1",), {}), "cluster": ((), {}), "check_session": ((1,), {})}
+FOR_EVERY_USER = {
+    "receipt": (("n1.1.1",), {}),
+    "remaining_ms": (([1],), {}),
+    "cluster": ((), {}),
+    "check_session": ((1,), {}),
+}
 
 
 def change_auth(node: MemoryStore, *change: Any) -> None:

@@ -1,0 +1,134 @@
+"""`kv du`: what fills the store."""
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvcli import output
+from kvcli.help import completing
+from kvcli.help.pages import Choice, command
+from kvcli.options import global_options, key_bytes, run_with_client, settings
+from kvcli.output import Mode, printable
+from kvstore import limits
+
+if TYPE_CHECKING:
+    from kvstore.client import AsyncClient, LevelName
+    from kvstore.client.keyspace import PrefixUsage, Usage
+
+_CELL_CHARS = 80
+
+
+@command(short_help="Show memory by prefix, and the largest keys.")
+@click.argument("prefix", default="", shell_complete=completing.keys)
+@click.option(
+    "--database",
+    type=click.IntRange(0, limits.REDIS_DATABASES - 1),
+    metavar="N",
+    help="Only this Redis database; PREFIX is within it.",
+)
+@click.option(
+    "--depth",
+    type=click.IntRange(0, limits.USAGE_DEPTH_MAX),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="Group by N segments after PREFIX; each ends with / or :.",
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(1, limits.USAGE_LARGEST_MAX),
+    default=10,
+    show_default=True,
+    metavar="N",
+    help="Show the N largest prefixes and keys.",
+)
+@click.option("--level", type=Choice(["one", "quorum"]), default="quorum", show_default=True)
+@global_options
+def du(prefix: str, database: int | None, depth: int, limit: int, level: "LevelName") -> None:
+    """Show the keys and their memory by Redis database and by prefix, and the largest keys, of all types. Memory is
+    counted as for 'data_bytes_max'. With -o json, every prefix is listed.
+
+    Every key is examined, a page at a time, so other requests are not delayed. Each key counts under the longest
+    prefix that it has.
+    """
+    start = key_bytes(prefix)
+    usage = run_with_client(lambda client: _read(client, start, database, depth, limit, level))
+    mode = settings().output
+    if mode is Mode.JSON:
+        output.write_json(_document(usage))
+    else:
+        _show(usage, limit, mode)
+
+
+async def _read(
+    client: "AsyncClient", prefix: bytes, database: int | None, depth: int, limit: int, level: "LevelName"
+) -> "Usage":
+    from kvcli.display.progress import Progress
+
+    with Progress("examined") as progress:
+        return await client.usage(
+            prefix,
+            database=database,
+            depth=depth,
+            largest=limit,
+            level=level,
+            progress=lambda keys, size: progress.advance(size, keys),
+        )
+
+
+def _totals(rows: "list[PrefixUsage]") -> tuple[int, int]:
+    return sum(row.keys for row in rows), sum(row.memory_bytes for row in rows)
+
+
+def _databases(usage: "Usage") -> dict[int, tuple[int, int]]:
+    numbers = sorted({row.database for row in usage.prefixes})
+    return {number: _totals([row for row in usage.prefixes if row.database == number]) for number in numbers}
+
+
+def _document(usage: "Usage") -> dict[str, Any]:
+    from kvstore.client.results import text_json
+    from kvstore.model.dumps import info_json
+
+    keys, size = _totals(usage.prefixes)
+    return {
+        "keys": keys,
+        "memory_bytes": size,
+        "databases": [
+            {"database": number, "keys": count, "memory_bytes": memory}
+            for number, (count, memory) in _databases(usage).items()
+        ],
+        "prefixes": [
+            {**text_json("prefix", row.prefix), "database": row.database, "keys": row.keys}
+            | {"memory_bytes": row.memory_bytes}
+            for row in usage.prefixes
+        ],
+        "largest": [info_json(info) for info in usage.largest],
+    }
+
+
+def _show(usage: "Usage", limit: int, mode: Mode) -> None:
+    from kvcli.display.progress import human_bytes
+    from kvcli.display.typed_keys import INFO_COLUMNS, info_row, plural
+
+    total_keys, total_bytes = _totals(usage.prefixes)
+    output.write_line(f"{plural(total_keys, 'key')}, {human_bytes(total_bytes)}")
+    if not total_keys:
+        return
+
+    def cells(name: str, keys: int, size: int) -> list[str]:
+        return [name, f"{keys:,}", human_bytes(size), f"{size / max(total_bytes, 1):.0%}"]
+
+    def table(columns: list[str], rows: list[list[str]]) -> None:
+        output.write_line("")
+        output.write_rows([column.upper() for column in columns], rows, mode)
+
+    databases = _databases(usage)
+    if any(databases):
+        table(["database", "keys", "memory", "share"], [cells(str(n), *totals) for n, totals in databases.items()])
+    rows = [
+        cells(printable(row.prefix, _CELL_CHARS) + "*", row.keys, row.memory_bytes) for row in usage.prefixes[:limit]
+    ]
+    if rest := usage.prefixes[limit:]:
+        rows.append(cells(f"({len(rest):,} more)", *_totals(rest)))
+    table(["prefix", "keys", "memory", "share"], rows)
+    table(["largest key", *INFO_COLUMNS[1:]], [info_row(info, _CELL_CHARS) for info in usage.largest])

@@ -1,0 +1,291 @@
+"""A Redis server as a source of `kv import`. It is only read, with commands that every version since 5.0 has."""
+
+import re
+from bisect import bisect_right
+from collections.abc import AsyncIterator, Sequence
+from typing import Any, Final, NamedTuple, Self, cast
+from urllib.parse import parse_qsl, unquote_to_bytes, urlsplit
+
+from kvcli import limits
+from kvcli.output import printable
+from kvcli.transfer.data_files import Item, Problem, Renaming, items_of
+from kvcli.transfer.exporter import now_ms
+from kvstore import limits as store_limits
+from kvstore.errors import CannotConnect, Forbidden, KvError, LocalError, WrongType
+from kvstore.model.dumps import KeyPart, KeyType, StreamConsumer, StreamEvent, StreamGroup, StreamLastId, StreamPending
+from kvstore.model.streams import FIRST_ID, LAST_ID, id_after, parse_id, show_id
+from kvstore.redis.client import Command, RedisClient
+from kvstore.state.steps import ELEMENTS_MAX
+from kvstore.tls.certificates import Tls
+
+_DEFAULT_PORT: Final = 6379
+_TLS_OPTIONS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
+_ABSENT_TTL: Final = -2
+_LOGIN_REFUSALS: Final = re.compile(r"NOAUTH|WRONGPASS|NOPERM|password|authenticat", re.IGNORECASE)
+
+# For each type: the command for its length, and the one that reads it whole.
+_COMMANDS: Final[dict[bytes, tuple[bytes, Command]]] = {
+    b"string": (b"STRLEN", (b"GET",)),
+    b"list": (b"LLEN", (b"LRANGE", b"0", b"-1")),
+    b"hash": (b"HLEN", (b"HGETALL",)),
+    b"set": (b"SCARD", (b"SMEMBERS",)),
+    b"zset": (b"ZCARD", (b"ZRANGE", b"0", b"-1", b"WITHSCORES")),
+    b"stream": (b"XLEN", ()),
+}
+
+
+class SourceError(LocalError):
+    """The Redis server cannot be read."""
+
+    exit_code = 3
+
+
+class SourceRefusal(SourceError):
+    """The Redis server refuses the login or a command."""
+
+    exit_code = 6
+
+
+class Server(NamedTuple):
+    """A database of a Redis server. `login`: the arguments of AUTH, if any."""
+
+    address: str
+    database: int
+    login: tuple[bytes, ...]
+    tls: Tls | None
+
+
+class SourceKey(NamedTuple):
+    """A whole key under its name in the store, and its name in Redis for messages."""
+
+    part: KeyPart
+    expires_at_ms: int | None
+    where: str
+
+
+def parse_url(url: str, default_password: str | None) -> Server:
+    """A URL as redis-py takes it. Raises ValueError, whose message never repeats the password."""
+    try:
+        parts = urlsplit(url)
+        port = parts.port or _DEFAULT_PORT
+    except ValueError:
+        raise ValueError(
+            "the URL has an invalid host or port; percent-encode special characters of a password"
+        ) from None
+    options = dict(parse_qsl(parts.query))
+    if options.keys() - {"db", *(_TLS_OPTIONS if parts.scheme == "rediss" else ())}:
+        raise ValueError(f"the URL takes only the option db, and with rediss:// {', '.join(_TLS_OPTIONS)}")
+    database = options.get("db") or parts.path.strip("/") or "0"
+    if not parts.hostname or not re.fullmatch("[0-9]{1,9}", database):
+        raise ValueError("expected redis://HOST[:PORT][/DATABASE], where DATABASE is a number")
+    password = unquote_to_bytes(parts.password) if parts.password else (default_password or "").encode()
+    user = (unquote_to_bytes(parts.username),) if parts.username else ()
+    if user and not password:
+        raise ValueError("the URL has a user but no password; write USER:PASSWORD@ or :PASSWORD@")
+    cacert, cert, key = map(options.get, _TLS_OPTIONS)
+    tls = Tls(cacert, cert, key, version_min="1.2") if parts.scheme == "rediss" else None
+    host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
+    return Server(f"{host}:{port}", int(database), (*user, password) if password else (), tls)
+
+
+class RedisSource:
+    """The keys of one database. `copied` has the deadline of each key that `items` has yielded."""
+
+    def __init__(self, server: Server, renaming: Renaming, skip_too_large: bool) -> None:
+        first = [(b"AUTH", *server.login)] if server.login else []
+        if server.database:
+            first.append((b"SELECT", b"%d" % server.database))
+        self._client = RedisClient(
+            server.address, *first, tls=server.tls, reply_bytes_max=limits.IMPORT_REDIS_REPLY_BYTES_MAX
+        )
+        self._server = server
+        self._renaming = renaming
+        self._skip_too_large = skip_too_large
+        self.copied: dict[bytes, int | None] = {}
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._client.close()
+
+    def origin(self, key: bytes) -> str:
+        """The name in Redis of a key in the store, for messages."""
+        return _where(self._renaming.strip + key[len(self._renaming.prefix) :])
+
+    async def notes(self) -> list[str]:
+        """What the server holds that is not copied."""
+        await self._send((b"PING",))
+        (info,) = await self._client.request((b"INFO",), timeout_s=limits.IMPORT_REDIS_REQUEST_S_MAX)
+        text = info.decode(errors="replace") if isinstance(info, bytes) else ""  # a user may lack that permission
+        notes = []
+        if "cluster_enabled:1" in text:
+            notes.append("this is one node of a Redis Cluster: import from each of its masters")
+        if others := [n for n in re.findall(r"^db(\d+):keys=[1-9]", text, re.M) if int(n) != self._server.database]:
+            notes.append(f"copying database {self._server.database}; the server also has keys in {', '.join(others)}")
+        return notes
+
+    async def items(self) -> AsyncIterator[Item | Problem]:
+        """Everything to write."""
+        async for found in self.keys():
+            if isinstance(found, Problem):
+                yield found
+            elif found.part.key not in self.copied:  # SCAN may repeat a key
+                self.copied[found.part.key] = found.expires_at_ms
+                for item in items_of(found.part, found.expires_at_ms, found.where, self._skip_too_large):
+                    yield item
+
+    async def keys(self) -> AsyncIterator[SourceKey | Problem]:
+        """Every key, whole. One that is deleted or changes its type meanwhile is left out."""
+        pattern = re.sub(rb"([*?\[\]\\])", rb"\\\1", self._renaming.strip) + b"*"
+        cursor, count = b"0", b"%d" % limits.IMPORT_REDIS_KEYS_MAX
+        while True:
+            ((cursor, names),) = await self._send((b"SCAN", cursor, b"MATCH", pattern, b"COUNT", count))
+            async for found in self._read(names):
+                yield found
+            if cursor == b"0":
+                return
+
+    async def _read(self, names: list[bytes]) -> AsyncIterator[SourceKey | Problem]:
+        kinds = dict(zip(names, await self._send(*((b"TYPE", name) for name in names)), strict=True))
+        for name, kind in kinds.items():
+            if kind != b"none" and kind not in _COMMANDS:
+                yield Problem(_where(name), f"the type {printable(kind)} is not supported", by_rule=False)
+        kinds = {name: kind for name, kind in kinds.items() if kind in _COMMANDS}
+        lengths = await self._send(*((_COMMANDS[kind][0], name) for name, kind in kinds.items()))
+        batch: dict[bytes, bytes] = {}
+        elements = 0
+        for (name, kind), length in zip(kinds.items(), lengths, strict=True):
+            count = 1 if kind == b"string" else length or 0
+            if reason := _too_large(kind, length or 0):
+                yield Problem(_where(name), reason, by_rule=self._skip_too_large)
+            elif kind == b"stream" or count > limits.IMPORT_REDIS_ELEMENTS_MAX:
+                contents = await (self._stream(name) if kind == b"stream" else self._large(name, kind))
+                for found in self._key(name, kind, contents, *await self._send((b"PTTL", name))):
+                    yield found
+            else:
+                batch[name], elements = kind, elements + count
+            if elements >= limits.IMPORT_REDIS_ELEMENTS_MAX:
+                for found in await self._small(batch):
+                    yield found
+                batch, elements = {}, 0
+        for found in await self._small(batch):
+            yield found
+
+    async def _small(self, kinds: dict[bytes, bytes]) -> list[SourceKey]:
+        """Keys that are each read with one command."""
+        commands: list[Command] = []
+        for name, kind in kinds.items():
+            command, *arguments = _COMMANDS[kind][1]
+            commands += [(command, name, *arguments), (b"PTTL", name)]
+        replies = await self._send(*commands)
+        return [
+            found
+            for (name, kind), reply, ttl_ms in zip(kinds.items(), replies[::2], replies[1::2], strict=True)
+            for found in self._key(name, kind, _elements(kind, reply), ttl_ms)
+        ]
+
+    def _key(self, name: bytes, kind: bytes, elements: list[Any] | None, ttl_ms: int) -> list[SourceKey]:
+        """The key, unless it no longer exists."""
+        key = self._renaming(name)
+        if key is None or elements is None or ttl_ms == _ABSENT_TTL:
+            return []
+        part = KeyPart(key, cast(KeyType, kind.decode()), elements)
+        return [SourceKey(part, None if ttl_ms < 0 else now_ms() + ttl_ms, _where(name))]
+
+    async def _large(self, name: bytes, kind: bytes) -> list[Any] | None:
+        """A collection in several commands, so that Redis is not blocked."""
+        flat: list[bytes] = []
+        count = limits.IMPORT_REDIS_ELEMENTS_MAX
+        cursor, scan = b"0", {b"hash": b"HSCAN", b"set": b"SSCAN", b"zset": b"ZSCAN"}.get(kind)
+        while True:
+            if scan is None:
+                (chunk,) = await self._send((b"LRANGE", name, b"%d" % len(flat), b"%d" % (len(flat) + count - 1)))
+            else:
+                (reply,) = await self._send((scan, name, cursor, b"COUNT", b"%d" % count))
+                cursor, chunk = reply or (b"0", None)
+            if chunk is None:
+                return None
+            flat += chunk
+            if len(chunk) < count if scan is None else cursor == b"0":
+                return _elements(kind, flat)
+
+    async def _stream(self, name: bytes) -> list[Any] | None:
+        events = [
+            StreamEvent(event.decode(), tuple(zip(fields[::2], fields[1::2], strict=True)))
+            for event, fields in await self._by_id(b"XRANGE", name)
+        ]
+        info, groups = await self._send((b"XINFO", b"STREAM", name), (b"XINFO", b"GROUPS", name))
+        if info is None or groups is None:
+            return None
+        ids, last_id = [parse_id(event.id) for event in events], parse_id(_fields(info)[b"last-generated-id"])
+        elements: list[Any] = [*events]
+        if last_id > (ids[-1] if ids else FIRST_ID):
+            elements.append(StreamLastId(show_id(last_id)))
+        for group in map(_fields, groups):
+            after = parse_id(group[b"last-delivered-id"])
+            read = bisect_right(ids, after) if ids and after < last_id else -1
+            elements.append(StreamGroup(group[b"name"], show_id(after), read))
+            elements += await self._consumers(name, group[b"name"], set(ids))
+        return elements
+
+    async def _consumers(self, name: bytes, group: bytes, existing: set[bytes]) -> list[Any]:
+        (consumers,) = await self._send((b"XINFO", b"CONSUMERS", name, group))
+        pending, read_at_ms = await self._by_id(b"XPENDING", name, group), now_ms()
+        return [StreamConsumer(group, _fields(each)[b"name"]) for each in consumers or ()] + [
+            StreamPending(group, consumer, event.decode(), max(read_at_ms - idle_ms, 0), deliveries)
+            for event, consumer, idle_ms, deliveries in pending
+            if parse_id(event) in existing
+        ]
+
+    async def _by_id(self, *command: bytes) -> list[Any]:
+        """All rows of XRANGE or XPENDING."""
+        rows: list[Any] = []
+        count = (*([b"COUNT"] if command[0] == b"XRANGE" else []), b"%d" % store_limits.DUMP_ELEMENTS_MAX)
+        start = FIRST_ID
+        while True:
+            (chunk,) = await self._send((*command, show_id(start).encode(), b"+", *count))
+            rows += chunk or ()
+            if not chunk or parse_id(chunk[-1][0]) == LAST_ID:
+                return rows
+            start = cast(bytes, id_after(parse_id(chunk[-1][0])))
+
+    async def _send(self, *commands: Command) -> list[Any]:
+        """The replies; None where the key has disappeared or changed its type. Raises SourceError."""
+        if not commands:
+            return []
+        replies = await self._client.request(*commands, timeout_s=limits.IMPORT_REDIS_REQUEST_S_MAX)
+        for position, reply in enumerate(replies):
+            if isinstance(reply, WrongType) or (isinstance(reply, KvError) and "no such key" in reply.detail.lower()):
+                replies[position] = None
+            elif isinstance(reply, (KvError, LocalError)):
+                refused = isinstance(reply, Forbidden) or _LOGIN_REFUSALS.search(str(reply))
+                reason = reply if isinstance(reply, CannotConnect) else f"{self._server.address}: {reply}"
+                raise (SourceRefusal if refused else SourceError)(f"cannot read the Redis server at {reason}")
+        return replies
+
+
+def _where(name: bytes) -> str:
+    return f"key '{printable(name)}'"
+
+
+def _too_large(kind: bytes, length: int) -> str | None:
+    if kind == b"string":
+        most = store_limits.VALUE_BYTES_MAX
+        return f"a value above the limit of {most:,} bytes" if length > most else None
+    return f"more than {ELEMENTS_MAX:,} elements" if kind != b"stream" and length > ELEMENTS_MAX else None
+
+
+def _fields(flat: Sequence[Any]) -> dict[bytes, Any]:
+    return dict(zip(flat[::2], flat[1::2], strict=True))
+
+
+def _elements(kind: bytes, reply: Any) -> list[Any] | None:
+    """The elements in a reply, without the duplicates that scans may have; None if the key no longer exists."""
+    if kind == b"string":
+        return None if reply is None else [reply]
+    if not reply:
+        return None
+    if kind in (b"list", b"set"):
+        return list(reply if kind == b"list" else dict.fromkeys(reply))
+    return [(member, float(value) if kind == b"zset" else value) for member, value in _fields(reply).items()]

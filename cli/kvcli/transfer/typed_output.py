@@ -1,0 +1,104 @@
+"""The output of `kv get` and `kv snapshot get` for keys of all types. Its JSON is that of `kv export`."""
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from kvcli import output
+from kvcli.display.typed_keys import ELEMENT_COLUMNS, INFO_COLUMNS, element_row, info_row, other_types, summary
+from kvcli.output import Mode, printable
+from kvcli.transfer.exporter import RecordEncoder, is_lock, now_ms
+from kvstore.errors import RouteNotFound
+from kvstore.model.dumps import KeyInfo, KeyPart, info_json
+
+if TYPE_CHECKING:
+    from kvcli.transfer.backup_reader import BackupReader
+    from kvstore.client import AsyncClient, LevelName
+
+_CELL_CHARS: Final = 60
+
+
+class TypedOutput:
+    """Prints keys of a cluster or a backup. `clock_ms`: the moment from which their times to live count."""
+
+    def __init__(
+        self,
+        source: "AsyncClient | BackupReader",
+        level: "LevelName",
+        mode: Mode,
+        clock_ms: Callable[[], int] = now_ms,
+    ) -> None:
+        self._source = source
+        self._level = level
+        self._mode = mode
+        self._encoder = RecordEncoder(clock_ms)
+
+    async def other_type(self, key: bytes) -> KeyInfo | None:
+        """The collection or stream of this name; None if there is none, or the cluster is too old to say."""
+        found: list[KeyInfo] = []
+        with suppress(RouteNotFound):
+            found = [info async for info in self._source.list_keys(key=key, level=self._level)]
+        return next((info for info in found if info.type != "string"), None)
+
+    async def mention_other_types(self, prefix: bytes) -> None:
+        """Says what a list of the strings with `prefix` has left out."""
+        with suppress(RouteNotFound):
+            if others := other_types(await self._source.count_keys(prefix, level=self._level)):
+                output.message(f"not included: {others} with this prefix. --all-types includes them.")
+
+    async def contents(self, info: KeyInfo) -> None:
+        """Prints the elements of one key."""
+        parts = self._source.dump(key=info.key, level=self._level)
+        if self._mode is Mode.JSON:
+            await self._records(parts, None)
+            return
+        output.message(f"'{printable(info.key, 200)}' is {summary(info)}")
+        table: list[list[str]] = []
+        async for part in parts:
+            for cells in filter(None, map(element_row, part.elements)) if part.type == info.type else ():
+                if self._mode is Mode.TABLE:
+                    table.append([printable(cell, _CELL_CHARS) for cell in cells])
+                elif self._mode is Mode.RAW:
+                    output.write_bytes(b"\t".join(cells) + b"\n")
+                else:
+                    output.write_line("\t".join(map(printable, cells)))
+        if self._mode is Mode.TABLE:
+            output.write_rows(ELEMENT_COLUMNS[info.type], table, self._mode)
+
+    async def count(self, prefix: bytes) -> None:
+        """Prints the number of keys with `prefix`."""
+        counts = await self._source.count_keys(prefix, level=self._level)
+        output.write_answer({"count": sum(counts), **counts._asdict()}, str(sum(counts)), self._mode)
+
+    async def listing(self, prefix: bytes, limit: int | None = None, *, keys_only: bool = False) -> None:
+        """Prints the type and size of the first `limit` keys with `prefix`; as JSON, their contents."""
+        if self._mode is Mode.JSON and not keys_only:
+            await self._records(self._source.dump(prefix, level=self._level), limit)
+            return
+        table: list[list[str]] = []
+        count = 0
+        async for info in self._source.list_keys(prefix, level=self._level):
+            if self._mode is Mode.JSON:
+                output.write_json(info_json(info))
+            elif self._mode is Mode.TABLE:
+                table.append(info_row(info, _CELL_CHARS))
+            elif self._mode is Mode.RAW:
+                output.write_bytes(info.key + b"\n")
+            else:
+                output.write_line(printable(info.key) if keys_only else "\t".join(info_row(info)))
+            count += 1
+            if count == limit:
+                break
+        if self._mode is Mode.TABLE:
+            output.write_rows(INFO_COLUMNS, table, self._mode)
+
+    async def _records(self, parts: AsyncIterator[KeyPart], limit: int | None) -> None:
+        count = 0
+        async for part in parts:
+            if is_lock(part):
+                output.message(f"left out '{printable(part.key, 200)}', which belongs to a held lock or an election")
+                continue
+            output.write_line(output.visible_json(self._encoder.line(part).decode().rstrip("\n")))
+            count += not part.more
+            if count == limit:
+                return

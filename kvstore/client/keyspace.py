@@ -1,0 +1,204 @@
+"""Keys of all types, including lists, hashes, sets, sorted sets and streams, as methods of AsyncClient."""
+
+import json
+from collections.abc import AsyncIterator, Callable, Sequence
+from heapq import nlargest
+from typing import Any, NamedTuple, TypeVar
+
+from kvstore.client.arguments import Duration, LevelName
+from kvstore.client.calls import JSON, JSON_BODY, Calls, bounds, query
+from kvstore.client.data import Data, as_bytes, maybe_bytes
+from kvstore.client.results import bytes_field, decode_json, foreign
+from kvstore.client.transport import Request
+from kvstore.model.dumps import KeyInfo, KeyPart, info_from_json, part_from_json, part_json
+
+T = TypeVar("T")
+
+_Parameters = Sequence[tuple[str, str | bytes | float | None]]
+
+
+class KeyCounts(NamedTuple):
+    """The number of keys in a range. `collections` are lists, hashes, sets and sorted sets."""
+
+    strings: int
+    collections: int
+    streams: int
+
+
+class KeysDeleted(NamedTuple):
+    """The number of keys that one call deleted, and of those that are left in the range."""
+
+    deleted: int
+    left: int
+
+
+class PrefixUsage(NamedTuple):
+    """The keys with `prefix` in the Redis database `database`, except those that are counted under a longer one."""
+
+    prefix: bytes
+    database: int
+    keys: int
+    memory_bytes: int
+
+
+class Usage(NamedTuple):
+    """Memory by prefix, and the largest keys; both largest first."""
+
+    prefixes: list[PrefixUsage]
+    largest: list[KeyInfo]
+
+
+class KeyspaceCalls(Calls):
+    """A range is one `key`, a `prefix`, or `start` up to but excluding `end`. Long ranges are read in pages, each at
+    its own moment; `timeout_s` applies to each page. A node older than 0.11 raises RouteNotFound.
+    """
+
+    async def list_keys(
+        self,
+        prefix: Data | None = None,
+        *,
+        key: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        level: LevelName = "quorum",
+        timeout_s: Duration | None = None,
+    ) -> AsyncIterator[KeyInfo]:
+        """The keys of all types in a range, in order: type, size and time to live, without their contents."""
+        async for page in self._read_pages("/v1/keys", [*_range(prefix, key, start, end), ("level", level)], timeout_s):
+            for info in _parsed(page, "keys", info_from_json):
+                yield info
+
+    async def count_keys(
+        self,
+        prefix: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        level: LevelName = "quorum",
+        timeout_s: Duration | None = None,
+    ) -> KeyCounts:
+        """The number of strings, collections and streams in a range."""
+        parameters = query([*_range(prefix, None, start, end), ("limit", 0), ("level", level)])
+        reply = await self._send(Request("GET", "/v1/keys", parameters, JSON, None, write=False), timeout_s)
+        return KeyCounts(*_numbers(reply.body, KeyCounts._fields, read=True))
+
+    async def dump(
+        self,
+        prefix: Data | None = None,
+        *,
+        key: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        level: LevelName = "quorum",
+        timeout_s: Duration | None = None,
+    ) -> AsyncIterator[KeyPart]:
+        """The contents of the keys of all types in a range, in order. A large key comes in several parts, all of one
+        moment. Raises Compacted if the node fails in the middle of a key that is being changed.
+        """
+        async for page in self._read_pages("/v1/dump", [*_range(prefix, key, start, end), ("level", level)], timeout_s):
+            for part in _parsed(page, "parts", part_from_json):
+                yield part
+
+    async def restore(
+        self,
+        parts: Sequence[KeyPart],
+        *,
+        level: LevelName = "quorum",
+        idempotency_key: str | None = None,
+        timeout_s: Duration | None = None,
+    ) -> list[str | None]:
+        """Writes `parts` of `dump` together: at most 1,000 elements. Part 0 replaces what its key holds; later parts
+        append. Returns for each part None, or why it was not written completely.
+        """
+        body = json.dumps({"parts": [part_json(part) for part in parts]}, ensure_ascii=False).encode()
+        request = Request("POST", "/v1/restore", query([("level", level)]), JSON_BODY, body, write=True)
+        reply = await self._write(request, level, idempotency_key, timeout_s)
+        return _parsed(decode_json(reply.body, read=False), "errors", lambda error: error, read=False)
+
+    async def delete_keys(
+        self,
+        prefix: Data | None = None,
+        *,
+        key: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        level: LevelName = "quorum",
+        timeout_s: Duration | None = None,
+    ) -> KeysDeleted:
+        """Deletes the first few hundred keys of a range, of all types. Call it until none is `left`. Can be repeated
+        safely; keys that a lost attempt deleted are not counted.
+        """
+        parameters = query([*_range(prefix, key, start, end, read=False), ("level", level)])
+        request = Request("DELETE", "/v1/keys", parameters, JSON, None, write=True, named=True)
+        return KeysDeleted(*_numbers((await self._send(request, timeout_s)).body, KeysDeleted._fields, read=False))
+
+    async def usage(
+        self,
+        prefix: Data = "",
+        *,
+        database: int | None = None,
+        depth: int = 1,
+        largest: int = 10,
+        level: LevelName = "quorum",
+        progress: Callable[[int, int], object] | None = None,
+        timeout_s: Duration | None = None,
+    ) -> Usage:
+        """The memory of the keys with `prefix`, grouped by the next `depth` segments, which end with / or :, and the
+        `largest` keys. With `database`, `prefix` is within that Redis database. It examines every key,
+        and calls `progress(keys, bytes)` after each page.
+        """
+        parameters: _Parameters = [
+            ("prefix", as_bytes("prefix", prefix)),
+            ("database", database),
+            ("depth", depth),
+            ("largest", largest),
+            ("level", level),
+        ]
+        totals: dict[bytes, PrefixUsage] = {}
+        keys: list[KeyInfo] = []
+        async for page in self._read_pages("/v1/usage", parameters, timeout_s):
+            rows = _parsed(page, "prefixes", _prefix_usage)
+            for row in rows:
+                _, _, count, size = totals.get(row.prefix, (b"", 0, 0, 0))
+                totals[row.prefix] = row._replace(keys=row.keys + count, memory_bytes=row.memory_bytes + size)
+            keys = nlargest(largest, keys + _parsed(page, "largest", info_from_json), key=lambda key: key.memory_bytes)
+            if progress is not None:
+                progress(sum(row.keys for row in rows), sum(row.memory_bytes for row in rows))
+        return Usage(sorted(totals.values(), key=lambda row: -row.memory_bytes), keys)
+
+    async def _read_pages(
+        self, path: str, parameters: _Parameters, timeout_s: Duration | None
+    ) -> AsyncIterator[dict[str, Any]]:
+        cursor: str | None = None
+        while True:
+            request = Request("GET", path, query([*parameters, ("cursor", cursor)]), JSON, None, write=False)
+            page = decode_json((await self._send(request, timeout_s)).body, read=True)
+            yield page
+            cursor = page.get("cursor")
+            if cursor is None:
+                return
+
+
+def _range(
+    prefix: Data | None, key: Data | None, start: Data | None, end: Data | None, *, read: bool = True
+) -> _Parameters:
+    return [*bounds(prefix, start, end, read=read), ("key", maybe_bytes("key", key))]
+
+
+def _prefix_usage(item: dict[str, Any]) -> PrefixUsage:
+    return PrefixUsage(bytes_field(item, "prefix"), *(int(item[name]) for name in PrefixUsage._fields[1:]))
+
+
+def _parsed(document: dict[str, Any], name: str, parse: Callable[[Any], T], *, read: bool = True) -> list[T]:
+    try:
+        return [parse(item) for item in document[name]]
+    except (KeyError, TypeError, ValueError, AttributeError) as error:
+        raise foreign(f"not a list of {name} ({error!r})", read=read) from error
+
+
+def _numbers(body: bytes, names: Sequence[str], *, read: bool) -> list[int]:
+    document = decode_json(body, read=read)
+    try:
+        return [int(document[name]) for name in names]
+    except (KeyError, TypeError, ValueError) as error:
+        raise foreign(f"not a number of keys ({error!r})", read=read) from error

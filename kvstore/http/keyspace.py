@@ -1,0 +1,381 @@
+"""Handlers over the keys of all types: list, dump, restore, delete in parts, and memory usage.
+
+Each request does a bounded amount of work; a cursor continues it. Pages are not pinned to a revision, because
+collections and streams have no history.
+"""
+
+import asyncio
+import base64
+from struct import Struct
+from typing import Annotated, Any, ClassVar, Final, TypeVar
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from kvstore import limits
+from kvstore.errors import BadRequest, Compacted, KeyTooLong, StreamFull, TooLarge, UpgradeIncomplete
+from kvstore.http import parse
+from kvstore.http.answer import Answer
+from kvstore.http.operations import (
+    BODY_ERRORS,
+    ONCE,
+    ONCE_ERRORS,
+    READ_ERRORS,
+    TEXT,
+    WRITE_ERRORS,
+    Operation,
+    Schema,
+    stamped,
+    structured,
+)
+from kvstore.http.parse import Given, Key, Levels, Number, Query
+from kvstore.http.request import Request, Services, once_of, read_body_as, structured_answer
+from kvstore.model import commands, restore, steps
+from kvstore.model.dumps import (
+    KeyInfo,
+    KeyPart,
+    KeyType,
+    database_of,
+    info_json,
+    part_from_json,
+    part_json,
+    size_problem,
+)
+from kvstore.model.primitives import Level, database_prefix, prefix_end, successor
+from kvstore.node import queries
+from kvstore.node.datatypes import keys
+from kvstore.state.dumps import Cursor
+from kvstore.state.inventory import Position
+from kvstore.util import slices
+
+T = TypeVar("T")
+_Timed = TypeVar("_Timed", KeyInfo, KeyPart)
+
+_KEY: Final = Key("key", "Only this key; instead of a range.", bytes_min=1)
+_RANGE: Final = (_KEY, parse.PREFIX, parse.START, parse.END)
+_PAGE: Final = (parse.CURSOR, parse.READ_LEVEL, parse.TIMEOUT_MS)
+_WRITE_LEVEL: Final = Levels(
+    (Level.QUORUM, Level.ALL), "How much durability is waited for.", "collections are written at level quorum or all"
+)
+# Table, version, part and offset; the name follows.
+_CURSOR: Final = Struct(">BQII")
+
+
+class _KeyBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    EITHER: ClassVar[tuple[str, ...]] = ("key",)
+
+    key: Annotated[str, Meta(min_length=1)] | UnsetType = UNSET
+    key_base64: Annotated[str, Meta(min_length=1, extra_json_schema={"contentEncoding": "base64"})] | UnsetType = UNSET
+    type: KeyType
+
+
+class KeyInfoBody(_KeyBody):
+    """A key. `length`: its elements or events; for a string, its bytes. `memory_bytes`: its share of the stored data.
+    `ttl_ms`: its remaining time to live. `lease`: the lease that it ends with, or 0.
+    """
+
+    length: int
+    memory_bytes: int
+    ttl_ms: int | None
+    lease: int
+
+
+class KeyPartBody(_KeyBody, omit_defaults=True):
+    """The contents of a key; a large one has several parts, of which all but the last have `more`. Elements of `value`
+    are text or {"base64": text}; a hash has [field, value], a zset [member, score], and a stream objects.
+    """
+
+    value: list[Any]
+    ttl_ms: Annotated[int, Meta(ge=1, le=limits.RUN_TTL_MS_MAX)] | None = None
+    part: Annotated[int, Meta(ge=0, le=limits.REVISION_MAX)] = 0
+    more: bool = False
+    lease: Annotated[int, Meta(ge=0, le=limits.REVISION_MAX)] = 0
+
+
+def _of_types(*types: KeyType, items: Schema, **bounds: int) -> Schema:
+    return {"properties": {"type": {"enum": [*types]}, "value": {"type": "array", "items": items, **bounds}}}
+
+
+def _pair(second: Schema) -> Schema:
+    return {"type": "array", "prefixItems": [_DATA, second], "minItems": 2, "maxItems": 2}
+
+
+_DATA: Final[Schema] = {"anyOf": [TEXT, {"type": "object", "properties": {"base64": TEXT}, "required": ["base64"]}]}
+_VALUES: Final = [
+    _of_types("list", "set", items=_DATA, minItems=1),
+    _of_types("string", items=_DATA, minItems=1, maxItems=1),
+    _of_types("hash", items=_pair(_DATA), minItems=1),
+    _of_types("zset", items=_pair({"type": ["number", "string"]}), minItems=1),
+    _of_types("stream", items={"type": "object"}),
+]
+_Part = Annotated[KeyPartBody, Meta(extra_json_schema={"anyOf": _VALUES})]
+
+
+class KeyListBody(msgspec.Struct):
+    """A page of keys, and the number of keys in the whole range."""
+
+    strings: int
+    collections: int
+    streams: int
+    keys: list[KeyInfoBody]
+    cursor: str | None
+
+
+_KEYS_LIMIT: Final = Number(
+    "limit", 0, limits.RANGE_LIMIT_DEFAULT, "At most so many keys; 0 only counts.", default=limits.RANGE_LIMIT_DEFAULT
+)
+GET_KEYS: Final = Operation(
+    Query(*_RANGE, _KEYS_LIMIT, *_PAGE), {200: stamped(KeyListBody, "A page of keys.")}, READ_ERRORS
+)
+
+
+async def get_keys(services: Services, request: Request, raw_key: str, query: str) -> Answer:
+    """The keys of all types in a range: type, size and time to live, without their contents."""
+    given = GET_KEYS.query.parse(query)
+    start, end = _range_of(given)
+    limit = _KEYS_LIMIT.of(given)
+    limit = limits.RANGE_LIMIT_DEFAULT if limit is None else limit
+    first = _cursor_of(given, start, end).position
+    read = keys.listing(start, end, first, limit)
+    level, at = parse.READ_LEVEL.of(given), _deadline(given)
+    page, following, counts = await _view(services, read, 2 if _KEY.name in given else limit + 1, level, at)
+    bodies = [KeyInfoBody(**info_json(info)) for info in await _with_remaining_time(services, page, level, at)]
+    return _answer(services, request, KeyListBody(*counts, bodies, _encoded(following and Cursor(following))), level)
+
+
+class DumpBody(msgspec.Struct):
+    """A page of the contents of keys."""
+
+    parts: list[_Part]
+    cursor: str | None
+
+
+_DUMP_LIMIT: Final = Number(
+    "limit", 1, limits.DUMP_ELEMENTS_MAX, "At most so many elements.", default=limits.DUMP_ELEMENTS_MAX
+)
+GET_DUMP: Final = Operation(
+    Query(*_RANGE, _DUMP_LIMIT, *_PAGE), {200: stamped(DumpBody, "A page of contents.")}, (*READ_ERRORS, Compacted)
+)
+
+
+async def get_dump(services: Services, request: Request, raw_key: str, query: str) -> Answer:
+    """The contents of the keys of all types in a range. Each key is as it was at one moment."""
+    given = GET_DUMP.query.parse(query)
+    start, end = _range_of(given)
+    limit = _DUMP_LIMIT.of(given) or limits.DUMP_ELEMENTS_MAX
+    read = keys.dump(start, end, _cursor_of(given, start, end), limit, services.dump_copies)
+    level, at = parse.READ_LEVEL.of(given), _deadline(given)
+    parts, following = await _view(services, read, limit, level, at)
+    bodies = [KeyPartBody(**part_json(part)) for part in await _with_remaining_time(services, parts, level, at)]
+    return _answer(services, request, DumpBody(bodies, _encoded(following)), level)
+
+
+class RestoreBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Parts as a dump returns them, with at most 1,000 elements together."""
+
+    parts: Annotated[list[_Part], Meta(min_length=1, max_length=limits.DUMP_ELEMENTS_MAX)]
+
+
+class RestoredBody(msgspec.Struct):
+    """For each part: null if it was written, or why it is incomplete."""
+
+    errors: list[str | None]
+
+
+POST_RESTORE: Final = Operation(
+    Query(_WRITE_LEVEL, parse.TIMEOUT_MS),
+    {200: stamped(RestoredBody, "The parts were applied together.")},
+    (*ONCE_ERRORS, *BODY_ERRORS, StreamFull, UpgradeIncomplete),
+    headers=ONCE,
+    body=structured(RestoreBody),
+)
+
+
+async def post_restore(services: Services, request: Request, raw_key: str, query: str) -> Answer:
+    """Writes dumped keys. Part 0 replaces what a key holds; later parts append to it."""
+    given = POST_RESTORE.query.parse(query)
+    level, at, once = _WRITE_LEVEL.of(given), _deadline(given), once_of(services, request)
+    body, _ = await read_body_as(
+        services, request, RestoreBody, timeout_s=_left_s(at), bytes_max=limits.RESTORE_BODY_BYTES_MAX
+    )
+    await slices.take(limits.DUMP_ELEMENTS_MAX)
+    parts = _checked_parts(body)
+    of_parts = [restore.steps_of(part) for part in parts]
+    op = commands.run((), [step for each in of_parts for step in each], once)
+    written = await services.store.write(op, level=level, timeout_s=_left_s(at))
+    results = iter(steps.unpack_results(written.result.detail))
+    errors = [restore.error_of(each, [next(results) for _ in each]) for each in of_parts]
+    answer = _answer(services, request, RestoredBody(errors), level)
+    if services.audited:
+        answer.about = {"keys": [part.key for part in parts]}
+    return answer
+
+
+def _checked_parts(body: RestoreBody) -> list[KeyPart]:
+    elements = sum(len(part.value) for part in body.parts)
+    if elements > limits.DUMP_ELEMENTS_MAX:
+        raise TooLarge(f"{elements:,} elements; at most {limits.DUMP_ELEMENTS_MAX:,} are allowed in one request")
+    try:
+        members = map(msgspec.structs.asdict, body.parts)
+        parts = [part_from_json({name: each for name, each in item.items() if each is not UNSET}) for item in members]
+    except ValueError as error:
+        raise BadRequest(f"{error}; nothing was written") from None
+    for part in parts:
+        if not part.key:
+            raise BadRequest("the key is empty; a key has at least one byte")
+        if len(part.key) > limits.KEY_BYTES_MAX:
+            raise KeyTooLong(f"the key has {len(part.key)} bytes; at most {limits.KEY_BYTES_MAX} are allowed")
+        if problem := size_problem(part):
+            raise TooLarge(problem)
+    # A leader older than 0.11 refuses a shorter time to live.
+    return [part._replace(ttl_ms=max(part.ttl_ms, limits.LEASE_TTL_MS_MIN)) if part.ttl_ms else part for part in parts]
+
+
+class KeysDeletedBody(msgspec.Struct):
+    """The number of keys that this request deleted, and of those that are left in the range."""
+
+    deleted: int
+    left: int
+
+
+DELETE_KEYS: Final = Operation(
+    Query(*_RANGE, _WRITE_LEVEL, parse.TIMEOUT_MS),
+    {200: stamped(KeysDeletedBody, "The first keys are deleted.")},
+    (*WRITE_ERRORS, UpgradeIncomplete),
+)
+
+
+async def delete_keys(services: Services, request: Request, raw_key: str, query: str) -> Answer:
+    """Deletes the first keys of a range, of all types. Repeat it until none is left."""
+    given = DELETE_KEYS.query.parse(query)
+    if not given.keys() & {each.name for each in _RANGE}:
+        raise BadRequest("no keys are named: give key, prefix, or start and end; an empty prefix means all keys")
+    level, at = _WRITE_LEVEL.of(given), _deadline(given)
+    read = keys.next_to_delete(*_range_of(given))
+    names, left = await _view(services, read, limits.DELETE_PART_KEYS_MAX, Level.QUORUM, at)
+    deleted = 0
+    if names:
+        op = commands.run((), [(steps.DELETE, (name,)) for name in names])
+        written = await services.store.write(op, level=level, timeout_s=_left_s(at))
+        deleted = sum(existed for _, existed in steps.unpack_results(written.result.detail))
+    return _answer(services, request, KeysDeletedBody(deleted, left), level)
+
+
+class PrefixUsageBody(msgspec.Struct, kw_only=True):
+    """The keys with a prefix, except those that are counted under a longer one."""
+
+    EITHER: ClassVar[tuple[str, ...]] = ("prefix",)
+
+    prefix: str | UnsetType = UNSET
+    prefix_base64: str | UnsetType = UNSET
+    database: int
+    keys: int
+    memory_bytes: int
+
+
+class UsageBody(msgspec.Struct):
+    """The memory of one page of keys. Add up all pages: a prefix can occur in several."""
+
+    prefixes: list[PrefixUsageBody]
+    largest: list[KeyInfoBody]
+    cursor: str | None
+
+
+_USAGE_PREFIX: Final = Key("prefix", "Only keys that begin with it.")
+_DATABASE: Final = Number("database", 0, limits.REDIS_DATABASES - 1, "Only this Redis database; prefix is within it.")
+_DEPTH: Final = Number(
+    "depth", 0, limits.USAGE_DEPTH_MAX, "Segments after the prefix to group by; each ends with / or :.", default=1
+)
+_LARGEST: Final = Number("largest", 0, limits.USAGE_LARGEST_MAX, "The number of largest keys to return.", default=0)
+GET_USAGE: Final = Operation(
+    Query(_USAGE_PREFIX, _DATABASE, _DEPTH, _LARGEST, *_PAGE),
+    {200: stamped(UsageBody, "The usage of a page.")},
+    READ_ERRORS,
+)
+
+
+async def get_usage(services: Services, request: Request, raw_key: str, query: str) -> Answer:
+    """Keys and memory by prefix and database, and the largest keys."""
+    given = GET_USAGE.query.parse(query)
+    database, depth = _DATABASE.of(given), _DEPTH.of(given)
+    prefix = database_prefix(database or 0) + (_USAGE_PREFIX.of(given) or b"")
+    first = _cursor_of(given, prefix, prefix_end(prefix)).position
+    read = keys.usage(prefix, database, first, 1 if depth is None else depth, _LARGEST.of(given) or 0)
+    level, at = parse.READ_LEVEL.of(given), _deadline(given)
+    usage = await _view(services, read, limits.USAGE_PAGE_KEYS_MAX, level, at)
+    prefixes, largest, following = usage
+    body = UsageBody(
+        [_prefix_body(name, *totals) for name, totals in prefixes.items()],
+        [KeyInfoBody(**info_json(info)) for info in await _with_remaining_time(services, largest, level, at)],
+        _encoded(following and Cursor(following)),
+    )
+    return _answer(services, request, body, level)
+
+
+def _prefix_body(prefix: bytes, count: int, size: int) -> PrefixUsageBody:
+    body = PrefixUsageBody(database=database_of(prefix), keys=count, memory_bytes=size)
+    try:
+        body.prefix = prefix.decode()
+    except UnicodeDecodeError:
+        body.prefix_base64 = base64.b64encode(prefix).decode()
+    return body
+
+
+async def _view(services: Services, read: queries.Query[T], items: int, level: Level, at: float) -> T:
+    await slices.take(items)
+    return await services.store.view(read, level=level, timeout_s=_left_s(at))
+
+
+async def _with_remaining_time(services: Services, page: list[_Timed], level: Level, at: float) -> list[_Timed]:
+    """Only the leader knows the remaining time of a lease. At level ONE an upper bound stands in for it."""
+    leases = list({each.lease for each in page if each.lease})
+    if not leases or level is Level.ONE:
+        return page
+    left_ms = dict(zip(leases, await services.store.remaining_ms(leases, timeout_s=_left_s(at)), strict=True))
+    return [each._replace(ttl_ms=max(left_ms[each.lease], 1)) if each.lease else each for each in page]
+
+
+def _range_of(given: Given) -> tuple[bytes, bytes | None]:
+    key = _KEY.of(given)
+    if key is None:
+        return parse.bounds(given)
+    if given.keys() & {"prefix", "start", "end"}:
+        raise BadRequest("give key or a range, not both")
+    return key, successor(key)
+
+
+def _encoded(cursor: Cursor | None) -> str | None:
+    if cursor is None:
+        return None
+    name, table = cursor.position
+    return base64.urlsafe_b64encode(_CURSOR.pack(table, *cursor[1:]) + name).rstrip(b"=").decode()
+
+
+def _cursor_of(given: Given, start: bytes, end: bytes | None) -> Cursor:
+    """The start of the requested page. The permission covers the range, so the cursor must lie within it."""
+    raw = given.get(parse.CURSOR.name)
+    if raw is None:
+        return Cursor(Position(start))
+    try:
+        packed = base64.b64decode(raw + b"=" * (-len(raw) % 4), altchars=b"-_", validate=True)
+    except ValueError:
+        packed = b""
+    name = packed[_CURSOR.size :]
+    if not name or name < start or (end is not None and name >= end):
+        raise BadRequest("the cursor is not from an earlier page of this range")
+    table, *within = _CURSOR.unpack_from(packed)
+    return Cursor(Position(name, table), *within)
+
+
+def _deadline(given: Given) -> float:
+    return asyncio.get_running_loop().time() + parse.timeout_s(given)
+
+
+def _left_s(at: float) -> float:
+    return max(at - asyncio.get_running_loop().time(), 0.001)
+
+
+def _answer(services: Services, request: Request, body: msgspec.Struct, level: Level) -> Answer:
+    answer = structured_answer(services, request, 200, body)
+    answer.level = level.value
+    return answer

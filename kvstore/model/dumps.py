@@ -1,0 +1,308 @@
+"""Keys of every type as they leave and enter a store, and their JSON, which the HTTP API and export files share.
+
+    {"key": "queue", "type": "list", "value": ["a", {"base64": "/w=="}], "ttl_ms": 5000, "part": 1, "more": true}
+
+`value` is always a list, which importers up to 0.10 refuse instead of misreading it. Its elements, by type:
+
+    string      one value
+    list, set   values
+    hash        [field, value]
+    zset        [member, score]; the infinite scores are "inf" and "-inf"
+    stream      {id, fields: [[field, value]]}, then {last_id}, then for each group {group, after, read},
+                {group, consumer} and {group, consumer, pending, delivered_ms, deliveries}, then {bounds}
+
+A large key comes in several parts, numbered from 0; all but the last have `more`.
+"""
+
+import base64
+import math
+import re
+from collections.abc import Callable, Iterator
+from typing import Any, Final, Literal, NamedTuple, cast
+
+from kvstore import limits
+from kvstore.model.primitives import database_prefix
+
+KeyType = Literal["string", "list", "hash", "set", "zset", "stream"]
+"""The names that Redis' TYPE uses."""
+
+_ELEMENT_OVERHEAD_BYTES: Final = 16
+_CONTROLS: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f]")
+_EVENT_ID: Final = re.compile(r"([0-9]{1,20})-([0-9]{1,20})")
+_INTEGER: Final = re.compile(r"-?[0-9]{1,19}")
+_DATABASES: Final = {database_prefix(number): number for number in range(1, limits.REDIS_DATABASES)}
+
+
+class KeyInfo(NamedTuple):
+    """A key without its contents. `length`: its elements or events; for a string, its bytes. `memory_bytes`: what it
+    counts for in `data_bytes_max`. `ttl_ms`: its remaining time to live. `lease`: the lease that it ends with, or 0.
+    """
+
+    key: bytes
+    type: KeyType
+    length: int
+    memory_bytes: int
+    ttl_ms: int | None = None
+    lease: int = 0
+
+
+class KeyPart(NamedTuple):
+    """The contents of a key, or part number `part` of them; `more` parts follow. `ttl_ms`, `lease`: as in KeyInfo."""
+
+    key: bytes
+    type: KeyType
+    elements: list[Any]
+    ttl_ms: int | None = None
+    part: int = 0
+    more: bool = False
+    lease: int = 0
+
+    @property
+    def size(self) -> int:
+        """What it counts for in the bounds on pages and requests."""
+        return len(self.key) + sum(map(element_bytes, self.elements))
+
+
+class StreamEvent(NamedTuple):
+    """An event, with its (field, value) pairs."""
+
+    id: str
+    fields: tuple[tuple[bytes, bytes], ...]
+
+
+class StreamLastId(NamedTuple):
+    """The highest id that the stream ever had, if that event no longer exists."""
+
+    last_id: str
+
+
+class StreamGroup(NamedTuple):
+    """A consumer group. It has received the events up to `after`, `read` of which are in the dump; -1 for unknown."""
+
+    group: bytes
+    after: str
+    read: int
+
+
+class StreamConsumer(NamedTuple):
+    """A consumer of a group."""
+
+    group: bytes
+    consumer: bytes
+
+
+class StreamPending(NamedTuple):
+    """An event that was delivered and not acknowledged. `delivered_ms`: the last delivery, since 1970."""
+
+    group: bytes
+    consumer: bytes
+    pending: str
+    delivered_ms: int
+    deliveries: int
+
+
+class StreamBounds(NamedTuple):
+    """The most events, bytes and age in milliseconds (0: no bound), and 1 if unacknowledged events are discarded."""
+
+    bounds: tuple[int, int, int, int]
+
+
+def database_of(key: bytes) -> int:
+    """The number of the Redis database that holds `key`."""
+    return _DATABASES.get(key[: key.find(b":") + 1], 0) if key.startswith(b"__db") else 0
+
+
+def element_bytes(element: Any) -> int:
+    """The bytes of an element, with an allowance for its encoding."""
+    if type(element) is bytes:
+        return _ELEMENT_OVERHEAD_BYTES + len(element)
+    return sum(map(element_bytes, element)) if isinstance(element, tuple) else _ELEMENT_OVERHEAD_BYTES
+
+
+def split(whole: KeyPart) -> Iterator[KeyPart]:
+    """`whole` in parts that each fit into one request."""
+    start, room, number = 0, limits.DUMP_BYTES_MAX, whole.part
+    for position, element in enumerate(whole.elements):
+        size = element_bytes(element)
+        if position > start and (size > room or position - start == limits.DUMP_ELEMENTS_MAX):
+            yield whole._replace(elements=whole.elements[start:position], part=number, more=True)
+            start, room, number = position, limits.DUMP_BYTES_MAX, number + 1
+        room -= size
+    yield whole._replace(elements=whole.elements[start:], part=number)
+
+
+# -- to JSON
+
+
+def part_json(part: KeyPart) -> dict[str, Any]:
+    """`part` as JSON, without the members that have their default."""
+    optional = {"ttl_ms": part.ttl_ms, "part": part.part, "more": part.more, "lease": part.lease}
+    return {
+        **_key_json(part.key),
+        "type": part.type,
+        **{name: value for name, value in optional.items() if value},
+        "value": [_element_json(element) for element in part.elements],
+    }
+
+
+def info_json(info: KeyInfo) -> dict[str, Any]:
+    """`info` as JSON."""
+    return _key_json(info.key) | {name: getattr(info, name) for name in KeyInfo._fields[1:]}
+
+
+def _key_json(key: bytes) -> dict[str, str]:
+    try:
+        return {"key": key.decode()}
+    except UnicodeDecodeError:
+        return {"key_base64": base64.b64encode(key).decode()}
+
+
+def _element_json(element: Any) -> Any:
+    if type(element) is bytes:
+        try:
+            if not _CONTROLS.search(element):  # each would take six characters
+                return element.decode()
+        except UnicodeDecodeError:
+            pass
+        return {"base64": base64.b64encode(element).decode()}
+    if type(element) is tuple:
+        return [_element_json(each) for each in element]
+    if isinstance(element, tuple):
+        return {name: _element_json(each) for name, each in cast(Any, element)._asdict().items()}
+    return str(element) if element in (math.inf, -math.inf) else element
+
+
+# -- from JSON. Numbers may be given as text, because the importer keeps their digits.
+
+
+def part_from_json(item: dict[str, Any]) -> KeyPart:
+    """The inverse of `part_json`. Raises ValueError, with a message for users, for anything else."""
+    kind, value = item.get("type"), item.get("value")
+    if not isinstance(kind, str) or kind not in _ELEMENT_PARSERS:
+        raise ValueError(f'"type" must be one of {", ".join(_ELEMENT_PARSERS)}')
+    if not isinstance(value, list):
+        raise ValueError(f'"value" of a {kind} must be a list')
+    if not isinstance(item.get("more", False), bool):
+        raise ValueError('"more" must be true or false')
+    ttl_ms = item.get("ttl_ms")
+    part = KeyPart(
+        _key(item),
+        cast(KeyType, kind),
+        [_ELEMENT_PARSERS[kind](element) for element in value],
+        None if ttl_ms is None else whole_number("ttl_ms", ttl_ms, 1, limits.RUN_TTL_MS_MAX),
+        whole_number("part", item.get("part", 0)),
+        item.get("more", False),
+        whole_number("lease", item.get("lease", 0)),
+    )
+    if kind == "string" and (len(value) != 1 or part.part or part.more):
+        raise ValueError('"value" of a string must have exactly one element')
+    if kind != "stream" and not value:
+        raise ValueError(f"a {kind} cannot be empty")
+    return part
+
+
+def info_from_json(item: dict[str, Any]) -> KeyInfo:
+    """The inverse of `info_json`. Raises KeyError or ValueError."""
+    return KeyInfo(_key(item), *(item[name] for name in KeyInfo._fields[1:]))
+
+
+def whole_number(name: str, value: Any, least: int = 0, most: int = limits.REVISION_MAX) -> int:
+    """The member `name` of an object as an integer. Raises ValueError."""
+    if (type(value) is int or (isinstance(value, str) and _INTEGER.fullmatch(value))) and least <= int(value) <= most:
+        return int(value)
+    raise ValueError(f'"{name}" must be a whole number from {least} to {most}')
+
+
+def _key(item: dict[str, Any]) -> bytes:
+    if ("key" in item) == ("key_base64" in item):
+        raise ValueError('give "key" or "key_base64", one of them')
+    return _data(item["key"] if "key" in item else {"base64": item["key_base64"]})
+
+
+def _data(value: Any) -> bytes:
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, dict) and value.keys() == {"base64"} and isinstance(value["base64"], str):
+        try:
+            return base64.b64decode(value["base64"], validate=True)
+        except ValueError as error:
+            raise ValueError(f"invalid base64: {error}") from None
+    raise ValueError('expected text or {"base64": text}')
+
+
+def _pair(value: Any, second: Callable[[Any], Any] = _data) -> tuple[bytes, Any]:
+    if not isinstance(value, list) or len(value) != 2:
+        raise ValueError("expected a pair: [field, value] or [member, score]")
+    return _data(value[0]), second(value[1])
+
+
+def _score(value: Any) -> float:
+    try:
+        score = math.nan if isinstance(value, bool) else float(value)
+    except (TypeError, ValueError, OverflowError):
+        score = math.nan
+    if math.isnan(score):
+        raise ValueError('a score must be a number, "inf" or "-inf"')
+    return score
+
+
+def _event_id(value: Any) -> str:
+    match = _EVENT_ID.fullmatch(value) if isinstance(value, str) else None
+    if match is None or max(map(int, match.groups())) >= 1 << 64:
+        raise ValueError("the id of an event must be MILLISECONDS-SEQUENCE")
+    return match[0]
+
+
+def _stream_element(value: Any) -> Any:
+    match value:
+        case {"id": event, "fields": [_, *_] as fields}:
+            return StreamEvent(_event_id(event), tuple(map(_pair, fields)))
+        case {"last_id": event}:
+            return StreamLastId(_event_id(event))
+        case {"group": group, "after": after}:
+            return StreamGroup(_data(group), _event_id(after), whole_number("read", value.get("read", -1), -1))
+        case {"group": group, "consumer": consumer, "pending": event}:
+            numbers = (whole_number(name, value.get(name)) for name in ("delivered_ms", "deliveries"))
+            return StreamPending(_data(group), _data(consumer), _event_id(event), *numbers)
+        case {"group": group, "consumer": consumer}:
+            return StreamConsumer(_data(group), _data(consumer))
+        case {"bounds": [events, size, ms, discard]}:
+            most_events, most_bytes, most_ms = (whole_number("bounds", each) for each in (events, size, ms))
+            return StreamBounds((most_events, most_bytes, most_ms, whole_number("bounds", discard, 0, 1)))
+    raise ValueError('expected an event, {"id": ..., "fields": [[field, value], ...]}, or the state of a group')
+
+
+_ELEMENT_PARSERS: Final[dict[str, Callable[[Any], Any]]] = {
+    "string": _data,
+    "list": _data,
+    "hash": _pair,
+    "set": _data,
+    "zset": lambda value: _pair(value, _score),
+    "stream": _stream_element,
+}
+
+
+def size_problem(part: KeyPart) -> str | None:
+    """Why an element of `part` is too large to be stored; None if all fit."""
+    for element in part.elements:
+        if isinstance(element, (StreamGroup, StreamConsumer, StreamPending)):
+            if max(len(name) for name in element if type(name) is bytes) > limits.GROUP_NAME_BYTES_MAX:
+                return f"a group or consumer name above the limit of {limits.GROUP_NAME_BYTES_MAX} bytes"
+        elif _largest(element) > limits.VALUE_BYTES_MAX:
+            return f"a value above the limit of {limits.VALUE_BYTES_MAX:,} bytes"
+    return None
+
+
+def _largest(element: Any) -> int:
+    if isinstance(element, StreamEvent):
+        return _packed_bytes(element)
+    if type(element) is tuple:
+        return max(len(each) for each in element if type(each) is bytes)
+    return len(element) if type(element) is bytes else 0
+
+
+def _packed_bytes(event: StreamEvent) -> int:
+    """The size of an event in msgpack, which is what its limit applies to."""
+    sizes = [len(each) for pair in event.fields for each in pair]
+    head = 1 if len(sizes) < 16 else 3 if len(sizes) < 1 << 16 else 5
+    return head + sum(size + (2 if size < 1 << 8 else 3 if size < 1 << 16 else 5) for size in sizes)

@@ -1,0 +1,90 @@
+"""The steps (`kvstore.model.steps`) that write a dumped key, and the errors that they can have."""
+
+from collections.abc import Iterator, Sequence
+from itertools import chain
+from typing import Any, Final
+
+from kvstore.model import steps, streams
+from kvstore.model.dumps import (
+    KeyPart,
+    StreamConsumer,
+    StreamEvent,
+    StreamGroup,
+    StreamLastId,
+    StreamPending,
+)
+from kvstore.model.results import APPLIED, EVENT_ID_LOW, GROUP_EXISTS, STREAM_FULL, STREAM_NOT_FOUND, WRONG_TYPE
+from kvstore.model.steps import Step, StepResult
+from kvstore.model.streams import Given, pack_fields, parse_id
+
+_OTHER_TYPE: Final = "the key holds another type than its earlier parts"
+_STEP_ERRORS: Final = {steps.WRONG_KIND: _OTHER_TYPE, steps.COLLECTION_FULL: "it has too many elements"}
+_STREAM_ERRORS: Final = {
+    WRONG_TYPE: _OTHER_TYPE,
+    EVENT_ID_LOW: "the ids of its events are not ascending",
+    GROUP_EXISTS: "a group occurs twice",
+    STREAM_NOT_FOUND: "a consumer belongs to no group",
+    STREAM_FULL: "there are too many streams, groups, consumers or bytes of events",
+}
+
+
+def steps_of(part: KeyPart) -> list[Step]:
+    """Part 0 replaces what the key holds; later parts append. Every part sets the time to live, so that a key whose
+    last part never arrives still expires.
+    """
+    names = (part.key,)
+    if part.type == "string":
+        return [(steps.PUT, names, part.elements[0], part.ttl_ms or 0)]
+    # Twice, because a string can share its name with a stream.
+    result: list[Step] = [] if part.part else [(steps.DELETE, names)] * 2
+    result += _writes(part)
+    if part.ttl_ms:
+        result.append((steps.EXPIRE, names, part.ttl_ms, steps.ALWAYS))
+    return result
+
+
+def _writes(part: KeyPart) -> Iterator[Step]:
+    names, elements = (part.key,), part.elements
+    if part.type == "list":
+        yield steps.PUSH, names, 0, tuple(elements), 0
+    elif part.type == "set":
+        yield steps.SET_ADD, names, tuple(elements)
+    elif part.type == "hash":
+        yield steps.HASH_SET, names, tuple(chain.from_iterable(elements)), 0
+    elif part.type == "zset":
+        yield steps.SCORE, names, tuple(chain.from_iterable(elements)), 0
+    else:
+        if not part.part:
+            yield steps.STREAM, names, streams.STREAM_BOUND, (0, 0, 0, 0)  # creates it, even without events
+        for element in elements:
+            yield from _stream_writes(names, element)
+
+
+def _stream_writes(names: tuple[bytes], element: Any) -> Iterator[Step]:
+    if isinstance(element, StreamEvent):
+        packed = pack_fields(chain.from_iterable(element.fields))
+        yield steps.STREAM, names, streams.STREAM_ADD, (parse_id(element.id), packed, None, 0)
+    elif isinstance(element, StreamLastId):
+        last_id = parse_id(element.last_id)
+        yield steps.STREAM, names, streams.STREAM_ADD, (last_id, pack_fields(()), None, 0)
+        yield steps.STREAM, names, streams.STREAM_DELETE, ((last_id,),)
+    elif isinstance(element, StreamGroup):
+        yield steps.STREAM, names, streams.GROUP_CREATE, (element.group, parse_id(element.after), element.read, 0)
+    elif isinstance(element, StreamConsumer):
+        yield steps.STREAM, names, streams.CONSUMER_CREATE, tuple(element)
+    elif isinstance(element, StreamPending):
+        given = Given(delivered_ms=element.delivered_ms, times=element.deliveries, force=1, ids_alone=1)
+        claim = (element.group, element.consumer, 0, (parse_id(element.pending),), tuple(given), 0)
+        yield steps.CONSUME, names, streams.CONSUME_CLAIM, claim
+    else:
+        yield steps.STREAM, names, streams.STREAM_BOUND, element.bounds
+
+
+def error_of(applied: Sequence[Step], results: Sequence[StepResult]) -> str | None:
+    """The first error among the results of the steps of one part; None if all succeeded."""
+    for step, (error, value) in zip(applied, results, strict=True):
+        if error:
+            return _STEP_ERRORS.get(error, f"a write failed with error {error}")
+        if step[0] in (steps.STREAM, steps.CONSUME) and value[0] != APPLIED:
+            return _STREAM_ERRORS.get(value[0], f"a write failed with status {value[0]}")
+    return None

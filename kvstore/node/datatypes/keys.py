@@ -1,0 +1,143 @@
+"""Queries (`kvstore.node.queries`) over the keys of all types: lists, contents and memory usage."""
+
+import asyncio
+from collections.abc import Iterator, MutableMapping
+from functools import partial
+from heapq import merge, nlargest
+from typing import Any, NamedTuple, cast
+
+from kvstore import limits
+from kvstore.errors import Compacted
+from kvstore.model import permissions
+from kvstore.model.auth import DELETE, READ
+from kvstore.model.dumps import KeyInfo, KeyPart, database_of
+from kvstore.model.primitives import prefix_end
+from kvstore.model.results import Record
+from kvstore.node.queries import Query, State
+from kvstore.state import dumps, inventory
+from kvstore.state.contents import Shown
+from kvstore.state.dumps import Copies, Copy, Cursor
+from kvstore.state.inventory import Counts, Position
+from kvstore.state.machine import Machine
+
+_CopyId = tuple[Position, int]
+
+
+class Usage(NamedTuple):
+    """[keys, bytes] by prefix, the largest keys, and the first key that is not counted yet."""
+
+    prefixes: dict[bytes, list[int]]
+    largest: list[KeyInfo]
+    following: Position | None
+
+
+class ExpiringCopies(MutableMapping[_CopyId, Copy]):
+    """The copies of large keys that are being dumped. The most recently stored ones are kept, for a limited time."""
+
+    def __init__(self) -> None:
+        self._copies: dict[_CopyId, tuple[Copy, asyncio.TimerHandle]] = {}
+
+    def __getitem__(self, name: _CopyId) -> Copy:
+        return self._copies[name][0]
+
+    def __setitem__(self, name: _CopyId, copy: Copy) -> None:
+        self.pop(name, None)
+        if len(self) >= limits.DUMP_COPIES_MAX:
+            del self[next(iter(self))]
+        self._copies[name] = copy, asyncio.get_running_loop().call_later(limits.DUMP_COPY_KEPT_S, self.pop, name)
+
+    def __delitem__(self, name: _CopyId) -> None:
+        self._copies.pop(name)[1].cancel()
+
+    def __iter__(self) -> Iterator[_CopyId]:
+        return iter(self._copies)
+
+    def __len__(self) -> int:
+        return len(self._copies)
+
+
+class _WithPendingWrites:
+    """A machine whose strings include a node's own writes at level ONE that are not applied yet."""
+
+    def __init__(self, machine: Machine, pending: Shown) -> None:
+        self._machine = machine
+        self._pending = pending
+        self.range = partial(machine.range, shown=pending)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._machine, name)
+
+    def get(self, key: bytes) -> Record | None:
+        return self._pending[key] if key in self._pending else self._machine.get(key)
+
+    def remaining_ms(self, name: bytes, now_ms: int | None, *, stream: bool) -> int | None:
+        return None if name in self._pending and not stream else self._machine.remaining_ms(name, now_ms, stream=stream)
+
+    def string_names(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
+        pending = self._pending
+        written = (key for key in pending.irange(start, end, inclusive=(True, False)) if pending[key] is not None)
+        return merge(written, (key for key in self._machine.string_names(start, end) if key not in pending))
+
+
+def _visible(state: State, start: bytes, end: bytes | None) -> Machine:
+    if not state.overlay:
+        return state.machine
+    return cast(Machine, _WithPendingWrites(state.machine, state.overlay.shown(state.machine, start, end)))
+
+
+def listing(
+    start: bytes, end: bytes | None, first: Position, limit: int
+) -> Query[tuple[list[KeyInfo], Position | None, Counts]]:
+    """One page of the keys in [start, end), the key that follows it, and the counts of the whole range."""
+
+    def run(state: State) -> tuple[list[KeyInfo], Position | None, Counts]:
+        machine = _visible(state, start, end)
+        return *inventory.page(machine, first, end, limit, state.clock_ms), inventory.counts(machine, start, end)
+
+    return Query("keys", permissions.on_range(READ, start, end), run)
+
+
+def dump(
+    start: bytes, end: bytes | None, cursor: Cursor, limit: int, copies: Copies
+) -> Query[tuple[list[KeyPart], Cursor | None]]:
+    """One page of the contents of the keys in [start, end). Raises Compacted."""
+
+    def run(state: State) -> tuple[list[KeyPart], Cursor | None]:
+        try:
+            return dumps.page(_visible(state, start, end), cursor, end, limit, copies, state.clock_ms)
+        except dumps.KeyChanged:
+            name = permissions.shown(cursor.position.name)
+            detail = f"{name} has changed since its first part was read, and this node has no copy of it; start again"
+            raise Compacted(detail, read=True) from None
+
+    return Query("dump", permissions.on_range(READ, start, end), run)
+
+
+def usage(prefix: bytes, database: int | None, first: Position, depth: int, largest: int) -> Query[Usage]:
+    """The memory usage of one page of the keys with `prefix`, in one Redis database or in all."""
+
+    def run(state: State) -> Usage:
+        end, limit = prefix_end(prefix), limits.USAGE_PAGE_KEYS_MAX
+        keys, following = inventory.page(state.machine, first, end, limit, state.clock_ms)
+        if database is not None:
+            keys = [info for info in keys if database_of(info.key) == database]
+        by_size = nlargest(largest, keys, key=lambda info: info.memory_bytes)
+        return Usage(inventory.by_prefix(keys, prefix, depth), by_size, following)
+
+    return Query("usage", permissions.on_prefix(READ, prefix), run)
+
+
+def next_to_delete(start: bytes, end: bytes | None) -> Query[tuple[list[bytes], int]]:
+    """The first names in [start, end), as many as one write may delete, and the number of keys that follow them."""
+
+    def run(state: State) -> tuple[list[bytes], int]:
+        names: list[bytes] = []
+        room = limits.DELETE_PART_BYTES_MAX
+        for info in inventory.page(state.machine, Position(start), end, limits.DELETE_PART_KEYS_MAX)[0]:
+            room -= info.memory_bytes
+            if names and room < 0:
+                break
+            names.append(info.key)
+        return names, sum(inventory.counts(state.machine, start, end)) - len(names)
+
+    return Query("next_to_delete", permissions.on_range(DELETE, start, end), run)

@@ -1,0 +1,113 @@
+"""The keys of all types as one list: their types, sizes and counts, and the memory that they take by prefix."""
+
+import re
+from collections.abc import Iterator
+from heapq import merge
+from itertools import islice, repeat
+from typing import Final, NamedTuple
+
+from kvstore.model import steps
+from kvstore.model.dumps import KeyInfo, KeyType, database_of
+from kvstore.model.primitives import database_prefix
+from kvstore.state.deadlines import DEADLINE_BYTES
+from kvstore.state.keyspace import KEY_OVERHEAD_BYTES
+from kvstore.state.machine import Machine
+
+# A string can share its name with a stream. The stream comes first, because restoring it replaces a string.
+STREAM: Final = 0
+STRING: Final = 1
+COLLECTION: Final = 2
+
+_TYPES: Final[dict[int, KeyType]] = {
+    steps.LIST: "list",
+    steps.HASH: "hash",
+    steps.SET: "set",
+    steps.SORTED_SET: "zset",
+}
+# A segment of a key ends with a separator. Leading separators belong to it, as in Django's `:1:`.
+_SEGMENT: Final = re.compile(rb"[/:]*[^/:]+[/:]")
+
+
+class Position(NamedTuple):
+    """A key in the list: its name, and the table that holds it."""
+
+    name: bytes
+    table: int = STREAM
+
+
+class Counts(NamedTuple):
+    """The number of keys in each table."""
+
+    strings: int
+    collections: int
+    streams: int
+
+
+def positions(machine: Machine, first: Position, end: bytes | None) -> Iterator[Position]:
+    """The keys from `first` up to the name `end` (exclusive; None: no bound). Not to be held across a change."""
+    tables = {STREAM: machine.streams.names, STRING: machine.string_names, COLLECTION: machine.collections.names}
+    for pair in merge(*(zip(names(first.name, end), repeat(table)) for table, names in tables.items())):
+        if pair >= first:
+            yield Position._make(pair)
+
+
+def info_of(machine: Machine, position: Position, now_ms: int | None) -> KeyInfo:
+    """The key at `position`, which must exist. `now_ms` as for `Machine.remaining_ms`. With a lease, `ttl_ms` is an
+    upper bound: only the leader knows when it was renewed.
+    """
+    name, table = position
+    kind: KeyType
+    if table == STRING:
+        record = machine.get(name)
+        assert record is not None
+        kind, length, lease = "string", len(record.value), record.lease
+        size = KEY_OVERHEAD_BYTES + len(name) + length
+    elif table == COLLECTION:
+        collection = machine.collections.get(name)
+        assert collection is not None
+        kind, length, size, lease = _TYPES[collection.kind], len(collection), collection.counted_size, collection.lease
+    else:
+        stream = machine.streams.get(name)
+        assert stream is not None
+        kind, length, size, lease = "stream", len(stream), stream.bytes, machine.collections.lease_of(name)
+    if lease:
+        ttl_ms = machine.lease_remaining_ms(lease, now_ms)
+    elif (ttl_ms := machine.remaining_ms(name, now_ms, stream=table == STREAM)) is not None:
+        size += DEADLINE_BYTES
+    return KeyInfo(name, kind, length, size, None if ttl_ms is None else max(ttl_ms, 1), lease)
+
+
+def page(
+    machine: Machine, first: Position, end: bytes | None, limit: int, now_ms: int | None = None
+) -> tuple[list[KeyInfo], Position | None]:
+    """At most `limit` keys, and the one that follows them."""
+    found = list(islice(positions(machine, first, end), limit + 1))
+    return [info_of(machine, each, now_ms) for each in found[:limit]], found[limit] if len(found) > limit else None
+
+
+def counts(machine: Machine, start: bytes, end: bytes | None) -> Counts:
+    """The keys from `start` up to `end`, in logarithmic time."""
+    strings = machine.range(start, end, limit=0, bytes_max=0)[1]
+    return Counts(strings, machine.collections.count(start, end), machine.streams.count(start, end))
+
+
+def by_prefix(keys: list[KeyInfo], prefix: bytes, depth: int) -> dict[bytes, list[int]]:
+    """[keys, bytes] by the `depth` segments after `prefix`, which all `keys` have. It may end within a segment."""
+    start = max(prefix.rfind(b"/"), prefix.rfind(b":")) + 1
+    prefixes: dict[bytes, list[int]] = {}
+    for info in keys:
+        totals = prefixes.setdefault(max(prefix, _group_of(info.key, start, depth)), [0, 0])
+        totals[0] += 1
+        totals[1] += info.memory_bytes
+    return prefixes
+
+
+def _group_of(key: bytes, start: int, depth: int) -> bytes:
+    """The prefix of a database is no segment, and no group spans two databases."""
+    start = max(start, len(database_prefix(database_of(key))))
+    for _ in range(depth):
+        segment = _SEGMENT.match(key, start)
+        if segment is None:
+            break
+        start = segment.end()
+    return key[:start]

@@ -1,0 +1,357 @@
+"""`kv get`, `export`, `import`, `delete`, `du` and `snapshot` with keys of all types."""
+
+import asyncio
+import json
+import shlex
+import shutil
+import subprocess
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import msgpack
+import pytest
+
+from kvcli import limits as cli_limits
+from kvcli import main
+from kvcli.transfer import data_files, verification
+from kvcli.transfer.redis_source import parse_url
+from kvcluster.topology import free_ports
+from kvstore import limits
+from kvstore.client import AsyncClient, KeyPart
+from kvstore.errors import DeadlineExceeded, RouteNotFound
+from kvstore.model import commands, steps
+from kvstore.model.dumps import StreamEvent
+from kvstore.model.features import FEATURE_LEVEL, LEVEL
+from kvstore.model.membership import Configuration, Member
+from kvstore.model.settings import CHANGES_MAX
+from kvstore.redis import RedisServer
+from kvstore.redis.client import RedisClient
+from kvstore.storage.disk import OsDisk
+from kvstore.storage.snapshots import SnapshotStore
+from kvstore.telemetry.metrics import Metrics
+from tests.integration.memory_store import MemoryStore
+from tests.support.store.keyspace import apply, contents, fill, new_store, run, serving
+
+HOUR_MS = 3_600_000
+KEYS = [
+    KeyPart(b"plain", "string", [b"1"]),
+    KeyPart(b"session", "string", [b"ada"], 10 * HOUR_MS),
+    KeyPart(b"queue", "list", [b"a", b"\xff\n"]),
+    KeyPart(b"user", "hash", [(b"name", b"ada")], 10 * HOUR_MS),
+    KeyPart(b"tags", "set", [b"x"]),
+    KeyPart(b"ranking", "zset", [(b"ada", 1.5), (b"bob", 2.0)]),
+    KeyPart(b"events", "stream", [StreamEvent("1-1", ((b"f", b"v"),))]),
+]
+
+
+@pytest.fixture
+def store() -> MemoryStore:
+    store = new_store()
+    fill(store, *KEYS)
+    return store
+
+
+@pytest.fixture
+async def kv(store: MemoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]):
+    """Runs a command in a thread, checks its exit code, and returns its output and its messages."""
+
+    async def kv(line: str, code: int = 0) -> tuple[str, str]:
+        returned = await asyncio.to_thread(main.run, shlex.split(line))
+        out, err = capfd.readouterr()
+        assert returned == code, (out, err)
+        return out, err
+
+    async with serving(store) as client:
+        monkeypatch.chdir(tmp_path)
+        monkeypatch.setenv("KV_ENDPOINTS", client.endpoints[0])
+        monkeypatch.setenv("KV_TIMEOUT", "60")
+        monkeypatch.delenv("KV_OUTPUT", raising=False)
+        monkeypatch.delenv("REDISCLI_AUTH", raising=False)
+        yield kv
+
+
+def values(store: MemoryStore, prefix: bytes = b"") -> dict:
+    """The contents of the keys with `prefix`, without it, and their times to live in hours."""
+    return {
+        (name.removeprefix(prefix), kind): (value, ttl and round(ttl / HOUR_MS))
+        for (name, kind), (value, ttl) in contents(store.machine).items()
+        if name.startswith(prefix)
+    }
+
+
+def write_lines(*records: dict) -> None:
+    Path("file").write_text("".join(json.dumps(record) + "\n" for record in records))
+
+
+def backup_of(frames, directory: Path) -> bytes:
+    snapshots = SnapshotStore(OsDisk(), str(directory / "snapshots"))
+    writer = snapshots.writer(9, 1, Configuration(1, (Member("n1", "127.0.0.1:1", "", True, "a1"),)))
+    for frame in frames:
+        writer.add(frame)
+    writer.commit()
+    return Path(snapshots.latest().path).read_bytes()
+
+
+async def test_get_shows_type_size_and_contents(kv) -> None:
+    assert await kv("get queue") == ("a\n\\xff\\n\n", "kv: 'queue' is a list of 2 elements, 714 B\n")
+    out, err = await kv("get user")
+    assert out == "name\tada\n"
+    assert err.startswith("kv: 'user' is a hash of 1 field, ")
+    assert err.endswith("expires in 10h\n")
+    assert [(await kv(f"get {key}"))[0] for key in ("ranking", "events")] == ["ada\t1.5\nbob\t2\n", "1-1\tf=v\n"]
+    assert "has no history" in (await kv("get queue --revision 1", code=1))[1]
+    assert "does not exist" in (await kv("get absent", code=1))[1]
+
+
+async def test_a_list_of_strings_names_the_other_types(kv) -> None:
+    out, err = await kv("get '' --prefix --keys-only")
+    assert (out, "4 collections and 1 stream" in err) == ("plain\nsession\n", True)
+    out, _ = await kv("get '' --prefix --all-types --limit 3")
+    assert [line.split("\t")[:3] for line in out.splitlines()] == [
+        ["events", "stream", "1"],
+        ["plain", "string", "1"],
+        ["queue", "list", "2"],
+    ]
+    assert await kv("get '' --prefix --all-types --count-only") == ("7\n", "")
+
+
+@pytest.mark.parametrize("form", ["%016x", "%x"])
+async def test_an_export_has_everything_but_held_locks(kv, store: MemoryStore, form: str) -> None:
+    apply(store, commands.put(b"leased", b"x", None, None, 0, 5 * HOUR_MS))
+    expected = values(store)
+    lease = apply(store, commands.grant(HOUR_MS)).revision
+    apply(store, commands.put(b"nightly/" + form.encode() % lease, b"", None, None, lease))
+    assert "left out 1 key of held locks or elections, such as 'nightly/" in (await kv("export --strict file"))[1]
+    await kv("import file --prefix copy/")
+    assert values(store, b"copy/") == expected
+
+
+async def test_importers_that_know_only_strings_refuse_the_new_records(kv) -> None:
+    records = [json.loads(line) for line in (await kv("export"))[0].splitlines()]
+    assert {"key": "plain", "value": "1"} in records
+    for record in records:
+        for form in () if record["key"] == "plain" else (None, "ndjson", "etcd", "consul"):
+            with pytest.raises(ValueError, match=r"must be a string|not base64"):
+                data_files.decode_item(record, form)
+
+
+@pytest.mark.parametrize("option", ["--format env", "--strings-only"])
+async def test_a_format_for_strings_warns_and_strict_fails(kv, option: str) -> None:
+    out, err = await kv(f"export {option}")
+    assert len(out.splitlines()) == 2
+    assert "warning: left out 1 stream, 1 list, 1 zset, 1 set and 1 hash" in err
+    assert "warning: 1 key with a time to live will not expire" in err
+    assert "'events' is a stream" in (await kv(f"export {option} --strict file", code=7))[1]
+    assert "'session' has a time to live" in (await kv(f"export {option} --strict --prefix s file", code=7))[1]
+    assert not Path("file").exists()
+
+
+async def test_an_export_of_an_older_cluster_has_its_strings_and_warns(kv, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def without_route(*_, **__):
+        raise RouteNotFound("no such path in this API", read=True)
+        yield
+
+    monkeypatch.setattr(AsyncClient, "dump", without_route)
+    out, err = await kv("export")
+    assert (len(out.splitlines()), "warning: the cluster is older than 0.11" in err) == (2, True)
+    await kv("export --strict", code=7)
+
+
+async def test_an_import_replaces_other_types_and_skips_expired_keys(kv, store: MemoryStore) -> None:
+    write_lines(
+        {"key": "queue", "value": "now a string"},
+        {"key": "plain", "type": "list", "value": list(range(2_500))},
+        {"key": "old", "type": "string", "expires_at_ms": 1, "value": ["x"]},
+    )
+    summary = json.loads((await kv("import file -o json"))[0])
+    assert (summary["keys"], summary["expired"]) == (2, 1)
+    assert store.machine.get(b"queue").value == b"now a string"
+    assert list(store.machine.collections.get(b"plain").elements) == [b"%d" % number for number in range(2_500)]
+    assert store.machine.kind_of(b"old") is None
+
+
+@pytest.mark.parametrize(
+    ("record", "message"),
+    [
+        ({"type": "list", "value": ["x"], "more": True}, "the rest of this key is missing"),
+        ({"type": "list", "value": ["x"], "part": 1}, "an earlier part of this key is missing"),
+        ({"type": "queue", "value": ["x"]}, '"type" must be one of'),
+        ({"type": "hash", "value": ["x"]}, "expected a pair"),
+        ({"type": "string", "value": "x", "expires_at_ms": 5}, "must be a list"),
+        ({"type": "list", "value": ["x"], "ttl_ms": 1.5}, '"ttl_ms" must be a whole number'),
+    ],
+)
+async def test_a_file_with_an_invalid_record_imports_nothing(
+    kv, store: MemoryStore, record: dict, message: str
+) -> None:
+    before = values(store)
+    write_lines({"key": "first", "value": "1"}, {"key": "k", **record})
+    assert message in (await kv("import file", code=7))[1]
+    assert values(store) == before
+
+
+async def test_a_part_with_an_unknown_outcome_is_not_appended_twice(
+    kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    restore, calls = AsyncClient.restore, []
+
+    async def lose_every_other_response(self, parts, **options):
+        calls.append(await restore(self, parts, **options))
+        if len(calls) % 2:
+            raise DeadlineExceeded("no response")
+        return calls[-1]
+
+    monkeypatch.setattr(AsyncClient, "restore", lose_every_other_response)
+    write_lines({"key": "long", "type": "list", "value": ["x"] * 2_500, "ttl_ms": HOUR_MS})
+    await kv("import file")
+    assert (len(calls), len(store.machine.collections.get(b"long"))) == (6, 2_500)
+
+
+async def test_delete_names_what_it_left_and_all_types_deletes_it(
+    kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "DELETE_PART_KEYS_MAX", 2)
+    assert "'queue' is a list; --all-types deletes it" in (await kv("delete queue", code=1))[1]
+    assert await kv("delete queue --all-types") == ("1 key removed\n", "")
+    await kv("delete queue --all-types", code=1)
+    out, err = await kv("delete --start s")
+    assert (out.startswith("1 key removed"), "not removed: 2 collections in this range" in err) == (True, True)
+    fill(store, KeyPart(b"second", "string", [b"2"]))
+    store.machine._contents.settings[CHANGES_MAX] = 1
+    assert "add --all-types" in (await kv("delete --prefix '' --yes", code=7))[1]
+    assert (await kv("delete --prefix '' --all-types --dry-run"))[0] == "6 keys would be removed\n"
+    assert await kv("delete --prefix '' --all-types --yes") == ("6 keys removed\n", "")
+    assert contents(store.machine) == {}
+
+
+async def test_du_shows_databases_prefixes_and_the_largest_keys(kv, store: MemoryStore) -> None:
+    fill(store, KeyPart(b"__db1__:celery:queue", "list", [bytes(1 << 20)]))
+    rows = [line.split() for line in (await kv("du --limit 1"))[0].splitlines()]
+    assert rows[0] == ["8", "keys,", "1.0", "MiB"]
+    assert ["1", "1", "1.0", "MiB", "100%"] in rows
+    assert ["__db1__:celery:*", "1", "1.0", "MiB", "100%"] in rows
+    assert rows[-1] == ["__db1__:celery:queue", "list", "1", "1.0", "MiB", "-"]
+    assert json.loads((await kv("du -o json"))[0])["memory_bytes"] == store.machine.data_bytes
+
+
+async def test_a_backup_counts_all_types_and_they_can_be_copied_out(kv, store: MemoryStore, tmp_path: Path) -> None:
+    store.let_pass(4_000_000_000_000)  # the backup's deadlines lie in the future
+    store.backup_bytes, expected = backup_of(store.machine.snapshot(), tmp_path), values(store)
+    for command in ("save", "verify"):
+        assert "7 keys (2 strings, 4 collections and 1 stream)" in (await kv(f"snapshot {command} backup"))[0]
+    assert (await kv("snapshot get backup ranking"))[0] == "ada\t1.5\nbob\t2\n"
+    assert "4 collections and 1 stream" in (await kv("snapshot get backup '' --prefix"))[1]
+    Path("file").write_text((await kv("snapshot get backup '' --prefix --all-types -o json"))[0])
+    await kv("import file --prefix copy/")
+    assert {key: (value, bool(ttl)) for key, (value, ttl) in values(store, b"copy/").items()} == {
+        key: (value, bool(ttl)) for key, (value, ttl) in expected.items()
+    }
+
+
+@pytest.mark.parametrize(
+    ("change", "newer"),
+    [({"format": 99}, True), ({"vectors": 1, "settings": {FEATURE_LEVEL: LEVEL + 1}}, True), ({"vectors": 1}, False)],
+)
+async def test_a_backup_of_a_newer_cluster_is_saved_without_verification(
+    kv, store: MemoryStore, tmp_path: Path, change: dict, newer: bool
+) -> None:
+    first, *rest = store.machine.snapshot()
+    kind, header = msgpack.unpackb(first)
+    store.backup_bytes = backup_of([msgpack.packb((kind, header | change)), *rest], tmp_path)
+    _, err = await kv("snapshot save backup", code=0 if newer else 7)
+    assert Path("backup").exists() == newer
+    if newer:
+        assert "saved but not verified. The cluster is newer than this kv" in err
+        assert Path("backup").read_bytes() == store.backup_bytes
+        assert "A newer version of kvstore has written" in (await kv("snapshot verify backup", code=7))[1]
+        store.backup_bytes = store.backup_bytes[:-9]
+        assert "cannot be used" in (await kv("snapshot save backup", code=7))[1]
+
+
+# -- from Redis
+
+REDIS_WRITES = """SET plain 1, SET session ada EX 36000, RPUSH queue a b c d e, EXPIRE queue 36000,
+HSET user a 1 b 2 c 3 d 4,
+SADD tags x y z 1, ZADD ranking 0.1 a inf b -inf c 3 d, XADD events 1-1 f v, XADD events 2-1 f w, XADD events 3-1 f x,
+XGROUP CREATE events g 0, XREADGROUP GROUP g c COUNT 2 STREAMS events >, XDEL events 1-1 3-1,
+XGROUP CREATE empty g $ MKSTREAM"""
+
+
+async def send(address: str, lines: str) -> list:
+    async with RedisClient(address, (b"SELECT", b"1")) as redis:
+        replies = await redis.request(*(tuple(line.encode().split()) for line in lines.split(",")), timeout_s=60)
+    assert not any(isinstance(reply, Exception) for reply in replies), replies
+    return replies
+
+
+@pytest.fixture(params=["kvstore", "redis-server"])
+async def redis(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[str]:
+    """The address of a Redis server with keys of all types in database 1."""
+    if request.param == "kvstore":
+        server = RedisServer(MemoryStore(), Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
+        await server.start()
+        await send(address := f"127.0.0.1:{server.address[1]}", REDIS_WRITES)
+        yield address
+        await server.close()
+        return
+    if not shutil.which("redis-server"):
+        pytest.skip("needs redis-server")
+    (port,) = free_ports(1)
+    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=tmp_path) as process:
+        try:
+            assert any(b"Ready to accept" in line for line in process.stdout)
+            await send(address := f"127.0.0.1:{port}", REDIS_WRITES)
+            yield address
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("chunk", [2, 10_000])
+async def test_an_import_from_redis_copies_all_types(
+    kv, store: MemoryStore, redis: str, chunk: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cli_limits, "IMPORT_REDIS_ELEMENTS_MAX", chunk)
+    assert "verified: 8 keys are equal" in (await kv(f"import redis://{redis}/1"))[1]
+    copied = values(store, b"__db1__:")
+    assert copied[b"session", "string"] == (b"ada", 10)
+    assert copied[b"queue", "List"] == ([repr(each) for each in b"a b c d e".split()], 10)
+    assert copied[b"ranking", "SortedSet"] == (["b'c'", "-inf", "b'a'", "0.1", "b'd'", "3.0", "b'b'", "inf"], None)
+    server = RedisServer(store, Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
+    await server.start()
+    await send(redis, "XACK events g 1-1")  # a deleted event is not pending in the copy
+    reads = "GET plain, HMGET user a d, SMISMEMBER tags 1 z, XRANGE events - +, XPENDING events g, XADD events 3-* f v"
+    assert await send(f"127.0.0.1:{server.address[1]}", reads) == await send(redis, reads)
+    await server.close()
+
+
+async def test_verification_finds_every_kind_of_difference(
+    kv, store: MemoryStore, redis: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    compare = verification.compare
+
+    async def after_changes(*arguments):
+        await send(redis, "SET new 1, DEL plain, PERSIST session, LMOVE queue queue LEFT RIGHT, XACK events g 2-1")
+        run(store, (steps.REMOVE, (b"__db1__:tags",), steps.SET, (b"x",)))
+        return await compare(*arguments)
+
+    monkeypatch.setattr(verification, "compare", after_changes)
+    summary = json.loads((await kv(f"import redis://{redis}/1 -o json", code=7))[0])
+    assert summary["verified"] == 3
+    assert {each["where"]: each["reason"] for each in summary["different"]} == {
+        "key 'new'": "it is missing in the copy",
+        "key 'plain'": "it was deleted in Redis during the copy",
+        "key 'session'": "its time to live differs",
+        **{f"key '{name}'": "its contents differ" for name in ("queue", "events", "tags")},
+    }
+
+
+def test_redis_urls() -> None:
+    assert parse_url("redis://old", None) == ("old:6379", 0, (), None)
+    assert parse_url("redis://old/3", "secret")[1:3] == (3, (b"secret",))
+    assert parse_url("redis://ada:p%40ss@[::1]:7000?db=2", "other")[:3] == ("[::1]:7000", 2, (b"ada", b"p@ss"))
+    assert parse_url("rediss://old?ssl_ca_certs=ca.pem", None).tls.cacert == "ca.pem"
+    for url in ("redis://:secret@old/x", "redis://:sec/ret@old", "redis://secret@old", "redis://old?password=secret"):
+        with pytest.raises(ValueError, match=r"URL|redis://HOST") as refusal:
+            parse_url(url, None)
+        assert "sec" not in str(refusal.value)

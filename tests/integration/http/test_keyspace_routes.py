@@ -1,0 +1,162 @@
+"""The routes over keys of all types, through the Python client: bounded pages, large keys, and bad input."""
+
+import json
+from collections.abc import AsyncIterator
+
+import pytest
+
+from kvstore import limits
+from kvstore.client import AsyncClient, KeyPart
+from kvstore.client.calls import JSON, query
+from kvstore.client.transport import Request
+from kvstore.errors import BadRequest, Compacted, KeyTooLong, TooLarge
+from kvstore.model import steps
+from kvstore.model.dumps import StreamConsumer, StreamEvent
+from tests.integration.memory_store import MemoryStore
+from tests.support.store.keyspace import contents, fill, new_store, run, serving
+
+ELEMENTS = [b"%d" % number for number in range(25)]
+EVENT = StreamEvent("1-1", ((b"f", b"v"),))
+
+
+@pytest.fixture
+def store(monkeypatch: pytest.MonkeyPatch) -> MemoryStore:
+    for name in ("DUMP_ELEMENTS_MAX", "RANGE_LIMIT_DEFAULT", "USAGE_PAGE_KEYS_MAX", "DELETE_PART_KEYS_MAX"):
+        monkeypatch.setattr(limits, name, 10)
+    return new_store()
+
+
+@pytest.fixture
+async def client(store: MemoryStore) -> AsyncIterator[AsyncClient]:
+    async with serving(store) as client:
+        yield client
+
+
+async def page(client: AsyncClient, path: str, **parameters) -> dict:
+    request = Request("GET", path, query(parameters.items()), JSON, None, write=False)
+    return json.loads((await client._send(request, None)).body)
+
+
+async def test_a_large_key_is_dumped_as_it_was_at_its_first_part(store: MemoryStore, client: AsyncClient) -> None:
+    fill(store, KeyPart(b"q", "list", ELEMENTS), KeyPart(b"r", "set", [b"x"]))
+    parts = []
+    async for part in client.dump():
+        parts.append(part)
+        run(store, (steps.POP, (b"q",), steps.LIST, 1, 15, 0))
+    assert [(part.key, part.part, part.more) for part in parts] == [
+        *((b"q", number, number < 2) for number in range(3)),
+        (b"r", 0, False),
+    ]
+    assert [element for part in parts[:3] for element in part.elements] == ELEMENTS
+
+
+@pytest.mark.parametrize("kind", ["list", "stream"])
+async def test_another_node_continues_a_large_key_only_while_it_is_unchanged(
+    store: MemoryStore, client: AsyncClient, kind: str
+) -> None:
+    elements = ELEMENTS if kind == "list" else [EVENT._replace(id=f"1-{number}") for number in range(25)]
+    fill(store, KeyPart(b"q", kind, elements))
+    cursor = (await page(client, "/v1/dump"))["cursor"]
+    expected = await page(client, "/v1/dump", cursor=cursor)
+    async with serving(store) as other:
+        assert await page(other, "/v1/dump", cursor=cursor) == expected
+    fill(store, KeyPart(b"q", kind, elements[1:]))
+    async with serving(store) as other:
+        with pytest.raises(Compacted, match="'q' has changed"):
+            await page(other, "/v1/dump", cursor=cursor)
+
+
+async def test_a_page_of_a_dump_is_bounded_in_bytes(store: MemoryStore, client: AsyncClient) -> None:
+    largest = bytes(limits.VALUE_BYTES_MAX)
+    keys = [KeyPart(b"h", "hash", [(largest, largest), (b"f", largest)]), KeyPart(b"s", "string", [largest])]
+    fill(store, *keys)
+    parts = [part async for part in client.dump()]
+    assert [len(part.elements) for part in parts] == [1, 1, 1]
+    assert len((await page(client, "/v1/dump"))["parts"]) == 1
+    before = contents(store.machine)
+    for part in parts:
+        assert await client.restore([part]) == [None]
+    assert contents(store.machine) == before
+
+
+async def test_a_dump_at_level_one_has_pending_writes(store: MemoryStore, client: AsyncClient) -> None:
+    fill(store, KeyPart(b"deleted", "string", [b"1"]), KeyPart(b"list", "list", [b"1"]))
+    await client.put("new", "2", level="one")
+    await client.delete("deleted", level="one")
+    assert [(part.key, part.elements) async for part in client.dump(level="one")] == [
+        (b"list", [b"1"]),
+        (b"new", [b"2"]),
+    ]
+    assert await client.count_keys("new", level="one") == (1, 0, 0)
+
+
+@pytest.mark.parametrize("path", ["/v1/keys", "/v1/dump", "/v1/usage"])
+async def test_a_cursor_is_valid_only_in_its_range(store: MemoryStore, client: AsyncClient, path: str) -> None:
+    fill(store, *(KeyPart(b"a/" + name, "set", [b"x"]) for name in ELEMENTS))
+    cursor = (await page(client, path, prefix="a/"))["cursor"]
+    for other in ({"prefix": "b/", "cursor": cursor}, {"cursor": "x"}, {"cursor": "ü"}):
+        with pytest.raises(BadRequest, match="cursor"):
+            await page(client, path, **other)
+
+
+async def test_usage_adds_up_to_the_stored_data(store: MemoryStore, client: AsyncClient) -> None:
+    fill(store, *(KeyPart(b"__db1__::1:session" + name, "string", [name], 60_000) for name in ELEMENTS))
+    fill(store, KeyPart(b"a/b/c", "list", ELEMENTS), KeyPart(b"a/d", "stream", [EVENT]), KeyPart(b"e", "set", [b"x"]))
+    usage = await client.usage(largest=1)
+    assert [row[:3] for row in usage.prefixes] == [(b"__db1__::1:", 1, 25), (b"a/", 0, 2), (b"", 0, 1)]
+    assert sum(row.memory_bytes for row in usage.prefixes) == store.machine.data_bytes
+    assert [(info.key, info.type, info.length) for info in usage.largest] == [(b"a/b/c", "list", 25)]
+    assert {row.prefix for row in (await client.usage(database=0, depth=2)).prefixes} == {b"a/b/", b"a/", b""}
+    assert [row.prefix for row in (await client.usage("a")).prefixes] == [b"a/"]
+    assert [row.keys for row in (await client.usage(":1:session1", database=1)).prefixes] == [11]
+
+
+async def test_keys_of_all_types_are_listed_and_deleted_in_parts(store: MemoryStore, client: AsyncClient) -> None:
+    fill(store, *(KeyPart(b"a/" + name, "set", [b"x"]) for name in ELEMENTS), KeyPart(b"b", "list", [b"x"]))
+    fill(store, KeyPart(b"a/both", "stream", [EVENT]), KeyPart(b"a/both", "string", [b"x"]))
+    assert await client.count_keys("a/") == (1, 25, 1)
+    assert [info.type async for info in client.list_keys("a/")] == ["set"] * 25 + ["stream", "string"]
+    assert [info.key for info in [each async for each in client.list_keys(key="a/1")]] == [b"a/1"]
+    assert (await client.range("a/")).count == 1
+    assert [await client.delete_keys("a/") for _ in range(4)] == [(10, 17), (10, 7), (7, 0), (0, 0)]
+    assert list(contents(store.machine)) == [(b"b", "List")]
+    with pytest.raises(BadRequest, match="no keys are named"):
+        await client.delete_keys()
+
+
+@pytest.mark.parametrize(
+    ("part", "error"),
+    [
+        (KeyPart(b"", "list", [b"x"]), BadRequest),
+        (KeyPart(b"k", "list", []), BadRequest),
+        (KeyPart(b"k", "hash", [b"x"]), BadRequest),
+        (KeyPart(b"k", "zset", [(b"x", b"nan")]), BadRequest),
+        (KeyPart(b"k", "stream", [EVENT._replace(id="1")]), BadRequest),
+        (KeyPart(b"k" * 5_000, "list", [b"x"]), KeyTooLong),
+        (KeyPart(b"k", "list", ELEMENTS), TooLarge),
+        (KeyPart(b"k", "set", [b"x" * (limits.VALUE_BYTES_MAX + 1)]), TooLarge),
+    ],
+)
+async def test_an_invalid_part_writes_nothing(store: MemoryStore, client: AsyncClient, part: KeyPart, error) -> None:
+    with pytest.raises(error):
+        await client.restore([KeyPart(b"valid", "list", [b"x"]), part])
+    assert contents(store.machine) == {}
+
+
+async def test_a_part_that_fails_is_reported_and_the_others_are_written(
+    store: MemoryStore, client: AsyncClient
+) -> None:
+    errors = await client.restore(
+        [
+            KeyPart(b"a", "stream", [EVENT, EVENT]),
+            KeyPart(b"b", "stream", [StreamConsumer(b"g", b"c")]),
+            KeyPart(b"c", "list", [b"x"]),
+            KeyPart(b"c", "set", [b"x"], part=1),
+        ]
+    )
+    assert errors == [
+        "the ids of its events are not ascending",
+        "a consumer belongs to no group",
+        None,
+        "the key holds another type than its earlier parts",
+    ]
