@@ -410,6 +410,8 @@ class Node(AppliedState):
         also after a restart without peers), and the node has applied what was committed at its start. Otherwise the
         reason.
         """
+        if not self._overview.http:  # the protocols listen before `start`, which needs their ports
+            return "the node is starting"
         if self.fence.reason is not None:
             return self.fence.reason
         if self.engine.leader is not None:

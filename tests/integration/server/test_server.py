@@ -14,6 +14,7 @@ from kvstore.redis import RedisServer
 from kvstore.server import Server
 from kvstore.transport.peers import PeerTransport
 from tests.integration.house import Wire
+from tests.support.steady import eventually
 
 
 @pytest.fixture
@@ -39,6 +40,22 @@ async def test_requests_are_drained_before_the_peers_are_disconnected(
     await server.start()
     await server.close()
     assert (set(closed[:2]), closed[2:]) == ({HttpServer, RedisServer}, [PeerTransport])
+
+
+async def test_a_member_with_a_redis_port_starts_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its Sentinel asks whether the node is ready before that has a transport."""
+    monkeypatch.setattr(Server, "_set_up_process", lambda _: None)
+    peers = {name: f"127.0.0.1:{port}" for name, port in zip(("n1", "n2"), free_ports(2), strict=True)}
+    common = {"listen": "127.0.0.1:0", "listen_redis": "127.0.0.1:0", "peers": [*map("=".join, peers.items())]}
+    configs = [load(common | {"name": n, "data_dir": str(tmp_path / n), "listen_peer": peers[n]}) for n in peers]
+    for _ in range(2):
+        servers = [Server(config) for config in configs]
+        try:
+            for each in servers:
+                await each.start()
+            await eventually(lambda servers=servers: all(each._node.ready() is None for each in servers))
+        finally:
+            await asyncio.gather(*(each.close() for each in servers))
 
 
 async def test_a_slow_request_of_every_protocol_is_logged(server: Server) -> None:
