@@ -30,6 +30,7 @@ from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, NO_LEASE, Once
 from kvstore.model.primitives import Level
 from kvstore.model.results import Record, WriteAnswer
 from kvstore.service.batch import BatchItem, BatchResult, execute_batch
+from kvstore.util import slices
 
 _Number = Annotated[int, Meta(ge=1, le=limits.REVISION_MAX)]
 
@@ -138,12 +139,12 @@ async def post_batch(services: Services, request: Request, raw_key: str, query: 
     observe_stamp(services, request)
     with services.budget.account("requests") as held:
         body, took_s = await read_body(request, limits.BATCH_BODY_BYTES_MAX, held, timeout_s)
+        await slices.take(1, len(body))
         batch = _decoded(body, media_type(request))
         results: list[BatchResult] = []
         places: list[int] = []
         ops: list[BatchItem] = []
-        for place, item in enumerate(batch.ops):
-            op = _op(item, batch, level)
+        for place, op in enumerate(await slices.each(lambda item: _op(item, batch, level), batch.ops)):
             results.append(op if isinstance(op, KvError) else _NOT_YET)
             if not isinstance(op, KvError):
                 places.append(place)
@@ -151,9 +152,8 @@ async def post_batch(services: Services, request: Request, raw_key: str, query: 
         answers = await execute_batch(services.store, ops, timeout_s=timeout_s - took_s) if ops else []
     for place, answer in zip(places, answers, strict=True):
         results[place] = answer
-    results_body = BatchAnswerBody(
-        [_result_body(item, result, level) for item, result in zip(batch.ops, results, strict=True)],
-    )
+    pairs = zip(batch.ops, results, strict=True)
+    results_body = BatchAnswerBody(await slices.each(lambda pair: _result_body(*pair, level), pairs))
     answered = structured_answer(services, request, 200, results_body)
     answered.level = level.value
     if services.audited:

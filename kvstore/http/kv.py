@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
+from functools import partial
 from typing import Final, cast
 
 import structlog
@@ -71,6 +72,7 @@ from kvstore.model.results import APPLIED, OpResult, RangeAnswer, ReadAnswer, Re
 from kvstore.node import queries
 from kvstore.node.refusals import refusal
 from kvstore.node.store import Entry, Result
+from kvstore.util import slices
 
 # Handlers of single keys: PUT, GET, HEAD and DELETE of `/v1/kv/{key}`. The hot path of the server.
 
@@ -320,6 +322,12 @@ class GetCall(KeyCall):
         self.reply(self, error)
 
     def on_read(self, answer: ReadAnswer) -> None:
+        if answer.record is not None and (size := len(answer.record.value)) > limits.BUFFER_SMALL_BYTES:
+            slices.call(partial(self._respond, answer), size // limits.SLICE_ITEM_BYTES)
+        else:
+            self._respond(answer)
+
+    def _respond(self, answer: ReadAnswer) -> None:
         try:
             response = self._answer(answer)
         except Exception as failed:

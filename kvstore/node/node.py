@@ -30,6 +30,7 @@ from kvstore.node.leases import LeaseKeeper
 from kvstore.node.membership.catch_up import CatchUp
 from kvstore.node.membership.members import DIGEST_EVERY, Membership, Overview
 from kvstore.node.membership.removal import RemovalCheck
+from kvstore.node.op_work import changes_of
 from kvstore.node.proposals import Features, Proposals
 from kvstore.node.quota import Quota
 from kvstore.node.reads import AllReads, QuorumReads, Reads
@@ -157,6 +158,7 @@ class Node(AppliedState):
             clock.monotonic,
             committed,
             self.expiry_clock.reading,
+            lambda op: changes_of(op, self.machine),
         )
         self._intents = HintLog(
             journal=opened.intents,

@@ -1,0 +1,56 @@
+"""Expensive operations get log entries of their own; cheap ones share one."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore import limits
+from kvstore.model import commands, steps, transactions
+from kvstore.model.commands import OP_DELETE_RANGE
+from kvstore.model.primitives import ZERO_STAMP
+from kvstore.model.streams import STREAM_ADD, STREAM_TRIM, TRIM_EVENTS, pack_fields
+from kvstore.node.op_work import changes_of
+from kvstore.node.proposals import Proposals
+from kvstore.state.machine import Machine
+from tests.support.store.machines import apply
+
+MEMBERS = tuple(b"m%d" % number for number in range(100))
+
+
+def run(action, name, *arguments):
+    return commands.run((), [(action, (name,), *arguments)])
+
+
+@pytest.fixture(scope="module")
+def machine():
+    machine = Machine()
+    apply(machine, *(commands.put(member, b"") for member in MEMBERS))
+    apply(machine, *[commands.stream(STREAM_ADD, b"stream", b"", pack_fields([b"f", b"v"]), None, 0)] * 100)
+    scored = tuple(part for member in MEMBERS for part in (member, 1.0))
+    apply(machine, run(steps.PUSH, b"list", 0, MEMBERS, 0), run(steps.SCORE, b"ranked", scored, 0))
+    return machine
+
+
+@pytest.mark.parametrize(
+    ("op", "entries"),
+    [
+        (commands.put(b"k", b"v"), 1),
+        (run(steps.LIST_TRIM, b"list", 0, 98), 1),
+        (run(steps.REMOVE_SCORES, b"ranked", 5.0, 0, 6.0, 0), 1),
+        (run(steps.SET_ADD, b"set", MEMBERS), 3),
+        (run(steps.LIST_TRIM, b"list", 0, 0), 3),
+        (run(steps.POP, b"list", steps.LIST, 1, 100, 0), 3),
+        (run(steps.REMOVE_SCORES, b"ranked", 0.0, 0, 6.0, 0), 3),
+        (commands.stream(STREAM_TRIM, b"stream", (TRIM_EVENTS, 0, 0)), 3),
+        (commands.checked(commands.delete_range(b"m", b"n"), 1), 3),
+        (transactions.transaction((), (), [(OP_DELETE_RANGE, b"m", b"n")]), 3),
+    ],
+)
+async def test_three_operations_share_an_entry_only_if_they_change_little(machine, monkeypatch, op, entries):
+    monkeypatch.setattr(limits, "ENTRY_OPS_MAX", 50)
+    engine, loop = SimpleNamespace(kick=lambda: None), asyncio.get_running_loop()
+    proposals = Proposals(loop, engine, lambda: ZERO_STAMP, lambda: 0, changes_of=lambda op: changes_of(op, machine))
+    for _ in range(3):
+        proposals.add(op)
+    assert len(proposals.take(full=False)) == entries
