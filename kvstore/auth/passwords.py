@@ -57,14 +57,28 @@ class Passwords:
     def __init__(self) -> None:
         self._workers: ThreadPoolExecutor | None = None
         self._waiting = 0
+        self._key = secrets.token_bytes(_HASH_BYTES)
+        self._verified: dict[bytes, bytes] = {}
 
     async def record_of(self, password: str) -> bytes:
         """See the function. Raises Overloaded, too."""
         return await self._run(lambda: record_of(password))
 
     async def is_of(self, record: bytes, password: str) -> bool:
-        """See the function. Raises Overloaded."""
-        return await self._run(lambda: is_of(record, password))
+        """See the function. Raises Overloaded.
+
+        Redis clients log in on every connection, and all at once after a failover. So a password that has matched is
+        recognized by its HMAC under a key of this process. Any other one is hashed.
+        """
+        digest = hmac.digest(self._key, password.encode("utf-8", "surrogatepass"), "sha256")
+        if hmac.compare_digest(self._verified.get(record, b""), digest):
+            return True
+        if not await self._run(lambda: is_of(record, password)):
+            return False
+        self._verified[record] = digest
+        if len(self._verified) > limits.TOKENS_CACHED_MAX:
+            del self._verified[next(iter(self._verified))]
+        return True
 
     async def _run(self, work: Callable[[], T]) -> T:
         if self._waiting >= limits.PASSWORDS_WAITING_MAX:

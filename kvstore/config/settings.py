@@ -301,7 +301,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "NAME,...",
         "mymaster",
         master_names,
-        "Names under which Sentinel clients find this cluster (docs/guides/redis-failover.md). The same on all nodes.",
+        "Names under which Sentinel clients find this cluster. The same on all nodes.",
     ),
     _setting(
         "connections_per_address",

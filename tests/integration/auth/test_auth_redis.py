@@ -7,6 +7,7 @@ from typing import Any
 import hiredis
 import pytest
 
+from kvstore.auth import passwords
 from kvstore.model.auth import AUTH_DISABLE, AUTH_ENABLE, KEY_ADD, ROLE_GRANT, USER_ADD, USER_GRANT, USER_REVOKE, VERBS
 from kvstore.model.primitives import prefix_end
 from kvstore.redis import RedisServer
@@ -105,6 +106,16 @@ async def test_a_login_from_before_auth_is_enabled_stays_valid(house: House) -> 
     house.change(AUTH_ENABLE, b"k" * 32, b"")
     assert await known.ask("GET", "b/1") == "theirs"
     assert str(await anonymous.ask("GET", "b/1")).startswith("NOAUTH")
+
+
+async def test_only_the_first_login_with_a_password_is_hashed(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+    hashed, is_of = [], passwords.is_of
+    monkeypatch.setattr(passwords, "is_of", lambda record, text: hashed.append(text) or is_of(record, text))
+    line = await house.line()
+    replies = [await line.ask("AUTH", "root", text) for text in (ROOT_PASSWORD, "wrong wrong") * 2]
+    assert [reply[:9] for reply in replies] == ["OK", "WRONGPASS"] * 2
+    assert hashed == [ROOT_PASSWORD, "wrong wrong", "wrong wrong"]
+    assert (await line.ask("AUTH", "r-read", ROOT_PASSWORD)).startswith("WRONGPASS")
 
 
 async def test_passwords_are_not_tried_for_ever(house: House) -> None:

@@ -179,12 +179,12 @@ async def test_login_attempts_are_limited_and_audited_for_the_node(start, tmp_pa
     assert (tmp_path / "audit").read_text().count('"what": "login"') == 1 + len(tries)
 
 
-async def test_a_node_that_stops_lets_its_worker_finish_a_request(start) -> None:
+async def test_a_node_that_stops_drains_its_worker(start) -> None:
     node = await start()
     wire, worker = await node.connect("redis"), node.worker
     await wire.send(hiredis.pack_command(("BLPOP", "jobs", "0")))
     services = worker.process.worker._servers["redis"]._services
     await eventually(lambda: services.waiters.blocked)
     await node.server.close()
-    assert (await wire.reader.read()).startswith((b"-", b"*-1"))
+    assert await wire.reader.read() == b""
     assert worker.link.closed.result() == "it has drained"
