@@ -189,6 +189,11 @@ REDIS_RUN_COMMANDS_MAX: Final = 128
 REDIS_RUN_BYTES_MAX: Final = 512 << 10
 REDIS_COMBINED_CALLS_MAX: Final = 128
 REDIS_ATTEMPTS_MAX: Final = 1_024
+# A command claims its keys after so many lost conflicts, or after so long. A claim that is not renewed ends.
+REDIS_CLAIM_AFTER_ATTEMPTS: Final = 3
+REDIS_CLAIM_AFTER_S: Final = 0.1
+REDIS_CLAIM_S: Final = 1.0
+REDIS_CLAIMED_KEYS_MAX: Final = 128
 REDIS_ROUNDS_MAX: Final = 3
 REDIS_ROUND_PAUSE_S_MAX: Final = 0.05
 REDIS_COMMAND_S_MAX: Final = 5.0

@@ -12,7 +12,8 @@ good: a version that is older than that cannot be a member any more.
     5   OP_OPEN_SESSION_OF, and idempotency keys of one user (`key_of_user`)
     6   OP_STREAM, OP_CONSUME, also in transactions: streams of events, and the settings that bound them
     7   OP_RUN: lists, hashes, sets and sorted sets, and higher bounds on leases and streams; OP_LARGE_TXN; KIND_CLOCK
-    8   the expiry clock in entries, OP_EXPIRE_KEYS, OP_CHECKPOINT: deadlines; idle sessions make room for others
+    8   the expiry clock in entries, OP_EXPIRE_KEYS, OP_CHECKPOINT: deadlines; idle sessions make room for others;
+        the step STRING_INCREMENT; claims of Redis clients
 """
 
 from typing import Final
@@ -34,6 +35,7 @@ CLOCK_STEPS: Final = 7
 LARGE_TRANSACTIONS: Final = 7
 COLLECTIONS: Final = 7
 DEADLINES: Final = 8
+COUNTERS: Final = 8
 SESSION_EVICTION: Final = 8
 
 

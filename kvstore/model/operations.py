@@ -390,7 +390,7 @@ OPERATIONS: Final[dict[int, Operation]] = {
         within_limits=lambda op: steps.within_limits(op[1], op[2]),
         idempotent=True,
         frees_room=lambda op: steps.frees_room(op[2]),
-        feature_level=lambda _: features.COLLECTIONS,
+        feature_level=lambda op: steps.feature_level(op[2]),
         result_bytes=lambda op: steps.result_bytes(op[2]),
     ),
     OP_CHECKED: Operation(

@@ -18,6 +18,7 @@ Steps only write. Reads are evaluated by the node that received the command, and
     DELETE          name                                                1 if it existed
     EXPIRE          name             ttl_ms (0: none), condition        1 if it was set
     RENAME          source, target   only if absent                     1 if it was renamed
+    STRING_INCREMENT  name           amount, only if present            new value; None if it is not present
     PUSH            name             left, elements, only if present    new length
     POP             names            type, left, count, hold_ms         (name, elements, hand-out) or None
     MOVE            source, target   from left, to left                 element or None
@@ -54,7 +55,7 @@ from typing import Any, Final
 import msgpack
 
 from kvstore.limits import KEY_BYTES_MAX, RUN_STEPS_MAX, RUN_TTL_MS_MAX, VALUE_BYTES_MAX
-from kvstore.model import streams
+from kvstore.model import features, streams
 
 LIST: Final = 1
 HASH: Final = 2
@@ -87,6 +88,7 @@ CONSUME: Final = 19
 PUBLISH: Final = 20
 RELEASE: Final = 21
 RETURN: Final = 22
+STRING_INCREMENT: Final = 23
 
 KEEP_TTL: Final = -1
 
@@ -112,6 +114,7 @@ OVERFLOW: Final = 5
 NOT_A_NUMBER: Final = 6
 COLLECTION_FULL: Final = 7
 RESULT_TOO_LARGE: Final = 8
+NOT_A_COUNTER: Final = 9
 
 Step = tuple[Any, ...]
 Guard = tuple[bytes, int, int, bytes]
@@ -146,6 +149,11 @@ def with_ttl_at_least(step: Step, ttl_ms: int) -> Step:
     if not 0 < ttl_ms_of(step) < ttl_ms:
         return step
     return (*step[:3], ttl_ms) if step[0] == PUT else (*step[:2], ttl_ms, step[3])
+
+
+def feature_level(steps: Sequence[Step]) -> int:
+    """The feature level that a run of these steps needs."""
+    return features.COUNTERS if any(step[0] == STRING_INCREMENT for step in steps) else features.COLLECTIONS
 
 
 def frees_room(steps: Sequence[Step]) -> bool:
@@ -237,6 +245,7 @@ _SHAPES: Final[dict[int, tuple[Any, ...]]] = {
     DELETE: (1,),
     EXPIRE: (1, _is_count, _one_of((ALWAYS, IF_PERSISTENT, IF_VOLATILE))),
     RENAME: (2, _is_flag),
+    STRING_INCREMENT: (1, _is_integer, _is_flag),
     PUSH: (1, _is_flag, _are_bytes, _is_flag),
     POP: (-1, _one_of((LIST, SORTED_SET)), _is_flag, _is_count, _is_count),
     MOVE: (2, _is_flag, _is_flag),

@@ -9,6 +9,7 @@ from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model.permissions import Need
 from kvstore.node.store import NodeStore
+from kvstore.redis import claims
 from kvstore.redis.patterns import Glob, match_size
 from kvstore.redis.replies import LAGGED, CommandError, Push, Reply, encode
 from kvstore.util import slices
@@ -104,7 +105,8 @@ class Channels:
         if filled is None:
             self._disconnect_all()  # a snapshot has replaced entries that may have held messages
         elif published and (self.by_channel or self.by_pattern):
-            added = [_Published(number, *each) for number, each in enumerate(published, self._published)]
+            public = (each for each in published if each[0] != claims.CHANNEL)
+            added = [_Published(number, *each) for number, each in enumerate(public, self._published)]
             self._published += len(added)
             self._backlog.extend(added)
             self._account.add(sum(each.size for each in added))

@@ -393,6 +393,7 @@ _STEP_ERRORS: Final = {
     steps.NO_SUCH_KEY: ("no such key", "ERR"),
     steps.OUT_OF_RANGE: ("index out of range", "ERR"),
     steps.NOT_AN_INTEGER: ("hash value is not an integer", "ERR"),
+    steps.NOT_A_COUNTER: ("value is not an integer or out of range", "ERR"),
     steps.OVERFLOW: ("increment or decrement would overflow", "ERR"),
     steps.NOT_A_NUMBER: ("resulting score is not a number (NaN)", "ERR"),
     steps.COLLECTION_FULL: (f"a list, hash, set or sorted set has {ELEMENTS_MAX:,} elements at most", "TOOLARGE"),

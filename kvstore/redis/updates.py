@@ -25,7 +25,7 @@ from kvstore.errors import (
 )
 from kvstore.model import commands, transactions
 from kvstore.model.commands import NO_LEASE, OP_DELETE, OP_PUT, Op
-from kvstore.model.features import COLLECTIONS
+from kvstore.model.features import COLLECTIONS, COUNTERS
 from kvstore.model.operations import op_bytes, within_limits
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
@@ -36,10 +36,11 @@ from kvstore.node import queries
 from kvstore.node.datatypes.runs import RunWriter
 from kvstore.node.store import NodeStore
 from kvstore.redis.batching import Batcher
+from kvstore.redis.claims import Claims
 from kvstore.redis.key_leases import KeyLeases
 from kvstore.redis.lua import ScriptAborted
 from kvstore.redis.replies import CommandError, Reply, TooMuchWork, error_reply, too_large
-from kvstore.redis.view import Call, Deferred, NewTtl, Put, RemainingTtlNeeded, View
+from kvstore.redis.view import Call, Deferred, NewTtl, Outdated, Put, RemainingTtlNeeded, View
 from kvstore.util import slices
 
 # Whose turn it is to change a key, among the clients of this node: first come, first served.
@@ -129,8 +130,8 @@ def invalid_time(command: str) -> CommandError:
 #    such a state.
 #
 # So one round through the log is enough if no other node changes the key. Calls of this node's clients on one key wait
-# for each other, and those that wait together are computed one on top of the other and written once (`single`). Where
-# they keep coming, they pause now and then for those of other nodes.
+# for each other, and those that wait together are computed one on top of the other and written once (`single`). Calls
+# that keep losing to those of other nodes claim their keys (`kvstore.redis.claims`).
 
 T = TypeVar("T")
 
@@ -169,6 +170,18 @@ class WatchLost(Exception):
     """A key that was watched has changed: nothing was applied."""
 
 
+class _Attempts:
+    """What the attempts of one commit share."""
+
+    __slots__ = ("aborted", "calls", "known_ttls", "level", "since", "watched")
+
+    def __init__(self, calls: Sequence[Call], level: Level, watched: Mapping[bytes, Watched]) -> None:
+        self.calls, self.level, self.watched = calls, level, watched
+        self.since = {key: each.revision for key, each in watched.items()}
+        self.known_ttls: dict[int, int] = {}
+        self.aborted: dict[int, Reply] = {}
+
+
 class Changes:
     """Executes the commands of all connections."""
 
@@ -178,6 +191,7 @@ class Changes:
         self._batcher = batcher
         self._leases = KeyLeases(loop, batcher, lambda lease: bool(store.machine.leases.count(lease)))
         self.runs = RunWriter(store, loop)
+        self._claims = Claims(store, loop, self.runs)
         self.turns = KeyQueue(loop)
         self._waiting: dict[tuple[bytes, Level], deque[tuple[Call, asyncio.Future[Reply]]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -281,9 +295,9 @@ class Changes:
                 if not future.done():
                     future.set_result(reply)
             rounds += 1
-            if queue and rounds % limits.REDIS_ROUNDS_MAX == 0:
-                # The leader's own clients would always be first, and those of other nodes always too late. So they are
-                # left as much time as one round takes; this node cannot know whether any are waiting.
+            if queue and rounds % limits.REDIS_ROUNDS_MAX == 0 and self._store.machine.feature_level < COUNTERS:
+                # Without claims, the leader's own clients would always be first, and those of other nodes too late. So
+                # they are left as much time as one round takes; this node cannot know whether any are waiting.
                 await asyncio.sleep(min(self._loop.time() - began_s, limits.REDIS_ROUND_PAUSE_S_MAX))
         del self._waiting[key, level]
 
@@ -318,42 +332,76 @@ class Changes:
         """The same without waiting for a turn."""
         if watched and level is Level.ONE:
             level = Level.QUORUM
-        until = self._loop.time() + limits.REDIS_COMMAND_S_MAX
-        known_ttls: dict[int, int] = {}
-        compute = partial(self._compute, calls, level, watched, {})
-        since = {key: each.revision for key, each in watched.items()}
-        for _ in range(limits.REDIS_ATTEMPTS_MAX):
-            at = self._batcher.auth_revision if all(call.check is not None for call in calls) else 0
-            view, replies = await self._with_ttls(compute, known_ttls)
-            if view.maybe_stale:
+        attempts, claim = _Attempts(calls, level, watched), None
+        began_s = self._loop.time()
+        until = began_s + limits.REDIS_COMMAND_S_MAX
+        try:
+            for lost in range(1, limits.REDIS_ATTEMPTS_MAX + 1):
+                try:
+                    return await self._attempt(attempts, claim, until)
+                except Outdated as outdated:
+                    guards = outdated.guards
+                starves = (
+                    lost >= limits.REDIS_CLAIM_AFTER_ATTEMPTS
+                    or self._loop.time() - began_s > limits.REDIS_CLAIM_AFTER_S
+                )
+                if starves and guards and not watched and level is not Level.ONE and await self._has_claims():
+                    if claim is None:
+                        until = self._loop.time() + limits.REDIS_COMMAND_S_MAX
+                    changed_first = sorted(guards, key=self._store.machine.holds)
+                    claim = await self._claims.claim((guard[0] for guard in changed_first), claim)
+                if self._loop.time() >= until:
+                    break
                 await self._batcher.freshened(Level.QUORUM)
-                view, replies = await self._with_ttls(compute, known_ttls)
-            if not view.changes:
-                await self.fresh(level, list(view.reads))
-                view, replies = await self._with_ttls(compute, known_ttls)
-                if not view.changes and self._is_current(view):
-                    return replies
-            try:
-                if not view.changes:
-                    results = None
-                elif _needs_run(view) or await self._sets_deadlines(view):
-                    results = await self.write_run(view, level, at)
-                else:
-                    results = await self._write_transaction(view, level, at, since)
-                if results is not None:
-                    return [each.resolve(results) if type(each) is Deferred else each for each in replies]
-            except (EventNotPending, WrongType):
-                pass  # another client was faster: compute it again
-            except AuthChanged:
-                await self._batcher.auth_changed(at)
-            except UpgradeIncomplete:
-                if not since or _needs_run(view):
-                    raise
-                since = {}  # an older member cannot compare that: the check at this node has to do
-            if self._loop.time() >= until:
-                break
-            await self._batcher.freshened(Level.QUORUM)
+        finally:
+            if claim is not None:
+                self._claims.release(claim)
         raise contended()
+
+    async def _has_claims(self) -> bool:
+        """Raises the feature level if all members know it, which also makes counters steps."""
+        return await self.runs.enable_deadlines(limits.REDIS_COMMAND_S_MAX)
+
+    async def _attempt(self, attempts: _Attempts, claim: int | None, until: float) -> list[Reply]:
+        """Compute the calls and write their changes. Raises Outdated if that has to be repeated."""
+        level, known_ttls = attempts.level, attempts.known_ttls
+        compute = partial(self._compute, attempts.calls, level, attempts.watched, attempts.aborted)
+        at = self._batcher.auth_revision if all(call.check is not None for call in attempts.calls) else 0
+        view, replies = await self._with_ttls(compute, known_ttls)
+        if view.maybe_stale:
+            await self._batcher.freshened(Level.QUORUM)
+            view, replies = await self._with_ttls(compute, known_ttls)
+        if not view.changes:
+            await self.fresh(level, list(view.reads))
+            view, replies = await self._with_ttls(compute, known_ttls)
+            if not view.changes and self._is_current(view):
+                return replies
+        guards = view.guards()
+        if not view.changes or (self._claims and await self._waits_for_claims(view, claim, until) and guards):
+            raise Outdated(guards)
+        try:
+            if _needs_run(view) or await self._sets_deadlines(view):
+                results = await self.write_run(view, level, at)
+            else:
+                results = await self._write_transaction(view, level, at, attempts.since)
+            if results is not None:
+                return [each.resolve(results) if type(each) is Deferred else each for each in replies]
+        except (EventNotPending, WrongType):
+            pass  # another client was faster: compute it again
+        except AuthChanged:
+            await self._batcher.auth_changed(at)
+        except UpgradeIncomplete:
+            if not attempts.since or _needs_run(view):
+                raise
+            attempts.since = {}  # an older member cannot compare that: the check at this node has to do
+        raise Outdated(guards)
+
+    async def _waits_for_claims(self, view: View, claim: int | None, until: float) -> bool:
+        """Wait for the claims of others on the names that `view` changes; False if there are none."""
+        ends = self._claims.ahead(set(view.changed_names), claim)
+        if ends and (await asyncio.wait(ends, timeout=until - self._loop.time()))[1]:
+            raise contended()
+        return bool(ends)
 
     async def _compute(
         self,
@@ -408,7 +456,6 @@ class Changes:
         """Whether `view` sets a time to live, and the cluster has deadlines by now."""
         if not view.new_ttls_ms:
             return False
-        view.guards()  # before the applied state can change
         return await self.runs.enable_deadlines(limits.REDIS_COMMAND_S_MAX)
 
     async def _write_transaction(

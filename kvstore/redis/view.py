@@ -14,18 +14,19 @@ of several clients on one key. A command that reads a name after a step has touc
 
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from heapq import merge
-from itertools import groupby
+from itertools import chain, groupby, islice
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from kvstore import limits
 from kvstore.model import steps
 from kvstore.model.commands import KEEP_LEASE, NO_LEASE
-from kvstore.model.features import COLLECTIONS
+from kvstore.model.features import COLLECTIONS, COUNTERS
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.results import Record
 from kvstore.model.steps import EVENTS, STRING, Guard, Step, StepResult
 from kvstore.model.streams import GROUP_ACK, STREAM_ADD, EventId
+from kvstore.redis.merged_steps import MergedSteps, is_mergeable
 from kvstore.redis.replies import CommandError, Reply, TooMuchWork, reply_too_large, step_error, too_large, wrong_type
 from kvstore.state import work
 from kvstore.state.collection import Collection
@@ -46,6 +47,7 @@ Ttl = int | NewTtl
 """NO_LEASE for none, KEEP_LEASE for the present one, or a new one."""
 
 _ELEMENT_OVERHEAD_BYTES: Final = 8
+_EARLY_GUARDS_MAX: Final = 32
 
 
 class Put(NamedTuple):
@@ -110,6 +112,14 @@ class RemainingTtlNeeded(Exception):
         self.lease = lease
 
 
+class Outdated(Exception):
+    """A name that a script has used has changed while the script ran."""
+
+    def __init__(self, guards: Iterable[Guard]) -> None:
+        super().__init__()
+        self.guards = guards
+
+
 def _unchanged(value: Any) -> Reply:
     return value
 
@@ -143,8 +153,12 @@ class View:
         self._has_unknown_ids = False  # of new events, which get them from log time
         self._last_pop: int | None = None
         self._put_by_steps: set[bytes] = set()
+        self._checked_index = machine.applied_index
+        self._merged = MergedSteps()
         self.upgraded = machine.feature_level >= COLLECTIONS
         """Whether the cluster is known to accept runs."""
+        self.has_counters = machine.feature_level >= COUNTERS
+        """Whether it accepts the step STRING_INCREMENT."""
         self.context = Context()
         """That of the current command."""
         self.steps: list[Step] = []
@@ -199,6 +213,11 @@ class View:
         return bool(self.writes or self.steps or any(self.acknowledged.values()))
 
     @property
+    def changed_names(self) -> list[bytes]:
+        """The names that it changes."""
+        return [*self.writes, *self._undrafted]
+
+    @property
     def new_ttls_ms(self) -> dict[bytes, int]:
         """The times to live that `writes` set."""
         return {key: put.ttl.ttl_ms for key, put in self.writes.items() if put and isinstance(put.ttl, NewTtl)}
@@ -222,7 +241,11 @@ class View:
             for (stream, group), events in self.acknowledged.items()
             if events
         ]
-        return [*self.steps, *acknowledged, *(_as_step(key, put) for key, put in self.writes.items())]
+        return [
+            *self._merged.complete(self.steps),
+            *acknowledged,
+            *(_as_step(key, put) for key, put in self.writes.items()),
+        ]
 
     # -- reads
 
@@ -250,7 +273,7 @@ class View:
     def names(self, prefix: bytes, after: bytes | None = None) -> Iterator[bytes]:
         """The names with `prefix` that follow `after`, ascending. The write does not depend on the result."""
         start = prefix if after is None else max(prefix, successor(after))
-        changed = [name for name in (*self.writes, *self._undrafted) if name >= start and name.startswith(prefix)]
+        changed = [name for name in self.changed_names if name >= start and name.startswith(prefix)]
         for name, _ in groupby(merge(sorted(changed), self._machine.names(start, prefix_end(prefix)))):
             if (name not in self.writes and name not in self._undrafted) or self.has(name):
                 yield name
@@ -417,7 +440,7 @@ class View:
         self._convert_writes(step)
         for name in _names_of(step):
             self._undrafted.setdefault(name, []).append(len(self.steps))
-        if step[0] in (steps.PUT, steps.RENAME):
+        if step[0] in (steps.PUT, steps.RENAME, steps.STRING_INCREMENT):
             self._put_by_steps.add(step[1][-1])
         self._has_unknown_ids |= step[0] == steps.STREAM and step[2] == STREAM_ADD and not step[3][0]
         self._entangled |= len(step[1]) > 1
@@ -429,7 +452,7 @@ class View:
     # -- the draft
 
     def resolve(self, reply: Reply) -> Reply:
-        """`reply`, evaluated now if it is deferred. The write then depends on its names."""
+        """`reply`, evaluated now if it is deferred. The write then depends on its names. Raises Outdated."""
         if type(reply) is not Deferred:
             return reply
         for position in reply.positions:
@@ -438,7 +461,12 @@ class View:
                 self._drafted[position] = (steps.NO_ERROR, 0)
             else:
                 self._drafted_state(step[1][0])
-        return reply.resolve(self._drafted)
+        resolved = reply.resolve(self._drafted)
+        last = len(self.steps) - 1
+        if reply.positions == range(last, last + 1) and not self._drafted[last][0] and self._merged.absorb(self.steps):
+            del self._drafted[last]
+            self._pending_bytes += _step_bytes(self.steps.pop())
+        return resolved
 
     def _state_of(self, name: bytes) -> Machine:
         return self._drafted_state(name) if name in self._undrafted else self._machine
@@ -447,6 +475,8 @@ class View:
         """The draft, after all steps that `name` depends on."""
         if self._draft is None:
             self._draft = Draft(self._clock_ms)
+        if self._checked_index != self._machine.applied_index:
+            self._check_guards(self._draft)
         names = list(self._undrafted) if self._entangled else [name]
         self._entangled = False
         for position in sorted({position for each in names for position in self._undrafted[each]}):
@@ -454,11 +484,19 @@ class View:
             for each in step[1]:
                 self.rely(each)
                 self._draft.load(self._machine, each)
-            self._spend(self._draft.work(step))
+            if not (self.suspended and is_mergeable(step)):  # its work is bounded by its size, and a script yields
+                self._spend(self._draft.work(step))
             self._drafted[position] = self._draft.apply(step)
         for each in names:
             self._undrafted[each].clear()
         return self._draft.machine
+
+    def _check_guards(self, draft: Draft) -> None:
+        """The overlays depend on these guards. The first few others are checked too, to give up a lost script early."""
+        self._checked_index, guards = self._machine.applied_index, self.guards()
+        checked = chain(islice(guards, _EARLY_GUARDS_MAX), map(self._guards.__getitem__, draft.overlaid))
+        if not all(map(self._machine.holds, checked)):
+            raise Outdated(guards)
 
 
 def _names_of(step: Step) -> tuple[bytes, ...]:

@@ -1,7 +1,7 @@
 """A draft: what some names would hold after some steps, computed without changing the applied state.
 
-The names are copied into empty contents, and the steps are applied there by the same code that applies the log. A
-stream is copied without its groups.
+The names are loaded into empty contents, and the steps are applied there by the same code that applies the log. A
+large collection is loaded as an overlay; all else is copied, a stream without its groups.
 """
 
 from typing import Final
@@ -12,9 +12,11 @@ from kvstore.state.contents import Contents
 from kvstore.state.deadline_index import DeadlineIndex
 from kvstore.state.keyspace import record_packer
 from kvstore.state.machine import Machine
+from kvstore.state.overlay import overlay
 
 # Above the id of every real lease, so that the draft's hand-outs collide with none.
 _FIRST_LEASE: Final = 1 << 62
+_COPIED_ELEMENTS_MAX: Final = 64
 
 
 class Draft:
@@ -27,9 +29,11 @@ class Draft:
         self._loaded: set[bytes] = set()
         self._apply = steps.stepwise(self._contents, self._contents.last_stamp)
         self.machine = Machine(self._contents)
+        self.overlaid: list[bytes] = []
+        """The draft is valid only while these names are unchanged in their source."""
 
     def load(self, source: Machine, name: bytes) -> None:
-        """Copy `name` from `source`, unless it was copied before."""
+        """Load `name` from `source`, unless it was loaded before."""
         if name in self._loaded:
             return
         self._loaded.add(name)
@@ -39,7 +43,10 @@ class Draft:
             pack = record_packer(contents.last_stamp)
             changes.write(contents, contents.revision + 1, name, record.value, None, pack, record.lease)
             self._copy_deadline(contents.deadlines.strings, source, name, stream=False)
-        if collection is not None:
+        if collection is not None and len(collection) > _COPIED_ELEMENTS_MAX:
+            self.overlaid.append(name)
+            contents.collections.store(name, overlay(collection))
+        elif collection is not None:
             contents.collections.store(name, collection.copy())
         elif (stream := source.streams.get(name)) is not None:
             contents.streams.adopt(name, stream.without_groups())

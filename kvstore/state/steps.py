@@ -243,6 +243,17 @@ class _Run:
         self._strings[name] = self._expiring(value, max(ttl_ms, 0)) if old is None else old._replace(value=value)
         return 1
 
+    def string_increment(self, amount: int, only_if_present: int, name: bytes) -> int | None:
+        kind = self._kind(name)
+        if kind not in (None, STRING):
+            raise _StepError(steps.WRONG_KIND)
+        if kind is None and only_if_present:
+            return None
+        old = self._string(name) or _String(b"0")
+        value = _incremented(old.value, amount, steps.NOT_A_COUNTER)
+        self._strings[name] = old._replace(value=b"%d" % value)
+        return value
+
     def delete(self, name: bytes) -> int:
         kind = self._kind(name)
         if kind == STRING:
@@ -433,11 +444,7 @@ class _Run:
 
     def hash_increment(self, field: bytes, amount: int, name: bytes) -> int:
         old = self._or_new(name, Hash).fields.get(field, b"0")
-        if _INTEGER.fullmatch(old) is None or int(old) not in _INTEGERS:
-            raise _StepError(steps.NOT_AN_INTEGER)
-        value = int(old) + amount
-        if value not in _INTEGERS:
-            raise _StepError(steps.OVERFLOW)
+        value = _incremented(old, amount, steps.NOT_AN_INTEGER)
         self._put_fields(name, Hash, {field: b"%d" % value}, 0)
         return value
 
@@ -499,6 +506,14 @@ class _Run:
         return 0
 
 
+def _incremented(old: bytes, amount: int, not_an_integer: int) -> int:
+    if _INTEGER.fullmatch(old) is None or int(old) not in _INTEGERS:
+        raise _StepError(not_an_integer)
+    if int(old) + amount not in _INTEGERS:
+        raise _StepError(steps.OVERFLOW)
+    return int(old) + amount
+
+
 def _check_room(collection: Collection, added: int) -> None:
     if added and len(collection) + added > ELEMENTS_MAX:
         raise _StepError(steps.COLLECTION_FULL)
@@ -519,6 +534,7 @@ def _new_score(old: float | None, given: float, flags: int) -> float | None:
 
 _ACTIONS: Final[dict[int, Callable[..., Any]]] = {
     steps.PUT: _Run.put,
+    steps.STRING_INCREMENT: _Run.string_increment,
     steps.DELETE: _Run.delete,
     steps.EXPIRE: _Run.expire,
     steps.RENAME: _Run.rename,

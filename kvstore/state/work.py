@@ -148,7 +148,7 @@ class Estimator:
                 return _consume_work(self._extent(EVENTS, names[0]), *arguments)
             case steps.RENAME:
                 return self._rename(*names)
-            case steps.EXPIRE:
+            case steps.EXPIRE | steps.STRING_INCREMENT:
                 return self._rewrite_string(names[0])
         return 0
 

@@ -69,6 +69,7 @@ def random_step(rng, machine):
             (steps.LIST_TRIM, one, pick(INTEGERS), pick(INTEGERS)),
             (steps.HASH_SET, one, flat(ELEMENTS), flag),
             (steps.HASH_INCREMENT, one, element, pick(INTEGERS)),
+            (steps.STRING_INCREMENT, one, pick(INTEGERS), flag),
             (steps.SET_ADD, one, some(ELEMENTS)),
             *[(steps.SCORE, one, flat(SCORES), pick((0, 16, rng.randrange(32))))] * 2,
             (steps.REMOVE, one, pick((HASH, SET, SORTED_SET)), some(ELEMENTS)),

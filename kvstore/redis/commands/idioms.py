@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from kvstore.model.commands import NO_LEASE
 from kvstore.redis.command import integer
 from kvstore.redis.commands.keys import ttl_of
-from kvstore.redis.commands.strings import incrby
+from kvstore.redis.commands.strings import increment
 from kvstore.redis.replies import OK, Reply
 from kvstore.redis.updates import ttl_ms_of
 from kvstore.redis.view import NewTtl, View
@@ -82,12 +82,8 @@ def _compare_then(
     return 1
 
 
-def _increment(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
-    return incrby(view, [b"INCRBY", keys[0], argv[0]])
-
-
-def _increment_existing(view: View, keys: list[bytes], argv: list[bytes]) -> Reply:
-    return _increment(view, keys, argv) if view.has(keys[0]) else None
+def _increment(view: View, keys: list[bytes], argv: list[bytes], *, only_if_present: bool = False) -> Reply:
+    return increment(view, keys[0], integer(argv[0]), only_if_present=only_if_present)
 
 
 _EXPIRY: Final = {"expire": "EX", "pexpire": "PX"}
@@ -157,7 +153,7 @@ _COUNTERS: Final = {
     # django-redis
     re.compile(_INCRBY): Idiom(_increment, 1, "read write"),
     re.compile(rf"if redis\.call \$exists keys 1 == 1 then {_INCRBY} else return false end"): Idiom(
-        _increment_existing, 1, "read write"
+        partial(_increment, only_if_present=True), 1, "read write"
     ),
 }
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvstore.model.commands import KEEP_LEASE, NO_LEASE
-from kvstore.model.steps import STRING
+from kvstore.model.steps import STRING, STRING_INCREMENT
 from kvstore.redis.command import INTEGER_MAX, INTEGER_MIN, Client, Command, integer, options, upper, value_of
 from kvstore.redis.commands.keys import EXPIRY_OPTIONS, ttl_of
 from kvstore.redis.commands.rows import add_decimals, number
@@ -196,8 +196,13 @@ def append(view: View, arguments: list[bytes]) -> Reply:
     return len(whole)
 
 
-def _add(view: View, key: bytes, amount: int) -> Reply:
+def increment(view: View, key: bytes, amount: int, *, only_if_present: bool = False) -> Reply:
+    """The new value of a counter. A step never conflicts; a script has to read the value anyway."""
+    if view.has_counters and not view.suspended:
+        return view.step(STRING_INCREMENT, key, amount, int(only_if_present))
     present = view.get(key)
+    if present is None and only_if_present:
+        return None
     value = amount + (0 if present is None else integer(present))
     if not INTEGER_MIN <= value <= INTEGER_MAX:
         raise CommandError("increment or decrement would overflow")
@@ -219,17 +224,17 @@ def incrbyfloat(view: View, arguments: list[bytes]) -> Reply:
 
 def incr(view: View, arguments: list[bytes]) -> Reply:
     """INCR key"""
-    return _add(view, arguments[1], 1)
+    return increment(view, arguments[1], 1)
 
 
 def decr(view: View, arguments: list[bytes]) -> Reply:
     """DECR key"""
-    return _add(view, arguments[1], -1)
+    return increment(view, arguments[1], -1)
 
 
 def incrby(view: View, arguments: list[bytes]) -> Reply:
     """INCRBY key increment"""
-    return _add(view, arguments[1], integer(arguments[2]))
+    return increment(view, arguments[1], integer(arguments[2]))
 
 
 def decrby(view: View, arguments: list[bytes]) -> Reply:
@@ -237,7 +242,7 @@ def decrby(view: View, arguments: list[bytes]) -> Reply:
     amount = integer(arguments[2])
     if amount == INTEGER_MIN:
         raise CommandError("decrement would overflow")
-    return _add(view, arguments[1], -amount)
+    return increment(view, arguments[1], -amount)
 
 
 _ONE: Final = (1, 1, 1)

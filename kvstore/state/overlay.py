@@ -1,0 +1,210 @@
+"""Collections that record changes on top of another one, which they only read. A draft uses them in place of copies.
+
+An overlay is an ordinary collection whose containers are replaced by those of this module, so it behaves the same, in
+order too. It is valid only while its base is unchanged.
+"""
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterator, MutableMapping
+from heapq import merge
+from itertools import chain, filterfalse, islice
+from typing import Any, Final, Generic, TypeVar, cast
+from zlib import crc32
+
+from sortedcontainers import SortedList
+
+from kvstore.state.collection import Collection, Hash, List, Scannable, SortedSet
+
+V = TypeVar("V")
+Entry = tuple[float, bytes]
+
+_READ_AHEAD: Final = 64
+
+
+def overlay(base: Collection) -> Collection:
+    """A collection with the content of `base`, in constant time."""
+    made = type(base)()
+    for name in Collection.__slots__:
+        setattr(made, name, getattr(base, name))
+    containers = cast(Any, made)
+    if isinstance(base, List):
+        containers.elements = _Deque(base.elements)
+    elif isinstance(base, Hash):
+        containers.fields = _Mapping(base.fields)
+        containers._index = _Index(base, containers.fields)
+    elif isinstance(base, SortedSet):
+        containers.scores, containers.order = _Mapping(base.scores), _Order(base.order)
+        containers._index = _Index(base, containers.scores)
+    return made
+
+
+class _Mapping(MutableMapping[bytes, V], Generic[V]):
+    """A dict. A key that is removed and set again is both in `removed` and in `added`, and so comes last."""
+
+    def __init__(self, base: dict[bytes, V]) -> None:
+        self._base = base
+        self._updated: dict[bytes, V] = {}
+        self.removed: dict[bytes, None] = {}
+        self.added: dict[bytes, V] = {}
+
+    def __len__(self) -> int:
+        return len(self._base) - len(self.removed) + len(self.added)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return chain(filterfalse(self.removed.__contains__, self._base), self.added)
+
+    def _is_inherited(self, key: bytes) -> bool:
+        return key in self._base and key not in self.removed
+
+    def __getitem__(self, key: bytes) -> V:
+        return self._updated.get(key, self._base[key]) if self._is_inherited(key) else self.added[key]
+
+    def __setitem__(self, key: bytes, value: V) -> None:
+        (self._updated if self._is_inherited(key) else self.added)[key] = value
+
+    def __delitem__(self, key: bytes) -> None:
+        if self._is_inherited(key):
+            self.removed[key] = None
+        else:
+            del self.added[key]
+
+    def clear(self) -> None:
+        self._base, self._updated, self.removed, self.added = {}, {}, {}, {}
+
+
+class _Index:
+    """A `ScanIndex`: the pages of `base`, corrected by the changes in `members`."""
+
+    def __init__(self, base: Scannable, members: _Mapping[Any]) -> None:
+        self._base = base
+        self._members = members
+
+    def add(self, member: bytes) -> None:
+        """`members` has recorded it."""
+
+    remove = add
+
+    def page(self, cursor: int, count: int) -> tuple[int, list[bytes]]:
+        end, page = self._base.scan(cursor, count)
+        added = (member for member in self._members.added if cursor <= crc32(member) < (end or 1 << 32))
+        return end, [*filterfalse(self._members.removed.__contains__, page), *added]
+
+
+class _Deque:
+    """A deque: `_left`, the positions `_window` of the base, and `_right`. Only the two ends are ever changed; they
+    take elements from the window as far as a change reaches.
+    """
+
+    def __init__(self, base: deque[bytes]) -> None:
+        self._base = base
+        self._window = range(len(base))
+        self._forward, self._backward = iter(base), reversed(base)  # at the ends of the window
+        self._left: deque[bytes] = deque()
+        self._right: deque[bytes] = deque()
+
+    def __len__(self) -> int:
+        return len(self._left) + len(self._window) + len(self._right)
+
+    def _grow_left(self, length: int) -> None:
+        if (count := min(length - len(self._left), len(self._window))) > 0:
+            self._left.extend(islice(self._forward, count))
+            self._window = self._window[count:]
+
+    def _grow_right(self, length: int) -> None:
+        if (count := min(length - len(self._right), len(self._window))) > 0:
+            self._right.extendleft(islice(self._backward, count))
+            self._window = self._window[:-count]
+
+    def __iter__(self) -> Iterator[bytes]:
+        self._grow_left(_READ_AHEAD)  # so that a pop does not walk past all earlier ones
+        return chain(self._left, islice(self._base, self._window.start, self._window.stop), self._right)
+
+    def __reversed__(self) -> Iterator[bytes]:
+        self._grow_right(_READ_AHEAD)
+        skipped = len(self._base) - self._window.stop
+        window = islice(reversed(self._base), skipped, skipped + len(self._window)) if self._window else ()
+        return chain(reversed(self._right), window, reversed(self._left))
+
+    def __getitem__(self, position: int) -> bytes:
+        position = range(len(self))[position] - len(self._left)
+        if position < 0:
+            return self._left[position]
+        if position < len(self._window):
+            return self._base[self._window[position]]
+        return self._right[position - len(self._window)]
+
+    def _end_with(self, start: int, stop: int) -> tuple[deque[bytes], int]:
+        """The end that has the positions from `start` to `stop`, and where `start` is in it."""
+        if start < len(self) - stop:
+            self._grow_left(stop)
+        else:
+            self._grow_right(len(self) - start)
+        if stop <= len(self._left):
+            return self._left, start
+        return self._right, start - len(self._left) - len(self._window)
+
+    def insert(self, position: int, element: bytes) -> None:
+        end, position = self._end_with(position, position)
+        end.insert(position, element)
+
+    def __delitem__(self, position: int) -> None:
+        end, position = self._end_with(position, position + 1)
+        del end[position]
+
+    def count(self, element: bytes) -> int:
+        return list(self).count(element)
+
+    def clear(self) -> None:
+        self._left, self._window, self._right = deque(), range(0), deque()
+
+
+class _Order:
+    """A SortedList: the base without `_removed`, merged with `_added`."""
+
+    def __init__(self, base: "SortedList[Entry]") -> None:
+        self._base = base
+        self._removed: SortedList[Entry] = SortedList()
+        self._added: SortedList[Entry] = SortedList()
+
+    def __len__(self) -> int:
+        return len(self._base) - len(self._removed) + len(self._added)
+
+    def add(self, entry: Entry) -> None:
+        self._added.add(entry)
+
+    def remove(self, entry: Entry) -> None:
+        if entry in self._added:
+            self._added.remove(entry)
+        else:
+            self._removed.add(entry)
+
+    def bisect_left(self, entry: Entry) -> int:
+        return self._base.bisect_left(entry) - self._removed.bisect_left(entry) + self._added.bisect_left(entry)
+
+    def bisect_right(self, entry: Entry) -> int:
+        return self._base.bisect_right(entry) - self._removed.bisect_right(entry) + self._added.bisect_right(entry)
+
+    def _from(self, rank: int) -> Iterator[Entry]:
+        """Starts at the last entry of the base that has at most `rank` entries in front of it."""
+        base = self._base
+        low, high = min(max(rank - len(self._added), 0), len(base)), min(rank + len(self._removed) + 1, len(base))
+        position = bisect_right(range(len(base)), rank, low, high, key=lambda at: self.bisect_left(base[at])) - 1
+        first = None if position < 0 else base[position]
+        entries = merge(filterfalse(self._removed.__contains__, base.irange(first)), self._added.irange(first))
+        return islice(entries, rank if first is None else rank - self.bisect_left(first), None)
+
+    def __iter__(self) -> Iterator[Entry]:
+        return self._from(0)
+
+    def __getitem__(self, ranks: int | slice) -> Any:
+        chosen = range(len(self))[ranks]
+        if isinstance(chosen, int):
+            return next(self._from(chosen))
+        return list(islice(self._from(chosen.start), len(chosen))) if chosen else []
+
+    def __delitem__(self, ranks: slice) -> None:
+        if len(range(len(self))[ranks]) == len(self):
+            self._base, self._removed, self._added = SortedList(), SortedList(), SortedList()
+        for entry in self[ranks]:
+            self.remove(entry)

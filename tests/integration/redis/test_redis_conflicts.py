@@ -1,0 +1,126 @@
+"""Commands that read and write, against other nodes' writes: counters, claims, and scripts on large collections."""
+
+import asyncio
+
+import pytest
+
+from kvstore import limits
+from kvstore.model import commands, steps
+from kvstore.model.features import COUNTERS
+from kvstore.redis import RedisServer
+from kvstore.redis.commands.scripts import _ScriptCommands
+from kvstore.state.collection import Collection
+from kvstore.telemetry.metrics import Metrics
+from tests.support.redis_connection import RedisConnection, Server
+from tests.support.steady import eventually
+
+
+@pytest.fixture
+async def server(monkeypatch):
+    monkeypatch.setattr(limits, "LUA_SCRIPT_S_MAX", 120.0)
+    monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 120.0)
+    async with Server(COUNTERS) as server:
+        yield server
+
+
+@pytest.fixture
+async def redis(server):
+    return await server.connect()
+
+
+@pytest.fixture
+async def distant(server, redis, monkeypatch):
+    """A client of a second node. Before each of its writes arrives, `redis` sends INCR n, and has 50 ms for it."""
+    other = RedisServer(server.store, Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
+    await other.start()
+    runs, near = other._services.changes.runs, []
+    write = runs.write
+
+    async def delayed(*arguments, **options):
+        if not near or near[-1].done():
+            near.append(asyncio.create_task(redis("INCR n")))
+        await asyncio.wait(near, timeout=0.05)
+        return await write(*arguments, **options)
+
+    monkeypatch.setattr(runs, "write", delayed)
+    connection = RedisConnection(*await asyncio.open_connection(*other.address))
+    connection.near = near
+    yield connection
+    await eventually(lambda: not other._services.changes._claims._tasks)
+    await asyncio.gather(*near)
+    connection.close()
+    await other.close()
+
+
+async def test_a_counter_is_one_write_whatever_other_nodes_do(distant):
+    await distant("INCRBY n 100")
+    assert len(distant.near) == 1
+
+
+async def test_counters_keep_the_time_to_live_and_report_errors(redis):
+    await redis.transaction("SET n 5 EX 100", "SET text x", "RPUSH list x", "SET most 9223372036854775807")
+    assert await redis.transaction("INCR n", "DECRBY n 2", "GET n", "TTL n", "DECR new") == [6, 4, "4", 100, -1]
+    errors = [(await redis("INCR", key)).split()[1] for key in ("text", "list", "most")]
+    assert errors == ["value", "Operation", "increment"]
+
+
+async def test_a_command_that_keeps_losing_claims_its_key_and_others_go_on_afterwards(server, redis, distant):
+    subscriber = await server.connect()
+    await subscriber("PSUBSCRIBE *claims*")
+    assert int(await distant("INCRBYFLOAT n 1000")) > 1_000
+    await eventually(lambda: not server.server._services.changes._claims)
+    await asyncio.gather(*distant.near)
+    assert await redis("GET n") == str(1_000 + len(distant.near))
+    assert await subscriber("PING") == ["pong", ""]
+
+
+async def test_the_claim_of_a_dead_node_ends(server, redis, monkeypatch):
+    monkeypatch.setattr(limits, "REDIS_CLAIM_S", 0.05)
+    claims = server.server._services.changes._claims
+    await claims._publish(1, [b"n"])
+    assert (await redis("INCR n"), len(claims)) == (1, 0)
+
+
+async def test_scripts_and_transactions_do_not_copy_large_collections(redis, monkeypatch):
+    pytest.importorskip("lupa")
+    await redis("RPUSH", "list", *range(200))
+    await redis("ZADD", "ranking", *range(400))
+    monkeypatch.setattr(Collection, "copy", None)
+    assert await redis.transaction("ZADD ranking -1 first", "ZCARD ranking", "ZRANGE ranking 0 1") == [
+        *(1, 201),
+        ["first", "1"],
+    ]
+    script = (
+        "return {redis.call('lpop', 'list'), redis.call('rpush', 'list', 'x'), redis.call('lrange', 'list', -2, -1)}"
+    )
+    assert await redis("EVAL", script, 0) == ["0", 200, ["199", "x"]]
+
+
+async def test_a_script_runs_again_if_a_large_collection_changes_under_it(server, redis, monkeypatch):
+    pytest.importorskip("lupa")
+    await redis("RPUSH", "list", *range(200))
+    execute = _ScriptCommands.execute
+
+    async def interfere(self, words):
+        monkeypatch.setattr(_ScriptCommands, "execute", execute)
+        reply = await execute(self, words)
+        server.store._apply(commands.run((), [(steps.LIST_TRIM, (b"list",), 50, -1)]))
+        return reply
+
+    monkeypatch.setattr(_ScriptCommands, "execute", interfere)
+    script = "local last for i = 1, 100 do last = redis.pcall('lpop', 'list') end return last"
+    assert [await redis("EVAL", script, 0), await redis("LLEN list")] == ["149", 50]
+
+
+async def test_the_steps_of_a_loop_are_merged_without_changing_their_order(redis, monkeypatch):
+    pytest.importorskip("lupa")
+    monkeypatch.setattr("kvstore.model.steps.RUN_STEPS_MAX", 12)
+    script = """for i = 1, 90 do
+        redis.call(i == 80 and 'lpush' or 'rpush', 'list', i)
+        redis.call('hset', 'hash', i % 2, i)
+        redis.call('zadd', 'ranking', -i, i % 3)
+        if i == 70 then redis.call('del', 'list') end
+    end"""
+    assert await redis("EVAL", script, 0) is None
+    assert await redis("LRANGE list 0 -1") == [str(i) for i in (80, *range(71, 80), *range(81, 91))]
+    assert [await redis("HGETALL hash"), await redis("ZRANGE ranking 0 -1")] == [["1", "89", "0", "90"], [*"021"]]
