@@ -51,7 +51,8 @@ def _counted_bytes(part: Reply) -> int:
     if type(part) is dict:
         strings, count = chain(part, part.values()), 2 * count
     elif type(part) is Pairs:
-        strings = (member for member, _ in part)
+        strings = [string for pair in part for string in pair if type(string) is bytes]
+        count = len(strings)
     return sum(map(len, strings)) + _ELEMENT_BYTES * count
 
 

@@ -21,13 +21,13 @@ from kvstore.model.steps import HASH, LIST, SET, SORTED_SET
 from kvstore.state.scan_index import UNINDEXED_MAX, ScanIndex
 
 _pack_score: Final = Struct("<d").pack
+_new_hash: Final = blake2b(digest_size=8).copy  # faster than the constructor
 _LINKED_BYTES: Final = 512
 
 
 def _hash(first: bytes, second: bytes) -> int:
-    state = blake2b(b"%d:" % len(first), digest_size=8)
-    state.update(first)
-    state.update(second)
+    state = _new_hash()
+    state.update(b"%d:%b%b" % (len(first), first, second))
     return int.from_bytes(state.digest(), "little")
 
 
@@ -44,6 +44,15 @@ def _share(left: bytes | None, element: bytes, right: bytes | None) -> int:
     if right is not None:
         share += _link(element, right) - (0 if left is None else _link(left, right))
     return share
+
+
+def _end_share(neighbour: bytes | None, elements: Sequence[bytes], *, left: bool) -> int:
+    """What `elements` add to a list's checksum at one of its ends, next to `neighbour`. They are in list order."""
+    beginnings = [element[:_LINKED_BYTES] for element in elements]
+    if neighbour is not None:
+        beginnings.insert(len(beginnings) if left else 0, neighbour[:_LINKED_BYTES])
+    share = sum(map(_hash, beginnings, islice(beginnings, 1, None)))
+    return share + sum([_hash(b"", element) for element in elements if len(element) > _LINKED_BYTES])
 
 
 def index_range(start: int, stop: int, length: int) -> range:
@@ -110,8 +119,7 @@ class List(Collection):
         return iter(self.elements)
 
     def load(self, flat: Sequence[Any]) -> None:
-        for element in flat:
-            self.push(b"" + element, left=False)
+        self.push([b"" + element for element in flat], left=False)
 
     def copy(self) -> Self:
         copied = super().copy()
@@ -128,13 +136,27 @@ class List(Collection):
             return list(islice(self.elements, positions.start, positions.stop))
         return list(islice(reversed(self.elements), length - positions.stop, length - positions.start))[::-1]
 
-    def push(self, element: bytes, *, left: bool) -> None:
-        """Add an element at one end."""
-        self.insert(0 if left else len(self.elements), element)
+    def push(self, elements: Sequence[bytes], *, left: bool) -> None:
+        """Add elements at one end, one after the other."""
+        self._count_end(elements[::-1] if left else elements, 1, left=left)
+        for position, element in enumerate(elements, len(self.elements)):
+            self.elements.insert(0 if left else position, element)
 
-    def pop(self, *, left: bool) -> bytes:
-        """Remove the element at one end."""
-        return self.delete(0 if left else len(self.elements) - 1)
+    def pop(self, count: int, *, left: bool) -> list[bytes]:
+        """Remove `count` elements at one end, one after the other."""
+        length = len(self.elements)
+        positions = range(count) if left else range(length - count, length)
+        removed = self.slice(positions)
+        for position in reversed(positions):
+            del self.elements[0 if left else position]
+        self._count_end(removed, -1, left=left)
+        return removed if left else removed[::-1]
+
+    def _count_end(self, elements: Sequence[bytes], sign: int, *, left: bool) -> None:
+        """Count elements that are not in the list, but next to one of its ends."""
+        neighbour = self.elements[0 if left else -1] if self.elements else None
+        self.checksum += sign * _end_share(neighbour, elements, left=left)
+        self.size += sign * (sum(map(len, elements)) + self._OVERHEAD_BYTES * len(elements))
 
     def insert(self, position: int, element: bytes) -> None:
         """Add an element in front of `position`."""
@@ -158,10 +180,8 @@ class List(Collection):
             self.size = self.checksum = 0
             self.load(elements)
             return
-        for _ in range(len(self) - kept.stop):
-            self.pop(left=False)
-        for _ in range(kept.start):
-            self.pop(left=True)
+        self.pop(len(self) - kept.stop, left=False)
+        self.pop(kept.start, left=True)
 
     def positions(self, element: bytes, *, reverse: bool) -> Iterator[int]:
         """Where `element` occurs, from the left or from the right."""

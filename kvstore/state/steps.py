@@ -312,8 +312,7 @@ class _Run:
         if not elements or (only_if_present and not len(target)):
             return len(target)
         _check_room(target, len(elements))
-        for element in elements:
-            target.push(element, left=bool(left))
+        target.push(elements, left=bool(left))
         self._store(name, target, filled=True)
         return len(target)
 
@@ -337,12 +336,11 @@ class _Run:
         direction = 1 if left else -1
         if isinstance(source, List):
             self._reserve(source.slice(positions))
-            return tuple(source.pop(left=left) for _ in positions)
+            return tuple(source.pop(count, left=left))
         assert isinstance(source, SortedSet)
         flat = tuple(part for score, member in source.slice(positions)[::direction] for part in (member, score))
         self._reserve(flat)
-        for member in flat[::2]:
-            source.discard(cast(bytes, member))
+        source.delete_range(positions)
         return flat
 
     def release_handouts(self, leases: tuple[int, ...]) -> int:
@@ -360,8 +358,7 @@ class _Run:
     def _put_back(self, name: bytes, kind: int, left: int, elements: tuple[Any, ...]) -> None:
         if kind == LIST:
             queue = self._or_new(name, List)
-            for element in reversed(elements):
-                queue.push(element, left=bool(left))
+            queue.push(elements[::-1], left=bool(left))
             self._store(name, queue, filled=True)
             return
         ranking = self._or_new(name, SortedSet)
@@ -377,7 +374,7 @@ class _Run:
         target = self._or_new(target_name, List)
         _check_room(target, target is not source)
         (element,) = self._pop(source, 1, left=bool(from_left))
-        target.push(element, left=bool(to_left))
+        target.push((element,), left=bool(to_left))
         self._store(source_name, source)
         self._store(target_name, target, filled=True)
         return cast(bytes, element)

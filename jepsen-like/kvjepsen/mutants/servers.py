@@ -72,9 +72,8 @@ def nothing_compared() -> Iterator[None]:
 def lost_job() -> Iterator[None]:
     """Of many pushes one is acknowledged, and not made."""
 
-    def push(self: List, element: bytes, *, left: bool) -> None:
-        if zlib.crc32(element) % _LOST_IN:
-            whole(self, element, left=left)
+    def push(self: List, elements: Sequence[bytes], *, left: bool) -> None:
+        whole(self, [element for element in elements if zlib.crc32(element) % _LOST_IN], left=left)
 
     whole = List.push
     with mock.patch.object(List, "push", push):

@@ -1,6 +1,6 @@
 """Groups of consumers that share the events of a stream."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from itertools import takewhile
 from typing import Any, Final, NoReturn
 
@@ -51,7 +51,7 @@ from kvstore.redis.commands.streams import (
     shown,
     store_of,
 )
-from kvstore.redis.replies import NIL_ARRAY, OK, CommandError, Reply, syntax_error, wrong_number
+from kvstore.redis.replies import NIL_ARRAY, OK, CommandError, Paged, Reply, syntax_error, wrong_number
 from kvstore.redis.view import View
 from kvstore.state.stream import UNKNOWN, Group, Stream
 from kvstore.util.clock import SystemClock
@@ -82,7 +82,14 @@ async def xreadgroup(client: Client, arguments: list[bytes]) -> Reply:
             given |= await _new(client, options, new, wait=not after)
     except StreamNotFound:
         await _no_group(client, options)
-    return by_stream(client, [(name, [*map(event_reply, given[name].events)]) for name in wanted if name in given])
+    return by_stream(client, [(name, _events_reply(given[name].events)) for name in wanted if name in given])
+
+
+def _events_reply(events: Sequence[Any]) -> Reply:
+    def part(positions: slice) -> Reply:
+        return [*map(event_reply, events[positions])]
+
+    return part(slice(None)) if len(events) <= limits.SLICE_ITEMS_MAX else Paged(len(events), part, weight=2)
 
 
 async def _own(client: Client, options: ReadOptions, name: bytes, after: EventId) -> Delivered:
@@ -244,8 +251,8 @@ def _idle(written: bytes, command: str) -> int:
         raise CommandError(f"Invalid min-idle-time argument for {command}") from None
 
 
-def _claimed(events: Iterable[Any], *, alone: bool) -> Reply:
-    return [show_id(each) for each in events] if alone else [*map(event_reply, events)]
+def _claimed(events: Sequence[Any], *, alone: bool) -> Reply:
+    return [show_id(each) for each in events] if alone else _events_reply(events)
 
 
 def _xautoclaim(arguments: list[bytes]) -> _Claim:

@@ -5,8 +5,8 @@ from typing import Final
 
 from kvstore.model import steps
 from kvstore.redis.command import integer, upper
-from kvstore.redis.commands.rows import add_decimals, array, listing, number, rows_of, sample, scan
-from kvstore.redis.replies import OK, CommandError, Pairs, Reply, syntax_error, wrong_number
+from kvstore.redis.commands.rows import add_decimals, array, listing, number, rows_of, sample, sample_reply, scan
+from kvstore.redis.replies import OK, CommandError, Reply, syntax_error, wrong_number
 from kvstore.redis.view import View
 from kvstore.state.collection import Hash
 
@@ -72,9 +72,7 @@ def hrandfield(view: View, arguments: list[bytes]) -> Reply:
     count, with_values = integer(arguments[2]), [upper(each) for each in arguments[3:]]
     if with_values not in ([], ["WITHVALUES"]):
         raise syntax_error()
-    fields = _fields(view, arguments)
-    chosen = view.counted(sample(view, fields, count))
-    return Pairs(zip(chosen, view.counted(fields[each] for each in chosen), strict=True)) if with_values else chosen
+    return sample_reply(view, _fields(view, arguments), count, with_values=bool(with_values))
 
 
 def hscan(view: View, arguments: list[bytes]) -> Reply:

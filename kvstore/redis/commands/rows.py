@@ -4,7 +4,7 @@ import asyncio
 import math
 import random
 import re
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from decimal import Context, Decimal
 from typing import Any, Final
 
@@ -12,7 +12,7 @@ from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model import steps
 from kvstore.redis.command import Client, Command, Served, integer, options, pattern, upper, value_of
-from kvstore.redis.replies import NIL_ARRAY, CommandError, Paged, Pairs, Reply, syntax_error, too_large
+from kvstore.redis.replies import NIL_ARRAY, CommandError, Paged, Pairs, Reply, Stepwise, syntax_error, too_large
 from kvstore.redis.view import Function, View
 from kvstore.state import work
 from kvstore.state.collection import Scannable
@@ -218,11 +218,54 @@ def array(view: View, elements: list[bytes]) -> Reply:
 def sample(view: View, members: Collection[bytes], count: int) -> list[bytes]:
     """`count` distinct members at random; for a negative count that many, with repetitions. Raises CommandError."""
     view.charge(len(members), work.COMPARE)
-    if count >= 0 or not members:
-        return random.sample(list(members), min(abs(count), len(members)))
-    if -count > limits.REDIS_KEYS_MAX:
+    listed = list(members)
+    return [listed[position] for part in _random_positions(len(listed), count) for position in part]
+
+
+def sample_reply(view: View, members: Mapping[bytes, Any], count: int, *, with_values: bool) -> Reply:
+    """`sample` as a reply, which may have the members' values or scores. A large one is drawn in slices."""
+    if abs(count) <= limits.SLICE_ITEMS_MAX or not members or view.suspended:
+        chosen = view.counted(sample(view, members, count))
+        if not with_values:
+            return chosen
+        pairs = Pairs((member, members[member]) for member in chosen)
+        view.counted(value for _, value in pairs if type(value) is bytes)
+        return pairs
+    view.charge(len(members), work.COMPARE)
+    names, values = list(members), list(members.values()) if with_values else []
+    parts, positions = _random_positions(len(names), count), list[int]()
+
+    def part(some: slice) -> Reply:
+        if with_values:
+            return Pairs((names[position], values[position]) for position in positions[some])
+        return [names[position] for position in positions[some]]
+
+    def draw() -> Generator[None, None, Reply]:
+        for drawn in parts:
+            positions.extend(drawn)
+            yield
+        return Paged(len(positions), part)
+
+    return Stepwise(draw(), len(names))
+
+
+def _random_positions(length: int, count: int) -> Iterator[list[int]]:
+    """Those of `sample`, a slice at a time. Raises CommandError at once."""
+    if -count > limits.REDIS_KEYS_MAX and length:
         raise too_large(f"a sample has {limits.REDIS_KEYS_MAX:,} members at most")
-    return random.choices(list(members), k=-count)
+    moved: dict[int, int] = {}
+
+    def distinct(drawn: int) -> int:
+        """A step of the Fisher-Yates shuffle on the positions, of which only the moved ones are stored."""
+        chosen = random.randrange(drawn, length)
+        position = moved.get(chosen, chosen)
+        moved[chosen] = moved.pop(drawn, drawn)
+        return position
+
+    draw = distinct if count >= 0 else lambda _: random.randrange(length)
+    draws = range(min(count, length) if count >= 0 or not length else -count)
+    step = limits.SLICE_ITEMS_MAX
+    return ([*map(draw, draws[first : first + step])] for first in range(0, len(draws), step))
 
 
 def scan(view: View, source: Scannable, arguments: list[bytes]) -> tuple[bytes, list[bytes]]:

@@ -19,6 +19,7 @@ from kvstore.redis.commands.rows import (
     listing,
     rows_of,
     sample,
+    sample_reply,
     scan,
 )
 from kvstore.redis.replies import Members, Paged, Reply, Stepwise, syntax_error
@@ -90,7 +91,7 @@ def srandmember(view: View, arguments: list[bytes]) -> Reply:
     if len(arguments) > 3:
         raise syntax_error()
     count = integer(arguments[2]) if len(arguments) == 3 else 1
-    chosen = view.counted(sample(view, _members(view, arguments[1]), count))
+    chosen = sample_reply(view, view.collection(arguments[1], Set).fields, count, with_values=False)
     return chosen if len(arguments) == 3 else next(iter(chosen), None)
 
 

@@ -20,6 +20,7 @@ from kvstore.redis.commands.rows import (
     pop,
     rows_of,
     sample,
+    sample_reply,
     scan,
     timeout_of,
 )
@@ -233,9 +234,7 @@ def zrandmember(view: View, arguments: list[bytes]) -> Reply:
     count, with_scores = integer(arguments[2]), [upper(each) for each in arguments[3:]]
     if with_scores not in ([], ["WITHSCORES"]):
         raise syntax_error()
-    scores = _scores(view, arguments)
-    chosen = view.counted(sample(view, scores, count))
-    return Pairs((member, scores[member]) for member in chosen) if with_scores else chosen
+    return sample_reply(view, _scores(view, arguments), count, with_values=bool(with_scores))
 
 
 def zscan(view: View, arguments: list[bytes]) -> Reply:

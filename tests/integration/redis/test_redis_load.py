@@ -133,6 +133,16 @@ async def test_sliced_reply_above_the_bound_is_an_error_in_its_place(redis, smal
     assert (first, second[:10], length) == (NAMES[1:], "-TOOLARGE ", COUNT)
 
 
+async def test_large_samples_are_drawn_in_slices(redis, small_slices):
+    await redis("HSET", "hash", *(part for name in NAMES for part in (name, name.upper())))
+    with TurnMeter() as meter:
+        everything = await redis("HRANDFIELD", "hash", 2 * COUNT)
+    assert (sorted(everything), everything != NAMES) == (NAMES, True)
+    assert meter.longest < COUNT // 4
+    repeated = await redis("HRANDFIELD", "hash", -2 * COUNT, "WITHVALUES")
+    assert (len(repeated), [name.upper() for name in repeated[::2]]) == (4 * COUNT, repeated[1::2])
+
+
 async def test_scan_cursors_fit_a_double(redis):
     await fill(redis)
     for command in (["SCAN"], ["HSCAN", "hash"], ["SSCAN", "set"], ["ZSCAN", "ranked"]):
