@@ -102,7 +102,8 @@ EXPIRY_RETRY_S: Final = 1.0
 # for a client to read it, and about how large each part of it is.
 ETCD_BODY_BYTES_MAX: Final = 4 << 20
 ETCD_RANGE_BYTES_MAX: Final = 256 << 20
-ETCD_RANGE_PAGE_KEYS_MAX: Final = 2_000
+ETCD_RANGE_PAGE_KEYS_MAX: Final = 500
+ETCD_RANGE_PAGE_BYTES_MAX: Final = 1 << 20
 ETCD_WATCH_RESPONSES_MAX: Final = 16
 ETCD_WATCH_RESPONSE_BYTES: Final = 1 << 20
 ETCD_WITHOUT_LEADER_S_MAX: Final = 3.0
@@ -128,6 +129,7 @@ SEND_CHUNK_BYTES: Final = 32 << 10
 WATCHES_MAX: Final = 8_192
 WATCH_QUEUE_CHANGES_MAX: Final = 1_024
 WATCH_QUEUE_BYTES_MAX: Final = 4 << 20
+WATCH_BUFFER_SHARE: Final = 0.25  # of `buffer_bytes_max`: while more is in use, queues stay small
 WATCH_SLICE_CHANGES_MAX: Final = 1_024
 WATCH_BACKLOG_CHANGES_MAX: Final = 16_384
 WATCH_PROGRESS_S: Final = 5.0

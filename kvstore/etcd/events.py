@@ -42,7 +42,13 @@ class EventsResponse(NamedTuple):
     events: Sequence[Event]
     prev_kv: bool
 
-    async def encoded(self, wire_format: EventFormat) -> list[bytes]:
-        """The encoding of each event."""
+    async def encoded(self, wire_format: EventFormat, on_new: Callable[[int], None] = lambda _: None) -> list[bytes]:
+        """The encoding of each event. `on_new` is called with the size of each one that no other watch has made."""
         encode = wire_format.with_previous if self.prev_kv else wire_format.plain
-        return await slices.each(lambda event: event.encoded(encode), self.events, size=Event.size_of)
+
+        def encoding_of(event: Event) -> bytes:
+            if not event.has_encoding(encode):
+                on_new(len(event.encoded(encode)))
+            return event.encoded(encode)
+
+        return await slices.each(encoding_of, self.events, size=Event.size_of)

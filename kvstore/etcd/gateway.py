@@ -256,7 +256,7 @@ async def _in_parts(parts: Parts, end: dict[str, Any]) -> AsyncGenerator[bytes, 
     """A large answer to a range, of which `end` is what is not in `parts`."""
     yield b'{"header":' + _encode(end.pop("header")) + b',"kvs":['
     comma = b""
-    for part in parts.taken():
+    async for part in parts.taken():
         yield comma + _encode((await _document(RangeResponse.FromString(part)))["kvs"])[1:-1]
         comma = b","
     last = _encode(end.pop("kvs", []))[1:-1]

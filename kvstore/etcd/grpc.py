@@ -91,7 +91,7 @@ class Grpc:
             await stream.send(framed(end), head=HEAD, trailers=FINE)
             return
         await stream.send(_PREFIX.pack(0, call.parts.size + len(end)), head=HEAD)
-        for part in call.parts.taken():
+        async for part in call.parts.taken():
             await stream.send(part)
         await stream.send(end, trailers=FINE)
 
@@ -192,9 +192,12 @@ def framed(message: bytes) -> bytes:
 
 async def _send_events(stream: Stream, response: EventsResponse) -> None:
     """Other streams share the encoded events, so they are copied only a frame at a time."""
-    pieces = [response.envelope.SerializeToString(), *await response.encoded(PROTOBUF)]
+    new_sizes: list[int] = []
+    pieces = [response.envelope.SerializeToString(), *await response.encoded(PROTOBUF, new_sizes.append)]
+    stream.hold(sum(new_sizes))
     async for data in slices.chunks([_PREFIX.pack(0, sum(map(len, pieces))), *pieces], FRAME_BYTES):
         await stream.send(data)
+    stream.hold(-sum(new_sizes))
 
 
 def _parsed(method: Method, message: bytes) -> Message:

@@ -1,7 +1,6 @@
 """The service KV: ranges, puts, deletes, transactions and compaction."""
 
-import asyncio
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
 from kvstore import limits
@@ -36,12 +35,13 @@ from kvstore.etcd.transactions import Plan, check_put
 from kvstore.model import commands
 from kvstore.model.commands import KEEP_LEASE, MUST_EXIST, NO_LEASE, OP_PUT
 from kvstore.model.primitives import Level
-from kvstore.model.results import Record
+from kvstore.model.results import RangeAnswer, Record
 from kvstore.model.transactions import EQUAL, TARGET_EXISTS, TARGET_MOD_REVISION, Comparison, large_transaction
 from kvstore.node import queries
 from kvstore.node.writes import transact
 from kvstore.service import Store
 from kvstore.state.keyspace import PACKED_VALUE_BYTES_MAX
+from kvstore.util import slices
 
 _MESSAGE_BYTES: Final = 1_024
 """What one takes besides what it holds, about."""
@@ -89,54 +89,25 @@ class KeyValues(Service):
         """The requested records, the number of keys in the range, whether more follow, and the revision that was read.
         If `call` takes parts, all pages but the last are left there. Raises EtcdError, KvError.
         """
-        takes_all, page_max = ranges.takes_all(request), limits.ETCD_RANGE_PAGE_KEYS_MAX
-        limit = 1 if request.count_only else 0 if takes_all else max(request.limit, 0)
         parts = call.parts or Parts()
         parts.clear()  # of an attempt that has failed
+        if ranges.takes_all(request) and not request.count_only:
+            return await _sorted(request, _pages(store, wanted, request, 0, level, revision, call), call)
+        limit = 1 if request.count_only else max(request.limit, 0)
         kvs: list[KeyValue] = []
-        read = held_bytes = 0
-        more = False
-        after: bytes | None = None
-        count: int | None = None
-        while True:
-            query = queries.key_range(
-                *wanted,
-                limit=min(limit - read, page_max) if limit else page_max,
-                after=after,
-                reverse=ranges.falls(request),
-                revision=revision,
-                count=count,
-            )
-            page = await store.view(query, level=level, timeout_s=call.left_s)
-            read += len(page.records)
-            after, count, revision = page.next_key, page.count, page.revision
-            level = Level.ONE  # this node has reached that revision
-            last = after is None or 0 < limit <= read
-            if call.parts is not None and not takes_all and not last:
+        held_bytes = 0
+        async for page, last in _pages(store, wanted, request, limit, level, revision, call):
+            if call.parts is not None and not last:
                 _add_page(parts, request, page.records)
             else:
                 new = _key_values(request, page.records)
                 kvs += new
                 held_bytes += _held_bytes(new)
-            if takes_all and request.limit > 0:
-                kvs, left_out = ranges.chosen(request, kvs)
-                more, held_bytes = more or left_out, _held_bytes(kvs)
-            if last:
-                break
-            if call.given_up:
-                raise EtcdError(*CANCELLED)
-            if (excess := _excess(held_bytes + parts.held_bytes, parts.size)) is not None:
-                if limit:
-                    break  # the client pages anyway, and `more` tells it to go on
-                raise excess
-            await asyncio.sleep(0)  # reading this node's own state never yields to the event loop
-        if takes_all and len(kvs) > page_max:
-            kvs, _ = await asyncio.to_thread(ranges.chosen, request, kvs)
-            while call.parts is not None and len(kvs) > page_max:
-                parts.add(ranges.part(request, kvs[:page_max]))
-                del kvs[:page_max]
-                await asyncio.sleep(0)
-        return kvs, count, more or after is not None, revision
+            if not last and (excess := _excess(held_bytes + parts.held_bytes, parts.size)) is not None:
+                if not limit:
+                    raise excess
+                break  # the client pages anyway, and `more` tells it to go on
+        return kvs, page.count, page.next_key is not None, page.revision
 
     @patient
     async def put(self, request: PutRequest, call: Call) -> PutResponse:
@@ -219,7 +190,59 @@ class KeyValues(Service):
         return CompactionResponse(header=await self.caught_up(call))
 
 
+async def _pages(
+    store: Store, wanted: Span, request: RangeRequest, limit: int, level: Level, revision: int | None, call: Call
+) -> AsyncIterator[tuple[RangeAnswer, bool]]:
+    """The first `limit` records of a range (0: all) at one revision, page by page, and whether a page is the last."""
+    read, timeout_s, page_max = 0, call.left_s, limits.ETCD_RANGE_PAGE_KEYS_MAX
+    after: bytes | None = None
+    count: int | None = None
+    while True:
+        query = queries.key_range(
+            *wanted,
+            limit=min(limit - read, page_max) if limit else page_max,
+            after=after,
+            reverse=ranges.falls(request),
+            revision=revision,
+            count=count,
+            bytes_max=limits.ETCD_RANGE_PAGE_BYTES_MAX,
+        )
+        page = await store.view(query, level=level, timeout_s=timeout_s)
+        read += len(page.records)
+        after, count, revision = page.next_key, page.count, page.revision
+        level = Level.ONE  # this node has reached that revision
+        last = after is None or 0 < limit <= read
+        yield page, last
+        if last:
+            return
+        if call.given_up:
+            raise EtcdError(*CANCELLED)
+
+
+async def _sorted(
+    request: RangeRequest, pages: AsyncIterator[tuple[RangeAnswer, bool]], call: Call
+) -> tuple[list[KeyValue], int, bool, int]:
+    """`KeyValues._records` for a request that filters or sorts."""
+    sorter, held_bytes = ranges.Sorter(request), 0
+    async for page, last in pages:
+        held_bytes += _held_bytes(sorter.add(_key_values(request, page.records)))
+        if last:
+            continue
+        if 0 < request.limit < sorter.count and (2 * request.limit <= sorter.count or _excess(held_bytes, 0)):
+            held_bytes = sum(await slices.each(lambda kv: _held_bytes([kv]), await sorter.merge()))
+        if (excess := _excess(held_bytes, 0)) is not None:
+            raise excess
+    kvs, page_max = await sorter.merge(), limits.ETCD_RANGE_PAGE_KEYS_MAX
+    while call.parts is not None and len(kvs) > page_max:
+        await slices.take(page_max)
+        part = ranges.part(request, [kvs.popleft() for _ in range(page_max)])
+        slices.spend(1, len(part))
+        call.parts.add(part)
+    return list(kvs), page.count, sorter.dropped, page.revision
+
+
 def _key_values(request: RangeRequest, records: Sequence[tuple[bytes, Record]]) -> list[KeyValue]:
+    slices.spend(2 * len(records), sum(len(record.value) for _, record in records))
     if request.keys_only and request.sort_target != RangeRequest.VALUE:
         return [key_value(key, record._replace(value=b"")) for key, record in records]
     return [key_value(key, record) for key, record in records]

@@ -25,6 +25,7 @@ from kvstore.etcd.service import Call, Service, patient
 from kvstore.model import commands
 from kvstore.node import queries
 from kvstore.service import Store
+from kvstore.util import slices
 
 _TTL_S_MIN: Final = 2
 """What etcd makes of less, with its usual timing."""
@@ -85,6 +86,7 @@ class Leases(Service):
     async def lease_leases(self, request: LeaseLeasesRequest, call: Call) -> LeaseLeasesResponse:
         """All leases."""
         found = await self.store(call).view(queries.leases(), timeout_s=call.left_s)
-        return LeaseLeasesResponse(
-            header=self.header(), leases=[LeaseStatus(ID=lease + LEASES_FROM) for lease in found]
-        )
+        response = LeaseLeasesResponse(header=self.header())
+        async for part in slices.split(found):
+            response.leases.extend(LeaseStatus(ID=lease + LEASES_FROM) for lease in part)
+        return response

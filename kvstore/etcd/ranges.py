@@ -1,11 +1,15 @@
 """Filtering, sorting and limiting the records of a range request."""
 
-from collections.abc import Callable
+import heapq
+from collections import deque
+from collections.abc import Callable, Iterator
+from itertools import chain
 from typing import Any, Final
 
 from kvstore.etcd.errors import INVALID_SORT, EtcdError
 from kvstore.etcd.proto.kv_pb2 import KeyValue
 from kvstore.etcd.proto.rpc_pb2 import RangeRequest, RangeResponse, ResponseHeader
+from kvstore.util import slices
 
 _BY: Final[dict[int, Callable[[KeyValue], Any]]] = {
     RangeRequest.KEY: lambda kv: kv.key,
@@ -39,9 +43,48 @@ def takes_all(request: RangeRequest) -> bool:
     )
 
 
+class Sorter:
+    """`chosen` for a range of many pages, in slices: each page is sorted by itself, and the pages are merged."""
+
+    def __init__(self, request: RangeRequest) -> None:
+        self._request = request
+        self._runs: list[deque[KeyValue]] = []
+        self.count = 0
+        self.dropped = False
+        """Whether the limit has dropped a record."""
+
+    def add(self, page: list[KeyValue]) -> list[KeyValue]:
+        """Add the next page. Returns the records that are kept."""
+        kept, dropped = chosen(self._request, page)
+        self._runs.append(deque(kept))
+        self.count += len(kept)
+        self.dropped |= dropped
+        return kept
+
+    async def merge(self) -> deque[KeyValue]:
+        """The records so far, sorted and limited."""
+        request, runs = self._request, map(_drained, self._runs)
+        records: Iterator[KeyValue] = chain.from_iterable(runs)
+        if request.sort_target != RangeRequest.KEY:
+            descending = request.sort_order == RangeRequest.DESCEND
+            records = heapq.merge(*runs, key=_BY[request.sort_target], reverse=descending)
+        merged: deque[KeyValue] = deque()
+        async for part in slices.split(records):
+            merged += part[: request.limit - len(merged)] if request.limit > 0 else part
+        self.dropped |= len(merged) < self.count
+        self._runs, self.count = [merged], len(merged)
+        return merged
+
+
+def _drained(run: deque[KeyValue]) -> Iterator[KeyValue]:
+    """Records are released one by one: freeing them all at once would take as long as sorting them."""
+    while run:
+        yield run.popleft()
+
+
 def chosen(request: RangeRequest, found: list[KeyValue]) -> tuple[list[KeyValue], bool]:
     """Filters, sorts and limits records that are in key order (reversed if `falls`). Also returns whether the limit has
-    dropped any. The result may be passed in again with further records appended.
+    dropped any.
     """
     if takes_all(request):
         found = [kv for kv in found if _within(request, kv)]

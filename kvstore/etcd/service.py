@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from functools import wraps
 from typing import Any, Final, TypeVar
@@ -16,6 +16,7 @@ from kvstore.etcd.proto.rpc_pb2 import ResponseHeader
 from kvstore.model.primitives import Level
 from kvstore.node import queries
 from kvstore.service import Store
+from kvstore.util import slices
 
 S = TypeVar("S", bound="Service")
 Request = TypeVar("Request")
@@ -51,11 +52,12 @@ class Parts:
         self._parts.append((serialize, size, held_bytes))
         self._count(size, held_bytes)
 
-    def taken(self) -> Iterator[bytes]:
+    async def taken(self) -> AsyncIterator[bytes]:
         """Remove and yield the parts, in order."""
         while self._parts:
             serialize, size, held_bytes = self._parts.popleft()
             self._count(-size, -held_bytes)
+            await slices.take(1, size)
             yield serialize()
 
     def clear(self) -> None:

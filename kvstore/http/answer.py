@@ -4,12 +4,12 @@ import asyncio
 import copy
 import math
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeVar, cast
 
 import msgspec
 from aiohttp.http import HttpVersion10
@@ -19,6 +19,7 @@ from kvstore import limits
 from kvstore.errors import KvError, Outcome
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import ClusterView, Record, WriteAnswer
+from kvstore.util import slices
 from kvstore.util.memory_budget import Account
 
 if TYPE_CHECKING:
@@ -336,6 +337,9 @@ def problem(error: KvError, *, request_id: str, read: bool, level: str | None, h
 encode_json: Final = msgspec.json.Encoder().encode
 _encode_msgpack = msgspec.msgpack.Encoder().encode
 
+T = TypeVar("T")
+_ELEMENT_ITEMS: Final = 2  # of `kvstore.util.slices`
+
 
 class WriteBody(msgspec.Struct):
     """The response to PUT and DELETE."""
@@ -458,5 +462,16 @@ def cluster_body(view: ClusterView) -> dict[str, Any]:
 def encode(body: Any, media_type: str) -> bytes:
     """`body` as JSON, or as msgpack if `media_type` says so. Bytes become base64 text in both: one shape."""
     if media_type == MSGPACK:
-        return _encode_msgpack(msgspec.to_builtins(body))
+        return _encode_msgpack(msgspec.to_builtins(body, builtin_types=(msgspec.Raw,)))
     return encode_json(body)
+
+
+async def encode_elements(
+    make: Callable[[T], Any], items: Iterable[T], media_type: str, size: Callable[[T], int] | None = None
+) -> list[Any]:
+    """`make(item)` for each item, encoded in slices. The result stands for that list in a body for `encode`."""
+    elements = await slices.each(
+        lambda item: msgspec.Raw(encode(make(item), media_type)), items, weight=_ELEMENT_ITEMS, size=size
+    )
+    await slices.take(1, sum(map(len, elements)))  # for the copy into the body
+    return elements

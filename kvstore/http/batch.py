@@ -12,7 +12,7 @@ from msgspec import UNSET, Meta, UnsetType
 from kvstore import limits
 from kvstore.errors import BadRequest, Forbidden, KeyTooLong, KvError, TooLarge
 from kvstore.http import parse
-from kvstore.http.answer import JSON, MSGPACK, Answer, ProblemBody, RecordBody, WriteBody
+from kvstore.http.answer import JSON, MSGPACK, Answer, ProblemBody, RecordBody, WriteBody, encode_elements
 from kvstore.http.leases import Seconds
 from kvstore.http.operations import BODY_ERRORS, STAMP, WRITE_ERRORS, Operation, Schema, ref, stamped
 from kvstore.http.request import (
@@ -24,6 +24,7 @@ from kvstore.http.request import (
     plain_bytes,
     read_body,
     structured_answer,
+    structured_offer,
 )
 from kvstore.model import commands
 from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, NO_LEASE, Once
@@ -139,12 +140,12 @@ async def post_batch(services: Services, request: Request, raw_key: str, query: 
     observe_stamp(services, request)
     with services.budget.account("requests") as held:
         body, took_s = await read_body(request, limits.BATCH_BODY_BYTES_MAX, held, timeout_s)
-        await slices.take(1, len(body))
+        await slices.take(1, _DECODING_COST * len(body))
         batch = _decoded(body, media_type(request))
         results: list[BatchResult] = []
         places: list[int] = []
         ops: list[BatchItem] = []
-        for place, op in enumerate(await slices.each(lambda item: _op(item, batch, level), batch.ops)):
+        for place, op in enumerate(await slices.each(lambda item: _op(item, batch, level), batch.ops, weight=2)):
             results.append(op if isinstance(op, KvError) else _NOT_YET)
             if not isinstance(op, KvError):
                 places.append(place)
@@ -152,9 +153,13 @@ async def post_batch(services: Services, request: Request, raw_key: str, query: 
         answers = await execute_batch(services.store, ops, timeout_s=timeout_s - took_s) if ops else []
     for place, answer in zip(places, answers, strict=True):
         results[place] = answer
-    pairs = zip(batch.ops, results, strict=True)
-    results_body = BatchAnswerBody(await slices.each(lambda pair: _result_body(*pair, level), pairs))
-    answered = structured_answer(services, request, 200, results_body)
+    bodies = await encode_elements(
+        lambda pair: _result_body(*pair, level),
+        zip(batch.ops, results, strict=True),
+        structured_offer(request),
+        lambda pair: len(pair[1].value) if isinstance(pair[1], Record) else 0,
+    )
+    answered = structured_answer(services, request, 200, BatchAnswerBody(bodies))
     answered.level = level.value
     if services.audited:
         refused = [op.key for op, each in zip(ops, answers, strict=True) if isinstance(each, Forbidden)]
@@ -163,6 +168,7 @@ async def post_batch(services: Services, request: Request, raw_key: str, query: 
 
 
 _NOT_YET: Final = KvError("not executed yet")
+_DECODING_COST: Final = 4  # of a byte, compared with copying it
 
 
 def _decoded(body: bytes, kind: str) -> BatchBody | PackedBatchBody:

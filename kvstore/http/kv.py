@@ -1,7 +1,7 @@
 """Handlers of single keys, ranges, sessions and receipts."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 from typing import Final, cast
 
@@ -37,6 +37,7 @@ from kvstore.http.answer import (
     WriteBody,
     content_type,
     encode,
+    encode_elements,
     encode_json,
     line,
     stamp_line,
@@ -431,15 +432,21 @@ async def get_range(services: Services, request: Request, raw_key: str, query: s
     if offer == NDJSON:
         return StreamAnswer(200, headers, _lines(services, options, first), options.level.value)
     more = None if options.count_only else _cursor(options, first)
-    body = RangeBody(
-        first.revision,
-        first.count,
-        None if more is None else parse.cursor(more, reverse=options.reverse),
-        []
-        if options.count_only
-        else [RecordBody.of(key, record, with_value=not options.keys_only) for key, record in first.records],
+    records = await encode_elements(
+        lambda row: RecordBody.of(*row, with_value=not options.keys_only),
+        [] if options.count_only else first.records,
+        offer,
+        _row_bytes(options),
     )
+    cursor = None if more is None else parse.cursor(more, reverse=options.reverse)
+    body = RangeBody(first.revision, first.count, cursor, records)
     return Answer(200, headers, encode(body, offer), options.level.value)
+
+
+def _row_bytes(options: parse.RangeOptions) -> Callable[[tuple[bytes, Record]], int]:
+    if options.keys_only:
+        return lambda row: len(row[0])
+    return lambda row: len(row[0]) + len(row[1].value)
 
 
 def _cursor(options: parse.RangeOptions, page: RangeAnswer) -> parse.Cursor | None:
@@ -469,10 +476,11 @@ async def _page(services: Services, options: parse.RangeOptions) -> RangeAnswer:
 
 
 async def _lines(services: Services, options: parse.RangeOptions, page: RangeAnswer) -> AsyncGenerator[bytes, None]:
-    """Chunks of lines, one for each page. A page that fails ends the stream as a truncated body."""
+    """Chunks of lines. A page that fails ends the stream as a truncated body."""
     left = options.limit
     while True:
-        yield b"".join(line(key, None if options.keys_only else record.value) for key, record in page.records)
+        async for rows in slices.split(page.records, size=_row_bytes(options)):
+            yield b"".join(line(key, None if options.keys_only else record.value) for key, record in rows)
         if left is not None:
             left -= len(page.records)
         if page.next_key is None or left == 0:

@@ -12,7 +12,18 @@ from msgspec import Meta, UnsetType
 from kvstore import limits
 from kvstore.errors import BadRequest, Forbidden, KvError, LeaseNotFound, Unauthenticated
 from kvstore.http import parse
-from kvstore.http.answer import JSON, NDJSON, NOT_GATHERED, Answer, StreamAnswer, content_type, encode, keyed, problem
+from kvstore.http.answer import (
+    JSON,
+    NDJSON,
+    NOT_GATHERED,
+    Answer,
+    StreamAnswer,
+    content_type,
+    encode,
+    encode_elements,
+    keyed,
+    problem,
+)
 from kvstore.http.operations import (
     BODY_ERRORS,
     ONCE,
@@ -35,6 +46,7 @@ from kvstore.http.request import (
     read_body_as,
     stamp_header,
     structured_answer,
+    structured_offer,
 )
 from kvstore.model import commands, permissions
 from kvstore.node import queries
@@ -136,7 +148,7 @@ async def get_lease(services: Services, request: Request, raw_key: str, query: s
     """A lease, its remaining time, and its keys."""
     timeout_s = parse.timeout_option(query)
     answer = await services.store.lease(parse.number_of(raw_key, "lease"), timeout_s=timeout_s)
-    keys = [LeaseKey(*keyed(key)) for key in answer.keys]
+    keys = await encode_elements(lambda key: LeaseKey(*keyed(key)), answer.keys, structured_offer(request), len)
     return structured_answer(
         services, request, 200, LeaseViewBody(answer.id, answer.ttl_ms / 1000, answer.left_ms / 1000, keys)
     )

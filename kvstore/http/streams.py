@@ -18,7 +18,7 @@ from kvstore.errors import (
     WrongType,
 )
 from kvstore.http import parse
-from kvstore.http.answer import Answer, keyed
+from kvstore.http.answer import Answer, encode_elements, keyed
 from kvstore.http.operations import (
     BODY_ERRORS,
     ONCE,
@@ -32,7 +32,16 @@ from kvstore.http.operations import (
     structured,
 )
 from kvstore.http.parse import Key, Number, Opaque, Query
-from kvstore.http.request import Request, Services, media_type, once_of, read_body, read_body_as, structured_answer
+from kvstore.http.request import (
+    Request,
+    Services,
+    media_type,
+    once_of,
+    read_body,
+    read_body_as,
+    structured_answer,
+    structured_offer,
+)
 from kvstore.model import commands
 from kvstore.model.commands import Op
 from kvstore.model.primitives import Level
@@ -63,6 +72,7 @@ from kvstore.model.streams import (
 from kvstore.node import queries
 from kvstore.node.datatypes.streams import idle_events, next_events
 from kvstore.state.stream import UNKNOWN, Group, Stream
+from kvstore.util import slices
 from kvstore.util.clock import SystemClock
 from kvstore.util.cloudevents import (
     STRUCTURED,
@@ -348,17 +358,23 @@ async def get_events(services: Services, request: Request, raw_key: str, query: 
             if start is None or end is None
             else stream.range(start, end, limit=limit, bytes_max=size, reverse=reverse)
         )
+        slices.spend(len(events), sum(map(_event_bytes, events)))
         return events, stream.last_id
 
-    events, last_id = await services.store.view(queries.stream(name, read), level=level, timeout_s=timeout_s)
+    page = queries.stream(name, read)
+    events, last_id = await services.store.view(page, level=level, timeout_s=timeout_s)
     wait_ms = _WAIT_MS.of(given)
     if not events and wait_ms and not reverse:
         event = services.store.wait_for_events({name: after or FIRST_ID}, timeout_s=wait_ms / 1_000)
         woken = await services.waiting.client(request, event)
-        events, last_id = await services.store.view(
-            queries.stream(name, read), level=Level.ONE if woken else level, timeout_s=timeout_s
-        )
-    return structured_answer(services, request, 200, EventsBody([*map(EventBody.of, events)], show_id(last_id)))
+        events, last_id = await services.store.view(page, level=Level.ONE if woken else level, timeout_s=timeout_s)
+    bodies = await encode_elements(EventBody.of, events, structured_offer(request), _event_bytes)
+    return structured_answer(services, request, 200, EventsBody(bodies, show_id(last_id)))
+
+
+def _event_bytes(event: Event) -> int:
+    """For `slices`: each field counts as an item."""
+    return sum(map(len, event.fields)) + len(event.fields) // 2 * limits.SLICE_ITEM_BYTES
 
 
 GET_STREAMS: Final = Operation(LIST, {200: stamped(StreamsBody, "The streams.")}, READ_ERRORS)
@@ -369,7 +385,8 @@ async def get_streams(services: Services, request: Request, raw_key: str, query:
     given = LIST.parse(query)
     timeout_s = parse.timeout_s(given)
     rows = await services.store.view(queries.streams(_PREFIX.of(given) or b""), timeout_s=timeout_s)
-    return structured_answer(services, request, 200, StreamsBody([ListedBody(_text(row[0]), *row[1:]) for row in rows]))
+    bodies = await encode_elements(lambda row: ListedBody(_text(row[0]), *row[1:]), rows, structured_offer(request))
+    return structured_answer(services, request, 200, StreamsBody(bodies))
 
 
 def _text(name: bytes) -> str:
@@ -530,7 +547,7 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
     timeout_s = max(timeout_s - took_s, 0.001)
     given: Delivered | None = None
     if body.ids:
-        ids, size = tuple(map(event_id_of, body.ids)), limits.EVENTS_BYTES_AT_ONCE_MAX
+        ids, size = tuple(await slices.each(event_id_of, body.ids)), limits.EVENTS_BYTES_AT_ONCE_MAX
         op = commands.consume(CONSUME_CLAIM, name, group, consumer, 0, ids, tuple(Given(force=1)), size)
         given = unpack_delivered((await _change(services, op, timeout_s)).detail)
     elif body.idle_seconds is not None:
@@ -562,9 +579,10 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
         given = delivered.get(name, Delivered(()))
     assert given is not None
     times = given.times or (1,) * len(given.events)
-    events = [
-        EventBody.of(each, often) for each, often in zip(given.events, times, strict=True) if isinstance(each, Event)
-    ]
+    rows = [(each, often) for each, often in zip(given.events, times, strict=True) if isinstance(each, Event)]
+    events = await encode_elements(
+        lambda row: EventBody.of(*row), rows, structured_offer(request), lambda row: _event_bytes(row[0])
+    )
     return structured_answer(services, request, 200, ConsumedBody(events))
 
 
@@ -584,6 +602,7 @@ async def acknowledge(services: Services, request: Request, raw_key: str, query:
     body, took_s = await read_body_as(
         services, request, AcknowledgeBody, timeout_s=timeout_s, bytes_max=limits.LEASES_BODY_BYTES_MAX
     )
-    op = commands.stream(GROUP_ACK, name, body.group.encode(), tuple(map(event_id_of, body.ids)), once=once)
+    ids = await slices.each(event_id_of, body.ids)
+    op = commands.stream(GROUP_ACK, name, body.group.encode(), tuple(ids), once=once)
     result = await _change(services, op, timeout_s - took_s)
     return structured_answer(services, request, 200, CountBody(result.version))

@@ -17,7 +17,7 @@ from kvstore.errors import (
     WrongType,
 )
 from kvstore.http import parse
-from kvstore.http.answer import Answer, RecordBody
+from kvstore.http.answer import Answer, RecordBody, encode_elements
 from kvstore.http.operations import (
     BODY_ERRORS,
     ONCE,
@@ -38,12 +38,13 @@ from kvstore.http.request import (
     plain_bytes,
     read_body_as,
     structured_answer,
+    structured_offer,
 )
 from kvstore.http.streams import AcknowledgeBody, event_id_of, fields_of
 from kvstore.model import commands, transactions
 from kvstore.model.commands import KEEP_LEASE, OP_DELETE, OP_DELETE_RANGE, OP_PUT, OP_STREAM, OP_TXN
 from kvstore.model.primitives import Level, Stamp, prefix_end
-from kvstore.model.results import Record, TxnAnswer
+from kvstore.model.results import Record
 from kvstore.model.streams import GROUP_ACK, STREAM_ADD, show_id
 from kvstore.model.transactions import STEP_GET, STEP_RANGE, Comparison, Step
 from kvstore.node import queries, writes
@@ -225,7 +226,11 @@ async def transact(services: Services, request: Request, raw_key: str, query: st
     op = transactions.transaction(comparisons, then, otherwise, once)
     answer = await writes.transact(services.store, op, level=level, timeout_s=timeout_s - took_s)
     taken = then if answer.succeeded else otherwise
-    answered = structured_answer(services, request, 200, _answer_body(answer, taken))
+    results = await _results(answer.answers, taken, structured_offer(request))
+    answer_body = TxnAnswerBody(
+        answer.succeeded, answer.revision, answer.level, answer.required, answer.acked, "committed", results
+    )
+    answered = structured_answer(services, request, 200, answer_body)
     if services.audited:
         answered.about = {"keys": _changed(taken)}
     return answered
@@ -354,18 +359,11 @@ def _step(body: _Step) -> Step:
 # -- from the model to the response body
 
 
-def _answer_body(answer: TxnAnswer, steps: tuple[Step, ...]) -> TxnAnswerBody:
-    results = _results(answer.answers, steps)
-    return TxnAnswerBody(
-        answer.succeeded, answer.revision, answer.level, answer.required, answer.acked, "committed", results
-    )
+async def _results(answers: tuple[Any, ...], steps: tuple[Step, ...], offer: str) -> list[dict[str, Any]]:
+    return [await _result(answer, step, offer) for answer, step in zip(answers, steps, strict=True)]
 
 
-def _results(answers: tuple[Any, ...], steps: tuple[Step, ...]) -> list[dict[str, Any]]:
-    return [_result(answer, step) for answer, step in zip(answers, steps, strict=True)]
-
-
-def _result(answer: Any, step: Step) -> dict[str, Any]:
+async def _result(answer: Any, step: Step, offer: str) -> dict[str, Any]:
     kind = step[0]
     if kind == OP_PUT:
         return {"op": "put", "version": answer}
@@ -383,9 +381,11 @@ def _result(answer: Any, step: Step) -> dict[str, Any]:
         )
     if kind == STEP_RANGE:
         count, rows, more = answer
-        return {"op": "range", "count": count, "more": more, "records": [_record(row[0], row[1:]) for row in rows]}
+        records = await encode_elements(lambda row: _record(row[0], row[1:]), rows, offer)
+        return {"op": "range", "count": count, "more": more, "records": records}
     succeeded, inner = answer
-    return {"op": "txn", "succeeded": succeeded, "results": _results(inner, step[2] if succeeded else step[3])}
+    results = await _results(inner, step[2] if succeeded else step[3], offer)
+    return {"op": "txn", "succeeded": succeeded, "results": results}
 
 
 def _record(key: bytes, raw: Any) -> RecordBody:

@@ -26,7 +26,7 @@ class AppliedState:
         self._set_machine(machine)
         self.expiry_clock = ExpiryClock(monotonic, lambda: self.machine)
         self.clock_ms = self.expiry_clock.now_ms
-        self.watches = Watches(loop, deadlines, lambda: self.machine)
+        self.watches = Watches(deadlines, self.budget, lambda: self.machine)
         self.end_watches = self.watches.close
         self._stream_waits = StreamWaits(loop, deadlines, lambda: self.machine)
         self.wait_for_events = self._stream_waits.wait

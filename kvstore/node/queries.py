@@ -5,11 +5,12 @@
 `view` checks the permission, waits until the state is as fresh as the level requires, and calls the function.
 """
 
+import asyncio
 from collections.abc import Callable, Sized
 from typing import Generic, NamedTuple, TypeVar
 
 from kvstore import limits
-from kvstore.errors import Compacted
+from kvstore.errors import Compacted, DeadlineExceeded
 from kvstore.model import permissions
 from kvstore.model.auth import READ
 from kvstore.model.permissions import Need
@@ -61,13 +62,22 @@ class Query(NamedTuple, Generic[T]):
     """At level ONE: the node waits until it lacks nothing that was acknowledged longer ago than this."""
     items: Callable[[T], int] | None = None
     """For a query that can be expensive: the work (`kvstore.util.slices`) of its result."""
+    prepare: Callable[[Machine], bool] | None = None
+    """For such a query: does one slice of work in advance, and returns True once `run` has little left to do."""
 
 
-async def execute(query: Query[T], state: Callable[[], State]) -> T:
-    """Run `query` on the present state. An expensive one waits for a turn of the loop that has room."""
+async def execute(query: Query[T], state: Callable[[], State], at: float) -> T:
+    """Run `query` on the present state. An expensive one waits for a turn of the loop that has room. Raises
+    DeadlineExceeded if it is not prepared by loop time `at`.
+    """
     if query.items is None:
         return query.run(state())
     await slices.take()
+    while query.prepare is not None and not query.prepare(state().machine):
+        if asyncio.get_running_loop().time() >= at:
+            raise DeadlineExceeded(f"the {query.name} could not be read in time", read=True)
+        slices.spend(limits.SLICE_ITEMS_MAX)
+        await slices.take()
     result = query.run(state())
     slices.spend(query.items(result))
     return result
@@ -104,6 +114,7 @@ def key_range(
     reverse: bool = False,
     revision: int | None = None,
     count: int | None = None,
+    bytes_max: int | None = None,
 ) -> Query[RangeAnswer]:
     """One page of the keys in [start, end) that follow `after`, now or at `revision`; None as `end` is no bound.
     `count`: the number of keys in the whole range, if an earlier page has returned it. Raises Compacted.
@@ -118,15 +129,18 @@ def key_range(
                 raise _compacted(kept_from) from None
         elif state.overlay:
             shown = state.overlay.shown(machine, start, end)
-        size = limits.RANGE_PAGE_BYTES_MAX
+        size = bytes_max or limits.RANGE_PAGE_BYTES_MAX
         records, total, next_key = machine.range(
             start, end, limit=limit, after=after, bytes_max=size, reverse=reverse, shown=shown, count=count
         )
         read_at = machine.revision if revision is None else revision
         return RangeAnswer(read_at, total, records, next_key, machine.applied_index, state.leader, state.stamp)
 
+    def prepare(machine: Machine) -> bool:
+        return revision is None or machine.prepare_past(revision, limits.SLICE_ITEMS_MAX)
+
     need = permissions.on_range(READ, start, end)
-    return Query("range", need, run, min_revision=revision, items=lambda page: len(page.records))
+    return Query("range", need, run, min_revision=revision, items=lambda page: len(page.records), prepare=prepare)
 
 
 def _compacted(kept_from: NotKept) -> Compacted:

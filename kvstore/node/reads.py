@@ -468,7 +468,7 @@ class Reads:
         else:
             await self._admitted(level, self._all_reads.check(query.key, at))
             await self.fresh(Level.ONE, at, query.min_revision)
-        return await execute(query, lambda: self._state(level))
+        return await execute(query, lambda: self._state(level), at)
 
     def _state(self, level: Level) -> State:
         overlay = self._hints.overlay if level is Level.ONE else None

@@ -10,6 +10,8 @@ W3. A watch is synced, unsynced or paused. A synced one is offered the changes o
 W4. Dispatching changes and waking readers is sliced (`kvstore.util.slices`). A watch reports progress only up to a
     revision whose changes it has returned.
 W5. Watches that are offered a change together share one `Event`, which is encoded once for each format.
+W6. Beyond a small amount, queues count against the memory budget, and grow only while most of that is free. An evicted
+    queue loses nothing: its watch is paused before the first event that was dropped.
 """
 
 import asyncio
@@ -29,6 +31,7 @@ from kvstore.state.changes import RawChange
 from kvstore.state.keyspace import record_of
 from kvstore.state.machine import Machine
 from kvstore.util import slices
+from kvstore.util.memory_budget import MemoryBudget
 
 # Costs in items of `kvstore.util.slices`: running a reader up to its next wait, offering it changes, making an event or
 # one of its encodings.
@@ -80,6 +83,10 @@ class Event(Change):
         event.size = len(key) + (len(record.value) if record else 0) + (len(previous.value) if previous else 0)
         event._encodings = {}
         return event
+
+    def has_encoding(self, encode: Callable[[Change], bytes]) -> bool:
+        """Whether another watch has encoded it already."""
+        return encode in self._encodings
 
     def size_of(self) -> int:
         """`size` as a function, for `slices.split`."""
@@ -148,6 +155,7 @@ class Watch:
         self._deadlines = deadlines
         self._queue: list[Event] = []
         self._queue_bytes = 0
+        self._account = watches.budget.account("watches", self._evicted)
         self._reader: _Reader | None = None
         self._progress_at: int | None = None
         """The revision for which a progress notification was requested."""
@@ -162,6 +170,7 @@ class Watch:
                 await self._wait(at)
         if self._queue:
             events, self._queue, self._queue_bytes = self._queue, [], 0
+            self._account.set(0)
             self.revision = events[-1].revision
             self._resume()
             return events
@@ -185,11 +194,21 @@ class Watch:
     def close(self) -> None:
         """Close the watch. Idempotent."""
         self._queue = []
+        self._account.close()
         self.end(Ended("closed", self.revision + 1))
 
     def _resume(self) -> None:
         if self.state == "paused" and self.ended is None:
             self._watches.register(self)
+
+    def _evicted(self, _error: Overloaded) -> None:
+        self._account = self._watches.budget.account("watches", self._evicted)
+        self._pause(self._queue[0].revision - 1)
+        self._queue, self._queue_bytes = [], 0
+
+    def _pause(self, position: int) -> None:
+        self._watches.unregister(self)
+        self.position, self.overflowed = position, True
 
     async def _wait(self, at: float) -> None:
         reader = self._reader = _Reader(self._deadlines.loop.create_future())
@@ -226,7 +245,7 @@ class Watch:
         if first == len(events):
             return
         room = limits.WATCH_QUEUE_CHANGES_MAX - len(self._queue)
-        room_bytes = limits.WATCH_QUEUE_BYTES_MAX - self._queue_bytes
+        room_bytes = self._watches.queue_bytes_max() - self._queue_bytes
         if room > 0 and room_bytes > 0:
             end = min(first + room, bisect_left(offsets, offsets[first] + room_bytes), len(events))
             end = bisect_right(events, events[end - 1].revision, lo=end, key=_revision)
@@ -234,8 +253,9 @@ class Watch:
             self._queue_bytes += offsets[end] - offsets[first]
             self.wake_reader()
         if end < len(events):
-            self._watches.unregister(self)
-            self.position, self.overflowed = events[end].revision - 1, True
+            self._pause(events[end].revision - 1)
+        if self._queue_bytes > limits.BUFFER_SMALL_BYTES and len(self._queue) > 1:  # one large value is shared
+            self._account.set(self._queue_bytes - limits.BUFFER_SMALL_BYTES)
 
     def end(self, ended: Ended) -> None:
         """End the watch. Its reader still gets the queued changes."""
@@ -332,8 +352,9 @@ async def _offer(batch: Batch, watches: list[Watch], among: Container[Watch]) ->
 class Watches:
     """All watches of this process. One task dispatches changes to them, and runs only while there are any."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, deadlines: Deadlines, machine: Callable[[], Machine]) -> None:
-        self._loop = loop
+    def __init__(self, deadlines: Deadlines, budget: MemoryBudget, machine: Callable[[], Machine]) -> None:
+        self._loop = deadlines.loop
+        self.budget = budget
         self._deadlines = deadlines
         self.machine = machine
         self.active = 0
@@ -395,6 +416,11 @@ class Watches:
             watch.end(Ended("closed", watch.revision + 1))
 
     # -- called by a watch
+
+    def queue_bytes_max(self) -> int:
+        """The size at which a queue is full now (W6)."""
+        tight = self.budget.used > self.budget.bytes_max * limits.WATCH_BUFFER_SHARE
+        return limits.BUFFER_SMALL_BYTES if tight else limits.WATCH_QUEUE_BYTES_MAX
 
     def register(self, watch: Watch) -> None:
         """Make a paused watch synced or unsynced."""

@@ -9,7 +9,7 @@ All groups run concurrently, so a read may or may not see a write of the same ba
 import asyncio
 import copy
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore import limits
 from kvstore.errors import KvError, NotFound, TooLarge
@@ -23,6 +23,10 @@ from kvstore.node import queries
 from kvstore.node.queries import Query, State
 from kvstore.node.writes import parts, submit_future, write_answer
 from kvstore.service.store import Store
+from kvstore.util import slices
+
+# In items of `kvstore.util.slices`: proposing a write, and applying it later.
+_WRITE_ITEMS: Final = 2
 
 
 class BatchItem(NamedTuple):
@@ -66,12 +70,14 @@ class _Batch:
 
     async def write(self, level: Level, positions: list[int]) -> None:
         ops = [op for position in positions if (op := self._items[position].op) is not None]
-        futures = [
-            submit_future(self._store, part, level, self._at) for part in parts(ops, lambda op: (1, op_bytes(op)))
-        ]
+        futures = []
+        for part in parts(ops, lambda op: (1, op_bytes(op))):
+            await slices.take(_WRITE_ITEMS * len(part))
+            futures.append(submit_future(self._store, part, level, self._at))
         submitted = zip(positions, ops, strict=True)
         for future in futures:
             results, entry = await future
+            await slices.take(len(results))
             for result, (position, op) in zip(results, submitted, strict=False):
                 self.results[position] = write_answer(op, level, result, entry)
 
@@ -97,7 +103,8 @@ class _Batch:
                     self._fail([position], refused)
 
         try:
-            await self._store.view(Query("batch", permissions.known, run), level=level, timeout_s=self.left_s)
+            query = Query("batch", permissions.known, run, items=lambda _: len(positions))
+            await self._store.view(query, level=level, timeout_s=self.left_s)
         except KvError as error:
             self._fail(positions, error)
 

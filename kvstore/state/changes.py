@@ -112,6 +112,10 @@ class History:
             end += 1
         return changes[begin:end]
 
+    def count_after(self, revision: int) -> int:
+        """The number of changes above `revision`."""
+        return len(self._changes) - bisect_right(self._changes, revision, lo=self._first, key=_revision)
+
     def until(self, ms: int, stamp_of_change: Callable[[RawChange], RawStamp | None]) -> int | None:
         """The last revision up to which no change was made later than `ms`; None if nothing that old is kept.
 

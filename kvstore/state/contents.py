@@ -135,6 +135,7 @@ class Contents:
 # before.
 
 _KEPT: Final = 8
+_TOO_LARGE: Final = -1  # as `upto`: below every compacted revision
 
 Shown = SortedDict[bytes, Record | None]
 """What is to be seen of some keys instead of their present records; None for nothing."""
@@ -145,10 +146,34 @@ NOTHING_SHOWN: Final[Shown] = SortedDict()
 class Past:
     """The overlays of a few revisions, in the order of their last use."""
 
-    __slots__ = ("_overlays",)
+    __slots__ = ("_overlays", "_preparing")
 
     def __init__(self) -> None:
         self._overlays: OrderedDict[int, _Overlay] = OrderedDict()
+        self._preparing: tuple[int, _Overlay] | None = None
+
+    def prepare(self, contents: Contents, revision: int, limit: int) -> bool:
+        """Whether `at` would take in about `limit` changes at most. If not, it takes in so many for one revision: the
+        first that was requested, so that only one overlay is being built at a time.
+        """
+        overlay = self._overlays.get(revision)
+        if _is_close(contents, revision if overlay is None else overlay.upto, limit):
+            return True
+        if self._preparing is None:
+            self._preparing = revision, overlay or _Overlay(revision)
+        revision, overlay = self._preparing
+        if overlay.upto >= contents.history.compacted:
+            overlay.extend(contents, limit)
+        if _is_close(contents, overlay.upto, limit):
+            self._preparing = None
+            self._keep(revision, overlay)
+        return False
+
+    def _keep(self, revision: int, overlay: "_Overlay") -> None:
+        self._overlays.pop(revision, None)
+        if len(self._overlays) >= _KEPT:
+            self._overlays.popitem(last=False)
+        self._overlays[revision] = overlay
 
     def at(self, contents: Contents, revision: int) -> Shown | None:
         """The keys that have changed after `revision`, each with its record then; None if that is not known any
@@ -157,14 +182,16 @@ class Past:
         overlay = self._overlays.pop(revision, None) or _Overlay(revision)
         if overlay.upto < contents.history.compacted:
             return None
-        if len(self._overlays) >= _KEPT:
-            self._overlays.popitem(last=False)
-        self._overlays[revision] = overlay
-        overlay.extend(contents)
-        if len(overlay.shown) > PAST_KEYS_MAX:
-            del self._overlays[revision]
+        overlay.extend(contents, len(contents.history))
+        if overlay.upto == _TOO_LARGE:
             return None
+        self._keep(revision, overlay)
         return overlay.shown
+
+
+def _is_close(contents: Contents, upto: int, limit: int) -> bool:
+    """Whether an overlay that reaches `upto` lacks at most `limit` changes, or cannot be completed."""
+    return upto < contents.history.compacted or contents.history.count_after(upto) <= limit
 
 
 class _Overlay:
@@ -176,11 +203,15 @@ class _Overlay:
         self.upto = revision
         self.shown: Shown = SortedDict()
 
-    def extend(self, contents: Contents) -> None:
-        for _, key, _, before, _ in contents.history.after(self.upto, limit=len(contents.history)):
+    def extend(self, contents: Contents, limit: int) -> None:
+        """Take in the next `limit` changes, in whole revisions."""
+        changes = contents.history.after(self.upto, limit)
+        for _, key, _, before, _ in changes:
             if key not in self.shown:
                 self.shown[key] = None if before is None else record_of(before)
-        self.upto = max(self.upto, contents.revision)
+        self.upto = changes[-1][0] if changes else max(self.upto, contents.revision)
+        if len(self.shown) > PAST_KEYS_MAX:
+            self.upto, self.shown = _TOO_LARGE, SortedDict()
 
 
 # What a new cluster makes of the contents of another one: of a backup, or of a member that has lost its majority.

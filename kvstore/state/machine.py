@@ -370,6 +370,10 @@ class Machine:
             raise Compacted(self._contents.history.compacted)
         return shown
 
+    def prepare_past(self, revision: int, limit: int) -> bool:
+        """Do a step of about `limit` changes of the work of `shown_at`. Returns True once little of it is left."""
+        return self._past.prepare(self._contents, revision, limit)
+
     def changes(self, revision: int, limit: int) -> list[RawChange]:
         """The first `limit` changes above `revision`, and the rest of the last one's revision. Raises Compacted."""
         self._check_kept(revision)

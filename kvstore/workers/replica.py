@@ -284,13 +284,14 @@ class Replica(AppliedState):
 
     async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
         """See NodeStore."""
+        at = self._loop.time() + timeout_s
         reached = query.min_revision is None or query.min_revision <= self.machine.revision
         if level is not Level.ALL and reached and query.max_staleness_s is None:
             await self._fresh(level, timeout_s)
         else:
             conditions = query.key, query.min_revision, query.max_staleness_s
             await self.link.call("wait_until_fresh", query.name, conditions, level, timeout_s, timeout_s=timeout_s)
-        return await execute(query, lambda: self._state(level))
+        return await execute(query, lambda: self._state(level), at)
 
     def _state(self, level: Level) -> State:
         overlay = self._overlay if level is Level.ONE else None

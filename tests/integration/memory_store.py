@@ -165,7 +165,7 @@ class MemoryStore:
         if self.tasks:
             await asyncio.sleep(0)  # writes that were submitted before go first
         await self._enter(query.name, query.key, level, query.min_revision, query.max_staleness_s, timeout_s)
-        return query.run(self._state(level))
+        return await queries.execute(query, lambda: self._state(level), asyncio.get_running_loop().time() + timeout_s)
 
     def read(self, pending: Pending, key: bytes, level: Level, at: float) -> None:
         pending.owner, pending.key, pending.level = self, key, level
@@ -239,7 +239,7 @@ class MemoryStore:
         await self._enter("watch", key, prefix, start, timeout_s)
         if self.watches is None:
             loop = asyncio.get_running_loop()
-            self.watches = Watches(loop, Deadlines(loop), lambda: self.machine)
+            self.watches = Watches(Deadlines(loop), self.budget, lambda: self.machine)
         return self.watches.open(Watched(key, prefix, within), self.revision + 1 if start is None else start)
 
     async def backup(self, *, level: Level, timeout_s: float) -> "MemoryBackup":

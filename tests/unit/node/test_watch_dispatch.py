@@ -12,6 +12,8 @@ from kvstore.model.transactions import transaction
 from kvstore.node.context import Deadlines
 from kvstore.node.watches import Ended, Watched, Watches
 from kvstore.state.machine import Machine
+from kvstore.util.memory_budget import MemoryBudget
+from tests.support.steady import eventually
 from tests.support.store.machines import apply
 from tests.support.turns import TurnMeter
 
@@ -22,7 +24,7 @@ class Store:
     def __init__(self):
         loop = asyncio.get_running_loop()
         self.machine = Machine()
-        self.watches = Watches(loop, Deadlines(loop), lambda: self.machine)
+        self.watches = Watches(Deadlines(loop), MemoryBudget(loop.time), lambda: self.machine)
 
     def apply(self, *ops):
         apply(self.machine, *ops)
@@ -115,6 +117,22 @@ async def test_queue_holds_a_bounded_number_of_bytes(monkeypatch):
     watch = await store.synced(Watched(b"", True))
     store.apply(*(put(b"%d" % number, bytes(1_000)) for number in range(7)))
     assert [len(await watch.changes(NEVER)) for _ in range(3)] == [3, 3, 1]
+
+
+async def test_unread_queues_stay_within_the_memory_budget_and_eviction_loses_nothing():
+    store = Store()
+    budget = store.watches.budget
+    budget.bytes_max = 8 << 20
+    watches = [await store.synced(Watched(b"", True)) for _ in range(20)]
+    store.apply(*(put(b"%d" % number, bytes(10_000)) for number in range(100)))
+    await eventually(lambda: store.watches.dispatched == 100)
+    assert 0 < budget.usage()["watches"] < budget.bytes_max // 2
+    with budget.account("messages") as other:
+        other.add(budget.bytes_max)
+    assert budget.evictions["watches"] > 0
+    for watch in watches:
+        assert [revision for revision, _ in await read_until_current(watch)] == list(range(1, 101))
+    assert budget.used == 0
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -6,6 +6,7 @@ from kvstore.model.commands import delete, put
 from kvstore.node.context import Deadlines
 from kvstore.node.watches import Ended, Watched, Watches
 from kvstore.state.machine import Machine
+from kvstore.util.memory_budget import MemoryBudget
 from tests.support.steady import eventually
 from tests.support.store.machines import apply
 
@@ -16,7 +17,7 @@ def in_s(seconds: float) -> float:
 
 def watches_of(machine: Machine) -> Watches:
     loop = asyncio.get_running_loop()
-    return Watches(loop, Deadlines(loop, bucket_s=0.001), lambda: machine)
+    return Watches(Deadlines(loop, bucket_s=0.001), MemoryBudget(loop.time), lambda: machine)
 
 
 async def test_who_asks_while_the_history_is_read_is_told_how_far_it_has_come() -> None:
