@@ -91,6 +91,11 @@ def delay(topology: Topology, pairs: Sequence[Pair] | None, milliseconds: float)
     _order(topology, "delay", pairs, ms=milliseconds)
 
 
+def throttle(topology: Topology, pairs: Sequence[Pair] | None, mbit_per_s: float) -> None:
+    """Limit the bandwidth of each of these links, or of all. Raises NoProxies."""
+    _order(topology, "throttle", pairs, mbit=mbit_per_s)
+
+
 def heal(topology: Topology) -> None:
     """End all link faults; stalled data is delivered. Raises NoProxies."""
     _order(topology, "heal", None)
@@ -124,7 +129,7 @@ def reset(topology: Topology, pairs: Sequence[Pair] | None) -> None:
 
 def _order(
     topology: Topology,
-    what: Literal["stall", "reset", "heal", "delay", "show"],
+    what: Literal["stall", "reset", "heal", "delay", "throttle", "show"],
     pairs: Sequence[Pair] | None,
     **more: float,
 ) -> list[dict[str, Any]]:

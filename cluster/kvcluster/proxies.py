@@ -9,7 +9,8 @@ what A says to B, and not to what B says to A. A link is in one of three states:
               since. Above LINK_BUFFER_BYTES_MAX for each connection and direction nothing more is read
     reset     connections are reset, new ones at once
 
-Delay and stall count for both directions of a connection: the handshake's answer waits too.
+Delay and stall count for both directions of a connection: the handshake's answer waits too. A throttled link has a
+bandwidth that its connections share by turns.
 
 A link may also cut its connections by itself, each after so many bytes, wherever in a message that is (`cut_after`).
 
@@ -54,6 +55,8 @@ class Link:
         self.resets_total = 0
         self.held_bytes_total = 0
         self.delay_s = 0.0
+        self.bytes_per_s = math.inf
+        self._free_at = 0.0
         self.target = target
         self.pipes: set[_Pipe] = set()
         self._listen = listen
@@ -91,9 +94,14 @@ class Link:
         """Delay all data from now on. On a stalled link the delay applies after the stall."""
         self.delay_s = seconds
 
+    def reserve(self, size: int, now: float) -> float:
+        """Take the next turn on a throttled link. Returns when `size` bytes have passed it."""
+        self._free_at = max(self._free_at, now - limits.LINK_BURST_S_MAX) + size / self.bytes_per_s
+        return self._free_at
+
     def heal(self) -> None:
         """End all faults, and release the stalled data."""
-        self.state, self.delay_s = "open", 0.0
+        self.state, self.delay_s, self.bytes_per_s = "open", 0.0, math.inf
         for pipe in list(self.pipes):
             pipe.release()
 
@@ -221,6 +229,8 @@ class _Flow:
         self._dropped = False
         self._timer: asyncio.TimerHandle | None = None
         self._left = link.cut_after()
+        self._reserved = False
+        """Whether the first chunk has had its turn on a throttled link."""
 
     def push(self, data: bytes) -> None:
         """Queue data that was read; empty for the end of the stream."""
@@ -239,6 +249,8 @@ class _Flow:
         """Forward the chunks that are due."""
         loop = asyncio.get_running_loop()
         while self._parts and self._link.state == "open" and not self._target.choked:
+            if self._link.bytes_per_s < math.inf and not self._reserved:
+                self._reserve(loop.time())
             due, data = self._parts[0]
             wait_s = due - loop.time()
             if wait_s > 0:
@@ -246,6 +258,7 @@ class _Flow:
                     self._timer = loop.call_later(wait_s, self._due)
                 return
             self._parts.popleft()
+            self._reserved = False
             self._bytes -= len(data)
             if len(data) > self._left:
                 if self._left >= 1:
@@ -257,6 +270,14 @@ class _Flow:
         if self._held and self._bytes <= limits.LINK_BUFFER_BYTES_MAX // 2:
             self._held = False
             self._source.hold(False)
+
+    def _reserve(self, now: float) -> None:
+        due, data = self._parts.popleft()
+        head, rest = data[: limits.LINK_TURN_BYTES], data[limits.LINK_TURN_BYTES :]
+        if rest:
+            self._parts.appendleft((due, rest))
+        self._parts.appendleft((max(due, self._link.reserve(len(head), now)), head))
+        self._reserved = True
 
     def _due(self) -> None:
         self._timer = None
@@ -275,6 +296,7 @@ class _Flow:
 # It takes orders on a unix socket in the cluster's directory, one JSON document a line, and answers each with one:
 #
 #     {"do": "stall" | "reset" | "heal" | "delay", "links": [["n1", "n3"], ...] | null, "ms": 20}
+#     {"do": "throttle", "links": null, "mbit": 100}
 #     {"do": "show"}
 #
 # null means every link, "ms" belongs to "delay". The answer is {"links": [...]} with every link as it is now, or
@@ -323,6 +345,9 @@ class Proxies:
             case {"do": "delay", "ms": int() | float() as ms} if 0 <= ms <= limits.LINK_DELAY_MS_MAX:
                 for link in chosen:
                     link.delay(ms / 1000)
+            case {"do": "throttle", "mbit": int() | float() as mbit} if mbit > 0:
+                for link in chosen:
+                    link.bytes_per_s = mbit * 1e6 / 8
             case _:
                 raise ValueError(f"no such order: {order}")
         return {

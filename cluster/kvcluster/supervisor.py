@@ -81,7 +81,7 @@ class Cluster:
         program: str = PROGRAM,
     ) -> None:
         """`env` has the settings of the nodes that this object starts, as `KV_*` variables. `program` is the module
-        that is run as `kv`; a wrapper can inject faults.
+        that is run as `kv`; a wrapper can inject faults. It may also be the absolute path of another release's `kv`.
         """
         self.topology = topology
         self._env = dict(env)
@@ -271,7 +271,10 @@ class Cluster:
         """
         home.mkdir(parents=True, exist_ok=True)
         endpoints = {"KV_ENDPOINTS": ",".join(self.topology.endpoints)}
-        return self._spawn([sys.executable, "-m", self._program, *command], home, endpoints)
+        return self._spawn([*self._kv(), *command], home, endpoints)
+
+    def _kv(self) -> list[str]:
+        return [self._program] if os.path.isabs(self._program) else [sys.executable, "-m", self._program]
 
     def _spawn(self, command: Sequence[str], home: Path, settings: Mapping[str, str]) -> "subprocess.Popen[bytes]":
         with (home / LOG).open("ab") as log:
@@ -281,7 +284,7 @@ class Cluster:
                 stdout=log,
                 stderr=log,
                 cwd=home,
-                env={**_environment(self._program), **settings, **self._env},
+                env={**_environment(command[2] if command[0] == sys.executable else None), **settings, **self._env},
                 start_new_session=True,
             )
 
@@ -352,7 +355,7 @@ class Cluster:
         if name == PROXIES:
             return [sys.executable, "-m", "kvcluster.proxies", "--dir", str(self.topology.directory)]
         me = self.topology.node(name)
-        command = [sys.executable, "-m", self._program, "serve", "--name", name]
+        command = [*self._kv(), "serve", "--name", name]
         command += ["--data-dir", str(self.topology.data_dir(name)), "--listen", me.listen, "--listen-peer", me.peer]
         if me.redis is not None:
             command += ["--listen-redis", me.redis]
@@ -407,13 +410,14 @@ class Cluster:
         return kind(name, f"{name} {how} instead of becoming ready. {log}")
 
 
-def _environment(program: str) -> dict[str, str]:
+def _environment(module: str | None) -> dict[str, str]:
     """This process's environment, without KV_PEERS for a single node and without a foreign token.
 
-    The node starts in its own directory, so paths in settings are made absolute, and so is PYTHONPATH.
+    The node starts in its own directory, so paths in settings are made absolute, and so is PYTHONPATH. That
+    leads to `module` and these packages; an executable of another release (None) has its own.
     """
     roots = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
-    for package in (*_PACKAGES, program.partition(".")[0]):
+    for package in () if module is None else (*_PACKAGES, module.partition(".")[0]):
         spec = importlib.util.find_spec(package)
         if spec is not None and spec.origin is not None:
             roots.append(str(Path(spec.origin).parent.parent))

@@ -21,6 +21,11 @@ CHAOS_RUN_S_MAX: Final = 86_400
 CHAOS_RATE_HZ_MAX: Final = 10_000
 CHAOS_ATTACH_S_MAX: Final = 3.0
 
+# One heavy operation with its preparation: its time, and the process that sends it.
+OVERLOAD_S_MAX: Final = 600.0
+OVERLOAD_OPEN_FILES: Final = 8_192
+OVERLOAD_NICENESS: Final = 10
+
 # The report of a run: what is read, what is drawn, and how large the page can get, whatever was recorded.
 RESULTS_BYTES_MAX: Final = 64 << 20
 REPORT_BYTES_MAX: Final = 16 << 20

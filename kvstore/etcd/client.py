@@ -4,7 +4,7 @@ Nothing is sent a second time, whatever became of it. An error is raised as the 
 that its outcome says whether the call took effect. It needs `grpcio`, which is optional: the only file that knows it.
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -69,11 +69,10 @@ class EtcdClient:
         except grpc.aio.AioRpcError as failed:
             raise _of(failed, read=read) from None
 
-    async def watch(self, request: Message) -> AsyncIterator[Any]:
-        """The responses to one request for a watch, until it is closed. Raises KvError, LocalError."""
-        stream = self._made(_BY_NAME["Watch"], "stream_stream")(metadata=self._metadata)
+    async def watch(self, *requests: Message) -> AsyncGenerator[Any, None]:
+        """The responses to requests for watches on one stream, until it is closed. Raises KvError, LocalError."""
+        stream = self._made(_BY_NAME["Watch"], "stream_stream")(iter(requests), metadata=self._metadata)
         try:
-            await stream.write(request)
             async for response in stream:
                 yield response
             raise ConnectionLost("the watch has ended")

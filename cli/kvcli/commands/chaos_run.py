@@ -132,12 +132,17 @@ _LINE_S: Final = 5.0
 @click.option("--scenario", metavar="NAME|FILE", help="Take defaults from a scenario.  ['help' lists them]")
 @click.option("--mutant", metavar="NAME", help="Inject a bug that the checks must detect.  ['help' lists them]")
 @click.option(
+    "--kv",
+    type=click.Path(path_type=Path, exists=True, dir_okay=False, executable=True),
+    help="The kv of another release, which the nodes run.",
+)
+@click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
     help="Directory for history and report.  [default: chaos-SEED, numbered if it exists]",
 )
 @global_options
-def run_chaos(scenario: str | None, mutant: str | None, out: Path | None, **options: Any) -> int:
+def run_chaos(scenario: str | None, mutant: str | None, kv: Path | None, out: Path | None, **options: Any) -> int:
     """Start a cluster, inject faults under load, and check every response.
 
     Writes the history and a report, and prints the verdict: passed, failed (exit code 1), or vacuous (5) if too few
@@ -168,6 +173,7 @@ def run_chaos(scenario: str | None, mutant: str | None, out: Path | None, **opti
         endpoints=endpoints,
         access=access,
         mutant=mutant,
+        kv=kv,
     )
     line.end()
     _print_result(result)
@@ -260,7 +266,7 @@ def _plan(scenario: str | None, options: dict[str, Any]) -> "Plan":
     if over.get("faults") == ("none",):
         over["faults"] = ()
     if over.get("faults") == ("all",):
-        over["faults"] = tuple(FAULTS)
+        over["faults"] = tuple(name for name in FAULTS if name != "overload")  # that is load, and takes minutes
     if over.get("workloads", ("all",) if scenario is None else ()) == ("all",):
         base = Plan() if scenario is None else read_scenario(scenario, {})
         doors, sealed = over.get("doors", base.doors), over.get("sealed", base.sealed)

@@ -23,7 +23,7 @@ from kvstore.model.transactions import TARGET_CREATE_REVISION
 from kvstore.node.datatypes.queues import Handouts
 from kvstore.node.lease_timers import LeaseTimers
 from kvstore.node.reads import QuorumReads
-from kvstore.node.watches import Batch, Watch
+from kvstore.node.watches import Batch, Event, Watch
 from kvstore.raft import rules
 from kvstore.raft.interfaces import ReadDone
 from kvstore.raft.leader import Leadership
@@ -39,6 +39,7 @@ from kvstore.state.contents import Contents
 from kvstore.state.keyspace import metadata
 from kvstore.storage.disk import OsFile
 from kvstore.storage.journal import Journal
+from kvstore.util.slices import Budget
 
 # Redis servers with a bug: each takes one promise of docs/guides/redis.md away, and a run over that protocol has to
 # find it.
@@ -250,6 +251,16 @@ def forgetful_watches() -> Iterator[None]:
 
 
 @contextmanager
+def unsliced() -> Iterator[None]:
+    """Long work is not sliced, and an event is encoded anew for each watcher: heartbeats wait for all of it."""
+    with (
+        mock.patch.object(Budget, "admits", return_value=True),
+        mock.patch.object(Event, "encoded", lambda event, encode: encode(event)),
+    ):
+        yield
+
+
+@contextmanager
 def guard_ignored() -> Iterator[None]:
     """A transaction does not look at create_revision: who has lost a lock writes all the same."""
 
@@ -413,6 +424,7 @@ MUTANTS: Final[dict[str, tuple[Mutant, Hunt]]] = {
     "half-a-transaction": (half_a_transaction, Hunt(("bank",), ("kill",))),
     "drifting-pages": (drifting_pages, Hunt(("bank",), ("kill",))),
     "forgetful-watches": (forgetful_watches, Hunt(("watch",), ("kill",))),
+    "unsliced": (unsliced, Hunt(("register",), ("overload",))),
     "guard-ignored": (guard_ignored, Hunt(("lock",), ("kill",))),
     "short-leases": (short_leases, Hunt(("lease",), ("kill",))),
     "late-leases": (late_leases, Hunt(("lease",), ())),

@@ -3,7 +3,7 @@
 import asyncio
 import random
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from enum import Enum
@@ -12,8 +12,10 @@ from typing import Any, ClassVar, Final, ParamSpec, TypeVar
 from kvcluster import privileged, probe
 from kvcluster.faults import Pair
 from kvcluster.supervisor import Cluster
+from kvjepsen.overload import Operation
 from kvjepsen.programs import fault_agent
 from kvjepsen.programs.receiver import Receiver
+from kvjepsen.run.access import OPEN
 from kvjepsen.run.capabilities import Need
 from kvjepsen.run.observer import Progress, in_thread
 from kvstore.encryption.envelope import NO_KEYS
@@ -45,17 +47,21 @@ class Sign(Enum):
 
 class Field:
     """A cluster, as faults see it: who is there, who leads, and chance, which a seed decides. `hit`: who is struck
-    already, by the other one of two faults. `wiped` is called for a node whose disk was taken away. `held_disks`: a
+    already, by the other one of two faults. `held_disks`: a
     node loses what it has not synced whenever it ends (kvjepsen.held_disk). `drops`: packets can be dropped here.
     `loss`: those that are dropped now. `vault`: what opens the files of the nodes. `client_urls`: by name, for
-    clients that must not go to the nodes directly. `receiver`: of webhooks, where there is one.
+    clients that must not go to the nodes directly. `receiver`: of webhooks, where there is one. `access`:
+    the credentials of clients. `observe` records a fact about a node. `overloads`: the coming heavy operations, with
+    their sizes.
     """
 
     def __init__(self, cluster: Cluster, rng: random.Random, progress: Progress = lambda line: None) -> None:
         self.cluster = cluster
         self.rng = rng
         self.progress = progress
-        self.wiped: Callable[[str], object] = lambda name: None
+        self.observe: Callable[[str, dict[str, Any]], object] = lambda name, view: None
+        self.access = OPEN
+        self.overloads: Iterator[tuple[Operation, int]] = iter(())
         self.held_disks = False
         self.drops = False
         self.loss: privileged.Loss | None = None
@@ -144,6 +150,7 @@ class Fault(ABC):
     loses_ones: ClassVar[bool] = False  # a node is lost with what it alone has acknowledged, at level ONE
     needs_workers: ClassVar[bool] = False
     workload: ClassVar[str] = ""  # the one that it is about; empty for all
+    conflicts: ClassVar[tuple[str, ...]] = ()  # workloads that cannot run with it
 
     @asynccontextmanager
     async def prepared(self, field: Field) -> AsyncIterator[None]:

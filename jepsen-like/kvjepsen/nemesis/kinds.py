@@ -19,6 +19,7 @@ from kvjepsen.nemesis.network import (
     Ring,
     Stall,
 )
+from kvjepsen.nemesis.overload import Overload
 from kvjepsen.nemesis.power import Power
 from kvjepsen.nemesis.processes import (
     ClockDrift,
@@ -64,6 +65,7 @@ FAULTS: Final[dict[str, Fault]] = {
         Membership(),
         DiskFull(),
         MemoryFull(),
+        Overload(),
         ClockJump(),
         ClockSet(),
         ClockDrift(),

@@ -56,7 +56,7 @@ async def remove(field: Field, victim: str, *, force: bool) -> None:
 async def wipe(field: Field, victim: str) -> None:
     """Its data directory is empty. It must be dead."""
     await field.blocking(_empty, field, victim)
-    field.wiped(victim)
+    field.observe(victim, {"role": None, "wiped": True})
 
 
 async def add(field: Field, victim: str) -> None:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, Literal, NamedTuple
 
-from kvjepsen.checking import agreement, durability, replicas, sessions
+from kvjepsen.checking import agreement, durability, replicas, sessions, stability
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.nemesis.driver import Injury
 from kvjepsen.records import FINAL, History, Operation
@@ -53,6 +53,9 @@ def checks(history: History, workloads: Sequence[type[Workload]]) -> list[tuple[
     found += [(None, check_of(name, promise, result, history)) for name, promise, result in whole]
     promise = "one leader a term, and equal digests at an equal index"
     found.append((None, Check("agreement", promise, agreement.check(history.observations), {})))
+    if stability.applies(history):
+        promise = "no election, lost lease or exit of a node without an injected fault"
+        found.append((None, Check("stability", promise, stability.check(history), {})))
     return found
 
 

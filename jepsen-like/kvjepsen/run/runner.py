@@ -22,6 +22,7 @@ import msgspec
 from kvcluster import lifecycle
 from kvcluster.supervisor import Cluster
 from kvjepsen import held_disk, limits, report
+from kvjepsen.checking.stability import OVERLOAD
 from kvjepsen.formats import read_history
 from kvjepsen.mutants.servers import MUTANTS
 from kvjepsen.nemesis import FAULTS, Fault, Field, Injury, Nemesis, parts
@@ -181,11 +182,12 @@ def run(
     access: Access = OPEN,
     mutant: str | None = None,
     faults_min: int = 0,
+    kv: Path | None = None,
 ) -> RunResult:
     """Start a cluster in `out`, or take the one behind `endpoints`, which must be all its nodes; and do what the plan
     says. Raises BadPlan, NotReady, OSError; NobodyThere, Unauthenticated or Forbidden if nothing can be done at
     `endpoints`. `access`: how one gets in there. `mutant`: a bug to build in. `faults_min`: the load goes on until
-    there were so many.
+    there were so many. `kv`: the executable of another release, which the nodes run.
     """
     if set(plan.doors) & {REDIS, ETCD} and endpoints:
         raise BadPlan("the Redis and etcd protocols need a cluster that the run starts itself")
@@ -199,7 +201,11 @@ def run(
         raise BadPlan("the published engine cannot be sealed")
     if set(plan.doors) & {REDIS, ETCD} and mutant == "stock":
         raise BadPlan("the published engine does not support the Redis and etcd protocols")
-    obeys = mutant is None or MUTANTS[mutant][1].program == mutant_server.PROGRAM
+    if kv is not None and (endpoints or mutant):
+        raise BadPlan("--kv goes with neither --endpoints nor --mutant")
+    program = fault_agent.PROGRAM if mutant is None else MUTANTS[mutant][1].program
+    program = program if kv is None else str(kv.absolute())
+    obeys = program in (fault_agent.PROGRAM, mutant_server.PROGRAM)
     plan = _with_disks(plan.checked()) if obeys else plan.checked()
     if endpoints:
         there = _nodes(None, endpoints)
@@ -212,13 +218,13 @@ def run(
     home = out / "cluster"
     if not endpoints:
         try:
-            env = {**SETTINGS, **({held_disk.VARIABLE: "1"} if plan.held_disks else {})}
+            env = {} if OVERLOAD in plan.faults else dict(SETTINGS)  # heavy operations fill logs of the default size
+            env |= {held_disk.VARIABLE: "1"} if plan.held_disks else {}
             env |= {} if mutant is None else {mutant_server.VARIABLE: mutant}
             env |= {"KV_WORKERS": str(plan.workers)} if plan.workers else {}
             if plan.sealed:
                 seal = Seal(home)
                 env |= seal.env
-            program = fault_agent.PROGRAM if mutant is None else MUTANTS[mutant][1].program
             cluster = lifecycle.bring_up(
                 home,
                 plan.nodes,
@@ -356,6 +362,8 @@ def _impossible(fault: Fault, plan: Plan, there: list[Capability], nodes: int) -
     ones = [name for name in plan.workloads if WORKLOADS[name].writes_at_one]
     if fault.loses_ones and ones:
         return f"it takes a disk away, and what {', '.join(ones)} has written at level ONE may be there alone"
+    if conflicts := [name for name in plan.workloads if name in fault.conflicts]:
+        return f"it cannot run with the workload {conflicts[0]}"
     if missing := capabilities.missing(there, fault.needs):
         return missing
     if fault.needs_workers and not plan.workers:
@@ -431,7 +439,8 @@ class _Conductor:
 
     def _new_field(self, cluster: Cluster) -> Field:
         field = Field(cluster, random.Random(self._plan.seed), self._say)
-        field.wiped = lambda name: self._recorder.observe(name, {"role": None, "wiped": True})
+        field.observe = self._recorder.observe
+        field.access = self._way.access
         field.held_disks = self._plan.held_disks
         field.vault = self._way.vault
         field.drops = not capabilities.missing(self._left.capabilities, frozenset({Need.PACKETS}))

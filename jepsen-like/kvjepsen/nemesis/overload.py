@@ -1,0 +1,111 @@
+"""Load instead of a fault: heavy but legal operations (`kvjepsen.overload`), which must not cost the cluster anything.
+
+While one runs, a lease is kept alive. Its loss and the exit of a node are recorded for `kvjepsen.checking.stability`.
+"""
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import Final
+
+import msgspec
+
+from kvcluster import faults
+from kvjepsen.checking.stability import EXITED, FAILED_OPERATION, LOST_LEASE, OVERLOAD
+from kvjepsen.nemesis.fault import Fault, Field, Struck
+from kvjepsen.overload import OPERATIONS, Operation, Target
+from kvjepsen.overload.operation import Job
+from kvstore.errors import KvError, LocalError
+
+# These have cost elections, so even a short run sends them.
+_FIRST: Final = ("http-watch-fanout", "etcd-watch-resume", "redis-hash", "http-large-values")
+_LEADER_SHARE: Final = 0.75
+_LARGEST_SHARE: Final = 0.25
+
+_LEASE_TTL_S: Final = 3.0
+_RENEW_EVERY_S: Final = 0.5
+
+
+class Overload(Fault):
+    """Every operation whose protocol the nodes serve is sent once at its usual size, the first few to the leader. After
+    that they are drawn at random, some at their largest size.
+    """
+
+    name = OVERLOAD
+    title = "clients send heavy but legal requests, which must cause no election"
+    nodes_min = 1
+    conflicts = ("bank", "watch")  # it compacts the history that they read
+
+    @asynccontextmanager
+    async def prepared(self, field: Field) -> AsyncIterator[None]:
+        field.overloads = _schedule(field)
+        yield
+
+    @asynccontextmanager
+    async def strike(self, field: Field) -> AsyncIterator[Struck]:
+        operation, size = next(field.overloads)
+        at_leader = operation.name in _FIRST or field.rng.random() < _LEADER_SHARE
+        node = field.cluster.topology.node(await field.leader_or_any() if at_leader else field.any())
+        struck = Struck([node.name], f"{operation.name} {size:,}", held_s=0.0)
+        yield struck  # it is in the history before the load begins
+        async with AsyncExitStack() as stack:
+            if operation.link_mbit and field.links:
+                stack.push_async_callback(field.blocking, faults.heal, field.cluster.topology)
+                await field.blocking(faults.throttle, field.cluster.topology, None, operation.link_mbit)
+            stack.callback(asyncio.create_task(_hold_lease(field, node.name)).cancel)
+            target = Target(node.http, node.redis, node.etcd, field.access)
+            served, message = await _run(Job(operation.name, size, target))
+        struck.effects.append(message)
+        if not served:
+            field.observe(node.name, {FAILED_OPERATION: message})
+        for name in field.names:
+            if field.cluster.state(name) == "dead":
+                field.observe(name, {"role": None, EXITED: True})
+                await field.blocking(field.cluster.start, name)
+
+
+def _schedule(field: Field) -> Iterator[tuple[Operation, int]]:
+    node = field.cluster.topology.nodes[0]
+    served = {"http": node.http, "redis": node.redis, "etcd": node.etcd}
+    others = [name for name in OPERATIONS if name not in _FIRST]
+    names = (*_FIRST, *field.rng.sample(others, len(others)))
+    operations = [OPERATIONS[name] for name in names if served[OPERATIONS[name].protocol]]
+    for operation in operations:
+        yield operation, operation.size
+    while True:
+        for operation in field.rng.sample(operations, len(operations)):
+            yield operation, operation.size_max if field.rng.random() < _LARGEST_SHARE else operation.size
+
+
+async def _run(job: Job) -> tuple[bool, str]:
+    """Whether the node served it, and a line about that."""
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "kvjepsen.overload", stdin=pipe, stdout=pipe, stderr=pipe
+    )
+    try:
+        output, errors = await process.communicate(msgspec.json.encode(job))
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    return process.returncode == 0, (output or errors).decode(errors="replace").strip().rpartition("\n")[2]
+
+
+async def _hold_lease(field: Field, name: str) -> None:
+    """Keeps a lease alive at the node `name` until it is cancelled, as the holder of a lock does."""
+    now = asyncio.get_running_loop().time
+    async with field.access.client([field.cluster.topology.node(name).http], timeout_s=_LEASE_TTL_S) as client:
+        lease: int | None = None
+        while True:
+            with suppress(KvError, LocalError):
+                if lease is None:
+                    lease = await client.grant(_LEASE_TTL_S)
+                elif (await client.keep_alive([lease])).gone:
+                    field.observe(name, {LOST_LEASE: lease})
+                    lease = None
+            began = now()
+            await asyncio.sleep(_RENEW_EVERY_S)
+            if now() - began > _LEASE_TTL_S / 2:
+                lease = None  # the harness itself has stalled, so a loss would prove nothing

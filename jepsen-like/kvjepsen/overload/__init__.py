@@ -1,0 +1,16 @@
+"""Heavy but legal operations over all three protocols. The nemesis `overload` and `tests.bench.stalls` draw from them.
+
+async with operation.load(target, operation.size) as run:  # writes the data, opens the watchers
+    await run()  # the heavy part; checks the replies
+"""
+
+from typing import Final
+
+from kvjepsen.overload import etcd, http, redis
+from kvjepsen.overload.operation import Operation, Target, WrongReply
+
+__all__ = ["OPERATIONS", "Operation", "Target", "WrongReply"]
+
+OPERATIONS: Final[dict[str, Operation]] = {
+    operation.name: operation for operation in (*http.OPERATIONS, *redis.OPERATIONS, *etcd.OPERATIONS)
+}

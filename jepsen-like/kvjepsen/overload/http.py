@@ -1,0 +1,314 @@
+"""Heavy operations of the HTTP API. Requests are sent as they are, since the client library splits large ones."""
+
+import json
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+import aiohttp
+
+from kvjepsen.overload.operation import (
+    CHANGES_MAX,
+    CLIENTS,
+    PREFIX,
+    TIMEOUT_S,
+    Operation,
+    Run,
+    Target,
+    WrongReply,
+    expect,
+    gradually,
+    key,
+    keys,
+    put_keys,
+    revision,
+    together,
+)
+from kvstore import limits
+from kvstore.http.answer import JSON, MSGPACK, NDJSON
+
+_STREAM: Final = "overload-stream"
+_LEASE_S: Final = 600
+
+
+class _Api:
+    """Requests to one node, each sent once."""
+
+    def __init__(self, session: aiohttp.ClientSession) -> None:
+        self._session = session
+
+    async def open(self, method: str, path: str, body: Any = None, accept: str = JSON) -> aiohttp.ClientResponse:
+        """The response, with its body unread. Raises WrongReply for an error."""
+        path += f"{'&' if '?' in path else '?'}timeout_ms={TIMEOUT_S * 1000:.0f}" if path.startswith("/v1/") else ""
+        response = await self._session.request(method, path, json=body, headers={"Accept": accept})
+        if not response.ok:
+            raise WrongReply(f"{method} {path}: {response.status} {await response.text():.300}")
+        return response
+
+    async def read(self, method: str, path: str, body: Any = None, accept: str = JSON) -> bytes:
+        """The body of the response."""
+        return await (await self.open(method, path, body, accept)).read()
+
+    async def json(self, method: str, path: str, body: Any = None) -> Any:
+        """The document in the response."""
+        return json.loads(await self.read(method, path, body))
+
+    async def from_all_clients(self, method: str, path: str, body: Any = None) -> Any:
+        """Sends the request from several clients at once. Returns one of the documents."""
+        return json.loads((await together(self.read(method, path, body) for _ in range(CLIENTS)))[0])
+
+    async def plain(self, path: str) -> None:
+        """A GET of a route that takes no timeout."""
+        async with self._session.get(path) as response:
+            expect(path, response.status, 200)
+            await response.read()
+
+
+@asynccontextmanager
+async def _api(target: Target) -> AsyncIterator[_Api]:
+    access = target.access
+    try:
+        async with aiohttp.ClientSession(
+            target.http,
+            connector=aiohttp.TCPConnector(limit=0, ssl=True if access.tls is None else access.tls.context()),
+            headers={} if access.token is None else {"Authorization": f"Bearer {access.token}"},
+            timeout=aiohttp.ClientTimeout(sock_read=TIMEOUT_S),
+        ) as session:
+            yield _Api(session)
+    except aiohttp.ClientError as error:
+        raise WrongReply(repr(error)) from error
+
+
+async def _read_events(watch: aiohttp.ClientResponse, kind: bytes, count: int) -> None:
+    """Reads a watch until `count` events of this kind have arrived whole, and closes it."""
+    mark, seen, tail = b"event: %b\n" % kind, 0, b""
+    async for chunk in watch.content.iter_any():
+        data = tail + chunk
+        seen += data.count(mark)
+        tail = data[1 - len(mark) :]
+        if seen >= count and data.endswith(b"\n\n"):
+            break
+    watch.close()
+    expect("events of a watch", seen, count)
+
+
+@asynccontextmanager
+async def _watch_fanout(target: Target, watchers: int) -> AsyncIterator[Run]:
+    """One write of 100 kB to a key that many clients watch."""
+    async with keys(target) as client, _api(target) as api:
+        watches = await gradually(watchers, lambda _: api.open("GET", f"/v1/watch?key={key(0)}"))
+
+        async def run() -> None:
+            await client.put(key(0), random.randbytes(100_000))
+            await together(_read_events(watch, b"put", 1) for watch in watches)
+
+        yield run
+
+
+@asynccontextmanager
+async def _watch_resume(target: Target, watchers: int) -> AsyncIterator[Run]:
+    """Watchers of one key each resume over six changes for each of them."""
+    async with keys(target) as client, _api(target) as api:
+        start = await revision(client) + 1
+        await put_keys(client, [*range(watchers)] * 6)
+
+        async def run() -> None:
+            watches = await gradually(watchers, lambda n: api.open("GET", f"/v1/watch?key={key(n)}&from={start}"))
+            await together(_read_events(watch, b"put", 6) for watch in watches)
+
+        yield run
+
+
+@asynccontextmanager
+async def _watched_delete(target: Target, count: int) -> AsyncIterator[Run]:
+    """One request deletes a prefix that fifty clients watch."""
+    async with keys(target, count), _api(target) as api:
+        watches = await gradually(50, lambda _: api.open("GET", f"/v1/watch?prefix={PREFIX}&previous=true"))
+
+        async def run() -> None:
+            expect("deleted keys", (await api.json("DELETE", f"/v1/kv?prefix={PREFIX}"))["deleted"], count)
+            await together(_read_events(watch, b"delete", count) for watch in watches)
+
+        yield run
+
+
+@asynccontextmanager
+async def _large_values(target: Target, count: int) -> AsyncIterator[Run]:
+    """Eight clients write values of 1 MB that do not compress."""
+    async with keys(target) as client:
+
+        async def write(writer: int) -> None:
+            for _ in range(writer, count, CLIENTS):
+                await client.put(key(writer), random.randbytes(1_000_000))
+
+        async def run() -> None:
+            await together(map(write, range(CLIENTS)))
+
+        yield run
+
+
+@asynccontextmanager
+async def _range(target: Target, count: int) -> AsyncIterator[Run]:
+    """The largest page in each format, and the whole range as a stream, from several clients."""
+    async with keys(target, count), _api(target) as api:
+
+        async def run() -> None:
+            page = f"/v1/kv?prefix={PREFIX}&limit={limits.RANGE_LIMIT_MAX}"
+            records = (await api.from_all_clients("GET", page))["records"]
+            expect("records of a page", len(records), min(count, limits.RANGE_LIMIT_MAX))
+            await together(api.read("GET", page, accept=MSGPACK) for _ in range(CLIENTS))
+            for lines in await together(api.read("GET", f"/v1/kv?prefix={PREFIX}", accept=NDJSON) for _ in range(2)):
+                expect("lines of a range", lines.count(b"\n"), count)
+
+        yield run
+
+
+@asynccontextmanager
+async def _batch(target: Target, count: int) -> AsyncIterator[Run]:
+    """A batch of puts, and then batches of gets from several clients."""
+    async with keys(target), _api(target) as api:
+
+        async def run() -> None:
+            puts = [{"op": "put", "key": key(number), "value": "v" * 1_000} for number in range(count)]
+            written = await api.json("POST", "/v1/batch", {"ops": puts})
+            gets = [{"op": "get", "key": key(number)} for number in range(count)]
+            read = await api.from_all_clients("POST", "/v1/batch", {"ops": gets})
+            expect("errors", [result for result in written["results"] + read["results"] if "code" in result], [])
+
+        yield run
+
+
+@asynccontextmanager
+async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
+    """Transactions that read a range, from several clients, and one that deletes it."""
+    async with keys(target, count), _api(target) as api:
+
+        async def run() -> None:
+            step = {"op": "range", "prefix": PREFIX, "limit": min(count, 5_000)}  # an answer has 1 MiB at most
+            (result,) = (await api.from_all_clients("POST", "/v1/txn", {"then": [step]}))["results"]
+            expect("keys in the range", result["count"], count)
+            await api.json("POST", "/v1/txn", {"then": [{"op": "delete_range", "prefix": PREFIX}]})
+
+        yield run
+
+
+async def _append(api: _Api, streams: list[str]) -> None:
+    steps = [{"op": "append", "stream": stream, "fields": {"text": "v" * 32}} for stream in streams]
+    for first in range(0, len(steps), limits.TXN_OPS_MAX):
+        await api.read("POST", "/v1/txn", {"then": steps[first : first + limits.TXN_OPS_MAX]})
+
+
+@asynccontextmanager
+async def _stream(target: Target, count: int) -> AsyncIterator[Run]:
+    """The most events that one request reads, consumes and acknowledges; then the stream is trimmed and removed."""
+    async with _api(target) as api:
+        path, limit = f"/v1/streams/{_STREAM}", min(count, limits.EVENTS_AT_ONCE_MAX)
+        await _append(api, [_STREAM] * count)
+        await api.read("POST", f"{path}/groups", {"group": "g", "after": "0"})
+
+        async def run() -> None:
+            expect("events", len((await api.from_all_clients("GET", f"{path}?limit={limit}"))["events"]), limit)
+            consumer = {"group": "g", "consumer": "c", "limit": limit}
+            events = (await api.json("POST", f"{path}/consume", consumer))["events"]
+            await api.from_all_clients("GET", f"{path}/info")
+            await api.read("POST", f"{path}/acknowledge", {"group": "g", "ids": [event["id"] for event in events]})
+            await api.read("PUT", f"{path}/bounds", {"events": count // 2, "discard": True})
+            await _append(api, [_STREAM])
+            await api.read("DELETE", path)
+
+        yield run
+
+
+@asynccontextmanager
+async def _many_streams(target: Target, count: int) -> AsyncIterator[Run]:
+    """Lists of many streams, and of the job queues among them."""
+    async with _api(target) as api:
+        names = [f"{_STREAM}-{number}" for number in range(count)]
+        await _append(api, names)
+
+        async def run() -> None:
+            listed = await api.from_all_clients("GET", f"/v1/streams?prefix={_STREAM}-")
+            expect("streams", len(listed["streams"]), count)
+            await api.from_all_clients("GET", "/v1/jobs")
+
+        yield run
+        await gradually(count, lambda number: api.read("DELETE", f"/v1/streams/{names[number]}"))
+
+
+@asynccontextmanager
+async def _many_leases(target: Target, count: int) -> AsyncIterator[Run]:
+    """Many leases are listed, and renewed in one request."""
+    async with target.client() as client, _api(target) as api:
+        leases = await gradually(count, lambda _: client.grant(_LEASE_S))
+
+        async def run() -> None:
+            listed = await api.from_all_clients("GET", "/v1/leases")
+            expect("unlisted leases", {*leases} - {*listed["leases"]}, set())
+            renewed = await api.from_all_clients("POST", "/v1/leases/keepalive", {"ids": leases})
+            expect("lost leases", renewed["gone"], [])
+
+        yield run
+        await gradually(count, lambda number: client.revoke(leases[number]))
+
+
+@asynccontextmanager
+async def _large_lease(target: Target, count: int) -> AsyncIterator[Run]:
+    """A lease with many keys is read and revoked."""
+    async with keys(target) as client, _api(target) as api:
+        lease = await client.grant(_LEASE_S)
+        puts = [{"op": "put", "key": key(number), "value": "v", "lease": lease} for number in range(count)]
+        await api.read("POST", "/v1/batch", {"ops": puts})
+
+        async def run() -> None:
+            expect("keys of a lease", len((await api.from_all_clients("GET", f"/v1/leases/{lease}"))["keys"]), count)
+            expect("deleted keys", (await api.json("DELETE", f"/v1/leases/{lease}"))["deleted"], count)
+
+        yield run
+
+
+@asynccontextmanager
+async def _maintenance(target: Target, count: int) -> AsyncIterator[Run]:
+    """A backup, a compaction of the whole history, and the largest reports."""
+    async with keys(target, count) as client, _api(target) as api:
+
+        async def run() -> None:
+            await api.read("GET", "/v1/snapshot")
+            await api.read("POST", "/v1/compact", {"revision": await revision(client)})
+            odds = f"/v1/odds?nodes={limits.ODDS_ASKED_NODES_MAX}"
+            await together(api.plain(path) for path in (odds, "/debug/trace") for _ in range(CLIENTS))
+
+        yield run
+
+
+_WATCH: Final = "GET /v1/watch"
+_STREAM_ROUTES: Final = tuple(
+    f"{method} /v1/streams/{{stream}}{rest}"
+    for method, rest in (
+        ("GET", ""),
+        ("POST", "/consume"),
+        ("GET", "/info"),
+        ("POST", "/acknowledge"),
+        ("PUT", "/bounds"),
+        ("DELETE", ""),
+    )
+)
+_MAINTENANCE_ROUTES: Final = ("GET /v1/snapshot", "POST /v1/compact", "GET /v1/odds", "GET /debug/trace")
+
+# One address may have 6,144 connections.
+OPERATIONS: Final = (
+    Operation("http-watch-fanout", "http", (_WATCH,), 3_000, 6_000, _watch_fanout),
+    Operation("http-watch-resume", "http", (_WATCH,), 600, 6_000, _watch_resume),
+    Operation("http-watched-delete", "http", (_WATCH, "DELETE /v1/kv"), 1_000, CHANGES_MAX, _watched_delete),
+    Operation("http-large-values", "http", ("PUT /v1/kv/{key}",), 80, 800, _large_values, link_mbit=100),
+    Operation("http-range", "http", ("GET /v1/kv",), 10_000, 100_000, _range),
+    Operation("http-batch", "http", ("POST /v1/batch",), 1_000, limits.BATCH_OPS_MAX, _batch),
+    Operation("http-transaction", "http", ("POST /v1/txn",), 1_000, CHANGES_MAX, _transaction),
+    Operation("http-stream", "http", _STREAM_ROUTES, 10_000, 100_000, _stream),
+    Operation("http-many-streams", "http", ("GET /v1/streams", "GET /v1/jobs"), 900, 9_000, _many_streams),
+    Operation("http-many-leases", "http", ("GET /v1/leases", "POST /v1/leases/keepalive"), 1_000, 10_000, _many_leases),
+    Operation(
+        "http-large-lease", "http", ("GET /v1/leases/{id}", "DELETE /v1/leases/{id}"), 1_000, CHANGES_MAX, _large_lease
+    ),
+    Operation("http-maintenance", "http", _MAINTENANCE_ROUTES, 20_000, 200_000, _maintenance),
+)

@@ -1,0 +1,126 @@
+"""A row of the table of heavy operations, and the test data that rows of all protocols share."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass
+from typing import Any, Final, Literal, NamedTuple, TypeVar
+
+from kvjepsen.run.access import OPEN, Access
+from kvstore import limits
+from kvstore.client import AsyncClient, Put
+from kvstore.errors import KvError, LocalError
+
+T = TypeVar("T")
+
+PREFIX: Final = "overload/"
+TIMEOUT_S: Final = 120.0
+"""Of one request. The operations are about load, not about latency."""
+CLIENTS: Final = 8
+"""How many clients send a read at the same time."""
+CHANGES_MAX: Final = 10_000
+"""The keys that one request may change, by default."""
+
+_CONNECTING_MAX: Final = 100
+
+
+@dataclass(frozen=True)
+class Target:
+    """One node: its URL, and HOST:PORT of the other protocols that it serves."""
+
+    http: str
+    redis: str | None = None
+    etcd: str | None = None
+    access: Access = OPEN
+
+    def client(self) -> AsyncClient:
+        """A client of the HTTP API."""
+        return self.access.client([self.http], timeout_s=TIMEOUT_S)
+
+
+Run = Callable[[], Awaitable[None]]
+
+
+class Operation(NamedTuple):
+    """`covers`: the routes, commands or methods that it sends. `size` is a usual size, and `size_max` ten times that or
+    the documented maximum. `load(target, size)` prepares it, gives the function that runs it once, and removes its data
+    afterwards. `link_mbit`: the bandwidth between the nodes at which it is heavy, if that matters.
+    """
+
+    name: str
+    protocol: Literal["http", "redis", "etcd"]
+    covers: tuple[str, ...]
+    size: int
+    size_max: int
+    load: Callable[[Target, int], AbstractAsyncContextManager[Run]]
+    link_mbit: int = 0
+
+
+class Job(NamedTuple):
+    """One run of an operation."""
+
+    operation: str
+    size: int
+    target: Target
+
+
+class WrongReply(Exception):
+    """The node refused a legal request, or its reply was incomplete."""
+
+
+def expect(what: str, actual: object, expected: object) -> None:
+    """Raises WrongReply unless they are equal."""
+    if actual != expected:
+        raise WrongReply(f"{what}: {actual!s:.200} instead of {expected!s:.200}")
+
+
+async def together(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Run all `calls` concurrently. The first failure cancels the others, and is raised."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(call) for call in calls]
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+    return [task.result() for task in tasks]
+
+
+async def gradually(count: int, call: Callable[[int], Coroutine[Any, Any, T]]) -> list[T]:
+    """`call(0)` to `call(count - 1)`, a hundred at a time: more new connections would overflow the listen backlog."""
+    results: list[T] = []
+    for first in range(0, count, _CONNECTING_MAX):
+        results += await together(map(call, range(first, min(first + _CONNECTING_MAX, count))))
+    return results
+
+
+def key(number: int) -> str:
+    """The keys of the test data, in order."""
+    return f"{PREFIX}{number:07}"
+
+
+async def put_keys(client: AsyncClient, numbers: Iterable[int], value: bytes = b"v" * 32) -> None:
+    """Put a value under each of these keys, in order."""
+    puts = [Put(key(number), value) for number in numbers]
+    for first in range(0, len(puts), limits.BATCH_PART_OPS_MAX):
+        for result in await client.batch(puts[first : first + limits.BATCH_PART_OPS_MAX]):
+            if isinstance(result, (KvError, LocalError)):
+                raise result
+
+
+async def revision(client: AsyncClient) -> int:
+    """The present revision of the store."""
+    return (await client.range(prefix=PREFIX, limit=1)).revision
+
+
+@asynccontextmanager
+async def keys(target: Target, count: int = 0) -> AsyncIterator[AsyncClient]:
+    """A client, with the first `count` keys in the store. All keys of the test data are deleted afterwards."""
+    async with target.client() as client:
+        await _delete_keys(client)  # of an operation that failed
+        await put_keys(client, range(count))
+        yield client
+        await _delete_keys(client)
+
+
+async def _delete_keys(client: AsyncClient) -> None:
+    while records := (await client.range(prefix=PREFIX, limit=CHANGES_MAX)).records:
+        await client.delete_range(start=PREFIX, end=records[-1][0] + b"\0")

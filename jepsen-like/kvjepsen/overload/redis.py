@@ -1,0 +1,333 @@
+"""Heavy operations of the Redis protocol. They use a database of their own, which is flushed afterwards."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, closing
+from typing import Any, Final
+
+import hiredis
+
+from kvjepsen.overload.operation import (
+    PREFIX,
+    TIMEOUT_S,
+    Operation,
+    Run,
+    Target,
+    WrongReply,
+    expect,
+    gradually,
+    keys,
+    together,
+)
+from kvstore import limits
+from kvstore.errors import KvError, LocalError, TooLarge
+from kvstore.redis.client import Command, RedisClient, parsed
+
+_DATABASE: Final = b"9"
+_READERS: Final = 4
+_FILLED_AT_ONCE: Final = 2_000
+_ARGUMENTS_MAX: Final = 10_000
+"""Elements in one command; half of what it may have, since some take two arguments."""
+_REMOVED_MAX: Final = 100_000
+"""The manual asks to remove no more elements in one command."""
+_ELEMENTS_MAX: Final = 1_000_000
+
+
+def _connect(target: Target) -> closing[RedisClient]:
+    assert target.redis is not None
+    return closing(target.access.redis(target.redis, (b"SELECT", _DATABASE)))
+
+
+@asynccontextmanager
+async def _database(target: Target) -> AsyncIterator[RedisClient]:
+    """A client of the empty database."""
+    with _connect(target) as client:
+        await client.one(b"FLUSHDB", timeout_s=TIMEOUT_S)
+        yield client
+        await client.one(b"FLUSHDB", timeout_s=TIMEOUT_S)
+
+
+async def _pipeline(client: RedisClient, commands: Sequence[Command]) -> list[Any]:
+    replies = await client.request(*commands, timeout_s=TIMEOUT_S)
+    for reply in replies:
+        if isinstance(reply, (KvError, LocalError)):
+            raise reply
+    return replies
+
+
+# Rows that fill the database and send a list of commands. In a command, `{all}` stands for the size, `{part}` for a
+# tenth of it, and a word with `#` for as many numbered words as one command takes; `,` in it separates arguments.
+
+
+def _command(template: str, size: int, numbers: range | None = None) -> Command:
+    part = max(1, min(size // 10, _REMOVED_MAX))
+    arguments: list[str] = []
+    for word in template.format(all=size, part=part, bound=f"m{part:07}").split():
+        if "#" not in word:
+            arguments.append(word)
+            continue
+        for number in range(min(size, _ARGUMENTS_MAX)) if numbers is None else numbers:
+            arguments += word.replace("#", f"{number:07}").split(",")
+    return tuple(argument.encode() for argument in arguments)
+
+
+def _filling(template: str, size: int) -> Iterator[list[Command]]:
+    """Pipelines that write `size` elements. A template that starts with `each` is sent once for every element."""
+    for first in range(0, size, _FILLED_AT_ONCE):
+        numbers = range(first, min(first + _FILLED_AT_ONCE, size))
+        if template.startswith("each "):
+            yield [_command(template.removeprefix("each "), size, range(number, number + 1)) for number in numbers]
+        else:
+            yield [_command(template, size, numbers)]
+
+
+def _row(
+    name: str, sizes: tuple[int, int], fill: Sequence[str], reads: Sequence[str], writes: Sequence[str]
+) -> Operation:
+    """Several clients send each of `reads` at once; then one sends `writes`. Above the usual size, a command may be
+    refused as too large.
+    """
+
+    async def send(client: RedisClient, template: str, size: int) -> None:
+        try:
+            await client.one(*_command(template, size), timeout_s=TIMEOUT_S)
+        except KvError as error:
+            if size <= sizes[0] or not isinstance(error, TooLarge):
+                raise WrongReply(f"{template}: {error}") from error
+
+    @asynccontextmanager
+    async def load(target: Target, size: int) -> AsyncIterator[Run]:
+        async with _database(target) as writer:
+            for template in fill:
+                for commands in _filling(template, size):
+                    await _pipeline(writer, commands)
+
+            async def run() -> None:
+                with ExitStack() as stack:
+                    readers = [stack.enter_context(_connect(target)) for _ in range(_READERS)]
+                    for template in reads:
+                        await together(send(reader, template, size) for reader in readers)
+                for template in writes:
+                    await send(writer, template, size)
+
+            yield run
+
+    covers = dict.fromkeys(template.removeprefix("each ").split()[0] for template in (*fill, *reads, *writes))
+    return Operation(name, "redis", tuple(covers), *sizes, load)
+
+
+def _list(text: str) -> list[str]:
+    return [command.strip() for command in text.split(";")]
+
+
+_HASH: Final = _row(
+    "redis-hash",
+    (200_000, _ELEMENTS_MAX),
+    ["HSET h m#,v"],
+    _list("HGETALL h; HKEYS h; HVALS h; HMGET h m#; HRANDFIELD h {part} WITHVALUES; HSCAN h 0 MATCH *7 COUNT 10000"),
+    _list("RENAME h renamed; RENAMENX renamed h; HDEL h m#; HMSET h m#,w; DEL h"),
+)
+_LIST: Final = _row(
+    "redis-list",
+    (100_000, 900_000),
+    ["RPUSH l m#"],
+    _list("LRANGE l 0 -1; LPOS l absent COUNT 0; LINDEX l {part}"),
+    _list(
+        """LPUSH l m#; LPUSHX l m#; RPUSHX l m#; LSET l {part} x; LINSERT l BEFORE absent x; LREM l 0 x; LPOP l {part};
+        RPOP l {part}; LMPOP 1 l LEFT COUNT {part}; BLMPOP 1 1 l LEFT COUNT {part}; LTRIM l {part} -1; UNLINK l"""
+    ),
+)
+_SET: Final = _row(
+    "redis-set",
+    (100_000, _ELEMENTS_MAX),
+    ["SADD s m#", "SADD t m#"],
+    _list(
+        """SMEMBERS s; SMISMEMBER s m#; SRANDMEMBER s {part}; SSCAN s 0 MATCH *7 COUNT 10000; SINTER s t; SUNION s t;
+        SDIFF s t; SINTERCARD 2 s t"""
+    ),
+    _list("SREM s m#; SPOP s {part}"),
+)
+_SET_STORE: Final = _row(
+    "redis-set-store",
+    (10_000, _REMOVED_MAX),
+    ["SADD s m#", "SADD t m#"],
+    [],
+    _list("SINTERSTORE u s t; SUNIONSTORE u s t; SDIFFSTORE u s absent"),
+)
+_SORTED_SET: Final = _row(
+    "redis-sorted-set",
+    (100_000, _ELEMENTS_MAX),
+    ["ZADD z 0,m#"],
+    _list(
+        """ZRANGE z 0 -1 WITHSCORES; ZREVRANGE z 0 -1; ZRANGEBYSCORE z -inf +inf; ZREVRANGEBYSCORE z +inf -inf;
+        ZRANGEBYLEX z - +; ZREVRANGEBYLEX z + -; ZCOUNT z -inf +inf; ZLEXCOUNT z - +; ZMSCORE z m#;
+        ZRANDMEMBER z {part} WITHSCORES; ZSCAN z 0 MATCH *7 COUNT 10000"""
+    ),
+    _list(
+        """ZREMRANGEBYLEX z - ({bound}; ZADD z 1,m#; ZREM z m#; ZADD z 1,m#; ZREMRANGEBYSCORE z 1 1; ZPOPMIN z {part};
+        ZPOPMAX z {part}; ZMPOP 1 z MIN COUNT {part}; BZMPOP 1 1 z MIN COUNT {part}; ZREMRANGEBYRANK z 1 {part}"""
+    ),
+)
+_STRINGS: Final = _row(
+    "redis-strings",
+    (10_000, limits.REDIS_KEYS_MAX),
+    ["MSET k#,v"],
+    _list("MGET k#; EXISTS k#; TOUCH k#; KEYS *7*; SCAN 0 MATCH *7* COUNT 10000; DBSIZE"),
+    _list("WATCH k#; UNWATCH; DEL k#; MSETNX k#,v; MSET k#,w; FLUSHDB"),
+)
+_STREAM: Final = _row(
+    "redis-stream",
+    (10_000, 100_000),
+    ["each XADD x 1-1# text v"],
+    _list("XRANGE x - + COUNT 10000; XREVRANGE x + - COUNT 10000; XREAD COUNT 10000 STREAMS x 0; XINFO STREAM x FULL"),
+    _list(
+        """XGROUP CREATE x g 0; XREADGROUP GROUP g c COUNT 10000 STREAMS x >; XPENDING x g - + 10000;
+        XAUTOCLAIM x g d 0 0 COUNT 10000; XCLAIM x g c 0 1-1#; XACK x g 1-1#; XGROUP DESTROY x g; XDEL x 1-1#;
+        XTRIM x MAXLEN 0"""
+    ),
+)
+
+
+@asynccontextmanager
+async def _scan_pages(target: Target, fields: int) -> AsyncIterator[Run]:
+    """Thirty clients ask for a small page of a large hash."""
+    async with _database(target) as writer:
+        for commands in _filling("HSET h m#,v", fields):
+            await _pipeline(writer, commands)
+
+        async def scan() -> None:
+            with _connect(target) as client:
+                await _pipeline(client, [(b"HSCAN", b"h", b"0", b"COUNT", b"10")])
+
+        async def run() -> None:
+            await together(scan() for _ in range(30))
+
+        yield run
+
+
+@asynccontextmanager
+async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
+    """A transaction with many commands, and a script that sends as many."""
+    async with _database(target) as client:
+
+        async def run() -> None:
+            writes = [(b"SET", b"k%d" % number, b"v") for number in range(count)]
+            expect("replies to EXEC", len((await _pipeline(client, [(b"MULTI",), *writes, (b"EXEC",)]))[-1]), count)
+            script = b"for n = 1, tonumber(ARGV[1]) do redis.call('HSET', KEYS[1], n, n) end return 1"
+            (digest,) = await _pipeline(client, [(b"SCRIPT", b"LOAD", script)])
+            for call in ((b"EVAL", script), (b"EVALSHA", digest)):
+                await _pipeline(client, [(*call, b"1", b"h", b"%d" % (count // 4))])
+
+        yield run
+
+
+@asynccontextmanager
+async def _blocked_workers(target: Target, workers: int) -> AsyncIterator[Run]:
+    """One command pushes a job for each of many blocked workers."""
+    async with _database(target) as producer:
+        with ExitStack() as stack:
+            clients = [stack.enter_context(_connect(target)) for _ in range(workers)]
+            await gradually(workers, lambda number: _pipeline(clients[number], [(b"PING",)]))
+
+            async def push() -> None:
+                while b"blocked_clients:%d\r" % workers not in await producer.one(b"INFO", timeout_s=TIMEOUT_S):
+                    await asyncio.sleep(0.1)
+                await _pipeline(producer, [_command("RPUSH jobs m#", workers)])
+
+            async def run() -> None:
+                pops = [_pipeline(client, [(b"BLPOP", b"jobs", b"0")]) for client in clients]
+                popped, _ = await asyncio.gather(together(pops), push())
+                expect("distinct jobs", len({job for ((_, job),) in popped}), workers)
+
+            yield run
+
+
+class _Subscriber:
+    """A connection that receives messages, which RedisClient does not."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._parser = hiredis.Reader()
+
+    @classmethod
+    async def open(cls, target: Target, stack: ExitStack) -> "_Subscriber":
+        assert target.redis is not None
+        access = target.access
+        context = None if access.tls is None else access.tls.context()
+        reader, writer = await asyncio.open_connection(*parsed(target.redis), ssl=context)
+        stack.callback(writer.close)
+        subscriber = cls(reader, writer)
+        if access.token is not None:
+            await subscriber.send((b"AUTH", access.token.encode()), 1)
+        return subscriber
+
+    async def send(self, command: Command, replies: int) -> None:
+        self._writer.write(hiredis.pack_command(command))  # type: ignore[arg-type]
+        await self.read(replies)
+
+    async def read(self, replies: int) -> None:
+        while replies:
+            reply = self._parser.gets()
+            if reply is False:
+                data = await self._reader.read(1 << 20)
+                expect("the subscriber is connected", bool(data), True)
+                self._parser.feed(data)
+            elif isinstance(reply, hiredis.ReplyError):
+                raise WrongReply(f"a subscriber got {reply}")
+            else:
+                replies -= 1
+
+
+@asynccontextmanager
+async def _publish(target: Target, count: int) -> AsyncIterator[Run]:
+    """One message of 100 kB for many subscribers."""
+    with _connect(target) as publisher, ExitStack() as stack:
+        subscribers = await gradually(count, lambda _: _Subscriber.open(target, stack))
+        await gradually(count, lambda number: subscribers[number].send((b"SUBSCRIBE", b"overload"), 1))
+
+        async def run() -> None:
+            await _pipeline(publisher, [(b"PUBLISH", b"overload", bytes(100_000))])
+            await together(subscriber.read(1) for subscriber in subscribers)
+
+        yield run
+
+
+@asynccontextmanager
+async def _subscriptions(target: Target, count: int) -> AsyncIterator[Run]:
+    """One subscriber takes many channels, and gets a keyspace notification for each key of one large write."""
+    async with keys(target):
+
+        async def run() -> None:
+            assert target.redis is not None
+            with ExitStack() as stack:
+                writer = stack.enter_context(closing(target.access.redis(target.redis)))  # only database 0 notifies
+                subscriber = await _Subscriber.open(target, stack)
+                await subscriber.send(_command("SUBSCRIBE c#", count), count)
+                await _pipeline(writer, [(b"PUBSUB", b"CHANNELS", b"*7*")])
+                await subscriber.send((b"UNSUBSCRIBE",), count)
+                await subscriber.send((b"PSUBSCRIBE", f"__keyspace@0__:{PREFIX}*".encode()), 1)
+                await _pipeline(writer, [_command(f"MSET {PREFIX}#,v", count)])
+                await subscriber.read(count)
+                await subscriber.send((b"PUNSUBSCRIBE",), 1)
+
+        yield run
+
+
+_SUBSCRIPTION_COMMANDS: Final = ("SUBSCRIBE", "UNSUBSCRIBE", "PSUBSCRIBE", "PUNSUBSCRIBE", "PUBSUB")
+
+# One address may have 3,072 connections.
+OPERATIONS: Final = (
+    _HASH,
+    Operation("redis-scan-pages", "redis", ("HSCAN",), 200_000, _ELEMENTS_MAX, _scan_pages),
+    _LIST,
+    _SET,
+    _SET_STORE,
+    _SORTED_SET,
+    _STRINGS,
+    _STREAM,
+    Operation("redis-transaction", "redis", ("MULTI", "EXEC", "EVAL", "EVALSHA"), 1_000, 10_000, _transaction),
+    Operation("redis-blocked-workers", "redis", ("BLPOP",), 1_500, 3_000, _blocked_workers),
+    Operation("redis-publish", "redis", ("PUBLISH",), 300, 3_000, _publish),
+    Operation("redis-subscriptions", "redis", _SUBSCRIPTION_COMMANDS, 1_500, 10_000, _subscriptions),
+)

@@ -1,0 +1,125 @@
+"""The table of heavy operations is complete, and the checker blames load only for what no fault explains."""
+
+import inspect
+import io
+import re
+
+import msgspec
+import pytest
+
+from kvjepsen.checking import stability
+from kvjepsen.checking.verdict import Verdict
+from kvjepsen.overload import OPERATIONS
+from kvjepsen.records import Line, Pairing, Recorder
+from kvstore.etcd.methods import METHODS
+from kvstore.http.routes import ROUTES
+from kvstore.redis.commands import COMMANDS
+
+COVERED = {name for operation in OPERATIONS.values() for name in operation.covers}
+
+# Redis commands without a row. A new command belongs here only if it takes no count, range, pattern or list of
+# elements, or if a covered command runs the same code on as much data.
+LIGHT_COMMANDS = """
+    GET SET SETNX SETEX PSETEX GETSET GETDEL GETEX STRLEN APPEND INCR INCRBY INCRBYFLOAT DECR DECRBY
+    TYPE EXPIRE PEXPIRE EXPIREAT PEXPIREAT TTL PTTL PERSIST
+    LMOVE RPOPLPUSH BLMOVE BRPOPLPUSH LLEN HSETNX HINCRBY HINCRBYFLOAT HGET HLEN HEXISTS HSTRLEN
+    SMOVE SCARD SISMEMBER ZINCRBY ZCARD ZSCORE ZRANK ZREVRANK XLEN DISCARD SCRIPT
+    READONLY READWRITE KV.LEVEL KV.RECEIPT WAIT PING ECHO HELLO AUTH SELECT QUIT RESET CLIENT TIME COMMAND CONFIG INFO
+    SENTINEL ROLE
+"""
+SAME_CODE = {"FLUSHALL": "FLUSHDB", "BRPOP": "BLPOP", "BZPOPMIN": "BZMPOP", "BZPOPMAX": "BZMPOP"}
+
+# Their ranges and lists are stored, not read.
+LIGHT_ROUTES = {"POST /v1/auth/roles/{name}/grant", "POST /v1/auth/roles/{name}/revoke"}
+LIGHT_METHODS = {"RoleGrantPermission", "RoleRevokePermission"}
+
+
+def takes_a_list(body):
+    if not (isinstance(body, type) and issubclass(body, msgspec.Struct)):
+        return False
+    return any(isinstance(field.type, msgspec.inspect.ListType) for field in msgspec.inspect.type_info(body).fields)
+
+
+def test_every_route_with_a_count_range_or_list_has_a_row():
+    heavy = {
+        f"{route.method} {route.path}"
+        for route in ROUTES
+        if {each.name for each in route.operation.query.parameters} & {"limit", "prefix", "start", "from", "nodes"}
+        or any(map(takes_a_list, (route.operation.body or {}).values()))
+    }
+    assert {"GET /v1/kv", "POST /v1/batch"} <= heavy
+    assert heavy - COVERED - LIGHT_ROUTES == set()
+
+
+def test_every_etcd_method_with_a_count_or_range_has_a_row():
+    def fields(message, seen):
+        for field in message.fields:
+            yield field.name
+            if field.message_type is not None and field.message_type not in seen:
+                yield from fields(field.message_type, {*seen, field.message_type})
+
+    heavy = {
+        method.short
+        for method in METHODS.values()
+        if {"limit", "range_end"} & {*fields(method.request.DESCRIPTOR, set())}
+    }
+    assert {"Range", "Txn", "Watch"} <= heavy
+    assert heavy - COVERED - LIGHT_METHODS == set()
+
+
+def test_every_redis_command_has_a_row_or_is_known_to_be_light():
+    light = set(LIGHT_COMMANDS.split())
+    assert {SAME_CODE.get(command.name, command.name) for command in COMMANDS} - COVERED - light == set()
+    for command in COMMANDS:
+        function = command.pure or command.served or command.local
+        if command.name in light and command.keys[0] and inspect.isfunction(function):
+            usage = (inspect.getdoc(function) or "").partition("\n")[0]
+            assert not re.search(r"\b(count|pattern|start|min)\b|\.\.\.", usage), command.name
+
+
+def test_rows_cover_only_what_exists():
+    routes = {f"{route.method} {route.path}" for route in ROUTES}
+    assert routes | {command.name for command in COMMANDS} | {method.short for method in METHODS.values()} >= COVERED
+
+
+def checked(*events):
+    """Each event is (second, name of a fault or view of a node)."""
+    sink, pairing = io.BytesIO(), Pairing()
+    times = iter([0, *(round(second * 1e9) for second, _ in events)])
+    recorder = Recorder(sink, lambda: next(times))
+    recorder.observe("n1", {"term": 1, "role": "leader"})
+    for _, event in events:
+        if isinstance(event, str):
+            recorder.fault(event, {"detail": "n1, redis-hash 200,000"})
+        else:
+            recorder.observe("n2", event)
+    for line in sink.getvalue().splitlines():
+        pairing.add(msgspec.json.decode(line, type=Line))
+    return stability.check(pairing.history)
+
+
+def test_load_without_consequences_is_valid():
+    result = checked((1, "overload"), (2, {"term": 1}), (3, {"role": None}), (4, "overload ends"))
+    assert (result.verdict, result.operations) == (Verdict.VALID, 1)
+
+
+@pytest.mark.parametrize(
+    ("view", "kind"),
+    [
+        ({"term": 2}, "election"),
+        ({"lost_lease": 7}, "lost lease"),
+        ({"role": None, "exited": True}, "exit"),
+        ({"failed_operation": "429"}, "failed operation"),
+    ],
+)
+def test_consequence_of_load_is_found_during_and_after_it(view, kind):
+    for events in (((2, view), (3, "overload ends")), ((2, "overload ends"), (3, view))):
+        (finding,) = checked((1, "overload"), *events).findings
+        assert finding.kind == kind
+        assert "redis-hash" in finding.problem
+
+
+def test_fault_explains_elections_only_until_the_cluster_has_settled():
+    killed = (1, "overload"), (2, "overload ends"), (3, "kill"), (4, {"term": 2}), (5, "kill ends"), (6, {"term": 3})
+    assert checked(*killed, (20, {"term": 3})).verdict is Verdict.VALID
+    assert checked(*killed, (20, {"term": 4})).elections == 1
