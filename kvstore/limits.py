@@ -121,6 +121,9 @@ TURN_ITEMS_MAX: Final = 2_048
 SLICE_ITEMS_MAX: Final = 512
 SLICE_SMALL_ITEMS_MAX: Final = 64
 SLICE_ITEM_BYTES: Final = 1_024
+# The lag of the event loop: how often it is sampled, and for how long its maximum is kept.
+LOOP_LAG_SAMPLE_S: Final = 0.05
+LOOP_LAG_RECENT_S: Final = 300.0
 # A long response is copied to a socket in chunks of this size, each once the client has made room.
 SEND_CHUNK_BYTES: Final = 32 << 10
 

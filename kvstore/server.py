@@ -45,6 +45,7 @@ from kvstore.node.recovery.directory import (
 from kvstore.raft.context import RaftSettings
 from kvstore.redis import RedisServer
 from kvstore.runtime import memory, monitoring, protocols, reachability
+from kvstore.runtime.loop_lag import LoopLag
 from kvstore.runtime.monitoring import Monitor
 from kvstore.runtime.open_files import raise_limit
 from kvstore.storage.disk import DiskThread, OsDisk
@@ -326,7 +327,8 @@ class Server:
         node = self._node
         monitor = Monitor(node, self._loop, tls)
         monitoring.monitor(self._metrics, monitor)
-        jobs: list[Monitor | Recording | ScheduledBackups] = [monitor, Recording(self._metrics)]
+        jobs: list[Monitor | Recording | LoopLag | ScheduledBackups]
+        jobs = [monitor, Recording(self._metrics), LoopLag(self._loop, self._metrics)]
         if self._config.backup_dir:
             backups = _scheduled_backups(self._config, node, identity, vault)
             monitoring.backups(self._metrics, backups)

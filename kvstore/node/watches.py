@@ -439,6 +439,7 @@ class Watches:
 
     def forget(self, watch: Watch) -> None:
         """A watch has ended."""
+        self.lagged_total += watch.overflowed
         self.unregister(watch)
         self._all.pop(watch, None)
         self.awaiting_progress.pop(watch, None)
@@ -530,11 +531,10 @@ class Watches:
     async def _end_compacted(self, watches: list[Watch]) -> None:
         async for part in slices.split(watches, weight=_OFFER_ITEMS):
             for watch in part:
-                if not watch.overflowed:
-                    watch.end(Ended("compacted", self.machine().compacted + 1))
-                elif watch.ended is None:
-                    self.lagged_total += 1
+                if watch.overflowed:
                     watch.end(Ended("lagged", watch.position + 1))
+                else:
+                    watch.end(Ended("compacted", self.machine().compacted + 1))
 
     async def _report_progress(self) -> None:
         async for part in slices.split(list(self.awaiting_progress)):

@@ -262,7 +262,7 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
                 "How many revisions the slowest watch is behind.",
                 unit="revisions",
             ),
-            _counter_row("kv_watches_lagged_total", "Watches that ended because their reader fell behind the history."),
+            _counter_row("kv_watches_lagged_total", "Watches that ended while their reader was too slow."),
             _gauge_row("kv_sessions_open", "Sessions of clients."),
             _gauge_row("kv_answers_kept", "Answers kept for repetitions of writes."),
         ),
@@ -303,6 +303,8 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
     (
         "The process (`process_` and `python_` as the client library of Prometheus has them)",
         (
+            _histogram_row("kv_event_loop_lag_seconds", "How late the main process runs a timer; 20 samples a second."),
+            _gauge_row("kv_event_loop_lag_recent_max_seconds", "The most of the last five minutes.", unit="seconds"),
             _gauge_row("process_virtual_memory_bytes", "Virtual memory size.", unit="bytes"),
             _gauge_row("process_resident_memory_bytes", "Resident memory size.", unit="bytes"),
             _gauge_row(

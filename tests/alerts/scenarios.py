@@ -6,6 +6,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -46,6 +47,19 @@ def follower_paused(lab: Lab) -> Iterator[None]:
     lab.cluster.pause(victim)
     yield
     lab.cluster.resume(victim)
+
+
+@contextmanager
+def follower_stalls(lab: Lab) -> Iterator[None]:
+    victim = lab.followers()[0]
+
+    def stall() -> None:
+        lab.cluster.pause(victim)
+        time.sleep(0.35)
+        lab.cluster.resume(victim)
+
+    with lab.meanwhile(stall, pause_s=0.5):
+        yield
 
 
 @contextmanager
@@ -310,6 +324,7 @@ SCENARIOS: Final = (
     Scenario(("KvCommitStalled",), "the leader's entries reach nobody, its heartbeats do", entries_to_nobody),
     Scenario(("KvMemberStale",), "the leader's entries do not reach one follower", entries_to_one),
     Scenario(("KvFsyncSlow",), "every fsync of a follower takes 150 to 200 ms longer", slow_disk),
+    Scenario(("KvEventLoopLags",), "a follower is stopped for 350 ms again and again", follower_stalls),
     Scenario(("KvClockDrift",), "the clock of a follower is 8 s ahead", wrong_clock),
     Scenario(("KvWatchesLag",), "a watch whose reader does not read", reader_that_does_not_read),
     Scenario(

@@ -19,6 +19,7 @@ ROOM_BYTES_MIN: Final = 1 << 30
 ROOM_BYTES_FEW: Final = 128 << 20
 SYNC_S_SLOW: Final = 0.1
 SYNC_SHARE: Final = 0.99
+LOOP_LAG_S_LONG: Final = 0.25
 CLOCK_SHARE_MAX: Final = 0.5
 CERTIFICATE_S_SOON: Final = 14 * 86_400.0
 FILES_SHARE_MAX: Final = 0.8
@@ -110,6 +111,22 @@ def sync(evidence: Evidence) -> Outcome:
         if seconds >= SYNC_S_SLOW
     ]
     return _by_node(slowest, lambda name: f"p99 {duration(slowest[name])}", findings)
+
+
+def event_loop(evidence: Evidence) -> Outcome:
+    """The largest lag of the event loop in the last five minutes."""
+    lags = evidence.values("kv_event_loop_lag_recent_max_seconds")
+    findings = [
+        Finding(
+            "event_loop_lags",
+            f"{name} stalled for {duration(seconds)} in the last five minutes, which can cause an election",
+            "give it a processor of its own, and no swap: docs/operations/running.md#kveventlooplags",
+            Exit.OK,
+        )
+        for name, seconds in lags.items()
+        if seconds >= LOOP_LAG_S_LONG
+    ]
+    return _by_node(lags, lambda name: f"lag {duration(lags[name])}", findings)
 
 
 def clocks(evidence: Evidence) -> Outcome:

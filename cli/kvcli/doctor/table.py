@@ -19,6 +19,7 @@ CHECKS: Final[dict[str, Check]] = {
     "disk": node_checks.disk,
     "memory": node_checks.memory,
     "sync": node_checks.sync,
+    "loop": node_checks.event_loop,
     "clocks": node_checks.clocks,
     "versions": node_checks.versions,
     "features": node_checks.features,

@@ -97,6 +97,19 @@ groups:
             Quorum writes wait for the fastest majority, so one slow disk delays only the levels all and one; do not
             transfer leadership. Check for other users of the disk, a throttled volume, or a failing disk.
           runbook: docs/operations/running.md#kvfsyncslow
+      - alert: KvEventLoopLags
+        expr: >-
+          increase(kv_event_loop_lag_seconds_count{job="kvstore"}[10m])
+          - ignoring (le) increase(kv_event_loop_lag_seconds_bucket{job="kvstore",le="0.25"}[10m]) > 2.5
+        for: 0s
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} stalls repeatedly for more than 250 ms'
+          description: >-
+            Heartbeats and requests wait as long, so elections may follow. Look for CPU throttling, other busy
+            processes, swap and pauses of the virtual machine.
+          runbook: docs/operations/running.md#kveventlooplags
       - alert: KvDiskNearlyFull
         expr: >-
           kv_disk_free_bytes{job="kvstore"} / kv_disk_size_bytes{job="kvstore"} < 0.1
@@ -242,9 +255,8 @@ groups:
         annotations:
           summary: 'Watches on {{ $labels.instance }} were closed because their readers are slow'
           description: >-
-            A reader that does not keep up is told so and closed; the client library goes on by itself where it
-            stood. Find the reader: it is overloaded, or its network is. Several thousand changes a second may need
-            watches of narrower prefixes.
+            A reader stopped reading, or fell behind the history and has missed changes. Find the reader: it is
+            overloaded, or its network is. Narrower prefixes or a longer history help.
           runbook: docs/operations/running.md#kvwatcheslag
       - alert: KvRequestsRefused
         expr: >-

@@ -232,6 +232,38 @@ tests:
       - eval_time: 20m
         alertname: KvFsyncSlow
         exp_alerts: []
+  - name: KvEventLoopLags fires
+    interval: 1m
+    input_series:
+      - series: 'kv_event_loop_lag_seconds_bucket{job="kvstore",instance="n1",le="0.25"}'
+        values: '0+1200x20'
+      - series: 'kv_event_loop_lag_seconds_count{job="kvstore",instance="n1"}'
+        values: '0+1201x20'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: KvEventLoopLags
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: n1
+              job: kvstore
+            exp_annotations:
+              summary: 'n1 stalls repeatedly for more than 250 ms'
+              description: >-
+                Heartbeats and requests wait as long, so elections may follow. Look for CPU throttling, other busy
+                processes, swap and pauses of the virtual machine.
+              runbook: docs/operations/running.md#kveventlooplags
+  - name: KvEventLoopLags does not fire
+    interval: 1m
+    input_series:
+      - series: 'kv_event_loop_lag_seconds_bucket{job="kvstore",instance="n1",le="0.25"}'
+        values: '0+1200x20'
+      - series: 'kv_event_loop_lag_seconds_count{job="kvstore",instance="n1"}'
+        values: '0+1200x5 7201+1200x14'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: KvEventLoopLags
+        exp_alerts: []
   - name: KvDiskNearlyFull fires
     interval: 1m
     input_series:
@@ -584,9 +616,8 @@ tests:
             exp_annotations:
               summary: 'Watches on n1 were closed because their readers are slow'
               description: >-
-                A reader that does not keep up is told so and closed; the client library goes on by
-                itself where it stood. Find the reader: it is overloaded, or its network is. Several
-                thousand changes a second may need watches of narrower prefixes.
+                A reader stopped reading, or fell behind the history and has missed changes. Find the reader: it is
+                overloaded, or its network is. Narrower prefixes or a longer history help.
               runbook: docs/operations/running.md#kvwatcheslag
   - name: KvWatchesLag does not fire
     interval: 1m

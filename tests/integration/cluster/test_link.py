@@ -97,6 +97,22 @@ async def test_the_end_of_the_far_side_passes_too(link: Link, door: Door) -> Non
     writer.close()
 
 
+async def test_connections_of_a_throttled_link_share_its_bandwidth_by_turns(link: Link, door: Door) -> None:
+    link.bytes_per_s, now = 4e6, asyncio.get_running_loop().time
+    (_, bulk), (bulk_reader, _) = await dial(link), await within(door.came.get())
+    (_, small), (small_reader, _) = await dial(link), await within(door.came.get())
+    began, data = now(), bytes(range(250)) * 4_000
+    bulk.write(data)
+    arriving = asyncio.ensure_future(bulk_reader.readexactly(len(data)))
+    small.write(b"heartbeat")
+    assert await within(small_reader.readexactly(9)) == b"heartbeat"
+    assert not arriving.done()
+    assert await within(arriving) == data
+    assert now() - began > len(data) / link.bytes_per_s - 2 * limits.LINK_BURST_S_MAX
+    bulk.close()
+    small.close()
+
+
 async def test_a_stalled_link_keeps_everything_and_releases_it_in_order(link: Link, door: Door) -> None:
     reader, writer = await dial(link)
     there_reader, there_writer = await within(door.came.get())

@@ -31,6 +31,7 @@ DAY_S = 86_400.0
 GIB = 1 << 30
 
 HEALTHY: dict[str, float] = {
+    "kv_event_loop_lag_recent_max_seconds": 0.004,
     "kv_disk_free_bytes": 50 * GIB,
     "kv_disk_size_bytes": 100 * GIB,
     "kv_data_bytes": 1 << 20,
@@ -341,6 +342,11 @@ def test_the_document() -> None:
     if os.environ.get("KV_GOLDEN") == "write":
         path.write_text(text, encoding="utf-8")
     assert path.read_text(encoding="utf-8") == text
+
+
+def test_recent_stall_of_the_event_loop_is_reported() -> None:
+    (finding,) = look(*cluster({"n2": metrics(kv_event_loop_lag_recent_max_seconds=0.4)})).findings
+    assert (finding.code, finding.detail.startswith("n2 stalled for 400")) == ("event_loop_lags", True)
 
 
 def test_a_disk_is_judged_by_its_recent_syncs() -> None:

@@ -1,0 +1,42 @@
+"""The lag of the event loop: how late a timer runs. Heartbeats and every request are delayed by as much."""
+
+import asyncio
+from collections import deque
+
+from kvstore import limits
+from kvstore.telemetry.metrics import Metrics
+
+_BUCKETS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
+
+
+class LoopLag:
+    """Samples the lag of `loop`, and publishes it in `metrics`."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, metrics: Metrics) -> None:
+        self._loop = loop
+        self._histogram = metrics.timer("kv_event_loop_lag_seconds", bounds=_BUCKETS)
+        self._peaks: deque[tuple[float, float]] = deque()
+        """(time, lag) of each recent sample that no later one has reached; the largest comes first."""
+        self._timer: asyncio.TimerHandle | None = None
+        metrics.watch("kv_event_loop_lag_recent_max_seconds", lambda: self._peaks[0][1] if self._peaks else 0.0)
+
+    def start(self) -> None:
+        """Schedule the next sample."""
+        due = self._loop.time() + limits.LOOP_LAG_SAMPLE_S
+        self._timer = self._loop.call_at(due, self._sample, due)
+
+    def close(self) -> None:
+        """Stop."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _sample(self, due: float) -> None:
+        now, peaks = self._loop.time(), self._peaks
+        lag = max(0.0, now - due)
+        self._histogram.observe(lag)
+        while peaks and peaks[-1][1] <= lag:
+            peaks.pop()
+        peaks.append((now, lag))
+        while peaks[0][0] < now - limits.LOOP_LAG_RECENT_S:
+            peaks.popleft()
+        self.start()
