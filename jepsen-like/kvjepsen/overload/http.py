@@ -193,6 +193,21 @@ async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
         yield run
 
 
+@asynccontextmanager
+async def _keyspace(target: Target, count: int) -> AsyncIterator[Run]:
+    """Keys of all types are listed, measured, dumped, restored and deleted, with the largest pages."""
+    async with keys(target, count), _api(target) as api:
+
+        async def run() -> None:
+            expect("keys", (await api.from_all_clients("GET", f"/v1/keys?prefix={PREFIX}"))["strings"], count)
+            await api.from_all_clients("GET", f"/v1/usage?prefix={PREFIX}")
+            dump = await api.from_all_clients("GET", f"/v1/dump?prefix={PREFIX}")
+            await api.from_all_clients("POST", "/v1/restore", {"parts": dump["parts"]})
+            await api.from_all_clients("DELETE", f"/v1/keys?prefix={PREFIX}")
+
+        yield run
+
+
 async def _append(api: _Api, streams: list[str]) -> None:
     steps = [{"op": "append", "stream": stream, "fields": {"text": "v" * 32}} for stream in streams]
     for first in range(0, len(steps), limits.TXN_OPS_MAX):
@@ -293,6 +308,7 @@ _STREAM_ROUTES: Final = tuple(
         ("DELETE", ""),
     )
 )
+_KEYSPACE_ROUTES: Final = ("GET /v1/keys", "GET /v1/usage", "GET /v1/dump", "POST /v1/restore", "DELETE /v1/keys")
 _MAINTENANCE_ROUTES: Final = ("GET /v1/snapshot", "POST /v1/compact", "GET /v1/odds", "GET /debug/trace")
 
 # One address may have 6,144 connections.
@@ -304,6 +320,7 @@ OPERATIONS: Final = (
     Operation("http-range", "http", ("GET /v1/kv",), 10_000, 100_000, _range),
     Operation("http-batch", "http", ("POST /v1/batch",), 1_000, limits.BATCH_OPS_MAX, _batch),
     Operation("http-transaction", "http", ("POST /v1/txn",), 1_000, CHANGES_MAX, _transaction),
+    Operation("http-keyspace", "http", _KEYSPACE_ROUTES, 10_000, 100_000, _keyspace),
     Operation("http-stream", "http", _STREAM_ROUTES, 10_000, 100_000, _stream),
     Operation("http-many-streams", "http", ("GET /v1/streams", "GET /v1/jobs"), 900, 9_000, _many_streams),
     Operation("http-many-leases", "http", ("GET /v1/leases", "POST /v1/leases/keepalive"), 1_000, 10_000, _many_leases),

@@ -319,6 +319,7 @@ class TestNodes:
             "disk",
             "memory",
             "sync",
+            "loop",
             "clocks",
             "versions",
             "features",

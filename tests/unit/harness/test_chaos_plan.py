@@ -191,7 +191,7 @@ def test_all_workloads_of_a_scenario_are_those_that_know_its_doors() -> None:
 
 def test_some_scenarios_use_one_door_alone_and_some_several() -> None:
     doors = {read_scenario(name, {}).doors for name in scenario_names()}
-    assert doors == {("http",), ("redis",), ("http", "redis"), ("http", "etcd")}
+    assert doors == {("http",), ("redis",), ("http", "redis"), ("http", "etcd"), ("http", "redis", "etcd")}
 
 
 @pytest.mark.parametrize(
