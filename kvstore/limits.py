@@ -153,12 +153,16 @@ HTTP_WRITE_S_MAX: Final = 30.0
 HTTP_WRITE_BUFFER_BYTES_MAX: Final = 64 << 10
 HTTP_BACKLOG_CONNECTIONS: Final = 1_024
 HTTP_CONNECTIONS_MAX: Final = 8_192
-# Client connections, those to peers, segments of the logs, and some more.
 REDIS_CONNECTIONS_MAX: Final = 4_096
 # Per address and listener: three quarters of all connections, unless a setting says less.
 HTTP_CONNECTIONS_PER_ADDRESS_MAX: Final = HTTP_CONNECTIONS_MAX * 3 // 4
 REDIS_CONNECTIONS_PER_ADDRESS_MAX: Final = REDIS_CONNECTIONS_MAX * 3 // 4
+# Open files: what a node asks for (HTTP_CONNECTIONS_MAX more with the etcd protocol); what client connections leave for
+# journal, snapshots and peers, and for refusing further clients; and the limit below which both shrink in proportion.
 OPEN_FILES_WANTED: Final = HTTP_CONNECTIONS_MAX + REDIS_CONNECTIONS_MAX + 1_024
+OPEN_FILES_RESERVED: Final = 128
+OPEN_FILES_FOR_REFUSALS: Final = 64
+OPEN_FILES_FULL_RESERVE_MIN: Final = 512
 HTTP_REFUSALS_MAX: Final = 256
 HTTP_REFUSAL_S_MAX: Final = 1.0
 HTTP_READ_BUFFER_BYTES: Final = 32 << 10

@@ -91,8 +91,9 @@ def run(config: ServerConfig, etcd_socket: socket.socket | None = None) -> int:
     set_up_logging(level=config.log_level, format=config.log_format)
     # SIGHUP must not end a node that is still starting. Not SIG_IGN, which child processes would inherit.
     signal.signal(signal.SIGHUP, lambda *_: None)
-    if (files := raise_limit(limits.OPEN_FILES_WANTED)) < limits.OPEN_FILES_WANTED:
-        log.warning("few_open_files", limit=files, wanted=limits.OPEN_FILES_WANTED, advice="raise the hard limit")
+    wanted = limits.OPEN_FILES_WANTED + (limits.HTTP_CONNECTIONS_MAX if config.listen_etcd else 0)
+    if (files := raise_limit(wanted)) < wanted:
+        log.warning("few_open_files", limit=files, wanted=wanted, advice="raise the hard limit")
     watchdog = threading.Timer(limits.STOP_S_MAX, _abort_stop)
     watchdog.daemon = True
     try:

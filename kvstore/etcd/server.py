@@ -240,8 +240,8 @@ class EtcdServer:
             EtcdError(code, "the request is not well-formed HTTP, or its head is too large"), status
         )
 
-    def too_many_connections(self, limit: int, *, of_address: bool) -> bytes:
-        """A whole answer for a connection beyond the bound, or beyond that of one address."""
+    def too_many_connections(self, detail: str) -> bytes:
+        """See `kvstore.listener.Refusals`. Clients of etcd recognize the error by its fixed text."""
         answer = self._last_words(EtcdError(*TOO_MANY_REQUESTS), 429)
         return answer.head() + answer.body
 

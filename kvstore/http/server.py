@@ -400,9 +400,8 @@ class HttpServer:
         _log.error("http_failed", request_id=answer.request_id.decode(), exc_info=error)
         return answer
 
-    def too_many_connections(self, limit: int, *, of_address: bool) -> bytes:
+    def too_many_connections(self, detail: str) -> bytes:
         """See `kvstore.net.listener.Refusals`."""
-        detail = f"{limit} connections{' of this address' if of_address else ''} are open already"
         answer = self._refuse(Overloaded(detail, retry_after_s=1.0))
         return answer.head(body=answer.body)
 

@@ -16,17 +16,22 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, Literal, Protocol, cast
 
-from kvstore import limits
+import structlog
+
+from kvstore import limits, open_files
 from kvstore.tls.listener import CertificateReloader, TlsListener
 
+log = structlog.get_logger()
+
 _SWEEP_S: Final = 0.25
+_WARN_EVERY_S: Final = 60.0
 
 
 class Refusals(Protocol):
     """The responses, in a server's own protocol, to connections that it does not serve."""
 
-    def too_many_connections(self, limit: int, *, of_address: bool) -> bytes:
-        """For a connection beyond the limit of the server, or of one client address."""
+    def too_many_connections(self, detail: str) -> bytes:
+        """For a connection beyond a limit, which `detail` names."""
 
     def not_tls(self) -> bytes:
         """For a client that sends plain text to a TLS port."""
@@ -65,6 +70,7 @@ class Listener:
         self._of_address: Counter[str] = Counter()
         self._rejected: set[asyncio.Transport] = set()
         self._none_open = asyncio.Event()
+        self._warn_from_s = float("-inf")
 
     @property
     def connections(self) -> int:
@@ -93,7 +99,9 @@ class Listener:
         """
         if (tls := self._tls) is not None:
             context = tls.http2 if self._protocol == "etcd" else tls.clients
-            accept = self._handshakes = TlsListener(self._protocol, context, accept, tls.counts, self._refusals.not_tls)
+            accept = self._handshakes = TlsListener(
+                self._protocol, context, accept, tls.counts, self._refusals.not_tls, open_files.may_hold
+            )
         if self._address is None:
             await self._open_socket(accept if self.divert is None else partial(_Diverted, self.divert), listening)
         self._accept = accept
@@ -156,17 +164,30 @@ class Listener:
         """Counts a new connection. Beyond a limit it takes the connection over, refuses it, and returns False."""
         address = client_address(transport)
         if len(self._open) + self._passed >= self._limit():
-            response = self._refusals.too_many_connections(self._limit(), of_address=False)
+            detail = f"{self._limit()} connections are open already"
         elif self._of_address[address] >= self.per_address:
-            response = self._refusals.too_many_connections(self.per_address, of_address=True)
+            detail = f"{self.per_address} connections of this address are open already"
+        elif not open_files.may_serve(transport):
+            detail = f"the limit of {open_files.current_limit()} open files leaves no room for another connection"
+            self._warn_of_open_files()
         else:
             self._open[transport] = address
             self._count(address, 1)
             return True
-        rejected = _Rejected(response, self._rejected)
+        rejected = _Rejected(self._refusals.too_many_connections(detail), self._rejected)
         transport.set_protocol(rejected)
         rejected.connection_made(transport)
         return False
+
+    def _warn_of_open_files(self) -> None:
+        if (now_s := asyncio.get_running_loop().time()) >= self._warn_from_s:
+            self._warn_from_s = now_s + _WARN_EVERY_S
+            log.warning(
+                "connections_refused",
+                protocol=self._protocol,
+                open_files_limit=open_files.current_limit(),
+                advice="raise it: ulimit -n, or LimitNOFILE of the systemd unit",
+            )
 
     def release(self, transport: asyncio.Transport) -> None:
         """An admitted connection has ended."""
@@ -217,6 +238,8 @@ class _Diverted(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         address = client_address(transport)
         try:
+            if not open_files.may_hold(transport):
+                return
             client = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
         except OSError:
             return  # no descriptor is free
@@ -238,7 +261,7 @@ class _Rejected(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.write(self._response)
-        if len(self._lingering) >= limits.HTTP_REFUSALS_MAX:
+        if len(self._lingering) >= limits.HTTP_REFUSALS_MAX or not open_files.may_hold(transport):
             self._transport.close()
             return
         self._lingering.add(self._transport)

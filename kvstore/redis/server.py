@@ -83,11 +83,9 @@ class RedisServer:
             if connection.session.read_level is not Level.ONE and connection.session.write_level is not Level.ONE:
                 connection.retire()
 
-    def too_many_connections(self, limit: int, *, of_address: bool) -> bytes:
+    def too_many_connections(self, detail: str) -> bytes:
         """See `kvstore.net.listener.Refusals`."""
-        if of_address:
-            return encode(error("OVERLOADED", "this address has as many connections open as one may"), RESP2)
-        return encode(error("OVERLOADED", f"{limit} connections are open already"), RESP2)
+        return encode(error("OVERLOADED", detail), RESP2)
 
     def not_tls(self) -> bytes:
         """See `kvstore.net.listener.Refusals`."""

@@ -37,6 +37,10 @@ class _Socket:
     def setsockopt(self, *_arguments: Any) -> None:
         """Accepted."""
 
+    def fileno(self) -> int:
+        """A simulated connection takes no descriptor."""
+        return -1
+
 
 _SOCKET: Final = _Socket()
 

@@ -94,8 +94,12 @@ class TlsListener:
         accept: Callable[[], asyncio.BaseProtocol],
         counts: TlsCounts,
         plain_answer: Callable[[], bytes] = bytes,
+        may_hold: Callable[[TlsStream], bool] = lambda _stream: True,
     ) -> None:
-        """`context` returns the current certificates. `plain_answer` is the response to a client without TLS."""
+        """`context` returns the current certificates. `plain_answer` is the response to a client without TLS.
+        `may_hold` returns whether the process can spare the descriptor of a new connection.
+        """
+        self._may_hold = may_hold
         self._listener: ListenerName = listener
         self._context = context
         self._accept = accept
@@ -110,6 +114,10 @@ class TlsListener:
 
     def begun(self, stream: TlsStream) -> None:
         """See Handshakes."""
+        if not self._may_hold(stream):
+            stream.refuse(CROWDED)
+            stream.abort()
+            return
         if len(self._pending) >= limits.TLS_HANDSHAKES_PENDING_MAX:
             oldest = next(iter(self._pending))
             oldest.refuse(CROWDED)

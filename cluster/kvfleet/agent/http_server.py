@@ -46,9 +46,8 @@ class HttpServer:
         await self._runner.cleanup()
         await self.listener.close()
 
-    def too_many_connections(self, limit: int, *, of_address: bool) -> bytes:
+    def too_many_connections(self, detail: str) -> bytes:
         """See `kvstore.net.listener.Refusals`."""
-        detail = f"{limit} connections{' of this address' if of_address else ''} are open already"
         body = msgspec.json.encode(Overloaded(detail, retry_after_s=1.0).to_problem())
         return (
             b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: application/problem+json\r\nRetry-After: 1\r\n"
