@@ -363,7 +363,12 @@ HANDSHAKE_S_MAX: Final = 5.0
 HANDSHAKE_BYTES_MAX: Final = 65_536
 HANDSHAKE_TEXT_CHARS_MAX: Final = 512
 HANDSHAKES_PENDING_MAX: Final = 64
+# An attempt to connect waits so long for the lookup of a name, or less if it has the result of an earlier one. Then
+# each address has its time, and the next one is tried after a delay.
+PEER_LOOKUP_S_MAX: Final = 1.0
+PEER_REFRESH_S_MAX: Final = 0.1
 PEER_DIAL_S_MAX: Final = 1.0
+PEER_NEXT_ADDRESS_S: Final = 0.25
 PEER_REDIAL_S_MIN: Final = 0.02
 PEER_REDIAL_S_MAX: Final = 0.5
 PEER_SILENCE_S_MAX: Final = 5

@@ -41,6 +41,7 @@ from kvstore.testing.loop import DEAD, PAUSED, SimBeside, SimClock, SimLoop, Vir
 from kvstore.testing.network import SimNetwork
 from kvstore.transport.messages import Peer
 from kvstore.transport.peers import PeerTransport
+from kvstore.transport.resolver import DirectConnector
 
 _T = TypeVar("_T")
 
@@ -304,6 +305,7 @@ class SimCluster:
                 has_log=lambda: node.engine.has_log,
                 on_incoming=connections.peer_connected,
                 rng=rng,
+                connector=DirectConnector,
             ),
         )
         process.watch = self.watches[host] = Watch(

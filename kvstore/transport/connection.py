@@ -18,6 +18,7 @@ from kvstore.tls.listener import CertificateReloader, Dialing, HandshakeFailed, 
 from kvstore.tls.reasons import REASONS, REJECTED, WRONG_NAME, is_rejection
 from kvstore.transport import messages
 from kvstore.transport.messages import BadMessage, Peer, TransportEvents
+from kvstore.transport.resolver import Connector
 
 # A peer's identity by its certificate: both sides present one, and both compare it with the name in the handshake.
 #
@@ -40,8 +41,8 @@ class PeerTls:
 
     async def dial(
         self,
-        host: str,
-        port: int,
+        connector: Connector,
+        address: Address,
         accept: Callable[[], asyncio.BaseProtocol],
         connected: Callable[[], None],
         peer: str,
@@ -51,13 +52,13 @@ class PeerTls:
         Raises OSError, HandshakeFailed.
         """
         dialing = Dialing(self._keeper.dialing, accept)
-        await asyncio.get_running_loop().create_connection(lambda: dialing.stream, host, port)
+        await connector.connect(lambda: dialing.stream)
         connected()
         try:
             await dialing.shaken()
         except HandshakeFailed as failed:
             assert dialing.reason is not None
-            self._counts.refuse("peer_dial", dialing.reason, str(failed), peer=peer, address=f"{host}:{port}")
+            self._counts.refuse("peer_dial", dialing.reason, str(failed), peer=peer, address=str(address))
             raise
         self._counts.handshakes["peer_dial"] += 1
 

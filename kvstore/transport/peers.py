@@ -16,9 +16,10 @@ import asyncio
 import random
 import ssl
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Any, Final
 
-from kvstore import limits
+from kvstore import config, limits
 from kvstore.transport import messages
 from kvstore.transport.connection import (
     CallLater,
@@ -31,6 +32,7 @@ from kvstore.transport.connection import (
     TransportStats,
 )
 from kvstore.transport.messages import Message, Peer, TransportEvents
+from kvstore.transport.resolver import Connector, connector_for
 
 Address = tuple[str, int]
 _NO_PEERS: Final[Mapping[str, Address]] = {}
@@ -54,6 +56,7 @@ class PeerTransport:
         rng: random.Random | None = None,
         tls: PeerTls | None = None,
         on_incoming: Callable[[Peer], None] = lambda _peer: None,
+        connector: Callable[[str, int], Connector] = connector_for,
     ) -> None:
         """`listen` may name port 0 (see `address`), or be None for a node that is not dialed before `listen` is called.
         `peers` are the others.
@@ -61,9 +64,11 @@ class PeerTransport:
         `authorise` returns why a peer is refused, or None, for incoming and outgoing connections. `stranger` returns
         whether to admit an unknown node of this cluster, and may add it as a peer. `has_log` is sent in every
         handshake. `call_later` replaces the loop's own, `rng` the jitter of dialing. With `tls`, every connection uses
-        it. `on_incoming` is called for each peer that has connected. Raises ValueError if `hello` exceeds the bounds of
-        a handshake.
+        it. `on_incoming` is called for each peer that has connected. `connector` opens the connections to a host and
+        port. Raises ValueError if `hello` exceeds the bounds of a handshake.
         """
+        # Cached, so that a name's lookup and its result outlast a change of the peer's other addresses.
+        self._connector = lru_cache(limits.PEERS_MAX)(connector)
         self._rng = rng or random.Random()
         greeting = messages.checked(
             messages.Hello(
@@ -165,7 +170,7 @@ class PeerTransport:
                 return
             former.stop()
         self._hub.known.add(name)
-        dialer = self._dialers[name] = _Dialer(self._hub, name, places, self._tasks, self._rng)
+        dialer = self._dialers[name] = _Dialer(self._hub, name, places, self._connector, self._tasks, self._rng)
         if self._started and not self._hub.closing:
             dialer.dial()
 
@@ -228,12 +233,14 @@ class _Dialer:
         hub: Registry,
         name: str,
         places: tuple[Address, ...],
+        connector: Callable[[str, int], Connector],
         tasks: set[asyncio.Task[None]],
         rng: random.Random,
     ) -> None:
         self.name = name
         self._rng = rng
         self._places = places
+        self._connector = connector
         self.address = places[0]
         self.stopped = False
         self._hub = hub
@@ -248,7 +255,6 @@ class _Dialer:
         """Try once. Whatever comes of it ends in `_dialed`, and in `lost` if there was a connection."""
         self._task = asyncio.get_running_loop().create_task(self._connect())
         self._tasks.add(self._task)
-        self._timer = self._hub.call_later(limits.PEER_DIAL_S_MAX, self._task.cancel)
         self._task.add_done_callback(self._dialed)
 
     def hurry(self) -> None:
@@ -271,11 +277,16 @@ class _Dialer:
         self.address = self._places[(at + 1) % len(self._places)]
 
     async def _connect(self) -> None:
+        connector = self._connector(*self.address)
+        within_s = await connector.resolve()
+        assert self._task is not None
+        self._timer = self._hub.call_later(within_s, self._task.cancel)
         if self._hub.tls is None:
-            await asyncio.get_running_loop().create_connection(self._outgoing, *self.address)
+            await connector.connect(self._outgoing)
         else:
             # The handshake, in which the peer's process has to do something, has a bound of its own.
-            await self._hub.tls.dial(*self.address, self._outgoing, self._cancel_timer, self.name)
+            address = config.Address(*self.address)
+            await self._hub.tls.dial(connector, address, self._outgoing, self._cancel_timer, self.name)
 
     def _outgoing(self) -> Outgoing:
         return Outgoing(self._hub, self)
