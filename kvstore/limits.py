@@ -358,6 +358,7 @@ APPEND_ENTRIES_MAX: Final = 1_024
 IN_FLIGHT_BYTES_MAX: Final = 16 << 20
 IN_FLIGHT_MESSAGES_MAX: Final = 256
 IN_FLIGHT_TIMES_MAX: Final = 1_024
+KEEPALIVE_EVERY_BYTES: Final = 16 << 10
 PEER_BUFFER_BYTES_MAX: Final = 64 << 20
 HANDSHAKE_S_MAX: Final = 5.0
 HANDSHAKE_BYTES_MAX: Final = 65_536
@@ -463,10 +464,17 @@ BACKUP_STALLED_S_MAX: Final = 300.0
 BACKUP_RETRY_S_MAX: Final = 60.0
 BACKUP_CLOSE_S_MAX: Final = 1.0
 SNAPSHOT_RETRY_S_MIN: Final = 1.0
+# The log that a leader keeps for a follower that catches up: the size of the snapshot, and `snapshot_log_bytes` so many
+# times. And how long that follower may be silent while it loads the snapshot.
+CATCH_UP_LOG_SNAPSHOT_INTERVALS: Final = 4
+SNAPSHOT_LOAD_S_MAX: Final = 300.0
 # On a slow disk the shortest election timeout grows to so many syncs, by this factor at most.
 ELECTION_SYNCS_MIN: Final = 4
 ELECTION_STRETCH_MAX: Final = 20.0
 DISK_SPEED_VALID_S: Final = 10.0
+# The syncs by which `kv doctor` judges a disk.
+LATEST_SYNCS_MAX: Final = 100
+LATEST_SYNCS_S_MAX: Final = 300.0
 SNAPSHOT_FRAME_RECORDS: Final = 500
 SNAPSHOT_FRAME_BYTES_MAX: Final = 4 << 20
 APPLY_SLICE_ENTRIES_MAX: Final = 512
@@ -475,6 +483,13 @@ APPLY_SLICE_S_MAX: Final = 0.01
 # dropping for it.
 DISK_RECOVERY_CHECK_S: Final = 1.0
 DISK_RECOVERY_HISTORY_BYTES_MIN: Final = 1 << 20
+# Disk space and memory are returned once the state has shrunk by this share of its peak, and at least by a part of
+# `snapshot_log_bytes` (disk) or by so many bytes (memory). The pause between two steps of dropping the log.
+RECLAIM_SHARE_MIN: Final = 0.2
+RECLAIM_SNAPSHOT_INTERVAL_SHARE_MIN: Final = 0.25
+RECLAIM_MEMORY_BYTES_MIN: Final = 8 << 20
+RECLAIM_MEMORY_CHECK_S: Final = 1.0
+RECLAIM_PAUSE_S: Final = 0.005
 
 # Stored data (`data_bytes_max`). By default it gets a quarter of the memory: a node holds two copies while it installs
 # a snapshot, and the log, history and queues besides. A store that starts larger may grow by a quarter.

@@ -312,6 +312,7 @@ class Server:
             has_log=lambda: node.engine.has_log,
             tls=None if tls is None else PeerTls(tls),
             on_incoming=peers.peer_connected,
+            keepalive=node.engine.keepalive,
         )
         monitoring.node(self._metrics, node, transport, identity.cluster_id)
         monitoring.disk(self._metrics, node, config)
@@ -337,6 +338,7 @@ class Server:
         for job in jobs:
             job.start()
             self._closers.append(job.close)
+        self._run_until_closed(memory.return_free_memory(lambda: node.machine.size_bytes + node.journal_bytes))
         if "etcd" in self._protocols:
             from kvstore.etcd.history import raise_history_bounds
 

@@ -241,7 +241,7 @@ class EtcdServer:
         )
 
     def too_many_connections(self, detail: str) -> bytes:
-        """See `kvstore.listener.Refusals`. Clients of etcd recognize the error by its fixed text."""
+        """See `kvstore.net.listener.Refusals`. Clients of etcd recognize the error by its fixed text."""
         answer = self._last_words(EtcdError(*TOO_MANY_REQUESTS), 429)
         return answer.head() + answer.body
 

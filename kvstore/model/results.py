@@ -176,7 +176,9 @@ class Change(NamedTuple):
 
 class MemberView(NamedTuple):
     """One member as the answering node sees it; indices are None where it cannot know them. `refusal`: why one of both
-    refuses the other, if that is why it is not reachable.
+    refuses the other, if that is why it is not reachable. `catch_up`, while it is far behind: the size of the snapshot
+    that it gets (`snapshot_bytes`, 0 without one), `snapshot_received_bytes`, the `log_bytes` that it needs after that,
+    and `snapshots_installed` since it was last up to date.
     """
 
     name: str
@@ -190,6 +192,7 @@ class MemberView(NamedTuple):
     intents_pending: int
     digest: dict[str, Any] | None
     refusal: str | None = None
+    catch_up: dict[str, int] | None = None
 
 
 class ClusterView(NamedTuple):

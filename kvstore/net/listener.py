@@ -18,7 +18,8 @@ from typing import Final, Literal, Protocol, cast
 
 import structlog
 
-from kvstore import limits, open_files
+from kvstore import limits
+from kvstore.net import descriptors
 from kvstore.tls.listener import CertificateReloader, TlsListener
 
 log = structlog.get_logger()
@@ -100,7 +101,7 @@ class Listener:
         if (tls := self._tls) is not None:
             context = tls.http2 if self._protocol == "etcd" else tls.clients
             accept = self._handshakes = TlsListener(
-                self._protocol, context, accept, tls.counts, self._refusals.not_tls, open_files.may_hold
+                self._protocol, context, accept, tls.counts, self._refusals.not_tls, descriptors.may_hold
             )
         if self._address is None:
             await self._open_socket(accept if self.divert is None else partial(_Diverted, self.divert), listening)
@@ -167,8 +168,8 @@ class Listener:
             detail = f"{self._limit()} connections are open already"
         elif self._of_address[address] >= self.per_address:
             detail = f"{self.per_address} connections of this address are open already"
-        elif not open_files.may_serve(transport):
-            detail = f"the limit of {open_files.current_limit()} open files leaves no room for another connection"
+        elif not descriptors.may_serve(transport):
+            detail = f"the limit of {descriptors.current_limit()} open files leaves no room for another connection"
             self._warn_of_open_files()
         else:
             self._open[transport] = address
@@ -185,7 +186,7 @@ class Listener:
             log.warning(
                 "connections_refused",
                 protocol=self._protocol,
-                open_files_limit=open_files.current_limit(),
+                open_files_limit=descriptors.current_limit(),
                 advice="raise it: ulimit -n, or LimitNOFILE of the systemd unit",
             )
 
@@ -238,7 +239,7 @@ class _Diverted(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         address = client_address(transport)
         try:
-            if not open_files.may_hold(transport):
+            if not descriptors.may_hold(transport):
                 return
             client = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
         except OSError:
@@ -261,7 +262,7 @@ class _Rejected(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.write(self._response)
-        if len(self._lingering) >= limits.HTTP_REFUSALS_MAX or not open_files.may_hold(transport):
+        if len(self._lingering) >= limits.HTTP_REFUSALS_MAX or not descriptors.may_hold(transport):
             self._transport.close()
             return
         self._lingering.add(self._transport)

@@ -172,7 +172,7 @@ class Node(AppliedState):
             on_failure=self.failed,
             monotonic=clock.monotonic,
             synced=intents_synced,
-            beside=lambda: hints_beside if self.engine.disk_slow else None,
+            beside=lambda: hints_beside if self.engine.disk.slow else None,
             quota=self.quota,
         )
         self._intents.settle(opened.machine.applied_index, opened.journal.durable_commit)
@@ -240,6 +240,7 @@ class Node(AppliedState):
             journal=opened.journal,
             snapshots=opened.snapshots,
             log_bytes=settings.snapshot_log_bytes,
+            state_bytes=opened.machine.size_bytes,
             offload=offload,
             configuration_at=self.engine.configuration_at,
             done=self._compacted,
@@ -556,7 +557,7 @@ class Node(AppliedState):
         self._intents.due = True
         self._overview.digests.clear()
         self._notify_replaced()
-        self.compaction.installed(self.machine.applied_index)
+        self.compaction.installed(self.machine)
 
     def configuration_changed(self) -> None:
         """The members have changed."""

@@ -5,6 +5,8 @@ With fixed timeouts, disks that are slower than an election timeout would never 
 the duration of recent syncs, and shrink again when the disk recovers. Safety does not depend on any of this.
 """
 
+from collections import deque
+
 from kvstore import limits
 
 
@@ -16,6 +18,7 @@ class DiskSpeed:
         self._election_s_min = election_s_min
         self._sync_s = 0.0
         self._valid_until_s = 0.0
+        self._latest: deque[tuple[float, float]] = deque(maxlen=limits.LATEST_SYNCS_MAX)  # start and end of each
         self.syncing_since_s: float | None = None
         self.slow = False
         """Whether a sync on the event loop would probably delay a heartbeat."""
@@ -25,6 +28,13 @@ class DiskSpeed:
         self._sync_s = max(ended_s - began_s, self._sync_s / 2)
         self._valid_until_s = ended_s + limits.DISK_SPEED_VALID_S
         self.slow = self._sync_s > self._heartbeat_s
+        self._latest.append((began_s, ended_s))
+
+    def latest_max_s(self, now_s: float) -> float:
+        """The longest of the latest syncs, one that is still running included; 0 if there was none recently."""
+        running = [] if self.syncing_since_s is None else [(self.syncing_since_s, now_s)]
+        since_s = now_s - limits.LATEST_SYNCS_S_MAX
+        return max((end - start for start, end in (*self._latest, *running) if end >= since_s), default=0.0)
 
     def stretch(self, now_s: float) -> float:
         """The factor for election timeouts: 1 on a healthy disk."""

@@ -10,6 +10,7 @@ from kvstore.raft.reads import UNCONFIRMED_US, Freshness
 from kvstore.storage import journal_format as form
 from kvstore.storage.snapshots import IncomingSnapshot, SnapshotInfo
 from kvstore.transport.messages import (
+    KEEPALIVE,
     NO_MESSAGE,
     Append,
     AppendReply,
@@ -69,6 +70,7 @@ class Follower:
         self._incoming_of: tuple[int, int, int] = (0, 0, 0)
         self._received = 0
         self._agreed_term = self._replaced_term = -1
+        self._keepalive_from_s = float("-inf")  # when the next may be answered
         self.sync_commit = False
         self.freshness = Freshness()
 
@@ -120,14 +122,26 @@ class Follower:
                     if entry_term != term or command[:1] != REGULAR:
                         return False
                     last += 1
-            elif type(message) is not ReadRound:
+            elif type(message) is not ReadRound or message.term != term:
                 return False
         return True
 
     def read_round(self, peer: str, message: ReadRound) -> None:
         """R11: confirm the leader, if this node still follows it."""
-        if self._context.core.follows(peer, message.term):
+        if message.round == KEEPALIVE:
+            self._keepalive(peer, message.term)
+        elif self._context.core.follows(peer, message.term):
             self._context.send(peer, ReadRoundReply(message.term, message.round))
+
+    def _keepalive(self, peer: str, term: int) -> None:
+        """R15: data of the leader is arriving. Postpone the election, and respond as often as to heartbeats."""
+        context = self._context
+        if term != context.core.term or not self._leader_speaks(peer, term):
+            return
+        self._contact(peer, term)
+        if context.now_s >= self._keepalive_from_s:
+            self._keepalive_from_s = context.now_s + context.settings.heartbeat_s
+            context.send(peer, ReadRoundReply(term, KEEPALIVE))
 
     def append(self, peer: str, message: Append) -> None:
         """AppendEntries: normalised before the engine sees it; the reply is the gate's, not the engine's."""

@@ -83,6 +83,17 @@ class Status(NamedTuple):
     applied: dict[str, int]
 
 
+class Backlog(NamedTuple):
+    """What a follower that catches up still needs: the rest of a snapshot (0 of 0 bytes without one), then `log_bytes`.
+    `snapshots_installed`: since it was last up to date. If it gets another, it does not keep up with the writes.
+    """
+
+    snapshot_bytes: int
+    snapshot_received_bytes: int
+    log_bytes: int
+    snapshots_installed: int
+
+
 class Engine(Protocol):
     """Consensus, as the service layer uses it."""
 
@@ -152,12 +163,21 @@ class Engine(Protocol):
         """Voters that are not known to have that."""
 
     def unreachable(self) -> list[str]:
-        """Voters without a connection, or (on the leader) without an answer for an election timeout."""
+        """Voters without a connection, or (on the leader) silent for an election timeout."""
 
-    def answers(self, name: str) -> bool:
+    def answers(self, name: str, since_s: float = float("-inf")) -> bool:
         """Whether this leader is connected to `name` and has received, within an election timeout, its response to
-        something that it sent since it leads and `name` is a member.
+        something that it sent after `since_s`, and since it leads and `name` is a member.
         """
+
+    def probe(self) -> float:
+        """Send every follower a heartbeat now. Returns the `since_s` for `answers` that excludes earlier ones."""
+
+    def heard_within(self, name: str, seconds: float) -> bool:
+        """Whether this node leads, and has received at least a keepalive of its follower `name` within `seconds`."""
+
+    def backlogs(self) -> dict[str, Backlog]:
+        """The followers that are catching up, by name; empty unless this node leads."""
 
     def peer(self, name: str) -> Peer | None:
         """The handshake of the present outgoing connection to `name`, or None while there is none."""

@@ -1,6 +1,5 @@
-"""What a leader does: appends, the progress of each follower, leadership transfer."""
+"""What a leader does: it replicates its log, commits, confirms reads, and checks that it still has a majority."""
 
-from collections import deque
 from collections.abc import Iterable
 from operator import attrgetter
 
@@ -10,10 +9,9 @@ from kvstore import limits
 from kvstore.errors import NoLeader
 from kvstore.raft import rules
 from kvstore.raft.context import Context
-from kvstore.raft.interfaces import AllDone, ReadDone
+from kvstore.raft.interfaces import AllDone, Backlog, ReadDone
+from kvstore.raft.progress import Progress, SnapshotSending
 from kvstore.raft.reads import UNCONFIRMED_US, ReadRounds
-from kvstore.storage.disk import File
-from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.transport.messages import (
     COMMIT_NOTICES,
     NO_MESSAGE,
@@ -24,140 +22,7 @@ from kvstore.transport.messages import (
     ReadRoundReply,
     SnapshotChunk,
     SnapshotReply,
-    TimeoutNow,
 )
-
-# What a leader knows of one follower: what it holds, what is sent to it next, what is under way, and how far it has
-# applied. (etcd calls this tracker.Progress.)
-
-
-class SnapshotSending:
-    """A snapshot on its way to one follower, chunk by chunk, a few ahead of its answers."""
-
-    def __init__(self, info: SnapshotInfo, file: File) -> None:
-        self.info = info
-        self.file = file
-        self.sent = 0
-        self.acknowledged = 0
-        self.last_seq = 0
-
-    def next_chunk(self) -> tuple[int, bytes] | None:
-        """(offset, bytes) to send now, or None while enough is under way."""
-        ahead = self.sent - self.acknowledged
-        if self.sent >= self.info.size or ahead >= limits.SNAPSHOT_CHUNKS_AHEAD_MAX * limits.SNAPSHOT_CHUNK_BYTES:
-            return None
-        offset = self.sent
-        data = self.file.pread(limits.SNAPSHOT_CHUNK_BYTES, offset)
-        self.sent += len(data)
-        return offset, data
-
-    def answered(self, offset: int) -> None:
-        """The follower holds `offset` bytes; less or more than expected moves the sending there."""
-        if offset < self.acknowledged or offset > self.sent:
-            self.sent = offset
-        self.acknowledged = offset
-
-    def passed_over(self, seq: int) -> None:
-        """Message `seq` was answered. Answers come in order: if it was sent after the last chunk, what is not yet
-        acknowledged was lost, or its answer was, and is to be sent again.
-        """
-        if seq > self.last_seq:
-            self.sent = self.acknowledged
-
-
-class Progress:
-    """Flow control of one follower (bounded bytes and messages in flight) and how far it has come."""
-
-    def __init__(self, next_index: int = 1, contact_s: float = float("-inf")) -> None:
-        self.match = 0  # the highest index known to be durable there
-        self.next = next_index  # to be sent
-        self.contact_s = contact_s  # when it last answered
-        self._under_way: deque[tuple[int, int]] = deque()
-        self._bytes_under_way = 0
-        self._rejects_from = 0
-        self._sent_at: deque[tuple[int, float]] = deque(maxlen=limits.IN_FLIGHT_TIMES_MAX)
-        self.clock = 0
-        self.confirmed_s = float("-inf")
-        self.held = 0
-        self.applied = 0
-        self.commit_durable = 0
-        self.commit_sent = 0
-        self.room = True
-        self.reserve = True
-        self.snapshot: SnapshotSending | None = None
-        self.snapshot_from_s = 0.0  # when the next may begin
-
-    def may_send(self) -> bool:
-        """Whether another append with entries fits into the bounds."""
-        return (
-            self._bytes_under_way < limits.IN_FLIGHT_BYTES_MAX and len(self._under_way) < limits.IN_FLIGHT_MESSAGES_MAX
-        )
-
-    def sends(self, seq: int, now_s: float, entries: int, size: int) -> None:
-        """An append goes out now as message `seq`, with so many `entries`, of `size` bytes."""
-        self._sent_at.append((seq, now_s))
-        if entries:
-            self.next += entries
-            self._under_way.append((seq, size))
-            self._bytes_under_way += size
-
-    def answered(self, message: AppendReply, now_s: float) -> None:
-        """Record a response. Its request, and all before it, are no longer in flight; and when that
-        was sent, the follower knew of no later term.
-        """
-        self.contact_s = now_s
-        seq, under_way, sent_at = message.seq, self._under_way, self._sent_at
-        while under_way and under_way[0][0] <= seq:
-            self._bytes_under_way -= under_way.popleft()[1]
-        while sent_at and sent_at[0][0] <= seq:
-            number, sent_s = sent_at.popleft()
-            if number == seq and sent_s > self.confirmed_s:
-                self.confirmed_s = sent_s
-        if message.clock > self.clock:
-            self.clock = message.clock
-        if message.applied > self.applied:
-            self.applied = message.applied
-        if message.commit_durable > self.commit_durable:
-            self.commit_durable = message.commit_durable
-        self.room, self.reserve = message.room, message.reserve
-        if message.success:
-            self.holds(message.index)
-
-    def holds(self, index: int) -> None:
-        """It has the log up to `index`. Neither that nor what is sent next goes back while one process is there."""
-        if index > self.match:
-            self.match = index
-        if index >= self.next:
-            self.next = index + 1
-
-    def counts(self, seq: int) -> bool:
-        """Whether a rejection of message `seq` is new information: those sent before the last rejection do not
-        (R4).
-        """
-        return seq >= self._rejects_from
-
-    def restart(self, next_index: int, next_seq: int) -> None:
-        """Sending starts afresh from `next_index`, with message `next_seq`, after a rejection or a new connection."""
-        self.next = next_index
-        self._under_way.clear()
-        self._bytes_under_way = 0
-        self._rejects_from = next_seq
-
-    def reconnected(self, last: int, next_seq: int) -> None:
-        """Another process may be at the other end now: its clock is another one, and it reports its progress anew.
-        Until then it is sent what follows on what the one before had acknowledged, or on the log's `last` entry.
-        """
-        self.restart((self.match or last) + 1, next_seq)
-        self.held = max(self.held, self.match)
-        self.match = self.clock = self.applied = self.commit_durable = self.commit_sent = 0
-        self._sent_at.clear()
-
-    def drop_snapshot(self) -> None:
-        """Give up sending a snapshot."""
-        if self.snapshot is not None:
-            self.snapshot.file.close()
-            self.snapshot = None
-
 
 # What a leader does for its followers, and only while it leads: one object for each leadership.
 #
@@ -174,7 +39,7 @@ _NEVER = float("inf")
 _match = attrgetter("match")
 _room = attrgetter("room")
 _reserve = attrgetter("reserve")
-_contact_s = attrgetter("contact_s")
+_silent_since_s = attrgetter("silent_since_s")
 _confirmed_s = attrgetter("confirmed_s")
 
 
@@ -272,14 +137,23 @@ class Leadership:
             self.progress[peer].drop_snapshot()
             self.progress[peer].reconnected(self._context.last[1], self._seq + 1)
 
+    def disconnected(self, peer: str) -> None:
+        """Close the snapshot that was being sent: an open file keeps its disk space after it has been replaced."""
+        if peer in self.progress:
+            self.progress[peer].drop_snapshot()
+
     def lag_s(self, peer: str) -> float:
         """Seconds since `peer` last answered."""
         return self._context.now_s - self.progress[peer].contact_s
 
-    def has_answered(self, peer: str) -> bool:
-        """Whether `peer` has answered an append of this leadership since it is a member."""
+    def silence_s(self, peer: str) -> float:
+        """Seconds since any message showed that `peer` follows this leader, less the leader's own stalls."""
+        return self._context.now_s - self.progress[peer].silent_since_s
+
+    def has_answered(self, peer: str, since_s: float) -> bool:
+        """Whether `peer` has answered an append that was sent after `since_s`, and since it is a member."""
         progress = self.progress.get(peer)
-        return progress is not None and progress.confirmed_s > float("-inf")
+        return progress is not None and progress.confirmed_s > since_s
 
     def confirmed_s(self) -> float:
         """When a majority had last confirmed this leadership at least, in monotonic seconds; minus infinity if never,
@@ -296,9 +170,14 @@ class Leadership:
         return rules.majority_time(times_s, self._voters_total)
 
     def has_majority(self) -> bool:
-        """R10: whether a majority has responded within an election timeout."""
-        contact_s = self._majority_s(map(_contact_s, self._voters))
-        self._majority_until_s = contact_s + self._context.election_s_min
+        """R10: whether a majority was heard within an election timeout. Call it before `heartbeat_due`: the time by
+        which a heartbeat is late is this node's own stall, in which followers had nothing to respond to (R14).
+        """
+        context = self._context
+        if (late_s := context.now_s - self.heartbeat_at) > context.settings.heartbeat_s:
+            for _, progress in self._followers:
+                progress.excused_s = min(progress.silent_since_s + late_s, context.now_s)
+        self._majority_until_s = self._majority_s(map(_silent_since_s, self._voters)) + context.election_s_min
         return self._context.now_s < self._majority_until_s
 
     @property
@@ -320,6 +199,43 @@ class Leadership:
             if progress.match >= index:
                 count += 1
         return count
+
+    # -- followers that catch up
+
+    def needed_index(self, bytes_max: int) -> int | None:
+        """The lowest index after which a live follower needs the log, of those that need at most `bytes_max` of it.
+
+        A follower is silent while it loads a snapshot, so it gets more time than an election timeout.
+        """
+        context, journal = self._context, self._context.journal
+        needed = []
+        for peer, progress in self._followers:
+            sending = progress.snapshot
+            index = progress.match if sending is None else sending.info.index
+            patience_s = context.election_s_min if sending is None else limits.SNAPSHOT_LOAD_S_MAX
+            live = progress.room and context.transport.peer(peer) is not None and self.silence_s(peer) <= patience_s
+            if live and index >= journal.entries[0][1] and journal.bytes_since(index) <= bytes_max:
+                needed.append(index)
+        return min(needed, default=None)
+
+    def backlogs(self) -> dict[str, Backlog]:
+        """The connected followers that get a snapshot, or are further behind than the tail of the log that is kept."""
+        context, backlogs = self._context, {}
+        for peer, progress in self._followers:
+            if (sending := progress.snapshot) is not None:
+                log_bytes = context.journal.bytes_since(sending.info.index)
+                backlogs[peer] = Backlog(
+                    sending.info.size, sending.acknowledged, log_bytes, progress.snapshots_installed
+                )
+            elif progress.match and context.transport.peer(peer) is not None and not self._is_current(progress):
+                log_bytes = context.journal.bytes_since(progress.match)
+                backlogs[peer] = Backlog(0, 0, log_bytes, progress.snapshots_installed)
+        return backlogs
+
+    def _is_current(self, progress: Progress) -> bool:
+        context, journal = self._context, self._context.journal
+        committed_bytes = journal.bytes_since(progress.match) - journal.bytes_since(context.core.commit_index)
+        return progress.match >= journal.entries[0][1] and committed_bytes <= context.settings.log_keep_bytes
 
     # -- committing
 
@@ -494,6 +410,8 @@ class Leadership:
                 progress.restart(progress.match + 1, self._seq + 1)
             elif progress.snapshot is not None and message.index >= log[0][1]:
                 progress.drop_snapshot()
+            elif progress.snapshots_installed and self._is_current(progress):
+                progress.snapshots_installed = 0
         elif progress.snapshot is not None:
             progress.snapshot.passed_over(message.seq)
         elif progress.counts(message.seq):
@@ -522,7 +440,7 @@ class Leadership:
         if progress is None or progress.snapshot is None or progress.snapshot.info.index != message.index:
             self._context.drop()
             return
-        progress.contact_s = self._context.now_s
+        progress.heard_s = progress.contact_s = self._context.now_s
         if not message.room:
             progress.drop_snapshot()
             self._context.trace("snapshot_refused", to=peer, index=message.index, reason="no_room")
@@ -532,6 +450,7 @@ class Leadership:
         else:
             progress.drop_snapshot()
             self._context.trace("snapshot_sent", to=peer, index=message.index)
+            progress.snapshots_installed += 1
             progress.holds(message.index)
             progress.restart(progress.match + 1, self._seq + 1)
 
@@ -559,7 +478,9 @@ class Leadership:
                 self._context.send(peer, ReadRound(self.term, number))
 
     def read_reply(self, peer: str, message: ReadRoundReply) -> None:
-        """Only answers of this term arrive here."""
+        """Only answers of this term arrive here. A keepalive has the number of no round, so it confirms no read."""
+        if (progress := self.progress.get(peer)) is not None:
+            progress.heard_s = self._context.now_s
         self.reads.answered(peer, message.round)
 
     # -- level ALL
@@ -601,51 +522,3 @@ class Leadership:
                     met.append(all_done)
             for all_done in met:
                 all_done(None)
-
-
-# Leadership transfer (dissertation 3.10): stop proposing, let one follower catch up, make it campaign at once.
-#
-# It is given up after one election timeout, and proposing goes on. The follower's request for votes says that the
-# leader wishes it (`transfer`), so that voters who still hear the leader answer all the same (rule R7).
-
-
-class LeadershipTransfer:
-    """One transfer that is under way; the member takes no proposals meanwhile."""
-
-    def __init__(self, context: Context, lead: Leadership, target: str, done: AllDone) -> None:
-        self.target = target
-        self._context = context
-        self._lead = lead
-        self._done = done
-        self._give_up_s = context.now_s + context.settings.election_s_max * context.disk.stretch(context.now_s)
-        self._told = False
-
-    def step(self) -> bool:
-        """Go on; False once it has been given up."""
-        context = self._context
-        if context.now_s > self._give_up_s:
-            self._done(NoLeader(f"{self.target} did not take over in time; this node still leads"))
-            return False
-        if self.target not in context.voters:
-            self._done(NoLeader(f"{self.target} was removed meanwhile; this node still leads"))
-            return False
-        last = context.journal.entries[-1][1]
-        if not self._told and self._lead.progress[self.target].match == last == context.journal.durable_index:
-            self._told = True
-            context.send(self.target, TimeoutNow(self._lead.term))
-        return True
-
-    def ended(self) -> None:
-        """This node leads no more, which was the aim."""
-        self._done(None)
-
-
-def best_target(context: Context, lead: Leadership) -> str | None:
-    """The follower that holds most of the log among those that answer and have room, or None."""
-    # Who has not answered in this term may have room or not: that is not known yet.
-    alive = [
-        peer
-        for peer in lead.peers
-        if lead.lag_s(peer) <= context.election_s_min and lead.progress[peer].room and lead.progress[peer].match > 0
-    ]
-    return max(alive, key=lambda peer: (lead.progress[peer].match, peer), default=None)

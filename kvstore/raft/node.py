@@ -3,7 +3,7 @@
 The contract of a step, in this order:
 
 1. Take in what arrived: messages (through the gate) and connections.
-2. Advance: election (held by R8); a leader commits (R13), steps down without a majority (R10) and applies.
+2. Advance: election (held by R8 and R14); a leader commits (R13), steps down without a majority (R10) and applies.
 3. Take in proposals: everything that was gathered by now becomes one entry (a few if large).
 4. Send append_entries. They lie in a term that is durable: this node leads because its vote for itself was. The
    leader counts itself by its durable index, so that sending before its own fsync promises nothing.
@@ -23,6 +23,7 @@ Most steps only carry entries of clients, and are lean: the same parts in the sa
 nothing to do then. `_is_usual` alone decides. Whatever a lean step changes, sends and answers, a whole one would too.
 """
 
+import math
 import random
 from collections.abc import Callable
 from typing import Any, Final
@@ -32,14 +33,18 @@ from kvstore.errors import NoLeader, StorageFull
 from kvstore.model.membership import Configuration
 from kvstore.model.membership import Member as Seat
 from kvstore.raft.context import Context, RaftSettings
-from kvstore.raft.core import FOLLOWER, LEADER, ROLE_NAMES, Core
+from kvstore.raft.core import LEADER, ROLE_NAMES, Core
+from kvstore.raft.disk_speed import DiskSpeed
 from kvstore.raft.elections import Elections, FirstElection
 from kvstore.raft.follower import EngineFault, Follower
-from kvstore.raft.interfaces import AllDone, Host, Loop, Objection, ProposalDone, ReadDone, Status
-from kvstore.raft.leader import Leadership, LeadershipTransfer, best_target
+from kvstore.raft.interfaces import AllDone, Backlog, Host, Loop, Objection, ProposalDone, ReadDone, Status
+from kvstore.raft.leader import Leadership
 from kvstore.raft.membership import ActiveConfiguration
 from kvstore.raft.proposals import Appender, Applier, JournalSync, PendingProposals
 from kvstore.raft.reads import Fresher, TokenClock
+from kvstore.raft.timer import StepTimer
+from kvstore.raft.tracing import Seen, trace_change, why_it_ends
+from kvstore.raft.transfer import LeadershipTransfer, best_target
 from kvstore.storage.disk import Beside
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
@@ -49,31 +54,6 @@ from kvstore.transport.messages import Peer, Transport
 from kvstore.util.clock import Clock
 
 _CALLS: Final = (wire.Call, wire.Return)
-
-Seen = tuple[int, int, str | None]
-"""Role, term, leader."""
-
-
-def trace_change(trace: Trace, before: Seen, now: Seen) -> None:
-    """Trace a change of role. A lone voter wins before it is ever observed as a candidate."""
-    role, term, leader = now
-    began = role != FOLLOWER and (term != before[1] or before[0] == FOLLOWER)
-    if began:
-        trace("election", term=term)
-    if role == LEADER and (began or before[0] != LEADER):
-        trace("leads", term=term)
-    trace("role", role=ROLE_NAMES[role], term=term, leader=leader)
-
-
-def why_it_ends(*, stopped: bool, handed_over: bool, outdated: bool, no_room: bool) -> str:
-    """Why a leadership ended. Without any of these: a majority did not respond in time."""
-    if stopped:
-        return "stopped"
-    if handed_over:
-        return "handed_over"
-    if outdated:
-        return "higher_term"
-    return "no_room" if no_room else "no_majority"
 
 
 class RaftNode:
@@ -120,8 +100,7 @@ class RaftNode:
         self._stalled = False
         self._stall_timer: Any = None
         self._scheduled = False
-        self._timer: Any = None
-        self._timer_at = 0.0
+        self._timer = StepTimer(context, clock, loop, self._step)
         self._stopped = False
         self._seen: Seen = (0, 0, None)
         self.leader_changes_total = self._last_leader_term = 0
@@ -232,9 +211,9 @@ class RaftNode:
         return self._context.full
 
     @property
-    def disk_slow(self) -> bool:
-        """Whether recent syncs took longer than the interval of heartbeats."""
-        return self._context.disk.slow
+    def disk(self) -> DiskSpeed:
+        """The duration of recent syncs."""
+        return self._context.disk
 
     def configuration_at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`, for a snapshot that ends there."""
@@ -251,28 +230,42 @@ class RaftNode:
         return self.leadership.behind(index) if self.leadership else list(self._context.voters)
 
     def unreachable(self) -> list[str]:
-        """Voters without a connection, or (on the leader) without an answer for an election timeout."""
+        """Voters without a connection, or (on the leader) silent for an election timeout."""
         others = [name for name in self._context.voters if name != self.name]
         self._enter()
         lead, patience = self.leadership, self._context.election_s_min
         return [
             name
             for name in others
-            if self._context.transport.peer(name) is None or (lead is not None and lead.lag_s(name) > patience)
+            if self._context.transport.peer(name) is None or (lead is not None and lead.silence_s(name) > patience)
         ]
 
-    def answers(self, name: str) -> bool:
-        """Whether this leader is connected to `name` and has received, within an election timeout, its response to
-        something that it sent since it leads and `name` is a member.
-        """
+    def answers(self, name: str, since_s: float = -math.inf) -> bool:
+        """See Engine."""
         self._enter()
         lead = self.leadership
         return (
             lead is not None
-            and lead.has_answered(name)
+            and lead.has_answered(name, since_s)
             and self._context.transport.peer(name) is not None
             and lead.lag_s(name) <= self._context.election_s_min
         )
+
+    def heard_within(self, name: str, seconds: float) -> bool:
+        """See Engine."""
+        progress = None if self.leadership is None else self.leadership.progress.get(name)
+        return progress is not None and progress.match > 0 and self._clock.monotonic() - progress.heard_s < seconds
+
+    def backlogs(self) -> dict[str, Backlog]:
+        """See Engine."""
+        return {} if self.leadership is None else self.leadership.backlogs()
+
+    def keepalive(self, peer: str) -> wire.Message | None:
+        """The keepalive for bulk data that is sent to `peer` now; None unless one of the two leads the other (R15)."""
+        if self.leadership is not None:
+            return wire.ReadRound(self.leadership.term, wire.KEEPALIVE) if peer in self.leadership.progress else None
+        follows = not self._stopped and not self._stalled and peer == self._core.leader
+        return wire.ReadRoundReply(self._core.term, wire.KEEPALIVE) if follows else None
 
     def peer(self, name: str) -> Peer | None:
         """The handshake of the present outgoing connection to `name`."""
@@ -291,6 +284,12 @@ class RaftNode:
             return
         self.leadership.read(done)
         self._wake()
+
+    def probe(self) -> float:
+        """See Engine."""
+        self._append_due = True
+        self._wake()
+        return math.nextafter(self._clock.monotonic(), -math.inf)
 
     def send_commit(self, peer: str | None = None) -> None:
         """If this node leads, send the commit index to `peer` at once, or to every follower in the next step."""
@@ -359,6 +358,8 @@ class RaftNode:
     def peer_disconnected(self, name: str) -> None:
         """The outgoing connection is gone, with whatever was on it."""
         self._core.disconnected(name)
+        if self.leadership is not None:
+            self.leadership.disconnected(name)
         self._host.peer_gone(name)
 
     def peer_lost(self, name: str) -> None:
@@ -401,8 +402,7 @@ class RaftNode:
     def stop(self) -> None:
         """Take no further step. What was not synced is as lost as by a crash."""
         self._stopped = True
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.cancel()
         self._following.abandon()
         if self.leadership is not None:
             self._end_leadership(self.leadership)
@@ -417,21 +417,6 @@ class RaftNode:
         if not self._scheduled and not self._stopped:
             self._scheduled = True
             self._loop.call_soon(self._step)
-
-    def _schedule_deadline(self) -> None:
-        lead = self.leadership
-        due = self._core.election_deadline if lead is None else min(lead.heartbeat_at, lead.send_commit_at)
-        if self._timer is not None:
-            if self._timer_at <= due:
-                return
-            self._timer.cancel()
-        delay = max(due - self._context.now_s, 0.0) + 0.001
-        self._timer_at = due
-        self._timer = self._loop.call_later(delay, self._deadline_passed)
-
-    def _deadline_passed(self) -> None:
-        self._timer = None
-        self._step()
 
     # -- the step
 
@@ -452,7 +437,9 @@ class RaftNode:
         except Exception as error:
             self._fail(error)
         else:
-            self._schedule_deadline()
+            lead = self.leadership
+            due_s = self._core.election_deadline if lead is None else min(lead.heartbeat_at, lead.send_commit_at)
+            self._timer.schedule(due_s)
 
     def _is_usual(self) -> bool:
         """Whether a lean step is enough: there is nothing in it but entries of clients on their way to the followers,
@@ -520,8 +507,9 @@ class RaftNode:
         inbox, self._inbox = self._inbox, []
         for peer, message in inbox:
             self._receive(peer, message)
-        self._elections.hold_deadline()
-        self._core.tick()
+        if self._timer.may_campaign:
+            self._elections.hold_deadline()
+            self._core.tick()
         if self.leadership is not None:
             self._advance(self.leadership)
         answers_first = self.leadership is None and not self._following.sync_commit
@@ -736,13 +724,22 @@ class RaftNode:
         self._host.applied(info.index)
         self._context.trace("snapshot_installed", index=info.index, bytes=info.size)
 
-    def compact(self, info: SnapshotInfo) -> None:
-        """A snapshot of this node's own is durable: drop the log that it covers, but for a tail."""
+    def compact(self, info: SnapshotInfo) -> bool:
+        """A snapshot is durable: drop the log that it covers, but for a tail and what followers need to catch up. May
+        be repeated, and returns whether another call has more to drop.
+        """
         if self._stopped:
-            return
+            return False
+        self._enter()
+        journal, keep_bytes = self._journal, self._settings.log_keep_bytes
+        # A received snapshot may have taken the place of this one meanwhile, and not be applied yet.
+        covered = min(info.index, self._core.applied_index)
+        if self.leadership is not None and not self._context.full:
+            bytes_max = info.size + limits.CATCH_UP_LOG_SNAPSHOT_INTERVALS * self._settings.snapshot_log_bytes
+            if (needed := self.leadership.needed_index(bytes_max)) is not None:
+                keep_bytes = max(keep_bytes, journal.bytes_since(needed) - journal.bytes_since(covered))
         try:
-            # A received snapshot may have taken the place of this one meanwhile, and not be applied yet.
-            covered = min(info.index, self._core.applied_index)
-            self._journal.compact(covered, self._settings.log_keep_bytes)
+            journal.compact(covered, keep_bytes)
         except Exception as error:
             self._fail(error)
+        return journal.compacting and not self._stopped

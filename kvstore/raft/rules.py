@@ -32,6 +32,11 @@ R12 What is committed here is in the log of every later leader (Leader Completen
     leader, and where the two differ it stops. Alone, the engine overwrites what was applied.
 R13 A leader commits what a majority of the voters has on its disk, its own included, and only up to an entry of its own
     term (Raft 5.3 and 5.4.2). Alone, the engine counts its own copy before it is synced.
+R14 A node's own stall is not the silence of a peer. A follower reads what has arrived before it gives up its leader,
+    and a leader does not count the time in which it sent no heartbeat.
+R15 Bulk data between a leader and its follower carries keepalives of the term in which it was sent, and its arrival
+    counts as contact for R7, R8 and R10. It never counts for reads, staleness or changes of members. A former leader
+    sends no keepalives, so its traffic prevents no election.
 """
 
 from collections.abc import Collection, Sequence

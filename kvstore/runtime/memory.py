@@ -1,4 +1,4 @@
-"""The memory that this process may use, and the defaults of `data_bytes_max` and `buffer_bytes_max`.
+"""The memory of this process: its limit, the defaults of the bounds that follow from it, and returning free pages.
 
 A store may be larger than the default already when it is upgraded or restored. So the size of the data at the first
 start with a bound is recorded in the data directory, and the default always leaves room above that size. It is
@@ -6,7 +6,9 @@ recorded only once: otherwise each restart of a full store would raise its bound
 """
 
 import asyncio
+import ctypes
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +18,7 @@ from kvstore import limits
 from kvstore.config import ServerConfig
 from kvstore.node.node import Node
 from kvstore.storage.disk import Disk, read_whole, write_whole
+from kvstore.util.shrinkage import ShrinkDetector
 
 log = structlog.get_logger("kvstore.server")
 
@@ -68,6 +71,21 @@ async def set_default_bound(node: Node, disk: Disk, directory: str, memory: int)
             data_bytes_max=node.quota.bytes_max,
             advice="this store is large for the node's memory; add memory or set 'data_bytes_max' on every node",
         )
+
+
+async def return_free_memory(used_bytes: Callable[[], int]) -> None:
+    """Returns free pages to the system whenever `used_bytes` has shrunk. By itself, glibc returns only the end of its
+    heap. Other C libraries have no such call, and need none.
+    """
+    malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    if malloc_trim is None:
+        return
+    shrinkage = ShrinkDetector(limits.RECLAIM_MEMORY_BYTES_MIN, used_bytes())
+    while True:
+        await asyncio.sleep(limits.RECLAIM_MEMORY_CHECK_S)
+        if shrinkage.has_shrunk(used_bytes()):
+            shrinkage.reset(used_bytes())
+            await asyncio.to_thread(malloc_trim, ctypes.c_size_t(0))
 
 
 def _recorded_size(disk: Disk, directory: str) -> int | None:

@@ -145,6 +145,7 @@ def node(metrics: Metrics, node: Node, transport: PeerTransport, cluster_id: str
         ("kv_raft_quorum_margin", lambda: _margin(node)),
         ("kv_raft_member_reachable", lambda: _reachable(node)),
         ("kv_raft_member_lag_entries", lambda: _lag(node)),
+        ("kv_raft_member_backlog_bytes", lambda: _backlogs(node)),
         ("kv_raft_commit_index", lambda: engine.status().commit_index),
         ("kv_raft_applied_index", lambda: engine.applied_index),
         ("kv_raft_last_index", lambda: engine.status().last_index),
@@ -227,6 +228,7 @@ def disk(metrics: Metrics, node: Node, config: ServerConfig) -> None:
         return float(stats.f_frsize * stats.f_blocks)
 
     for name, read in (
+        ("kv_journal_sync_latest_max_seconds", lambda: node.engine.disk.latest_max_s(time.monotonic())),
         ("kv_journal_bytes", lambda: node.journal_bytes),
         ("kv_journal_since_snapshot_bytes", lambda: node.compaction.uncovered_bytes),
         ("kv_snapshot_log_limit_bytes", lambda: config.snapshot_log_bytes),
@@ -304,6 +306,13 @@ def _reachable(node: Node) -> dict[str, float]:
 def _lag(node: Node) -> dict[str, float]:
     status = node.engine.status()
     return {name: float(max(0, status.last_index - match)) for name, match in status.match.items()}
+
+
+def _backlogs(node: Node) -> dict[str, float]:
+    return {
+        name: float(backlog.snapshot_bytes - backlog.snapshot_received_bytes + backlog.log_bytes)
+        for name, backlog in node.engine.backlogs().items()
+    }
 
 
 def _offsets(node: Node) -> dict[str, float]:

@@ -118,8 +118,12 @@ class Contents:
         The history counts only above its default bound, so that deleting keys frees room without a compaction.
         """
         history_bytes = max(0, self.history.size_bytes - _DEFAULT_HISTORY_BYTES)
+        return self.stored_bytes() + history_bytes
+
+    def stored_bytes(self) -> int:
+        """`data_bytes` without any history."""
         deadline_bytes = DEADLINE_BYTES * self.deadlines.key_count
-        return self.records_bytes + self.streams.bytes + self.collections.bytes + deadline_bytes + history_bytes
+        return self.records_bytes + self.streams.bytes + self.collections.bytes + deadline_bytes
 
     def whole_digest(self) -> int:
         """`digest` with the streams, collections and deadlines, which keep their own."""

@@ -217,6 +217,11 @@ class Machine:
         return self._contents.data_bytes()
 
     @property
+    def size_bytes(self) -> int:
+        """Stored data and the whole history: an estimate of a snapshot's size before compression."""
+        return self._contents.stored_bytes() + self.history_bytes
+
+    @property
     def history_bytes(self) -> int:
         """What counts against `history_bytes_max`."""
         return self._contents.history.size_bytes

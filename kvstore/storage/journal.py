@@ -174,6 +174,7 @@ class Journal:
         self._around_bytes = form.GROUP_BYTES + form.COMMIT_BYTES + (SEAL_BYTES if files.vault.has_keys else 0)
 
         self._drop_below = 0  # segments with a lower number are not needed any more
+        self._compacted = False  # since it was opened; the first time also removes what a crash has left
         self._group = Group()
         self._durable_index = 0
         self._note_durable()
@@ -234,6 +235,11 @@ class Journal:
     def segments(self) -> tuple[Segment, ...]:
         """The files in use, oldest first."""
         return tuple(self._segments)
+
+    @property
+    def compacting(self) -> bool:
+        """Whether segments or entries are left that further calls of `compact` or `sync` will free."""
+        return bool(self._dropped or self._drop_below)
 
     def append(self, command: bytes, index: int, term: int) -> None:
         """Add an entry. `index` must be the last plus one, `term` not below the last. Raises ValueError."""
@@ -390,8 +396,8 @@ class Journal:
         """A durable snapshot covers the log up to `index`: drop whole segments that are not needed any more.
 
         At least `keep_bytes` of entries up to `index` stay, if there are so many, for followers that lag. One segment
-        goes at once, and one more with each sync, because it takes milliseconds. Memory is cut at the same place, so
-        that what is in memory is what a restart would find. Raises JournalFailed.
+        goes at once, and one more with each sync or call, because it takes milliseconds. Memory is cut at the same
+        place, so that what is in memory is what a restart would find. Raises JournalFailed.
         """
         self.check()
         covered = min(index, self._durable_index)
@@ -400,7 +406,9 @@ class Journal:
             if before > covered or self.bytes_since(before) - self.bytes_since(index) < keep_bytes:
                 break
             self._drop_below = successor.sequence
-        self._drop_segment()
+        if not self._compacted:
+            self._compacted, self._drop_below = True, self._drop_below or self._segments[0].sequence
+        self._tidy()
 
     def reset(self, index: int, term: int, configuration: Configuration) -> None:
         """A durable snapshot replaced the log: it begins with (NOOP, index, term) now, durably on return.

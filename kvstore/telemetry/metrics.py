@@ -165,6 +165,12 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
                 "member",
                 unit="entries",
             ),
+            _gauge_row(
+                "kv_raft_member_backlog_bytes",
+                "Snapshot and log that a member needs to catch up; on the leader, while the member is far behind.",
+                "member",
+                unit="bytes",
+            ),
             _gauge_row("kv_raft_commit_index", "Highest log index known to be committed."),
             _gauge_row("kv_raft_applied_index", "Highest log index applied."),
             _gauge_row("kv_raft_last_index", "Last log index."),
@@ -208,6 +214,11 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _gauge_row(
                 "kv_journal_sync_recent_p99_seconds",
                 "One in a hundred syncs of the last five minutes took at least this long.",
+                unit="seconds",
+            ),
+            _gauge_row(
+                "kv_journal_sync_latest_max_seconds",
+                "The longest of the last 100 syncs within five minutes, including one that has not ended.",
                 unit="seconds",
             ),
             _histogram_row("kv_intent_sync_seconds", "One sync of the journal of level ONE writes."),

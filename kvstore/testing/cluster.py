@@ -306,6 +306,7 @@ class SimCluster:
                 on_incoming=connections.peer_connected,
                 rng=rng,
                 connector=DirectConnector,
+                keepalive=node.engine.keepalive,
             ),
         )
         process.watch = self.watches[host] = Watch(

@@ -4,6 +4,8 @@ It carries streams of bytes as TCP does: in order, each way with a delay of its 
 
 - **delay**: every piece takes `delay_s` (lowest, highest), now and then `spike_s`; from a to b `extra_s[a, b]` more,
   if that is set. Pieces never overtake each other.
+- **bandwidth**: a host in `bytes_per_s` sends no faster than that, shared evenly by its connections that have data.
+  What it writes arrives in packets.
 - **block(a, b)**: nothing gets from a to b. What is under way is not lost but stalls, and is released late when the
   block ends, as retransmissions are. A stall of SILENCE_S_MAX ends the connection at both ends with ETIMEDOUT.
   Partitions of every shape, one-way ones too, are sets of blocks.
@@ -29,6 +31,7 @@ from kvstore.testing.loop import SimLoop, VirtualTime
 
 SILENCE_S_MAX: Final = 5.0
 RETRANSMIT_S_MAX: Final = 0.4
+PACKET_S: Final = 0.005  # on a link with a bandwidth, a packet holds what the link carries in this time
 
 
 class _Socket:
@@ -82,6 +85,7 @@ class SimStream(asyncio.Transport):
         self.protocol: asyncio.Protocol | None = None  # until it was accepted
         self.flight: deque[tuple[float, bytes | None]] = deque()  # None: the end of the stream
         self.flight_bytes = 0
+        self.sending_until = 0.0  # when the last packet will have left a host with a bandwidth
         self.armed = False
         self.closed = False  # this end writes and hears nothing any more
         self.silent_since: float | None = None
@@ -92,11 +96,21 @@ class SimStream(asyncio.Transport):
         if self.other.loop is not self.network.hosts.get(self.other.host):
             self.network.reset_later(self)  # the process at the other end is not there any more
             return
-        self._put(bytes(data))
+        if (rate := self.network.bytes_per_s.get(self.host)) is None:
+            self._put(bytes(data))
+            return
+        now, size = self.loop.now, max(1, int(rate * PACKET_S))
+        rate /= 1 + sum(
+            each.sending_until > now for each in self.network.streams if each.host == self.host and each is not self
+        )
+        for start in range(0, len(data), size):
+            packet = bytes(data[start : start + size])
+            self.sending_until = max(self.sending_until, now) + len(packet) / rate
+            self._put(packet, self.sending_until - now)
 
-    def _put(self, data: bytes | None) -> None:
+    def _put(self, data: bytes | None, queued_s: float = 0.0) -> None:
         network = self.network
-        due = self.loop.now + network.delay() + network.extra_s.get((self.host, self.other.host), 0.0)
+        due = self.loop.now + queued_s + network.delay() + network.extra_s.get((self.host, self.other.host), 0.0)
         if self.flight and self.flight[-1][0] > due:
             due = self.flight[-1][0]
         self.flight.append((due, data))
@@ -158,6 +172,7 @@ class SimNetwork:
         self.spike_s = (0.01, 0.15)
         self.spike_chance = 0.0
         self.extra_s: dict[tuple[str, str], float] = {}
+        self.bytes_per_s: dict[str, float] = {}
         self.release_s_max = RETRANSMIT_S_MAX  # how late what stalled is released at most
         self.streams: dict[SimStream, None] = {}  # every end that may still get or send something
         self.delivered_total = 0

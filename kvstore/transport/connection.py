@@ -382,6 +382,11 @@ class Link(asyncio.Protocol):
 class Incoming(Link):
     """An accepted connection: receives a Hello, responds to it, then delivers messages."""
 
+    def __init__(self, hub: Registry, name: str) -> None:
+        super().__init__(hub, name)
+        self._keepalive: messages.Message | None = None  # the last message, if it was one
+        self._repeated_at_bytes = 0  # of the frame that follows it
+
     def opened(self) -> None:
         self.hub.make_room()
 
@@ -412,6 +417,7 @@ class Incoming(Link):
             try:
                 payload = decoder.next_payload()
                 if payload is None:
+                    self._repeat_keepalive()
                     return
                 message = messages.decode_message(payload)
             except BadMessage as broken:
@@ -419,7 +425,15 @@ class Incoming(Link):
                 return
             self.hub.stats.frames_in += 1
             more = decoder.more
+            self._keepalive = message if messages.is_keepalive(message) else None
+            self._repeated_at_bytes = 0
             deliver(name, message, more)
+
+    def _repeat_keepalive(self) -> None:
+        """Deliver the keepalive again if enough of the incomplete frame behind it has arrived since the last time."""
+        if self._keepalive is not None and self.bytes_pending - self._repeated_at_bytes >= limits.KEEPALIVE_EVERY_BYTES:
+            self._repeated_at_bytes = self.bytes_pending
+            self.hub.events.peer_message(self.name, self._keepalive)
 
     def lost(self, exc: Exception | None, unexpected: bool) -> None:
         if self.hub.incoming.get(self.name) is not self:
@@ -437,6 +451,7 @@ class Outgoing(Link):
         super().__init__(hub, dialer.name)
         self._dialer = dialer
         self._deferred: list[bytes] = []
+        self.bulk_bytes = 0  # sent since the last keepalive, append or response to one
 
     def write(self, frame: bytes) -> None:
         """Send `frame`, after what was deferred."""

@@ -24,6 +24,9 @@ Name = Annotated[str, msgspec.Meta(max_length=64)]
 # its own messages. Leaders number from 1.
 NO_MESSAGE: Final = 0
 COMMIT_NOTICES: Final = 7
+# The `round` of a ReadRound or ReadRoundReply that only shows that its sender leads or follows (rule R15).
+# Rounds are numbered from 1, so versions before 0.11.0 ignore it.
+KEEPALIVE: Final = 0
 
 
 class _Message(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -180,6 +183,11 @@ Message = (
     | TracedCall
     | Return
 )
+
+
+def is_keepalive(message: Message) -> bool:
+    """See KEEPALIVE."""
+    return (type(message) is ReadRound or type(message) is ReadRoundReply) and message.round == KEEPALIVE
 
 
 class BadMessage(ValueError):

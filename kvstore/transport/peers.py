@@ -8,6 +8,8 @@ this node dialed; a peer's messages arrive on the one that the peer dialed (kvst
 3. Bytes that are no valid frame end their connection, are counted and logged, and raise nothing.
 4. Nothing waits without a bound: dialing, handshakes, unacknowledged bytes in the kernel, the outgoing buffer.
 5. `TransportEvents` run on the event loop, never inside `send`, and not at all once `close` has begun.
+6. On a slow link, bulk data delays the heartbeats and responses behind it. So a keepalive precedes each large frame,
+   and each KEEPALIVE_EVERY_BYTES of small ones. The receiver delivers it again while the large frame keeps arriving.
 
 Protocols and callbacks, not streams and tasks: tens of thousands of messages a second pass through here.
 """
@@ -36,6 +38,7 @@ from kvstore.transport.resolver import Connector, connector_for
 
 Address = tuple[str, int]
 _NO_PEERS: Final[Mapping[str, Address]] = {}
+_CONTACTS: Final = (messages.Append, messages.AppendReply)  # these do the work of a keepalive
 
 
 class PeerTransport:
@@ -57,6 +60,7 @@ class PeerTransport:
         tls: PeerTls | None = None,
         on_incoming: Callable[[Peer], None] = lambda _peer: None,
         connector: Callable[[str, int], Connector] = connector_for,
+        keepalive: Callable[[str], Message | None] = lambda _peer: None,
     ) -> None:
         """`listen` may name port 0 (see `address`), or be None for a node that is not dialed before `listen` is called.
         `peers` are the others.
@@ -65,8 +69,10 @@ class PeerTransport:
         whether to admit an unknown node of this cluster, and may add it as a peer. `has_log` is sent in every
         handshake. `call_later` replaces the loop's own, `rng` the jitter of dialing. With `tls`, every connection uses
         it. `on_incoming` is called for each peer that has connected. `connector` opens the connections to a host and
-        port. Raises ValueError if `hello` exceeds the bounds of a handshake.
+        port. `keepalive` returns the keepalive for a peer, if there is one now. Raises ValueError if `hello` exceeds
+        the bounds of a handshake.
         """
+        self._keepalive = keepalive
         # Cached, so that a name's lookup and its result outlast a change of the peer's other addresses.
         self._connector = lru_cache(limits.PEERS_MAX)(connector)
         self._rng = rng or random.Random()
@@ -205,9 +211,18 @@ class PeerTransport:
             self._hub.log.trouble("peer_buffer_overrun", peer)
             link.cut()
             return False
-        if type(message) is messages.Return or (
-            type(message) is messages.Append and message.seq == messages.NO_MESSAGE
-        ):
+        notice = type(message) is messages.Append and message.seq == messages.NO_MESSAGE
+        if type(message) in _CONTACTS and not notice and size <= limits.KEEPALIVE_EVERY_BYTES:
+            link.bulk_bytes = 0
+        else:
+            link.bulk_bytes += size
+            if link.bulk_bytes > limits.KEEPALIVE_EVERY_BYTES:
+                link.bulk_bytes = 0
+                if (keepalive := self._keepalive(peer)) is not None:
+                    frame = messages.encode_message(keepalive) + frame
+                    size = len(frame)
+                    stats.frames_out += 1
+        if notice or type(message) is messages.Return:
             link.defer(frame)  # a commit notice and the responses to forwarded writes often coincide
         else:
             link.write(frame)

@@ -84,7 +84,7 @@ class NameConnector:
         with suppress(RuntimeError):  # the loop is closed
             loop.call_soon_threadsafe(self._finished, result)
 
-    def _finished(self, result: list[AddrInfoType] | Exception) -> None:
+    def _finished(self, result: list[Any] | Exception) -> None:
         if isinstance(result, list):
             self._addresses = result
         else:

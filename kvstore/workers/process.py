@@ -20,7 +20,7 @@ from kvstore.auth import Authenticator, Caller
 from kvstore.config import ServerConfig
 from kvstore.errors import LocalError
 from kvstore.node.clocks.log_clock import SteadyClock
-from kvstore.runtime import monitoring, protocols
+from kvstore.runtime import memory, monitoring, protocols
 from kvstore.telemetry.audit import AuditSink
 from kvstore.telemetry.logging import dropped_lines
 from kvstore.telemetry.logging import set_up as set_up_logging
@@ -133,7 +133,9 @@ class _Process:
         self._connections.setblocking(False)
         self._loop.add_reader(self._connections, self._receive_connections)
         link.notify("serving")
+        trimming = self._loop.create_task(memory.return_free_memory(lambda: replica.machine.size_bytes))
         await self._draining.wait()
+        trimming.cancel()
         self._receive_connections()
         await asyncio.gather(*(server.close() for server in self._servers.values()))
         link.notify("drained", metrics.own())

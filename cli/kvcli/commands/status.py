@@ -10,7 +10,7 @@ from kvcli import limits, output
 from kvcli.connection.settings import Settings
 from kvcli.display.live import interval_option
 from kvcli.exit_codes import Exit, explain
-from kvcli.help.cluster_diagnosis import NO_MEMBER, query_all
+from kvcli.help.cluster_diagnosis import NO_MEMBER, catch_up_progress, query_all
 from kvcli.help.connection_help import advice
 from kvcli.help.pages import command
 from kvcli.options import global_options, run_with_client, settings
@@ -118,8 +118,13 @@ def _rows(document: dict[str, Any]) -> list[list[str]]:
 
 
 def _alarms(document: dict[str, Any]) -> list[str]:
-    refused = [member for member in document.get("members", []) if member.get("refusal")]
-    return [f"{member['name']} is running but cannot be reached: {member['refusal']}" for member in refused] + [
+    lines = []
+    for member in document.get("members", []):
+        if member.get("refusal"):
+            lines.append(f"{member['name']} is running but cannot be reached: {member['refusal']}")
+        if member.get("catch_up"):
+            lines.append(catch_up_progress(member["name"], member["catch_up"]))
+    return lines + [
         f"alarm {alarm.get('code')} on {alarm.get('node')}: {alarm.get('detail')}"
         for alarm in document.get("alarms", [])
     ]

@@ -10,6 +10,7 @@ from typing import Final
 from kvcli.display.progress import human_bytes
 from kvcli.doctor.report import Evidence, Finding, Outcome
 from kvcli.exit_codes import Exit
+from kvcli.help.cluster_diagnosis import catch_up_progress
 from kvcli.help.sizes import duration
 from kvstore.model.results import ClusterView
 from kvstore.tls.expiry import expired_message
@@ -94,23 +95,26 @@ def memory(evidence: Evidence) -> Outcome:
 
 
 def sync(evidence: Evidence) -> Outcome:
-    """The latency of fsync in the last five minutes; for nodes before 0.7.0, since their start."""
+    """The slowest of each node's last syncs. Older nodes report only a 99th percentile: of the last five minutes, or,
+    before 0.7.0, since their start.
+    """
     slowest: dict[str, float] = {}
     for name, samples in evidence.nodes("kv_journal_sync_seconds_bucket").items():
         if (seconds := samples.buckets("kv_journal_sync_seconds").quantile(SYNC_SHARE)) is not None:
             slowest[name] = seconds
     slowest |= evidence.values("kv_journal_sync_recent_p99_seconds")
+    slowest |= evidence.values("kv_journal_sync_latest_max_seconds")
     findings = [
         Finding(
             "disk_slow",
-            f"one in a hundred recent syncs of {name} takes {duration(seconds)} or longer",
+            f"recent syncs of {name} took up to {duration(seconds)}",
             "give it a faster or a dedicated disk: docs/operations/running.md#kvfsyncslow",
             Exit.OK,
         )
         for name, seconds in slowest.items()
         if seconds >= SYNC_S_SLOW
     ]
-    return _by_node(slowest, lambda name: f"p99 {duration(slowest[name])}", findings)
+    return _by_node(slowest, lambda name: duration(slowest[name]), findings)
 
 
 def event_loop(evidence: Evidence) -> Outcome:
@@ -210,13 +214,16 @@ def files(evidence: Evidence) -> Outcome:
 
 
 def lag(evidence: Evidence) -> Outcome:
-    """Members that are far behind."""
+    """Members that are far behind, and whether they are catching up."""
     if not evidence.views:
         return Outcome(None, skipped="no endpoint answers")
     behind: dict[str, int] = {}
+    catching_up: dict[str, dict[str, int]] = {}
     for view in evidence.views.values():
         if isinstance(view, ClusterView):
             for member in view.members:
+                if member.catch_up is not None:
+                    catching_up[member.name] = member.catch_up
                 if member.reachable and member.applied_index is not None:
                     lags = view.commit_index - member.applied_index
                     behind[member.name] = min(behind.get(member.name, lags), lags)
@@ -228,9 +235,18 @@ def lag(evidence: Evidence) -> Outcome:
             Exit.OK,
         )
         for name, entries in sorted(behind.items())
-        if entries > LAG_ENTRIES_MANY
+        if entries > LAG_ENTRIES_MANY and name not in catching_up
     ]
+    findings += [_catching_up(name, catch_up) for name, catch_up in sorted(catching_up.items())]
     return _by_node(behind, lambda name: f"{max(0, behind[name]):,} entries", findings)
+
+
+def _catching_up(name: str, catch_up: dict[str, int]) -> Finding:
+    progress = catch_up_progress(name, catch_up)
+    if catch_up["snapshot_bytes"] and (installed := catch_up["snapshots_installed"]):
+        detail = f"{progress}; this is its snapshot number {installed + 1} in a row, so writes outrun it"
+        return Finding("cannot_catch_up", detail, "write less for a while, or give it a faster network or disk")
+    return Finding("catching_up", progress, "wait; kv status --watch shows the progress", Exit.OK)
 
 
 def growth(evidence: Evidence) -> Outcome:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from kvcli import limits
 from kvcli.connection.credentials import Credentials
+from kvcli.display.progress import human_bytes
 from kvstore.errors import (
     ConnectionLost,
     DeadlineExceeded,
@@ -129,3 +130,12 @@ def describe(views: "list[ClusterView]", *, level_one_failed: bool = False) -> l
 
 def _observers(views: "list[ClusterView]") -> str:
     return " and ".join(sorted({view.node for view in views}))
+
+
+def catch_up_progress(name: str, catch_up: dict[str, int]) -> str:
+    """One line about a member that is catching up; `catch_up` is the field of `MemberView`."""
+    log = f"{human_bytes(catch_up['log_bytes'])} of log"
+    if not catch_up["snapshot_bytes"]:
+        return f"{name} is catching up: it still needs {log}"
+    received, size = (human_bytes(catch_up[field]) for field in ("snapshot_received_bytes", "snapshot_bytes"))
+    return f"{name} is catching up: it has received {received} of a snapshot of {size}, and then needs {log}"

@@ -46,8 +46,8 @@ SHAPES: Final[dict[str, str]] = {
     "jobs": "{queues: [{database, library, queue, waiting, running, scheduled, failed}]}",
     "status": (
         "{cluster_id, node, leader, term, commit_index, revision, members: [{name, role, voter, reachable, "
-        "http, peer, match_index, applied_index, intents_pending, digest: {index, value}, refusal}], "
-        "alarms: []}"
+        "http, peer, match_index, applied_index, intents_pending, digest: {index, value}, refusal, "
+        "catch_up: {snapshot_bytes, snapshot_received_bytes, log_bytes, snapshots_installed}}], alarms: []}"
     ),
     "top": (
         "{leader, term, revision, commit_index, keys, leader_changes, seconds, nodes: [{name, role, reachable, "
@@ -59,8 +59,8 @@ SHAPES: Final[dict[str, str]] = {
     ),
     "member list": (
         "{cluster_id, node, leader, term, commit_index, revision, members: [{name, role, voter, reachable, "
-        "http, peer, match_index, applied_index, intents_pending, digest: {index, value}, refusal}], "
-        "alarms: []}"
+        "http, peer, match_index, applied_index, intents_pending, digest: {index, value}, refusal, "
+        "catch_up: {snapshot_bytes, snapshot_received_bytes, log_bytes, snapshots_installed}}], alarms: []}"
     ),
     "member add": "{name, peer}",
     "member remove": "{name, lost_writes}",

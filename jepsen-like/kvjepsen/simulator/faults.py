@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from kvjepsen.simulator.checks import Forgotten
 from kvjepsen.simulator.clocks import Clocks
-from kvjepsen.simulator.plan import SET_CLOCK, SLOW_SYNC, Fault
+from kvjepsen.simulator.plan import SET_CLOCK, SLOW_LINK, SLOW_SYNC, Fault
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.node.context import Expired
 from kvstore.node.node import Node
@@ -129,6 +129,9 @@ class Faults:
         for name in fault.nodes:
             self._sync_ms[name] += sign * fault.amount
             self.cluster.sync_s[name] = self._sync_ms[name] / 1000
+
+    def _limit_links(self, fault: Fault) -> None:
+        self.cluster.network.bytes_per_s.update(dict.fromkeys(fault.nodes, fault.amount))
 
     def _jump(self, fault: Fault) -> None:
         for name in fault.nodes:
@@ -304,6 +307,7 @@ _STRIKES: dict[str, Callable[[Faults, Fault], Any]] = {
     "clock-jump": Faults._jump,
     SET_CLOCK: lambda faults, fault: faults.clocks.jump(fault),
     SLOW_SYNC: lambda faults, fault: faults._slow_syncs(fault, 1),
+    SLOW_LINK: Faults._limit_links,
     "old-copy": Faults._copy,
     "twin": Faults._double,
     **dict.fromkeys(("add", "remove", "replace", "transfer"), Faults._administer),
@@ -329,6 +333,7 @@ _MENDS: dict[str, Callable[[Faults, Fault], Any]] = {
     "clock-jump": lambda faults, fault: faults._jump(fault._replace(amount=-fault.amount)),
     SET_CLOCK: lambda faults, fault: faults.clocks.jump_back(fault),
     SLOW_SYNC: lambda faults, fault: faults._slow_syncs(fault, -1),
+    SLOW_LINK: lambda faults, fault: faults.cluster.network.bytes_per_s.clear(),
     "old-copy": Faults._put_back,
     "twin": Faults._end_double,
     **dict.fromkeys(("add", "remove", "replace", "transfer"), lambda faults, fault: None),

@@ -122,6 +122,8 @@ COPIES: Final[dict[str, tuple[int, float, float]]] = {
 # In others again, wall clocks are set far ahead or back, and disks are slow: on one node, on several, or on all.
 SET_CLOCK: Final = "set-clock"
 SLOW_SYNC: Final = "slow-sync"
+# Or hosts send only so many bytes a second that one append takes about as long as an election timeout.
+SLOW_LINK: Final = "slow-link"
 _SET_BY_MS: Final = (10_000, 45_000, 660_000, 6 * 3_600_000, 400 * 86_400_000)
 SPARES: Final = ("n8", "n9")
 
@@ -144,9 +146,9 @@ def make_schedule(
     `members`: in a third of the plans, members are added, removed and replaced too. `ttls`: in a third of them, some
     puts last for a time only. `copies`: in a quarter of those without changes of members, a data directory is put back
     from a copy, or runs twice. `events`: in a third of them, further clients share a stream. `timing`: in
-    some, clocks are set far off, and in some, disks are slow. `queues`: in a third, further clients push and pop jobs.
-    `expiry`: in a third of those without copies, times to live are checked, and the cluster may be down for seconds.
-    All the rest of a plan is the same without them.
+    some, clocks are set far off, and in some, disks or links are slow. `queues`: in a third, further clients push and
+    pop jobs. `expiry`: in a third of those without copies, times to live are checked, and the cluster may be down for
+    seconds. All the rest of a plan is the same without them.
     """
     rng = random.Random(f"{seed} schedule")
     nodes = tuple(f"n{number + 1}" for number in range(rng.choice((3, 3, 3, 5))))
@@ -213,6 +215,8 @@ def _timing(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[
         faults += [fault(SET_CLOCK, rng.choice(_SET_BY_MS) * rng.choice((-1, 1))) for _ in range(rng.randint(1, 3))]
     if rng.random() < 0.25:
         faults += [fault(SLOW_SYNC, rng.choice((30, 80, 200, 350, 600))) for _ in range(rng.randint(1, 2))]
+    if rng.random() < 0.15:
+        faults.append(fault(SLOW_LINK, rng.choice((8_000, 16_000, 40_000))))
     return faults
 
 

@@ -25,7 +25,7 @@ from kvjepsen.simulator.clocks import JUMP_ACCEPTED_S
 from kvjepsen.simulator.events import StreamCall
 from kvjepsen.simulator.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, Expiry
 from kvjepsen.simulator.faults import Faults
-from kvjepsen.simulator.plan import PUT, SET_CLOCK, Operation, Schedule, make_schedule, shrink
+from kvjepsen.simulator.plan import PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule, shrink
 from kvjepsen.simulator.queues import Outcome
 from kvstore import limits
 from kvstore.errors import KvError
@@ -43,6 +43,7 @@ from kvstore.testing.network import short
 # every fault and every answer.
 
 HEAL_S_MAX: Final = 30.0
+SLOW_LINK_KEEPALIVE_EVERY_BYTES: Final = 150  # entries are as much smaller than in production as links are slower
 
 
 # Bounds so small that a few entries meet them.
@@ -129,8 +130,11 @@ class Run:
         """Carry out the plan and check."""
         problem = None
         counts: Counter[str] = Counter()
+        slow_link = any(fault.kind == SLOW_LINK for fault in self.schedule.faults)
+        keepalive_bytes = SLOW_LINK_KEEPALIVE_EVERY_BYTES if slow_link else limits.KEEPALIVE_EVERY_BYTES
         try:
             with (
+                mock.patch.object(limits, "KEEPALIVE_EVERY_BYTES", keepalive_bytes),
                 _tight_bounds() if self.schedule.tight else nullcontext(),
                 _expiry_limits(self.schedule) if self.schedule.expiry else nullcontext(),
                 mock.patch.object(limits, "CLOCK_JUMP_ACCEPTED_S", JUMP_ACCEPTED_S),

@@ -27,6 +27,7 @@ from kvstore.node.context import (
 from kvstore.node.hinted.handoff import RETIRED_S, Retirement
 from kvstore.node.hinted.hints import HintLog
 from kvstore.raft import membership
+from kvstore.raft.interfaces import Backlog
 from kvstore.state.machine import Machine
 from kvstore.transport.messages import Peer
 from kvstore.transport.peers import PeerTransport
@@ -45,6 +46,7 @@ REMOVE: Final = "remove"
 TRANSFER: Final = "transfer"
 FORCE: Final = "force"
 RETIRE_S_MAX: Final = 2.0
+RETIRE_SHARE_MAX: Final = 0.75  # of the request's time: the rest is for contacting the voters and for the commit
 CHECK_EVERY_S: Final = 0.05
 CHECK_MARGIN_EVERY_S: Final = 0.005
 CHECK_SETTLED_EVERY_S: Final = 0.5  # while every member votes and has an identity: only addresses can change
@@ -131,8 +133,9 @@ class Membership:
             await self._transfer(None, at)
             return False, None
         lost = await self._unreplicated_writes(name, at, force=detail == FORCE)
-        # The removal must be committed before the member's retirement ends.
-        await self._change(lambda now: self._without(now, name), min(at, self._site.in_s(RETIRED_S / 2)))
+        at = min(at, self._site.in_s(RETIRED_S / 2))  # the removal must be committed before the retirement ends
+        since_s = await self._await_margin(name, at)  # again: a voter may have failed during the retirement
+        await self._change(lambda now: self._without(now, name, since_s), at)
         return True, lost
 
     async def _unreplicated_writes(self, name: str, at: float, *, force: bool) -> int | None:
@@ -140,7 +143,8 @@ class Membership:
         MembershipRefused unless it is 0.
         """
         member = self._engine.configuration.member(name)
-        left = await self._retirement.retire(name, min(at, self._site.in_s(RETIRE_S_MAX)))
+        within_s = min(RETIRE_S_MAX, RETIRE_SHARE_MAX * (at - self._site.loop.time()))
+        left = await self._retirement.retire(name, self._site.in_s(within_s))
         if left is None and (member is None or not member.voter):
             return 0  # a learner acknowledges nothing; one whose promotion was rolled back would have responded
         if left and not force:
@@ -157,25 +161,27 @@ class Membership:
             log.warning("writes_lost", member=name, writes=left)
         return left
 
-    def _without(self, now: Configuration, name: str) -> tuple[Member, ...]:
-        self._check_margin(name)
+    def _without(self, now: Configuration, name: str, since_s: float) -> tuple[Member, ...]:
+        self._check_margin(name, since_s)
         return membership.without(now, name)
 
-    async def _await_margin(self, name: str, at: float) -> None:
-        """`_check_margin`, once its result is known. A new leader needs up to an election timeout to distinguish a
-        voter that has yet to respond from one that is down.
+    async def _await_margin(self, name: str, at: float) -> float:
+        """Contact the voters afresh, and `_check_margin` once its result is known: it takes up to an election timeout
+        to distinguish a voter that has yet to respond from one that is down. Returns the time of the contact.
         """
+        since_s = self._engine.probe()
         while (
             self._engine.leads
-            and not self._leaves_majority(name, self._not_replicating())
+            and not self._leaves_majority(name, self._not_replicating(since_s))
             and self._leaves_majority(name, self._engine.unreachable())
             and self._site.in_s(2 * CHECK_MARGIN_EVERY_S) < at
         ):
             await asyncio.sleep(CHECK_MARGIN_EVERY_S)
-        self._check_margin(name)
+        self._check_margin(name, since_s)
+        return since_s
 
-    def _check_margin(self, name: str) -> None:
-        """Refuse the removal of `name` unless a majority of the remaining voters replicates the log."""
+    def _check_margin(self, name: str, since_s: float) -> None:
+        """Refuse the removal of `name` unless a majority of the remaining voters has replicated since `since_s`."""
         if not self._engine.leads:
             raise NoLeader("this node stopped leading before the change had begun")
         if self._engine.configuration.member(name) is None:
@@ -183,7 +189,7 @@ class Membership:
         left = self._voters_without(name)
         if not left:
             raise MembershipRefused(f"{name} is the only voter")
-        missing = [voter for voter in self._not_replicating() if voter != name]
+        missing = [voter for voter in self._not_replicating(since_s) if voter != name]
         if not self._leaves_majority(name, missing):
             raise MembershipRefused(
                 f"without {name}, {len(left)} voters are left and {', '.join(missing)} cannot be reached or cannot "
@@ -198,13 +204,13 @@ class Membership:
     def _voters_without(self, name: str) -> set[str]:
         return set(self._engine.configuration.voters) - {name}
 
-    def _not_replicating(self) -> list[str]:
-        """The other voters that do not respond to this leader, or have acknowledged no entry to it. Entry 1 is in
-        every new log, and a voter that has nothing else may not vote (M6).
+    def _not_replicating(self, since_s: float) -> list[str]:
+        """The other voters that have responded to nothing sent after `since_s`, or have acknowledged no entry to this
+        leader. Entry 1 is in every new log, and a voter that has nothing else may not vote (M6).
         """
         match = self._engine.status().match
         others = [voter for voter in self._engine.configuration.voters if voter != self._engine.name]
-        return [voter for voter in others if not self._engine.answers(voter) or match.get(voter, 0) <= 1]
+        return [voter for voter in others if not self._engine.answers(voter, since_s) or match.get(voter, 0) <= 1]
 
     async def _change(self, wanted: Callable[[Configuration], tuple[Member, ...]], at: float) -> None:
         """Make the change as soon as it can start, and wait until it is committed. `wanted` is evaluated again after
@@ -480,6 +486,8 @@ def addresses_to_dial(
 # shows them at the highest index that all responding members have.
 
 CALL_STATUS: Final = "status"
+# Asks for the leader's backlogs too. Versions before 0.11.0 ignore it, and accept only the first fields.
+WITH_BACKLOGS: Final = "backlogs"
 STATUS_TIMEOUT_S: Final = 0.3
 DIGEST_EVERY: Final = 1_024
 DIGESTS_KEPT: Final = 8
@@ -487,6 +495,7 @@ DIGESTS_KEPT: Final = 8
 
 # role, applied index, last index, URL, (index, digest) of each digest kept, writes at level ONE pending, alarms
 _Status = tuple[str, int, int, str, list[tuple[int, int]], int, list[tuple[str, str, str]]]
+_STATUS_FIELDS: Final = 7
 
 
 class Digests:
@@ -509,6 +518,15 @@ class Digests:
     def shown(self, machine: Machine) -> dict[int, int]:
         """Index -> digest, the present one included."""
         return {**self._kept, machine.applied_index: machine.digest}
+
+
+class _Survey(NamedTuple):
+    """Collected while the members are queried: the leader's backlogs, and the members that sent data but no response
+    in time. On a slow link, the call waits behind entries.
+    """
+
+    backlogs: dict[str, Backlog]
+    busy: set[str]
 
 
 class Overview:
@@ -538,23 +556,32 @@ class Overview:
             [list(alarm) for alarm in self._alarms],
         ]
 
-    async def _serve(self, _peer: str, _body: list[Any]) -> list[Any]:
-        return self._own()
+    async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
+        return [*self._own(), self._engine.backlogs()] if WITH_BACKLOGS in body else self._own()
 
-    async def _query(self, name: str) -> list[Any] | None:
+    async def _query(self, name: str, survey: _Survey) -> list[Any] | None:
         if name == self._engine.name:
+            survey.backlogs.update(self._engine.backlogs())
             return self._own()
         try:
-            response = await self._site.calls.call(name, CALL_STATUS, [], self._site.in_s(STATUS_TIMEOUT_S))
-            return list(msgspec.convert(response, _Status))
-        except (Expired, NotSent, PeerGone, KvError, msgspec.ValidationError):
+            at = self._site.in_s(STATUS_TIMEOUT_S)
+            response = await self._site.calls.call(name, CALL_STATUS, [WITH_BACKLOGS], at)
+            if len(response) > _STATUS_FIELDS:
+                survey.backlogs.update(msgspec.convert(response[_STATUS_FIELDS], dict[str, Backlog]))
+            return list(msgspec.convert(response[:_STATUS_FIELDS], _Status))
+        except Expired:
+            if self._engine.heard_within(name, STATUS_TIMEOUT_S):
+                survey.busy.add(name)
+            return None
+        except (NotSent, PeerGone, KvError, msgspec.ValidationError):
             return None
 
     async def view(self) -> ClusterView:
         """The current view. Takes at most STATUS_TIMEOUT_S if a member does not respond."""
         status = self._engine.status()
         members = self._engine.configuration.members
-        answers = await asyncio.gather(*(self._query(member.name) for member in members))
+        survey = _Survey({}, set())
+        answers = await asyncio.gather(*(self._query(member.name, survey) for member in members))
         digests = [dict(response[4]) for response in answers if response is not None]
         common = set.intersection(*(set(shown) for shown in digests)) if digests else set()
         self._compare([member.name for member in members], answers)
@@ -567,7 +594,7 @@ class Overview:
             status.commit_index,
             self.machine.revision,
             [
-                self._member(member, response, status.match.get(member.name), at)
+                self._member(member, response, status.match.get(member.name), at, survey)
                 for member, response in zip(members, answers, strict=True)
             ],
             self._all_alarms(answers),
@@ -598,15 +625,21 @@ class Overview:
         alarms |= {tuple(alarm[:2]): alarm for alarm in self._alarms}
         return [alarm._asdict() for _, alarm in sorted(alarms.items())]
 
-    def _member(self, member: Member, response: list[Any] | None, match: int | None, at: int | None) -> MemberView:
-        peer = self._engine.peer(member.name)
-        http = self.http if member.name == self._engine.name else (peer.http if peer else member.http) or None
+    def _member(
+        self, member: Member, response: list[Any] | None, match: int | None, at: int | None, survey: _Survey
+    ) -> MemberView:
+        name = member.name
+        peer = self._engine.peer(name)
+        http = self.http if name == self._engine.name else (peer.http if peer else member.http) or None
+        role = "follower" if member.voter else "learner"
+        catch_up = survey.backlogs[name]._asdict() if name in survey.backlogs else None
+        view = MemberView(name, role, member.voter, True, http, member.peer, match, None, 0, None, catch_up=catch_up)
         if response is None:
-            role = "follower" if member.voter else "learner"
-            refusal = self._engine.refusal(member.name)
-            return MemberView(member.name, role, member.voter, False, http, member.peer, match, None, 0, None, refusal)
+            return view._replace(reachable=name in survey.busy, refusal=self._engine.refusal(name))
         role, applied, last, _, shown, pending, _ = response
         digest = None if at is None else {"index": at, "value": f"{dict(shown)[at]:016x}"}
-        if member.name == self._engine.name:
+        if name == self._engine.name:
             match = last
-        return MemberView(member.name, role, member.voter, True, http, member.peer, match, applied, pending, digest)
+        return view._replace(
+            role=role, match_index=match, applied_index=applied, intents_pending=pending, digest=digest
+        )

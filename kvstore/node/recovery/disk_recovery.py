@@ -1,7 +1,8 @@
-"""Recovery from a full disk: deletes free space only once a snapshot has replaced the log.
+"""Returns disk space after deletes: they free it only once a snapshot has replaced the log.
 
-Regular snapshots are due when the log has grown, which a full disk prevents. So a node without room takes a snapshot
-whenever it has applied something since its last attempt.
+Regular snapshots are due when the log has grown, and deletes hardly add to it. So a node also takes one when its state
+has shrunk; and without room, whenever it has applied something since its last attempt. The log is dropped from here
+too, because a journal does that only as it syncs, and a follower may have needed it when the snapshot was taken.
 """
 
 import asyncio
@@ -24,7 +25,7 @@ log = structlog.get_logger()
 
 
 class DiskRecovery:
-    """Runs from `start` to `close`, and acts only while this node's disk is full."""
+    """Runs from `start` to `close`."""
 
     def __init__(
         self,
@@ -57,14 +58,17 @@ class DiskRecovery:
         while True:
             await asyncio.sleep(limits.DISK_RECOVERY_CHECK_S)
             if not self._engine.full:
-                continue
-            if self._machine().applied_index > attempted_index:
+                self._compaction.consider_shrinkage(self._machine())
+            elif self._machine().applied_index > attempted_index:
                 attempted_index = self._machine().applied_index
                 # A failed snapshot is logged and counted by `Compaction`.
                 with suppress(KvError, OSError, Expired, NotProposed):
                     await self._take_snapshot()
-            elif (newest := self._snapshots.latest()) is not None:
-                self._engine.compact(newest)  # the journal drops one segment per call or sync, and nothing is synced
+            await self._drop_log()
+
+    async def _drop_log(self) -> None:
+        while (newest := self._snapshots.latest()) is not None and self._engine.compact(newest):
+            await asyncio.sleep(limits.RECLAIM_PAUSE_S)
 
     async def _take_snapshot(self) -> None:
         try:

@@ -21,6 +21,7 @@ from kvstore.storage.disk import File
 from kvstore.storage.journal import Journal
 from kvstore.storage.segments import last_by_other_key
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
+from kvstore.util.shrinkage import ShrinkDetector
 
 # Snapshots are taken while the node serves. The state yields small frames on the event loop, a thread compresses and
 # writes them, and the log is truncated only once the file is durable.
@@ -32,7 +33,9 @@ Offload = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
 class Compaction:
-    """Takes a snapshot when the log has grown by `log_bytes` since the last one. One at a time."""
+    """Takes a snapshot when the log has grown by `log_bytes` since the last one, or the state has shrunk. One at a
+    time. `state_bytes` is the size of the state in the newest snapshot.
+    """
 
     def __init__(
         self,
@@ -42,6 +45,7 @@ class Compaction:
         journal: Journal,
         snapshots: SnapshotStore,
         log_bytes: int,
+        state_bytes: int,
         offload: Offload,
         configuration_at: Callable[[int], Configuration],
         done: Callable[[SnapshotInfo], None],
@@ -51,6 +55,7 @@ class Compaction:
         self._journal = journal
         self._snapshots = snapshots
         self._log_bytes = log_bytes
+        self._shrinkage = ShrinkDetector(int(log_bytes * limits.RECLAIM_SNAPSHOT_INTERVAL_SHARE_MIN), state_bytes)
         self._offload = offload
         self._configuration_at = configuration_at
         self._done = done
@@ -73,6 +78,11 @@ class Compaction:
         if self._task is None and self._journal.bytes_since(self._covered) >= self._log_bytes:
             self._begin(machine)
 
+    def consider_shrinkage(self, machine: Machine) -> None:
+        """Called periodically: begin a snapshot if it would be much smaller than the one that it replaces."""
+        if self._shrinkage.has_shrunk(machine.size_bytes) and self._task is None:
+            self._begin(machine)
+
     async def fresh(self, machine: Callable[[], Machine], at: float) -> tuple[SnapshotInfo, File]:
         """A snapshot of the current applied state, with its open file, which the caller closes. A new one is taken
         unless the newest is current and uses the active key. Raises StorageFull, InternalError, OSError, and Expired at
@@ -93,11 +103,13 @@ class Compaction:
 
     def _begin(self, machine: Machine) -> None:
         self._abandoned = False
+        self._shrinkage.reset(machine.size_bytes)
         self._task = self._loop.create_task(self._take(machine))
 
-    def installed(self, index: int) -> None:
+    def installed(self, machine: Machine) -> None:
         """A leader's snapshot replaced the state, so a local one in progress is abandoned."""
-        self._covered = max(self._covered, index)
+        self._covered = max(self._covered, machine.applied_index)
+        self._shrinkage.reset(machine.size_bytes)
         self._abandoned = True
         self.installed_total += 1
 

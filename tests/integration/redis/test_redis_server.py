@@ -191,7 +191,7 @@ async def test_one_address_does_not_take_all_connections(house: House) -> None:
     house.server.listener.per_address = 2
     wires = [await house.wire() for _ in range(3)]
     assert await wires[0].ask("PING") == b"PONG"
-    assert error_text(await wires[2].reply()).startswith("OVERLOADED this address")
+    assert error_text(await wires[2].reply()).startswith("OVERLOADED 2 connections of this address")
     assert await wires[2].closed()
     wires[0].writer.close()
     wires[1].writer.close()

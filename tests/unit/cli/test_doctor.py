@@ -22,6 +22,7 @@ from kvstore.config import Address
 from kvstore.model.membership import Configuration, Member
 from kvstore.model.results import ClusterView, MemberView
 from kvstore.node.membership.members import Connections
+from kvstore.raft.interfaces import Backlog
 from kvstore.transport.connection import ANOTHER_CLUSTER
 from kvstore.transport.messages import Peer
 
@@ -355,6 +356,23 @@ def test_a_disk_is_judged_by_its_recent_syncs() -> None:
     degraded = metrics(sync_s=0.002, kv_journal_sync_recent_p99_seconds=0.25)
     (finding,) = look(*cluster({"n2": recovered, "n3": degraded})).findings
     assert (finding.code, "n3" in finding.detail) == ("disk_slow", True)
+
+
+def test_the_latest_syncs_count_rather_than_the_percentile_of_five_minutes() -> None:
+    recovered = metrics(kv_journal_sync_recent_p99_seconds=0.4, kv_journal_sync_latest_max_seconds=0.002)
+    degraded = metrics(kv_journal_sync_recent_p99_seconds=0.001, kv_journal_sync_latest_max_seconds=1.0)
+    (finding,) = look(*cluster({"n2": recovered, "n3": degraded})).findings
+    assert (finding.code, "syncs of n3" in finding.detail) == ("disk_slow", True)
+
+
+@pytest.mark.parametrize(
+    ("installed", "code", "exit_code"), [(0, "catching_up", Exit.OK), (1, "cannot_catch_up", Exit.ABSENT)]
+)
+def test_the_progress_of_a_snapshot_is_shown_and_a_second_one_is_a_problem(installed, code, exit_code) -> None:
+    catch_up = Backlog(100 << 20, 25 << 20, 3 << 20, installed)._asdict()
+    report = look(*cluster(members=[*THREE[:2], THREE[2]._replace(catch_up=catch_up)]))
+    assert (report.exit_code, codes(report)) == (exit_code, [code])
+    assert "n3 is catching up: it has received 25.0 MiB of a snapshot of 100.0 MiB" in report.findings[0].detail
 
 
 @pytest.mark.parametrize(

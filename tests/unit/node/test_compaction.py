@@ -42,6 +42,7 @@ async def test_who_waits_for_a_snapshot_is_told_of_a_fault_and_begins_no_other_o
         journal=journal,
         snapshots=snapshots,  # type: ignore[arg-type]
         log_bytes=1,
+        state_bytes=0,
         offload=in_place,
         configuration_at=lambda index: Configuration(index, ()),
         done=lambda _: None,

@@ -6,7 +6,7 @@ import errno
 import pytest
 
 from kvstore.errors import DeadlineExceeded, Discarded
-from kvstore.raft.leader import Progress
+from kvstore.raft.progress import Progress
 from kvstore.storage.journal import JournalFailed
 from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.transport import messages as wire

@@ -1,0 +1,38 @@
+"""The file descriptors that client connections may use: one budget for all protocols of a process.
+
+The kernel gives each new file the lowest free number. So a connection's descriptor shows how many are in use, by
+connections, handshakes and files together, and no count is needed: the highest numbers are never left to a client.
+
+    0 ... connections that are served | connections that are being refused | journal, snapshots, peers ... limit
+"""
+
+import asyncio
+import resource
+import sys
+
+from kvstore import limits
+
+
+def current_limit() -> int:
+    """The soft limit. It is read each time, because `prlimit` can change it while the process runs."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return sys.maxsize if soft == resource.RLIM_INFINITY else soft
+
+
+def may_serve(transport: asyncio.BaseTransport) -> bool:
+    """Whether a client connection is within the budget."""
+    return _leaves(transport, limits.OPEN_FILES_RESERVED + limits.OPEN_FILES_FOR_REFUSALS)
+
+
+def may_hold(transport: asyncio.BaseTransport) -> bool:
+    """Whether a client connection may stay open at least for a TLS handshake and a refusal."""
+    return _leaves(transport, limits.OPEN_FILES_RESERVED)
+
+
+def _leaves(transport: asyncio.BaseTransport, descriptors: int) -> bool:
+    """Whether so many descriptors lie above that of `transport`. Under a very low limit, proportionally fewer do."""
+    sock = transport.get_extra_info("socket")
+    if sock is None:
+        return True
+    limit = current_limit()
+    return int(sock.fileno()) < limit - min(descriptors, descriptors * limit // limits.OPEN_FILES_FULL_RESERVE_MIN)

@@ -1,0 +1,69 @@
+"""The timer that starts a step at the next deadline: a leader's heartbeat, or a follower's election timeout.
+
+An event loop that was busy runs its overdue timers before it reads its sockets. A follower would then take its own
+stall for the leader's silence. So it gives up a leader only for a deadline that passed before its last read (R14).
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from kvstore.raft.context import Context
+from kvstore.raft.core import FOLLOWER
+from kvstore.raft.interfaces import Loop
+from kvstore.util.clock import Clock
+
+
+class StepTimer:
+    """Calls `step` at or after the earliest deadline that was given to `schedule`."""
+
+    def __init__(self, context: Context, clock: Clock, loop: Loop, step: Callable[[], None]) -> None:
+        self._context = context
+        self._clock = clock
+        self._loop = loop
+        self._step = step
+        self._timer: Any = None
+        self._due_s = 0.0
+        self._read_until_s = float("-inf")  # the sockets were polled after this time
+
+    def schedule(self, due_s: float) -> None:
+        """Make sure that a step runs at `due_s`, or earlier."""
+        if self._timer is not None:
+            if self._due_s <= due_s:
+                return
+            self._timer.cancel()
+        self._due_s = due_s
+        self._timer = self._loop.call_later(max(due_s - self._context.now_s, 0.0) + 0.001, self._expired)
+
+    def cancel(self) -> None:
+        """Stop the timer."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    @property
+    def may_campaign(self) -> bool:
+        """False while a message of the leader may have arrived before the election deadline, and not been read."""
+        core = self._context.core
+        return core.role != FOLLOWER or core.leader is None or core.election_deadline <= self._read_until_s
+
+    def _expired(self) -> None:
+        self._timer = None
+        heartbeat_s = self._context.settings.heartbeat_s
+        late_s = self._clock.monotonic() - self._context.core.election_deadline
+        if self.may_campaign or late_s < 0:
+            self._step()
+        elif late_s > heartbeat_s:
+            # The leader may have stalled too, for example on the same host, and needs a moment to send again.
+            self._timer = self._loop.call_later(2 * heartbeat_s, self._read_input)
+        else:
+            self._read_input()
+
+    def _read_input(self) -> None:
+        """Step two turns of the event loop from now: between them it polls the sockets."""
+        self._timer = None
+        began_s = self._clock.monotonic()
+
+        def polled() -> None:
+            self._read_until_s = began_s
+            self._step()
+
+        self._loop.call_soon(lambda: self._loop.call_soon(polled))

@@ -1,0 +1,29 @@
+"""Changes of role, as events of the protocol trace."""
+
+from kvstore.raft.core import FOLLOWER, LEADER, ROLE_NAMES
+from kvstore.telemetry.logging import Trace
+
+Seen = tuple[int, int, str | None]
+"""Role, term, leader."""
+
+
+def trace_change(trace: Trace, before: Seen, now: Seen) -> None:
+    """Trace a change of role. A lone voter wins before it is ever observed as a candidate."""
+    role, term, leader = now
+    began = role != FOLLOWER and (term != before[1] or before[0] == FOLLOWER)
+    if began:
+        trace("election", term=term)
+    if role == LEADER and (began or before[0] != LEADER):
+        trace("leads", term=term)
+    trace("role", role=ROLE_NAMES[role], term=term, leader=leader)
+
+
+def why_it_ends(*, stopped: bool, handed_over: bool, outdated: bool, no_room: bool) -> str:
+    """Why a leadership ended. Without any of these: a majority did not respond in time."""
+    if stopped:
+        return "stopped"
+    if handed_over:
+        return "handed_over"
+    if outdated:
+        return "higher_term"
+    return "no_room" if no_room else "no_majority"

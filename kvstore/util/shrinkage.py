@@ -1,0 +1,23 @@
+"""Notices when a size has fallen for good, so that the disk space or memory behind it can be returned."""
+
+from kvstore import limits
+
+
+class ShrinkDetector:
+    """Follows a size in bytes. Returning space costs in proportion to what is left, so a fall counts only if it is at
+    least `bytes_min` and a share of the peak, and has ended.
+    """
+
+    def __init__(self, bytes_min: int, size: int = 0) -> None:
+        self._bytes_min = bytes_min
+        self._peak = self._last = size
+
+    def reset(self, size: int) -> None:
+        """The space was returned at `size`."""
+        self._peak = self._last = size
+
+    def has_shrunk(self, size: int) -> bool:
+        """Records a periodic sample. True until `reset` once space is worth returning."""
+        falling = self._last - size >= self._bytes_min // 8 + 1
+        self._peak, self._last = max(self._peak, size), size
+        return not falling and self._peak - size >= max(self._bytes_min, self._peak * limits.RECLAIM_SHARE_MIN)

@@ -1,0 +1,196 @@
+"""Bulk data on a slow link makes writes slow and costs no leader, and a returning member catches up."""
+
+import asyncio
+import random
+
+import pytest
+
+from kvstore import limits
+from kvstore.errors import DeadlineExceeded
+from kvstore.node.node import Node
+from kvstore.raft.context import RaftSettings
+from kvstore.testing import SimCluster
+from kvstore.testing.cluster import silence_logs
+from kvstore.transport.messages import Return
+from tests.support.store.sim_levels import NODES, QUORUM, asked, leader_and_followers, others, read, running, write
+
+BYTES_PER_S = 400_000
+NOISE = random.Random(0).randbytes(4 << 20)  # does not compress
+
+
+def noise(number, size):
+    return NOISE[number * size % (len(NOISE) - size) :][:size]
+
+
+@pytest.fixture
+def cluster():
+    silence_logs()
+    settings = RaftSettings(snapshot_log_bytes=100_000, log_keep_bytes=20_000)
+    made = SimCluster(NODES, seed=1, settings=settings, segment_bytes=64 << 10)
+    made.start_all()
+    made.run_for(2.0)
+    yield made
+    made.close()
+
+
+def slow_down(cluster, names=NODES):
+    cluster.network.bytes_per_s.update(dict.fromkeys(names, BYTES_PER_S))
+
+
+def leaderships(cluster):
+    """Changes when any node starts a pre-vote, steps down, or sees another leader."""
+    return [running(cluster, name).trace.counts["role"] for name in NODES]
+
+
+def write_bulk(cluster, via, size):
+    count = 800_000 // size
+    writes = [asked(cluster, via, b"k%d" % number, noise(number, size), timeout_s=30.0) for number in range(count)]
+    cluster.run(asyncio.gather(*writes, return_exceptions=True))
+    return [each.exception() for each in writes if each.exception()]
+
+
+@pytest.mark.parametrize("size", [200_000, 8_000])
+@pytest.mark.parametrize("via", [0, 1], ids=["leader", "follower"])
+def test_bulk_writes_keep_the_leader(cluster, via, size):
+    nodes = leader_and_followers(cluster)
+    cluster.kill(nodes[2])  # so that the leader depends on the follower that forwards
+    slow_down(cluster)
+    before = [running(cluster, name).trace.counts["role"] for name in nodes[:2]]
+    assert write_bulk(cluster, nodes[via], size) == []
+    assert [running(cluster, name).trace.counts["role"] for name in nodes[:2]] == before
+
+
+def test_without_keepalives_the_same_writes_cost_the_leader(cluster, monkeypatch):
+    monkeypatch.setattr(limits, "KEEPALIVE_EVERY_BYTES", 1 << 30)
+    slow_down(cluster)
+    before = leaderships(cluster)
+    write_bulk(cluster, cluster.leader(), 200_000)
+    assert leaderships(cluster) != before
+
+
+def send_response(cluster, source, target, size):
+    engine = running(cluster, source).engine
+    cluster.processes[source].loop.call_soon(engine.send, target, Return(0, [noise(0, size)], None))
+
+
+def test_a_large_response_to_a_follower_keeps_the_leader(cluster):
+    leader, follower, _ = leader_and_followers(cluster)
+    slow_down(cluster)
+    before = leaderships(cluster)
+    send_response(cluster, leader, follower, 500_000)
+    cluster.run_for(2.0)
+    assert leaderships(cluster) == before
+
+
+def test_bulk_data_of_a_former_leader_prevents_no_election(cluster, monkeypatch):
+    former = cluster.leader()
+    engine = running(cluster, former).engine
+    slow_down(cluster)
+    monkeypatch.setattr(engine._elections, "hold_deadline", engine._core.postpone_election)  # it never campaigns
+    engine._core.resign()
+    cluster.run_for(0.06)
+    for name in others(former):
+        send_response(cluster, former, name, 1_000_000)
+    cluster.run_for(1.5)
+    assert cluster.leader() in others(former)
+
+
+def test_keepalives_confirm_no_read_and_refresh_no_state(cluster):
+    leader = cluster.leader()
+    slow_down(cluster)
+    asked(cluster, leader, b"k", noise(0, 600_000), timeout_s=30.0)
+    cluster.run_for(0.1)
+    with pytest.raises(DeadlineExceeded):
+        read(cluster, leader, b"other", QUORUM, timeout_s=1.0)
+    assert cluster.leader() == leader
+    assert all(running(cluster, name).engine.staleness_s() > 1.0 for name in NODES)
+
+
+def test_status_shows_a_member_as_reachable_while_its_response_waits_behind_entries(cluster):
+    leader, _, frozen = leader_and_followers(cluster)
+    slow_down(cluster)
+    asked(cluster, leader, b"k", noise(0, 600_000), timeout_s=30.0)
+    cluster.run_for(0.1)
+    cluster.pause(frozen)
+    view = cluster.run(cluster.call(leader, Node.cluster))
+    assert [member.name for member in view.members if not member.reachable] == [frozen]
+
+
+def return_member(cluster):
+    """A follower returns to a store of 600 kB, on a link that takes more than a second for that."""
+    leader, member, _ = leader_and_followers(cluster)
+    cluster.kill(member)
+    for number in range(20):
+        write(cluster, leader, b"k%d" % number, noise(number, 30_000))
+    cluster.run_for(1.5)
+    slow_down(cluster, [leader])
+    cluster.start(member)
+    return leader, member
+
+
+def write_steadily(cluster, leader, seconds):
+    """Overwrites a key at a quarter of the link's speed, which is half of what each of two followers gets."""
+    for number in range(int(seconds * 10)):
+        asked(cluster, leader, b"hot", noise(number, 10_000), timeout_s=30.0)
+        cluster.run_for(0.1)
+
+
+@pytest.fixture
+def small_chunks(monkeypatch):
+    monkeypatch.setattr(limits, "SNAPSHOT_CHUNK_BYTES", 16 << 10)
+
+
+def catch_up_of(cluster, member, via):
+    view = cluster.run(cluster.call(via, Node.cluster))
+    return next(each.catch_up for each in view.members if each.name == member)
+
+
+@pytest.mark.usefixtures("small_chunks")
+def test_a_returning_member_catches_up_with_one_snapshot_while_writes_go_on(cluster):
+    leader, member = return_member(cluster)
+    write_steadily(cluster, leader, 1.0)
+    early = catch_up_of(cluster, member, via=others(leader, member)[0])
+    write_steadily(cluster, leader, 0.3)
+    later = catch_up_of(cluster, member, via=leader)
+    assert 0 < early["snapshot_received_bytes"] < later["snapshot_received_bytes"] < later["snapshot_bytes"]
+    write_steadily(cluster, leader, 9.0)
+    node = running(cluster, leader)
+    assert node.trace.counts["snapshot_sending"] == 1
+    assert node.engine.applied_index - running(cluster, member).engine.applied_index < 3
+    assert catch_up_of(cluster, member, via=leader) is None
+
+
+@pytest.mark.usefixtures("small_chunks")
+def test_a_member_that_writes_outrun_is_reported_with_its_repeated_snapshots(cluster, monkeypatch):
+    monkeypatch.setattr(limits, "CATCH_UP_LOG_SNAPSHOT_INTERVALS", -100)  # no log is kept
+    leader, member = return_member(cluster)
+    write_steadily(cluster, leader, 6.0)
+    assert running(cluster, leader).engine.backlogs()[member].snapshots_installed >= 1
+
+
+@pytest.mark.usefixtures("small_chunks")
+def test_the_log_for_a_frozen_member_is_kept_within_a_bound(cluster):
+    leader, member = return_member(cluster)
+    cluster.run_for(0.7)
+    node = running(cluster, leader)
+    bound = node.engine.backlogs()[member].snapshot_bytes + 4 * cluster.settings.snapshot_log_bytes
+    cluster.pause(member)
+    cluster.network.bytes_per_s.clear()
+    sizes = []
+    for _ in range(36):
+        write(cluster, leader, b"k", bytes(50_000), timeout_s=5.0)  # compresses, so the snapshot does not grow
+        cluster.run_for(0.1)
+        sizes.append(node._journal.bytes_since(0))
+    assert bound * 0.8 < max(sizes) < bound * 1.5
+    assert node._journal.bytes_since(0) < bound / 3
+
+
+@pytest.mark.usefixtures("small_chunks")
+def test_the_snapshot_for_a_member_that_has_ended_is_closed(cluster):
+    leader, member = return_member(cluster)
+    cluster.run_for(0.7)
+    engine = running(cluster, leader).engine
+    assert member in engine.backlogs()
+    cluster.kill(member)
+    cluster.run_for(0.5)
+    assert engine.backlogs() == {}

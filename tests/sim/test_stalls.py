@@ -1,0 +1,71 @@
+"""A node does not take its own stall for the silence of its peers (rule R14), nor a hung member for a live one."""
+
+import pytest
+
+from kvstore.errors import MembershipRefused
+from tests.support.store.sim_levels import NODES, leader_and_followers, others, running, write
+
+
+def role_changes(cluster):
+    return [running(cluster, name).trace.counts["role"] for name in NODES]
+
+
+def stall(cluster, names, seconds):
+    """One long turn of the event loop. Afterwards its overdue timers run before it reads, as in uvloop."""
+    for name in names:
+        cluster.pause(name)
+    cluster.run_for(seconds)
+    for name in names:
+        cluster.processes[name].loop._put_off.sort(key=lambda call: getattr(call.callback, "__name__", "") == "hear")
+        cluster.resume(name)
+
+
+@pytest.mark.parametrize("seconds", [0.32, 0.4, 0.5, 0.52, 2.0])
+def test_a_follower_reads_waiting_heartbeats_before_it_gives_up_its_leader(cluster, seconds):
+    before = role_changes(cluster)
+    for follower in others(cluster.leader()) * 3:
+        stall(cluster, [follower], seconds)
+        cluster.run_for(0.5)
+    assert role_changes(cluster) == before
+
+
+def test_a_stall_of_all_nodes_together_keeps_the_leader(cluster):
+    before = role_changes(cluster)
+    stall(cluster, NODES, 2.0)
+    cluster.run_for(1.0)
+    assert role_changes(cluster) == before
+
+
+def test_a_leader_that_stalls_again_and_again_still_notices_that_it_is_cut_off(cluster):
+    leader = cluster.leader()
+    cluster.partition([leader], others(leader))
+    for _ in range(8):
+        stall(cluster, [leader], 0.2)
+        cluster.run_for(0.001)
+    assert not running(cluster, leader).engine.leads
+
+
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize("hung_for_s", [0.0, 0.25])
+def test_a_removal_is_refused_just_after_another_member_has_hung(cluster, hung_for_s, force):
+    leader, hung, healthy = leader_and_followers(cluster)
+    cluster.pause(hung)
+    cluster.run_for(hung_for_s)
+    with pytest.raises(MembershipRefused, match=f"{hung} cannot be reached"):
+        cluster.run(cluster.call(leader, lambda node: node.membership.remove(healthy, 5.0, force=force)))
+    write(cluster, leader, b"k", b"v")
+
+
+def test_a_removal_is_refused_if_another_member_hangs_during_the_retirement(cluster):
+    leader, hung, healthy = leader_and_followers(cluster)
+    retirement = running(cluster, leader).membership._retirement
+    retire = retirement.retire
+
+    async def hang_and_retire(name, at):
+        cluster.pause(hung)
+        return await retire(name, at)
+
+    retirement.retire = hang_and_retire
+    with pytest.raises(MembershipRefused, match=f"{hung} cannot be reached"):
+        cluster.run(cluster.call(leader, lambda node: node.membership.remove(healthy, 5.0)))
+    write(cluster, leader, b"k", b"v")

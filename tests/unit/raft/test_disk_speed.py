@@ -1,0 +1,25 @@
+"""The longest of the latest syncs, by which `kv doctor` judges a disk."""
+
+from kvstore import limits
+from kvstore.raft.disk_speed import DiskSpeed
+
+
+def observe(disk, count, seconds, now_s=10.0):
+    for _ in range(count):
+        disk.observe(now_s - seconds, now_s)
+
+
+def test_a_few_slow_syncs_count_after_thousands_of_fast_ones_until_the_disk_has_recovered():
+    disk = DiskSpeed(0.05, 0.3)
+    observe(disk, 5_000, 0.0)
+    observe(disk, 2, 1.0)
+    assert disk.latest_max_s(10.0) == 1.0
+    assert disk.latest_max_s(11.0 + limits.LATEST_SYNCS_S_MAX) == 0.0
+    observe(disk, limits.LATEST_SYNCS_MAX, 0.0)
+    assert disk.latest_max_s(10.0) == 0.0
+
+
+def test_a_sync_that_has_not_ended_counts():
+    disk = DiskSpeed(0.05, 0.3)
+    disk.syncing_since_s = 10.0
+    assert disk.latest_max_s(1_000.0) == 990.0
