@@ -562,6 +562,12 @@ HEARTBEAT_MS_MIN: Final = 5
 HEARTBEAT_MS_MAX: Final = 10_000
 ELECTION_MS_MIN: Final = 20
 ELECTION_MS_MAX: Final = 60_000
+LEADER_PRIORITY_DEFAULT: Final = 50
+LEADER_PRIORITY_MAX: Final = 100
+# A voter with a higher priority gets the leadership once it has been healthy for so long; the longest pause between two
+# such handovers.
+PRIORITY_SETTLE_S: Final = 5.0
+PRIORITY_PAUSE_S_MAX: Final = 300.0
 SNAPSHOT_LOG_BYTES_MIN: Final = 4_096
 LOG_BYTES_MAX: Final = 1 << 40
 BACKUP_EVERY_S_MIN: Final = 1

@@ -300,6 +300,7 @@ class Server:
             http_url,
             str(config.advertised("peer")),
             etcd=etcd_url,
+            priority=config.leader_priority,
         )
         if isinstance(redis := self._protocols.get("redis"), RedisServer):
             hello = hello._replace(redis=str(redis.sentinel.address))
@@ -440,6 +441,7 @@ def _raft_settings(config: ServerConfig) -> RaftSettings:
         snapshot_log_bytes=config.snapshot_log_bytes,
         log_keep_bytes=config.log_keep_bytes,
         bootstrap_incomplete=config.bootstrap_incomplete,
+        priority=config.leader_priority,
     )
 
 

@@ -77,6 +77,7 @@ class ServerConfig:
     heartbeat_ms: int
     election_ms_min: int
     election_ms_max: int
+    leader_priority: int
     snapshot_log_bytes: int
     log_keep_bytes: int
     data_bytes_max: int

@@ -363,6 +363,13 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         limits.ELECTION_MS_MAX,
         "Longest silence before an election; above `election_ms_min`, so that nodes rarely stand at the same moment.",
     ),
+    _setting(
+        "leader_priority",
+        "N",
+        limits.LEADER_PRIORITY_DEFAULT,
+        whole("points", 0, limits.LEADER_PRIORITY_MAX),
+        "Leadership moves to the healthy voter with the highest priority, 0 to 100. Give a distant member a lower one.",
+    ),
     _bytes(
         "snapshot_log_bytes",
         32 << 20,

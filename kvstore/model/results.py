@@ -178,7 +178,7 @@ class MemberView(NamedTuple):
     """One member as the answering node sees it; indices are None where it cannot know them. `refusal`: why one of both
     refuses the other, if that is why it is not reachable. `catch_up`, while it is far behind: the size of the snapshot
     that it gets (`snapshot_bytes`, 0 without one), `snapshot_received_bytes`, the `log_bytes` that it needs after that,
-    and `snapshots_installed` since it was last up to date.
+    and `snapshots_installed` since it was last up to date. `priority`: its `leader_priority`, while it is connected.
     """
 
     name: str
@@ -193,6 +193,7 @@ class MemberView(NamedTuple):
     digest: dict[str, Any] | None
     refusal: str | None = None
     catch_up: dict[str, int] | None = None
+    priority: int | None = None
 
 
 class ClusterView(NamedTuple):

@@ -29,6 +29,7 @@ from kvstore.node.hinted.hints import HintLog, OverlaySubscriber, Pending
 from kvstore.node.leases import LeaseKeeper
 from kvstore.node.membership.catch_up import CatchUp
 from kvstore.node.membership.members import DIGEST_EVERY, Membership, Overview
+from kvstore.node.membership.priority import PriorityHandover
 from kvstore.node.membership.removal import RemovalCheck
 from kvstore.node.op_work import changes_of
 from kvstore.node.proposals import Features, Proposals
@@ -232,7 +233,8 @@ class Node(AppliedState):
         )
         self.membership = Membership(site, self._applied_waits, self._retirement, opened.identity.identity)
         self.removal = RemovalCheck(site)
-        self._overview = Overview(site, opened.identity.cluster_id, self._intents, self.alarms)
+        self._priority_handover = PriorityHandover(loop, self.engine, self.alarms, settings.priority)
+        self._overview = Overview(site, opened.identity.cluster_id, self._intents, self.alarms, settings.priority)
         self._overview.machine = opened.machine
         self.compaction = Compaction(
             loop=loop,
@@ -270,6 +272,7 @@ class Node(AppliedState):
         self._overview.http = http
         self.engine.start(transport)
         self.membership.start()
+        self._priority_handover.start()
         self.clock_watch.start()
         self.forwarder.wake()
         self.renewal.start()
@@ -312,6 +315,7 @@ class Node(AppliedState):
         self.leases.close()
         self.expiry.close()
         self.membership.close()
+        self._priority_handover.close()
         self.clock_watch.close()
         self.fence.close()
         self.forwarder.close()

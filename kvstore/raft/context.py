@@ -24,6 +24,7 @@ class RaftSettings(NamedTuple):
     log_keep_bytes: int = 8 << 20
     bootstrap_incomplete: bool = False
     lean_steps: bool = True
+    priority: int = limits.LEADER_PRIORITY_DEFAULT
 
 
 class Context:
@@ -69,6 +70,11 @@ class Context:
         """(term, index) of the last entry: compares as Raft 5.4.1 compares logs."""
         _, index, term = self.journal.entries[-1]
         return term, index
+
+    def priority_of(self, name: str) -> int:
+        """The `leader_priority` of another member; below all priorities while it is not connected."""
+        peer = self.transport.peer(name)
+        return -1 if peer is None else peer.priority
 
     def send(self, peer: str, message: Message) -> None:
         """Send at once: only what promises nothing that a crash could take back."""

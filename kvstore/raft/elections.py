@@ -81,6 +81,7 @@ class Elections:
         self._pre_votes: set[str] = set()
         self._pre_term = 0
         self._pre_vote_won = False
+        self._yielded = False  # to a voter with a higher priority, since the last message of a leader
         self._transfer_term = 0
         self._votes: set[str] = set()
         self._votes_term = 0
@@ -91,7 +92,7 @@ class Elections:
         """A message of the present term's leader arrived: any pre-vote of ours is pointless (R7, R8)."""
         self._leader_contact_s = self._context.now_s
         self._pre_votes.clear()
-        self._pre_vote_won = False
+        self._pre_vote_won = self._yielded = False
 
     def leader_lost(self) -> None:
         """The leader's process closed its connection: do not wait for its silence to last a whole timeout."""
@@ -124,9 +125,10 @@ class Elections:
             return
         if core.stretch_timeout(context.disk.stretch(context.now_s)):
             return
+        former = core.leader
         core.postpone_election()
         core.forget_leader()
-        if context.name not in context.voters or self._founding.waits:
+        if context.name not in context.voters or self._founding.waits or self._yields(former):
             return
         self._pre_votes = {context.name}
         self._pre_term = core.term + 1
@@ -135,6 +137,15 @@ class Elections:
         for peer in context.voters:
             if peer != context.name:
                 context.send(peer, VoteRequest(self._pre_term, index, term, pre=True, transfer=False))
+
+    def _yields(self, former_leader: str | None) -> bool:
+        """Whether to let one timeout pass, so that a connected voter with a higher priority campaigns first."""
+        if self._yielded:
+            return False
+        context = self._context
+        rivals = (name for name in context.voters if name not in (context.name, former_leader))
+        self._yielded = any(context.priority_of(name) > context.settings.priority for name in rivals)
+        return self._yielded
 
     # -- messages
 

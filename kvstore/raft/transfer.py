@@ -43,11 +43,18 @@ class LeadershipTransfer:
 
 
 def best_target(context: Context, lead: Leadership) -> str | None:
-    """The follower that holds most of the log among those that answer and have room, or None."""
+    """Of the voters that answer and have room, one that is not far behind, with the highest priority, then the longest
+    log; None if there is none.
+    """
     # Who has not answered in this term may have room or not: that is not known yet.
     alive = [
         peer
         for peer in lead.peers
         if lead.lag_s(peer) <= context.election_s_min and lead.progress[peer].room and lead.progress[peer].match > 0
     ]
-    return max(alive, key=lambda peer: (lead.progress[peer].match, peer), default=None)
+    behind = lead.backlogs()
+
+    def rank(peer: str) -> tuple[int, int, str]:
+        return -1 if peer in behind else context.priority_of(peer), lead.progress[peer].match, peer
+
+    return max(alive, key=rank, default=None)

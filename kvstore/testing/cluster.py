@@ -168,6 +168,7 @@ class SimCluster:
         self._disk_bytes = disk_bytes
         self.vaults: dict[str, Vault] = {}  # of nodes that encrypt what they keep
         self.sync_s: dict[str, float] = {}  # hosts whose disk is slow, and how long each sync takes
+        self.priorities: dict[str, int] = {}  # `leader_priority` by member, where it is not the default
         self.crashes_total = 0
         self.error: BaseException | None = None
         self.expected_failures: set[str] = set()  # nodes whose disk fails: they may stop by themselves
@@ -278,10 +279,11 @@ class SimCluster:
             configuration=lambda: node.engine.configuration,
         )
         beside = partial(SimBeside, process.loop, self._offload_rng, lambda: self.sync_s.get(host, 0.0))
+        settings = self.settings._replace(priority=self.priorities.get(name, self.settings.priority))
         node = SimNode(
             opened=opened,
             # Some take no lean steps, which must make no difference.
-            settings=self.settings._replace(lean_steps=self.settings.lean_steps and self._steps_rng.random() < 0.7),
+            settings=settings._replace(lean_steps=settings.lean_steps and self._steps_rng.random() < 0.7),
             clock=process.clock,
             rng=rng,
             loop=process.loop,
@@ -297,7 +299,14 @@ class SimCluster:
         process.node, process.transport = (
             node,
             PeerTransport(
-                hello=Peer(name, identity.identity, identity.incarnation, f"http://{host}", f"{host}:{PORT}"),
+                hello=Peer(
+                    name,
+                    identity.identity,
+                    identity.incarnation,
+                    f"http://{host}",
+                    f"{host}:{PORT}",
+                    priority=settings.priority,
+                ),
                 cluster_id=identity.cluster_id,
                 events=node,
                 authorise=connections.authorise,

@@ -535,6 +535,7 @@ def peer_of(hello: messages.Hello) -> Peer:
         hello.start,
         etcd=hello.etcd,
         redis=hello.redis,
+        priority=hello.priority,
     )
 
 

@@ -251,6 +251,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     start: Index = 0
     etcd: _Text = ""
     redis: _Text = ""
+    priority: Index = limits.LEADER_PRIORITY_DEFAULT
 
 
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):
@@ -441,7 +442,7 @@ class Peer(NamedTuple):
     its log held anything at that moment; `features` its level (kvstore.model.features); `calls` the version of its
     calls (CALLS). `incarnation` counts the starts of its directory, `start` is a random number of this start. `found`:
     it was reached at the address that it advertises. `http`, `etcd`: its client URLs. `redis`: HOST:PORT
-    for Redis clients; empty without that port, and before 0.11.
+    for Redis clients; empty without that port, and before 0.11. `priority`: its `leader_priority`.
     """
 
     name: str
@@ -456,6 +457,7 @@ class Peer(NamedTuple):
     found: bool = False
     etcd: str = ""
     redis: str = ""
+    priority: int = limits.LEADER_PRIORITY_DEFAULT
 
     def outdates(self, other: "Peer") -> bool:
         """Whether this is a later start of the same data directory. Where copies of it were started as often, chance

@@ -90,6 +90,7 @@ class PeerTransport:
                 start=self._rng.getrandbits(62),
                 etcd=hello.etcd,
                 redis=hello.redis,
+                priority=hello.priority,
             )
         )
         later = call_later or _loop_call_later

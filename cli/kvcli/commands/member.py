@@ -101,7 +101,10 @@ def _warn_of_even(members: int) -> None:
 @click.argument("name", required=False, shell_complete=completing.members)
 @global_options
 def transfer(name: str | None) -> None:
-    """Transfer leadership to NAME, or to the most up-to-date voter."""
+    """Transfer leadership to NAME, or to the most up-to-date voter of the highest priority.
+
+    It returns within seconds to a healthy voter with a higher leader_priority.
+    """
 
     async def change(client: AsyncClient) -> str | None:
         return (await client.transfer_leader(name)).leader

@@ -33,7 +33,8 @@ def status(watch: bool, interval_s: float) -> int:
     """Show the leader, term, revision, members and alarms, as seen by the responding node.
 
     UP: whether that node reaches the member. MATCH: the last log entry known to be replicated to it. APPLIED: the last
-    entry it has applied. PENDING: its writes at level one that are not yet replicated.
+    entry it has applied. PENDING: its writes at level one that are not yet replicated. PRIORITY, if they differ:
+    its leader_priority.
     """
     if not watch:
         show_cluster()
@@ -76,7 +77,7 @@ def _show(document: dict[str, Any], mode: Mode) -> None:
         output.write_json(document)
         return
     output.write_line(_head(document))
-    output.write_rows(_COLUMNS, _rows(document), mode)
+    output.write_rows(_columns(document), _rows(document), mode)
     for line in _alarms(document):
         output.write_line(line)
 
@@ -103,7 +104,7 @@ async def _picture(client: "AsyncClient") -> "Text":
     except (KvError, LocalError) as failed:
         lines = advice(settings().endpoints) if isinstance(failed, CannotConnect) else []
         return Text("\n".join([explain(failed), *lines]), style="red")
-    return Text("\n".join([_head(document), *output.aligned(_COLUMNS, _rows(document)), *_alarms(document)]))
+    return Text("\n".join([_head(document), *output.aligned(_columns(document), _rows(document)), *_alarms(document)]))
 
 
 def _head(document: dict[str, Any]) -> str:
@@ -113,8 +114,14 @@ def _head(document: dict[str, Any]) -> str:
     )
 
 
+def _columns(document: dict[str, Any]) -> list[str]:
+    priorities = {member.get("priority") for member in document.get("members", [])} - {None}
+    return [*_COLUMNS, "PRIORITY"] if len(priorities) > 1 else _COLUMNS
+
+
 def _rows(document: dict[str, Any]) -> list[list[str]]:
-    return [_row(member) for member in document.get("members", [])]
+    width = len(_columns(document))
+    return [_row(member)[:width] for member in document.get("members", [])]
 
 
 def _alarms(document: dict[str, Any]) -> list[str]:
@@ -134,7 +141,7 @@ def _row(member: dict[str, Any]) -> list[str]:
     names = ("name", "role", "voter", "reachable", "http", "match_index", "applied_index")
     # An unreachable member's count is unknown.
     pending = member.get("intents_pending") if member.get("reachable") else None
-    return [*(_cell(member.get(name)) for name in names), _cell(pending)]
+    return [*(_cell(member.get(name)) for name in names), _cell(pending), _cell(member.get("priority"))]
 
 
 def _cell(value: Any) -> str:

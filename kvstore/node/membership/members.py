@@ -532,7 +532,8 @@ class _Survey(NamedTuple):
 class Overview:
     """Queries the members and combines their responses."""
 
-    def __init__(self, site: NodeContext, cluster_id: str, intents: HintLog, alarms: Alarms) -> None:
+    def __init__(self, site: NodeContext, cluster_id: str, intents: HintLog, alarms: Alarms, priority: int) -> None:
+        self._priority = priority
         self._site = site
         self._cluster_id = cluster_id
         self._engine = site.engine
@@ -633,7 +634,21 @@ class Overview:
         http = self.http if name == self._engine.name else (peer.http if peer else member.http) or None
         role = "follower" if member.voter else "learner"
         catch_up = survey.backlogs[name]._asdict() if name in survey.backlogs else None
-        view = MemberView(name, role, member.voter, True, http, member.peer, match, None, 0, None, catch_up=catch_up)
+        priority = self._priority if name == self._engine.name else peer.priority if peer else None
+        view = MemberView(
+            name,
+            role,
+            member.voter,
+            True,
+            http,
+            member.peer,
+            match,
+            None,
+            0,
+            None,
+            catch_up=catch_up,
+            priority=priority,
+        )
         if response is None:
             return view._replace(reachable=name in survey.busy, refusal=self._engine.refusal(name))
         role, applied, last, _, shown, pending, _ = response

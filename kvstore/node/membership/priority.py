@@ -1,0 +1,75 @@
+"""Moves leadership to the healthy voter with the highest `leader_priority`.
+
+Members report their priorities in their handshakes. A priority is a preference and never a condition: every voter can
+lead, so priorities do not reduce availability. They also order elections (`kvstore.raft.elections`).
+"""
+
+import asyncio
+from typing import Final
+
+import structlog
+
+from kvstore import limits
+from kvstore.node.context import Alarms
+from kvstore.raft.leader import Leadership
+from kvstore.raft.node import RaftNode
+
+log = structlog.get_logger()
+
+CHECK_EVERY_S: Final = 0.5
+
+
+class PriorityHandover:
+    """Runs on every node from `start` to `close`, and acts while it leads. `priority` is this node's own."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, engine: RaftNode, alarms: Alarms, priority: int) -> None:
+        self._loop = loop
+        self._engine = engine
+        self._alarms = alarms
+        self._priority = priority
+        self._timer: asyncio.TimerHandle | None = None
+        self._healthy_since_s: dict[str, float] = {}
+        self._attempted_s = float("-inf")
+        self._pause_s = 0.0  # after the last attempt
+
+    def start(self) -> None:
+        """Schedule the next check."""
+        self._timer = self._loop.call_later(CHECK_EVERY_S, self._check)
+
+    def close(self) -> None:
+        """Stop."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _check(self) -> None:
+        self.start()
+        now_s, lead = self._loop.time(), self._engine.leadership
+        candidates = {} if lead is None else self._candidates(lead)
+        self._healthy_since_s = {name: self._healthy_since_s.get(name, now_s) for name in candidates}
+        settled = [
+            name for name, since_s in self._healthy_since_s.items() if now_s - since_s >= limits.PRIORITY_SETTLE_S
+        ]
+        if settled and now_s >= self._attempted_s + self._pause_s:
+            self._hand_over(max(settled, key=candidates.__getitem__), now_s)
+
+    def _candidates(self, lead: Leadership) -> dict[str, int]:
+        """The healthy voters whose priority is above this node's, with that priority."""
+        engine = self._engine
+        unfit = {alarm.node for alarm in self._alarms} | engine.backlogs().keys()
+        return {
+            name: peer.priority
+            for name in lead.peers
+            if (peer := engine.peer(name)) is not None
+            and peer.priority > self._priority
+            and engine.answers(name)
+            and lead.progress[name].room
+            and name not in unfit
+        }
+
+    def _hand_over(self, target: str, now_s: float) -> None:
+        """Each attempt pauses writes, and the target may fail or hand back. So repeated attempts become rarer."""
+        repeated = now_s - self._attempted_s < 2 * limits.PRIORITY_PAUSE_S_MAX
+        self._pause_s = min(2 * self._pause_s, limits.PRIORITY_PAUSE_S_MAX) if repeated else limits.PRIORITY_SETTLE_S
+        self._attempted_s = now_s
+        log.info("priority_handover", to=target)
+        self._engine.transfer(target, lambda _error: None)

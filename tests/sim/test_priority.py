@@ -1,0 +1,115 @@
+"""Leadership prefers members with a higher `leader_priority`, and availability does not depend on them."""
+
+import pytest
+
+from kvcli.commands.status import _columns, _rows
+from kvstore import limits
+from kvstore.http.answer import cluster_body
+from kvstore.node.node import Node
+from kvstore.testing import SimCluster
+from kvstore.testing.cluster import silence_logs
+from tests.support.store.sim_levels import NODES, run_until, running, write
+
+SETTLED_S = limits.PRIORITY_SETTLE_S + 2.0
+
+
+@pytest.fixture
+def start():
+    silence_logs()
+    clusters = []
+
+    def start(seed=1, **priorities):
+        clusters.append(cluster := SimCluster(NODES, seed=seed))
+        cluster.priorities.update(priorities)
+        cluster.start_all()
+        cluster.run_for(1.0)
+        return cluster
+
+    yield start
+    for cluster in clusters:
+        cluster.close()
+
+
+def transfer(cluster, name):
+    cluster.run(cluster.call(name, lambda node: node.transfer_leader(name, timeout_s=2.0)))
+    assert cluster.leader() == name
+
+
+def test_leadership_moves_to_the_highest_priority_and_stays_there(start):
+    cluster = start(n1=0, n2=90)
+    transfer(cluster, "n1")
+    cluster.run_for(SETTLED_S)
+    assert cluster.leader() == "n2"
+    elections = cluster.invariants.elections_total
+    cluster.run_for(2 * SETTLED_S)
+    assert cluster.invariants.elections_total == elections
+
+
+def test_equal_priorities_move_nothing(start):
+    cluster = start(n3=0)
+    transfer(cluster, "n2")
+    cluster.run_for(SETTLED_S)
+    assert cluster.leader() == "n2"
+
+
+@pytest.mark.parametrize("fault", ["kill", "power_off", "stop"])
+@pytest.mark.parametrize("seed", range(5))
+def test_the_member_with_a_low_priority_does_not_succeed_a_leader(start, seed, fault):
+    cluster = start(seed, n3=0)
+    transfer(cluster, "n1")
+    write(cluster, "n1", b"k", b"v")
+    cluster.run_for(0.2)
+    getattr(cluster, fault)("n1")
+    run_until(cluster, lambda: cluster.leader() not in (None, "n1"))
+    assert cluster.leader() == "n2"
+
+
+def test_the_member_with_a_low_priority_leads_when_only_it_can(start):
+    cluster = start(n3=0)
+    transfer(cluster, "n1")
+    cluster.kill("n2")
+    write(cluster, "n1", b"k", b"only on n1 and n3")
+    cluster.kill("n1")
+    cluster.start("n2")
+    cluster.run_for(2.0)
+    assert cluster.leader() == "n3"
+    write(cluster, "n2", b"k", b"v")
+    cluster.run_for(SETTLED_S)
+    assert cluster.leader() == "n2"
+
+
+@pytest.mark.parametrize("fault", ["frozen", "wrong clock", "restarting"])
+def test_an_unhealthy_member_gets_no_leadership(start, fault):
+    cluster = start(n2=90)
+    transfer(cluster, "n1")
+    if fault == "frozen":
+        cluster.pause("n2")
+    elif fault == "wrong clock":
+        cluster.jump_clock("n2", 600_000)
+    for _ in range(3):
+        if fault == "restarting":
+            cluster.kill("n2")
+            cluster.run_for(0.6)
+            cluster.start("n2")
+        cluster.run_for(limits.PRIORITY_SETTLE_S - 1.0)
+    assert running(cluster, "n1").trace.counts["handover"] <= 1  # at most the one before the test's own transfer
+    assert cluster.leader() == "n1"
+
+
+def test_handovers_that_fail_become_rarer(start, monkeypatch):
+    cluster = start(n2=90)
+    transfer(cluster, "n1")
+    monkeypatch.setattr(running(cluster, "n2").engine._elections, "campaign_at_once", lambda: None)
+    counts = running(cluster, "n1").trace.counts
+    before = counts["handover"]
+    cluster.run_for(7 * limits.PRIORITY_SETTLE_S)
+    assert counts["handover"] - before == 3  # after 1, 2 and 4 times the settling time
+
+
+def test_status_shows_priorities_only_if_they_differ(start):
+    def table(cluster):
+        document = cluster_body(cluster.run(cluster.call("n1", Node.cluster)))
+        return [_columns(document), *_rows(document)]
+
+    assert [row[-1] for row in table(start(n3=0))] == ["PRIORITY", "50", "50", "0"]
+    assert "PRIORITY" not in table(start())[0]
