@@ -226,7 +226,8 @@ def test_a_hello_of_a_later_version_with_more_fields_is_understood() -> None:
     released = ["hello", 3, "cluster", "n1", "id1", 7, "http://n1:8480", "", True, 5, 2, 9, "http://n1:2379"]
     known = partial(messages.Hello, *released[1:])
     assert messages.decode_greeting(msgpack.packb(released)) == known(redis="")
-    assert messages.decode_greeting(msgpack.packb([*released, "n1:6379", {"new": [1]}])) == known(redis="n1:6379")
+    later = [*released, "n1:6379", 10, {"new": [1]}]
+    assert messages.decode_greeting(msgpack.packb(later)) == known(redis="n1:6379", priority=10)
     assert messages.speaks(3)
     assert messages.speaks(1)
     assert not messages.speaks(messages.PROTOCOL_VERSION_MIN - 1)
