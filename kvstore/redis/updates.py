@@ -9,6 +9,7 @@ from functools import partial
 from types import CoroutineType
 from typing import Final, NamedTuple, Protocol, TypeVar
 
+import msgspec
 import structlog
 
 from kvstore import limits
@@ -526,7 +527,9 @@ def _operation(
 
 
 def _within_size(op: Op) -> Op:
-    if op_bytes(op) > limits.REDIS_COMMAND_BYTES_MAX:
+    """`op_bytes` overestimates short elements, so just above the bound the encoding decides."""
+    size, bound = op_bytes(op), limits.REDIS_COMMAND_BYTES_MAX
+    if size > bound and (size > bound + bound // 4 or len(msgspec.msgpack.encode(op)) > bound):
         raise too_large(f"a transaction has {limits.REDIS_COMMAND_BYTES_MAX:,} bytes at most")
     return op
 

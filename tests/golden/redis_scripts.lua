@@ -55,6 +55,9 @@ local redis = {call = function(word) ARGV[1] = word end} redis.call('mine') retu
 local t = {redis = {call = function(word) ARGV[1] = word end}} t.redis.call('mine') return ARGV[1]
 local function f() redis.call('rpush', 'order', 1) return 2 end redis.call('rpush', 'order', f()) ; redis.call('rpush', 'order', 3) return redis.call('lrange', 'order', 0, -1)
 local function f() return redis.call('echo', 'a'), redis.call('echo', 'b') end return {f()}
+for i = 1, 300 do redis.call(i % 100 == 0 and 'lpush' or 'rpush', 'long', i, -i) end return redis.call('lrange', 'long', 0, -1)
+for i = 1, 3 do redis.call('sadd', 'few', unpack({'a', 'b'}, i)) end
+return redis.call('scard', 'few')
 
 -- Loops that read one hash or set, and change it in between
 local n = 0 for i = 1, 60 do n = n + redis.call('hexists', 'h', 'f') if i == 40 then redis.call('hdel', 'h', 'f') end end return n

@@ -33,10 +33,12 @@ RETURN: Final = 2
 
 _DEPTH_MAX: Final = 64
 _SCRIPTS_MAX: Final = 256
-_SENT_CALLS_MAX: Final = 128
+_SENT_WORDS_MAX: Final = 384
 _SENT_BYTES_MAX: Final = 256 << 10
 # Commands are not charged to the script: each adds this much to its processor time.
 _CALL_CPU_S: Final = 0.00005
+_CALLS_PER_CREDIT: Final = 128
+_VARIADIC: Final = frozenset((b"rpush", b"lpush", b"sadd", b"srem", b"hdel", b"zrem"))
 _ADDRESS_SPACE_PER_LUA_BYTE: Final = 16
 _INTEGERS: Final = range(-(1 << 63), 1 << 63)
 _ABORTED: Final = "the script was aborted"
@@ -81,7 +83,7 @@ class Sandbox:
         self._protocol = 2
         self._aborted = False
         self._sent: list[tuple[int, list[bytes]]] = []
-        self._sent_bytes = self._calls = 0
+        self._sent_words = self._sent_bytes = self._calls = 0
         self._lookups: dict[bytes, tuple[bytes, dict[bytes, Any], Any]] = {}
 
     def serve(self, cpu_s: float) -> None:
@@ -101,7 +103,7 @@ class Sandbox:
     def send(self, kind: int, body: Any) -> None:
         """Send a message, with the commands that need no reply."""
         packed = self._msgpack.encode([kind, self._sent, body])
-        self._sent, self._sent_bytes = [], 0
+        self._sent, self._sent_words, self._sent_bytes = [], 0, 0
         sys.stdout.buffer.write(len(packed).to_bytes(4, "big") + packed)
         sys.stdout.buffer.flush()
 
@@ -130,22 +132,36 @@ class Sandbox:
         except TypeError:
             return self._to_lua({"err": b"ERR Lua redis lib command arguments must be strings or integers"})
         self._calls += 1
-        if not self._calls % _SENT_CALLS_MAX:
+        if not self._calls % _CALLS_PER_CREDIT:
             left_s, _ = signal.getitimer(signal.ITIMER_PROF)
-            signal.setitimer(signal.ITIMER_PROF, left_s + _SENT_CALLS_MAX * _CALL_CPU_S)
+            signal.setitimer(signal.ITIMER_PROF, left_s + _CALLS_PER_CREDIT * _CALL_CPU_S)
         if self._lookups:
             lookup = self._lookups.get(words[1]) if count == 3 else None
             if lookup is not None and lookup[0] == words[0]:
                 return self._to_lua(lookup[1].get(words[2], lookup[2]))
             for word in words:
                 self._lookups.pop(word, None)
-        if line:
+        if not line:
+            return self._call(words)
+        self._queue(line, words)
+        return None
+
+    def _queue(self, line: int, words: list[bytes]) -> None:
+        """A loop that adds or removes one element at a time becomes one command with many."""
+        last_line, last = self._sent[-1] if self._sent else (0, [])
+        if (
+            last_line == line
+            and last[:2] == words[:2]
+            and min(len(last), len(words)) > 2
+            and words[0].lower() in _VARIADIC
+        ):
+            last += words[2:]
+        else:
             self._sent.append((line, words))
-            self._sent_bytes += sum(map(len, words))
-            if len(self._sent) >= _SENT_CALLS_MAX or self._sent_bytes >= _SENT_BYTES_MAX:
-                self.send(SEND, None)
-            return None
-        return self._call(words)
+        self._sent_words += len(words)
+        self._sent_bytes += sum(map(len, words))
+        if self._sent_words >= _SENT_WORDS_MAX or self._sent_bytes >= _SENT_BYTES_MAX:
+            self.send(SEND, None)
 
     def _call(self, words: list[bytes]) -> Any:
         self.send(CALL, (self._protocol, words))
