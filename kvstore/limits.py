@@ -246,7 +246,7 @@ LUA_SCRIPT_S_MAX: Final = 10.0
 LUA_MEMORY_BYTES_MAX: Final = 64 << 20
 LUA_START_S_MAX: Final = 60.0
 # A hash or set that is sent to a script as a whole, in place of many calls.
-LUA_LOOKUP_BYTES_MAX: Final = 32 << 20
+LUA_LOOKUP_BYTES_MAX: Final = 16 << 20
 # A popped element counts as received after so long; how long a reset can follow the end of a connection.
 REDIS_RECEIVED_AFTER_S: Final = 5.0
 REDIS_RESET_WAIT_S: Final = 0.2

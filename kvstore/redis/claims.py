@@ -75,20 +75,22 @@ class Claims:
                 ends.append(entry.ended)
         return ends
 
-    async def claim(self, keys: Iterable[bytes], own: int | None) -> int:
-        """Claim `keys` until `release`, or add them to the claim `own`. Returns its id, also if publishing fails."""
-        if own is None:
-            own = secrets.randbits(62)
-            self._own[own] = [], asyncio.Event()
-            task = self._loop.create_task(self._renew(own))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+    def open(self) -> int:
+        """The id of a new claim without keys, which is renewed until `release`."""
+        own = secrets.randbits(62)
+        self._own[own] = [], asyncio.Event()
+        task = self._loop.create_task(self._renew(own))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return own
+
+    async def add(self, own: int, keys: Iterable[bytes]) -> None:
+        """Add keys to a claim. If publishing fails, the next renewal makes up for it."""
         claimed = self._own[own][0]
         wanted = list(dict.fromkeys((*claimed, *keys)))[: limits.REDIS_CLAIMED_KEYS_MAX]
         if wanted != claimed:
             claimed[:] = wanted
             await self._publish(own, claimed)
-        return own
 
     def release(self, own: int) -> None:
         """End a claim, in the background."""

@@ -348,9 +348,9 @@ class Changes:
                 )
                 if starves and guards and not watched and level is not Level.ONE and await self._has_claims():
                     if claim is None:
-                        until = self._loop.time() + limits.REDIS_COMMAND_S_MAX
+                        claim, until = self._claims.open(), self._loop.time() + limits.REDIS_COMMAND_S_MAX
                     changed_first = sorted(guards, key=self._store.machine.holds)
-                    claim = await self._claims.claim((guard[0] for guard in changed_first), claim)
+                    await self._claims.add(claim, (guard[0] for guard in changed_first))
                 if self._loop.time() >= until:
                     break
                 await self._batcher.freshened(Level.QUORUM)

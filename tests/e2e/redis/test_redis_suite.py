@@ -50,7 +50,7 @@ SKIPPED = {
     "the command is not supported": [
         "ZUNION|ZINTER|ZDIFF|ZRANGESTORE|zunionInterDiff|SORT|SWAPDB|HINCRBYFLOAT.*replic",
         "client unblock|CLIENT REPLY|ziplist of various|MULTI with (SAVE|SHUTDOWN|config)",
-        "EVAL_RO|CLUSTER RESET|Script ACL check|[Ss]hebang|not enough good replicas|reject script do not",
+        "EVAL_RO|CLUSTER RESET|Script ACL check|not enough good replicas|reject script do not",
     ],
     "FLUSHALL and XREAD cannot be queued": ["Flushall while watching", "Blocking commands ignores the timeout"],
     "a script is stopped by its bound, and never makes the server busy": ["script timeout", "Timedout|timedout"],
@@ -70,9 +70,7 @@ SKIPPED = {
         "Binary code loading",
     ],
     "in a script, a blocking pop returns at once, as in MULTI, and XREAD is refused": ["Scripts can't run (b|XREAD)"],
-    "Lua lacks bit, redis.setresp and the rarer functions of cjson and cmsgpack": [
-        "JSON smoke|unpack smoke|bitop func|on bit table|Script with RESP3"
-    ],
+    "Lua lacks the rarer functions of cjson and cmsgpack": ["JSON smoke|unpack smoke"],
     "INFO has no such field": ["SCRIPTING FLUSH ASYNC", "error_reply API"],
     "each script gets copies of the globals, which it may change": ["Try trick"],
     "it needs maxmemory": ["Consistent eval error reporting"],

@@ -134,6 +134,8 @@ OPERATIONS = (
 HAS_DEADLINES = features.LEVEL >= 8
 if HAS_DEADLINES:
     OPERATIONS += (log.expire_keys(1_000), log.checkpoint(4, [(2, 90_000)], convert=True))
+if features.LEVEL >= 8:
+    OPERATIONS += (log.run([], [(steps.STRING_INCREMENT, (b"k",), -2, 1)]),)
 
 INTENTS = [
     (log.OP_PUT, b"k", b"v", STAMP.ms, 0, None),
