@@ -175,7 +175,7 @@ class KeyValues(Service):
                 done = await transact(store, enlarged, timeout_s=call.left_s)
             except UpgradeIncomplete:
                 raise refusal from None
-        return plan.response(done, await self.written(done.revision, call))
+        return await plan.response(done, await self.written(done.revision, call))
 
     @patient
     async def compact(self, request: CompactionRequest, call: Call) -> CompactionResponse:

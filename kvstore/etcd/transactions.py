@@ -5,7 +5,7 @@ etcd sees the writes before it, and a read in the store does not: so all reads g
 laid over each result. Locks need that: a waiter puts its key and reads the oldest one in the same transaction.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -42,6 +42,7 @@ from kvstore.model.commands import NO_LEASE, OP_DELETE, OP_DELETE_RANGE, OP_LARG
 from kvstore.model.primitives import successor
 from kvstore.model.results import TxnAnswer
 from kvstore.model.transactions import STEP_GET, STEP_RANGE, BadTransaction, Comparison, Step
+from kvstore.util import slices
 
 # Comparisons.
 
@@ -92,7 +93,7 @@ def _comparison(compare: Compare) -> Iterator[Comparison]:
 
 _LIMIT_MAX: Final = (1 << 31) - 1
 
-_Response = Callable[[Iterator[Any], Iterator[Any], "_Effects"], ResponseOp]
+_Response = Callable[[Iterator[Any], Iterator[Any], "_Effects"], Awaitable[ResponseOp]]
 """Makes the response to one request; takes what is its own from the store's answers to the reads and to the writes."""
 
 
@@ -108,10 +109,10 @@ class _List:
         self._deleted: list[Span] = []
         self._responses = [self._request(request) for request in requests]
 
-    def responses(self, reads: Iterable[Any], writes: Iterable[Any], effects: "_Effects") -> list[ResponseOp]:
+    async def responses(self, reads: Iterable[Any], writes: Iterable[Any], effects: "_Effects") -> list[ResponseOp]:
         """What the requests are answered with, from the store's answers to `reads` and `writes`."""
         read, written = iter(reads), iter(writes)
-        return [response(read, written, effects) for response in self._responses]
+        return [await response(read, written, effects) for response in self._responses]
 
     def _request(self, request: RequestOp) -> _Response:
         kind = request.WhichOneof("request")
@@ -204,11 +205,11 @@ def _read(of: Span, limit: int = 0, *, falls: bool = False) -> Step:
     return (STEP_GET, of[0]) if _is_key(*of) else (STEP_RANGE, *of, limit, int(falls))
 
 
-def _records(of: Span, answer: Any) -> tuple[int, list[KeyValue], bool]:
+async def _records(of: Span, answer: Any) -> tuple[int, list[KeyValue], bool]:
     """What it found: the number of keys in the range, records, and whether there are more."""
     if not _is_key(*of):
         count, rows, more = answer
-        return count, [key_value(row[0], row[1:]) for row in rows], more
+        return count, await slices.each(lambda row: key_value(row[0], row[1:]), rows, weight=2), more
     return (0, [], False) if answer is None else (1, [key_value(of[0], answer)], False)
 
 
@@ -264,10 +265,10 @@ class _Effects:
         return [now[key] for key in sorted(now)]
 
 
-def _ranged(
+async def _ranged(
     request: RangeRequest, own: Span, touched: bool, reads: Iterator[Any], _: Iterator[Any], effects: _Effects
 ) -> ResponseOp:
-    count, found, more = _records(own, next(reads))
+    count, found, more = await _records(own, next(reads))
     if touched:
         found = effects.seen(found, own)
         count = len(found)
@@ -276,24 +277,24 @@ def _ranged(
     return ResponseOp(response_range=ranges.answer(request, effects.header(), found, count, more=more))
 
 
-def _was_put(request: PutRequest, reads: Iterator[Any], writes: Iterator[Any], effects: _Effects) -> ResponseOp:
-    before = _records(span(request.key, b""), next(reads))[1] if request.prev_kv else []
+async def _was_put(request: PutRequest, reads: Iterator[Any], writes: Iterator[Any], effects: _Effects) -> ResponseOp:
+    before = (await _records(span(request.key, b""), next(reads)))[1] if request.prev_kv else []
     effects.puts[request.key] = (request, next(writes))
     previous = before[0] if before else None
     return ResponseOp(response_put=PutResponse(header=effects.header(changed=True), prev_kv=previous))
 
 
-def _was_deleted(
+async def _was_deleted(
     request: DeleteRangeRequest, own: Span, steps: int, reads: Iterator[Any], writes: Iterator[Any], effects: _Effects
 ) -> ResponseOp:
-    previous = effects.seen(_records(own, next(reads))[1], own) if request.prev_kv else []
+    previous = effects.seen((await _records(own, next(reads)))[1], own) if request.prev_kv else []
     deleted = sum(next(writes) for _ in range(steps))
     effects.deletes.append(own)
     header = effects.header(changed=deleted > 0)
     return ResponseOp(response_delete_range=DeleteRangeResponse(header=header, deleted=deleted, prev_kvs=previous))
 
 
-def _was_carried_out(
+async def _was_carried_out(
     then: _List,
     otherwise: _List,
     has_reads: bool,
@@ -307,7 +308,7 @@ def _was_carried_out(
         succeeded, written = next(writes)
     else:
         written = ()
-    responses = (then if succeeded else otherwise).responses(read, written, effects)
+    responses = await (then if succeeded else otherwise).responses(read, written, effects)
     return ResponseOp(response_txn=TxnResponse(header=ResponseHeader(), succeeded=succeeded, responses=responses))
 
 
@@ -334,12 +335,12 @@ class Plan:
             return None
         return of_store.large_transaction(*self.transaction[1:])
 
-    def response(self, done: TxnAnswer, header: ResponseHeader) -> TxnResponse:
+    async def response(self, done: TxnAnswer, header: ResponseHeader) -> TxnResponse:
         """The response to a transaction that the store has carried out."""
         taken = self._then if done.succeeded else self._otherwise
         reads, writes = done.answers[: len(taken.reads)], done.answers[len(taken.reads) :]
         effects = _Effects(header.revision, changes=_changes(writes))
-        responses = taken.responses(reads, writes, effects)
+        responses = await taken.responses(reads, writes, effects)
         return TxnResponse(header=header, succeeded=done.succeeded, responses=responses)
 
 

@@ -33,6 +33,8 @@
 
 from collections.abc import Generator, Iterator, Mapping
 from heapq import merge
+from itertools import filterfalse
+from operator import countOf
 from types import MappingProxyType
 from typing import Any
 
@@ -298,16 +300,17 @@ class Machine:
         records = self._contents.records
         if count is None:
             count = records.count(start, end)
-            for key in shown.irange(start, end, inclusive=(True, False)):
-                count += (shown[key] is not None) - (records.get(key) is not None)
+            if shown:  # it may hold half a million keys, so no loop over it runs in Python
+                changed = list(shown.irange(start, end, inclusive=(True, False)))
+                count += countOf(map(records.get, changed), None) - countOf(map(shown.get, changed), None)
         page: list[tuple[bytes, Record]] = []
         if not limit:
             return page, count, None
         keys = records.keys(start, end, after=after, reverse=reverse)
         if shown:
             first, last = span(start, end, after=after, reverse=reverse)
-            others = (key for key in keys if key not in shown)
-            added = shown.irange(first, last, inclusive=(True, False), reverse=reverse)
+            others = filterfalse(shown.__contains__, keys)
+            added = filter(shown.get, shown.irange(first, last, inclusive=(True, False), reverse=reverse))
             keys = merge(others, added, reverse=reverse)
         room = bytes_max
         for key in keys:

@@ -1,5 +1,6 @@
 """Transactions of etcd on the store's state machine: the answers are those of an etcd 3.5."""
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -45,7 +46,7 @@ class Store:
         result = self.apply(plan.transaction)
         succeeded, answers = unpacked(result.detail)
         done = TxnAnswer(succeeded, result.revision, Level.QUORUM, 1, 1, answers)
-        return plan.response(done, ResponseHeader(revision=result.revision + 1))
+        return asyncio.run(plan.response(done, ResponseHeader(revision=result.revision + 1)))
 
 
 def put(key: bytes, value: bytes = b"v", **more: Any) -> RequestOp:

@@ -1,0 +1,110 @@
+"""Large replies of HTTP and etcd that are ready together are built in slices, and say the same as small ones."""
+
+import asyncio
+import json
+from base64 import b64decode
+
+import msgspec
+import pytest
+
+from kvstore import limits
+from kvstore.etcd.proto.rpc_pb2 import RangeRequest, RequestOp, TxnRequest
+from kvstore.model import commands
+from tests.integration.etcd_house import EtcdHouse
+from tests.support.programs.etcd import Stub, channel
+from tests.support.turns import TurnMeter
+
+KEYS = [b"k%03d" % number for number in range(400)]
+ALL = {"key": b"k", "range_end": b"l"}
+CLIENTS = 4
+
+
+@pytest.fixture(autouse=True)
+def small_budget(monkeypatch):
+    for name, value in (
+        ("TURN_ITEMS", 400),
+        ("SLICE_ITEMS", 50),
+        ("SLICE_SMALL_ITEMS", 4),
+        ("ETCD_RANGE_PAGE_KEYS", 25),
+    ):
+        monkeypatch.setattr(limits, f"{name}_MAX", value)
+
+
+@pytest.fixture
+async def etcd():
+    fixture = EtcdHouse()
+    await fixture.server.start()
+    fill(fixture.store)
+    async with channel("{}:{}".format(*fixture.server.address)) as connection:
+        fixture.stub = Stub(connection)
+        yield fixture
+    await fixture.server.close()
+
+
+def fill(store):
+    for number, key in enumerate(KEYS):
+        store._apply(commands.put(key, b"%d" % (number % 7)))
+
+
+async def sliced(request, *, atomic=0):
+    """One of the replies to several concurrent requests. `atomic`: the items of the step that copies the records."""
+    with TurnMeter() as meter:
+        replies = await asyncio.gather(*(request() for _ in range(CLIENTS)))
+    assert meter.total >= CLIENTS * len(KEYS)
+    assert meter.longest <= limits.TURN_ITEMS_MAX + 2 * limits.SLICE_ITEMS_MAX + atomic
+    return replies[0]
+
+
+@pytest.mark.parametrize(
+    ("accept", "records_of"),
+    [
+        ("application/json", lambda body: json.loads(body)["records"]),
+        ("application/msgpack", lambda body: msgspec.msgpack.decode(body)["records"]),
+        ("application/x-ndjson", lambda body: map(json.loads, body.splitlines())),
+    ],
+)
+async def test_http_range(house, accept, records_of):
+    fill(house.store)
+    reply = await sliced(lambda: house.ask("GET", "/v1/kv?prefix=k", f"Accept: {accept}"), atomic=len(KEYS))
+    assert [record["key"].encode() for record in records_of(reply.body)] == KEYS
+
+
+async def test_http_transaction(house):
+    fill(house.store)
+    body = json.dumps({"then": [{"op": "range", "prefix": "k", "limit": len(KEYS)}]}).encode()
+    reply = await sliced(lambda: house.ask("POST", "/v1/txn", "Content-Type: application/json", body=body))
+    assert [record["key"].encode() for record in reply.json["results"][0]["records"]] == KEYS
+
+
+async def test_etcd_range_over_grpc_and_json(etcd):
+    assert [kv.key for kv in (await sliced(lambda: etcd.stub.range(**ALL))).kvs] == KEYS
+    document = await sliced(lambda: etcd.post("kv/range", key="aw==", range_end="bA=="))
+    assert [b64decode(kv["key"]) for kv in document["kvs"]] == KEYS
+
+
+@pytest.mark.parametrize("limit", [0, 1, 90, len(KEYS)])
+async def test_sorted_etcd_range_is_stable(etcd, limit):
+    response = await sliced(lambda: etcd.stub.range(**ALL, sort_target="VALUE", sort_order="DESCEND", limit=limit))
+    expected = sorted(KEYS, key=lambda key: int(key[1:]) % 7, reverse=True)
+    assert [kv.key for kv in response.kvs] == expected[: limit or None]
+    assert (response.count, response.more) == (len(KEYS), 0 < limit < len(KEYS))
+
+
+async def test_etcd_transaction(etcd):
+    request = TxnRequest(success=[RequestOp(request_range=RangeRequest(**ALL))])
+
+    async def transact():
+        return await etcd.stub.Txn(request)
+
+    assert [kv.key for kv in (await sliced(transact)).responses[0].response_range.kvs] == KEYS
+
+
+async def test_ranges_at_more_old_revisions_than_are_cached(etcd):
+    for key in KEYS[::2]:
+        etcd.store._apply(commands.delete(key))
+    with TurnMeter() as meter:
+        responses = await asyncio.gather(*(etcd.stub.range(**ALL, revision=count + 1) for count in range(1, 21)))
+    assert [[kv.key for kv in response.kvs] for response in responses] == [KEYS[:count] for count in range(1, 21)]
+    assert [response.count for response in responses] == list(range(1, 21))
+    assert meter.total > 20 * len(KEYS)
+    assert meter.within_budget
