@@ -92,7 +92,13 @@ class Waiting:
 
     def __init__(self) -> None:
         self._tasks: dict[object, asyncio.Task[Any]] = {}
+        self._on_lost: dict[object, Callable[[], object]] = {}
         self._ending = False
+
+    def on_lost(self, request: Request, callback: Callable[[], object]) -> None:
+        """Calls `callback` when the connection of `request` ends, unless it has ended already."""
+        if request.transport is not None:
+            self._on_lost[request.protocol] = callback
 
     async def client(self, request: Request, work: Coroutine[Any, Any, T]) -> T | None:
         """The result of `work`; None if the client of `request` disconnects first, or the server stops."""
@@ -111,6 +117,8 @@ class Waiting:
         """Ends the wait of a connection whose client has disconnected."""
         if connection in self._tasks:
             self._tasks[connection].cancel()
+        if connection in self._on_lost:
+            self._on_lost.pop(connection)()
 
     def end(self) -> None:
         """Ends all waits: the server is about to stop."""

@@ -110,6 +110,7 @@ async def get_watch(services: Services, request: Request, raw_key: str, query: s
     watch = await services.store.watch(
         options.key, prefix=options.prefix, start=options.start, timeout_s=options.timeout_s
     )
+    services.waiting.on_lost(request, watch.close)  # or it would count against the limit until its next write
     begins = b"KV-Revision: %d\r\n" % watch.revision
     headers = _HEADERS + begins + stamp_line(services.store.stamp())
     events = _events(services, watch, previous=options.previous)

@@ -12,6 +12,7 @@ from kvstore.errors import NoQuorum
 from kvstore.model.primitives import Level
 from tests.integration.house import House
 from tests.integration.memory_store import MemoryBackup
+from tests.support.steady import eventually
 
 
 async def test_pages_follow_each_other_in_both_directions(house: House) -> None:
@@ -144,6 +145,19 @@ async def test_a_server_that_stops_ends_its_watches_at_once(house: House) -> Non
     assert body.endswith(b'id: 1\nevent: closed\ndata: {"revision":2}\n\n')
     assert asyncio.get_running_loop().time() - began < limits.HTTP_SHUTDOWN_S_MAX
     assert len(house.store.watches or ()) == 0
+
+
+@pytest.mark.parametrize("header", ["", "Expect: nothing\r\n"], ids=["plain", "aiohttp"])
+async def test_idle_watch_ends_as_soon_as_its_client_disconnects(
+    house: House, monkeypatch: pytest.MonkeyPatch, header: str
+) -> None:
+    monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 3_600.0)
+    wire = await house.wire()
+    await wire.send(f"GET /v1/watch?key=k HTTP/1.1\r\nHost: x\r\n{header}\r\n".encode())
+    await wire.reader.readuntil(b"id: 0")
+    assert len(house.store.watches or ()) == 1
+    wire.writer.close()
+    await eventually(lambda: not house.store.watches)
 
 
 async def test_a_backup_is_sent_with_its_length_and_given_back(house: House) -> None:
