@@ -51,8 +51,8 @@ def checkpoint(contents: Contents, leases: Sequence[tuple[int, int]], *, convert
 def _redis_key_of(contents: Contents, lease: int) -> bytes | None:
     """The key whose time to live `lease` is, if a Redis client has set that before feature level 8.
 
-    A string in database 0 does not count: its lease cannot be distinguished from one that `ttl_seconds` of the HTTP API
-    has granted, which a client may renew. Nor does a lease that is shared, or has a checkpoint.
+    A string in database 0 does not count: its lease cannot be distinguished from one that a client of the HTTP or etcd
+    API has granted, and may renew. Nor does a lease that is shared, or has a checkpoint.
     """
     leases, collections = contents.leases, contents.collections
     if contents.deadlines.leases.get(lease) is not None or lease in collections.handouts:
@@ -60,7 +60,7 @@ def _redis_key_of(contents: Contents, lease: int) -> bytes | None:
     name = collections.name_of(lease)
     if name is not None:
         return None if leases.count(lease) else name
-    if not leases.is_own(lease) or leases.count(lease) != 1:
+    if leases.count(lease) != 1:
         return None
     (key,) = leases.keys(lease)
     return key if key.startswith(DATABASE_PREFIXES) else None
@@ -76,4 +76,5 @@ def _convert(contents: Contents, lease: int, name: bytes, deadline: int) -> None
     contents.records.put(name, record)
     contents.digest = (contents.digest + added - metadata(old)[4]) & DIGEST_MASK
     contents.leases.detach(lease, name)
+    contents.leases.end(lease)
     contents.deadlines.strings.put(contents.records.interned(name), deadline)

@@ -12,7 +12,8 @@ but by the Python of KV, for frames.json (see frames.py). Of each directory NAME
 
     NAME.tar.xz     `n1`, and `n2` and `n3` if it is a cluster's, as the processes left them. Needs GNU cp and tar
     NAME.json       what a node answered just before (`contents`), and when; requests that must get the same answer
-                    again (`repeats`); what no leader had yet (`pending`); Redis commands with their replies (`redis`)
+                    again (`repeats`); what no leader had yet (`pending`); Redis commands with their replies (`redis`);
+                    remaining times to live (`pttls`)
     NAME.kvsnap     a backup, and beside it in NAME.kvsnap.json what the store held then
 
 `encrypted-*` are encrypted by the keys in keys-of-tests, which protect nothing.
@@ -39,6 +40,7 @@ PASSWORD = "a password of tests"
 PATIENCE_S = 30.0
 LONG_S = 300 * 86_400
 SHOWN_CHARS_MAX = 120
+AGE_S = 4  # of times to live, when they are stored
 STEP_S = 32  # after so long a stop, log time steps
 
 
@@ -152,6 +154,19 @@ def write_collections(port: int, part: str) -> list:
         "SELECT 3",
         f"LRANGE list-{part} 0 -1",
     ]
+
+
+def write_times_to_live(port: int, part: str) -> list:
+    """Gives every type a time to live. Returns the commands that read them."""
+    strings = [f"SET string-{part} v EX {LONG_S}", "SELECT 2", f"SET string-{part} v EX {LONG_S}"]
+    others = {"list": "RPUSH {} a", "hash": "HSET {} f v", "set": "SADD {} m", "sorted": "ZADD {} 1 m"}
+    others["stream"] = "XADD {} * f v"
+    names = {f"{kind}-{part}": write for kind, write in others.items()}
+    redis(
+        port,
+        strings + [each for name, write in names.items() for each in (write.format(name), f"EXPIRE {name} {LONG_S}")],
+    )
+    return ["SELECT 0", f"PTTL string-{part}", "SELECT 2", *(f"PTTL {name}" for name in (f"string-{part}", *names))]
 
 
 def short(answer):
@@ -494,6 +509,31 @@ class Maker:
             node.stop()
             self.keep("collections", told)
 
+    def expiring(self) -> None:
+        """One node whose snapshot, and the log after it, have running times to live and a restart; and its backup."""
+        (redis_port, _) = free_ports(["n1"])["n1"]
+        with ExitStack() as held:
+            (node,) = self.nodes(held, "expiring", 1, [f"--listen-redis=127.0.0.1:{redis_port}"])
+            door, reads = node.door, []
+            writer = Writer(door)
+            compacted = [door("PUT", "/v1/kv/shared", b"first")["revision"] for _ in range(2)][-1]
+            door("POST", "/v1/compact", {"revision": compacted})
+            for part in "12":
+                reads += write_times_to_live(redis_port, part)
+                lease = door("POST", "/v1/leases", {"ttl_seconds": LONG_S})["id"]
+                door("PUT", f"/v1/kv/{part}/leased?lease={lease}", b"goes with its lease")
+                door("POST", "/v1/leases/keepalive", {"ids": [lease]})
+                door("PUT", f"/v1/kv/{part}/own?ttl_seconds={LONG_S}", b"has a lease of its own")
+                redis(redis_port, [f"SET expired-{part} v PX 1000"])
+                node.stop()
+                self.start(held, [node])
+                time.sleep(AGE_S)
+                told = writer.told(compacted) | {"pttls": redis(redis_port, reads)}
+                if part == "1":
+                    self.backup("expiring", door, told, [])
+            node.stop()
+            self.keep("expiring", told)
+
     def cluster(self, prefix: str, settings: list) -> None:
         """Three nodes that were stopped; and the same with writes at level ONE that only one of them has."""
         with ExitStack() as held:
@@ -565,6 +605,7 @@ def main(kv: str, folder: Path) -> None:
             maker.snapshot(prefix, settings, keys if prefix else None)
             maker.cluster(prefix, settings)
         maker.collections()
+        maker.expiring()
     (folder / KEYS).write_text(key_line(2) + key_line(1))
 
 

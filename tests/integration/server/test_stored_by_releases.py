@@ -22,7 +22,7 @@ from kvstore.encryption.envelope import WrongKey
 from kvstore.server import Server
 from kvstore.testing.cluster import silence_logs
 from kvstore.util.clock import SystemClock
-from tests.golden.releases.make import KEYS, Door, contents, redis, until
+from tests.golden.releases.make import AGE_S, KEYS, Door, contents, redis, until
 
 RELEASES = Path(__file__).parents[2] / "golden" / "releases"
 DIRECTORIES = sorted(path.with_name(path.name.removesuffix(".tar.xz")) for path in RELEASES.glob("*/*.tar.xz"))
@@ -137,12 +137,13 @@ def keys_for(stored: Path, tmp_path: Path) -> dict[str, str]:
 
 
 def marked(stored: Path) -> Any:
-    """The long run opens all. Every change opens the single nodes of all releases, and the clusters of the first and
-    the last two, except `encrypted-cluster`: `encrypted-hinted` is what that one has become.
+    """The long run opens all. Every change opens the plain single nodes of all releases, and everything of the first
+    and the last one, except `encrypted-cluster`: `encrypted-hinted` is what that one has become.
     """
     releases = sorted({path.parent for path in DIRECTORIES}, key=lambda folder: [*map(int, folder.name.split("."))])
     cluster = stored.name.endswith(("cluster", "hinted"))
-    long = stored.name == "encrypted-cluster" or (cluster and stored.parent in releases[1:-2])
+    slow = cluster or stored.name.startswith("encrypted")
+    long = stored.name == "encrypted-cluster" or (slow and stored.parent in releases[1:-1])
     return pytest.param(stored, marks=[pytest.mark.long] if long else [])
 
 
@@ -217,3 +218,40 @@ async def test_a_backup_is_verified_and_restored(
 
     async with served(home, **keys) as doors:
         await asyncio.to_thread(compare, doors)
+
+
+@pytest.mark.parametrize("stored", [path for path in (*DIRECTORIES, *BACKUPS) if "expiring" in path.name], ids=named)
+async def test_running_times_to_live_are_kept_and_become_deadlines(stored, tmp_path, monkeypatch):
+    told = told_of(stored)
+    if stored in BACKUPS:
+        home = tmp_path / "nodes"
+        home.mkdir()
+        assert run(["snapshot", "restore", str(stored), f"--data-dir={home / 'n1'}"]) == 0
+    else:
+        home = unpacked(stored, tmp_path)
+    begin_at(told["now_ms"], monkeypatch)
+    (port,) = free_ports(1)
+    parts = "1" if stored in BACKUPS else "12"
+    # A release with leases restarts them; one with deadlines continues from the last entry.
+    slack_ms = (AGE_S + 1) * 1_000 if stored.parent.name == "0.10.0" else 1_000
+
+    def check_times():
+        replies = redis(port, [command for command, _ in told["pttls"]])
+        for (command, reply), (_, before) in zip(replies, told["pttls"], strict=True):
+            if command.startswith("PTTL"):
+                assert int(before[1:]) - 120_000 < int(reply[1:]) < int(before[1:]) + slack_ms, command
+
+    def check(door):
+        def leased():
+            leases = (door.ask("GET", f"/v1/leases/{lease}")[1] for lease in door("GET", "/v1/leases")["leases"])
+            return {key["key"] for lease in leases for key in lease.get("keys", ())}
+
+        check_times()
+        redis(port, ["SET first v PX 1"])
+        until(lambda: not any(key.startswith("__db2__:") for key in leased()), "leases stay in database 2")
+        until(lambda: door.ask("GET", "/v1/kv/first")[0] == 404, "a key does not expire")
+        assert leased() >= {f"{part}/{name}" for part in parts for name in ("leased", "own")}
+        check_times()
+
+    async with served(home, listen_redis=f"127.0.0.1:{port}") as (door,):
+        await asyncio.to_thread(check, door)
