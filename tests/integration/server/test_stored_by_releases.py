@@ -204,6 +204,8 @@ async def test_a_backup_is_verified_and_restored(
     keys = keys_for(backup, tmp_path)
     options = [f"--encryption-key-file={path}" for path in keys.values()]
     assert run(["snapshot", "verify", str(backup), *options, "-o", "json"]) == 0
+    if named(backup) == "0.10.0-expiring.kvsnap":
+        told["verified"]["keys"] += 5  # that release did not count collections and streams
     assert_holds(json.loads(capfd.readouterr().out), told["verified"])
     home = tmp_path / "nodes"
     home.mkdir()
