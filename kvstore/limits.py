@@ -496,6 +496,12 @@ RECLAIM_PAUSE_S: Final = 0.005
 DATA_BYTES_MAX: Final = 1 << 50
 DATA_MEMORY_SHARE: Final = 0.25
 DATA_INITIAL_GROWTH: Final = 1.25
+# Above a bound on stored data, locks and consumers each have a reserve of this share of it.
+RESERVE_SHARE: Final = 0.03
+RESERVE_BYTES_MIN: Final = 4 << 20
+# The largest value that counts as a lock there: of a leased key, and of a Redis key.
+LOCK_VALUE_BYTES_MAX: Final = 4_096
+REDIS_LOCK_VALUE_BYTES_MAX: Final = 128
 DATA_ALARM_SHARE: Final = 0.8
 
 # Encryption of what is on the disk.

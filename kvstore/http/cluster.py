@@ -28,7 +28,7 @@ from kvstore.http.parse import Opaque, Parameter
 from kvstore.http.request import Request, Services, read_body_as, structured_answer, structured_offer
 from kvstore.model import commands
 from kvstore.model.results import ClusterView, MemberView
-from kvstore.model.settings import CHANGEABLE
+from kvstore.model.settings import CHANGEABLE, SETTABLE
 from kvstore.node import queries
 from kvstore.node.store import Backup
 
@@ -215,7 +215,7 @@ async def recent_metrics(services: Services, request: Request, raw_key: str, que
 class NewValue(msgspec.Struct, forbid_unknown_fields=True):
     """Body of `PUT /v1/settings/{name}`."""
 
-    value: Annotated[int, Meta(ge=1, le=limits.REVISION_MAX, examples=[1 << 20])]
+    value: Annotated[int, Meta(ge=0, le=limits.REVISION_MAX, examples=[1 << 20])]
 
 
 class SettingBody(msgspec.Struct):
@@ -240,7 +240,7 @@ GET_SETTINGS: Final = Operation(parse.TIMEOUT, _SETTINGS, READ_ERRORS)
 
 
 async def get_settings(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """The replicated settings that can be changed, with their bounds."""
+    """The replicated settings that can be changed, with their bounds; those of a Redis database once they were set."""
     return await _settings_answer(services, request, parse.timeout_option(query))
 
 
@@ -248,7 +248,7 @@ PUT_SETTING: Final = Operation(
     parse.TIMEOUT,
     _SETTINGS,
     (*WRITE_ERRORS, *BODY_ERRORS, UpgradeIncomplete),
-    given=Parameter("name", "The setting.", {"type": "string", "enum": list(CHANGEABLE)}),
+    given=Parameter("name", "The setting.", {"type": "string", "enum": list(SETTABLE)}),
     body=structured(NewValue),
 )
 
@@ -258,9 +258,11 @@ async def put_setting(services: Services, request: Request, raw_key: str, query:
     timeout_s = parse.timeout_option(query)
     name = parse.key_of(raw_key).decode(errors="replace")
     body, _ = await read_body_as(services, request, NewValue)
-    bounds = CHANGEABLE.get(name)
+    bounds = SETTABLE.get(name)
     if bounds is None:
-        raise BadRequest(f"there is no setting of this name; there are {', '.join(CHANGEABLE)}")
+        raise BadRequest(
+            f"there is no setting of this name; there are {', '.join(CHANGEABLE)}, db1_bytes_max, db1_evict, ..."
+        )
     if not bounds.allow(body.value):
         raise BadRequest(f"{name} is between {bounds.least:,} and {bounds.most:,} {bounds.unit}")
     await services.store.write(commands.set_setting(name, body.value), timeout_s=timeout_s)
@@ -270,7 +272,9 @@ async def put_setting(services: Services, request: Request, raw_key: str, query:
 async def _settings_answer(services: Services, request: Request, timeout_s: float) -> Answer:
     level, values = await services.store.view(queries.settings(), timeout_s=timeout_s)
     settings = {
-        name: SettingBody(values[name], bounds.least, bounds.most, bounds.unit) for name, bounds in CHANGEABLE.items()
+        name: SettingBody(values[name], bounds.least, bounds.most, bounds.unit)
+        for name, bounds in SETTABLE.items()
+        if name in values
     }
     return structured_answer(services, request, 200, SettingsBody(level, settings))
 

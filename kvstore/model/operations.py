@@ -48,7 +48,7 @@ from kvstore.model.commands import (
 )
 from kvstore.model.features import FEATURE_LEVEL
 from kvstore.model.permissions import Need, Subject, both, on_key, on_range
-from kvstore.model.settings import CHANGEABLE, STREAMS_BYTES_MAX
+from kvstore.model.settings import DATABASE_SETTINGS, SETTABLE, STREAMS_BYTES_MAX
 from kvstore.model.transactions import STEP_GET, STEP_RANGE, TARGET_CHANGE
 
 # The state machine counts on from the numbers that it is given, and everything that it stores must fit into 64 bits.
@@ -125,9 +125,9 @@ def _is_lease(lease: Any) -> bool:
 
 def _is_setting(name: Any, value: Any) -> bool:
     """A feature level above that of this build is an unknown command."""
-    if type(name) is not str or type(value) is not int or value <= 0:
+    if type(name) is not str or type(value) is not int or value < (0 if name in DATABASE_SETTINGS else 1):
         return False
-    return value <= features.LEVEL if name == FEATURE_LEVEL else name in CHANGEABLE
+    return value <= features.LEVEL if name == FEATURE_LEVEL else name in SETTABLE
 
 
 def _is_checked(auth_revision: Any, op: Any) -> bool:
@@ -234,7 +234,7 @@ def _transaction_frees_room(op: Op) -> bool:
 
 
 # Settings that were added after OP_SET itself.
-_SETTING_LEVELS: Final = {STREAMS_BYTES_MAX: features.STREAMS}
+_SETTING_LEVELS: Final = {STREAMS_BYTES_MAX: features.STREAMS, **dict.fromkeys(DATABASE_SETTINGS, features.DEADLINES)}
 
 
 OPERATIONS: Final[dict[int, Operation]] = {
@@ -356,7 +356,7 @@ OPERATIONS: Final[dict[int, Operation]] = {
         "change of a setting",
         well_formed=_is_setting,
         permission=lambda *_: permissions.admin,
-        within_limits=lambda op: op[1] in CHANGEABLE and CHANGEABLE[op[1]].allow(op[2]),
+        within_limits=lambda op: op[1] in SETTABLE and SETTABLE[op[1]].allow(op[2]),
         frees_room=_always,
         feature_level=lambda op: _SETTING_LEVELS.get(op[1], features.SETTINGS),
     ),

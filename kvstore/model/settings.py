@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from kvstore import limits
 from kvstore.model.features import COLLECTIONS, FEATURE_LEVEL
 
 # Replicated settings: values that decide what applying a command does.
@@ -139,3 +140,26 @@ CHANGEABLE: Final[dict[str, Bounds]] = {
     # How large the events of all streams may be together.
     STREAMS_BYTES_MAX: Bounds(1 << 20, 64 << 30, "bytes"),
 }
+
+
+def database_bytes_max(database: int) -> str:
+    """The name of the bound on a Redis database."""
+    return f"db{database}_bytes_max"
+
+
+def database_evicts(database: int) -> str:
+    """The name of the setting that lets a Redis database evict keys at its bound."""
+    return f"db{database}_evict"
+
+
+DATABASE_SETTINGS: Final = {
+    name: bounds
+    for database in range(1, limits.REDIS_DATABASES)
+    for name, bounds in (
+        (database_bytes_max(database), Bounds(0, 1 << 40, "bytes")),
+        (database_evicts(database), Bounds(0, 1, "flag")),
+    )
+}
+"""These are absent from the state until they are set. 0 turns one off."""
+
+SETTABLE: Final = CHANGEABLE | DATABASE_SETTINGS

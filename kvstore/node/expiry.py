@@ -18,7 +18,7 @@ from kvstore.state.machine import Machine
 
 
 class KeyExpiry:
-    """Expires due keys, and logs the expiry clock while the cluster is idle."""
+    """Expires due keys. While the cluster is idle, its entries also log the expiry clock and continue an eviction."""
 
     def __init__(
         self, site: NodeContext, proposals: Proposals, clock: ExpiryClock, machine: Callable[[], Machine]
@@ -32,7 +32,6 @@ class KeyExpiry:
         self._paused_until = 0.0
         self._in_flight = False
         self._closed = False
-        self.expired_total = 0
 
     @property
     def overdue_s(self) -> float:
@@ -56,7 +55,7 @@ class KeyExpiry:
         deadlines = self._machine().deadlines
         if not self._site.engine.leads or not len(deadlines):
             return None
-        if self._clock.resuming:
+        if self._clock.resuming or self._machine().eviction_pending:
             return 0
         log_at_ms = deadlines.clock_ms + int(limits.EXPIRY_CLOCK_LOG_S * 1000)
         return max(min(deadlines.earliest_ms + 1, log_at_ms) - self._clock.now_ms(), 0)
@@ -75,7 +74,6 @@ class KeyExpiry:
         if proposal.cancelled() or proposal.exception() is not None:
             pause_s = limits.EXPIRY_RETRY_S if self._site.engine.leads else 0.0
         else:
-            self.expired_total += proposal.result()[0][0].version
             deadlines = self._machine().deadlines
             pause_s = 0.0 if deadlines.find_earliest() < deadlines.clock_ms else limits.EXPIRY_PAUSE_S
         self._paused_until = self._site.in_s(pause_s)

@@ -1,50 +1,158 @@
-"""The storage quota: the bound on stored data, `data_bytes_max`.
+"""The storage quota: the bound on stored data, `data_bytes_max`, and those of single Redis databases.
 
-The bound is a setting of each node and is enforced before the log: by the leader for writes at QUORUM and ALL, and by
-the receiving node for writes at ONE. Whatever is in the log is applied by every member, so members with different
-bounds never diverge. Writes that were admitted together can exceed the bound by what the queues hold.
+Bounds are enforced before the log: by the leader for writes at QUORUM and ALL, and by the receiving node for writes at
+ONE. Whatever is in the log is applied by every member, so members with different values of `data_bytes_max` never
+diverge. Writes that were admitted together can exceed a bound by what the queues hold.
+
+Q1. At a bound, writes that add data are refused. A database that evicts is at its bound only when it has nothing left
+    to evict.
+Q2. Locks and protected keys (`protection`) go on, until they have used up a reserve above the bound.
+Q3. Consumers go on, with a reserve of their own. A library records a job after it has popped it, often on another
+    connection. So while a database has hand-outs, it accepts changes of hashes, sets and sorted sets other than the
+    queues themselves.
+Q4. When the consumers' reserve is used up, pops are refused, but never those records: the job would be lost.
 """
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from kvstore import limits, write_failures
 from kvstore.errors import KvError
-from kvstore.model import commands
-from kvstore.model.commands import OP_AUTH, OP_CONSUME, OP_GRANT, OP_OPEN_SESSION, OP_OPEN_SESSION_OF, Op
-from kvstore.model.operations import frees_room
+from kvstore.model import commands, steps
+from kvstore.model.commands import (
+    KEEP_LEASE,
+    OP_AUTH,
+    OP_CONSUME,
+    OP_GRANT,
+    OP_LARGE_TXN,
+    OP_OPEN_SESSION,
+    OP_OPEN_SESSION_OF,
+    OP_PUT,
+    OP_PUT_LEASED,
+    OP_RUN,
+    OP_STREAM,
+    OP_TXN,
+    Op,
+)
+from kvstore.model.operations import frees_room, op_bytes
+from kvstore.model.settings import database_bytes_max
+from kvstore.model.transactions import STEP_GET, STEP_RANGE
 from kvstore.node.context import DATA_FULL, DATA_NEARLY_FULL, Alarm, Alarms
+from kvstore.node.protection import is_held, protected_prefixes
+from kvstore.state.databases import database_of
+from kvstore.state.keyspace import KEY_OVERHEAD_BYTES
 from kvstore.state.machine import Machine
 
 # These have replicated bounds of their own, and recovery needs them: to log in, to revoke the permissions of a runaway
 # client, to drain a stream.
 _BOUNDED: Final = frozenset({OP_OPEN_SESSION, OP_OPEN_SESSION_OF, OP_GRANT, OP_AUTH, OP_CONSUME})
+_POPS: Final = frozenset({steps.POP, steps.MOVE})
+_RECORDS: Final = frozenset({steps.HASH_SET, steps.HASH_INCREMENT, steps.SET_ADD, steps.SCORE, steps.EXPIRE})
+
+_STORE: Final = 0
+"""In place of a database's number: the whole store."""
+_LOCKS: Final = "locks"
+_CONSUMERS: Final = "consumers"
+
+
+class _Reserve:
+    """What has been admitted above one bound since it was reached. It counts only as far as the data has grown."""
+
+    def __init__(self, size: int, bytes_max: int) -> None:
+        self.admitted: Counter[str] = Counter()
+        self._lowest = size
+        self._growth = 0
+        self._bytes_max = max(int(bytes_max * limits.RESERVE_SHARE), limits.RESERVE_BYTES_MIN)
+
+    def observe(self, size: int) -> None:
+        self._lowest = min(self._lowest, size)
+        self._growth = size - self._lowest
+
+    def is_used_up(self, purpose: str) -> bool:
+        return min(self.admitted[purpose], self._growth) >= self._bytes_max
 
 
 class Quota:
-    """The bound of one node. There is none until `bytes_max` is set."""
+    """The bounds as one node enforces them. There is none on the whole store until `bytes_max` is set."""
 
     def __init__(self, node: str, machine: Callable[[], Machine], alarms: Alarms) -> None:
         self.bytes_max = limits.DATA_BYTES_MAX
         self._node = node
         self._machine = machine
         self._alarms = alarms
+        self._reserves: dict[int, _Reserve] = {}  # of the bounds that are reached
+        self._protected: tuple[bytes, ...] = ()
 
-    def exceeded(self, pending_bytes: int = 0) -> bool:
-        """Whether the stored data, with `pending_bytes` that are not applied yet, has reached the bound."""
-        return self._machine().data_bytes + pending_bytes >= self.bytes_max
+    def put_refusal(self, key: bytes, pending_bytes: int) -> KvError | None:
+        """The error for a put at level ONE, behind `pending_bytes` that are not applied yet; None if it may proceed."""
+        machine = self._machine()
+        if machine.data_bytes + pending_bytes >= self.bytes_max:
+            return self._error(_STORE)
+        database = database_of(key)
+        return self._error(database) if database and database in machine.full_databases() else None
+
+    def is_reached(self) -> bool:
+        """Whether any bound is reached. To be called before `refusal`, and again after entries were applied."""
+        machine = self._machine()
+        reached = machine.full_databases()
+        if (size := machine.data_bytes) >= self.bytes_max:
+            reached[_STORE] = (size, self.bytes_max)
+        if reached or self._reserves:
+            self._reserves = {scope: self._reserves.get(scope) or _Reserve(*sizes) for scope, sizes in reached.items()}
+            for scope, reserve in self._reserves.items():
+                reserve.observe(reached[scope][0])
+            self._protected = protected_prefixes(machine)
+        return bool(reached)
 
     def refusal(self, op: Op) -> KvError | None:
-        """The error for `op` while the bound is exceeded; None if it may proceed."""
-        return None if frees_room(op) or commands.plain(op)[0] in _BOUNDED else self.error()
+        """The error for `op`; None if it may proceed."""
+        op = commands.plain(op)
+        pops = op[0] == OP_RUN and any(step[0] in _POPS for step in op[2])
+        if op[0] in _BOUNDED or (frees_room(op) and not pops):
+            return None
+        additions = list(_additions(op))
+        databases = {database_of(name) for name, _ in additions}
+        scopes = [scope for scope in self._reserves if scope == _STORE or scope in databases]
+        if not scopes or not additions:
+            return None
+        is_record = op[0] == OP_RUN and not pops and all(self._is_record(*each) for each in additions)
+        if is_record or (pops and all(step[0] in _POPS | _RECORDS for _, step in additions)):
+            purpose = _CONSUMERS
+        elif all(self._is_lock_or_protected(op, *each) for each in additions):
+            purpose = _LOCKS
+        else:
+            return self._error(scopes[0])
+        for scope in scopes:
+            if not is_record and self._reserves[scope].is_used_up(purpose):
+                return self._error(scope, f", and the reserve for {purpose} is used up")
+        for scope in () if frees_room(op) else scopes:
+            self._reserves[scope].admitted[purpose] += op_bytes(op) + KEY_OVERHEAD_BYTES * len(additions)
+        return None
 
-    def error(self) -> KvError:
-        """The error for a write that would add data."""
-        return write_failures.error(
-            write_failures.DATA_FULL,
-            f"stored data has reached 'data_bytes_max' of {self._node} ({_mib(self.bytes_max)}); "
-            "delete keys or raise the setting",
-        )
+    def _is_record(self, name: bytes, step: steps.Step) -> bool:
+        """Q3."""
+        queues = self._machine().collections.handed_out
+        return step[0] in _RECORDS and name not in queues and database_of(name) in map(database_of, queues)
+
+    def _is_lock_or_protected(self, op: Op, name: bytes, part: Op) -> bool:
+        """Q2. `part` is `op` or one of its steps. A Redis lock is a small conditional put with a time to live."""
+        if name.startswith(self._protected):
+            return True
+        if op[0] == OP_RUN:
+            conditional = part[0] == steps.PUT and part[3] > 0 and any(guard[0] == name for guard in op[1])
+            return part[0] == steps.EXPIRE or (conditional and len(part[2]) <= limits.REDIS_LOCK_VALUE_BYTES_MAX)
+        lease = part[4] if part[0] == OP_PUT_LEASED else part[3] if part[0] == OP_PUT and part is not op else 0
+        is_leased = lease > 0 or (lease == KEEP_LEASE and is_held(self._machine(), name))
+        return is_leased and len(part[2]) <= limits.LOCK_VALUE_BYTES_MAX
+
+    def _error(self, scope: int, more: str = "") -> KvError:
+        if scope == _STORE:
+            reached = f"stored data has reached 'data_bytes_max' of {self._node} ({_mib(self.bytes_max)})"
+        else:
+            setting = database_bytes_max(scope)
+            reached = f"database {scope} has reached {setting!r} ({_mib(self._machine().settings[setting])})"
+        return write_failures.error(write_failures.DATA_FULL, f"{reached}{more}; delete keys or raise the setting")
 
     def update_alarms(self) -> None:
         """Raise the alarm that fits the size of the data, and clear the other one."""
@@ -59,6 +167,20 @@ class Quota:
                 self._alarms.set(Alarm(code, self._node, detail))
             else:
                 self._alarms.clear(code, self._node)
+
+
+def _additions(op: Op) -> Iterator[tuple[bytes, Op]]:
+    """(name, operation or step) of the parts of `op` that may add data, and of its pops."""
+    if op[0] == OP_RUN:
+        for step in op[2]:
+            if step[0] in _POPS or not (step[0] in (steps.PUBLISH, steps.CONSUME) or steps.frees_room((step,))):
+                yield step[1][-1], step
+    elif op[0] in (OP_TXN, OP_LARGE_TXN):
+        for step in (*op[2], *op[3]):
+            if step[0] not in (STEP_GET, STEP_RANGE) and not frees_room(step):
+                yield from _additions(step)
+    else:
+        yield op[2 if op[0] == OP_STREAM else 1], op
 
 
 def _mib(size: int) -> str:

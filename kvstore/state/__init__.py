@@ -9,6 +9,7 @@ one node, and nothing that depends on hash order: every node that applies the sa
     keyspace.py       records and tombstones: how they are kept, hashed, sorted, and walked over
     leases.py         leases and the keys that go with them
     deadlines.py, deadline_index.py, expiry.py  the expiry clock, deadlines of keys and leases, and their operations
+    databases.py      the Redis database of a name, and the size of each
     sessions.py, applied_hints.py  by which repetitions are known
     streams.py, stream.py  events, and groups of consumers that share them
     steps.py          runs: steps that change collections, together with strings and streams

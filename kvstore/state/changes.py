@@ -180,14 +180,14 @@ def write(
     """
     if old is None:
         create, version, replaced, prior, had = revision, 1, 0, 0, NO_LEASE
-        contents.records_bytes += KEY_OVERHEAD_BYTES + len(key) + len(value)
+        contents.records_bytes += contents.databases.add(key, KEY_OVERHEAD_BYTES + len(key) + len(value))
         tombstone = contents.tombstones.get(key)
         if tombstone is not None:
             _, prior, replaced = contents.tombstones.remove(key)
     else:
         create, prior, version, had, replaced = metadata(old)
         version += 1
-        contents.records_bytes += len(value) - value_bytes(old)
+        contents.records_bytes += contents.databases.add(key, len(value) - value_bytes(old))
         if lease != KEEP_LEASE:
             contents.deadlines.strings.pop(key)
     if lease != had:
@@ -208,7 +208,7 @@ def bury(contents: "Contents", revision: int, key: bytes, old: PackedRecord | No
     replaced = prior = 0
     if old is not None:
         contents.records.remove(key)
-        contents.records_bytes -= stored_bytes(key, old)
+        contents.records_bytes += contents.databases.add(key, -stored_bytes(key, old))
         _, prior, _, had, replaced = metadata(old)
         if had:
             contents.leases.detach(had, key)

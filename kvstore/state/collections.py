@@ -19,6 +19,7 @@ import msgpack
 
 from kvstore.model.steps import LIST, SORTED_SET
 from kvstore.state.collection import TYPES, Collection
+from kvstore.state.databases import DatabaseSizes
 from kvstore.state.deadline_index import DeadlineIndex
 from kvstore.state.keyspace import DIGEST_MASK, Keyspace, Walk
 from kvstore.state.leases import Leases
@@ -64,7 +65,8 @@ class Collections:
     `notify` after each entry.
     """
 
-    def __init__(self, leases: Leases, deadlines: DeadlineIndex[bytes]) -> None:
+    def __init__(self, leases: Leases, deadlines: DeadlineIndex[bytes], databases: DatabaseSizes) -> None:
+        self._databases = databases
         self._leases = leases
         self._deadlines = deadlines
         self._table: Keyspace[Collection] = Keyspace()
@@ -74,6 +76,8 @@ class Collections:
         self._stream_leases: dict[bytes, int] = {}
         self._handouts_of: dict[bytes, dict[int, None]] = {}
         self.handouts: dict[int, Handout] = {}
+        self.handed_out = self._handouts_of.keys()
+        """The names that have hand-outs."""
         self.get = self._table.get
         self.names = self._table.keys
         self.count = self._table.count
@@ -127,12 +131,12 @@ class Collections:
         content = collection.content_digest() & DIGEST_MASK
         digest = _digest(name, collection.kind, collection.changed, collection.lease, len(collection), content)
         size = _NAME_OVERHEAD_BYTES + len(name) + collection.size
-        self._add(digest - collection.counted_digest, size - collection.counted_size)
+        self._add(name, digest - collection.counted_digest, size - collection.counted_size)
         collection.counted_digest, collection.counted_size = digest, size
 
-    def _add(self, digest: int, size: int) -> None:
+    def _add(self, name: bytes, digest: int, size: int) -> None:
         self.digest = (self.digest + digest) & DIGEST_MASK
-        self.bytes += size
+        self.bytes += self._databases.add(name, size)
 
     def detach(self, name: bytes) -> Collection:
         """Remove a collection from the table and return it. Its deadline is removed. Its lease stays: the caller stores
@@ -140,7 +144,7 @@ class Collections:
         """
         collection = self._table.remove(name)
         self._deadlines.pop(name)
-        self._add(-collection.counted_digest, -collection.counted_size)
+        self._add(name, -collection.counted_digest, -collection.counted_size)
         self.touch(name)
         return collection
 
@@ -191,14 +195,14 @@ class Collections:
         """Remove a stream's lease without ending it, and return it; 0 for none."""
         lease = self._stream_leases.pop(name, 0)
         if lease:
-            self._add(-_digest(name, lease), 0)
+            self._add(name, -_digest(name, lease), 0)
         return lease
 
     def _add_stream_lease(self, name: bytes, lease: int) -> None:
         if lease:
             self._stream_leases[name] = lease
             self._expiring[lease] = name
-            self._add(_digest(name, lease), 0)
+            self._add(name, _digest(name, lease), 0)
 
     def _set_lease(self, name: bytes, old: int, new: int) -> None:
         if old:
@@ -223,7 +227,7 @@ class Collections:
         """Keep `handout` until `lease` ends."""
         self.handouts[lease] = handout
         self._handouts_of.setdefault(handout.name, {})[lease] = None
-        self._add(_digest(lease, *handout), handout.size)
+        self._add(handout.name, _digest(lease, *handout), handout.size)
 
     def take_handout(self, lease: int) -> Handout | None:
         """Remove a hand-out and end its lease; None if there is no such hand-out."""
@@ -233,7 +237,7 @@ class Collections:
             del siblings[lease]
             if not siblings:
                 del self._handouts_of[handout.name]
-            self._add(-_digest(lease, *handout), -handout.size)
+            self._add(handout.name, -_digest(lease, *handout), -handout.size)
             self._end_lease(lease)
         return handout
 

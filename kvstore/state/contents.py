@@ -5,17 +5,25 @@ from typing import Final
 
 from sortedcontainers import SortedDict
 
-from kvstore.limits import PAST_KEYS_MAX
+from kvstore.limits import PAST_KEYS_MAX, REDIS_DATABASES
 from kvstore.model.commands import ClockReading
 from kvstore.model.features import CLOCK_STEPS, DEADLINES, FEATURE_LEVEL
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.results import Record
-from kvstore.model.settings import CLOCK_DRIFT_MS_MAX, HISTORY_BYTES_MAX, default_settings, raise_feature_level
+from kvstore.model.settings import (
+    CLOCK_DRIFT_MS_MAX,
+    HISTORY_BYTES_MAX,
+    database_bytes_max,
+    database_evicts,
+    default_settings,
+    raise_feature_level,
+)
 from kvstore.state.applied_hints import AppliedHints
 from kvstore.state.auth import Auth
 from kvstore.state.changes import History
 from kvstore.state.clock_steps import ClockSteps
 from kvstore.state.collections import Collections
+from kvstore.state.databases import DatabaseSizes
 from kvstore.state.deadlines import DEADLINE_BYTES, Deadlines
 from kvstore.state.keyspace import DIGEST_MASK, Keyspace, PackedRecord, RawStamp, RawTombstone, raw_stamp, record_of
 from kvstore.state.leases import Leases
@@ -35,9 +43,11 @@ class Contents:
     """
 
     __slots__ = (
+        "_bounds",
         "auth",
         "clock_steps",
         "collections",
+        "databases",
         "deadlines",
         "digest",
         "expires_ms",
@@ -65,11 +75,13 @@ class Contents:
         self.last_stamp: RawStamp = raw_stamp(ZERO_STAMP)
         self.stamp_floor: RawStamp = raw_stamp(ZERO_STAMP)
         self.settings = default_settings()
+        self._bounds: list[tuple[int, int, bool]] | None = None
         self.digest = 0
         self.expires_ms = 0  # nothing does before that log time
         self.records: Keyspace[PackedRecord] = Keyspace()
         self.records_bytes = 0
         self.tombstones: Keyspace[RawTombstone] = Keyspace(by_age=True)
+        self.databases = DatabaseSizes()
         self.deadlines = Deadlines()
         self.leases = Leases(self.deadlines)
         self.history = History()
@@ -77,9 +89,9 @@ class Contents:
         self.idempotency_keys = IdempotencyKeys()
         self.origins = AppliedHints()
         self.auth = Auth()
-        self.streams = Streams()
+        self.streams = Streams(self.databases)
         self.clock_steps = ClockSteps()
-        self.collections = Collections(self.leases, self.deadlines.others)
+        self.collections = Collections(self.leases, self.deadlines.others, self.databases)
 
     def expire(self, now_ms: int) -> None:
         """Forget what is too old at log time `now_ms`, which the next entry brings."""
@@ -106,6 +118,7 @@ class Contents:
         """Take the reading of the entry that is being applied (rules D of `deadlines`)."""
         if not self.deadlines.running:
             raise_feature_level(self.settings, DEADLINES)
+            self.deadlines.first_lease = self.leases.next_id
         self.deadlines.advance(reading, term, self.last_stamp[0], self.settings[CLOCK_DRIFT_MS_MAX])
 
     def moment(self, now_ms: int) -> Moment:
@@ -124,6 +137,25 @@ class Contents:
         """`data_bytes` without any history."""
         deadline_bytes = DEADLINE_BYTES * self.deadlines.key_count
         return self.records_bytes + self.streams.bytes + self.collections.bytes + deadline_bytes
+
+    def change_setting(self, name: str, value: int) -> None:
+        """Set a replicated setting."""
+        self.settings[name] = value
+        self._bounds = None
+
+    def database_bounds(self) -> list[tuple[int, int, bool]]:
+        """(number, bound in bytes, whether it evicts) of each Redis database that has a bound."""
+        if self._bounds is None:
+            self._bounds = [
+                (database, bytes_max, bool(self.settings.get(database_evicts(database))))
+                for database in range(1, REDIS_DATABASES)
+                if (bytes_max := self.settings.get(database_bytes_max(database)))
+            ]
+        return self._bounds
+
+    def database_bytes(self, database: int) -> int:
+        """The part of `data_bytes` that one of the Redis databases 1 to 15 takes."""
+        return self.databases.bytes[database] + DEADLINE_BYTES * self.deadlines.keys_in(database)
 
     def whole_digest(self) -> int:
         """`digest` with the streams, collections and deadlines, which keep their own."""

@@ -14,15 +14,19 @@ from kvstore.state.keyspace import DIGEST_MASK
 
 N = TypeVar("N", bytes, int)
 
+DEADLINE_BITS: Final = 60
+"""Larger integers take 16 bytes more."""
+COUNTED_SHIFT: Final = 56
+
 _CHUNK_ENTRIES_MAX: Final = 1_024
 
 
 class DeadlineIndex(Generic[N]):
     """Ordered by (deadline, name), so the order does not depend on the history. `digest` is a sum of hashes, for which
-    `tag` distinguishes this index from others.
+    `tag` distinguishes this index from others. `counts` has the number of deadlines for each value of their top bits.
     """
 
-    __slots__ = ("_chunks", "_deadlines", "_last", "_tag", "digest", "get")
+    __slots__ = ("_chunks", "_deadlines", "_last", "_tag", "counts", "digest", "get")
 
     def __init__(self, tag: bytes) -> None:
         self._tag = tag
@@ -30,6 +34,7 @@ class DeadlineIndex(Generic[N]):
         self._chunks: list[tuple[array[int], list[N]]] = []
         self._last: list[tuple[int, N]] = []  # the last entry of each chunk
         self.get: Callable[[N], int | None] = self._deadlines.get
+        self.counts = [0] * (1 << (DEADLINE_BITS - COUNTED_SHIFT))
         self.digest = 0
 
     def __len__(self) -> int:
@@ -38,6 +43,7 @@ class DeadlineIndex(Generic[N]):
     def put(self, name: N, deadline: int) -> None:
         """Set or replace the deadline of `name`."""
         self.pop(name)
+        self.counts[deadline >> COUNTED_SHIFT] += 1
         self._deadlines[name] = deadline
         self.digest = (self.digest + self._hash(name, deadline)) & DIGEST_MASK
         if not self._chunks:
@@ -58,6 +64,7 @@ class DeadlineIndex(Generic[N]):
         deadline = self._deadlines.pop(name, None)
         if deadline is None:
             return None
+        self.counts[deadline >> COUNTED_SHIFT] -= 1
         self.digest = (self.digest - self._hash(name, deadline)) & DIGEST_MASK
         chunk, position = self._locate(name, deadline)
         deadlines, names = self._chunks[chunk]
@@ -76,6 +83,12 @@ class DeadlineIndex(Generic[N]):
                 if deadlines[position] >= end:
                     return
                 yield deadlines[position], names[position]
+
+    def groups(self, start: int, end: int, shift: int) -> Iterator[int]:
+        """The distinct values of `deadline >> shift` among the deadlines from `start` up to `end`, ascending."""
+        while (first := next(self.between(start, end), None)) is not None:
+            yield first[0] >> shift
+            start = ((first[0] >> shift) + 1) << shift
 
     def frozen(self) -> Iterator[tuple[int, N]]:
         """All entries as they are at this call, ascending. Copies 16 bytes for each."""

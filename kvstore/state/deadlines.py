@@ -10,26 +10,47 @@ D5. `DOWNTIME_CREDIT_DELAY_MS` later, the deadlines of earlier epochs move forwa
     log time has advanced than the expiry clock. Wrong wall clocks can be corrected until then. Deadlines that were set
     since the restart do not move.
 
-A stored deadline has its epoch above its milliseconds, so D5 changes one number for each epoch.
+D6. A key whose time to live was set on the condition that it was absent, as that of a lock is, is pinned: it is never
+    evicted. It stays so when its time is extended.
+
+A stored deadline is an integer of (database, pinned, epoch, milliseconds). So D5 changes one number for each epoch, and
+the keys that a database may evict are adjacent in the index.
 """
 
 from collections.abc import Iterator
 from heapq import merge
-from itertools import chain
+from itertools import count
 from typing import Any, Final, NamedTuple
 
 from kvstore import limits
 from kvstore.model.commands import ClockReading
-from kvstore.state.deadline_index import DeadlineIndex, N
+from kvstore.state.databases import database_of
+from kvstore.state.deadline_index import COUNTED_SHIFT, DEADLINE_BITS, DeadlineIndex, N
 
 # Part of the format: these decide what applying does.
-_MS_BITS: Final = 44
+_MS_BITS: Final = 42
 _MS_MAX: Final = (1 << _MS_BITS) - 1
-_EPOCH_MAX: Final = (1 << 19) - 1
+_EPOCH_MAX: Final = (1 << 13) - 1
+_PINNED: Final = 1 << 55
+_DATABASE_SHIFT: Final = COUNTED_SHIFT
+_END: Final = 1 << DEADLINE_BITS
 
 DEADLINE_BYTES: Final = 96
 """What the deadline of a key takes in memory."""
 NEVER: Final = 1 << 63
+
+Expiring = tuple[int, bytes, bool]
+"""(reading after which a key is due, its name, whether it is a string)"""
+
+
+def is_pinned(deadline: int | None) -> bool:
+    """D6, of a stored deadline."""
+    return deadline is not None and bool(deadline & _PINNED)
+
+
+def renamed(deadline: int | None, name: bytes) -> int | None:
+    """A stored deadline for the key's new name."""
+    return None if deadline is None else database_of(name) << _DATABASE_SHIFT | deadline % (1 << _DATABASE_SHIFT)
 
 
 class _Epoch(NamedTuple):
@@ -44,8 +65,10 @@ class _Epoch(NamedTuple):
 class Deadlines:
     """`strings` and `others` (collections and streams) are separate, because a string and a stream can share a name.
 
-    Three attributes are hints for the node and not in snapshots: `clock_term` is the term of the last reading, no key
-    is due before `earliest_ms`, and `credits` counts applications of D5.
+    `first_lease` is the id of the first lease that was granted while the clock ran.
+
+    Some attributes are for the node and not in snapshots: `clock_term` is the term of the last reading, no key is due
+    before `earliest_ms`, `credits` counts applications of D5, and `expired_total` and `evicted_total` count keys.
     """
 
     __slots__ = (
@@ -57,6 +80,9 @@ class Deadlines:
         "clock_term",
         "credits",
         "earliest_ms",
+        "evicted_total",
+        "expired_total",
+        "first_lease",
         "leases",
         "others",
         "resumed_term",
@@ -67,7 +93,7 @@ class Deadlines:
     def __init__(self) -> None:
         self.running = False
         self.clock_ms = self.clock_term = 0
-        self.resumed_term = 0
+        self.resumed_term = self.first_lease = 0
         self._offset_ms = 0  # log time minus the clock, at the last reading
         self._credit_at_ms = 0  # 0: no downtime is pending
         self._epoch = 0
@@ -76,7 +102,7 @@ class Deadlines:
         self.others: DeadlineIndex[bytes] = DeadlineIndex(b"other")
         self.leases: DeadlineIndex[int] = DeadlineIndex(b"lease")
         self.earliest_ms = 0
-        self.credits = 0
+        self.credits = self.expired_total = self.evicted_total = 0
 
     def __len__(self) -> int:
         return self.key_count + len(self.leases)
@@ -85,6 +111,10 @@ class Deadlines:
     def key_count(self) -> int:
         """The number of keys of all types that have a deadline."""
         return len(self.strings) + len(self.others)
+
+    def keys_in(self, database: int) -> int:
+        """The same in one Redis database."""
+        return self.strings.counts[database] + self.others.counts[database]
 
     @property
     def downtime_pending(self) -> bool:
@@ -112,20 +142,18 @@ class Deadlines:
             self._credit(self._offset_ms - 2 * drift_ms_max)
 
     def _end_epoch(self) -> None:
-        if self._epoch == _EPOCH_MAX:
+        indexes = (self.strings, self.others, self.leases)
+        in_use = {group & _EPOCH_MAX for index in indexes for group in index.groups(0, _END, _MS_BITS)}
+        if len(in_use) > _EPOCH_MAX:
             return
         epochs = {**self._ended, self._epoch: _Epoch(0, None)}
         self._ended = {
             epoch: _Epoch(credit_ms, self._offset_ms - credit_ms if base_ms is None else base_ms)
             for epoch, (credit_ms, base_ms) in epochs.items()
-            if self._in_use(epoch)
+            if epoch in in_use
         }
-        self._epoch = max(self._ended, default=-1) + 1
+        self._epoch = next(epoch for epoch in count() if epoch not in in_use)
         self._credit_at_ms = self.clock_ms + limits.DOWNTIME_CREDIT_DELAY_MS if self._ended else 0
-
-    def _in_use(self, epoch: int) -> bool:
-        span = epoch << _MS_BITS, (epoch + 1) << _MS_BITS
-        return any(chain(self.strings.between(*span), self.others.between(*span), self.leases.between(*span)))
 
     def _credit(self, offset_ms: int) -> None:
         for epoch, (credit_ms, base_ms) in self._ended.items():
@@ -135,29 +163,34 @@ class Deadlines:
 
     # -- deadlines
 
-    def after(self, ttl_ms: int) -> int:
-        """The deadline, as it is stored, of a time to live that begins now."""
+    def after(self, ttl_ms: int, name: bytes = b"", *, pinned: bool = False) -> int:
+        """The deadline, as it is stored, of a time to live that begins now. `name` is that of the key."""
         ms = min(self.clock_ms + ttl_ms, _MS_MAX)
         self.earliest_ms = min(self.earliest_ms, ms)
-        return self._epoch << _MS_BITS | ms
+        return database_of(name) << _DATABASE_SHIFT | pinned * _PINNED | self._epoch << _MS_BITS | ms
 
     def remaining_ms(self, deadline: int | None, now_ms: int | None = None) -> int | None:
         """The time until a stored deadline, from `now_ms` or from the last reading; 0 if it is due."""
         return None if deadline is None else max(self._ms(deadline) - max(now_ms or 0, self.clock_ms), 0)
 
     def _ms(self, deadline: int) -> int:
-        ended = self._ended.get(deadline >> _MS_BITS)
+        ended = self._ended.get(deadline >> _MS_BITS & _EPOCH_MAX)
         return (deadline & _MS_MAX) - (0 if ended is None else ended.credit_ms)
 
-    def ascending(self) -> Iterator[tuple[int, bytes, bool]]:
-        """(reading after which it is due, name, whether it is a string) of all keys with a deadline, nearest first. Not
-        to be held across a change.
-        """
-        epochs = (*self._ended, self._epoch)
-        return merge(*(self._of_epoch(index, epoch) for index in (self.strings, self.others) for epoch in epochs))
+    def ascending(self) -> Iterator[Expiring]:
+        """All keys with a deadline, nearest first. Not to be held across a change."""
+        return self._ascending(0, _END)
 
-    def _of_epoch(self, index: DeadlineIndex[bytes], epoch: int) -> Iterator[tuple[int, bytes, bool]]:
-        for deadline, name in index.between(epoch << _MS_BITS, (epoch + 1) << _MS_BITS):
+    def evictable(self, database: int) -> Iterator[Expiring]:
+        """Likewise those of one database that are not pinned."""
+        return self._ascending(database << _DATABASE_SHIFT, database << _DATABASE_SHIFT | _PINNED)
+
+    def _ascending(self, start: int, end: int) -> Iterator[Expiring]:
+        indexes = (self.strings, self.others)
+        return merge(*(self._group(each, group) for each in indexes for group in each.groups(start, end, _MS_BITS)))
+
+    def _group(self, index: DeadlineIndex[bytes], group: int) -> Iterator[Expiring]:
+        for deadline, name in index.between(group << _MS_BITS, (group + 1) << _MS_BITS):
             yield self._ms(deadline), name, index is self.strings
 
     def find_earliest(self) -> int:
@@ -170,18 +203,20 @@ class Deadlines:
     def header(self) -> list[Any]:
         """The clock, the epochs and the counts, for a snapshot's header."""
         ended = tuple((epoch, *each) for epoch, each in self._ended.items())
-        return [self.clock_ms, self.resumed_term, self._offset_ms, self._credit_at_ms, self._epoch, ended, len(self)]
+        clock = [self.clock_ms, self.resumed_term, self._offset_ms, self._credit_at_ms]
+        return [*clock, self._epoch, ended, self.first_lease, len(self)]
 
     def load_header(self, header: Any) -> None:
         """The inverse of `header`. Raises ValueError or TypeError for anything else."""
-        self.clock_ms, self.resumed_term, self._offset_ms, self._credit_at_ms, self._epoch, ended, _ = header
+        self.clock_ms, self.resumed_term, self._offset_ms, self._credit_at_ms = header[:4]
+        self._epoch, ended, self.first_lease, _ = header[4:]
         self._ended = {epoch: _Epoch(credit_ms, base_ms) for epoch, credit_ms, base_ms in ended}
         counts = (self.clock_ms, self.resumed_term, self._credit_at_ms, self._epoch, *(n for e in ended for n in e[:2]))
-        offsets = (self._offset_ms, *(each.base_ms or 0 for each in self._ended.values()))
+        offsets = (self._offset_ms, self.first_lease, *(each.base_ms or 0 for each in self._ended.values()))
         if any(type(number) is not int for number in (*counts, *offsets)) or min(counts) < 0:
             raise ValueError("a malformed expiry clock")
-        if self._epoch > _EPOCH_MAX or max(self._ended, default=-1) >= self._epoch:
-            raise ValueError("epochs that are out of order")
+        if max([self._epoch, *self._ended]) > _EPOCH_MAX or self._epoch in self._ended:
+            raise ValueError("malformed epochs")
         self.running = True
 
     def rows(self) -> Iterator[tuple[int, int, bytes | int]]:
@@ -192,7 +227,8 @@ class Deadlines:
 
     def load(self, index: DeadlineIndex[N], name: N, deadline: Any) -> None:
         """Take back one of `rows`. Raises ValueError for anything else."""
-        epoch = deadline >> _MS_BITS if type(deadline) is int else None
+        is_valid = type(deadline) is int and renamed(deadline, name if isinstance(name, bytes) else b"") == deadline
+        epoch = deadline >> _MS_BITS & _EPOCH_MAX if is_valid else None
         if not self.running or (epoch != self._epoch and epoch not in self._ended) or index.get(name) is not None:
             raise ValueError("a malformed deadline")
         index.put(name, deadline)

@@ -56,7 +56,7 @@ class Draft:
     def _copy_deadline(self, index: DeadlineIndex[bytes], source: Machine, name: bytes, *, stream: bool) -> None:
         deadlines = self._contents.deadlines
         if (remaining_ms := source.remaining_ms(name, deadlines.clock_ms, stream=stream)) is not None:
-            index.put(name, deadlines.after(remaining_ms))
+            index.put(name, deadlines.after(remaining_ms, name))
 
     def work(self, step: Step) -> int:
         """The work of applying a step whose names are loaded."""

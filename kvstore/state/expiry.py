@@ -1,34 +1,66 @@
-"""The operations on deadlines (rules D of `deadlines`): expiry of keys, and checkpoints of leases."""
+"""The operations on deadlines (rules D of `deadlines`): expiry and eviction of keys, and checkpoints of leases."""
 
-from collections.abc import Sequence
-from itertools import islice, takewhile
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice, takewhile
 from typing import Final
 
 from kvstore import limits
 from kvstore.model.primitives import DATABASE_PREFIXES
 from kvstore.state import changes, steps
 from kvstore.state.contents import Contents
-from kvstore.state.keyspace import DIGEST_MASK, RawStamp, metadata, record_of, record_packer, record_stamp
+from kvstore.state.deadlines import DEADLINE_BYTES, Expiring
+from kvstore.state.keyspace import DIGEST_MASK, RawStamp, metadata, record_of, record_packer, record_stamp, stored_bytes
 
 # Part of the format. Freeing a collection takes time in proportion to its length.
-_ELEMENTS_EXPIRED_AT_ONCE_MAX: Final = 100_000
+_ELEMENTS_DELETED_AT_ONCE_MAX: Final = 100_000
+_KEYS_EVICTED_AT_ONCE_MAX: Final = 1_000
 
 
 def expire_keys(contents: Contents, count_max: int, stamp: RawStamp) -> int:
-    """Delete up to `count_max` due keys, the strings at one revision. Returns their number."""
+    """Delete up to `count_max` due keys. Returns their number."""
     deadlines = contents.deadlines
-    due = list(islice(takewhile(lambda entry: entry[0] < deadlines.clock_ms, deadlines.ascending()), count_max))
-    strings: list[bytes] = []
+    due = takewhile(lambda key: key[0] < deadlines.clock_ms, deadlines.ascending())
+    expired = _delete(contents, list(islice(due, count_max)), stamp)
+    deadlines.expired_total += expired
+    return expired
+
+
+def evict(contents: Contents, stamp: RawStamp) -> None:
+    """Bring the databases that evict below their bounds, as far as one entry may."""
+    keys = chain.from_iterable(victims(contents, *bound) for bound in contents.database_bounds())
+    contents.deadlines.evicted_total += _delete(contents, list(islice(keys, _KEYS_EVICTED_AT_ONCE_MAX)), stamp)
+
+
+def victims(contents: Contents, database: int, bytes_max: int, evicts: bool) -> Iterator[Expiring]:
+    """The keys that a database has to evict to get below its bound, nearest deadline first."""
+    excess = contents.database_bytes(database) - bytes_max
+    for key in contents.deadlines.evictable(database) if evicts and excess >= 0 else ():
+        yield key
+        _, name, is_string = key
+        size = stored_bytes(name, contents.records.get(name)) if is_string else _other_size(contents, name)[1]
+        excess -= size + DEADLINE_BYTES
+        if excess < 0:
+            return
+
+
+def _other_size(contents: Contents, name: bytes) -> tuple[int, int]:
+    """The elements and bytes of a collection or stream."""
+    collection, stream = contents.collections.get(name), contents.streams.get(name)
+    if collection is not None:
+        return len(collection), collection.counted_size
+    return (0, 0) if stream is None else (len(stream), stream.bytes)
+
+
+def _delete(contents: Contents, keys: Sequence[Expiring], stamp: RawStamp) -> int:
+    """Delete `keys`, the strings at one revision; of large collections only the first. Returns their number."""
     others = elements = 0
-    for _, name, is_string in due:
-        if is_string:
-            strings.append(name)
-        elif elements < _ELEMENTS_EXPIRED_AT_ONCE_MAX:
-            elements += len(contents.collections.get(name) or contents.streams.get(name) or ())
+    for _, name, is_string in keys:
+        if not is_string and elements < _ELEMENTS_DELETED_AT_ONCE_MAX:
+            elements += _other_size(contents, name)[0]
             steps.delete_other(contents, name, stamp[0])
             others += 1
-    revision = contents.revision + 1
-    for key in sorted(strings):
+    strings, revision = sorted(name for _, name, is_string in keys if is_string), contents.revision + 1
+    for key in strings:
         changes.bury(contents, revision, key, contents.records.get(key), stamp)
     return len(strings) + others
 
@@ -43,7 +75,7 @@ def checkpoint(contents: Contents, leases: Sequence[tuple[int, int]], *, convert
     for lease, remaining_ms in leases:
         name = _redis_key_of(contents, lease) if convert else None
         if name is not None:
-            _convert(contents, lease, name, deadlines.after(remaining_ms))
+            _convert(contents, lease, name, deadlines.after(remaining_ms, name))
         elif (contents.leases.ttl_ms(lease) or 0) > limits.LONG_LEASE_MS:
             deadlines.leases.put(lease, deadlines.after(remaining_ms))
 

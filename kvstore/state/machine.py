@@ -28,7 +28,7 @@
 14. Nor are lists, hashes, sets and sorted sets (`collections`). Only a run (`steps`) can replace one by a string: any
     other put of its name is refused, and an intent is superseded.
 15. A key of any type can have a deadline on the expiry clock: rules D of `deadlines`. A put removes it, unless it keeps
-    the key's lease.
+    the key's lease. After each entry, a Redis database above its bound may evict such keys (`expiry`).
 """
 
 from collections.abc import Generator, Iterator, Mapping
@@ -45,7 +45,7 @@ from kvstore.model.primitives import Stamp
 from kvstore.model.results import OpResult, Record
 from kvstore.model.settings import CLOCK_DRIFT_MS_MAX, IDEMPOTENCY_KEYS_MAX
 from kvstore.model.steps import Guard
-from kvstore.state import changes, steps
+from kvstore.state import changes, expiry, steps
 from kvstore.state.auth import Auth
 from kvstore.state.changes import RawChange
 from kvstore.state.collections import Collections
@@ -258,6 +258,8 @@ class Machine:
             results = apply_intents(contents, command.origin, command.ops, stamp)
         else:
             results = apply_operations(contents, command.ops, stamp, term)
+        if contents.database_bounds():
+            expiry.evict(contents, stamp)
         contents.history.bound(contents.settings)
         contents.index = index
         contents.term = term
@@ -412,6 +414,25 @@ class Machine:
     def deadlines(self) -> Deadlines:
         """The deadlines and the expiry clock; read-only."""
         return self._contents.deadlines
+
+    def database_bytes(self, database: int) -> int:
+        """The part of `data_bytes` that one of the Redis databases 1 to 15 takes."""
+        return self._contents.database_bytes(database)
+
+    def full_databases(self) -> dict[int, tuple[int, int]]:
+        """(size, bound) of the Redis databases that are at their bound and can evict nothing."""
+        contents = self._contents
+        return {
+            database: (size, bytes_max)
+            for database, bytes_max, evicts in contents.database_bounds()
+            if (size := contents.database_bytes(database)) >= bytes_max
+            and not (evicts and any(contents.deadlines.evictable(database)))
+        }
+
+    @property
+    def eviction_pending(self) -> bool:
+        """Whether the next entry will evict keys."""
+        return any(any(expiry.victims(self._contents, *bound)) for bound in self._contents.database_bounds())
 
     def remaining_ms(self, name: bytes, now_ms: int | None = None, *, stream: bool = False) -> int | None:
         """The time until the deadline of a key of any type; None if it has none. It may have a lease instead.

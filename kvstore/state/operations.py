@@ -301,7 +301,7 @@ def _set(contents: Contents, _entry: Entry, _: str, name: str, value: int) -> Op
     if name == FEATURE_LEVEL:
         raise_feature_level(contents.settings, value)
     else:
-        contents.settings[name] = value
+        contents.change_setting(name, value)
     contents.expires_ms = 0
     return OpResult(APPLIED, contents.revision, 0)
 

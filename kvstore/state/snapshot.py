@@ -410,6 +410,7 @@ class SnapshotLoader:
         revision, last_key = contents.revision, self._last_key
         records: dict[bytes, PackedRecord] = {}
         size = digests = 0
+        count = contents.databases.add
         pack = record_packer(self._last_stamp)
         for key, value, create, mod, version, lease, stamp in rows:
             if type(key) is not bytes or (last_key is not None and key <= last_key):
@@ -423,12 +424,12 @@ class SnapshotLoader:
             records[key], digest = pack(key, value, create, mod, version, lease)
             if lease:
                 self._attached.append((lease, key))
-            size += len(key) + len(value)
+            size += count(key, KEY_OVERHEAD_BYTES + len(key) + len(value))
             digests += digest
             last_key = key
         self._last_key = last_key
         contents.records.load(records)
-        contents.records_bytes += size + KEY_OVERHEAD_BYTES * len(records)
+        contents.records_bytes += size
         self._digest = (self._digest + digests) & DIGEST_MASK
 
     def _add_tombstones(self, rows: tuple[Any, ...]) -> None:

@@ -6,7 +6,7 @@ the end, in the order of their keys, at one revision (rule H4 of `changes`).
 
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
@@ -20,6 +20,7 @@ from kvstore.state import changes, work
 from kvstore.state.collection import TYPES, Collection, Hash, List, Set, SortedSet, index_range
 from kvstore.state.collections import Handout
 from kvstore.state.contents import Contents
+from kvstore.state.deadlines import is_pinned, renamed
 from kvstore.state.keyspace import RawStamp, record_of, record_packer
 
 # Part of the format: these decide what applying a run does.
@@ -86,7 +87,7 @@ def run(contents: Contents, stamp: RawStamp, guards: Sequence[Guard], to_apply: 
     refusal = _lacks_room(contents, stamp[0], to_apply)
     if refusal is not None:
         return refusal
-    results = apply_steps(contents, stamp, to_apply)
+    results = _apply(_Run(contents, stamp, {guard[0] for guard in guards}), to_apply)
     return OpResult(APPLIED, contents.revision, 1, steps.pack_results(results))
 
 
@@ -101,11 +102,6 @@ def _lacks_room(contents: Contents, now_ms: int, to_apply: Sequence[Step]) -> Op
         return bound_reached(LEASES_MAX)
     refusal = contents.streams.refusal(contents.moment(now_ms), events) if events else None
     return refusal if refusal is not None and refusal.status == STREAM_FULL else None
-
-
-def apply_steps(contents: Contents, stamp: RawStamp, to_apply: Sequence[Step]) -> list[StepResult]:
-    """Apply steps (R2), and return the result of each."""
-    return _apply(_Run(contents, stamp), to_apply)
 
 
 def stepwise(contents: Contents, stamp: RawStamp) -> Callable[[Step], StepResult]:
@@ -163,7 +159,8 @@ def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
 class _Run:
     """The steps of one run. Each method takes the step's arguments, then its names."""
 
-    def __init__(self, contents: Contents, stamp: RawStamp) -> None:
+    def __init__(self, contents: Contents, stamp: RawStamp, guarded: Container[bytes] = ()) -> None:
+        self._guarded = guarded
         self._contents = contents
         self._collections = contents.collections
         self._deadlines = contents.deadlines
@@ -201,10 +198,10 @@ class _Run:
         record = record_of(packed)
         return _String(record.value, record.lease, deadline=self._deadlines.strings.get(name))
 
-    def _expiring(self, value: bytes, ttl_ms: int) -> _String:
+    def _expiring(self, name: bytes, value: bytes, ttl_ms: int, *, pinned: bool) -> _String:
         """A string with a new time to live; 0 for none."""
         if ttl_ms and self._deadlines.running:
-            return _String(value, deadline=self._deadlines.after(ttl_ms))
+            return _String(value, deadline=self._deadlines.after(ttl_ms, name, pinned=pinned))
         return _String(value, ttl_ms=ttl_ms)
 
     def _kind(self, name: bytes) -> int | None:
@@ -238,9 +235,12 @@ class _Run:
     # -- names of any type
 
     def put(self, value: bytes, ttl_ms: int, name: bytes) -> int:
+        pinned = name in self._guarded and (self._kind(name) is None or is_pinned(self._deadlines.strings.get(name)))
         self._collections.delete(name)
         old = self._string(name) if ttl_ms == steps.KEEP_TTL else None
-        self._strings[name] = self._expiring(value, max(ttl_ms, 0)) if old is None else old._replace(value=value)
+        self._strings[name] = (
+            self._expiring(name, value, max(ttl_ms, 0), pinned=pinned) if old is None else old._replace(value=value)
+        )
         return 1
 
     def string_increment(self, amount: int, only_if_present: int, name: bytes) -> int | None:
@@ -270,11 +270,11 @@ class _Run:
         if condition == (steps.IF_PERSISTENT if volatile else steps.IF_VOLATILE):
             return 0
         if string is not None:
-            self._strings[name] = self._expiring(string.value, ttl_ms)
+            self._strings[name] = self._expiring(name, string.value, ttl_ms, pinned=is_pinned(string.deadline))
         elif not ttl_ms:
             self._collections.expire(name)
         elif self._deadlines.running:
-            self._collections.expire(name, deadline=self._deadlines.after(ttl_ms))
+            self._collections.expire(name, deadline=self._deadlines.after(ttl_ms, name))
         else:
             self._collections.expire(name, self._contents.leases.grant(ttl_ms))
         return 1
@@ -290,10 +290,13 @@ class _Run:
         string = self._string(source)
         self.delete(target)
         if string is not None:
-            self._strings[target], self._strings[source] = string, None
+            self._strings[target], self._strings[source] = (
+                string._replace(deadline=renamed(string.deadline, target)),
+                None,
+            )
             return 1
         delete_other(self._contents, target, self._stamp[0])
-        deadline = self._deadlines.others.pop(source)
+        deadline = renamed(self._deadlines.others.pop(source), target)
         if kind == EVENTS:
             self._contents.streams.rename(self._contents.moment(self._stamp[0]), source, target)
             collections.expire(target, collections.detach_stream_lease(source), deadline)

@@ -64,6 +64,7 @@ from kvstore.model.streams import (
     id_parts,
     pack_delivered,
 )
+from kvstore.state.databases import DatabaseSizes
 from kvstore.state.keyspace import DIGEST_MASK
 from kvstore.state.stream import EVENT_BYTES, UNKNOWN, Bounds, Consumer, Group, Pending, Stream
 
@@ -83,9 +84,10 @@ class Streams:
     events, or may have some for a waiting reader; the node clears it; it is no part of the state.
     """
 
-    __slots__ = ("_aging", "_changed", "_digest", "_digests", "_streams", "appended", "bytes")
+    __slots__ = ("_aging", "_changed", "_databases", "_digest", "_digests", "_streams", "appended", "bytes")
 
-    def __init__(self) -> None:
+    def __init__(self, databases: DatabaseSizes) -> None:
+        self._databases = databases
         self._streams: SortedDict[bytes, Stream] = SortedDict()
         self._aging: set[bytes] = set()
         self._digest = 0
@@ -258,7 +260,7 @@ class Streams:
             return _refused("streams_max")
         if excess:
             self._drop(name, stream, excess)
-        self.bytes += stream.append(event, moment.revision, packed)
+        self._count(name, stream.append(event, moment.revision, packed))
         stream.added += 1
         self._changed.add(name)
         self.appended.add(name)
@@ -274,10 +276,13 @@ class Streams:
             self._changed.add(name)
         return stream
 
+    def _count(self, name: bytes, size: int) -> None:
+        self.bytes += self._databases.add(name, size)
+
     def _drop(self, name: bytes, stream: Stream, count: int) -> None:
         if count:
             stream.tell_missed(count)
-            self.bytes -= stream.drop(count)
+            self._count(name, -stream.drop(count))
             self._changed.add(name)
 
     def _trim(self, moment: Moment, name: bytes, trim: Trim) -> OpResult:
@@ -294,7 +299,7 @@ class Streams:
             assert stream is not None
             if freed := stream.delete(event):
                 count += 1
-                self.bytes -= freed
+                self._count(name, -freed)
                 for group in stream.groups.values():
                     group.missed += group.needs(event)
         if count:
@@ -305,7 +310,7 @@ class Streams:
         stream = self._streams.pop(name, None)
         if stream is None:
             return OpResult(NOT_FOUND, 0, 0)
-        self.bytes -= stream.bytes
+        self._count(name, -stream.bytes)
         self._aging.discard(name)
         self._changed.add(name)
         self.appended.add(name)  # wakes its blocked readers
@@ -458,7 +463,7 @@ class _Loader:
         stream = self._stream
         before, last_id = stream.newest_id, stream.last_id
         _check(_is_id(event) and before < event <= last_id and type(packed) is bytes and revision >= 0)
-        self._streams.bytes += stream.append(event, revision, packed)
+        self._streams._count(self._name, stream.append(event, revision, packed))
         stream.last_id = last_id
 
     def _add_group(self, name: bytes, last_id: bytes, read: int, missed: int) -> None:

@@ -161,7 +161,7 @@ def test_keys_that_are_due_together_go_in_bounded_entries(cluster, monkeypatch):
     node = running(cluster, cluster.leader())
     index = node.machine.applied_index
     cluster.run_for(1.5)
-    assert (len(node.machine), node.expiry.expired_total, node.expiry.overdue_s) == (0, 100, 0)
+    assert (len(node.machine), node.machine.deadlines.expired_total, node.expiry.overdue_s) == (0, 100, 0)
     cluster.run_for(limits.EXPIRY_CLOCK_LOG_S + 1)
     assert node.machine.applied_index == index + 10
 
@@ -204,3 +204,12 @@ def test_leases_become_deadlines_once_every_member_knows_them(cluster, monkeypat
     assert (machine.feature_level, len(machine.leases), machine.deadlines.key_count) == (8, 0, 20)
     assert remaining_s(cluster, b"__db1__:0", absent) == pytest.approx(due - cluster.time.now, abs=0.1)
     assert cluster.converged()
+
+
+def test_idle_leader_continues_an_eviction(cluster, monkeypatch):
+    monkeypatch.setattr("kvstore.state.expiry._KEYS_EVICTED_AT_ONCE_MAX", 10)
+    set_keys(cluster, HOUR_MS, *(b"__db2__:%d" % number for number in range(100)))
+    for setting in (("db2_evict", 1), ("db2_bytes_max", 2_000)):
+        call(cluster, lambda node, setting=setting: node.write(commands.set_setting(*setting), timeout_s=2.0))
+    cluster.run_for(1.0)
+    assert [len(running(cluster, name).machine) for name in NODES] == [5] * 3

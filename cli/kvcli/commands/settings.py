@@ -32,11 +32,12 @@ def list_() -> None:
 
 @settings.command("set", short_help="Change a setting.")
 @click.argument("name", shell_complete=completing.replicated)
-@click.argument("value", type=click.IntRange(1, limits.REVISION_MAX))
+@click.argument("value", type=click.IntRange(0, limits.REVISION_MAX))
 @global_options
 def set_(name: str, value: int) -> None:
     """Set NAME to VALUE on all nodes.
 
+    db1_bytes_max to db15_bytes_max bound a Redis database, and db1_evict to db15_evict (1 or 0) let it evict keys.
     Exit code 4 if a member's version does not support this.
     """
     result = run_with_client(lambda client: _change(client, name, value))

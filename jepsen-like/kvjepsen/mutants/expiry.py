@@ -14,7 +14,11 @@ from kvstore.state.deadlines import Deadlines
 @contextmanager
 def _scaled_deadlines(factor: float) -> Iterator[None]:
     after = Deadlines.after
-    with mock.patch.object(Deadlines, "after", lambda self, ttl_ms: after(self, int(ttl_ms * factor))):
+
+    def scaled(self: Deadlines, ttl_ms: int, *arguments: Any, **options: Any) -> int:
+        return after(self, int(ttl_ms * factor), *arguments, **options)
+
+    with mock.patch.object(Deadlines, "after", scaled):
         yield
 
 
@@ -39,7 +43,7 @@ def downtime_for_all_keys() -> Iterator[None]:
 
     def credited(self: Deadlines, deadline: int) -> int:
         return min(
-            ms(self, deadline), deadline % (1 << 44) - max((e.credit_ms for e in self._ended.values()), default=0)
+            ms(self, deadline), deadline % (1 << 42) - max((e.credit_ms for e in self._ended.values()), default=0)
         )
 
     with mock.patch.object(Deadlines, "_ms", credited):

@@ -284,8 +284,8 @@ class HintLog:
             raise Overloaded(f"{self._bytes:,} bytes of writes at level one wait for a leader already")
         if not self._journal.room(size):
             raise StorageFull("this node has no room on disk for another write at level one")
-        if kind == OP_PUT and self._quota is not None and self._quota.exceeded(self._bytes):
-            raise self._quota.error()
+        if kind == OP_PUT and self._quota is not None and (full := self._quota.put_refusal(key, self._bytes)):
+            raise full
         sequence = self._sequence + 1
         stamp = self._clock.next(sequence)
         if kind == OP_PUT:

@@ -89,6 +89,8 @@ async def _stats(client: Client) -> _Section:
         "rejected_connections": services.refused_total,
         "total_commands_processed": services.meter.total,
         "total_error_replies": _errors(client).total(),
+        "expired_keys": services.store.machine.deadlines.expired_total,
+        "evicted_keys": services.store.machine.deadlines.evicted_total,
         "pubsub_channels": len(services.channels.by_channel),
         "pubsub_patterns": len(services.channels.by_pattern),
     }
@@ -135,8 +137,12 @@ async def _cluster(client: Client) -> _Section:
 async def _keyspace(client: Client) -> _Section:
     """As this node has applied it."""
     machine = client.services.store.machine
-    counts = {f"db{database}": count_keys(machine, database) for database in range(limits.REDIS_DATABASES)}
-    return {name: f"keys={count}" for name, count in counts.items() if count}
+    return {
+        f"db{database}": f"keys={count},expires={machine.deadlines.keys_in(database)}"
+        + (f",kv_bytes={machine.database_bytes(database)}" if database else "")
+        for database in range(limits.REDIS_DATABASES)
+        if (count := count_keys(machine, database))
+    }
 
 
 SECTIONS: Final[dict[str, Callable[[Client], Awaitable[_Section]]]] = {

@@ -364,3 +364,26 @@ async def test_the_indices_of_lpos_count_against_the_bound_on_a_reply(redis, mon
     first, second = await redis.transaction("LPOS q a COUNT 0", "LPOS q a COUNT 0")
     assert first == [0, 1, 2]
     assert second.startswith("-TOOLARGE")
+
+
+@pytest.mark.parametrize("command", ["FLUSHDB", "FLUSHALL"])
+async def test_flush_spares_held_locks_and_protected_prefixes(server, redis, command):
+    store = server.store
+
+    def leased(key, ttl_ms):
+        store._apply(commands.put(key, b"", lease=store._apply(commands.grant(ttl_ms)).revision))
+
+    leased(b"cached by 0.10.0", 3_600_000)
+    leased(b"old lock", 10_000)
+    for line in (
+        "SET page v EX 300",
+        "SET __protected__/config/ 1",
+        "HSET config/flags f v",
+        "SET fleet/x v",
+        "SET x v",
+    ):
+        await redis(line)
+    leased(b"long lock", 3_600_000)
+    store._apply(commands.put(b"session", b"", ttl_ms=10_000))
+    assert await redis(command) == "OK"
+    assert await redis("KEYS *") == ["__protected__/config/", "config/flags", "fleet/x", "long lock", "old lock"]

@@ -242,10 +242,10 @@ async def test_info_and_metrics_tell_what_is_true(house: House) -> None:
     await wire.ask("GET", "k")
     await wire.ask("NONSENSE")
     text = (await wire.ask("INFO")).decode()
-    assert "# Keyspace\r\ndb0:keys=1\r\n" in text
+    assert "# Keyspace\r\ndb0:keys=1,expires=0\r\n" in text
     assert "kv_leader:n1\r\n" in text
     assert "connected_clients:1\r\n" in text
-    assert (await wire.ask("INFO", "keyspace")).decode() == "# Keyspace\r\ndb0:keys=1\r\n"
+    assert (await wire.ask("INFO", "keyspace")).decode() == "# Keyspace\r\ndb0:keys=1,expires=0\r\n"
     shown = house.metrics.exposition("")[0].decode()
     assert 'kv_redis_commands_total{command="SET",outcome="ok"} 1.0' in shown
     assert 'kv_redis_commands_total{command="other",outcome="ERR"} 1.0' in shown

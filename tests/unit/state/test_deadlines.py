@@ -153,7 +153,16 @@ def test_snapshot_has_format_4_only_once_the_clock_runs():
 
 
 @pytest.mark.parametrize(
-    "rows", [[], [(0, 101, b"k")], [(0, 100, b"absent")], [(1, 100, b"k")], [(2, 100, 1)], [(0, 1 << 50, b"k")]]
+    "rows",
+    [
+        [],
+        [(0, 101, b"k")],
+        [(0, 100, b"absent")],
+        [(1, 100, b"k")],
+        [(2, 100, 1)],
+        [(0, 1 << 50, b"k")],
+        [(0, 1 << 56, b"k")],
+    ],
 )
 def test_snapshot_with_wrong_deadlines_is_corrupt(rows):
     machine = Machine()

@@ -1,0 +1,33 @@
+"""The keys that a cache must not displace: held locks, and keys under protected prefixes.
+
+FLUSHDB and FLUSHALL spare them, and a full store keeps a reserve for them (`kvstore.node.quota`). A prefix is protected
+by a key of the name `PROTECTED_PREFIXES` + prefix, so the list is replicated, backed up and exported like other keys.
+"""
+
+from typing import Final
+
+from kvstore import limits
+from kvstore.model.primitives import prefix_end
+from kvstore.state.machine import Machine
+
+PROTECTED_PREFIXES: Final = b"__protected__/"
+_ALWAYS: Final = (PROTECTED_PREFIXES, b"fleet/")
+
+
+def protected_prefixes(machine: Machine) -> tuple[bytes, ...]:
+    """All protected prefixes."""
+    markers = machine.names(PROTECTED_PREFIXES, prefix_end(PROTECTED_PREFIXES))
+    return (*_ALWAYS, *filter(None, (marker.removeprefix(PROTECTED_PREFIXES) for marker in markers)))
+
+
+def is_held(machine: Machine, key: bytes) -> bool:
+    """Whether `key` is attached to a lease that a client has granted for itself, as those of locks and elections are.
+
+    Before feature level 8, Redis keys got such leases too. So a long lease from then with one key does not count.
+    """
+    record, leases, deadlines = machine.get(key), machine.leases, machine.deadlines
+    if record is None or not record.lease or leases.is_own(record.lease):
+        return False
+    is_old = not deadlines.running or record.lease < deadlines.first_lease
+    is_long = (leases.ttl_ms(record.lease) or 0) > limits.LONG_LEASE_MS
+    return not (is_old and is_long and leases.count(record.lease) == 1)

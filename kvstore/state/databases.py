@@ -1,0 +1,28 @@
+"""The Redis databases: which one a name belongs to, and the size of each."""
+
+from typing import Final
+
+from kvstore import limits
+from kvstore.model.primitives import DATABASE_PREFIXES
+
+_NUMBERS: Final = {prefix: number for number, prefix in enumerate(DATABASE_PREFIXES, 1)}
+
+
+def database_of(name: bytes) -> int:
+    """The database that `name` belongs to."""
+    return _NUMBERS.get(name[: name.find(b":", 7, 9) + 1], 0) if name[:4] == b"__db" else 0
+
+
+class DatabaseSizes:
+    """The bytes of keys, collections and streams in each database but the first, as `data_bytes` counts them."""
+
+    __slots__ = ("bytes",)
+
+    def __init__(self) -> None:
+        self.bytes = [0] * limits.REDIS_DATABASES
+
+    def add(self, name: bytes, size: int) -> int:
+        """Count `size` more bytes for `name`, and return `size`."""
+        if name[:4] == b"__db" and (database := database_of(name)):
+            self.bytes[database] += size
+        return size

@@ -1,0 +1,92 @@
+"""The size of each Redis database, and eviction at its bound."""
+
+import random
+
+from kvstore.model import commands, steps
+from kvstore.model.streams import STREAM_ADD, STREAM_TRIM, TRIM_EVENTS, pack_fields
+from kvstore.state import expiry
+from kvstore.state.databases import database_of
+from kvstore.state.machine import Machine
+from tests.support.store.machines import apply, load
+
+
+def write(machine, *to_apply, guarded=()):
+    apply(machine, commands.run([machine.guard_of(name) for name in guarded], to_apply), clock_ms=0)
+
+
+def put(key, ttl_ms=0):
+    return (steps.PUT, (key,), bytes(1_000), ttl_ms)
+
+
+def bounded(bytes_max, evict=1):
+    machine = Machine()
+    apply(
+        machine, commands.set_setting("db2_bytes_max", bytes_max), commands.set_setting("db2_evict", evict), clock_ms=0
+    )
+    return machine
+
+
+def names(machine):
+    return [name.removeprefix(b"__db2__:") for name in machine.names(b"", None)]
+
+
+def test_only_exact_prefixes_name_a_database():
+    keys = (b"__db1__:", b"__db15__:a:b", b"__db16__:k", b"__db0__:k", b"__db01__:k", b"__db1__", b"__db", b"k")
+    assert [database_of(key) for key in keys] == [1, 15, 0, 0, 0, 0, 0, 0]
+
+
+def test_sizes_of_databases_add_up_and_survive_a_snapshot():
+    rng, machine = random.Random(1), Machine()
+    for _ in range(600):
+        name, other = (b"__db%d__:%d" % (rng.choice((1, 12)), rng.randrange(4)) for _ in range(2))
+        step = rng.choice(
+            [
+                (steps.PUT, (name,), bytes(rng.randrange(50)), rng.choice((0, -1, 5_000))),
+                (steps.PUSH, (name,), 1, (b"a", b"bb"), 0),
+                (steps.POP, (name,), steps.LIST, 0, 1, rng.choice((0, 1_000))),
+                (steps.STREAM, (name,), STREAM_ADD, (b"", pack_fields([b"f", b"v"]), None, 0)),
+                (steps.STREAM, (name,), STREAM_TRIM, ((TRIM_EVENTS, 1, 0),)),
+                (steps.EXPIRE, (name,), rng.choice((0, 5_000)), steps.ALWAYS),
+                (steps.RENAME, (name, other), 0),
+                (steps.DELETE, (name,)),
+            ]
+        )
+        write(machine, step)
+        sizes = [machine.database_bytes(database) for database in (1, 12)]
+        assert sum(sizes) == machine.data_bytes
+        if rng.random() < 0.1:
+            assert [load(machine.snapshot()).database_bytes(database) for database in (1, 12)] == sizes
+
+
+def test_nearest_deadlines_are_evicted_until_the_database_is_below_its_bound():
+    machine = load(bounded(6_000).snapshot())
+    write(machine, put(b"__db1__:other", 1), put(b"__db2__:persistent"), put(b"__db2__:a", 3_000))
+    write(machine, (steps.PUSH, (b"__db2__:list",), 1, (bytes(600),), 0), (steps.EXPIRE, (b"__db2__:list",), 1_000, 0))
+    write(machine, put(b"__db2__:b", 2_000))
+    assert not machine.deadlines.evicted_total
+    write(machine, put(b"__db2__:c", 4_000), put(b"__db2__:d", 5_000))
+    assert names(machine) == [b"__db1__:other", b"a", b"c", b"d", b"persistent"]
+    assert (machine.deadlines.evicted_total, machine.full_databases()) == (2, {})
+
+
+def test_lock_is_never_evicted_even_after_it_was_extended():
+    machine, lock = bounded(1_000), b"__db2__:lock"
+    write(machine, put(lock, 1), guarded=[lock])
+    write(machine, put(lock, 2), guarded=[lock])
+    write(machine, (steps.EXPIRE, (lock,), 3, steps.ALWAYS))
+    machine = load(machine.snapshot())
+    write(machine, put(b"__db2__:cached", 9_000))
+    assert (names(machine), list(machine.full_databases())) == ([b"lock"], [2])
+    write(machine, put(lock, 9_000))  # unconditionally
+    assert names(machine) == []
+
+
+def test_lowered_bound_is_reached_in_bounded_entries(monkeypatch):
+    monkeypatch.setattr(expiry, "_KEYS_EVICTED_AT_ONCE_MAX", 4)
+    machine = bounded(1_000, evict=0)
+    write(machine, *(put(b"__db2__:%d" % number, 1_000) for number in range(10)))
+    assert (list(machine.full_databases()), machine.eviction_pending) == ([2], False)
+    apply(machine, commands.set_setting("db2_evict", 1), clock_ms=0)
+    assert (len(machine), machine.eviction_pending) == (6, True)
+    apply(machine, commands.set_setting("db2_bytes_max", 0), clock_ms=0)
+    assert (len(machine), machine.eviction_pending) == (6, False)
