@@ -37,7 +37,7 @@ RESTORE_BODY_BYTES_MAX: Final = 8 << 20
 # One request of a delete in parts, and of a usage report.
 DELETE_PART_KEYS_MAX: Final = 500
 DELETE_PART_BYTES_MAX: Final = 16 << 20
-USAGE_PAGE_KEYS_MAX: Final = 2_000
+USAGE_PAGE_KEYS_MAX: Final = 1_000
 USAGE_DEPTH_MAX: Final = 16
 USAGE_LARGEST_MAX: Final = 1_000
 

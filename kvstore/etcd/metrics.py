@@ -14,7 +14,9 @@ from prometheus_client.registry import Collector
 from kvstore.etcd.errors import Code
 from kvstore.etcd.maintenance import CLUSTER_VERSION, VERSION
 from kvstore.etcd.methods import METHODS, Method
+from kvstore.telemetry.meters import EtcdMeter
 from kvstore.telemetry.metrics import Metrics
+from kvstore.telemetry.requests import Requests
 
 ALIASES: Final[dict[str, tuple[str, ...]]] = {
     "kv_raft_has_leader": ("etcd_server_has_leader",),
@@ -32,6 +34,19 @@ ALIASES: Final[dict[str, tuple[str, ...]]] = {
 
 _METHODS: Final = {method.short: method for method in METHODS.values()}
 _WRITES: Final = frozenset({"Put", "DeleteRange", "Txn", "Compact", "LeaseGrant", "LeaseRevoke"})
+_KINDS: Final = {"Range": "read", "Put": "write", "DeleteRange": "write", "Txn": "write"}
+_OUTCOMES: Final = {
+    Code.OK: "ok",
+    Code.CANCELLED: "ok",  # how a client ends a watch
+    Code.RESOURCE_EXHAUSTED: "refused",
+    **dict.fromkeys((Code.UNKNOWN, Code.DEADLINE_EXCEEDED, Code.INTERNAL, Code.UNAVAILABLE, Code.DATA_LOSS), "failed"),
+}
+
+
+def requests_of(meter: EtcdMeter) -> Iterator[Requests]:
+    """The calls that `meter` has counted, in the terms of `kv_requests_total`."""
+    for (method, code), number in list(meter.counts.items()):
+        yield Requests(_KINDS.get(method, "other"), _OUTCOMES.get(Code[code], "rejected"), number)
 
 
 class EtcdMetrics(Collector):

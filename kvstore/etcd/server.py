@@ -19,7 +19,7 @@ from kvstore.etcd.gateway import Gateway, Reply, refusal
 from kvstore.etcd.grpc import Grpc
 from kvstore.etcd.key_calls import KeyCalls
 from kvstore.etcd.members import Members
-from kvstore.etcd.metrics import EtcdMetrics
+from kvstore.etcd.metrics import EtcdMetrics, requests_of
 from kvstore.etcd.service import Call
 from kvstore.etcd.services import Services
 from kvstore.http import parse
@@ -37,7 +37,8 @@ from kvstore.net.listener import Listener, client_address
 from kvstore.node.store import NodeStore
 from kvstore.service import Service
 from kvstore.telemetry.logging import SlowRequests
-from kvstore.telemetry.metrics import EtcdMeter, Metrics
+from kvstore.telemetry.meters import EtcdMeter
+from kvstore.telemetry.metrics import Metrics
 from kvstore.tls.listener import CertificateReloader
 from kvstore.util.request_context import REQUEST
 
@@ -81,6 +82,7 @@ class EtcdServer:
         drain_s: float = limits.HTTP_DRAIN_S_MAX,
     ) -> None:
         self.services = Services(Service("etcd", store, gate, slow), members, EtcdMeter(metrics))
+        metrics.requests.add_protocol("etcd", lambda: requests_of(self.services.meter))
         self.gateway = Gateway(self.services, EtcdMetrics(metrics))
         self._grpc = Grpc(self.services, self.serve_http2)
         self._http2: Http2Server | None = None

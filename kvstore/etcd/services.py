@@ -20,7 +20,7 @@ from kvstore.etcd.proto.rpc_pb2 import TxnRequest
 from kvstore.etcd.service import Call
 from kvstore.etcd.watch import Watches
 from kvstore.service import Service
-from kvstore.telemetry.metrics import EtcdMeter
+from kvstore.telemetry.meters import EtcdMeter
 
 _log = structlog.get_logger("kvstore.etcd")
 

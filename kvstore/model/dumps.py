@@ -29,7 +29,7 @@ KeyType = Literal["string", "list", "hash", "set", "zset", "stream"]
 _ELEMENT_OVERHEAD_BYTES: Final = 16
 _CONTROLS: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 _EVENT_ID: Final = re.compile(r"([0-9]{1,20})-([0-9]{1,20})")
-_INTEGER: Final = re.compile(r"-?[0-9]{1,19}")
+_INTEGER: Final = re.compile(r"(-?[0-9]{1,19})(?:\.0+)?")
 _DATABASES: Final = {database_prefix(number): number for number in range(1, limits.REDIS_DATABASES)}
 
 
@@ -208,8 +208,10 @@ def info_from_json(item: dict[str, Any]) -> KeyInfo:
 
 def whole_number(name: str, value: Any, least: int = 0, most: int = limits.REVISION_MAX) -> int:
     """The member `name` of an object as an integer. Raises ValueError."""
-    if (type(value) is int or (isinstance(value, str) and _INTEGER.fullmatch(value))) and least <= int(value) <= most:
-        return int(value)
+    if isinstance(value, str) and (match := _INTEGER.fullmatch(value)):
+        value = int(match[1])
+    if type(value) is int and least <= value <= most:
+        return value
     raise ValueError(f'"{name}" must be a whole number from {least} to {most}')
 
 

@@ -19,7 +19,7 @@ from kvstore.model.results import APPLIED, OpResult
 from kvstore.node.refusals import refusal
 from kvstore.node.store import Entry, Pending, Result
 from kvstore.service import Service
-from kvstore.telemetry.metrics import RedisMeter
+from kvstore.telemetry.meters import RedisMeter
 
 _log = structlog.get_logger("kvstore.redis")
 

@@ -25,7 +25,7 @@ from kvstore.redis.sentinel import Sentinel
 from kvstore.redis.updates import Changes, Watched
 from kvstore.redis.view import Call, Function
 from kvstore.service import Service
-from kvstore.telemetry.metrics import RedisMeter
+from kvstore.telemetry.meters import RedisMeter
 
 # One row of the table of commands, and what a command may use.
 #

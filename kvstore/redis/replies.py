@@ -439,6 +439,11 @@ def _text(failed: KvError) -> str:
     return f"{failed.detail} ({', '.join(known)})" if known else failed.detail
 
 
+def status_of(prefix: str) -> int:
+    """The HTTP status of errors with this prefix. Those that scripts make up are errors of the client."""
+    return _UNDERSTOOD.get(prefix, BadRequest).status
+
+
 def parse_error(text: str, *, read: bool = False) -> KvError:
     """The exception for an error reply. `read`: of a command that changes nothing, so has no outcome.
 

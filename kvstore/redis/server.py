@@ -16,11 +16,13 @@ from kvstore.redis.command import Services, Session
 from kvstore.redis.commands import COMMANDS
 from kvstore.redis.commands.sentinel import publish_switch
 from kvstore.redis.connection import Connection
+from kvstore.redis.metrics import requests_of
 from kvstore.redis.replies import RESP2, encode, error
 from kvstore.redis.sentinel import DEFAULT_MASTER_NAMES, Consensus, Sentinel, SingleNode
 from kvstore.service import Service
 from kvstore.telemetry.logging import SlowRequests
-from kvstore.telemetry.metrics import Metrics, RedisMeter
+from kvstore.telemetry.meters import RedisMeter
+from kvstore.telemetry.metrics import Metrics
 from kvstore.tls.listener import CertificateReloader
 
 
@@ -52,6 +54,7 @@ class RedisServer:
         self._closing = False
         self._layer = Service("redis", store, gate, slow)
         self._meter = RedisMeter(metrics)
+        metrics.requests.add_protocol("redis", lambda: requests_of(self._meter))
         self._shutdown_s = shutdown_s
         self._drain_s = drain_s
         self._services: Services | None = None

@@ -17,6 +17,7 @@ from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from kvstore import limits
+from kvstore.telemetry.requests import RequestCounts, Requests, is_monitoring, outcome_of
 from kvstore.util.reloader import Reloader
 
 # The table of metrics: every one that a node exports, with what it means. What has no row cannot be published
@@ -79,6 +80,14 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             ),
             _gauge_row("kv_buffer_limit_bytes", "Its bound (`buffer_bytes_max`), of all processes.", unit="bytes"),
             _counter_row("kv_buffer_evictions_total", "Clients that were cut off to keep that bound.", "kind"),
+            _counter_row(
+                "kv_requests_total",
+                "Requests of all protocols (http, redis, etcd) except monitoring, by `kind` (read, write, other) and "
+                "outcome: ok, rejected (a client's error, an absent key), refused (overload), failed (as with 5xx).",
+                "protocol",
+                "kind",
+                "outcome",
+            ),
             _counter_row("kv_http_requests_total", "HTTP requests answered.", "method", "route", "status"),
             _histogram_row(
                 "kv_http_request_seconds",
@@ -399,7 +408,7 @@ AGENT_ROWS: Final = {
 _log = structlog.get_logger("kvstore.telemetry")
 
 # Seconds. The lower end tells an in-memory read from one that took a round, the upper end is the default deadline.
-_REQUEST_BUCKETS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
+REQUEST_BUCKETS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 _SYNC_BUCKETS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0)
 
 # The outcome of a success or a read follows from its status.
@@ -408,8 +417,11 @@ _OUTCOMES = {202: "pending", 404: "absent"}
 # The metric families whose recent values are kept for the charts of the web page.
 CHARTED: Final = frozenset(
     {
-        "kv_http_request_seconds",
+        "kv_requests",
         "kv_request_seconds",
+        "kv_http_request_seconds",
+        "kv_redis_wait_seconds",
+        "kv_etcd_request_seconds",
         "kv_journal_sync_seconds",
         "kv_staleness_seconds",
         "kv_raft_commit_index",
@@ -479,7 +491,7 @@ class Seconds:
 
     __slots__ = ("_bounds", "counts", "total")
 
-    def __init__(self, bounds: tuple[float, ...] = _REQUEST_BUCKETS) -> None:
+    def __init__(self, bounds: tuple[float, ...] = REQUEST_BUCKETS) -> None:
         self._bounds = bounds
         self.counts = [0] * (len(bounds) + 1)
         self.total = 0.0
@@ -531,7 +543,7 @@ class HttpMeter:
         cell = self._cells.get((status, level, outcome))
         if cell is None:
             cell = self._cells[status, level, outcome] = Seconds()
-        cell.counts[bisect_left(_REQUEST_BUCKETS, seconds)] += 1
+        cell.counts[bisect_left(REQUEST_BUCKETS, seconds)] += 1
         cell.total += seconds
 
     def __iter__(self) -> Iterator[tuple[int, str, str, Seconds]]:
@@ -553,6 +565,12 @@ class _Meters(Collector):
 
     def __init__(self) -> None:
         self.meters: list[HttpMeter] = []
+
+    def requests(self) -> Iterator[Requests]:
+        """What they have counted, without monitoring."""
+        for meter in self.meters:
+            for status, _, _, cell in () if is_monitoring(meter.route) else meter:
+                yield Requests(meter.kind or "other", outcome_of(status), cell.count)
 
     def describe(self) -> Iterable[Metric]:
         return ()
@@ -601,56 +619,6 @@ def _histogram(row: Row, found: Mapping[tuple[str, ...], Seconds]) -> Metric:
     return family
 
 
-class RedisMeter:
-    """Redis commands. There are tens of thousands a second, so they are counted in plain numbers, which are read at
-    scrape time.
-    """
-
-    __slots__ = ("_seconds", "counts", "total")
-
-    def __init__(self, metrics: "Metrics") -> None:
-        self.counts: dict[tuple[str, ...], float] = {}
-        """(command, "ok" or the first word of the error) -> how often. Both must come from a bounded set."""
-        self.total = 0
-        self._seconds: dict[tuple[str, str], Seconds] = {}
-        metrics.watch("kv_redis_commands_total", lambda: self.counts)
-        for kind in ("read", "write"):
-            for level in ("one", "quorum", "all"):
-                self._seconds[kind, level] = metrics.timer("kv_redis_wait_seconds", (kind, level), _REQUEST_BUCKETS)
-
-    def done(self, which: tuple[str, str], count: int = 1) -> None:
-        """Counts `count` answers."""
-        self.total += count
-        counts = self.counts
-        counts[which] = counts.get(which, 0) + count
-
-    def waited(self, kind: str, level: str, seconds: float) -> None:
-        """Record the duration of a batch of reads or writes ("read", "write") at the node."""
-        self._seconds[kind, level].observe(seconds)
-
-
-class EtcdMeter:
-    """Calls of etcd's API."""
-
-    __slots__ = ("_metrics", "_seconds", "counts")
-
-    def __init__(self, metrics: "Metrics") -> None:
-        self.counts: dict[tuple[str, ...], float] = {}
-        """(method, code) -> how often."""
-        self._metrics = metrics
-        self._seconds: dict[str, Seconds] = {}
-        metrics.watch("kv_etcd_requests_total", lambda: self.counts)
-
-    def done(self, method: str, code: str, seconds: float) -> None:
-        """Counts one call. Both names must come from a bounded set."""
-        self.counts[method, code] = self.counts.get((method, code), 0) + 1
-        timer = self._seconds.get(method)
-        if timer is None:
-            timer = self._metrics.timer("kv_etcd_request_seconds", (method,), _REQUEST_BUCKETS)
-            self._seconds[method] = timer
-        timer.observe(seconds)
-
-
 class Sample(NamedTuple):
     """What `CHARTED` was at `time`, seconds since 1970, in the text format of /metrics."""
 
@@ -673,9 +641,12 @@ class Metrics:
         self.registry.register(self._timers)
         self.journal_sync_seconds = self.timer("kv_journal_sync_seconds")
         self.intent_sync_seconds = self.timer("kv_intent_sync_seconds")
-        self.commit_seconds = self.timer("kv_commit_seconds", bounds=_REQUEST_BUCKETS)
+        self.commit_seconds = self.timer("kv_commit_seconds", bounds=REQUEST_BUCKETS)
         self._watches = _Watches()
         self.registry.register(self._watches)
+        self.requests = RequestCounts()
+        self.requests.add_protocol("http", self._meters.requests)
+        self.watch("kv_requests_total", self.requests.totals)
         self.watch("kv_python_allocated_blocks", sys.getallocatedblocks)
         syncs = self.journal_sync_seconds
         self._sync_counts = deque([tuple(syncs.counts)], maxlen=limits.METRICS_RECENT_SYNC_SAMPLES_MAX)

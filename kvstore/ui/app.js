@@ -16,6 +16,7 @@ import * as receipts from "./views/receipts.js";
 import * as reports from "./views/reports.js";
 import * as services from "./views/services.js";
 import * as streams from "./views/streams.js";
+import * as usage from "./views/usage.js";
 import * as watch from "./views/watch.js";
 
 // Path, label, module, and the heading if it differs from the label.
@@ -29,6 +30,7 @@ const MAIN_VIEWS = [
   ["activity", "Activity", activity],
 ];
 const MORE_VIEWS = [
+  ["usage", "Usage", usage, "Memory usage"],
   ["leases", "Leases", leases],
   ["receipts", "Receipts", receipts],
   ["reports", "Reports", reports],

@@ -14,15 +14,41 @@ export async function get(key, { level = "quorum", revision, signal } = {}) {
   return recordOf(await requestJson("GET", `${keyPath(key)}?level=${level}${at}`, { signal }));
 }
 
-// A page of keys in [start, end): {count, revision, cursor, records}.
+const infoOf = (body) => ({ ...body, key: member(body, "key") });
+const totalOf = (body) => body.strings + body.collections + body.streams;
+
+// A page of the keys of all types in [start, end): {count, cursor, records: [{key, type, length, memory_bytes, ttl_ms}]}.
+// Of a stream and a string that share a name, only the string is listed.
 export async function page(start, end, { level, limit, signal }) {
-  const query = `start=${encoded(start)}&end=${encoded(end)}&level=${level}&limit=${limit}&keys_only=true`;
-  const body = await requestJson("GET", `/v1/kv?${query}`, { signal });
-  return { ...body, records: body.records.map(recordOf) };
+  const query = `start=${encoded(start)}&end=${encoded(end)}&level=${level}&limit=${limit}`;
+  const body = await requestJson("GET", `/v1/keys?${query}`, { signal });
+  const records = body.keys.map(infoOf).filter((info, at, all) => all[at + 1]?.key !== info.key);
+  return { count: totalOf(body), cursor: body.cursor, records };
+}
+
+// The type, size and time to live of one key; null if it does not exist.
+export async function info(key, { level, signal }) {
+  return (await requestJson("GET", `/v1/keys?key=${encoded(key)}&level=${level}`, { signal })).keys.map(infoOf).at(-1) ?? null;
+}
+
+// Some elements of a collection or stream: {elements, cursor}. The cursor is null after the last ones.
+export async function elements(key, { level, limit, cursor, signal }) {
+  const from = cursor ? `&cursor=${cursor}` : "";
+  const body = await requestJson("GET", `/v1/dump?key=${encoded(key)}&level=${level}&limit=${limit}${from}`, { signal });
+  const [part] = body.parts;
+  return { elements: part?.value ?? [], cursor: part?.more ? body.cursor : null };
+}
+
+// The memory of one page of the keys with a prefix: {prefixes, largest, cursor}.
+export async function usage(prefix, { largest, cursor, signal }) {
+  const from = cursor ? `&cursor=${cursor}` : "";
+  const body = await requestJson("GET", `/v1/usage?prefix=${encoded(prefix)}&largest=${largest}&level=one${from}`, { signal });
+  const prefixes = body.prefixes.map((row) => ({ ...row, prefix: member(row, "prefix") }));
+  return { prefixes, largest: body.largest.map(infoOf), cursor: body.cursor };
 }
 
 export async function countOf(prefix, { level, signal }) {
-  return (await requestJson("GET", `/v1/kv?prefix=${encoded(prefix)}&level=${level}&count_only=true`, { signal })).count;
+  return totalOf(await requestJson("GET", `/v1/keys?prefix=${encoded(prefix)}&level=${level}&limit=0`, { signal }));
 }
 
 function conditionOf(condition) {
@@ -43,6 +69,9 @@ export function remove(key, { level, condition = null, name }) {
     headers: { "Idempotency-Key": name, ...conditionOf(condition) },
   });
 }
+
+// Deletes a key of any type.
+export const removeAnyType = (key) => requestJson("DELETE", `/v1/keys?key=${encoded(key)}`);
 
 // The response of a watch, to be read by sse.js.
 export function watch({ key, prefix, from, lastId, previous = false, signal }) {

@@ -40,13 +40,12 @@ export function perSecond(before, now, name, wanted) {
   return (last - first) / elapsed;
 }
 
-// The quantile of a histogram's growth between two samples, in seconds; null where nothing was counted.
-export function quantile(before, now, name, share, wanted = () => true) {
-  const rows = now.families.get(`${name}_bucket`);
-  if (!rows) return null;
+// The quantile of the growth of histograms with equal buckets between two samples, in seconds; null where nothing was
+// counted.
+export function quantile(before, now, names, share, wanted = () => true) {
   const bounds = new Map();
   for (const [sample, sign] of [[now, 1], [before, -1]]) {
-    for (const { labels, value } of sample.families.get(`${name}_bucket`) ?? []) {
+    for (const { labels, value } of [names].flat().flatMap((name) => sample.families.get(`${name}_bucket`) ?? [])) {
       if (wanted(labels)) bounds.set(labels.le, (bounds.get(labels.le) ?? 0) + sign * value);
     }
   }

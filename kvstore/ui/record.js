@@ -1,13 +1,17 @@
 // One key: its value, its metadata and its actions.
 import { encoded, shown } from "./bytes.js";
+import { collectionViewer } from "./collection.js";
 import { confirmed, el, facts } from "./dom.js";
 import { editor } from "./editor.js";
-import { bytes, count, stampMs, time } from "./format.js";
+import { bytes, count, seconds, stampMs, time } from "./format.js";
 import { historyPanel } from "./history.js";
-import { get, remove } from "./kv.js";
-import { loading, openNotice, problemNotice } from "./notice.js";
+import { get, info, remove, removeAnyType } from "./kv.js";
+import { goodNotice, loading, openNotice, problemNotice } from "./notice.js";
+import { streamLink } from "./streams.js";
 import { valueViewer } from "./values.js";
 import { submitWrite, describeDelete } from "./writing.js";
+
+const expiry = ({ ttl_ms: ms }) => (ms === null ? "never" : `in ${seconds(ms / 1000)}`);
 
 // `notice` reports the write that led here. `changed(key, exists)` is called after a write. Returns {panel, close}.
 export function recordPanel(key, { level, notice, back, changed, open }) {
@@ -27,7 +31,11 @@ export function recordPanel(key, { level, notice, back, changed, open }) {
 
   async function load() {
     try {
-      show(await get(key, { level, signal: aborting.signal }));
+      const options = { level, signal: aborting.signal };
+      const about = await info(key, options);
+      if (about === null) absent();
+      else if (about.type === "string") show({ ...(await get(key, options)), ttl_ms: about.ttl_ms });
+      else showCollection(about, options);
     } catch (error) {
       if (error.name === "AbortError") return;
       if (error.code === "key_not_found") absent();
@@ -69,6 +77,7 @@ export function recordPanel(key, { level, notice, back, changed, open }) {
       ["Size", bytes(record.value.length)],
       ["Written", time(stampMs(record.stamp))],
       ["Lease", record.lease ? el("a", { href: `#/leases?id=${record.lease}` }, String(record.lease)) : "none"],
+      ["Expires", expiry(record)],
     ];
     const place = el("div");
     body.replaceChildren(
@@ -85,6 +94,37 @@ export function recordPanel(key, { level, notice, back, changed, open }) {
       ),
       place,
     );
+  }
+
+  function showCollection(about, options) {
+    body.replaceChildren(
+      facts([
+        ["Type", about.type],
+        ["Length", count(about.length)],
+        ["Memory", bytes(about.memory_bytes)],
+        ["Expires", expiry(about)],
+      ]),
+      collectionViewer(about, options),
+      el(
+        "div",
+        { class: "actions" },
+        about.type === "stream" && el("a", { class: "button", href: streamLink(about) }, "Groups and newest events"),
+        el("button", { type: "button", onclick: load }, "Reload"),
+        el("button", { type: "button", class: "danger", onclick: () => eraseCollection(about) }, "Delete"),
+      ),
+    );
+  }
+
+  async function eraseCollection(about) {
+    if (!(await confirmed(`Delete ${shown(key)}?`, `The whole ${about.type} is deleted. It has no history.`, "Delete"))) return;
+    try {
+      await removeAnyType(key);
+      out.replaceChildren(goodNotice("Committed", el("p", {}, `${describeDelete(key)}.`)));
+      body.replaceChildren();
+      changed(key, false);
+    } catch (error) {
+      out.replaceChildren(problemNotice(error, { write: true }));
+    }
   }
 
   function edit(record, value = record.value) {

@@ -1,4 +1,4 @@
-// The keys as a tree of folders at `/`, loaded level by level and page by page: only what is shown is requested.
+// The keys as a tree of folders at `/` and `:`, loaded level by level and page by page: only what is shown is requested.
 // A folder is skipped by continuing after its last key, so that its size does not matter.
 import { prefixEnd } from "./bytes.js";
 import { countOf, page } from "./kv.js";
@@ -12,11 +12,23 @@ const REVEAL_LOADS_MAX = 20;
 // Capital letters of ASCII are the same as small ones; other bytes are themselves.
 const folded = (bytes) => bytes.replace(/[A-Z]+/g, (letters) => letters.toLowerCase());
 
+// A segment ends with a separator. Leading separators belong to it, as in Django's ":1:".
+const SEGMENT = /^[/:]*[^/:]+[/:]/;
+
+// The prefix of the subfolder of `folder` that holds `key`; null if the key is in `folder` itself.
+function subfolderOf(folder, key) {
+  const segment = SEGMENT.exec(key.slice(folder.base));
+  return segment && key.slice(0, folder.base + segment[0].length);
+}
+
+// The Redis database whose keys begin with exactly `prefix`; null for any other prefix.
+export const databaseOf = (prefix) => /^__db([1-9]|1[0-5])__:$/.exec(prefix)?.[1] ?? null;
+
 export class Folder {
   constructor(prefix, depth) {
     this.prefix = prefix;
-    // Names are shown from behind the last slash: a prefix may end within one.
-    this.base = prefix.lastIndexOf("/") + 1;
+    // Names are shown from behind the last separator: a prefix may end within one.
+    this.base = Math.max(prefix.lastIndexOf("/"), prefix.lastIndexOf(":")) + 1;
     this.depth = depth;
     this.open = false;
     this.items = [];
@@ -56,9 +68,8 @@ export class Tree {
   async reveal(key) {
     let folder = this.root;
     for (let loads = 0; folder; loads++) {
-      const slash = key.indexOf("/", folder.prefix.length);
-      const wanted = slash < 0 ? key : key.slice(0, slash + 1);
-      const item = folder.items.find((each) => (slash < 0 ? each.key : each.prefix) === wanted);
+      const inner = subfolderOf(folder, key);
+      const item = folder.items.find((each) => (inner ? each.prefix === inner : each.key === key));
       if (item instanceof Folder) this.toggle((folder = item), true);
       else if (item || folder.done || folder.error || loads >= REVEAL_LOADS_MAX) break;
       else await this.more(folder);
@@ -73,8 +84,8 @@ export class Tree {
   }
 
   applyIn(folder, key, exists) {
-    const slash = this.text ? -1 : key.indexOf("/", folder.prefix.length);
-    const name = slash < 0 ? key : key.slice(0, slash + 1);
+    const inner = this.text ? null : subfolderOf(folder, key);
+    const name = inner ?? key;
     const { items } = folder;
     const nameOf = (item) => item.prefix ?? item.key;
     const following = items.findIndex((item) => nameOf(item) >= name);
@@ -82,9 +93,9 @@ export class Tree {
     const item = at < items.length && nameOf(items[at]) === name ? items[at] : null;
     if (item instanceof Folder) this.applyIn(item, key, exists);
     if (!exists) {
-      if (item && (slash < 0 || (item.done && item.items.length === 0))) items.splice(at, 1);
+      if (item && (!inner || (item.done && item.items.length === 0))) items.splice(at, 1);
     } else if (!item && (folder.done || name < folder.next) && folded(key).includes(this.text)) {
-      items.splice(at, 0, slash < 0 ? { key } : new Folder(name, folder.depth + 1));
+      items.splice(at, 0, inner ? new Folder(name, folder.depth + 1) : { key, type: "string" });
     }
     this.counting.push(folder);
     this.countNext();
@@ -126,12 +137,9 @@ export class Tree {
       return items.length - before;
     }
     for (const record of result.records) {
-      const slash = record.key.indexOf("/", prefix.length);
-      if (slash < 0) items.push(record);
-      else {
-        const inner = record.key.slice(0, slash + 1);
-        if (items[items.length - 1]?.prefix !== inner) items.push(new Folder(inner, folder.depth + 1));
-      }
+      const inner = subfolderOf(folder, record.key);
+      if (!inner) items.push(record);
+      else if (items[items.length - 1]?.prefix !== inner) items.push(new Folder(inner, folder.depth + 1));
     }
     const last = items[items.length - 1];
     if (result.cursor === null || last === undefined) folder.done = true;

@@ -7,7 +7,7 @@ import pytest
 
 from kvcluster.supervisor import Cluster
 from kvstore import availability
-from kvstore.client import Client
+from kvstore.client import Client, KeyPart
 from tests.support import commands
 from tests.support.web_page import AXE, VIEWS, Watched, button, pick, serious
 
@@ -130,6 +130,39 @@ def test_a_link_to_a_key_opens_its_folder_and_text_finds_keys_anywhere(page: Wat
     shown.get_by_label("Contains", exact=True).fill("nowhere")
     button(shown, "Show").click()
     shown.get_by_text("No key contains nowhere and begins with links/.").wait_for()
+
+
+def test_databases_and_colons_are_folders_and_a_collection_shows_its_elements(page: Watched, kv: Client) -> None:
+    kv.restore([KeyPart(b"__db7__::1:session%d" % number, "string", [b"x"], 7_200_000) for number in range(40)])
+    kv.restore([KeyPart(b"__db7__:user:ada", "hash", [(b"f%d" % number, b"<b>\xff") for number in range(150)])])
+    shown = page.go("keys?prefix=__db7")
+    shown.get_by_role("treeitem", name="Redis database 7 41").click()
+    shown.get_by_role("treeitem", name=":1: 40").wait_for()
+    shown.get_by_role("treeitem", name="user:").click()
+    shown.get_by_role("treeitem", name="ada hash").click()
+    shown.get_by_text("100 of 150 are shown.").wait_for()
+    button(shown, "Show more").click()
+    assert shown.get_by_role("row", name="f149").inner_text().split() == ["f149", "<b>\\xff"]
+    button(shown, "Delete").click()
+    shown.get_by_role("dialog").get_by_role("button", name="Delete").click()
+    shown.get_by_text("Committed", exact=True).wait_for()
+    assert kv.count_keys("__db7__:") == (40, 0, 0)
+    shown.get_by_role("treeitem", name=":1: 40").click()
+    shown.get_by_role("treeitem", name="session0").click()
+    shown.get_by_text("in 1 h 5").wait_for()
+    kv.delete_keys("__db7__:")
+
+
+def test_usage_leads_from_a_database_to_its_largest_key(page: Watched, kv: Client) -> None:
+    kv.put(b"usage", b"x")
+    kv.restore([KeyPart(b"__db8__:jobs:mail", "list", [bytes(1 << 20)]), KeyPart(b"__db8__:tags", "set", [b"x"])])
+    shown = page.go("usage")
+    shown.get_by_role("region", name="Databases").get_by_role("link", name="8", exact=True).click()
+    shown.get_by_text("2 keys with the prefix __db8__:, 1 MiB").wait_for()
+    assert shown.get_by_role("row", name="__db8__:jobs: 1 1 MiB 100 %").count() == 1
+    shown.get_by_role("link", name="__db8__:jobs:mail").click()
+    shown.get_by_role("columnheader", name="Element").wait_for()
+    kv.delete_keys("__db8__:")
 
 
 def test_bytes_that_are_no_text_are_shown_and_edited_as_bytes(page: Watched, kv: Client) -> None:
@@ -309,14 +342,14 @@ def test_charts_are_drawn_from_the_metrics(page: Watched, kv: Client) -> None:
         assert time.monotonic() < ends, (quorum.inner_text(), latency.inner_text())
         shown.evaluate("fetch('/v1/kv/charted', {method: 'PUT', body: 'x'})")
         shown.wait_for_timeout(100)
-    assert shown.locator("canvas").count() == 8
+    assert shown.locator("canvas").count() == 9
 
 
 def test_charts_have_a_past_from_before_the_page_was_opened(page: Watched) -> None:
     asked: list[str] = []
     page.page.on("request", lambda request: asked.append(request.url))
     minute = [
-        {"time": 1000.0 + 10 * at, "text": f'kv_request_seconds_count{{kind="read",outcome="ok"}} {70 * at}.0'}
+        {"time": 1000.0 + 10 * at, "text": f'kv_requests_total{{kind="read",outcome="ok"}} {70 * at}.0'}
         for at in range(7)
     ]
     page.page.route("**/v1/metrics/recent", lambda route: route.fulfill(json={"samples": minute}))

@@ -12,7 +12,8 @@ from kvstore.redis.commands import find
 from kvstore.redis.updates import Changes
 from kvstore.redis.view import Call
 from kvstore.service import Service
-from kvstore.telemetry.metrics import Metrics, RedisMeter
+from kvstore.telemetry.meters import RedisMeter
+from kvstore.telemetry.metrics import Metrics
 from tests.integration.memory_store import MemoryStore
 
 KEYS = st.sampled_from([b"a", b"b", b"c"])

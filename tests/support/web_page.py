@@ -3,7 +3,20 @@
 from pathlib import Path
 from typing import Any
 
-VIEWS = ("", "keys", "services", "locks", "streams", "watch", "activity", "leases", "receipts", "reports", "odds")
+VIEWS = (
+    "",
+    "keys",
+    "services",
+    "locks",
+    "streams",
+    "watch",
+    "activity",
+    "usage",
+    "leases",
+    "receipts",
+    "reports",
+    "odds",
+)
 PATIENCE_MS = 60_000.0
 AXE = Path(__file__).resolve().parents[1] / "browser/node_modules/axe-core/axe.min.js"
 

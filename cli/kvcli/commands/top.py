@@ -31,12 +31,12 @@ _WIDTH_OF_FILES = 200
 @click.option("--count", type=click.IntRange(min=1), metavar="N", help="Exit after N frames.")
 @global_options
 def top(interval_s: float, once: bool, count: int | None) -> int:
-    """Show members, request rates and latencies, response statuses, memory and alarms, until q or Ctrl-C. A narrow
+    """Show members, request rates and latencies of all protocols, memory and alarms, until q or Ctrl-C. A narrow
     terminal gets fewer columns.
 
-    LAG: log entries not yet applied. PENDING: writes at level one not yet replicated. FSYNC: 99th percentile of sync
-    time. DISK: free space. Latencies are estimated from histogram buckets and measured inside the node. Monitoring
-    requests are not counted.
+    LAG: log entries not yet applied. PENDING: writes at level one not yet replicated. 5XX: failed requests of any
+    protocol. FSYNC: 99th percentile of sync time. DISK: free space. Latencies are estimated from histogram buckets and
+    measured inside the node. Monitoring requests are not counted.
 
     If the output is not a terminal, prints one frame; with -o json, one line per frame until interrupted or --count.
     Reads /v1/cluster and each node's /metrics, which any user may do.

@@ -7,13 +7,20 @@ from kvcli.help.cluster_diagnosis import best
 from kvcli.metrics.metrics_text import Buckets, Samples
 from kvcli.metrics.scraping import Scrape
 from kvstore.model.results import ClusterView, MemberView
+from kvstore.telemetry.requests import is_monitoring
 
 _REQUESTS: Final = "kv_http_request_seconds"
 _OUTCOMES: Final = "kv_request_seconds"
 _STATUSES: Final = "kv_http_requests_total"
 _SYNCS: Final = "kv_journal_sync_seconds"
-# Monitoring requests, including our own, do not count as load.
-_ASIDE: Final = frozenset({"/v1/cluster", "/metrics", "/livez", "/readyz", "/ui", "/docs", "/openapi.json"})
+_ALL_PROTOCOLS: Final = "kv_requests_total"
+# The histogram that has the latencies of a protocol's reads or writes, and the labels of their rows.
+_LATENCIES: Final = {
+    ("redis", "read"): ("kv_redis_wait_seconds", [{"kind": "read"}]),
+    ("redis", "write"): ("kv_redis_wait_seconds", [{"kind": "write"}]),
+    ("etcd", "read"): ("kv_etcd_request_seconds", [{"method": "Range"}]),
+    ("etcd", "write"): ("kv_etcd_request_seconds", [{"method": name} for name in ("Put", "DeleteRange", "Txn")]),
+}
 _EMPTY: Final = Buckets(())
 
 
@@ -46,6 +53,7 @@ class Load(NamedTuple):
     hz: float
     p50_s: float | None
     p99_s: float | None
+    protocol: str = "http"
 
 
 class Frame(NamedTuple):
@@ -91,11 +99,11 @@ def frame(now: Sequence[Scrape], before: Sequence[Scrape]) -> Frame:
         view.term,
         view.revision,
         view.commit_index,
-        _whole(any_samples, "kv_store_keys"),
+        _sum(any_samples, "kv_store_keys", "kv_collections", "kv_streams"),
         _whole(any_samples, "kv_raft_leader_changes_total"),
         round(passed, 3),
         [_node(member, view, current.get(member.name), former.get(member.name)) for member in view.members],
-        list(_loads(known)),
+        sorted([*_loads(known), *_other_loads(known)], key=lambda load: -load.hz),
         _statuses(known),
         view.alarms,
         sorted(
@@ -119,6 +127,11 @@ def _whole(samples: Samples | None, name: str, **labels: str) -> int | None:
     return None if value is None else int(value)
 
 
+def _sum(samples: Samples | None, *names: str) -> int | None:
+    values = [value for name in names if (value := _whole(samples, name)) is not None]
+    return sum(values) if values else None
+
+
 def _node(member: MemberView, view: ClusterView, scrape: Scrape | None, before: Scrape | None) -> Node:
     now, former = _samples(scrape), _samples(before)
     seconds = scrape.at - before.at if scrape is not None and before is not None else 0.0
@@ -126,7 +139,10 @@ def _node(member: MemberView, view: ClusterView, scrape: Scrape | None, before: 
     sync: float | None = None
     if now is not None and former is not None and seconds > 0:
         counts = _of_statuses(now, former)
-        rates = sum(counts.values()) / seconds, sum(n for status, n in counts.items() if status >= "5") / seconds
+        others = _of_other_protocols(now, former)
+        failed = sum(n for status, n in counts.items() if status >= "5")
+        failed += sum(n for (_, _, outcome), n in others.items() if outcome == "failed")
+        rates = (sum(counts.values()) + sum(others.values())) / seconds, failed / seconds
         sync = now.buckets(_SYNCS).since(former.buckets(_SYNCS)).quantile(0.99)
     lag = None if member.applied_index is None else max(0, view.commit_index - member.applied_index)
     return Node(
@@ -139,7 +155,7 @@ def _node(member: MemberView, view: ClusterView, scrape: Scrape | None, before: 
         None if rates is None else round(rates[0], 1),
         None if rates is None else round(rates[1], 1),
         sync,
-        _whole(now, "kv_http_connections"),
+        _sum(now, "kv_http_connections", "kv_redis_connections", "kv_etcd_connections"),
         _whole(now, "kv_watches"),
         _whole(now, "process_resident_memory_bytes"),
         _whole(now, "kv_disk_free_bytes"),
@@ -159,11 +175,11 @@ def _place(labels: Mapping[str, str]) -> tuple[str, str, str] | None:
     if "outcome" in labels:
         return labels.get("kind", ""), labels.get("level", ""), labels["outcome"]
     method, route = labels.get("method", ""), labels.get("route", "")
-    return None if route in _ASIDE else (_kind(method, route), labels.get("level", ""), "")
+    return None if is_monitoring(route) else (_kind(method, route), labels.get("level", ""), "")
 
 
 def _loads(pairs: Iterable[tuple[Samples | None, Samples | None, float]]) -> Iterable[Load]:
-    """The load by kind, level and outcome, busiest first. Requests with a level use the outcome histogram if the node
+    """The HTTP load by kind, level and outcome. Requests with a level use the outcome histogram if the node
     exports it.
     """
     totals: dict[tuple[str, str, str], tuple[Buckets, float]] = {}
@@ -179,13 +195,45 @@ def _loads(pairs: Iterable[tuple[Samples | None, Samples | None, float]]) -> Ite
                 observed = now.buckets(name, **labels).since(former.buckets(name, **labels))
                 buckets, hz = totals.get(place, (_EMPTY, 0.0))
                 totals[place] = buckets.plus(observed), hz + observed.total / seconds
-    for (kind, level, outcome), (buckets, hz) in sorted(totals.items(), key=lambda item: -item[1][1]):
+    for (kind, level, outcome), (buckets, hz) in totals.items():
         if buckets.total:
             yield Load(kind, level, outcome, round(hz, 1), buckets.quantile(0.5), buckets.quantile(0.99))
 
 
+def _other_loads(pairs: Iterable[tuple[Samples | None, Samples | None, float]]) -> Iterable[Load]:
+    """The Redis and etcd load by kind and outcome. Latencies are not known by outcome, and go with "ok"."""
+    rates: dict[tuple[str, str, str], float] = {}
+    latencies = dict.fromkeys(_LATENCIES, _EMPTY)
+    for now, former, seconds in pairs:
+        assert now is not None
+        assert former is not None
+        for place, count in _of_other_protocols(now, former).items():
+            rates[place] = rates.get(place, 0.0) + count / seconds
+        for which, (name, rows) in _LATENCIES.items():
+            for labels in rows:
+                observed = now.buckets(name, **labels).since(former.buckets(name, **labels))
+                latencies[which] = latencies[which].plus(observed)
+    for (protocol, kind, outcome), hz in rates.items():
+        buckets = latencies.get((protocol, kind), _EMPTY) if outcome == "ok" else _EMPTY
+        if hz:
+            yield Load(kind, "", outcome, round(hz, 1), buckets.quantile(0.5), buckets.quantile(0.99), protocol)
+
+
+def _of_other_protocols(now: Samples, former: Samples) -> dict[tuple[str, str, str], float]:
+    return {
+        (labels["protocol"], labels["kind"], labels["outcome"]): _increase(value, former.get(_ALL_PROTOCOLS, **labels))
+        for labels, value in now.rows(_ALL_PROTOCOLS)
+        if labels["protocol"] != "http"
+    }
+
+
+def _increase(value: float, before: float | None) -> float:
+    """Of a counter, which starts again when its process does."""
+    return value - before if before is not None and value >= before else value
+
+
 def _statuses(pairs: Iterable[tuple[Samples | None, Samples | None, float]]) -> dict[str, float]:
-    """Responses per second by status."""
+    """HTTP responses per second by status."""
     totals: dict[str, float] = {}
     for now, former, seconds in pairs:
         assert now is not None
@@ -198,8 +246,7 @@ def _statuses(pairs: Iterable[tuple[Samples | None, Samples | None, float]]) -> 
 def _of_statuses(now: Samples, former: Samples) -> dict[str, float]:
     counts: dict[str, float] = {}
     for labels, value in now.rows(_STATUSES):
-        if labels.get("route") not in _ASIDE:
-            known = former.get(_STATUSES, **labels) or 0.0
+        if not is_monitoring(labels.get("route", "")):
             status = labels.get("status", "?")
-            counts[status] = counts.get(status, 0.0) + (value - known if value >= known else value)
+            counts[status] = counts.get(status, 0.0) + _increase(value, former.get(_STATUSES, **labels))
     return counts

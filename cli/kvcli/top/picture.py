@@ -12,9 +12,9 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 _NODES: Final = ("NODE", "ROLE", "LAG", "PENDING", "REQ/S", "5XX/S", "FSYNC", "CONNS", "WATCHES", "MEM", "DISK")
-_LOADS: Final = ("REQUESTS", "LEVEL", "OUTCOME", "PER S", "P50", "P99")
-_TEXT_COLUMNS: Final = frozenset({"NODE", "ROLE", "REQUESTS", "LEVEL", "OUTCOME"})
-_LEFT_OUT_FIRST: Final = ("WATCHES", "CONNS", "PENDING", "DISK", "MEM", "FSYNC", "5XX/S", "P50", "LEVEL")
+_LOADS: Final = ("PROTOCOL", "REQUESTS", "LEVEL", "OUTCOME", "PER S", "P50", "P99")
+_TEXT_COLUMNS: Final = frozenset({"NODE", "ROLE", "PROTOCOL", "REQUESTS", "LEVEL", "OUTCOME"})
+_LEFT_OUT_FIRST: Final = ("WATCHES", "CONNS", "PENDING", "DISK", "MEM", "FSYNC", "5XX/S", "P50", "LEVEL", "PROTOCOL")
 _GAP: Final = 2
 _STYLES: Final = {"leader": "bold green", "candidate": "yellow", "learner": "cyan"}
 
@@ -37,7 +37,7 @@ def picture(shown: Frame, width: int = 80) -> "Group":
     )
     if shown.statuses:
         parts.append(
-            Text("\nresponses per second: " + ", ".join(f"{hz:g} x {code}" for code, hz in shown.statuses.items()))
+            Text("\nHTTP responses per second: " + ", ".join(f"{hz:g} x {code}" for code, hz in shown.statuses.items()))
         )
     for alarm in shown.alarms:
         parts.append(Text(f"alarm {alarm.get('code')} on {alarm.get('node')}: {alarm.get('detail')}", style="bold red"))
@@ -69,7 +69,15 @@ def _nodes(shown: Frame, width: int) -> "Table":
 
 def _loads(shown: Frame, width: int) -> "Table":
     rows = [
-        (load.kind, load.level or "-", load.outcome or "-", _rate(load.hz), _seconds(load.p50_s), _seconds(load.p99_s))
+        (
+            load.protocol,
+            load.kind,
+            load.level or "-",
+            load.outcome or "-",
+            _rate(load.hz),
+            _seconds(load.p50_s),
+            _seconds(load.p99_s),
+        )
         for load in shown.loads
     ]
     return _table(_LOADS, rows, [""] * len(rows), width)

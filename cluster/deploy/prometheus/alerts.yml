@@ -260,7 +260,7 @@ groups:
           runbook: docs/operations/running.md#kvwatcheslag
       - alert: KvRequestsRefused
         expr: >-
-          sum by (job, instance) (rate(kv_http_requests_total{job="kvstore", status="429"}[5m])) > 1
+          sum by (job, instance) (rate(kv_requests_total{job="kvstore", outcome="refused"}[5m])) > 1
         for: 5m
         labels:
           severity: warning
@@ -273,18 +273,16 @@ groups:
           runbook: docs/operations/running.md#kvrequestsrefused
       - alert: KvRequestsFail
         expr: >-
-          sum by (job) (rate(kv_http_requests_total{job="kvstore", status=~"5..",
-          route!~"/readyz|/metrics"}[5m])) / sum by (job) (rate(kv_http_requests_total{job="kvstore",
-          route!~"/livez|/readyz|/metrics"}[5m])) > 0.05
+          sum by (job, protocol) (rate(kv_requests_total{job="kvstore", outcome="failed"}[5m])) /
+          sum by (job, protocol) (rate(kv_requests_total{job="kvstore"}[5m])) > 0.05
         for: 2m
         labels:
           severity: critical
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the requests end in 5xx'
+          summary: '{{ $value | humanizePercentage }} of the {{ $labels.protocol }} requests fail'
           description: >-
-            kv_http_requests_total by status and kv_request_seconds_count by outcome say how: 503 without a leader
-            or quorum, 504 where no answer came in time, 507 without room, 500 for a fault of the server, whose log
-            has the request id.
+            There is no leader or quorum, no time, no room, or a fault of the server. kv_http_requests_total by status,
+            kv_redis_commands_total by outcome and kv_etcd_requests_total by code say which.
           runbook: docs/operations/running.md#kvrequestsfail
       - alert: KvSnapshotsFail
         expr: >-

@@ -631,7 +631,7 @@ tests:
   - name: KvRequestsRefused fires
     interval: 1m
     input_series:
-      - series: 'kv_http_requests_total{job="kvstore",instance="n1",method="PUT",route="/v1/kv/{key}",status="429"}'
+      - series: 'kv_requests_total{job="kvstore",instance="n1",protocol="etcd",kind="write",outcome="refused"}'
         values: '0+120x40'
     alert_rule_test:
       - eval_time: 20m
@@ -651,7 +651,7 @@ tests:
   - name: KvRequestsRefused does not fire
     interval: 1m
     input_series:
-      - series: 'kv_http_requests_total{job="kvstore",instance="n1",method="PUT",route="/v1/kv/{key}",status="429"}'
+      - series: 'kv_requests_total{job="kvstore",instance="n1",protocol="etcd",kind="write",outcome="refused"}'
         values: '0+6x40'
     alert_rule_test:
       - eval_time: 20m
@@ -660,9 +660,11 @@ tests:
   - name: KvRequestsFail fires
     interval: 1m
     input_series:
-      - series: 'kv_http_requests_total{job="kvstore",instance="n1",method="PUT",route="/v1/kv/{key}",status="503"}'
+      - series: 'kv_requests_total{job="kvstore",instance="n1",protocol="http",kind="write",outcome="ok"}'
+        values: '0+60000x40'
+      - series: 'kv_requests_total{job="kvstore",instance="n1",protocol="redis",kind="write",outcome="failed"}'
         values: '0+60x40'
-      - series: 'kv_http_requests_total{job="kvstore",instance="n1",method="PUT",route="/v1/kv/{key}",status="200"}'
+      - series: 'kv_requests_total{job="kvstore",instance="n1",protocol="redis",kind="write",outcome="ok"}'
         values: '0+60x40'
     alert_rule_test:
       - eval_time: 20m
@@ -671,19 +673,20 @@ tests:
           - exp_labels:
               severity: critical
               job: kvstore
+              protocol: redis
             exp_annotations:
-              summary: '50% of the requests end in 5xx'
+              summary: '50% of the redis requests fail'
               description: >-
-                kv_http_requests_total by status and kv_request_seconds_count by outcome say how:
-                503 without a leader or quorum, 504 where no answer came in time, 507 without room,
-                500 for a fault of the server, whose log has the request id.
+                There is no leader or quorum, no time, no room, or a fault of the server.
+                kv_http_requests_total by status, kv_redis_commands_total by outcome and
+                kv_etcd_requests_total by code say which.
               runbook: docs/operations/running.md#kvrequestsfail
   - name: KvRequestsFail does not fire
     interval: 1m
     input_series:
-      - series: 'kv_http_requests_total{job="kvstore",instance="n1",method="GET",route="/readyz",status="503"}'
+      - series: 'kv_requests_total{job="kvstore",instance="n1",protocol="redis",kind="write",outcome="rejected"}'
         values: '0+60x40'
-      - series: 'kv_http_requests_total{job="kvstore",instance="n1",method="PUT",route="/v1/kv/{key}",status="200"}'
+      - series: 'kv_requests_total{job="kvstore",instance="n1",protocol="redis",kind="write",outcome="ok"}'
         values: '0+60x40'
     alert_rule_test:
       - eval_time: 20m

@@ -7,11 +7,13 @@ import { perSecond, quantile } from "../metrics.js";
 import { loadNotice } from "../notice.js";
 
 const SECONDS = "kv_http_request_seconds";
-const OUTCOMES = "kv_request_seconds_count";
+const OUTCOMES = "kv_requests_total";
+const LATENCIES = [SECONDS, "kv_redis_wait_seconds", "kv_etcd_request_seconds"];
+const ETCD_KEY_METHODS = ["Range", "Put", "DeleteRange", "Txn"];
 const ofLevel = (level) => (labels) => labels.level === level;
-const levelled = (labels) => labels.level !== "";
-const withOutcome = (...some) => (labels) => some.includes(labels.outcome);
-const refused = (labels) => !["ok", "absent", "pending", "unknown", "failed"].includes(labels.outcome);
+const aboutKeys = (labels) => Boolean(labels.level) || ETCD_KEY_METHODS.includes(labels.method);
+const requests = (label, value) => (before, now) =>
+  perSecond(before, now, OUTCOMES, (labels) => labels.kind !== "other" && labels[label] === value);
 
 // A chart is its title, description, number format and series: [label, colour, (before, now) => number or null].
 export const REQUESTS = [
@@ -19,9 +21,9 @@ export const REQUESTS = [
   "Key requests per second on this node",
   rate,
   [
-    ["reads", "--c1", (before, now) => perSecond(before, now, OUTCOMES, (labels) => labels.kind === "read")],
-    ["writes", "--c2", (before, now) => perSecond(before, now, OUTCOMES, (labels) => labels.kind !== "read")],
-    ["failed", "--c4", (before, now) => perSecond(before, now, OUTCOMES, withOutcome("unknown", "failed"))],
+    ["reads", "--c1", requests("kind", "read")],
+    ["writes", "--c2", requests("kind", "write")],
+    ["failed", "--c4", requests("outcome", "failed")],
   ],
 ];
 
@@ -30,20 +32,30 @@ export const LATENCY = [
   "Key requests, measured in this node",
   seconds,
   [
-    ["p50", "--c1", (before, now) => quantile(before, now, SECONDS, 0.5, levelled)],
-    ["p99", "--c3", (before, now) => quantile(before, now, SECONDS, 0.99, levelled)],
+    ["p50", "--c1", (before, now) => quantile(before, now, LATENCIES, 0.5, aboutKeys)],
+    ["p99", "--c3", (before, now) => quantile(before, now, LATENCIES, 0.99, aboutKeys)],
   ],
 ];
 
 const CHARTS = [
   [
-    "Requests by level",
+    "Requests by protocol",
     "Key requests per second",
     rate,
     [
-      ["one", "--c1", (before, now) => perSecond(before, now, `${SECONDS}_count`, ofLevel("one"))],
-      ["quorum", "--c2", (before, now) => perSecond(before, now, `${SECONDS}_count`, ofLevel("quorum"))],
-      ["all", "--c3", (before, now) => perSecond(before, now, `${SECONDS}_count`, ofLevel("all"))],
+      ["HTTP", "--c1", requests("protocol", "http")],
+      ["Redis", "--c2", requests("protocol", "redis")],
+      ["etcd", "--c3", requests("protocol", "etcd")],
+    ],
+  ],
+  [
+    "Requests by level",
+    "HTTP key requests per second",
+    rate,
+    [
+      ["one", "--c1", (before, now) => perSecond(before, now, "kv_request_seconds_count", ofLevel("one"))],
+      ["quorum", "--c2", (before, now) => perSecond(before, now, "kv_request_seconds_count", ofLevel("quorum"))],
+      ["all", "--c3", (before, now) => perSecond(before, now, "kv_request_seconds_count", ofLevel("all"))],
     ],
   ],
   [
@@ -51,9 +63,10 @@ const CHARTS = [
     "Key requests per second",
     rate,
     [
-      ["ok, pending", "--c2", (before, now) => perSecond(before, now, OUTCOMES, withOutcome("ok", "absent", "pending"))],
-      ["refused", "--c3", (before, now) => perSecond(before, now, OUTCOMES, refused)],
-      ["unknown, failed", "--c4", (before, now) => perSecond(before, now, OUTCOMES, withOutcome("unknown", "failed"))],
+      ["ok", "--c2", requests("outcome", "ok")],
+      ["absent, rejected", "--c1", requests("outcome", "rejected")],
+      ["refused", "--c3", requests("outcome", "refused")],
+      ["failed", "--c4", requests("outcome", "failed")],
     ],
   ],
   LATENCY,

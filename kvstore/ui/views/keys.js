@@ -1,11 +1,11 @@
 // Keys: a tree on one side, the chosen key on the other.
 import { decoded, encoded, fromText, shown, textOf } from "../bytes.js";
-import { choice, el, field } from "../dom.js";
+import { choice, el, field, tag } from "../dom.js";
 import { editor } from "../editor.js";
 import { count, plural } from "../format.js";
 import { loading, problemNotice } from "../notice.js";
 import { recordPanel } from "../record.js";
-import { Folder, Tree } from "../tree.js";
+import { databaseOf, Folder, Tree } from "../tree.js";
 import { VirtualList } from "../virtual.js";
 
 const ROW_PX = 32;
@@ -48,7 +48,8 @@ export function mount(host, parameters) {
       node = el("div", { ...common, class: "row soft" }, folder.error ? folder.error.message : "Loading…");
     } else if (item instanceof Folder) {
       tree.wantCount(item);
-      const label = shown(item.prefix.slice(folder.base));
+      const database = databaseOf(item.prefix);
+      const label = database ? `Redis database ${database}` : shown(item.prefix.slice(folder.base));
       node = el(
         "div",
         { ...common, "aria-expanded": String(item.open), onclick: () => act(at), class: "row folder" },
@@ -64,6 +65,7 @@ export function mount(host, parameters) {
         { ...common, "aria-selected": String(selected), onclick: () => act(at), title: shown(item.key) },
         el("span", { class: "twist" }),
         el("span", { class: "name" }, label),
+        item.type !== "string" && tag("", item.type),
       );
     }
     node.style.paddingInlineStart = `${8 + Math.min(depth, 12) * 16}px`;

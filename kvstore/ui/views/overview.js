@@ -60,7 +60,8 @@ function outage(error, cluster) {
 
 function banner(cluster, sample) {
   const [kind, title] = health(cluster);
-  const keys = sample?.total("kv_store_keys") ?? null;
+  const counts = ["kv_store_keys", "kv_collections", "kv_streams"].map((name) => sample?.total(name) ?? null);
+  const keys = counts[0] === null ? null : counts.reduce((sum, each) => sum + each);
   return el(
     "div",
     { class: `banner ${kind}` },

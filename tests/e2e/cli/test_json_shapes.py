@@ -89,7 +89,15 @@ def test_every_document_has_the_members_that_are_told(
     kv(f"snapshot restore backup --name r1 --data-dir {tmp_path / 'restored'}")
     kv("doctor")
     frame = kv("top --count 1 --interval 0.2").one
-    assert set(frame["loads"][0] if frame["loads"] else ()) <= {"kind", "level", "outcome", "hz", "p50_s", "p99_s"}
+    assert set(frame["loads"][0] if frame["loads"] else ()) <= {
+        "kind",
+        "level",
+        "outcome",
+        "hz",
+        "p50_s",
+        "p99_s",
+        "protocol",
+    }
     with Client(cluster.endpoints) as client:
         client.publish("taskiq", {"data": "job"})
         client.add_group("taskiq", "taskiq", after="0")

@@ -161,7 +161,7 @@ async def test_an_import_replaces_other_types_and_skips_expired_keys(kv, store: 
     write_lines(
         {"key": "queue", "value": "now a string"},
         {"key": "plain", "type": "list", "value": list(range(2_500))},
-        {"key": "old", "type": "string", "expires_at_ms": 1, "value": ["x"]},
+        {"key": "old", "type": "string", "expires_at_ms": 1.0, "value": ["x"]},
     )
     summary = json.loads((await kv("import file -o json"))[0])
     assert (summary["keys"], summary["expired"]) == (2, 1)

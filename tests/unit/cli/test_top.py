@@ -12,7 +12,11 @@ from kvcli.metrics.scraping import Scrape
 from kvcli.top.frame import Frame, frame
 from kvcli.top.picture import picture
 from kvstore import errors
+from kvstore.etcd.metrics import requests_of as etcd_requests
 from kvstore.model.results import ClusterView, MemberView
+from kvstore.redis.metrics import requests_of as redis_requests
+from kvstore.telemetry.meters import EtcdMeter, RedisMeter
+from kvstore.telemetry.metrics import Metrics
 
 GOLDEN = Path(__file__).parents[3] / "tests" / "golden" / "cli"
 
@@ -108,6 +112,42 @@ def test_outcomes_are_told_where_the_nodes_tell_them() -> None:
         ("write", "all", "ok", 10.0),
         ("write", "all", "not_applied", 2.0),
     ]
+
+
+def test_redis_and_etcd_requests_count() -> None:
+    counted = Metrics()
+    redis, etcd = RedisMeter(counted), EtcdMeter(counted)
+    counted.requests.add_protocol("redis", lambda: redis_requests(redis))
+    counted.requests.add_protocol("etcd", lambda: etcd_requests(etcd))
+    before = read(counted.exposition("")[0].decode())
+    for which, count in {
+        ("SET", "ok"): 100,
+        ("EXEC", "NOLEADER"): 8,
+        ("GET", "WRONGTYPE"): 4,
+        ("PING", "ok"): 2,
+    }.items():
+        redis.done(which, count)
+    redis.done(("LPUSH", "OVERLOADED"), 6)
+    redis.done(("EVAL", "MYERROR"), 10)
+    redis.waited("write", "quorum", 0.004)
+    etcd.done("Range", "OK", 0.02)
+    etcd.done("Put", "UNAVAILABLE", 5.0)
+    counted.http_meter("GET", "/readyz").done(503, "", 0.001)
+    now = read(counted.exposition("")[0].decode())
+    assert now.total("kv_requests_total", protocol="http") == 0
+    found = frame([told("n1", 11.0, now)], [told("n1", 10.0, before)])
+    assert {(load.protocol, load.kind, load.outcome): load.hz for load in found.loads} == {
+        ("redis", "write", "ok"): 100,
+        ("redis", "write", "rejected"): 10,
+        ("redis", "write", "failed"): 8,
+        ("redis", "write", "refused"): 6,
+        ("redis", "read", "rejected"): 4,
+        ("redis", "other", "ok"): 2,
+        ("etcd", "read", "ok"): 1,
+        ("etcd", "write", "failed"): 1,
+    }
+    assert 0.0025 < found.loads[0].p50_s <= 0.005
+    assert (found.nodes[0].requests_hz, found.nodes[0].errors_hz) == (132, 9)
 
 
 def test_lag_and_what_is_down(shown: Frame) -> None:

@@ -16,7 +16,8 @@ from kvstore.model.results import APPLIED, NOT_FOUND, OpResult
 from kvstore.node.store import Entry, Pending
 from kvstore.redis.batching import Batcher
 from kvstore.telemetry.logging import SlowRequests
-from kvstore.telemetry.metrics import Metrics, RedisMeter
+from kvstore.telemetry.meters import RedisMeter
+from kvstore.telemetry.metrics import Metrics
 
 
 class Node:

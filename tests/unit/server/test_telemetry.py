@@ -13,7 +13,8 @@ import structlog
 from kvstore.http.routes import ROUTES
 from kvstore.limits import METRICS_RECENT_SAMPLES_MAX, TRACE_EVENTS_MAX
 from kvstore.telemetry.logging import ProtocolTrace, SlowRequests, set_up
-from kvstore.telemetry.metrics import CHARTED, GROUPS, ROWS, Metrics, RedisMeter, service_of
+from kvstore.telemetry.meters import RedisMeter
+from kvstore.telemetry.metrics import CHARTED, GROUPS, ROWS, Metrics, service_of
 from kvstore.telemetry.page import page as metrics_page
 
 UI = Path(__file__).resolve().parents[3] / "kvstore/ui"
@@ -136,7 +137,7 @@ def test_the_parts_of_the_api_are_few() -> None:
     assert {service_of(route.path) for route in ROUTES} == {
         "auth", "batch", "cluster", "compact", "debug", "docs", "jobs", "kv", "leases", "livez", "metrics", "odds",
         "openapi", "other", "readyz", "receipts", "reports", "revision", "sessions", "settings", "snapshot", "streams",
-        "txn", "ui", "watch",
+        "txn", "ui", "watch", "keys", "dump", "restore", "usage",
     }  # fmt: skip
     assert service_of("other") == "other"
 
