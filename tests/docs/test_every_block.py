@@ -34,6 +34,7 @@ RUN_BY = {
     ("docs/internals/harness.md", "console"): "tests/docs/test_pages.py",
     ("docs/operations/kubernetes.md", "sh"): "tests/e2e/operations/test_kubernetes.py",
     ("docs/operations/kubernetes.md", "toml"): "tests/e2e/fleet/test_kubernetes_deploy.py",
+    ("docs/guides/keyspace.md", "sh"): "tests/e2e/manual/test_keyspace_page.py",
     ("docs/guides/moving.md", "sh"): "tests/e2e/manual/test_moving_page.py",
     ("docs/operations/running.md", "sh"): "tests/e2e/manual/test_operations_page.py",
     ("docs/runbooks/deleted-prefix.md", "sh"): "tests/e2e/manual/test_handbook_pages.py",

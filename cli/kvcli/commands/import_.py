@@ -254,7 +254,8 @@ def _print_summary(summary: "Summary", total: int | None = None) -> int:
         )
         if summary.leased:
             output.message(
-                f"{summary.leased:,} of them had a lease and will not expire here. Use --skip-leased to skip such keys."
+                f"{summary.leased:,} of them had a lease or a time to live, and will not expire here. "
+                "Use --skip-leased to skip such keys."
             )
         if summary.expired:
             output.message(f"skipped {summary.expired:,} keys whose deadline has passed")

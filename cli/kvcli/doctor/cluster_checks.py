@@ -16,8 +16,8 @@ _ADVICE: Final = {
     "divergence": "keep the data directory of the member that differs, and replace that member: "
     "docs/operations/running.md",
     "runs_twice": "stop the older process; the newer one has taken its place",
-    "data_nearly_full": "delete keys, or add memory and raise 'data_bytes_max': docs/operations/running.md#full-memory",
-    "data_full": "stop the client that writes too much, and delete its keys: docs/operations/running.md#full-memory",
+    "data_nearly_full": "delete keys ('kv du'), or raise 'data_bytes_max': docs/operations/running.md#full-memory",
+    "data_full": "stop the runaway client, and delete its keys ('kv du'): docs/operations/running.md#full-memory",
     "clock_drift": "synchronize its clock with NTP or chrony",
     "backup_failed": "check that its backup directory is mounted, writable and not full",
     "certificates": "repair the files before the node restarts: kv cert node --help, docs/operations/running.md",

@@ -170,7 +170,7 @@ _FOREIGN: Final = (
 
 
 class Item(NamedTuple):
-    """A key to write. `where` is its origin, for messages; `leased` means that it had a lease there.
+    """A key to write. `where` is its origin, for messages; `leased` means that it expired there, but not here.
 
     A key of another type than string, or with a deadline, has its contents in `part` instead of `value`.
     """
@@ -465,7 +465,7 @@ def _pair(found: Any, form: str | None) -> Pair | ValueError:
             deadline = None if expires_at is None else whole_number("expires_at_ms", expires_at)
             return Pair(part.key, b"", part=part, expires_at_ms=deadline)
         key, value = decode_item(found, OURS if form == JSON else form)
-        return Pair(key, value, leased=str(found.get("lease") or 0) != "0")
+        return Pair(key, value, leased=str(found.get("lease") or found.get("ttl_ms") or 0) != "0")
     except ValueError as wrong:
         return ValueError(f"{found.name!r}: {wrong}") if isinstance(found, Member) else wrong
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from kvcli import output
-from kvcli.display.typed_keys import ELEMENT_COLUMNS, INFO_COLUMNS, element_row, info_row, other_types, summary
+from kvcli.display.typed_keys import ELEMENT_COLUMNS, INFO_COLUMNS, element_row, info_row, other_types, plural, summary
 from kvcli.output import Mode, printable
 from kvcli.transfer.exporter import RecordEncoder, is_lock, now_ms
 from kvstore.errors import RouteNotFound
@@ -45,6 +45,13 @@ class TypedOutput:
         with suppress(RouteNotFound):
             if others := other_types(await self._source.count_keys(prefix, level=self._level)):
                 output.message(f"not included: {others} with this prefix. --all-types includes them.")
+
+    async def mention_times_to_live(self, keys: AsyncIterator[KeyInfo]) -> None:
+        """Warns that the JSON records of these strings, which `kv import` reads, lack their times to live."""
+        if self._mode is Mode.JSON and (
+            count := sum([info.type == "string" and bool(info.ttl_ms) async for info in keys])
+        ):
+            output.warn(f"the time to live of {plural(count, 'string')} is not included; --prefix --all-types has it")
 
     async def contents(self, info: KeyInfo) -> None:
         """Prints the elements of one key."""

@@ -10,4 +10,4 @@ def test_the_commands_of_the_page_run_from_top_to_bottom(tmp_path: Path) -> None
     _, etcd, consul, redis = run_commands(texts, tmp_path)
     assert etcd.endswith("db1.internal")
     assert consul.endswith("site/color\tgreen\nsite/motd\thello\n")
-    assert redis.endswith("4711")
+    assert redis.endswith("resize\nmail\n")

@@ -241,6 +241,7 @@ async def test_a_backup_counts_all_types_and_they_can_be_copied_out(kv, store: M
         assert "7 keys (2 strings, 4 collections and 1 stream)" in (await kv(f"snapshot {command} backup"))[0]
     assert (await kv("snapshot get backup ranking"))[0] == "ada\t1.5\nbob\t2\n"
     assert "4 collections and 1 stream" in (await kv("snapshot get backup '' --prefix"))[1]
+    assert "the time to live of 1 string is not included" in (await kv("snapshot get backup session -o json"))[1]
     Path("file").write_text((await kv("snapshot get backup '' --prefix --all-types -o json"))[0])
     await kv("import file --prefix copy/")
     assert {key: (value, bool(ttl)) for key, (value, ttl) in values(store, b"copy/").items()} == {
