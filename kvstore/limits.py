@@ -488,8 +488,14 @@ DISK_RECOVERY_HISTORY_BYTES_MIN: Final = 1 << 20
 RECLAIM_SHARE_MIN: Final = 0.2
 RECLAIM_SNAPSHOT_INTERVAL_SHARE_MIN: Final = 0.25
 RECLAIM_MEMORY_BYTES_MIN: Final = 8 << 20
-RECLAIM_MEMORY_CHECK_S: Final = 1.0
 RECLAIM_PAUSE_S: Final = 0.005
+# Returning memory stalls a process for about 0.1 s for each GiB. So it is done in steps while data is being deleted,
+# and not for more than the maximum at once.
+RECLAIM_MEMORY_CHECK_S: Final = 0.5
+RECLAIM_MEMORY_STEP_BYTES: Final = 128 << 20
+RECLAIM_MEMORY_BYTES_MAX: Final = 1 << 30
+# A larger file that was removed is closed in a thread.
+CLOSE_IN_PLACE_BYTES_MAX: Final = SEGMENT_BYTES
 
 # Stored data (`data_bytes_max`). By default it gets a quarter of the memory: a node holds two copies while it installs
 # a snapshot, and the log, history and queues besides. A store that starts larger may grow by a quarter.

@@ -75,7 +75,7 @@ async def set_default_bound(node: Node, disk: Disk, directory: str, memory: int)
 
 async def return_free_memory(used_bytes: Callable[[], int]) -> None:
     """Returns free pages to the system whenever `used_bytes` has shrunk. By itself, glibc returns only the end of its
-    heap. Other C libraries have no such call, and need none.
+    heap. The call holds the allocator's lock, so it stalls the event loop too. Other C libraries have no such call.
     """
     malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if malloc_trim is None:
@@ -83,7 +83,8 @@ async def return_free_memory(used_bytes: Callable[[], int]) -> None:
     shrinkage = ShrinkDetector(limits.RECLAIM_MEMORY_BYTES_MIN, used_bytes())
     while True:
         await asyncio.sleep(limits.RECLAIM_MEMORY_CHECK_S)
-        if shrinkage.has_shrunk(used_bytes()):
+        due = shrinkage.has_shrunk(used_bytes()) or shrinkage.freed_bytes >= limits.RECLAIM_MEMORY_STEP_BYTES
+        if due and shrinkage.freed_bytes <= limits.RECLAIM_MEMORY_BYTES_MAX:
             shrinkage.reset(used_bytes())
             await asyncio.to_thread(malloc_trim, ctypes.c_size_t(0))
 

@@ -9,6 +9,8 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Protocol
 
+from kvstore import limits
+
 # The narrow view of a disk that the journal and the snapshot store need, and the real one.
 #
 # A simulator hands them another, which loses unsynced bytes at a crash. A name becomes durable (created, renamed or
@@ -114,6 +116,14 @@ class OsFile:
         os.fdatasync(self._fd)
 
     def close(self) -> None:
+        """The last close of a removed file frees its blocks, which takes up to a second for each GiB. That happens to
+        a snapshot that was replaced while it was being sent, and must not stall the event loop.
+        """
+        with suppress(OSError):
+            status = os.fstat(self._fd)
+            if status.st_nlink == 0 and status.st_size > limits.CLOSE_IN_PLACE_BYTES_MAX:
+                threading.Thread(target=os.close, args=(self._fd,), name="close", daemon=True).start()
+                return
         os.close(self._fd)
 
 

@@ -18,6 +18,7 @@ import os
 import struct
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import google_crc32c
@@ -111,11 +112,12 @@ class SnapshotStore:
 
     def latest(self) -> SnapshotInfo | None:
         """The newest snapshot. The first call checks all of it and removes leftovers. Raises CorruptData."""
-        with self._lock:
-            if not self._opened:
-                self._latest = self._open()
-                self._opened = True
-            return self._latest
+        if not self._opened:  # later calls take no lock: the event loop must not wait for a writer's fsync
+            with self._lock:
+                if not self._opened:
+                    self._latest = self._open()
+                    self._opened = True
+        return self._latest
 
     def open_latest(self) -> tuple[SnapshotInfo, File] | None:
         """The newest snapshot and its file, decrypted, before a newer one that is just being finished can take its
@@ -197,8 +199,8 @@ class SnapshotStore:
             self._disk.rename(temporary, info.path)
             self._disk.sync_dir(self._directory)
             self._latest = info
-            self._remove_older(os.path.basename(info.path))
-            return info
+        self._remove_older(os.path.basename(info.path))  # without the lock: this takes up to a second for each GiB
+        return info
 
     def discard(self, temporary: str) -> None:
         """Remove what will never be finished."""
@@ -215,7 +217,8 @@ class SnapshotStore:
     def _remove_older(self, newest: str) -> None:
         for name in self._names():
             if name < newest:
-                self._disk.remove(os.path.join(self._directory, name))
+                with suppress(FileNotFoundError):  # removed by a concurrent `put`
+                    self._disk.remove(os.path.join(self._directory, name))
 
     def _temporary(self, index: int, term: int, origin: str) -> tuple[File, str, int]:
         self.latest()

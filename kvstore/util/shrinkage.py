@@ -12,6 +12,11 @@ class ShrinkDetector:
         self._bytes_min = bytes_min
         self._peak = self._last = size
 
+    @property
+    def freed_bytes(self) -> int:
+        """How far the last sample is below the peak."""
+        return self._peak - self._last
+
     def reset(self, size: int) -> None:
         """The space was returned at `size`."""
         self._peak = self._last = size
@@ -20,4 +25,4 @@ class ShrinkDetector:
         """Records a periodic sample. True until `reset` once space is worth returning."""
         falling = self._last - size >= self._bytes_min // 8 + 1
         self._peak, self._last = max(self._peak, size), size
-        return not falling and self._peak - size >= max(self._bytes_min, self._peak * limits.RECLAIM_SHARE_MIN)
+        return not falling and self.freed_bytes >= max(self._bytes_min, self._peak * limits.RECLAIM_SHARE_MIN)

@@ -87,6 +87,6 @@ def test_memory_and_disk_are_returned_after_deletes_and_compaction(tmp_path):
         for number in range(3_000):
             client.put(f"blob/{number}", os.urandom(100_000))
         assert memory_bytes() > empty_memory + 280 * MIB
-        client.delete_prefix("blob/")
+        client.delete_keys("blob/")
         client.compact(client.put("last", "1").revision)
         wait_for(lambda: disk_bytes() < empty_disk + 40 * MIB and memory_bytes() < empty_memory + 80 * MIB)

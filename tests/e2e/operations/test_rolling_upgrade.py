@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 import time
+import urllib.request
 import zipfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -21,6 +22,7 @@ from kvjepsen.run.ledger import Ledger, RecordingClient, audit
 from kvstore.client import AsyncClient, Client, txn
 from kvstore.errors import IdempotencyConflict, UpgradeIncomplete
 from kvstore.model.features import OF_USERS, STREAMS
+from tests.support.steady import STEADY, wait_for
 
 ROOT = Path(__file__).resolve().parents[3]
 OLD = "8251505cd226c2b56d149d02f6a7f5eeb6acedb4"
@@ -31,6 +33,8 @@ RELEASE_2 = "6e77323"
 """0.2.0, which has no streams: level 5."""
 RELEASE_6 = "d8b525a9"
 """0.6.0, which has no collections: level 6."""
+RELEASE_10 = "e9e411e"
+"""0.10.0, which sends no keepalives: level 7."""
 
 BUILD = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
 
@@ -281,5 +285,51 @@ def test_collections_are_refused_until_every_node_knows_them(tmp_path: Path, whe
         while send("RPUSH q a") != 1:  # until the leader is connected to all
             assert time.monotonic() < until
         assert send("LRANGE q 0 -1") == [b"a"]
+    finally:
+        new.down()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wheels", [RELEASE_10], indirect=True)
+@pytest.mark.parametrize("leader", ["n1", "n2"], ids=["new leader", "old leader"])
+def test_large_writes_snapshots_and_removals_work_between_versions(
+    tmp_path: Path, wheels: tuple[str, str], leader: str
+) -> None:
+    """Keepalives, priorities in the handshake and the longer status call must not disturb a member of 0.10.0."""
+    topology = Topology.create(tmp_path / "cluster", 3)
+    topology.directory.mkdir()
+    topology.save()
+    settings = {**STEADY, "KV_SNAPSHOT_LOG_BYTES": "1MiB", "KV_LOG_KEEP_BYTES": "0"}
+    old, new = (Cluster(topology, env={**settings, "PYTHONPATH": path}) for path in wheels)
+    returning = "n2" if leader == "n1" else "n1"
+
+    def write_at(names: list[str], count: int) -> None:
+        for name in names:
+            with Client([topology.node(name).http], timeout_s=30) as client:
+                for _ in range(count):
+                    client.put("large", os.urandom(1_000_000))
+
+    def metric(name: str, sample: str) -> float:
+        with urllib.request.urlopen(f"{topology.node(name).http}/metrics", timeout=30) as response:
+            return float(re.search(rf"^{sample} (\S+)$", response.read().decode(), re.MULTILINE)[1])
+
+    try:
+        new.start("n1")
+        old.up()
+        with Client(topology.endpoints, timeout_s=30) as client:
+            client.transfer_leader(leader)
+            write_at(list(topology.names), 3)
+            for endpoint in topology.endpoints:
+                with Client([endpoint], timeout_s=30) as one:
+                    wait_for(lambda: all(member.applied_index for member in one.cluster().members))
+            assert [metric(name, "kv_peer_bad_frames_total") for name in topology.names] == [0, 0, 0]
+            old.kill(returning)
+            write_at([leader], 40)
+            (new if returning == "n1" else old).start(returning)
+            old.wait_ready([returning], 60.0)
+            assert metric(returning, "kv_snapshots_installed_total") == 1
+            client.remove_member("n3")
+            assert client.put("last", "v", level="all").acked == 2
+            assert client.cluster().leader == leader
     finally:
         new.down()

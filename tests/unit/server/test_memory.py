@@ -1,11 +1,13 @@
 """The default of `data_bytes_max`, and memory that the state must give back."""
 
+import asyncio
+import ctypes
 import sys
 from types import SimpleNamespace
 
 import pytest
 
-from kvstore.runtime.memory import memory_bytes, set_default_bound
+from kvstore.runtime.memory import memory_bytes, return_free_memory, set_default_bound
 from kvstore.state.changes import History
 from kvstore.storage.disk import OsDisk
 
@@ -60,3 +62,27 @@ def test_compacted_history_releases_its_values():
     history.compact(1)
     assert sys.getrefcount(value) == references
     assert [change[0] for change in history.after(1, 10)] == [2]
+
+
+@pytest.mark.parametrize(
+    ("samples_mib", "trimmed_at_mib"),
+    [
+        pytest.param([100, 60, 20, 20, 20], [20], id="once the fall has ended"),
+        pytest.param([100, 95, 95, 95], [], id="not for a small share"),
+        pytest.param([3000, 2900, 2800, 2700, 2600], [2800, 2600], id="in steps during a long fall"),
+        pytest.param([3000, 100, 100], [], id="not if it would stall the node"),
+    ],
+)
+async def test_free_memory_is_returned(monkeypatch, samples_mib, trimmed_at_mib):
+    samples, now, trimmed = iter(samples_mib), [], []
+
+    async def sleep(_seconds):
+        now.append(next(samples, None))
+        if now[-1] is None:
+            raise EOFError
+
+    monkeypatch.setattr(ctypes, "CDLL", lambda _: SimpleNamespace(malloc_trim=lambda _: trimmed.append(now[-1])))
+    monkeypatch.setattr("kvstore.runtime.memory.asyncio", SimpleNamespace(sleep=sleep, to_thread=asyncio.to_thread))
+    with pytest.raises(EOFError):
+        await return_free_memory(lambda: now[-1] * MIB if now else 0)
+    assert trimmed == trimmed_at_mib

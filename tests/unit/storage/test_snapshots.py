@@ -1,7 +1,10 @@
 """The snapshot store: what is put in place is whole and checked, whatever happens on the way."""
 
 import errno
+import os
+import queue
 import random
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -292,3 +295,39 @@ def test_a_snapshot_of_a_later_format_asks_for_a_later_version(monkeypatch: pyte
         save(SnapshotStore(disk, DIRECTORY), 10, FRAMES)
     with pytest.raises(CorruptData, match="Start the version of kvstore that wrote it"):
         SnapshotStore(disk, DIRECTORY).latest()
+
+
+def test_readers_do_not_wait_for_the_removal_of_a_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = OsDisk()
+    store = SnapshotStore(disk, str(tmp_path))
+    save(store, 10, FRAMES)
+    locked: list[bool] = []
+    monkeypatch.setattr(disk, "remove", lambda _path: locked.append(store._lock.locked()))
+    newest = save(store, 20, FRAMES)
+    assert locked == [False]
+    with store._lock:
+        assert store.latest() == newest
+
+
+@pytest.mark.parametrize("replaced", [False, True])
+def test_a_large_snapshot_that_was_replaced_while_open_is_closed_in_a_thread(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replaced: bool
+) -> None:
+    monkeypatch.setattr(limits, "CLOSE_IN_PLACE_BYTES_MAX", 1_000)
+    store = SnapshotStore(OsDisk(), str(tmp_path))
+    save(store, 10, FRAMES)
+    _, file = store.open_latest()
+    if replaced:
+        save(store, 20, FRAMES)
+    close, closed_by = os.close, queue.SimpleQueue()
+
+    def record(descriptor: int) -> None:
+        close(descriptor)
+        if descriptor == file._fd:
+            closed_by.put(threading.current_thread())
+
+    monkeypatch.setattr(os, "close", record)
+    file.close()
+    assert (closed_by.get(timeout=60) is not threading.current_thread()) == replaced
