@@ -28,7 +28,8 @@ from kvstore.node.hinted.handoff import Drains, Forwarder, LocalWrites, Receipts
 from kvstore.node.hinted.hints import HintLog, OverlaySubscriber, Pending
 from kvstore.node.leases import LeaseKeeper
 from kvstore.node.membership.catch_up import CatchUp
-from kvstore.node.membership.members import DIGEST_EVERY, Membership, Overview
+from kvstore.node.membership.members import Membership
+from kvstore.node.membership.overview import DIGEST_EVERY, Overview
 from kvstore.node.membership.priority import PriorityHandover
 from kvstore.node.membership.removal import RemovalCheck
 from kvstore.node.op_work import changes_of

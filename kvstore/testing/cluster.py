@@ -28,7 +28,7 @@ from kvstore.model import commands
 from kvstore.model.primitives import Level
 from kvstore.model.results import RangeAnswer, ReadAnswer, WriteAnswer
 from kvstore.node import queries
-from kvstore.node.membership.members import Connections
+from kvstore.node.membership.connections import Connections
 from kvstore.node.node import Node
 from kvstore.node.recovery.directory import Bootstrap, Opened, cluster_id_of, open_directory
 from kvstore.node.store import DataStore

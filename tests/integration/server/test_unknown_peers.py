@@ -6,7 +6,7 @@ from typing import Any
 
 from kvstore.config import Address
 from kvstore.model.membership import Configuration, Member
-from kvstore.node.membership.members import Connections
+from kvstore.node.membership.connections import Connections
 from kvstore.transport import messages
 from kvstore.transport.messages import Peer
 from kvstore.transport.peers import PeerTransport

@@ -21,7 +21,7 @@ from kvstore import errors
 from kvstore.config import Address
 from kvstore.model.membership import Configuration, Member
 from kvstore.model.results import ClusterView, MemberView
-from kvstore.node.membership.members import Connections
+from kvstore.node.membership.connections import Connections
 from kvstore.raft.interfaces import Backlog
 from kvstore.transport.connection import ANOTHER_CLUSTER
 from kvstore.transport.messages import Peer

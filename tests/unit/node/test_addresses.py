@@ -4,7 +4,7 @@ import random
 
 from kvstore.config import Address, parse_address
 from kvstore.model.membership import Configuration, Member
-from kvstore.node.membership.members import addresses_to_dial
+from kvstore.node.membership.connections import addresses_to_dial
 from kvstore.node.recovery.directory import Bootstrap, cluster_id_of
 
 

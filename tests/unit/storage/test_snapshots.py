@@ -297,9 +297,7 @@ def test_a_snapshot_of_a_later_format_asks_for_a_later_version(monkeypatch: pyte
         SnapshotStore(disk, DIRECTORY).latest()
 
 
-def test_readers_do_not_wait_for_the_removal_of_a_snapshot(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_readers_do_not_wait_for_the_removal_of_a_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = OsDisk()
     store = SnapshotStore(disk, str(tmp_path))
     save(store, 10, FRAMES)

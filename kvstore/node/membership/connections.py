@@ -1,0 +1,183 @@
+"""A node's peer connections follow the configuration. Real and simulated nodes share this code.
+
+- A member is dialed at the address in this node's settings. If that fails, the address in the configuration is tried,
+  and the one that the member advertised when it last connected, because it may have moved. With `fixed`, only the
+  settings count.
+- A node of this cluster that is not in the local configuration is accepted too: the local log may be behind, and that
+  node may be the leader. So is a removed member; its votes are not counted.
+- A member's name with the identity of another data directory is refused (rule M5).
+- The peer port is opened only once there is another member, so that single nodes with default settings do not compete
+  for it.
+"""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import structlog
+
+from kvstore import limits
+from kvstore.config import Address, parse_address
+from kvstore.model.membership import Configuration
+from kvstore.transport.messages import Peer
+from kvstore.transport.peers import PeerTransport
+
+log = structlog.get_logger()
+
+REMOVED_LINGER_S: Final = 1.0
+LISTEN_AGAIN_S: Final = 1.0
+
+
+class Advertised(NamedTuple):
+    """The address that the directory `identity` advertises. `moved`: it advertised another one before."""
+
+    identity: str
+    address: Address
+    moved: bool
+
+
+NONE_ADVERTISED: Final[Mapping[str, Advertised]] = {}
+
+
+class Connections:
+    """Keeps the transport in step with the configuration. `own`: the addresses in this node's settings, by name."""
+
+    def __init__(
+        self,
+        *,
+        loop: asyncio.AbstractEventLoop,
+        name: str,
+        own: dict[str, Address],
+        listen: Address,
+        configuration: Callable[[], Configuration],
+        fixed: bool = False,
+    ) -> None:
+        self._loop = loop
+        self._name = name
+        self._own = own
+        self._fixed = fixed
+        self._listen = listen
+        self._configuration = configuration
+        self._transport: PeerTransport | None = None
+        self._dialed: set[str] = set()
+        self._advertised: dict[str, Advertised] = {}
+        self._opening: asyncio.Task[None] | None = None
+        self._started = False
+
+    async def start(self, transport: PeerTransport) -> None:
+        """Open the peer port if there is another member, and dial the peers. Raises OSError if the port is
+        unavailable.
+        """
+        self._transport = transport
+        self.follow(self._configuration())
+        if self._dialed:
+            await transport.listen(*self._listen)
+        await transport.start()
+        self._started = True
+        self.follow(self._configuration())
+
+    def close(self) -> None:
+        """Stop trying to open the peer port."""
+        if self._opening is not None:
+            self._opening.cancel()
+
+    def follow(self, configuration: Configuration) -> None:
+        """Adapt the connections to a new configuration."""
+        transport = self._transport
+        if transport is None:
+            return
+        wanted = addresses_to_dial(self._own, configuration, self._name, self._advertised, fixed=self._fixed)
+        if self._dialed - wanted.keys():
+            # Delayed: a client that sent a node its own removal is still waiting there for the response.
+            self._loop.call_later(REMOVED_LINGER_S, self._drop_strangers)
+        for name, addresses in wanted.items():
+            first, *others = [(address.host, address.port) for address in addresses]
+            transport.add_peer(name, first, *others)
+        self._dialed |= wanted.keys()
+        if wanted and self._started and not transport.listens and self._opening is None:
+            self._opening = self._loop.create_task(self._open_port(transport))
+
+    async def _open_port(self, transport: PeerTransport) -> None:
+        """Open the peer port for the first other member. That is a learner, so it can wait if the port is busy."""
+        while True:
+            try:
+                await transport.listen(*self._listen)
+            except OSError as error:
+                log.error("cannot_listen_for_peers", node=self._name, address=str(self._listen), problem=str(error))
+                await asyncio.sleep(LISTEN_AGAIN_S)  # there is no event for a port that becomes free
+            else:
+                log.info("listens_for_peers", node=self._name, address=str(self._listen))
+                self._opening = None
+                return
+
+    def authorise(self, peer: Peer) -> str | None:
+        """Why `peer` is refused, or None."""
+        member = self._configuration().member(peer.name)
+        if member is None or member.identity in ("", peer.identity):
+            return None
+        return (
+            f"{peer.name} comes with identity {peer.identity}, but the member has {member.identity}: this is "
+            "another data directory; remove the member and add it again"
+        )
+
+    def accept_stranger(self, peer: Peer) -> bool:
+        """Whether a peer that is not a member is accepted; if so, it is dialed too. This node's own name is refused."""
+        if self._transport is None or len(self._dialed) >= limits.PEERS_MAX or peer.name == self._name:
+            return False
+        try:
+            address = parse_address(peer.address)
+        except ValueError:
+            return False
+        self._transport.add_peer(peer.name, (address.host, address.port))
+        self._dialed.add(peer.name)
+        return True
+
+    def peer_connected(self, peer: Peer) -> None:
+        """Record the address that a connecting `peer` advertises. It may have moved or restarted."""
+        member = self._configuration().member(peer.name)
+        transport = self._transport
+        if member is None or transport is None:
+            return
+        with suppress(ValueError):
+            address = parse_address(peer.address)
+            before = self._advertised.get(peer.name)
+            moved = before is not None and (before.identity, before.address) != (peer.identity, address)
+            if before is None or moved:
+                self._advertised[peer.name] = Advertised(peer.identity, address, moved=moved)
+                self.follow(self._configuration())
+        transport.dial_back(peer.name)
+
+    def _drop_strangers(self) -> None:
+        for former in self._dialed - set(self._configuration().names):
+            self._dialed.discard(former)
+            if self._transport is not None:
+                self._transport.drop_peer(former)
+
+
+def addresses_to_dial(
+    own: dict[str, Address],
+    configuration: Configuration,
+    me: str,
+    advertised: Mapping[str, Advertised] = NONE_ADVERTISED,
+    *,
+    fixed: bool = False,
+) -> dict[str, list[Address]]:
+    """The candidate addresses of each other member, in the order to try: from the settings (`own`), from the
+    configuration, and the advertised one if the identity matches. The advertised one comes first if the member has
+    moved. With `fixed`, only the settings count. Wildcard addresses are left out.
+
+    Removes non-members from `own`: a member that is added later under the same name is a new one.
+    """
+    for former in own.keys() - set(configuration.names):
+        del own[former]
+    candidates: dict[str, list[Address]] = {}
+    for member in configuration.members:
+        if member.name == me:
+            continue
+        configured, replicated, claimed = own.get(member.name), parse_address(member.peer), advertised.get(member.name)
+        places = [replicated] if configured is None else [configured] if fixed else [configured, replicated]
+        if not fixed and claimed is not None and member.identity == claimed.identity:
+            places.insert(0 if claimed.moved else len(places), claimed.address)
+        candidates[member.name] = [place for place in dict.fromkeys(places) if not place.is_wildcard] or [replicated]
+    return candidates

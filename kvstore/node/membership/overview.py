@@ -1,0 +1,201 @@
+"""`GET /v1/cluster`: the status of every member, queried from the member itself if it responds in time.
+
+Digests are comparable only at the same applied index. So each node keeps its digests at fixed indices, and the view
+shows them at the highest index that all responding members have.
+"""
+
+import asyncio
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from kvstore.errors import KvError
+from kvstore.model.membership import Member
+from kvstore.model.results import ClusterView, MemberView
+from kvstore.node.context import (
+    DIVERGENCE,
+    Alarm,
+    Alarms,
+    Expired,
+    NodeContext,
+    NotSent,
+    PeerGone,
+    odd_ones,
+)
+from kvstore.node.hinted.hints import HintLog
+from kvstore.raft.interfaces import Backlog
+from kvstore.state.machine import Machine
+
+CALL_STATUS: Final = "status"
+# Asks for the leader's backlogs too. Versions before 0.11.0 ignore it, and accept only the first fields.
+WITH_BACKLOGS: Final = "backlogs"
+STATUS_TIMEOUT_S: Final = 0.3
+DIGEST_EVERY: Final = 1_024
+DIGESTS_KEPT: Final = 8
+
+
+# role, applied index, last index, URL, (index, digest) of each digest kept, writes at level ONE pending, alarms
+_Status = tuple[str, int, int, str, list[tuple[int, int]], int, list[tuple[str, str, str]]]
+_STATUS_FIELDS: Final = 7
+
+
+class Digests:
+    """This node's digests at the last few multiples of DIGEST_EVERY."""
+
+    def __init__(self) -> None:
+        self._kept: dict[int, int] = {}
+
+    def note(self, machine: Machine) -> None:
+        """To be called after each applied entry."""
+        if machine.applied_index % DIGEST_EVERY == 0:
+            self._kept[machine.applied_index] = machine.digest
+            if len(self._kept) > DIGESTS_KEPT:
+                del self._kept[min(self._kept)]
+
+    def clear(self) -> None:
+        """A snapshot replaced the state."""
+        self._kept.clear()
+
+    def shown(self, machine: Machine) -> dict[int, int]:
+        """Index -> digest, the present one included."""
+        return {**self._kept, machine.applied_index: machine.digest}
+
+
+class _Survey(NamedTuple):
+    """Collected while the members are queried: the leader's backlogs, and the members that sent data but no response
+    in time. On a slow link, the call waits behind entries.
+    """
+
+    backlogs: dict[str, Backlog]
+    busy: set[str]
+
+
+class Overview:
+    """Queries the members and combines their responses."""
+
+    def __init__(self, site: NodeContext, cluster_id: str, intents: HintLog, alarms: Alarms, priority: int) -> None:
+        self._priority = priority
+        self._site = site
+        self._cluster_id = cluster_id
+        self._engine = site.engine
+        self._intents = intents
+        self._alarms = alarms
+        self.http = ""
+        self.digests = Digests()
+        self.machine = Machine()
+        site.calls.serve(CALL_STATUS, self._serve)
+
+    def _own(self) -> list[Any]:
+        status = self._engine.status()
+        shown = sorted(self.digests.shown(self.machine).items())
+        return [
+            status.role,
+            status.applied_index,
+            status.last_index,
+            self.http,
+            shown,
+            len(self._intents),
+            [list(alarm) for alarm in self._alarms],
+        ]
+
+    async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
+        return [*self._own(), self._engine.backlogs()] if WITH_BACKLOGS in body else self._own()
+
+    async def _query(self, name: str, survey: _Survey) -> list[Any] | None:
+        if name == self._engine.name:
+            survey.backlogs.update(self._engine.backlogs())
+            return self._own()
+        try:
+            at = self._site.in_s(STATUS_TIMEOUT_S)
+            response = await self._site.calls.call(name, CALL_STATUS, [WITH_BACKLOGS], at)
+            if len(response) > _STATUS_FIELDS:
+                survey.backlogs.update(msgspec.convert(response[_STATUS_FIELDS], dict[str, Backlog]))
+            return list(msgspec.convert(response[:_STATUS_FIELDS], _Status))
+        except Expired:
+            if self._engine.heard_within(name, STATUS_TIMEOUT_S):
+                survey.busy.add(name)
+            return None
+        except (NotSent, PeerGone, KvError, msgspec.ValidationError):
+            return None
+
+    async def view(self) -> ClusterView:
+        """The current view. Takes at most STATUS_TIMEOUT_S if a member does not respond."""
+        status = self._engine.status()
+        members = self._engine.configuration.members
+        survey = _Survey({}, set())
+        answers = await asyncio.gather(*(self._query(member.name, survey) for member in members))
+        digests = [dict(response[4]) for response in answers if response is not None]
+        common = set.intersection(*(set(shown) for shown in digests)) if digests else set()
+        self._compare([member.name for member in members], answers)
+        at = max(common, default=None)
+        return ClusterView(
+            self._cluster_id,
+            self._engine.name,
+            status.leader,
+            status.term,
+            status.commit_index,
+            self.machine.revision,
+            [
+                self._member(member, response, status.match.get(member.name), at, survey)
+                for member, response in zip(members, answers, strict=True)
+            ],
+            self._all_alarms(answers),
+        )
+
+    def _compare(self, names: list[str], answers: list[list[Any] | None]) -> None:
+        """Raise an alarm if two digests of one index differ. A member that has detected its own divergence is left out.
+        A node without a leader may be the one that diverged (R12), so it does not compare.
+        """
+        if self._engine.leader is None:
+            return
+        seen: dict[int, dict[str, int]] = {}
+        for name, response in zip(names, answers, strict=True):
+            if response is None or [DIVERGENCE, name] in [list(alarm[:2]) for alarm in response[6]]:
+                continue
+            for index, digest in response[4]:
+                seen.setdefault(index, {})[name] = digest
+        for index, held in seen.items():
+            odd = odd_ones(held, self._engine.name)
+            for name in odd:
+                right = next(each for each in held if each not in odd)
+                detail = f"{name} and {right} hold different content at log index {index}"
+                self._alarms.set(Alarm(DIVERGENCE, name, detail))
+
+    def _all_alarms(self, answers: list[list[Any] | None]) -> list[dict[str, str]]:
+        """The alarms of all responding nodes, without duplicates. This node's own current alarms take precedence."""
+        alarms = {tuple(row[:2]): Alarm(*row) for response in answers if response is not None for row in response[6]}
+        alarms |= {tuple(alarm[:2]): alarm for alarm in self._alarms}
+        return [alarm._asdict() for _, alarm in sorted(alarms.items())]
+
+    def _member(
+        self, member: Member, response: list[Any] | None, match: int | None, at: int | None, survey: _Survey
+    ) -> MemberView:
+        name = member.name
+        peer = self._engine.peer(name)
+        http = self.http if name == self._engine.name else (peer.http if peer else member.http) or None
+        role = "follower" if member.voter else "learner"
+        catch_up = survey.backlogs[name]._asdict() if name in survey.backlogs else None
+        priority = self._priority if name == self._engine.name else peer.priority if peer else None
+        view = MemberView(
+            name,
+            role,
+            member.voter,
+            True,
+            http,
+            member.peer,
+            match,
+            None,
+            0,
+            None,
+            catch_up=catch_up,
+            priority=priority,
+        )
+        if response is None:
+            return view._replace(reachable=name in survey.busy, refusal=self._engine.refusal(name))
+        role, applied, last, _, shown, pending, _ = response
+        digest = None if at is None else {"index": at, "value": f"{dict(shown)[at]:016x}"}
+        if name == self._engine.name:
+            match = last
+        return view._replace(
+            role=role, match_index=match, applied_index=applied, intents_pending=pending, digest=digest
+        )
