@@ -31,7 +31,7 @@ from kvstore.state.changes import RawChange
 from kvstore.state.keyspace import record_of
 from kvstore.state.machine import Machine
 from kvstore.util import slices
-from kvstore.util.memory_budget import MemoryBudget
+from kvstore.util.memory_budget import Account, MemoryBudget
 
 # Costs in items of `kvstore.util.slices`: running a reader up to its next wait, offering it changes, making an event or
 # one of its encodings.
@@ -155,7 +155,8 @@ class Watch:
         self._deadlines = deadlines
         self._queue: list[Event] = []
         self._queue_bytes = 0
-        self._account = watches.budget.account("watches", self._evicted)
+        self._account: Account | None = None
+        """Only while the queue is large."""
         self._reader: _Reader | None = None
         self._progress_at: int | None = None
         """The revision for which a progress notification was requested."""
@@ -169,8 +170,7 @@ class Watch:
             if not self.progress_due:
                 await self._wait(at)
         if self._queue:
-            events, self._queue, self._queue_bytes = self._queue, [], 0
-            self._account.set(0)
+            events = self._take_queue()
             self.revision = events[-1].revision
             self._resume()
             return events
@@ -193,18 +193,25 @@ class Watch:
 
     def close(self) -> None:
         """Close the watch. Idempotent."""
-        self._queue = []
-        self._account.close()
+        self._take_queue()
         self.end(Ended("closed", self.revision + 1))
 
     def _resume(self) -> None:
         if self.state == "paused" and self.ended is None:
             self._watches.register(self)
 
+    def _take_queue(self) -> list[Event]:
+        events, self._queue, self._queue_bytes = self._queue, [], 0
+        if self._account is not None:
+            self._account.close()
+            self._account = None
+        return events
+
     def _evicted(self, _error: Overloaded) -> None:
-        self._account = self._watches.budget.account("watches", self._evicted)
-        self._pause(self._queue[0].revision - 1)
-        self._queue, self._queue_bytes = [], 0
+        first_dropped = self._take_queue()[0].revision
+        self._pause(first_dropped - 1)
+        if self.ended is not None:
+            self.ended = Ended("lagged", first_dropped)
 
     def _pause(self, position: int) -> None:
         self._watches.unregister(self)
@@ -255,6 +262,7 @@ class Watch:
         if end < len(events):
             self._pause(events[end].revision - 1)
         if self._queue_bytes > limits.BUFFER_SMALL_BYTES and len(self._queue) > 1:  # one large value is shared
+            self._account = self._account or self._watches.budget.account("watches", self._evicted)
             self._account.set(self._queue_bytes - limits.BUFFER_SMALL_BYTES)
 
     def end(self, ended: Ended) -> None:
