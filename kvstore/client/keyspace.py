@@ -1,7 +1,8 @@
 """Keys of all types, including lists, hashes, sets, sorted sets and streams, as methods of AsyncClient."""
 
 import json
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from heapq import nlargest
 from typing import Any, NamedTuple, TypeVar
 
@@ -10,6 +11,7 @@ from kvstore.client.calls import JSON, JSON_BODY, Calls, bounds, query
 from kvstore.client.data import Data, as_bytes, maybe_bytes
 from kvstore.client.results import bytes_field, decode_json, foreign
 from kvstore.client.transport import Request
+from kvstore.errors import RouteNotFound
 from kvstore.model.dumps import KeyInfo, KeyPart, info_from_json, part_from_json, part_json
 
 T = TypeVar("T")
@@ -79,7 +81,8 @@ class KeyspaceCalls(Calls):
     ) -> KeyCounts:
         """The number of strings, collections and streams in a range."""
         parameters = query([*_range(prefix, None, start, end), ("limit", 0), ("level", level)])
-        reply = await self._send(Request("GET", "/v1/keys", parameters, JSON, None, write=False), timeout_s)
+        with _naming_version():
+            reply = await self._send(Request("GET", "/v1/keys", parameters, JSON, None, write=False), timeout_s)
         return KeyCounts(*_numbers(reply.body, KeyCounts._fields, read=True))
 
     async def dump(
@@ -112,7 +115,8 @@ class KeyspaceCalls(Calls):
         """
         body = json.dumps({"parts": [part_json(part) for part in parts]}, ensure_ascii=False).encode()
         request = Request("POST", "/v1/restore", query([("level", level)]), JSON_BODY, body, write=True)
-        reply = await self._write(request, level, idempotency_key, timeout_s)
+        with _naming_version():
+            reply = await self._write(request, level, idempotency_key, timeout_s)
         return _parsed(decode_json(reply.body, read=False), "errors", lambda error: error, read=False)
 
     async def delete_keys(
@@ -130,7 +134,9 @@ class KeyspaceCalls(Calls):
         """
         parameters = query([*_range(prefix, key, start, end, read=False), ("level", level)])
         request = Request("DELETE", "/v1/keys", parameters, JSON, None, write=True, named=True)
-        return KeysDeleted(*_numbers((await self._send(request, timeout_s)).body, KeysDeleted._fields, read=False))
+        with _naming_version():
+            reply = await self._send(request, timeout_s)
+        return KeysDeleted(*_numbers(reply.body, KeysDeleted._fields, read=False))
 
     async def usage(
         self,
@@ -172,11 +178,22 @@ class KeyspaceCalls(Calls):
         cursor: str | None = None
         while True:
             request = Request("GET", path, query([*parameters, ("cursor", cursor)]), JSON, None, write=False)
-            page = decode_json((await self._send(request, timeout_s)).body, read=True)
+            with _naming_version():
+                page = decode_json((await self._send(request, timeout_s)).body, read=True)
             yield page
             cursor = page.get("cursor")
             if cursor is None:
                 return
+
+
+@contextmanager
+def _naming_version() -> Iterator[None]:
+    try:
+        yield
+    except RouteNotFound as error:
+        raise RouteNotFound(
+            "requests for keys of all types need a node of version 0.11 or later", read=error.outcome is None
+        ) from None
 
 
 def _range(

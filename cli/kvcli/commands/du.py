@@ -52,21 +52,25 @@ def du(prefix: str, database: int | None, depth: int, limit: int, level: "LevelN
     prefix that it has.
     """
     start = key_bytes(prefix)
-    usage = run_with_client(lambda client: _read(client, start, database, depth, limit, level))
+    usage, bounds = run_with_client(lambda client: _read(client, start, database, depth, limit, level))
     mode = settings().output
     if mode is Mode.JSON:
         output.write_json(_document(usage))
     else:
-        _show(usage, limit, mode)
+        _show(usage, bounds, limit, mode)
 
 
 async def _read(
     client: "AsyncClient", prefix: bytes, database: int | None, depth: int, limit: int, level: "LevelName"
-) -> "Usage":
+) -> "tuple[Usage, list[int]]":
+    """The usage, and the bound in bytes of each database (0: none), which can be read only with a quorum."""
     from kvcli.display.progress import Progress
+    from kvstore.model.settings import database_bytes_max
 
+    known = {} if level == "one" else (await client.settings())["settings"]
+    bounds = [known.get(database_bytes_max(number), {}).get("value", 0) for number in range(limits.REDIS_DATABASES)]
     with Progress("examined") as progress:
-        return await client.usage(
+        usage = await client.usage(
             prefix,
             database=database,
             depth=depth,
@@ -74,6 +78,7 @@ async def _read(
             level=level,
             progress=lambda keys, size: progress.advance(size, keys),
         )
+    return usage, bounds
 
 
 def _totals(rows: "list[PrefixUsage]") -> tuple[int, int]:
@@ -106,7 +111,7 @@ def _document(usage: "Usage") -> dict[str, Any]:
     }
 
 
-def _show(usage: "Usage", limit: int, mode: Mode) -> None:
+def _show(usage: "Usage", bounds: list[int], limit: int, mode: Mode) -> None:
     from kvcli.display.progress import human_bytes
     from kvcli.display.typed_keys import INFO_COLUMNS, info_row, plural
 
@@ -123,8 +128,13 @@ def _show(usage: "Usage", limit: int, mode: Mode) -> None:
         output.write_rows([column.upper() for column in columns], rows, mode)
 
     databases = _databases(usage)
-    if any(databases):
-        table(["database", "keys", "memory", "share"], [cells(str(n), *totals) for n, totals in databases.items()])
+    if any(databases) or bounds[0]:
+        columns, rows = ["database", "keys", "memory", "share"], [cells(str(n), *databases[n]) for n in databases]
+        if any(bounds):
+            columns.append("bound")
+            for number, row in zip(databases, rows, strict=True):
+                row.append(human_bytes(bounds[number]) if bounds[number] else "-")
+        table(columns, rows)
     rows = [
         cells(printable(row.prefix, _CELL_CHARS) + "*", row.keys, row.memory_bytes) for row in usage.prefixes[:limit]
     ]

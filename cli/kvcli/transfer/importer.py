@@ -23,7 +23,7 @@ from kvcli.transfer.data_files import Item, Problem
 from kvcli.transfer.exporter import now_ms
 from kvstore import limits as store_limits
 from kvstore.client import AsyncClient, KeyPart, LevelName, Put
-from kvstore.errors import BadRequest, KvError, LocalError, RouteNotFound, StorageFull, WrongType
+from kvstore.errors import BadRequest, KvError, LocalError, StorageFull, WrongType
 
 _BACKOFF_S_MIN: Final = 0.025
 _BACKOFF_S_MAX: Final = 1.0
@@ -308,8 +308,6 @@ class _Restore:
         parts, name = self._in_doubt or ([_part(item) for item in items], secrets.token_hex(16))
         try:
             errors = await self._client.restore(parts, level=self._level, idempotency_key=name)
-        except RouteNotFound:
-            return [BadRequest("a cluster older than 0.11 imports only strings without a time to live")] * len(items)
         except (KvError, LocalError) as error:
             if error.exit_code == Exit.UNKNOWN:
                 self._in_doubt = parts, name

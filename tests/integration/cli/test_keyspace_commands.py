@@ -232,6 +232,8 @@ async def test_du_shows_databases_prefixes_and_the_largest_keys(kv, store: Memor
     assert ["__db1__:celery:*", "1", "1.0", "MiB", "100%"] in rows
     assert rows[-1] == ["__db1__:celery:queue", "list", "1", "1.0", "MiB", "-"]
     assert json.loads((await kv("du -o json"))[0])["memory_bytes"] == store.machine.data_bytes
+    await kv(f"settings set db1_bytes_max {8 << 20}")
+    assert ["1", "1", "1.0", "MiB", "100%", "8.0", "MiB"] in [line.split() for line in (await kv("du"))[0].splitlines()]
 
 
 async def test_a_backup_counts_all_types_and_they_can_be_copied_out(kv, store: MemoryStore, tmp_path: Path) -> None:
