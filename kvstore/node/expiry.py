@@ -74,8 +74,9 @@ class KeyExpiry:
         if proposal.cancelled() or proposal.exception() is not None:
             pause_s = limits.EXPIRY_RETRY_S if self._site.engine.leads else 0.0
         else:
-            deadlines = self._machine().deadlines
-            pause_s = 0.0 if deadlines.find_earliest() < deadlines.clock_ms else limits.EXPIRY_PAUSE_S
+            machine = self._machine()
+            is_behind = machine.deadlines.find_earliest() < machine.deadlines.clock_ms or machine.eviction_pending
+            pause_s = 0.0 if is_behind else limits.EXPIRY_PAUSE_S
         self._paused_until = self._site.in_s(pause_s)
         self.check()
 

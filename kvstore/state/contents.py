@@ -135,8 +135,8 @@ class Contents:
 
     def stored_bytes(self) -> int:
         """`data_bytes` without any history."""
-        deadline_bytes = DEADLINE_BYTES * self.deadlines.key_count
-        return self.records_bytes + self.streams.bytes + self.collections.bytes + deadline_bytes
+        expiry_bytes = DEADLINE_BYTES * self.deadlines.key_count + self.leases.size_bytes
+        return self.records_bytes + self.streams.bytes + self.collections.bytes + expiry_bytes
 
     def change_setting(self, name: str, value: int) -> None:
         """Set a replicated setting."""

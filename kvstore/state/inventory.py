@@ -72,6 +72,7 @@ def info_of(machine: Machine, position: Position, now_ms: int | None) -> KeyInfo
         kind, length, size, lease = "stream", len(stream), stream.bytes, machine.collections.lease_of(name)
     if lease:
         ttl_ms = machine.lease_remaining_ms(lease, now_ms)
+        size += machine.leases.bytes_of(lease) // max(machine.leases.count(lease), 1)
     elif (ttl_ms := machine.remaining_ms(name, now_ms, stream=table == STREAM)) is not None:
         size += DEADLINE_BYTES
     return KeyInfo(name, kind, length, size, None if ttl_ms is None else max(ttl_ms, 1), lease)

@@ -13,16 +13,21 @@ L5. The number of leases is bounded, and so is that of the keys of one, so that 
 """
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Final
 
 from kvstore import limits
 from kvstore.state.deadlines import Deadlines
 
+LEASE_BYTES: Final = 600
+"""What a lease with one key takes in memory, with its checkpoint and the leader's timer."""
+
 
 class Leases:
-    """Id -> time to live, and the keys of each."""
+    """Id -> time to live, and the keys of each. `size_bytes` estimates the memory of those that were granted from
+    feature level 8 on; counting older ones would let an upgrade fill the store.
+    """
 
-    __slots__ = ("_deadlines", "_keys", "_own", "_ttls", "next_id")
+    __slots__ = ("_deadlines", "_keys", "_own", "_ttls", "next_id", "size_bytes")
 
     def __init__(self, deadlines: Deadlines) -> None:
         self._deadlines = deadlines
@@ -30,6 +35,7 @@ class Leases:
         self._keys: dict[int, set[bytes]] = {}
         self._own: set[int] = set()
         self.next_id = 1
+        self.size_bytes = 0
 
     def __len__(self) -> int:
         return len(self._ttls)
@@ -65,6 +71,7 @@ class Leases:
         """The id of a new lease. `own`: of a key that is about to be attached to it."""
         lease = self.next_id
         self.next_id += 1
+        self.size_bytes += self.bytes_of(lease)
         self._ttls[lease] = ttl_ms
         if own:
             self._own.add(lease)
@@ -75,7 +82,8 @@ class Leases:
     def end(self, lease: int) -> None:
         """Forget a lease that has no keys any more; harmless if it has ended with the last of them."""
         assert lease not in self._keys
-        self._ttls.pop(lease, None)
+        if self._ttls.pop(lease, None) is not None:
+            self.size_bytes -= self.bytes_of(lease)
         self._own.discard(lease)
         self._deadlines.leases.pop(lease)
 
@@ -91,6 +99,10 @@ class Leases:
             del self._keys[lease]
             if lease in self._own:
                 self.end(lease)
+
+    def bytes_of(self, lease: int) -> int:
+        """The share of an existing lease in `size_bytes`."""
+        return LEASE_BYTES if self._deadlines.running and lease >= self._deadlines.first_lease else 0
 
     # -- snapshots
 
@@ -108,6 +120,7 @@ class Leases:
             raise ValueError("a lease that cannot be one")
         if not next(reversed(self._ttls), 0) < lease < self.next_id:
             raise ValueError("leases that are not in order, or were never given out")
+        self.size_bytes += self.bytes_of(lease)
         self._ttls[lease] = ttl_ms
         if own:
             self._own.add(lease)

@@ -6,22 +6,24 @@ import os
 import re
 import subprocess
 import sys
+import threading
 import time
 import urllib.request
 import zipfile
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 from redis import ConnectionError as RedisConnectionError
-from redis import Redis, ResponseError
+from redis import Redis, RedisError, ResponseError
 
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import Topology
 from kvjepsen.run.ledger import Ledger, RecordingClient, audit
 from kvstore.client import AsyncClient, Client, txn
 from kvstore.errors import IdempotencyConflict, UpgradeIncomplete
-from kvstore.model.features import OF_USERS, STREAMS
+from kvstore.model.features import DEADLINES, OF_USERS, STREAMS
 from tests.support.steady import STEADY, wait_for
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -34,7 +36,7 @@ RELEASE_2 = "6e77323"
 RELEASE_6 = "d8b525a9"
 """0.6.0, which has no collections: level 6."""
 RELEASE_10 = "e9e411e"
-"""0.10.0, which sends no keepalives: level 7."""
+"""0.10.0, which sends no keepalives and has no deadlines: level 7."""
 
 BUILD = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
 
@@ -331,5 +333,78 @@ def test_large_writes_snapshots_and_removals_work_between_versions(
             client.remove_member("n3")
             assert client.put("last", "v", level="all").acked == 2
             assert client.cluster().leader == leader
+    finally:
+        new.down()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wheels", [RELEASE_10], indirect=True)
+@pytest.mark.parametrize("has_collections", [False, True])
+def test_times_to_live_become_deadlines_in_an_upgrade_under_load(tmp_path, wheels, has_collections):
+    """Without collections, 0.10.0 stays below level 7 and grants each lease before its put."""
+    topology = Topology.create(tmp_path / "cluster", 3, redis=True)
+    topology.directory.mkdir()
+    topology.save()
+    old, new = (Cluster(topology, env={"PYTHONPATH": path}) for path in wheels)
+    nodes = {
+        name: Redis.from_url(f"redis://{topology.node(name).redis}/1", socket_timeout=60) for name in topology.names
+    }
+    stop, hour_ms = threading.Event(), 3_600_000
+
+    def load(name):
+        """Returns the long-lived keys that were acknowledged. Fails if a short-lived one is gone early."""
+        redis, acknowledged = nodes[name], set()
+        for number in range(10**9):
+            if stop.wait(0.01):
+                break
+            with contextlib.suppress(RedisError):
+                session, due_s = f"session:{name}:{number % 500}", time.monotonic() + 1.5
+                redis.set(f"short:{name}:{number}", 1, px=1_500)
+                redis.set(session, number, px=hour_ms)
+                acknowledged.add(session)
+                if has_collections:
+                    redis.pipeline().rpush(f"list:{session}", 1).pexpire(f"list:{session}", hour_ms).execute()
+                    acknowledged.add(f"list:{session}")
+                assert redis.exists(f"short:{name}:{number}") or time.monotonic() > due_s
+        return acknowledged
+
+    def remaining_ms(name, keys):
+        with contextlib.suppress(RedisError):
+            pipeline = nodes[name].pipeline(transaction=False)
+            for key in keys:
+                pipeline.pttl(key)
+            return pipeline.execute()
+
+    try:
+        old.up()
+        with ThreadPoolExecutor() as pool, Client(topology.endpoints, timeout_s=60) as client:
+            nodes["n1"].set("before", 1, px=hour_ms)
+            lease = client.put("session", "v", ttl=3_600) and client.get("session").lease
+            loads = [pool.submit(load, name) for name in topology.names]
+            try:
+                for name in topology.names:
+                    size = wait_for(lambda: client.range(prefix="__db1__:session:").count)
+                    wait_for(lambda size=size: client.range(prefix="__db1__:session:").count >= min(size + 30, 1_500))
+                    assert client.settings()["feature_level"] < DEADLINES
+                    old.stop(name)
+                    new.start(name)
+                    new.wait_ready(topology.names, 60.0)
+                wait_for(lambda: client.get("__db1__:before").lease == 0)
+            finally:
+                stop.set()
+            keys = sorted({"before"}.union(*(each.result() for each in loads)))
+            wait_for(lambda: not client.range(prefix="__db1__:short:").count)
+            # Each node may have had one write with a lease in flight when the level rose.
+            wait_for(
+                lambda: sum(bool(each.lease) for each in client.range(prefix="__db1__:", limit=10_000).records) <= 3
+            )
+            assert (client.settings()["feature_level"], client.get("session").lease) == (DEADLINES, lease)
+            assert lease in client.keep_alive([lease]).leases
+            leader = new.wait_leader()
+            before = wait_for(lambda: remaining_ms(leader, keys))
+            assert hour_ms - 600_000 < min(before) <= max(before) <= hour_ms
+            new.kill(leader)
+            after = wait_for(lambda: remaining_ms(next(name for name in topology.names if name != leader), keys))
+            assert all(0 < later < earlier + 2_000 for earlier, later in zip(before, after, strict=True))
     finally:
         new.down()

@@ -14,6 +14,7 @@ from kvstore.model.streams import STREAM_ADD, STREAM_REMOVE, pack_fields
 from kvstore.state import deadline_index
 from kvstore.state.deadline_index import DeadlineIndex
 from kvstore.state.deadlines import DEADLINE_BYTES
+from kvstore.state.leases import LEASE_BYTES
 from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot
 from tests.support.store.machines import apply, apply_intents, header_of, intent_put, load
@@ -223,6 +224,15 @@ def test_only_long_leases_have_checkpoints_and_those_end_with_them():
     assert [machine.lease_remaining_ms(lease) for lease in (1, 2)] == [60_000, HOUR_MS]
     apply(machine, commands.revoke(2), clock_ms=2_000)
     assert not len(machine.deadlines)
+
+
+def test_leases_count_as_stored_data_from_the_upgrade_on():
+    machine = Machine()
+    apply(machine, commands.grant(5_000))
+    apply(machine, commands.grant(5_000), commands.grant(5_000), commands.revoke(2), clock_ms=0)
+    assert restored(machine).data_bytes == LEASE_BYTES
+    apply(machine, commands.revoke(1), commands.revoke(3), clock_ms=0)
+    assert machine.data_bytes == 0
 
 
 def test_upgrade_converts_only_leases_that_are_certainly_of_redis_keys():

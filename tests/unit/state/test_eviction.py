@@ -53,7 +53,7 @@ def test_sizes_of_databases_add_up_and_survive_a_snapshot():
         )
         write(machine, step)
         sizes = [machine.database_bytes(database) for database in (1, 12)]
-        assert sum(sizes) == machine.data_bytes
+        assert sum(sizes) == machine.data_bytes - machine.leases.size_bytes
         if rng.random() < 0.1:
             assert [load(machine.snapshot()).database_bytes(database) for database in (1, 12)] == sizes
 
