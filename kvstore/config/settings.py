@@ -148,7 +148,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         (),
         peers,
         "The first members of the cluster, by their peer addresses. Give all nodes the same list; the node itself may "
-        "be left out. Repeat the flag; use commas in the variable, a list in the file. Without any, the node is a "
+        "be left out. Separate them by commas, repeat the flag, or use a list in the file. Without any, the node is a "
         "cluster of one. Later, a member that has moved to another address is also looked for there.",
         flag="--peer",
     ),
@@ -324,8 +324,8 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "true|false",
         False,
         switch,
-        "Ask for a token at `/metrics`, too, while auth is enabled. Without it they are open: they hold neither keys "
-        "nor values nor users, and whoever watches the cluster must not go blind with its token.",
+        "Ask for credentials at `/metrics`, too, while auth is enabled. Without it they are open: they hold no keys, "
+        "values or users. Prometheus should then use a client certificate, since tokens expire.",
     ),
     _setting(
         "audit_log",

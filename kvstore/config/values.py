@@ -257,12 +257,12 @@ def audience(value: Any) -> str:
 
 def peers(value: Any) -> Mapping[str, Address]:
     """NAME=HOST:PORT, several of them in a list or between commas; sorted by name, read-only."""
-    items = value.split(",") if isinstance(value, str) else value
+    items = [value] if isinstance(value, str) else value
     if not isinstance(items, list | tuple):
         raise ValueError(f"{value!r} is not a list of NAME=HOST:PORT")
     found: dict[str, Address] = {}
-    for item in items:
-        peer, equals, where = text(item).strip().partition("=")
+    for item in (part for each in items for part in text(each).split(",")):
+        peer, equals, where = item.strip().partition("=")
         if not equals:
             raise ValueError(f"{item!r} is not NAME=HOST:PORT")
         if parse_name(peer) in found:

@@ -65,7 +65,7 @@ def make_ca(directory: Path, *, days: int = CA_DAYS, force: bool = False) -> Mad
     _refuse_to_overwrite(force, cert_path, key_path)
     key = _new_key()
     # Every CA has a name of its own: two of one name in a bundle would be ambiguous.
-    name = _named(f"kvstore development CA {secrets.token_hex(4)}")
+    name = _named(f"kvstore CA {secrets.token_hex(4)}")
     usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
     builder = (
         _builder(name, name, key.public_key(), days)

@@ -36,6 +36,7 @@ RUN_BY = {
     ("docs/operations/kubernetes.md", "toml"): "tests/e2e/fleet/test_kubernetes_deploy.py",
     ("docs/guides/keyspace.md", "sh"): "tests/e2e/manual/test_keyspace_page.py",
     ("docs/guides/moving.md", "sh"): "tests/e2e/manual/test_moving_page.py",
+    ("docs/start/production.md", "sh"): "tests/e2e/manual/test_production_page.py",
     ("docs/operations/running.md", "sh"): "tests/e2e/manual/test_operations_page.py",
     ("docs/runbooks/deleted-prefix.md", "sh"): "tests/e2e/manual/test_handbook_pages.py",
     ("docs/runbooks/leaked-password.md", "sh"): "tests/e2e/manual/test_handbook_pages.py",

@@ -15,7 +15,7 @@ import uuid
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Final
+from typing import Final, Protocol
 
 PATIENCE_S = 60.0
 
@@ -158,6 +158,14 @@ class Host:
         return process
 
 
+class Connectable(Protocol):
+    """A machine whose first process, `pid`, has a network namespace of its own."""
+
+    name: str
+    address: str
+    pid: int
+
+
 class Network:
     """Hosts by their names, on one switch; they find each other by these names."""
 
@@ -191,7 +199,7 @@ class Network:
         for host in (*self.hosts.values(), self._switch):
             host.power_off()
 
-    def connect(self, host: Host) -> None:
+    def connect(self, host: Connectable) -> None:
         """A cable from the host to the switch."""
         if host is self._switch:
             return
@@ -199,8 +207,8 @@ class Network:
         # The switch has another /proc, and would not know the process.
         subprocess.run(["nsenter", f"--net=/proc/{self._switch.pid}/ns/net", "ip", *port], check=True)
         self._switch.run("ip", "link", "set", host.name, "master", "switch", "up")
-        host.run("ip", "address", "add", f"{host.address}/24", "dev", "eth0")
-        host.run("ip", "link", "set", "eth0", "up")
+        for words in (["address", "add", f"{host.address}/24", "dev", "eth0"], ["link", "set", "eth0", "up"]):
+            subprocess.run(["nsenter", f"--net=/proc/{host.pid}/ns/net", "ip", *words], check=True)
 
     def disconnect(self, host: Host) -> None:
         """Its cable is gone."""

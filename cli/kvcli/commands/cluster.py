@@ -1,4 +1,6 @@
-"""`kv cluster`: a whole cluster of real nodes on this machine, in one directory, for trying out and for tests."""
+"""`kv cluster`: a whole cluster of real nodes on this machine, in one directory, for trying out and for tests.
+`cluster_hosts` has the commands for separate hosts.
+"""
 
 import shlex
 from collections.abc import Callable
@@ -8,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from kvcli import output
+from kvcli.commands import cluster_hosts
 from kvcli.help import completing
 from kvcli.help.pages import group
 from kvcli.options import global_options, output_mode
@@ -42,13 +45,19 @@ _wait_option = click.option(
 )
 
 
-@group(short_help="Run a whole cluster on this machine.")
+@group(short_help="Run a cluster here, or set one up on hosts.")
 @global_options
 def cluster() -> None:
     """Run a whole cluster on this machine, in one directory.
 
     NODE is a name such as n1, or 'leader' for the current leader.
+
+    The commands marked 'Hosts' set up and maintain a cluster on separate machines (docs/start/production.md).
     """
+
+
+for _command in cluster_hosts.COMMANDS:
+    cluster.add_command(_command)
 
 
 @cluster.command()

@@ -1,6 +1,8 @@
 """`kv user`: manage users and their roles."""
 
-from typing import Any
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -9,8 +11,17 @@ from kvcli.commands.auth import report_change
 from kvcli.connection.credentials import new_password
 from kvcli.help import completing
 from kvcli.help.pages import group
-from kvcli.options import global_options, run_with_client, settings
+from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode
+from kvstore import limits
+from kvstore.model.auth import ROOT, is_name
+from kvstore.model.primitives import database_prefix
+
+if TYPE_CHECKING:
+    from kvstore.client import AsyncClient
+
+# Times to live and locks need leases, and a lock is released by a delete.
+_USE: Final = ("read", "write", "delete", "watch", "lease")
 
 _new_password_file = click.option(
     "--new-password-file",
@@ -33,6 +44,67 @@ def add(name: str, no_password: bool, new_password_file: str | None) -> None:
     """Add the user NAME, without roles."""
     password = None if no_password else new_password(name, new_password_file)
     report_change(run_with_client(lambda client: client.add_user(name, password)), f"user {name!r} added")
+
+
+@user.command("admit", short_help="Create the user, role and profile of an application.")
+@click.argument("name")
+@click.option("--keys", metavar="PREFIX", multiple=True, help="Read, write, delete and watch these keys and streams.")
+@click.option("--read", metavar="PREFIX", multiple=True, help="Only read and watch these.")
+@click.option("--locks", metavar="PREFIX", multiple=True, help="Use the locks and elections with these names.")
+@click.option(
+    "--redis-db",
+    metavar="N",
+    type=click.IntRange(1, limits.REDIS_DATABASES - 1),
+    multiple=True,
+    help="Use this Redis database. For database 0, give --keys.",
+)
+@click.option("--channels", metavar="PREFIX", multiple=True, help="Publish and subscribe to these Redis channels.")
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Folder for the profile and the password. [default: NAME-credentials]",
+)
+@global_options
+def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tuple[str, ...]) -> None:
+    """Create the user NAME with a random password and the role app-NAME, and write a folder with all that the
+    application needs to connect: client.toml for KV_CONFIG, the password, and the CA's certificate.
+
+    Each option can be repeated. So can the command: it adds permissions, and an existing user keeps its password.
+    """
+    from kvcli.connection import application_profile
+
+    role, folder = f"app-{name}", out or Path(f"{name}-credentials")
+    if not is_name(name) or not is_name(role) or name == ROOT:
+        raise click.UsageError(f"{name!r} cannot be the name of an application's user.")
+    verbs = {"keys": _USE, "locks": _USE, "read": ("read", "watch"), "channels": ("write", "watch")}
+    grants = [(verbs[kind], key_bytes(prefix)) for kind, given in prefixes.items() for prefix in given]
+    grants += [(_USE, database_prefix(number)) for number in redis_db]
+    if not grants:
+        raise click.UsageError("Give at least one of --keys, --read, --locks, --redis-db and --channels.")
+
+    async def set_up(client: "AsyncClient") -> str | None:
+        is_new = all(each["name"] != name for each in await client.users())
+        password = application_profile.password_in(folder, create=is_new)
+        if all(each["name"] != role for each in await client.roles()):
+            await client.add_role(role)
+        for allowed, prefix in grants:
+            await client.grant_permission(role, allowed, prefix=prefix)
+        if is_new:
+            await client.add_user(name, password)
+        await client.grant_role(name, role)
+        return password
+
+    profile = None if run_with_client(set_up) is None else application_profile.write(folder, name, settings())
+    if settings().output is Mode.JSON:
+        output.write_json({"user": name, "role": role, "profile": profile and str(profile)})
+    elif profile is None:
+        output.message(f"{name!r} has the role {role!r}; the user existed, and keeps its password")
+    else:
+        output.message(f"{name!r} has the role {role!r}. Copy {folder} to the application, and set there:")
+        output.continued(f"KV_CONFIG={shlex.quote(str(profile))}")
+        if redis_db:
+            password_file = folder / application_profile.PASSWORD
+            output.continued(f"Redis clients log in as {name}, with the password in {password_file}")
 
 
 @user.command("delete", short_help="Remove a user.")

@@ -20,7 +20,7 @@ def access(evidence: Evidence) -> Outcome:
     without_tls = bool(enabled.keys() - evidence.values("kv_tls_certificate_expires_seconds").keys())
     if without_auth:
         detail = "auth is disabled: every client that can connect may read and change every key"
-        todo = "create users for the applications (kv user), then: kv auth enable"
+        todo = "create users for the applications (kv user admit), then: kv auth enable"
         findings += _finding(evidence, "auth_disabled", detail, todo)
     if without_tls:
         detail = "TLS is off: passwords and data cross the network in clear"

@@ -183,7 +183,7 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         # -- cluster
         "serve": (
             ("kv serve", "a single node, with data in ./kv-data"),
-            ("kv serve --name n1 --peer n2=127.0.0.1:9481 --peer n3=127.0.0.1:9581", ""),
+            ("kv serve --name n1 --peer n1=127.0.0.1:8481,n2=127.0.0.1:9481", ""),
             ("kv serve --config /etc/kv.toml", ""),
         ),
         "status": (
@@ -248,6 +248,10 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         "auth rotate": (("kv --user root auth rotate", ""), ("kv --user root auth rotate --forget", "")),
         "user": (("kv user add alice", "asks for a password"), ("kv user grant alice readers", "")),
         "user add": (("kv user add alice", "asks for a password"), ("kv user add robot --no-password", "")),
+        "user admit": (
+            ("kv user admit shop --keys shop/ --locks shop/", "writes ./shop-credentials"),
+            ("kv user admit cache --redis-db 1", ""),
+        ),
         "user delete": (("kv user delete alice", ""),),
         "user list": (("kv user list", ""),),
         "user passwd": (("kv --user alice user passwd alice", "your own password"),),
@@ -280,9 +284,29 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         "keyring move": (("kv keyring move /etc/kv/keys 20261130 old-keys", ""),),
         # -- try out
         "cluster": (
-            ("kv cluster up --nodes 3", ""),
-            ("kv cluster kill leader", ""),
+            ("kv cluster up --nodes 3", "on this machine"),
             ("kv cluster down --purge", ""),
+            ("kv cluster init kv1 kv2 kv3", "for three hosts"),
+        ),
+        "cluster init": (
+            ("kv cluster init kv1 kv2 kv3", ""),
+            ("kv cluster init 10.0.0.1 10.0.0.2 10.0.0.3 --redis", ""),
+        ),
+        "cluster install": (("kv cluster install kv1.pyz --dry-run", ""),),
+        "cluster add": (("kv cluster add kv4", ""),),
+        "cluster remove": (("kv cluster remove kv4", ""),),
+        "cluster replace": (
+            ("kv cluster replace kv2 kv4", "on another host"),
+            ("kv cluster replace kv2", "on the same host, with a new disk"),
+        ),
+        "cluster renew": (("kv cluster renew", ""),),
+        "cluster set": (
+            ("kv cluster set backup_dir=/mnt/backups", "on all nodes"),
+            ("kv cluster set kv3:leader_priority=0", "on one"),
+        ),
+        "cluster restore": (
+            ("kv cluster restore backup.kvsnap", ""),
+            ("kv cluster restore backup.kvsnap kv1 kv4 kv5", "on other hosts"),
         ),
         "cluster up": (
             ("kv cluster up --nodes 3", ""),

@@ -176,6 +176,12 @@ ELSEWHERE: Final[dict[str, str]] = {
     "config show": "{NAME: {value, encrypted, file}}",
     "config history": "[{version, when, changed: []}]",
     "config diff": "[]",
+    "user admit": "{user, role, profile}",
+    **{
+        f"cluster {name}": "{dir, endpoints: [], bundles: [{name, host, file}]}"
+        for name in ("init", "add", "replace", "renew", "set", "restore")
+    },
+    "cluster remove": "{dir, endpoints: [], bundles: []}",
     "cluster up": SHAPES["cluster status"],
     "cluster kill": SHAPES["cluster pause"],
     "cluster restart": SHAPES["cluster pause"],
@@ -212,6 +218,7 @@ WITHOUT: Final[dict[str, str]] = {
     "lock": "the output is that of the command it runs",
     "export": "use --format json: a list of {key, value}; docs/guides/keyspace.md describes other types",
     "member recover": "use the exit code",
+    "cluster install": "use the exit code",
     "completion": "it prints a shell script",
     "help": "it prints text",
 }

@@ -43,7 +43,7 @@ services:
       KV_NAME: n1
       KV_LISTEN: n1:8480
       KV_LISTEN_PEER: n1:8481
-      KV_PEERS: n2=n2:8481,n3=n3:8481
+      KV_PEERS: n1=n1:8481,n2=n2:8481,n3=n3:8481
       KV_CLUSTER_TOKEN: compose
       KV_INSECURE_BIND: "true"
     ports: ["127.0.0.1:8480:8480"]
@@ -55,7 +55,7 @@ services:
       KV_NAME: n2
       KV_LISTEN: n2:8480
       KV_LISTEN_PEER: n2:8481
-      KV_PEERS: n1=n1:8481,n3=n3:8481
+      KV_PEERS: n1=n1:8481,n2=n2:8481,n3=n3:8481
       KV_CLUSTER_TOKEN: compose
       KV_INSECURE_BIND: "true"
     ports: ["127.0.0.1:8482:8480"]
@@ -67,7 +67,7 @@ services:
       KV_NAME: n3
       KV_LISTEN: n3:8480
       KV_LISTEN_PEER: n3:8481
-      KV_PEERS: n1=n1:8481,n2=n2:8481
+      KV_PEERS: n1=n1:8481,n2=n2:8481,n3=n3:8481
       KV_CLUSTER_TOKEN: compose
       KV_INSECURE_BIND: "true"
     ports: ["127.0.0.1:8484:8480"]

@@ -102,18 +102,12 @@ spec:
           image: kvstore:latest
           # One that was loaded onto the machines is good; "latest" alone would be pulled at each start.
           imagePullPolicy: IfNotPresent
-          # A node's peers are the others: its own name is left out. Its own address has to be known before it listens.
+          # The pod's own address has to be known before it listens.
           command:
             - /bin/sh
             - -ec
             - |
-              for n in 0 1 2; do
-                if [ "kvstore-$n" != "$KV_NAME" ]; then
-                  peers="${peers:+$peers,}kvstore-$n=kvstore-$n.kvstore-peers:8481"
-                fi
-              done
               until getent hosts "$KV_NAME.kvstore-peers" > /dev/null; do sleep 1; done
-              export KV_PEERS="$peers"
               exec kv serve
           env:
             - name: KV_NAME
@@ -121,6 +115,8 @@ spec:
                 fieldRef: {fieldPath: metadata.name}
             - {name: KV_LISTEN, value: "$(KV_NAME).kvstore-peers:8480"}
             - {name: KV_LISTEN_PEER, value: "$(KV_NAME).kvstore-peers:8481"}
+            - name: KV_PEERS
+              value: kvstore-0=kvstore-0.kvstore-peers:8481,kvstore-1=kvstore-1.kvstore-peers:8481,kvstore-2=kvstore-2.kvstore-peers:8481
             - {name: KV_DATA_DIR, value: /data/kv}
             - {name: KV_TLS_CERT, value: "/tls/node-$(KV_NAME).pem"}
             - {name: KV_TLS_KEY, value: "/tls/node-$(KV_NAME)-key.pem"}

@@ -1,8 +1,8 @@
 # An example for Prometheus: three nodes, scraped every 15 seconds, with the rules beside it. Checked here:
 # `promtool check config` accepts it; a Prometheus with the same rules ran against real clusters.
 #
-# With TLS: `scheme: https` and `tls_config: {ca_file: ...}`. With auth and `metrics_private`: a user's token by
-# `authorization: {credentials_file: ...}`.
+# With TLS: `scheme: https` and `tls_config: {ca_file: ...}`. With `metrics_private`, add `cert_file` and `key_file` of a
+# user's client certificate; a token would expire. `kv cluster init` writes such a job.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

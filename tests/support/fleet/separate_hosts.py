@@ -19,7 +19,8 @@ PATIENCE_S = 120.0
 STORE = {"kv1": "n1", "kv2": "n2", "kv3": "n3"}
 HOSTS = [*STORE, "web-1"]
 PASSWORD = "a long password"
-CLIENT = {"KV_ENDPOINTS": ",".join(f"https://{host}:8480" for host in STORE), "KV_CACERT": "pki/ca.pem"}
+CA = "kv-production/ca/ca.pem"
+CLIENT = {"KV_ENDPOINTS": ",".join(f"https://{host}:8480" for host in STORE), "KV_CACERT": CA}
 PACKAGES = {
     "PIP_NO_INDEX": "1",
     "PIP_FIND_LINKS": f"{DISK}/wheels",
@@ -55,24 +56,19 @@ class Fleet:
         self.kv("shell", told="\n".join(lines), KV_NEW_PASSWORD=PASSWORD, **env)
 
     def found_store(self) -> None:
-        page = "docs/operations/running.md"
-        self.type(shown(page, "kv cert node n3"))
+        """From bundles. These hosts share /etc and the users with this machine, so each installs below its own disk."""
+        self.kv("cluster", "init", *(f"{node}={host}" for host, node in STORE.items()))
         for host, node in STORE.items():
-            for file in ("ca.pem", f"node-{node}.pem", f"node-{node}-key.pem"):
-                shutil.copy(self.operator.directory / "pki" / file, self.hosts[host].directory)
+            shutil.copy(self.operator.directory / "kv-production" / f"{node}.pyz", self.hosts[host].directory)
+            self.kv("cluster", "install", f"{node}.pyz", "--root", DISK, host=self.hosts[host])
             self.start_node(host)
-        wait_for(lambda: "leader n" in self.kv("status", code=None), within_s=120)
-        self.type(shown(page, "https://kv1:8480"))
+        admin = {"KV_CONFIG": "kv-production/admin.toml"}
+        wait_for(lambda: "leader n" in self.kv("status", code=None, **admin), within_s=120)
+        self.type("kv user passwd root", **admin)
 
     def start_node(self, host: str) -> None:
-        """With the settings of the page, which has those of n1."""
-        text = shown("docs/operations/running.md", "KV_LISTEN_PEER", "ini").replace("/etc/kvstore", DISK)
-        variables = dict(line.split("=", 1) for line in text.splitlines())
-        others = ",".join(f"{node}={each}:8481" for each, node in STORE.items() if each != host)
-        mine = {name: value.replace("kv1", host).replace("n1", STORE[host]) for name, value in variables.items()}
-        words = [sys.executable, "-m", "kvcli", "serve"]
-        mine |= {"KV_PEERS": others, "KV_DATA_DIR": "data"}
-        self.running[f"{host} node"] = self.hosts[host].start("node", *words, env=environment() | mine)
+        words = [sys.executable, "-m", "kvcli", "serve", "--config", f"{DISK}/etc/kvstore/{STORE[host]}/kvstore.toml"]
+        self.running[f"{host} node"] = self.hosts[host].start("node", *words, env=environment())
 
     def admit_agents(self) -> None:
         root = {"KV_USER": "root", "KV_PASSWORD": PASSWORD}
@@ -86,7 +82,7 @@ class Fleet:
             f'[agent]\nservices = ["*"]\nuser = "{self.user}"\n{proxy}'
             f'listen_dns = "{host}:8600"\nlisten_consul = "{host}:8500"\n'
         )
-        shutil.copy(self.operator.directory / "pki" / "ca.pem", there.directory)
+        shutil.copy(self.operator.directory / CA, there.directory)
         me = {"KV_CACERT": "ca.pem", "KV_USER": f"agent-{host}", "KV_PASSWORD": PASSWORD}
         words = [sys.executable, "-m", "kvcli", "agent", "--config", "agent.toml"]
         self.running[f"{host} agent"] = there.start("agent", *words, env=environment() | CLIENT | PACKAGES | me)

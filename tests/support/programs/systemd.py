@@ -70,8 +70,8 @@ class Machine:
         self._directory = directory
         cgroups = _cgroups()
         assert cgroups is not None
-        self._cgroup = cgroups / f"kv-test-{os.getpid()}"
-        self._pid = 0
+        self._cgroup = cgroups / f"kv-test-{os.getpid()}-{directory.name}"
+        self.pid = 0
 
     def begin(self) -> str:
         """Why it does not come up here, "" if it is up."""
@@ -85,14 +85,14 @@ class Machine:
         deadline = time.monotonic() + PATIENCE_S
         while time.monotonic() < deadline and self._first.poll() is None:
             children = Path(f"/proc/{self._first.pid}/task/{self._first.pid}/children").read_text().split()
-            self._pid = int(children[0]) if children else 0
-            if self._pid and self.run("systemctl is-system-running", code=None).strip() in ("running", "degraded"):
+            self.pid = int(children[0]) if children else 0
+            if self.pid and self.run("systemctl is-system-running", code=None).strip() in ("running", "degraded"):
                 return ""
             time.sleep(0.2)
         return (self._directory / "boot.log").read_text(errors="replace")[-500:] or "systemd does not come up"
 
     def end(self) -> None:
-        """Nothing of it is left."""
+        """Nothing of it is left. Harmless when repeated."""
         self._first.kill()
         self._first.wait()
         groups = [path.parent for path in self._cgroup.rglob("cgroup.procs")]
@@ -106,9 +106,9 @@ class Machine:
                     assert time.monotonic() < deadline
                     time.sleep(0.05)
 
-    def run(self, script: str, *, told: str = "", code: int | None = 0) -> str:
+    def run(self, script: str, *, told: str = "", code: int | None = 0, timeout_s: float = PATIENCE_S) -> str:
         """What a script there prints."""
-        command = ["nsenter", f"--target={self._pid}", *_KINDS, "sh", "-ec", script]
-        done = subprocess.run(command, input=told, capture_output=True, text=True, timeout=PATIENCE_S)
+        command = ["nsenter", f"--target={self.pid}", *_KINDS, "sh", "-ec", script]
+        done = subprocess.run(command, input=told, capture_output=True, text=True, timeout=timeout_s)
         assert code in (None, done.returncode), (script, done.returncode, done.stdout, done.stderr)
         return done.stdout

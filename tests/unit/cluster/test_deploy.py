@@ -223,7 +223,7 @@ def test_the_nodes_of_the_compose_file_are_each_others_peers() -> None:
         assert (variables["KV_NAME"], service["hostname"]) == (name, name)
         assert variables["KV_LISTEN_PEER"] == f"{name}:8481"
         assert dict(peer.split("=") for peer in variables["KV_PEERS"].split(",")) == {
-            other: services[other]["environment"]["KV_LISTEN_PEER"] for other in services if other != name
+            other: services[other]["environment"]["KV_LISTEN_PEER"] for other in services
         }
         assert service["volumes"] == [f"{name}:/data"]
         assert name in document["volumes"]
@@ -278,19 +278,8 @@ def test_selectors_ports_volumes_and_names_of_the_stateful_set_fit_together() ->
     assert any(variables["KV_DATA_DIR"].startswith(mount["mountPath"] + "/") for mount in container["volumeMounts"])
 
 
-def test_each_pod_names_the_others_as_its_peers(tmp_path: Path) -> None:
+def test_every_pod_has_the_list_of_all_members() -> None:
     (state,) = manifests()["StatefulSet"]
-    shell, option, script = state["spec"]["template"]["spec"]["containers"][0]["command"]
-    for program, text in (("kv", 'echo "$KV_PEERS" "$@"'), ("getent", "exit 0")):
-        (tmp_path / program).write_text(f"#!/bin/sh\n{text}\n")
-        (tmp_path / program).chmod(0o755)
-    for number in range(state["spec"]["replicas"]):
-        told = subprocess.run(
-            [shell, option, script],
-            env={"PATH": f"{tmp_path}:/bin:/usr/bin", "KV_NAME": f"kvstore-{number}"},
-            capture_output=True,
-            text=True,
-            check=True,
-        ).stdout.split()
-        peers = [f"kvstore-{n}=kvstore-{n}.kvstore-peers:8481" for n in range(3) if n != number]
-        assert told == [",".join(peers), "serve"]
+    variables = {each["name"]: each.get("value") for each in state["spec"]["template"]["spec"]["containers"][0]["env"]}
+    members = [f"kvstore-{n}=kvstore-{n}.kvstore-peers:8481" for n in range(state["spec"]["replicas"])]
+    assert variables["KV_PEERS"].split(",") == members

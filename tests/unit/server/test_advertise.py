@@ -61,7 +61,7 @@ def test_an_address_that_cannot_be_dialed_is_not_advertised(value):
 def test_one_member_list_gives_the_cluster_of_the_separate_lists():
     shared = {cluster_id(EVERYWHERE | {"name": name, "peers": MEMBERS}) for name in NAMES}
     assert shared == {cluster_id({"listen_peer": "kv1:8481", "peers": others("n1"), "insecure_bind": True})}
-    assert list(load(EVERYWHERE | {"name": "n2", "peers": MEMBERS}).peers) == ["n1", "n3"]
+    assert list(load(EVERYWHERE | {"name": "n2", "peers": [",".join(MEMBERS)]}).peers) == ["n1", "n3"]
 
 
 def test_nodes_that_listen_on_every_interface_found_one_cluster():

@@ -1,0 +1,191 @@
+"""The plan of a cluster on separate hosts: its members, ports and settings, and each node's settings that follow."""
+
+import difflib
+import ipaddress
+import secrets
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar, Final, Literal
+
+import msgspec
+
+from kvstore import limits
+from kvstore.config import SETTINGS, Address, ConfigError, load, parse_address, parse_name
+from kvstore.errors import LocalError
+from kvstore.model.auth import ROOT
+
+FORMAT: Final = 1
+PORTS: Final = {"http": 8480, "peer": 8481, "redis": 6379, "etcd": 2379}
+METRICS_USER: Final = "prometheus"
+
+Origin = Literal["first", "join", "restore"]
+
+_LISTEN: Final = {"http": "listen", "peer": "listen_peer", "redis": "listen_redis", "etcd": "listen_etcd"}
+# The plan or the installer decides these.
+_FIXED: Final = (
+    *("name", "data_dir", "peers", "join", "join_token_file", "advertise", "advertise_peer", "initial_users"),
+    *("cluster_token", "cluster_token_file", "tls_cert", "tls_key", "tls_ca", "auth_required"),
+)
+_PATH_KINDS: Final = ("FILE", "DIR")
+
+
+class PlanError(LocalError):
+    """A cluster that cannot be prepared as requested. Wrong usage: exit 2."""
+
+    exit_code: ClassVar[int] = 2
+
+
+def _random_id() -> str:
+    return secrets.token_hex(16)
+
+
+class Member(msgspec.Struct, forbid_unknown_fields=True):
+    """`origin`: where its data directory comes from. `data_id` identifies that directory, so that the installer can
+    tell it from an earlier one of the same name. `settings` override those of the plan.
+    """
+
+    host: str
+    origin: Origin
+    data_id: str = msgspec.field(default_factory=_random_id)
+    settings: dict[str, str] = {}
+
+
+class Plan(msgspec.Struct, forbid_unknown_fields=True):
+    """`ports`: by protocol, the same on every host. `settings`: the operator's own, for all members."""
+
+    ports: dict[str, int]
+    members: dict[str, Member] = {}
+    settings: dict[str, str] = {}
+    token: str = msgspec.field(default_factory=_random_id)
+    format: int = FORMAT
+
+    def address(self, name: str, protocol: str) -> Address:
+        """Where other machines reach a member."""
+        return Address(self.members[name].host, self.ports[protocol])
+
+    def endpoints(self, *, without: str = "") -> list[str]:
+        """The URLs of the HTTP API."""
+        return [f"https://{self.address(name, 'http')}" for name in self.members if name != without]
+
+    def add(self, written: str, origin: Origin) -> str:
+        """Add the member HOST or NAME=HOST, and return its name. Raises PlanError."""
+        name, host = self._parse_member(written)
+        if name in self.members:
+            raise PlanError(f"there is a member {name} already; give another name as NAME={host}")
+        if any(member.host == host for member in self.members.values()):
+            raise PlanError(f"{host} has a member already")
+        if len(self.members) >= limits.MEMBERS_MAX:
+            raise PlanError(f"a cluster has at most {limits.MEMBERS_MAX} members")
+        self.members[name] = Member(host, origin)
+        return name
+
+    def _parse_member(self, written: str) -> tuple[str, str]:
+        """Name and host of HOST or NAME=HOST. The default name is the first label of a host name, and n1, n2, ... for
+        an IP address. Raises PlanError.
+        """
+        name, _, host = written.lower().rpartition("=")
+        host = host.strip("[]")
+        try:
+            address = parse_address(str(Address(host, 1)))
+        except ValueError:
+            raise PlanError(f"{written!r} is not HOST or NAME=HOST; ports are set by --port") from None
+        if address.is_wildcard:
+            raise PlanError(f"{host} is not an address that other machines can connect to")
+        try:
+            name = parse_name(name or (self._numbered_name() if _ip_version(host) else host.partition(".")[0]))
+        except ValueError as error:
+            raise PlanError(str(error)) from None
+        if name in (ROOT, METRICS_USER):
+            raise PlanError(f"a node's certificate would log in as the user {name}; give another name as NAME={host}")
+        return name, host
+
+    def _numbered_name(self) -> str:
+        return next(name for number in range(1, limits.MEMBERS_MAX + 2) if (name := f"n{number}") not in self.members)
+
+    def member(self, name: str) -> Member:
+        """Raises PlanError for an unknown name."""
+        if name not in self.members:
+            raise PlanError(f"there is no member {name}; the members are {', '.join(self.members)}")
+        return self.members[name]
+
+    def assign(self, assignments: Sequence[str]) -> None:
+        """Apply SETTING=VALUE or MEMBER:SETTING=VALUE; an empty value restores the default. Raises PlanError."""
+        known = {setting.name: setting for setting in SETTINGS}
+        for assignment in assignments:
+            target, equals, value = assignment.partition("=")
+            member, _, name = target.rpartition(":")
+            if not equals:
+                raise PlanError(f"{assignment!r} is not SETTING=VALUE or MEMBER:SETTING=VALUE")
+            if name not in known:
+                near = difflib.get_close_matches(name, known, n=1)
+                raise PlanError(f"no such setting: {name}" + (f". Did you mean {near[0]}?" if near else ""))
+            if name in _FIXED:
+                raise PlanError(f"{name} cannot be set: kv cluster and the installer decide it")
+            if value and known[name].kind in _PATH_KINDS and not value.startswith("/"):
+                raise PlanError(f"{name}: {value!r} is not an absolute path on the hosts")
+            settings = self.member(member).settings if member else self.settings
+            if value:
+                settings[name] = value
+            else:
+                settings.pop(name, None)
+
+    def start_from_backup(self, hosts: Sequence[str]) -> None:
+        """Make this the plan of a new cluster whose members, `hosts` or the present ones, all restore one backup."""
+        former, self.members, self.token = self.members, {}, _random_id()
+        for written in hosts or [f"{name}={member.host}" for name, member in former.items()]:
+            name = self.add(written, "restore")
+            if name in former and former[name].host == self.members[name].host:
+                self.members[name].settings = former[name].settings
+
+    def node_settings(self, name: str) -> dict[str, Any]:
+        """The [serve] table of a member, without the paths that the installer adds."""
+        member = self.members[name]
+        settings: dict[str, Any] = {"name": name}
+        for protocol, port in self.ports.items():
+            settings[_LISTEN[protocol]] = str(Address(_listen_host(member.host), port))
+        settings["advertise"] = str(self.address(name, "http"))
+        settings["peers"] = [f"{each}={self.address(each, 'peer')}" for each in self.members]
+        if member.origin == "join":
+            settings["join"] = ",".join(self.endpoints(without=name))
+        settings |= {"auth_required": True, "initial_users": [METRICS_USER], "metrics_private": True}
+        return settings | self.settings | member.settings
+
+    def check(self) -> None:
+        """Raises PlanError unless every node would accept its settings."""
+        for name in self.members:
+            files = dict.fromkeys(("tls_cert", "tls_key", "tls_ca"), "/")
+            try:
+                config = load(self.node_settings(name) | files)
+            except ConfigError as error:
+                raise PlanError(f"{name}: {error}") from None
+            for protocol, setting in _LISTEN.items():
+                address = getattr(config, setting)
+                if address is not None and protocol in self.ports and address.port != self.ports[protocol]:
+                    raise PlanError(f"{name}: {setting} must have the port {self.ports[protocol]}, as on all members")
+
+
+def new_plan(
+    members: Sequence[str], protocols: Sequence[str], ports: Mapping[str, int], settings: Sequence[str]
+) -> Plan:
+    """The plan of a new cluster. `protocols`: redis and etcd, if wanted; `ports` replace defaults. Raises PlanError."""
+    plan = Plan({protocol: PORTS[protocol] for protocol in ("http", "peer", *protocols)} | dict(ports))
+    if len(set(plan.ports.values())) < len(plan.ports):
+        raise PlanError("each protocol needs a port of its own")
+    for member in members:
+        plan.add(member, "first")
+    plan.assign(settings)
+    plan.check()
+    return plan
+
+
+def _ip_version(host: str) -> int | None:
+    try:
+        return ipaddress.ip_address(host).version
+    except ValueError:
+        return None
+
+
+def _listen_host(host: str) -> str:
+    """Every interface: on its own machine a name may lead to loopback, and an address may belong to a NAT."""
+    if Address(host, 0).is_loopback:
+        return host
+    return "::" if _ip_version(host) == 6 else "0.0.0.0"

@@ -1,0 +1,68 @@
+"""A wheel of the installed kvstore, so that hosts get the operator's own version. No package index has this project."""
+
+import base64
+import hashlib
+import importlib.metadata
+import importlib.util
+import io
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from kvcluster.production.plan import PlanError
+
+PACKAGES: Final = ("kvstore", "kvcli", "kvcluster", "kvfleet", "kvjepsen")
+
+_PACKAGE: Final = Path(__file__).parents[1]
+DEPLOY: Final = _PACKAGE / "deploy" if (_PACKAGE / "deploy").is_dir() else _PACKAGE.parent / "deploy"
+"""Units, alert rules and manifests: inside the package if it was installed from a wheel, else in cluster/deploy."""
+
+_WHEEL: Final = b"Wheel-Version: 1.0\nGenerator: kvstore\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
+
+
+class Wheel(NamedTuple):
+    """A file name and its content."""
+
+    name: str
+    content: bytes
+
+
+def pack() -> Wheel:
+    """The same installation always gives the same bytes. Raises PlanError."""
+    try:
+        distribution = importlib.metadata.distribution("kvstore")
+    except importlib.metadata.PackageNotFoundError:
+        raise PlanError("bundles contain kvstore as it is installed here, and it is not: pip install .") from None
+    stem = f"kvstore-{distribution.version}"
+    files = {name: path.read_bytes() for name, path in sorted(dict(_package_files()).items())}
+    for name in ("METADATA", "entry_points.txt", "licenses/LICENSE"):
+        if (text := distribution.read_text(name)) is not None:
+            files[f"{stem}.dist-info/{name}"] = text.encode()
+    files[f"{stem}.dist-info/WHEEL"] = _WHEEL
+    record = f"{stem}.dist-info/RECORD"
+    lines = [f"{name},sha256={_digest(content)},{len(content)}\n" for name, content in files.items()]
+    files[record] = "".join([*lines, f"{record},,\n"]).encode()
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as archive:
+        for name, content in files.items():
+            archive.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED)
+    return Wheel(f"{stem}-py3-none-any.whl", buffer.getvalue())
+
+
+def _package_files() -> Iterator[tuple[str, Path]]:
+    folders = {"kvcluster/deploy": DEPLOY}
+    for package in PACKAGES:
+        spec = importlib.util.find_spec(package)
+        assert spec is not None
+        assert spec.origin is not None
+        folders[package] = Path(spec.origin).parent
+    for prefix, folder in folders.items():
+        for path in folder.rglob("*"):
+            relative = path.relative_to(folder)
+            if path.is_file() and not any(part.startswith((".", "__pycache__")) for part in relative.parts):
+                yield f"{prefix}/{relative.as_posix()}", path
+
+
+def _digest(content: bytes) -> str:
+    return base64.urlsafe_b64encode(hashlib.sha256(content).digest()).rstrip(b"=").decode()

@@ -1,0 +1,208 @@
+"""`kv cluster init`, and bundles that are installed below a root prefix. No node runs, and the host is not touched."""
+
+import functools
+import io
+import json
+import shutil
+import stat
+import subprocess
+import sys
+import tomllib
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from kvcli.help.shapes import ELSEWHERE
+from kvcluster.production import wheel
+from kvcluster.production.plan import PlanError, new_plan
+from kvstore.config import load
+from kvstore.node.recovery.directory import hold
+from tests.support.commands import ROOT
+from tests.support.kv_command import Kv
+from tests.support.shapes import shape_of
+
+BACKUP = ROOT / "tests" / "golden" / "releases" / "0.7.0" / "snapshot.kvsnap"
+packed_once = functools.cache(wheel.pack)
+
+
+@pytest.fixture
+def kv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]) -> Kv:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("KV_CONFIG", raising=False)
+    monkeypatch.setattr(wheel, "pack", packed_once)
+    command = Kv(["https://kv1:8480"], monkeypatch, capfdbinary)
+    prepared = command.json("cluster", "init", "kv1", "kv2.example", "far=192.0.2.3", "--redis")
+    assert shape_of(prepared) == ELSEWHERE["cluster init"]
+    return command
+
+
+def install(kv: Kv, *flags: str, code: int = 0) -> str:
+    return kv("cluster", "install", "kv-production/kv1.pyz", "--root", "host", *flags, code=code)
+
+
+def files_below(folder: str) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def mode(path: str) -> int:
+    return stat.S_IMODE(Path(path).stat().st_mode)
+
+
+def test_a_bundle_has_its_own_key_and_no_other(kv: Kv) -> None:
+    keys = {path.name: path.read_bytes() for path in Path("kv-production/ca").glob("*-key.pem")}
+    assert len(keys) == 6
+    for name in ("kv1", "kv2", "far"):
+        content = Path(f"kv-production/{name}.pyz").read_bytes()  # its files are not compressed
+        assert [file for file, key in keys.items() if key in content] == [f"node-{name}-key.pem"]
+    assert (mode("kv-production"), mode("kv-production/kv1.pyz")) == (0o700, 0o600)
+
+
+def test_an_installed_node_has_tls_auth_backups_and_the_list_of_all_members(kv: Kv) -> None:
+    assert install(kv).endswith(f"serve --config {Path('host/etc/kvstore/kv1/kvstore.toml').absolute()}\n")
+    config = load(path="host/etc/kvstore/kv1/kvstore.toml")
+    assert (config.tls, config.auth_required, config.metrics_private, len(config.cluster_token)) == (
+        True,
+        True,
+        True,
+        32,
+    )
+    assert Path(config.backup_dir).is_dir()
+    assert {name: str(address) for name, address in config.peers.items()} == {
+        "far": "192.0.2.3:8481",
+        "kv2": "kv2.example:8481",
+    }
+    assert all(address.is_wildcard for address in config.listeners.values())
+    assert [str(config.advertised(protocol)) for protocol in config.listeners] == ["kv1:8480", "kv1:8481", "kv1:6379"]
+    assert (mode(config.tls_key), mode(config.data_dir)) == (0o640, 0o700)
+    assert Path("host/etc/systemd/system/kvstore@.service").is_file()
+
+
+def test_a_dry_run_and_a_second_run_change_nothing(kv: Kv) -> None:
+    planned = install(kv, "--dry-run")
+    assert not Path("host").exists()
+    assert install(kv) == planned.replace("would ", "")
+    before = files_below("host")
+    assert install(kv).startswith("start the node")
+    assert files_below("host") == before
+
+
+def test_a_renewal_replaces_only_the_certificate_and_a_setting_only_the_settings(kv: Kv) -> None:
+    def changed_by(*command: str) -> set[str]:
+        before = files_below("host")
+        kv("cluster", *command)
+        install(kv)
+        return {path.name for path, content in files_below("host").items() if before[path] != content}
+
+    install(kv)
+    assert changed_by("renew") == {"node.pem", "node-key.pem"}
+    assert changed_by("set", "far:log_level=debug") == set()
+    assert changed_by("set", "data_bytes_max=2GiB") == {"kvstore.toml"}
+    assert load(path="host/etc/kvstore/kv1/kvstore.toml").data_bytes_max == 2 << 30
+
+
+def test_other_data_is_moved_aside_only_on_request_and_when_its_node_has_stopped(kv: Kv) -> None:
+    data = Path("host/var/lib/kvstore/kv1")
+    data.mkdir(parents=True)
+    (data / "identity.json").write_text("of another cluster")
+    install(kv, code=4)
+    with hold(str(data)):
+        install(kv, "--replace-data", code=4)
+    assert not Path("host/etc").exists()
+    install(kv, "--replace-data")
+    (aside,) = data.parent.glob("kv1.replaced-*")
+    assert (aside / "identity.json").read_text() == "of another cluster"
+    assert install(kv, "--replace-data").startswith("start the node")
+
+
+def test_a_restore_is_installed_once_and_can_be_called_off(kv: Kv) -> None:
+    install(kv)
+    kv("cluster", "restore", str(BACKUP), "kv1", "kv5", "kv6")
+    assert sorted(path.name for path in Path("kv-production").glob("*.pyz")) == ["kv1.pyz", "kv5.pyz", "kv6.pyz"]
+    assert "restore the bundle's backup" in install(kv, "--replace-data", "--root", "other")
+    identity = json.loads(Path("other/var/lib/kvstore/kv1/identity.json").read_text())
+    assert [member[0] for member in identity["configuration"][1]] == ["kv1", "kv5", "kv6"]
+    assert install(kv, "--replace-data", "--root", "other").startswith("start the node")
+
+    next(Path("kv-production").glob("cluster-until-*.json")).rename("kv-production/cluster.json")
+    kv("cluster", "renew")
+    assert "replaced-" not in install(kv)
+
+
+def test_a_bundle_without_its_backup_does_not_replace_data_by_nothing(kv: Kv) -> None:
+    install(kv)
+    kv("cluster", "restore", str(BACKUP))
+    kv("cluster", "renew")
+    before = files_below("host")
+    install(kv, "--replace-data", code=4)
+    assert b"kv cluster restore BACKUP" in kv.said[-1]
+    assert files_below("host") == before
+
+
+def test_damaged_files_and_a_used_directory_are_refused(kv: Kv) -> None:
+    before = files_below("kv-production")
+    Path("backup").write_bytes(b"not a backup")
+    kv("cluster", "restore", "backup", code=7)
+    kv("cluster", "init", "other", code=2)
+    kv("cluster", "set", "heartbeat_ms=500", code=2)
+    kv("cluster", "renew", "--dir", "elsewhere", code=2)
+    assert files_below("kv-production") == before
+    bundle = Path("kv-production/kv1.pyz")
+    bundle.write_bytes(bundle.read_bytes()[:-100])
+    install(kv, code=7)
+    assert not Path("host").exists()
+
+
+def test_a_bundle_runs_with_the_standard_library_alone(kv: Kv) -> None:
+    command = [sys.executable, "-I", "-S", "kv-production/kv1.pyz", "--root", "host", "--dry-run"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.startswith("would install kvstore-")
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not here: cluster/install-extras.sh")
+def test_prometheus_accepts_the_generated_job(kv: Kv) -> None:
+    command = ["promtool", "check", "config", "kv-production/prometheus/prometheus.yml"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, ""), done.stdout
+    assert "rules found" in done.stdout
+    (group,) = json.loads(Path("kv-production/prometheus/kvstore-targets.json").read_text())
+    assert group["targets"] == ["kv1:8480", "kv2.example:8480", "192.0.2.3:8480"]
+
+
+def test_the_wheel_of_a_bundle_has_every_package_and_the_unit() -> None:
+    target = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
+    names = zipfile.ZipFile(io.BytesIO(packed_once().content)).namelist()
+    for source in target["packages"]:
+        assert any(name.startswith(target["sources"].get(source, Path(source).name) + "/") for name in names), source
+    assert "kvcluster/deploy/systemd/kvstore@.service" in names
+    assert not [name for name in names if name.endswith(".pyc")]
+
+
+def test_members_are_named_after_their_hosts() -> None:
+    plan = new_plan(["KV1.example.com", "192.0.2.1", "[2001:db8::1]"], [], {}, [])
+    assert plan.endpoints() == ["https://kv1.example.com:8480", "https://192.0.2.1:8480", "https://[2001:db8::1]:8480"]
+    assert list(plan.members) == ["kv1", "n1", "n2"]
+    assert plan.node_settings("n2")["listen"] == "[::]:8480"
+
+
+@pytest.mark.parametrize(
+    ("members", "settings", "message"),
+    [
+        (["kv1:8480"], [], "is not HOST or NAME=HOST"),
+        (["ada@kv1"], [], "is not HOST or NAME=HOST"),
+        (["0.0.0.0"], [], "not an address that other machines"),
+        (["kv.east", "kv.west"], [], "give another name as NAME=kv.west"),
+        (["a=kv1", "b=kv1"], [], "kv1 has a member already"),
+        (["prometheus.example"], [], "would log in as the user prometheus"),
+        (["kv1"], ["backup_dirr=/a"], "Did you mean backup_dir"),
+        (["kv1"], ["backup_dir=backups"], "not an absolute path"),
+        (["kv1"], ["auth_required=false"], "cannot be set"),
+        (["kv1"], ["kv9:workers=1"], "there is no member kv9"),
+        (["kv1"], ["listen=10.0.0.1:9000"], "must have the port 8480"),
+        (["kv1"], ["data_bytes_max=2GB"], "Did you mean 2GiB"),
+    ],
+)
+def test_a_plan_that_would_not_work_is_refused(members: list[str], settings: list[str], message: str) -> None:
+    with pytest.raises(PlanError, match=message):
+        new_plan(members, [], {}, settings)
