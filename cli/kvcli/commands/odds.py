@@ -118,8 +118,14 @@ def _cells(row: dict[str, Any], p: float) -> list[str]:
     ]
 
 
+def _significant(probability: float) -> float:
+    """The twelve digits that are exact. The others differ between processors, and must not decide a comparison."""
+    return float(f"{probability:.12g}")
+
+
 def _chance(chance: float, loss: float) -> str:
     """At most seven characters that keep what matters: the distance to 1 or to 0."""
+    chance, loss = _significant(chance), _significant(loss)
     if min(chance, loss) >= 1e-4:
         return f"{chance:.4f}"
     small, before = (chance, "") if chance < loss else (loss, "1-")
@@ -140,10 +146,10 @@ def _even(n: int, p: float) -> str:
 def _reach(target: Decimal, nodes: list[int], p: float) -> int:
     from kvstore.availability import raft_failure
 
-    allowed = float(1 - target)
+    allowed = _significant(float(1 - target))
     percent = f"{(target * 100).normalize():f}%"
     for n in nodes:
-        if raft_failure(n, p) <= allowed:
+        if _significant(raft_failure(n, p)) <= allowed:
             output.message(f"{percent} at QUORUM needs at least n={n}")
             return Exit.OK
     output.message(f"{percent} at QUORUM is not reached by any of these cluster sizes")

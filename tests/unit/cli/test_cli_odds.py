@@ -2,6 +2,7 @@
 
 import io
 import json
+import math
 import os
 import sys
 from fractions import Fraction
@@ -235,3 +236,14 @@ class TestPicture:
         code, _, err = kv("--plot", str(tmp_path / "no" / "odds.png"))
         assert code == 8
         assert "No such file or directory" in err
+
+
+def test_the_last_bit_does_not_change_how_a_probability_is_printed() -> None:
+    losses = math.nextafter(1e-4, 0), 1e-4, math.nextafter(1e-4, 1)
+    assert {_chance(1 - loss, loss) for loss in losses} == {"0.9999"}
+
+
+def test_a_target_that_is_met_exactly_is_reached() -> None:
+    """Three nodes that are each down 10% of the time have a majority for 97.2% of it."""
+    code, _, err = kv("--nodes", "3", "--p", "0.1", "--target", "97.2%")
+    assert (code, err.splitlines()[-1]) == (0, "kv: 97.2% at QUORUM needs at least n=3")
