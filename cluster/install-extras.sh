@@ -23,6 +23,8 @@
 # own in DIR Patroni, Traefik and three Python libraries. The environments are made with Debian's Python: PostgreSQL has a
 # user of its own, who must be able to read it.
 #
+# With --project-tools DIR nothing but Poetry and Pipenv, in an environment in DIR.
+#
 # With --kubernetes DIR nothing but Kubernetes' control plane and kubectl, from conda-forge by micromamba, in DIR.
 set -euo pipefail
 
@@ -39,6 +41,12 @@ install() {
     fi
     return 1
 }
+
+if [ "${1:-}" = --project-tools ]; then
+    python3 -m venv "$2"
+    "$2/bin/pip" install -q --no-compile poetry pipenv
+    exit
+fi
 
 if [ "${1:-}" = --etcd-clients ]; then
     missing=()

@@ -69,6 +69,8 @@ def with_deployments(action: "Callable[[Deployments], Coroutine[Any, Any, T]]") 
 )
 @click.option("--command", "program", metavar="COMMAND", help="What it runs; it listens at PORT.")
 @click.option("--python", metavar="VERSION", help="Such as 3.12. [default: the project's, or this one]")
+@click.option("--group", "groups", metavar="NAME", multiple=True, help="A dependency group to install too.")
+@click.option("--include", metavar="PATTERN", multiple=True, help="Files to ship although git ignores them.")
 @click.option("--health", metavar="PATH", help="Healthy if a GET of it is answered well.")
 @click.option("--replicas", type=click.IntRange(0), metavar="N", help="How many instances.")
 @click.option("--route", metavar="HOST/PATH", help="Which requests HAProxy gives it.")
@@ -90,7 +92,8 @@ def new(
     """
     from kvcli.fleet import deploy_request
 
-    options = {key: value for key, value in ({"command": program, "from": source} | more).items() if value is not None}
+    given = {"command": program, "from": source} | more
+    options = {key: value for key, value in given.items() if value not in (None, ())}
     request = deploy_request.parse(what, path, name, options)
     return report(request.name, with_deployments(request.submit), detach)
 

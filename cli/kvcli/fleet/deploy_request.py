@@ -11,7 +11,7 @@ from kvfleet.build import lock_files
 from kvfleet.deploy import projects, service_files
 from kvfleet.deploy.deployments import Deployments, service_of
 from kvfleet.deploy.releases import SHARED_FIELDS, ServiceSpec, checked_spec
-from kvfleet.deploy.service_files import SOURCE
+from kvfleet.deploy.service_files import BUILD_OPTIONS, SOURCE
 from kvstore.errors import NotFound
 
 
@@ -28,15 +28,16 @@ class Request(NamedTuple):
     async def submit(self, deployments: Deployments) -> int:
         """Builds or locks the code, and writes the release; its number."""
         tables = self.tables or {self.name: await self._previous_table(deployments)}
-        shared = {key: value for key, value in self.options.items() if key in (SOURCE, *SHARED_FIELDS)}
+        shared = {key: value for key, value in self.options.items() if key in (SOURCE, *BUILD_OPTIONS, *SHARED_FIELDS)}
         tables = {
             name: _overridden(table, self.options if name == self.name else shared) for name, table in tables.items()
         }
         specs = {name: checked_spec(name, service_files.spec_of(name, table)) for name, table in tables.items()}
-        if len(sources := {table.get(SOURCE, "") for table in tables.values()}) > 1:
-            raise click.UsageError(f"{SOURCE!r} is the same for all services of an application: set it in [app]")
+        for key in (SOURCE, *BUILD_OPTIONS):
+            if any(table.get(key) != tables[self.name].get(key) for table in tables.values()):
+                raise click.UsageError(f"{key!r} is the same for all services of an application: set it in [app]")
         await deployments.check(self.name)  # before a build, which may take minutes
-        code = await self._code(deployments, specs[self.name], sources.pop())
+        code = await self._code(deployments, specs[self.name], tables[self.name])
         if self.is_application:
             return (await deployments.deploy_application(specs, code))[self.name]
         return await deployments.deploy(self.name, specs[self.name], code=code)
@@ -48,18 +49,23 @@ class Request(NamedTuple):
             if "command" not in self.options:
                 raise click.UsageError(f"{self.name} is new: say what it runs, with --command or -f FILE") from None
             return {}
+        if SOURCE in self.options and (bundle := (await deployments.code(self.name)).bundle):
+            table |= {option: getattr(bundle, option) for option in BUILD_OPTIONS}
         return table
 
-    async def _code(self, deployments: Deployments, spec: ServiceSpec, source: str) -> projects.Code | None:
+    async def _code(self, deployments: Deployments, spec: ServiceSpec, table: dict[str, Any]) -> projects.Code | None:
         """None where the spec says it all."""
-        if source:
+        build_options = {option: [*filter(None, table.get(option, ()))] for option in BUILD_OPTIONS}
+        if source := table.get(SOURCE):
             if spec.package:
                 raise click.UsageError(f"'package' and {SOURCE!r} both say where the code comes from: keep one")
-            code = await projects.build(source, spec.python)
+            code = await projects.build(source, spec.python, **build_options)
             if not code.lock_file and "==" in code.requirements and not source.endswith(".whl"):
                 names = ", ".join(lock_files.NAMES)
                 output.warn(f"the project has none of {names}; it gets today's versions of its packages")
             return code
+        if any(build_options.values()):
+            raise click.UsageError("'groups' and 'include' need the project to be built: add --from")
         if self.tables or spec.package:
             return None
         try:

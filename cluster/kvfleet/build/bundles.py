@@ -11,7 +11,7 @@ import io
 import os
 import stat
 import zipfile
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -30,17 +30,21 @@ WHEELS: Final = "wheels"
 _PART_BYTES: Final = 512 << 10
 
 
-class Bundle(msgspec.Struct, frozen=True):
-    """An archive of `size` bytes. `label`: what people call it, such as "shop@3f2a1c9"."""
+class Bundle(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An archive of `size` bytes. `label`: what people call it, such as "shop@3f2a1c9". `groups` and `include`: the
+    options that it was built with, which the next build keeps.
+    """
 
     digest: str
     size: int
     label: str
+    groups: tuple[str, ...] = ()
+    include: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, archive: bytes, label: str) -> "Bundle":
+    def of(cls, archive: bytes, label: str, groups: Sequence[str] = (), include: Sequence[str] = ()) -> "Bundle":
         """The description of `archive`."""
-        return cls(hashlib.sha256(archive).hexdigest(), len(archive), label)
+        return cls(hashlib.sha256(archive).hexdigest(), len(archive), label, tuple(groups), tuple(include))
 
 
 def pack(files: Mapping[str, Path]) -> bytes:
@@ -113,7 +117,7 @@ async def download(client: AsyncClient, name: str, bundle: Bundle) -> bytes:
     for offset in range(0, min(bundle.size, limits.FLEET_BUNDLE_BYTES_MAX), _PART_BYTES):
         record = await client.get(_part(name, bundle, offset))
         parts.append(b"" if record is None else record.value)
-    if Bundle.of(archive := b"".join(parts), bundle.label) != bundle:
+    if hashlib.sha256(archive := b"".join(parts)).hexdigest() != bundle.digest:
         raise CannotInstall(f"the bundle {bundle.label!r} is missing from the store, or damaged: deploy it again")
     return archive
 

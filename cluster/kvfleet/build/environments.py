@@ -24,6 +24,8 @@ __all__ = ["BUNDLED", "PYTHON", "CannotInstall", "Environment", "Environments", 
 BUNDLED: Final = "bundle:"
 """In requirements, in place of the URL of the folder with the wheels of a release's bundle."""
 
+# As pip does. By default uv takes a package only from the first index that has its name.
+_ALL_INDEXES: Final = "--index-strategy=unsafe-best-match"
 _CACHE: Final = "cache-"
 _PYTHONS: Final = "python-"
 _READY: Final = "ready"
@@ -42,18 +44,20 @@ async def lock(package: str, user: User | None = None, python: str = PYTHON) -> 
     return await resolve([package], python, user)
 
 
-async def resolve(lines: Sequence[str], python: str, user: User | None = None) -> str:
-    """As `lock`, for the lines of a requirements file."""
+async def resolve(lines: Sequence[str], python: str, user: User | None = None, directory: Path | None = None) -> str:
+    """As `lock`, for the lines of a requirements file in `directory`."""
     text = "".join(f"{line}\n" for line in lines)
     if uv := installers.uv():
         command = [uv, "pip", "compile", "-", "--generate-hashes", "--no-header", "--no-annotate", "--quiet"]
         command += ["--no-emit-index-url", "--python-version", python]
         command += [] if sys.platform == "linux" else ["--python-platform", "linux"]
-        return await installers.run(command, stdin=text, user=user)
+        if "PIP_EXTRA_INDEX_URL" in os.environ or any(line.startswith("--extra-index-url") for line in lines):
+            command += [] if "UV_INDEX_STRATEGY" in os.environ else [_ALL_INDEXES]
+        return await installers.run(command, directory, stdin=text, user=user)
     if (interpreter := installers.pythons().get(python)) is None:
         raise CannotInstall(f"packages for Python {python} cannot be resolved here: install it, or uv")
     options = ["--dry-run", "--ignore-installed", "--quiet", "--report", "-", "-r", "/dev/stdin"]
-    report = await installers.run([*installers.pip(interpreter), "install", *options], stdin=text, user=user)
+    report = await installers.run([*installers.pip(interpreter), "install", *options], directory, stdin=text, user=user)
     return "".join(f"{_locked(each)}\n" for each in json.loads(report or "{}").get("install", ()))
 
 
@@ -147,7 +151,7 @@ class Environments:
         python = str(home / "bin" / "python")
         options = ["--require-hashes", "--no-deps", "--no-compile", "--quiet", "-r", "/dev/stdin"]
         if uv := installers.uv():
-            command = [uv, "pip", "install", "--python", python, *options]
+            command = [uv, "pip", "install", "--python", python, _ALL_INDEXES, *options]  # hashes decide
         else:
             command = [*installers.pip(python), "install", "--no-input", *options]
         await installers.run(command, "/", stdin=requirements, user=user, env=env | dict(indexes))

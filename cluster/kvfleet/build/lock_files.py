@@ -1,87 +1,120 @@
 """The dependencies of a project, from whichever lock file it has, as lines of a requirements file."""
 
+import json
 import re
-import tomllib
-from collections.abc import Iterable, Iterator, Mapping
-from pathlib import Path
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvfleet.build import installers
+from packaging.dependency_groups import resolve_dependency_groups
+
+from kvfleet.build import installers, requirements_files
 from kvfleet.build.installers import CannotInstall
-from kvstore.util.text_files import NotText, text_of
+from kvfleet.build.project import Project, read_text, read_toml
 
-NAMES: Final = ("uv.lock", "poetry.lock", "pylock.toml", "requirements.txt")
+NAMES: Final = ("uv.lock", "poetry.lock", "pylock.toml", "requirements.txt", "Pipfile.lock")
 
-_INCLUDE: Final = re.compile(r"(-r|--requirement|-c|--constraint)[\s=]*(\S.*)")
-_COMMENT: Final = re.compile(r"(^|\s)#.*")
 _SELECTION: Final = re.compile(r"""["']([^"']+)["']\s+(not\s+)?in\s+(dependency_groups|extras)""")
 
 
 class Dependencies(NamedTuple):
     """`origin`: the name of the file, "" for none. `locked`: the lines name every package, with its hashes unless it
-    comes from a folder or from git; otherwise they still have to be resolved.
+    comes from a folder or from git; otherwise they still have to be resolved. Paths are relative to the project's root.
+    `requires_python`: the versions of Python that the file was locked for, "" for any.
     """
 
     origin: str
     lines: list[str]
     locked: bool
+    requires_python: str = ""
 
 
-async def read(folder: Path) -> Dependencies:
-    """From the first of NAMES that exists, without development dependencies and extras. Raises CannotInstall."""
-    name = next((each for each in NAMES if (folder / each).is_file()), "")
+async def read(project: Project, groups: Sequence[str] = ()) -> Dependencies:
+    """The main dependencies and those of `groups`, from the first of NAMES that exists. Raises CannotInstall."""
+    candidates = NAMES if project.root == project.folder else NAMES[:1]
+    name = next((each for each in candidates if (project.root / each).is_file()), "")
     try:
-        if name == "uv.lock":
-            return Dependencies(name, await _uv_lock(folder), True)
-        if name == "poetry.lock":
-            return Dependencies(name, [*_poetry_lock(toml(folder / name))], True)
-        if name == "pylock.toml":
-            return Dependencies(name, [*_pylock(toml(folder / name))], True)
-    except (KeyError, TypeError, AttributeError, ValueError) as wrong:
-        raise CannotInstall(f"{name} is not in the expected format ({wrong!r}): lock the project again") from None
-    if not name:
-        return Dependencies("", [], False)
-    lines = _requirements(folder / name, ())
-    return Dependencies(name, lines, any("--hash" in line for line in lines))
+        return await _read(project, name, groups)
+    except (KeyError, TypeError, AttributeError, ValueError, ExceptionGroup) as error:
+        remedy = ": lock the project again" if name.endswith((".lock", ".toml")) else ""
+        raise CannotInstall(f"{name or 'pyproject.toml'} is not in the expected format ({error!r}){remedy}") from None
 
 
-def toml(path: Path) -> dict[str, Any]:
-    """Raises CannotInstall, OSError."""
-    try:
-        return tomllib.loads(_text(path))
-    except tomllib.TOMLDecodeError as wrong:
-        raise CannotInstall(f"{path}: {wrong}") from None
+async def _read(project: Project, name: str, groups: Sequence[str]) -> Dependencies:
+    path = project.root / name
+    match name:
+        case "uv.lock":
+            return Dependencies(name, await _uv_lock(project, groups), True, read_toml(path).get("requires-python", ""))
+        case "poetry.lock":
+            lock = read_toml(path)
+            python = lock.get("metadata", {}).get("python-versions", "")
+            return Dependencies(name, [*_poetry_lock(lock, groups)], True, python)
+        case "pylock.toml":
+            lock = read_toml(path)
+            return Dependencies(name, [*_pylock(lock, groups)], True, lock.get("requires-python", ""))
+        case "Pipfile.lock":
+            lock = json.loads(read_text(path))
+            python = lock["_meta"].get("requires", {}).get("python_version", "")
+            return Dependencies(name, [*_pipfile_lock(lock, groups)], True, python)
+        case "requirements.txt":
+            lines = requirements_files.read(path)
+            hashed = any("--hash" in line for line in lines)
+            if hashed and groups:
+                raise CannotInstall(f"{name} is locked without groups: export it again with {groups[0]!r}")
+            return Dependencies(name, [*lines, *_declared_groups(project, groups)], hashed)
+    _refuse_unlocked(project)
+    lines = [] if project.is_package else project.table("project").get("dependencies", [])
+    return Dependencies("", [*lines, *_declared_groups(project, groups)], False)
 
 
-def logical_lines(text: str) -> list[str]:
-    """The lines of a requirements file, with continuations joined and without comments."""
-    lines = (_COMMENT.sub("", line) for line in re.sub(r"\\\r?\n", " ", text).splitlines())
-    return [" ".join(line.split()) for line in lines if line.strip()]
+def _refuse_unlocked(project: Project) -> None:
+    """Without a lock file, these projects would get no packages, or others than their own tool installs."""
+    if project.root != project.folder:
+        raise CannotInstall(f"the project is a member of the uv workspace in {project.root}: run 'uv lock' there")
+    if any(project.table("tool", "uv").get(key) for key in ("sources", "workspace", "index")):
+        raise CannotInstall("[tool.uv] says where packages come from, but there is no uv.lock: run 'uv lock'")
+    poetry_only = project.table("tool", "poetry", "dependencies").keys() - {"python"} and not project.is_package
+    if poetry_only or project.table("tool", "poetry").get("source"):
+        raise CannotInstall("the project has dependencies for Poetry, but no poetry.lock: run 'poetry lock'")
+    if (project.folder / "Pipfile").is_file():
+        raise CannotInstall("the project has a Pipfile, but no Pipfile.lock: run 'pipenv lock'")
+    if "dependencies" in project.table("project").get("dynamic", ()) and not project.is_package:
+        raise CannotInstall("the project's dependencies are dynamic, but it has no [build-system] that computes them")
 
 
-def _text(path: Path) -> str:
-    try:
-        return text_of(path.read_bytes())
-    except NotText as wrong:
-        raise CannotInstall(f"{path}: {wrong}") from None
+def _check_groups(groups: Sequence[str], known: Collection[str]) -> None:
+    for group in groups:
+        if group not in known:
+            others = f", only {', '.join(sorted(known))}" if known else ""
+            raise CannotInstall(f"the project has no dependency group {group!r}{others}")
 
 
-async def _uv_lock(folder: Path) -> list[str]:
+def _declared_groups(project: Project, groups: Sequence[str]) -> Sequence[str]:
+    """The requirements of `groups` in [dependency-groups] (PEP 735)."""
+    _check_groups(groups, declared := project.table("dependency-groups"))
+    return resolve_dependency_groups(declared, *groups)
+
+
+async def _uv_lock(project: Project, groups: Sequence[str]) -> list[str]:
     if (uv := installers.uv()) is None:
         raise CannotInstall("uv.lock can only be read by uv: install it where 'kv deploy' runs")
     options = ["--frozen", "--no-default-groups", "--no-emit-project", "--no-editable", "--quiet"]
-    return logical_lines(await installers.run([uv, "export", "--format", "requirements-txt", *options], folder))
+    options += [f"--group={group}" for group in groups]
+    exported = await installers.run([uv, "export", "--format", "requirements-txt", *options], project.folder)
+    return requirements_files.logical_lines(exported)
 
 
-def _poetry_lock(lock: Mapping[str, Any]) -> Iterator[str]:
-    for package in lock.get("package", ()):
-        if "groups" not in package:  # nothing would tell development dependencies, or those for Windows, from others
-            raise CannotInstall("poetry.lock was written before Poetry 2: run 'poetry lock' with a current version")
-        if "main" not in package["groups"]:
+def _poetry_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str]:
+    packages = lock.get("package", ())
+    if any("groups" not in package for package in packages):  # development dependencies would look like the others
+        raise CannotInstall("poetry.lock was written before Poetry 2: run 'poetry lock' with a current version")
+    _check_groups(groups, {"main", *(group for package in packages for group in package["groups"])})
+    for package in packages:
+        if not (selected := [group for group in package["groups"] if group in ("main", *groups)]):
             continue
         marker, source = package.get("markers", ""), package.get("source", {})
-        marker = marker.get("main", "") if isinstance(marker, dict) else marker
-        if package.get("optional") and "extra" not in marker:
+        if isinstance(marker, dict):
+            marker = _any_of([marker.get(group, "") for group in selected])
+        if package.get("optional") and selected == ["main"] and "extra" not in marker:
             continue
         marker = re.sub(r"""extra\s*([=!])=\s*["'][^"']*["']""", lambda test: _constant(test[1] == "!"), marker)
         hashes = [each["hash"] for each in package.get("files", ())]
@@ -95,12 +128,14 @@ def _poetry_lock(lock: Mapping[str, Any]) -> Iterator[str]:
             yield _line(f"{package['name']}=={package['version']}", marker, hashes)
 
 
-def _pylock(lock: Mapping[str, Any]) -> Iterator[str]:
+def _pylock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str]:
     """PEP 751. Its markers may test for groups and extras, which installers do not understand in requirements."""
+    default = lock.get("default-groups", ())
+    _check_groups(groups, [*default, *lock.get("dependency-groups", ())])
 
     def selected(test: re.Match[str]) -> str:
-        default = test[3] == "dependency_groups" and test[1] in lock.get("default-groups", ())
-        return _constant(default != bool(test[2]))
+        chosen = test[3] == "dependency_groups" and test[1] in (*default, *groups)
+        return _constant(chosen != bool(test[2]))
 
     for package in lock["packages"]:
         marker, archive = _SELECTION.sub(selected, package.get("marker", "")), package.get("archive", {})
@@ -116,19 +151,28 @@ def _pylock(lock: Mapping[str, Any]) -> Iterator[str]:
             yield _line(f"{package['name']}=={package['version']}", marker, hashes)
 
 
-def _requirements(path: Path, including: tuple[Path, ...]) -> list[str]:
-    """With the files that it includes; files of constraints are named by their absolute paths."""
-    if path.resolve() in including:
-        raise CannotInstall(f"{path} includes itself")
-    lines: list[str] = []
-    for line in logical_lines(_text(path)):
-        if (include := _INCLUDE.fullmatch(line)) is None or "://" in include[2]:
-            lines.append(line)
-        elif include[1] in ("-r", "--requirement"):
-            lines += _requirements(path.parent / include[2], (*including, path.resolve()))
+def _pipfile_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str]:
+    """Pipenv calls its groups categories. A package that is in several has the version of "default"."""
+    _check_groups(groups, lock.keys() - {"_meta"})
+    packages = {name: package for group in (*groups, "default") for name, package in lock.get(group, {}).items()}
+    for name, package in packages.items():
+        marker, hashes = package.get("markers", ""), package.get("hashes", ())
+        location = package.get("path") or package.get("file", "")
+        if "git" in package:
+            yield _line(_git(package["git"].removeprefix("git+"), package["ref"], package.get("subdirectory")), marker)
+        elif "://" in location:
+            yield _line(f"{name} @ {location}", marker, hashes)
+        elif location:
+            yield _line(_path(location), marker)
         else:
-            lines.append(f"-c {(path.parent / include[2]).resolve()}")
-    return lines
+            yield _line(f"{name}{package['version']}", marker, hashes)
+
+
+def _any_of(markers: Sequence[str]) -> str:
+    """A marker that holds if one of `markers` does; "" always holds."""
+    if len(markers) == 1 or not all(markers):
+        return min(markers)
+    return " or ".join(f"({marker})" for marker in markers)
 
 
 def _constant(value: bool) -> str:

@@ -11,6 +11,8 @@ from kvstore.errors import BadRequest
 from kvstore.util.text_files import NotText, text_of
 
 SOURCE: Final = "from"
+BUILD_OPTIONS: Final = ("groups", "include")
+"""Lists that say how the source is built. Like the source, they are not part of the spec."""
 
 _MERGED: Final = ("env", "strategy", "metadata", "labels")
 
@@ -43,14 +45,18 @@ def _table(defaults: dict[str, Any], own: dict[str, Any], path: Path) -> dict[st
     table = defaults | own | {name: defaults[name] | own[name] for name in both}
     if not isinstance(source := table.get(SOURCE, ""), str):
         raise BadRequest(f"{path}: {SOURCE!r} is a folder, a wheel or a git URL, in quotes")
+    for option in BUILD_OPTIONS:
+        if not isinstance(values := table.get(option, []), list) or not all(isinstance(each, str) for each in values):
+            raise BadRequest(f'{path}: {option!r} is a list of names in quotes, such as ["a", "b"]')
     if source and "git+" not in source:
         table[SOURCE] = str((path.parent / source).resolve())
     return table
 
 
 def spec_of(name: str, table: dict[str, Any]) -> ServiceSpec:
-    """The spec in a table, without its source. Raises BadRequest."""
+    """The spec in a table, without its source and build options. Raises BadRequest."""
     try:
-        return msgspec.convert({key: value for key, value in table.items() if key != SOURCE}, ServiceSpec)
+        fields = {key: value for key, value in table.items() if key not in (SOURCE, *BUILD_OPTIONS)}
+        return msgspec.convert(fields, ServiceSpec)
     except msgspec.ValidationError as wrong:
         raise BadRequest(f"[service.{name}]: {wrong}") from None

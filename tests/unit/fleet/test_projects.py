@@ -1,7 +1,6 @@
 """What is shipped of a project: its files, and the versions in its lock file. Nothing here runs an installer."""
 
 import io
-import subprocess
 import zipfile
 from pathlib import Path
 
@@ -9,12 +8,15 @@ import pytest
 
 from kvcli.fleet.deploy_request import parse
 from kvfleet import limits
-from kvfleet.build import bundles, installers, lock_files
+from kvfleet.build import bundles, installers, lock_files, python_versions
 from kvfleet.build.environments import lock
 from kvfleet.build.installers import CannotInstall
+from kvfleet.build.project import Project
 from kvfleet.deploy import projects, service_files
 from kvfleet.deploy.releases import HostStatus, Release, ServiceSpec
+from kvstore.errors import BadRequest
 from tests.support.fleet import wheels
+from tests.support.fleet.package_index import git, make_wheel, write
 
 POETRY = """
 [[package]]
@@ -45,6 +47,10 @@ version = "1"
 groups = ["main"]
 source = {type = "git", url = "git@git.example:team/ours.git", resolved_reference = "abc"}
 """
+PIPFILE_LOCK = """{"_meta": {}, "develop": {"pytest": {"version": "==8"}}, "default": {
+    "a": {"version": "==1", "hashes": ["sha256:aa"], "markers": "os_name == \\"posix\\""},
+    "b": {"git": "https://git.example/b", "ref": "abc"},
+    "c": {"path": "libs/c", "editable": true}}}"""
 PYLOCK = """
 default-groups = ["default"]
 [[packages]]
@@ -61,18 +67,6 @@ sdist = {hashes = {sha256 = "bb"}}
 name = "ours"
 directory = {path = "libs/ours"}
 """
-
-
-def write(folder: Path, files: dict[str, str]) -> Path:
-    for name, text in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text)
-    return folder
-
-
-def git(folder: Path, *arguments: str) -> None:
-    identity = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
-    subprocess.run(["git", *identity, *arguments], cwd=folder, check=True, capture_output=True)
 
 
 def names(code: projects.Code) -> list[str]:
@@ -102,11 +96,17 @@ def names(code: projects.Code) -> list[str]:
             True,
         ),
         ({"requirements.txt": "a==1 \\\r\n  --hash=sha256:aa\r\n  # via b\r\n"}, ["a==1 --hash=sha256:aa"], True),
+        ({"requirements.txt": "a==1\n# old==1 \\\nb==2\n"}, ["a==1", "b==2"], False),
+        (
+            {"Pipfile.lock": PIPFILE_LOCK},
+            ['a==1 ; os_name == "posix" --hash=sha256:aa', "git+https://git.example/b@abc", "./libs/c"],
+            True,
+        ),
         ({"requirements.txt": "-r more/base.txt\nb>=2  # why", "more/base.txt": "a==1"}, ["a==1", "b>=2"], False),
     ],
 )
 async def test_a_lock_file_is_read(tmp_path: Path, files: dict[str, str], lines: list[str], locked: bool) -> None:
-    assert await lock_files.read(write(tmp_path, files)) == (next(iter(files)), lines, locked)
+    assert await lock_files.read(Project.of(write(tmp_path, files))) == (next(iter(files)), lines, locked, "")
 
 
 @pytest.mark.parametrize(
@@ -115,6 +115,14 @@ async def test_a_lock_file_is_read(tmp_path: Path, files: dict[str, str], lines:
         ("poetry.lock", '[[package]]\nname = "a"', "written before Poetry 2"),
         ("pylock.toml", "packages = [1]", "is not in the expected format"),
         ("pylock.toml", "[", "pylock.toml: "),
+        ("Pipfile.lock", "{", "lock the project again"),
+        ("Pipfile", "[packages]", "run 'pipenv lock'"),
+        ("pyproject.toml", '[tool.poetry.dependencies]\ndjango = "*"', "run 'poetry lock'"),
+        ("pyproject.toml", "[tool.uv.sources]\ncommon = {workspace = true}", "run 'uv lock'"),
+        ("pyproject.toml", 'project.dynamic = ["dependencies"]', "dependencies are dynamic"),
+        ("pyproject.toml", 'project.requires-python = "new"', "not a range of versions"),
+        ("pyproject.toml", "tool = 1", "is not a table"),
+        ("requirements.txt", "-e libs/missing", "does not exist"),
         ("requirements.txt", "-r requirements.txt", "includes itself"),
         ("requirements.txt", "a @ https://ann:hunter2@x.example/a.whl --hash=sha256:aa", r"https://\*\*\*@x.example"),
     ],
@@ -122,6 +130,60 @@ async def test_a_lock_file_is_read(tmp_path: Path, files: dict[str, str], lines:
 async def test_a_lock_file_that_cannot_be_used_is_refused(tmp_path: Path, name: str, text: str, message: str) -> None:
     with pytest.raises(CannotInstall, match=message):
         await projects.build(str(write(tmp_path, {name: text})))
+
+
+async def test_groups_are_added_to_the_main_dependencies(tmp_path: Path) -> None:
+    project = Project.of(write(tmp_path / "poetry", {"poetry.lock": POETRY}))
+    lines = (await lock_files.read(project, ["dev"])).lines
+    assert lines[1:3] == [
+        'tzdata==2025.2 ; (sys_platform == "win32") or (os_name == "nt") --hash=sha256:cc',
+        "pytest==8.0",
+    ]
+    with pytest.raises(CannotInstall, match="no dependency group 'prod', only dev, main"):
+        await lock_files.read(project, ["prod"])
+    text = 'project.dependencies = ["a"]\n[dependency-groups]\nbase = ["b"]\nprod = ["c", {include-group = "base"}]'
+    project = Project.of(write(tmp_path / "plain", {"pyproject.toml": text}))
+    assert (await lock_files.read(project, ["prod"])).lines == ["a", "c", "b"]
+
+
+@pytest.mark.parametrize(
+    ("constraint", "version"),
+    [(">=3.9", "3.11"), (">=3.11.4,<4", "3.11"), (">= 3.12", "3.13"), ("^3.12", "3.13"), ("~3.12", "3.12"), ("*", "3.11"),
+     ("3.12", "3.12"), ("==3.12.*", "3.12"), ("~=3.12.1", "3.12"), ("3.9 || 3.13.*", "3.13"), (">=3.14", "3.14")],
+)  # fmt: skip
+def test_python_is_this_one_or_an_installed_one_or_the_oldest_that_fits(constraint, version, monkeypatch) -> None:
+    monkeypatch.setattr(python_versions, "PYTHON", "3.11")
+    monkeypatch.setattr(installers, "pythons", lambda: {"3.11": "python3.11", "3.13": "python3.13"})
+    assert python_versions.choose("", [constraint]) == version
+
+
+async def test_python_version_file_is_found_in_a_parent_and_checked_against_the_project(tmp_path: Path) -> None:
+    folder = write(tmp_path, {".python-version": "\ufeff3.12\r\n", "web/main.py": ""}) / "web"
+    assert (await projects.build(str(folder))).python == "3.12"
+    write(folder, {"pyproject.toml": 'project.requires-python = "==3.13.*"'})
+    with pytest.raises(CannotInstall, match=r"requires Python ==3.13.\*, not 3.12: deploy with --python 3.13"):
+        await projects.build(str(folder))
+    git(folder, "init")  # a file outside the repository is not the project's
+    assert (await projects.build(str(folder))).python == "3.13"
+    with pytest.raises(CannotInstall, match="--python 3.13"):
+        await projects.build(str(tmp_path / make_wheel(tmp_path, "shop", "1", python="==3.13.*")), "3.12")
+
+
+async def test_include_ships_ignored_files_but_no_secrets(tmp_path: Path) -> None:
+    folder = write(tmp_path, {".gitignore": "dist", "dist/js/app.js": "", "dist/.env": "", "dist/index.html": ""})
+    git(folder, "init")
+    code = await projects.build(str(folder), include=["dist"])
+    assert names(code) == ["app/.gitignore", "app/dist/index.html", "app/dist/js/app.js"]
+    assert code.bundle.include == ("dist",)
+    for pattern, message in (
+        ("out/*", "matches no file"),
+        ("dist/.env", "matches no file"),
+        ("../x", "not a path inside"),
+    ):
+        with pytest.raises(CannotInstall, match=message):
+            await projects.build(str(folder), include=[pattern])
+    with pytest.raises(BadRequest, match="'include' is a list"):
+        service_files.read(write(folder, {"shop.toml": '[service.shop]\ninclude = "dist"'}) / "shop.toml")
 
 
 async def test_a_folder_is_shipped_with_its_local_wheels_and_without_its_secrets(tmp_path: Path) -> None:

@@ -1,0 +1,71 @@
+"""What a build needs from git: clones, the current revision, and the files that are not ignored."""
+
+from pathlib import Path
+from tempfile import mkdtemp
+from typing import NamedTuple
+from urllib.parse import parse_qs, urlsplit
+
+from kvfleet.build import installers
+from kvfleet.build.installers import CannotInstall
+
+
+async def git(folder: Path, *arguments: str) -> str:
+    """The output of git, run in `folder`. Raises CannotInstall."""
+    try:
+        return await installers.run(["git", *arguments], folder)
+    except FileNotFoundError:
+        raise CannotInstall("git is not installed") from None
+
+
+async def top_level(folder: Path) -> Path | None:
+    """The root of the work tree that contains `folder`; None outside a repository. Raises CannotInstall."""
+    try:
+        return Path((await git(folder, "rev-parse", "--show-toplevel")).removesuffix("\n"))
+    except CannotInstall:
+        if (folder / ".git").exists():  # without git, ignored files would be shipped, and they may be secret
+            raise
+        return None
+
+
+async def listed_files(folder: Path) -> list[str]:
+    """The paths in a work tree that git does not ignore, relative to `folder`. A submodule is one path."""
+    listed = await git(folder, "ls-files", "-z", "--cached", "--others", "--exclude-standard")
+    return [name.rstrip("/") for name in listed.split("\0") if name]
+
+
+async def revision(folder: Path) -> str:
+    """The commit, marked if files differ from it; "" outside a repository."""
+    try:
+        commit = (await git(folder, "rev-parse", "--short", "HEAD")).strip()
+        return commit + ("+dirty" if await git(folder, "status", "--porcelain", ".") else "")
+    except CannotInstall:
+        return ""
+
+
+class Repository(NamedTuple):
+    """The parts of git+URL@REFERENCE#subdirectory=PATH, as pip has it."""
+
+    url: str
+    reference: str
+    subdirectory: str
+
+    @classmethod
+    def of(cls, source: str) -> "Repository":
+        parts = urlsplit(source.partition("git+")[2].strip())
+        path, _, reference = parts.path.partition("@")
+        subdirectory = parse_qs(parts.fragment).get("subdirectory", [""])[0]
+        return cls(f"{parts.scheme}://{parts.netloc}{path}", reference, subdirectory)
+
+    async def clone(self, scratch: Path) -> Path:
+        """The project's folder in a new clone. Raises CannotInstall."""
+        if self.reference.startswith("-"):
+            raise CannotInstall(f"{self.reference!r} is no branch, tag or commit")
+        folder = Path(mkdtemp(dir=scratch))
+        await git(folder, "clone", "--quiet", "--", self.url, ".")
+        if self.reference:
+            await git(folder, "checkout", "--quiet", self.reference, "--")
+        if (folder / ".gitmodules").exists():
+            await git(folder, "submodule", "update", "--quiet", "--init", "--recursive")
+        if not (folder / self.subdirectory).is_dir():
+            raise CannotInstall(f"the repository has no folder {self.subdirectory!r}")
+        return folder / self.subdirectory

@@ -1,0 +1,76 @@
+"""A Python project in a folder: its `pyproject.toml`, and the uv workspace that it belongs to."""
+
+import tomllib
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from kvfleet.build.installers import CannotInstall
+from kvstore.util.text_files import NotText, text_of
+
+
+class Project(NamedTuple):
+    """`root` is the root of the project's uv workspace, or else `folder`. Lock files are in `root`."""
+
+    folder: Path
+    root: Path
+    pyproject: dict[str, Any]
+
+    @classmethod
+    def of(cls, folder: Path) -> "Project":
+        """The project in the resolved path `folder`. Raises CannotInstall, OSError."""
+        pyproject = _pyproject(folder)
+        workspaces = (parent for parent in folder.parents if pyproject and _is_member(folder, parent))
+        return cls(folder, next(workspaces, folder), pyproject)
+
+    def table(self, *names: str) -> dict[str, Any]:
+        """A table of `pyproject.toml`, such as ("tool", "uv"); empty if there is none."""
+        return _table(self.pyproject, *names)
+
+    @property
+    def is_package(self) -> bool:
+        """Whether the project itself is built and installed."""
+        declared = self.table("tool", "uv").get("package", self.table("tool", "poetry").get("package-mode"))
+        if declared is not None:
+            return bool(declared)
+        return "build-system" in self.pyproject or (self.folder / "setup.py").is_file()
+
+
+def read_text(path: Path) -> str:
+    """Raises CannotInstall, OSError."""
+    try:
+        return text_of(path.read_bytes())
+    except NotText as error:
+        raise CannotInstall(f"{path}: {error}") from None
+
+
+def read_toml(path: Path) -> dict[str, Any]:
+    """Raises CannotInstall, OSError."""
+    try:
+        return tomllib.loads(read_text(path))
+    except tomllib.TOMLDecodeError as error:
+        raise CannotInstall(f"{path}: {error}") from None
+
+
+def _pyproject(folder: Path) -> dict[str, Any]:
+    return read_toml(folder / "pyproject.toml") if (folder / "pyproject.toml").is_file() else {}
+
+
+def _table(document: dict[str, Any], *names: str) -> dict[str, Any]:
+    for name in names:
+        document = document.get(name, {})
+        if not isinstance(document, dict):
+            raise CannotInstall(f"pyproject.toml: {'.'.join(names)} is not a table")
+    return document
+
+
+def _is_member(folder: Path, root: Path) -> bool:
+    workspace = _table(_pyproject(root), "tool", "uv", "workspace")
+
+    def matches(key: str) -> bool:
+        return any(path.resolve() == folder for pattern in workspace.get(key, ()) for path in _glob(root, pattern))
+
+    return matches("members") and not matches("exclude")
+
+
+def _glob(root: Path, pattern: str) -> list[Path]:
+    return [*root.glob(pattern)] if "*" in pattern or "?" in pattern or "[" in pattern else [root / pattern]

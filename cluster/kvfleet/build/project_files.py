@@ -1,0 +1,109 @@
+"""The files of a project: those that a release ships, and the clean copy in which its wheel is built."""
+
+import os
+import re
+import shutil
+from collections.abc import Iterable, Sequence
+from fnmatch import fnmatch
+from pathlib import Path
+from typing import Final
+
+from kvfleet.build import git
+from kvfleet.build.installers import CannotInstall
+
+# Never shipped: secrets, and what belongs to one machine. Without git, also what it would usually ignore.
+_PRIVATE: Final = (".env", ".env.*", ".envrc", ".git", ".venv", "__pycache__")
+_GENERATED: Final = ("node_modules", "*.egg-info", ".*_cache", ".tox", ".hg", "*.sqlite3")
+# setuptools adds these to the next wheel, although their sources may have been deleted since.
+_STALE_OUTPUT: Final = re.compile(r"build/(lib|lib\..*|bdist\..*|temp\..*|scripts-.*)/|(.*/)?[^/]*\.egg-info/")
+
+
+async def shipped(folder: Path) -> list[str]:
+    """The files of a project, relative to it: in a repository those that git does not ignore. Raises CannotInstall."""
+    if await git.top_level(folder) is None:
+        return _walk(folder, _PRIVATE + _GENERATED)
+    names = []
+    for name in await git.listed_files(folder):
+        path = folder / name
+        if _is_private(name):
+            continue
+        if path.is_symlink() and not path.resolve().is_relative_to(folder):
+            raise CannotInstall(f"{name!r} is a link that leads out of the project: ignore it in git, or copy the file")
+        if path.is_file():
+            names.append(name)
+        elif path.is_dir() and not folder.is_relative_to(path.resolve()):  # a submodule, or a link to a folder
+            names += [f"{name}/{each}" for each in await shipped(path.resolve())]
+    return names
+
+
+def included(folder: Path, patterns: Sequence[str]) -> list[str]:
+    """The files that the patterns of `include` name, whether git ignores them or not. Raises CannotInstall."""
+    names = []
+    for pattern in patterns:
+        parts = Path(pattern).parts
+        if not parts or Path(pattern).is_absolute() or ".." in parts:
+            raise CannotInstall(f"include: {pattern!r} is not a path inside the project")
+        try:
+            paths = [path for path in folder.glob(pattern) if path.resolve().is_relative_to(folder)]
+        except ValueError as error:
+            raise CannotInstall(f"include: {pattern!r}: {error}") from None
+        files = [path for path in paths if path.is_file()]
+        files += [path / name for path in paths if path.is_dir() for name in _walk(path.resolve(), _PRIVATE)]
+        matches = [name for path in files if not _is_private(name := path.relative_to(folder).as_posix())]
+        if not matches:
+            raise CannotInstall(f"include: {pattern!r} matches no file that may be shipped; build it first")
+        names += matches
+    return names
+
+
+async def clean_copy(folder: Path, root: Path, target: Path, extra: Iterable[Path] = ()) -> Path:
+    """Copy a project into the new directory `target` for a build, and return the project's folder there.
+
+    The copy has no ignored files, except `extra`, and no output of earlier builds. It covers the whole repository with
+    its history, from which build backends read versions; outside a repository it covers `root`, which contains
+    `folder`.
+    """
+    top = await git.top_level(folder)
+    if top is not None and await git.listed_files(folder):
+        root, names = top, await _repository_files(top)
+        await git.git(top, "clone", "--quiet", "--shared", "--no-checkout", "--", ".", str(target))
+        await git.git(target, "reset", "--quiet")
+    else:
+        names = _walk(root, _PRIVATE + _GENERATED)
+    for path in {*(root / name for name in names), *extra}:
+        stale = path.is_relative_to(folder) and _STALE_OUTPUT.match(path.relative_to(folder).as_posix())
+        if path.is_relative_to(root) and not stale:
+            copy = target / path.relative_to(root)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            inside = path.resolve().is_relative_to(root) and path.is_symlink() and not path.readlink().is_absolute()
+            if inside or not path.is_file():
+                copy.symlink_to(path.readlink() if inside else path.resolve())
+            else:
+                shutil.copy(path, copy)
+    return target / folder.relative_to(root)
+
+
+async def _repository_files(folder: Path) -> list[str]:
+    """Files and links, with those of submodules."""
+    names = []
+    for name in await git.listed_files(folder):
+        if (path := folder / name).is_symlink() or path.is_file():
+            names.append(name)
+        elif (path / ".git").exists():
+            names += [f"{name}/{each}" for each in await _repository_files(path)]
+    return names
+
+
+def _is_private(name: str) -> bool:
+    return any(fnmatch(part, pattern) for part in Path(name).parts for pattern in _PRIVATE)
+
+
+def _walk(folder: Path, skipped: Sequence[str]) -> list[str]:
+    names = []
+    for root, folders, files in os.walk(folder):
+        kept = {each for each in (*folders, *files) if not any(fnmatch(each, pattern) for pattern in skipped)}
+        folders[:] = [each for each in folders if each in kept and not Path(root, each, "pyvenv.cfg").exists()]
+        paths = [Path(root, each) for each in files if each in kept]
+        inside = [path for path in paths if path.is_file() and path.resolve().is_relative_to(folder)]
+        names += [path.relative_to(folder).as_posix() for path in inside]
+    return names

@@ -1,0 +1,68 @@
+"""The version of Python that a project runs on."""
+
+import re
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from packaging.specifiers import InvalidSpecifier, SpecifierSet
+
+from kvfleet.build import git, installers
+from kvfleet.build.installers import PYTHON, CannotInstall
+from kvfleet.build.project import read_text
+
+_PINNED: Final = re.compile(r"(?m)^[ \t]*[\w@-]*?(3\.\d+)")
+_MINOR_VERSIONS: Final = range(8, 30)
+_PATCH_VERSIONS: Final = range(40)
+
+
+async def pinned(folder: Path) -> str:
+    """The version in the nearest `.python-version`, up to the root of the repository; "" if there is none."""
+    top = await git.top_level(folder)
+    for directory in (folder, *folder.parents):
+        if (file := directory / ".python-version").is_file():
+            return version[1] if (version := _PINNED.search(read_text(file))) else ""
+        if directory == top:
+            break
+    return ""
+
+
+def choose(requested: str, constraints: Iterable[str]) -> str:
+    """A version such as "3.12" that satisfies all `constraints`. Raises CannotInstall.
+
+    It is `requested`, if that is given. Otherwise it is this Python, another installed one, or the oldest that fits.
+    """
+    constraints = [*dict.fromkeys(filter(None, constraints))]
+    candidates = [PYTHON, *installers.pythons(), *(f"3.{minor}" for minor in _MINOR_VERSIONS)]
+    fitting = (version for version in candidates if all(_allows(each, version) for each in constraints))
+    required = " and ".join(constraints)
+    if requested and all(_allows(each, requested) for each in constraints):
+        return requested
+    if (version := next(fitting, None)) is None:
+        raise CannotInstall(f"the project requires Python {required}, which no version satisfies")
+    if requested:
+        raise CannotInstall(f"the project requires Python {required}, not {requested}: deploy with --python {version}")
+    return version
+
+
+def _allows(constraint: str, version: str) -> bool:
+    """Whether a patch release of `version` satisfies `constraint`, which is in the syntax of PEP 440 or of Poetry."""
+    try:
+        alternatives = [SpecifierSet(_standard(each)) for each in re.split(r"\|\|?", constraint)]
+    except InvalidSpecifier:
+        raise CannotInstall(f"the project requires Python {constraint!r}, which is not a range of versions") from None
+    return any(each.contains(f"{version}.{patch}") for each in alternatives for patch in _PATCH_VERSIONS)
+
+
+def _standard(constraint: str) -> str:
+    """Poetry's ^3.12, ~3.12, 3.12 and * as PEP 440 writes them."""
+    clauses = []
+    for operator, version in re.findall(r"([<>=!~^]*)\s*([^\s,<>=!~^]+)", constraint):
+        series = ".".join(version.removesuffix(".*").split(".")[:2])
+        if operator == "^":
+            clauses += [f">={version}", "<4"]
+        elif operator in ("~", "") and version != "*":
+            clauses += [f">={version.removesuffix('.*')}", f"=={series}.*"]
+        elif operator:
+            clauses.append(operator + version)
+    return ",".join(clauses)

@@ -1,0 +1,120 @@
+"""The wheels of one bundle: a wheel for each requirement that hosts cannot get from an index."""
+
+import hashlib
+import re
+import shutil
+import sys
+import zipfile
+from collections.abc import Sequence
+from email.parser import BytesHeaderParser
+from pathlib import Path
+from tempfile import mkdtemp
+from typing import Final
+from urllib.parse import unquote, urlsplit
+
+from packaging.utils import canonicalize_name
+
+from kvfleet.build import installers, project_files
+from kvfleet.build.bundles import WHEELS
+from kvfleet.build.environments import BUNDLED
+from kvfleet.build.git import Repository
+from kvfleet.build.installers import CannotInstall, without_credentials
+from kvfleet.build.project import Project
+from kvfleet.build.requirements_files import expand_variables
+
+# As in pip, a path begins with a dot, contains a slash, names an archive, or follows -e.
+_DIRECT: Final = re.compile(
+    r"""(?P<editable>(?:-e|--editable)[ =]*)? (?:[\w.-]+[ ]?(?P<named>\[[^\]]*\])?[ ]?@[ ]?)?
+    (?P<origin>
+        (?:git\+|file:|https?:)[^\s;]+?
+      | (?:[./]|\w[\w.-]*/)[^;\[]*?
+      | \w[\w.+-]*\.(?:whl|zip|tar\.gz)
+      | (?(editable)\w[\w.-]*|(?!))
+    )
+    (?P<extras>\[[^\]]*\])? (?:[ ]?;[ ]?(?P<marker>.*?))? (?P<hashes>[ ]--hash.*)?""",
+    re.VERBOSE,
+)
+
+
+class Wheels:
+    """Builds wheels for the Python version `python` below `scratch`. `included`: ignored files that builds need."""
+
+    def __init__(self, scratch: Path, python: str, included: Sequence[Path] = ()) -> None:
+        self._scratch = scratch
+        self._interpreter = installers.pythons().get(python)
+        self._included = included
+        self._folder = scratch / WHEELS
+        self._folder.mkdir()
+        self._built: dict[str, Path] = {}
+
+    async def add(self, line: str, base: Path, *, locked: bool = False) -> str:
+        """The line of a requirements file in `base`, or one for the wheel that is made of it. Raises CannotInstall.
+
+        A URL with a variable is downloaded here, because the variable is usually a token, which a release must not
+        have.
+        """
+        expanded = expand_variables(line)
+        if (match := _DIRECT.fullmatch(expanded)) is None:
+            return expanded
+        origin = match["origin"].strip()
+        if origin.startswith(("http:", "https:")):
+            if expanded == line:
+                return line
+            origin += match["hashes"] or ""
+        elif not origin.startswith("git+"):
+            origin = str((base / (unquote(urlsplit(origin).path) if origin.startswith("file:") else origin)).resolve())
+        if origin not in self._built:
+            self._built[origin] = Path(shutil.copy(await self._wheel(origin), self._folder))
+        wheel, marker = self._built[origin], f" ; {match['marker']}" if match["marker"] else ""
+        name, extras = canonicalize_name(wheel.name.partition("-")[0]), match["named"] or match["extras"] or ""
+        if not locked:
+            return f"{name}{extras} @ {wheel.as_uri()}{marker}"
+        return f"{name} @ {wheel.as_uri()}{marker} --hash=sha256:{hashlib.sha256(wheel.read_bytes()).hexdigest()}"
+
+    def files(self) -> dict[str, Path]:
+        """By their names in the bundle."""
+        return {f"{WHEELS}/{path.name}": path for path in self._built.values()}
+
+    def bundled(self, requirements: str) -> str:
+        """Requirements as a release has them. Raises CannotInstall if they have credentials."""
+        for line in requirements.splitlines():
+            if (shown := without_credentials(line)) != line:
+                raise CannotInstall(f"{shown.split(' --hash')[0]!r} has credentials, which the store must not have")
+        return requirements.replace(f" @ {self._folder.as_uri()}/", f" @ {BUNDLED}")
+
+    async def _wheel(self, origin: str) -> Path:
+        output = Path(mkdtemp(dir=self._scratch))
+        pip = [*installers.pip(self._interpreter or sys.executable), "wheel", "-q", "--no-deps", "-w", str(output)]
+        if origin.startswith(("http:", "https:")):
+            await installers.run([*pip, "-r", "/dev/stdin"], stdin=origin)
+        elif (source := await self._source(origin)).suffix == ".whl":
+            return source
+        elif uv := installers.uv():
+            python = ["--python", self._interpreter] if self._interpreter else []
+            await installers.run([uv, "build", "--quiet", "--wheel", *python, "--out-dir", str(output), str(source)])
+        else:
+            await installers.run([*pip, str(source)])
+        (wheel,) = output.glob("*.whl")
+        return wheel
+
+    async def _source(self, origin: str) -> Path:
+        """An archive, or a folder that the build may write to."""
+        if origin.startswith("git+"):
+            return await Repository.of(origin).clone(self._scratch)
+        path = Path(origin)
+        if not path.exists():
+            raise CannotInstall(f"the project requires {origin}, which does not exist")
+        if path.is_file():
+            return path
+        target = Path(mkdtemp(dir=self._scratch))
+        return await project_files.clean_copy(path, Project.of(path).root, target, self._included)
+
+
+def required_python(wheel: Path) -> str:
+    """The Requires-Python of a wheel, "" for none. Raises CannotInstall, OSError."""
+    try:
+        with zipfile.ZipFile(wheel) as archive:
+            (name,) = (each for each in archive.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", each))
+            return BytesHeaderParser().parsebytes(archive.read(name)).get("Requires-Python", "")
+    except (zipfile.BadZipFile, ValueError):
+        raise CannotInstall(f"{wheel} is not a wheel") from None
