@@ -31,6 +31,11 @@ FLEET_SCALE_DOWN_S: Final = 300.0
 FLEET_PROXY_POLL_S: Final = 0.5
 FLEET_PROXY_LINE_BYTES_MAX: Final = 8 << 10  # half of tune.bufsize
 FLEET_PROXY_RESPONSE_S_MAX: Final = 5.0
+FLEET_PROXY_IDLE_S: Final = 65  # above the 60 s after which most load balancers close an idle connection themselves
+FLEET_PROXY_IDLE_S_MAX: Final = 3_600
+FLEET_PROXY_OLD_WORKERS_MAX: Final = 50  # reloads that a worker with open connections survives
+FLEET_PROXY_HOPS_MAX: Final = 3  # trusted proxies in a row
+FLEET_PROXY_SERIES_MAX: Final = 2_000  # combinations of service, method and status in the metrics
 FLEET_RESOLVE_S: Final = 10.0
 FLEET_TUNNEL_IDLE_S: Final = 3_600
 FLEET_ROUTE_TIMEOUT_S: Final = 60
@@ -80,6 +85,7 @@ FLEET_ENVIRONMENTS_KEPT: Final = 5
 FLEET_CONTROL_S: Final = 1.0
 FLEET_RELEASES_KEPT: Final = 100
 FLEET_STEADY_S: Final = 1.0
+FLEET_MASKED_CHARS_MIN: Final = 6  # masking "0" or "False" would garble a message, and give the value away
 FLEET_CONFIG_BYTES_MAX: Final = 256 << 10
 
 # Webhooks: how long a receiver may take, how often an event is sent, and the pauses between.

@@ -7,7 +7,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, cast
 
 import structlog
 from prometheus_client import CollectorRegistry, PlatformCollector, ProcessCollector
@@ -382,6 +382,9 @@ AGENT_ROWS: Final = {
         _counter_row(
             "fleet_requests_total", "Responses of this host's HAProxy, by class (`2xx`).", "service", "route", "code"
         ),
+        _histogram_row(
+            "fleet_request_duration_seconds", "Requests at this host's HAProxy.", "service", "method", "status"
+        ),
         _counter_row(
             "fleet_requests_refused_total", "Requests from others than a service's `callers`.", "service", "caller"
         ),
@@ -436,11 +439,12 @@ CHARTED: Final = frozenset(
 )
 
 Value = float | Mapping[str, float] | Mapping[tuple[str, ...], float] | Mapping[tuple[str, str], float]
+Histograms = Mapping[tuple[str, ...], "Seconds"]
 
 
 class _Watched(NamedTuple):
     row: Row
-    read: Callable[[], Value]
+    read: Callable[[], Value | Histograms]
 
 
 class _Watches(Collector):
@@ -460,10 +464,10 @@ class _Watches(Collector):
                 # One failing metric must not hide the others.
                 _log.warning("metric_unreadable", metric=row.name, error=repr(failed))
                 continue
-            yield _family(row, value)
+            yield (_histogram if row.kind == "histogram" else _family)(row, cast(Any, value))
 
 
-def agent_exposition(values: Mapping[str, Callable[[], Value]], accept: str) -> tuple[bytes, str]:
+def agent_exposition(values: Mapping[str, Callable[[], Value | Histograms]], accept: str) -> tuple[bytes, str]:
     """As `Metrics.exposition`, for an agent: what `values`, by name, return now. Raises KeyError for a name without a
     row in `AGENT_ROWS`.
     """

@@ -9,13 +9,15 @@ from kvfleet.proxy.proxy import Proxy
 from kvfleet.proxy.request_counts import RequestCounts
 from kvfleet.registry.agent import Agent, Part
 from kvfleet.registry.rows import HealthState
-from kvstore.telemetry.metrics import Value
+from kvstore.telemetry.metrics import Histograms, Value
+
+Reader = Callable[[], Value | Histograms]
 
 
-def values(agent: Agent) -> dict[str, Callable[[], Value]]:
+def values(agent: Agent) -> dict[str, Reader]:
     """How each metric is read; those of parts that this agent does not have are missing."""
     registry = agent.registry
-    found: dict[str, Callable[[], Value]] = {
+    found: dict[str, Reader] = {
         "fleet_agent_age_seconds": lambda: -1.0 if agent.age_s() == float("inf") else agent.age_s(),
         "fleet_agent_problems": lambda: len(agent.problems) + sum(bool(part.problem) for part in agent.parts),
         "fleet_hosts": lambda: len(registry.hosts),
@@ -34,7 +36,7 @@ def values(agent: Agent) -> dict[str, Callable[[], Value]]:
     return found
 
 
-def _of_part(part: Part) -> dict[str, Callable[[], Value]]:
+def _of_part(part: Part) -> dict[str, Reader]:
     if isinstance(part, Runner):
         return {"fleet_process_restarts_total": lambda: part.restarts}
     if isinstance(part, Proxy):
@@ -44,6 +46,7 @@ def _of_part(part: Part) -> dict[str, Callable[[], Value]]:
             "fleet_proxy_reloads_total": lambda: part.reloads,
             "fleet_proxy_failures_total": lambda: part.failures,
             "fleet_requests_total": lambda: _responses(part.requests),
+            "fleet_request_duration_seconds": lambda: part.durations.histograms,
             "fleet_requests_refused_total": lambda: part.requests.refusals,
             "fleet_requests_active": lambda: {name: each.active for name, each in part.requests.current.items()},
             "fleet_response_seconds": lambda: {

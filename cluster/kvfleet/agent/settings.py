@@ -41,7 +41,7 @@ class OwnService(Program, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
     port: int = 0
     replicas: int = 1
-    route: str = ""
+    route: str | tuple[str, ...] = ""
     host: str = ""
     tags: tuple[str, ...] = ()
     weight: int = 1
@@ -60,7 +60,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `listen_proxy_tls`: where HAProxy takes HTTPS, with the files of `proxy_certificate`; `proxy_client_ca` signs the
     certificates of callers. `proxy_trusted`: networks of proxies whose X-Forwarded headers are kept. `proxy_acme`:
     where certbot or lego listens for challenges. `firewall`: who may connect to the instances of services with
-    `callers`.
+    `callers`. `proxy_idle_s`: how long HAProxy keeps a client's connection open between requests.
     """
 
     name: str = ""
@@ -83,6 +83,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     proxy_trusted: tuple[str, ...] = ()
     proxy_acme: str = ""
     proxy_access_log: bool = True
+    proxy_idle_s: int = limits.FLEET_PROXY_IDLE_S
     firewall: tuple[str, ...] = ()
     events: bool = False
     webhook_networks: tuple[str, ...] = ()
@@ -125,7 +126,8 @@ def started(services: dict[str, OwnService]) -> dict[str, Assignment]:
             raise WrongSettings(f"[service.{name}]: {wrong}") from None
         program = Program(**{field: getattr(own, field) for field in Program.__struct_fields__})
         check = own.check if own.check.kind != "none" else Check(tcp=True) if own.port or own.route else None
-        metadata = own.metadata | ({"route": own.route} if own.route else {})
+        route = own.route if isinstance(own.route, str) else " ".join(own.route)
+        metadata = own.metadata | ({"route": route} if route else {})
         for number in range(own.replicas):
             port = own.port and own.port + number
             found[f"{name}-{number + 1}"] = Assignment(
@@ -194,9 +196,11 @@ def frontend_of(settings: Settings) -> Frontend | None:
         trusted = tuple(str(ipaddress.ip_network(each)) for each in settings.proxy_trusted)
     except ValueError as wrong:
         raise WrongSettings(f"proxy_trusted: {wrong}") from None
+    if not 1 <= settings.proxy_idle_s <= limits.FLEET_PROXY_IDLE_S_MAX:
+        raise WrongSettings(f"proxy_idle_s is 1 to {limits.FLEET_PROXY_IDLE_S_MAX:,}")
     if plain is None and secure is None:
         return None
-    return Frontend(plain, secure, trusted, acme, settings.proxy_access_log)
+    return Frontend(plain, secure, trusted, acme, settings.proxy_access_log, settings.proxy_idle_s)
 
 
 def instance_of(name: str, service: OwnService, settings: Settings) -> ServiceInstance:

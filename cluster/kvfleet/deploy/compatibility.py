@@ -24,21 +24,22 @@ _KNOWN: Final = frozenset(
 _KNOWN_STRATEGIES: Final = ("rolling_update", "recreate")
 
 
-def new_features(release: Release) -> list[str]:
-    """The names of what a release uses that came after 0.6."""
+def new_features(release: Release) -> dict[str, tuple[int, int]]:
+    """What a release uses that came after 0.6, each with the first version that has it."""
     spec: Mapping[str, Any] = msgspec.to_builtins(release.spec)
     names = [*spec, *(f"{table}.{name}" for table in ("check", "strategy") for name in spec.get(table, ()))]
     features = [name for name in names if name not in _KNOWN]
     if (strategy := release.spec.strategy.strategy_type) not in _KNOWN_STRATEGIES:
         features.append(str(strategy))
-    return features + ["--from"] * (release.bundle is not None) + ["[app]"] * bool(release.app)
+    features += ["--from"] * (release.bundle is not None) + ["[app]"] * bool(release.app)
+    return dict.fromkeys(features, _SINCE) | ({"several routes": (0, 11)} if " " in release.spec.route else {})
 
 
-async def require_current_agents(client: AsyncClient, feature: str) -> None:
-    """Raises BadRequest, which names `feature`, while an agent from before 0.7 is alive."""
+async def require_current_agents(client: AsyncClient, feature: str, since: tuple[int, int] = _SINCE) -> None:
+    """Raises BadRequest, which names `feature`, while an agent from before the version `since` is alive."""
     async for entry in hosts_of(client).scan():
-        if tuple(int(part) for part in re.findall(r"\d+", entry.row.version)[:2]) < _SINCE:
+        if tuple(int(part) for part in re.findall(r"\d+", entry.row.version)[:2]) < since:
             raise BadRequest(
-                f"{feature!r} needs agents of version 0.7 or later, and {entry.key!r} runs {entry.row.version}: "
-                "upgrade every agent first"
+                f"{feature!r} needs agents of version {since[0]}.{since[1]} or later, "
+                f"and {entry.key!r} runs {entry.row.version}: upgrade every agent first"
             )

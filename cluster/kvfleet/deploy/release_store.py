@@ -34,7 +34,7 @@ from kvfleet.deploy.releases import (
     with_range,
 )
 from kvfleet.registry.checks import shortened, wall_ms
-from kvfleet.registry.rows import checked_route, hosts_of, instances_of
+from kvfleet.registry.rows import checked_routes, hosts_of, instances_of
 from kvstore import limits as store_limits
 from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import Entry, NotARow
@@ -239,8 +239,8 @@ class ReleaseStore:
         if len(group) > limits.FLEET_APP_SERVICES_MAX:
             raise BadRequest(f"an application has at most {limits.FLEET_APP_SERVICES_MAX} services")
         for name, release in group.items():
-            for feature in new_features(release)[:1]:
-                await require_current_agents(self._client, feature)
+            if features := new_features(release):
+                await require_current_agents(self._client, *max(features.items(), key=lambda feature: feature[1]))
             if (other := await self.owner(name)) not in (name, owner):
                 raise BadRequest(
                     f"{name!r} is a service of the application {other!r}: deploy it with that, or remove it"
@@ -382,14 +382,14 @@ def _outdated(releases: Mapping[int, Release], good: int) -> list[int]:
 def _check_route(name: str, route: str, routes: Sequence[tuple[str, str]]) -> None:
     """Raises BadRequest if another service has the same route: HAProxy would send every request to one of them."""
     for other, taken in routes:
-        if other != name and taken and _normalized(taken) == _normalized(route):
-            raise BadRequest(f"the route {route!r} belongs to the service {other!r}: change one of them first")
+        for each in route.split(" "):
+            if other != name and taken and _normalized(taken) & _normalized(each):
+                raise BadRequest(f"the route {each!r} belongs to the service {other!r}: change one of them first")
 
 
-def _normalized(route: str) -> tuple[str, str] | None:
-    """Equal for routes that match the same requests; None for what is no route."""
+def _normalized(routes: str) -> set[tuple[str, str]]:
+    """Equal for routes that match the same requests; empty for invalid ones."""
     try:
-        host, path = checked_route(route)
+        return {("" if host == "*" else host, path.rstrip("/")) for host, path in checked_routes(routes)}
     except BadRequest:
-        return None
-    return "" if host == "*" else host, path.rstrip("/")
+        return set()

@@ -38,7 +38,7 @@ from kvfleet.registry.rows import (
     change_events,
     checked,
     checked_host,
-    checked_route,
+    checked_routes,
     checked_service,
     hosts_of,
     instances_of,
@@ -65,6 +65,7 @@ _PYTHON: Final = re.compile(r"3\.\d{1,2}")
 _PORT_NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,30}")
 _PACKAGE: Final = re.compile(r"\s*([A-Za-z0-9][A-Za-z0-9._-]*)")
 _PINNED: Final = re.compile(r"^([A-Za-z0-9][A-Za-z0-9._-]*)(?:\[.*?\])?==([^\s;]+)", re.MULTILINE)
+_SUPERSEDED: Final = re.compile(r"release \d+ came before it ")
 _ROUTE_OPTIONS: Final = ("timeout_s", "body_mib", "sticky", "encrypted")
 
 Balance = Literal["roundrobin", "leastconn", "source"]
@@ -103,10 +104,10 @@ class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid
     """A table [service.NAME] of what is deployed: a program, in an environment of its own with `package` if that is
     given, on hosts with a name like one of `hosts` that have all `labels`.
 
-    `health`: short for a check by a GET. `route`: HOST/PATH of the requests that it gets, either part alone too; how
-    they are spread is `balance`. An instance that answers with `errors_max` errors in a row gets none for a while; 0:
-    as many as it likes. `drain_s`: how long it may take to answer what it has when it is to end. `single`: never two at
-    once, also where that means none.
+    `health`: short for a check by a GET. `route`: HOST/PATH of the requests that it gets, either part alone too, or
+    several with spaces between them; how they are spread is `balance`. An instance that answers with `errors_max`
+    errors in a row gets none for a while, unless it is the last; 0: no limit. `drain_s`: how long it may take to answer
+    what it has when it is to end. `single`: never two at once, also where that means none.
 
     Of the route: `timeout_s`, how long an instance may be silent (0: a minute); `body_mib`, the largest request body
     (0: any); `sticky`, a cookie keeps a client on its instance; `encrypted`, HTTPS only; `callers`, the only
@@ -319,6 +320,7 @@ class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     `proxy`: what its HAProxy reports, if it runs one. `load`: by service, of those that are scaled.
     `no_firewall`: why it cannot close the ports of services with `callers`.
     `pythons`: all versions on its PATH; with `uv` it may get others. `jobs`: see `kvfleet.host.one_offs`.
+    `problems`: why it fails at a duty, such as "starting schedules".
     """
 
     services: tuple[str, ...] = ()
@@ -338,6 +340,7 @@ class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     pythons: tuple[str, ...] = ()
     uv: bool = False
     jobs: dict[str, JobStatus] = {}
+    problems: dict[str, str] = {}
 
     def refuses(self, host: str, name: str, release: Release) -> str:
         """Why this host, by its name, does not run a service; "" if it does."""
@@ -351,6 +354,10 @@ class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
             return f"cannot close its ports to others than its callers: {self.no_firewall}"
         if release.python and release.python not in (self.python, *self.pythons) and not self.uv:
             return f"has Python {', '.join(self.pythons) or self.python or '?'}, not {release.python}"
+        return self.lacks_secrets(host, name, release)
+
+    def lacks_secrets(self, host: str, name: str, release: Release) -> str:
+        """Why this host cannot read the secrets of a release; "" if it can, or if there are none."""
         if release.readers and not self.public_key:
             return "cannot read its secrets without the package cryptography"
         if release.readers and (known := release.readers.get(host)) != self.public_key:
@@ -395,6 +402,11 @@ class Deployment(msgspec.Struct, frozen=True, omit_defaults=True):
     skipped: dict[str, str] = {}
     stage: Stage = Stage.WORKING
     job_host: str = ""
+
+    @property
+    def superseded(self) -> bool:
+        """Whether it has failed only because a newer release came first."""
+        return self.status is DeploymentStatus.FAILED and _SUPERSEDED.match(self.reason) is not None
 
     @classmethod
     def of(cls, number: int, release: Release, status: DeploymentStatus, at_ms: int, reason: str = "") -> "Deployment":
@@ -562,7 +574,9 @@ def checked_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
     checked_program(spec)
     if spec.health and spec.check.kind != "none":
         raise BadRequest("health and check say the same; give one of them")
-    checked_route(spec.route)
+    checked_routes(spec.route)
+    if " " in spec.route and len(spec.route) > limits.FLEET_TEXT_CHARS_MAX:
+        raise BadRequest(f"the routes of a service have at most {limits.FLEET_TEXT_CHARS_MAX} characters together")
     if spec.python and not _PYTHON.fullmatch(spec.python):
         raise BadRequest(f'python is a version such as "3.12", not {spec.python!r}')
     if "\0" in spec.build + spec.release:

@@ -9,17 +9,16 @@ from typing import Final, NamedTuple
 
 from kvfleet import limits
 from kvfleet.deploy.releases import ServiceSpec
-from kvfleet.registry.rows import checked_route
+from kvfleet.registry.rows import checked_routes
 
 _BALANCES: Final = ("roundrobin", "leastconn", "source")
 _OPTIONS: Final = ("timeout_s", "body_mib", "sticky", "encrypted", "restricted")
 
 
 class Route(NamedTuple):
-    """`host` and `path` select requests; either may be "". The options are those of `ServiceSpec`."""
+    """`patterns` select requests by host and path; either may be "". The options are those of `ServiceSpec`."""
 
-    host: str
-    path: str
+    patterns: tuple[tuple[str, str], ...]
     balance: str = _BALANCES[0]
     errors_max: int = 0
     timeout_s: int = limits.FLEET_ROUTE_TIMEOUT_S
@@ -28,6 +27,11 @@ class Route(NamedTuple):
     encrypted: bool = False
     callers: tuple[str, ...] | None = None
     callers_dry_run: bool = False
+
+    @property
+    def label(self) -> str:
+        """The first pattern, as metrics name it."""
+        return "".join(self.patterns[0]) or "/"
 
 
 def route_metadata(spec: ServiceSpec) -> dict[str, str]:
@@ -59,7 +63,7 @@ def route_of(metadata: Mapping[str, str]) -> Route:
 
     balance = metadata.get("balance", "")
     return Route(
-        *checked_route(metadata["route"]),
+        checked_routes(metadata["route"]),
         balance if balance in _BALANCES else _BALANCES[0],
         number("errors_max", limits.FLEET_ROUTE_ERRORS_MAX),
         number("timeout_s", limits.FLEET_ROUTE_TIMEOUT_S_MAX) or limits.FLEET_ROUTE_TIMEOUT_S,

@@ -57,6 +57,8 @@ def spec_of(name: str, table: dict[str, Any]) -> ServiceSpec:
     """The spec in a table, without its source and build options. Raises BadRequest."""
     try:
         fields = {key: value for key, value in table.items() if key not in (SOURCE, *BUILD_OPTIONS)}
+        if isinstance(routes := fields.get("route"), list | tuple):
+            fields["route"] = " ".join(msgspec.convert(routes, list[str]))
         return msgspec.convert(fields, ServiceSpec)
     except msgspec.ValidationError as wrong:
         raise BadRequest(f"[service.{name}]: {wrong}") from None

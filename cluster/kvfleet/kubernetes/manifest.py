@@ -16,7 +16,7 @@ import msgspec
 from kvfleet.deploy.releases import ServiceSpec, checked_spec
 from kvfleet.deploy.scaling import ScalingPolicy
 from kvfleet.registry.checks import probe_of
-from kvfleet.registry.rows import Check, ServiceInstance, checked_route
+from kvfleet.registry.rows import Check, ServiceInstance, checked_routes
 from kvstore.errors import BadRequest
 
 Object = dict[str, Any]
@@ -37,6 +37,15 @@ _INSTALL: Final = (
     f"python -m venv {_VENV} && "
     f"{_VENV}/bin/pip install --require-hashes --no-deps --no-cache-dir -r {_REQUIREMENTS}/requirements.txt"
 )
+# Runs the text command $1. The kernel drops a signal to process 1 that has no handler, and a shell passes none on. So
+# this does what a host does: SIGTERM goes to the command's shell, and then to the processes that it leaves behind.
+_INIT: Final = """[ $$ = 1 ] || exec /bin/sh -c "$1"
+/bin/sh -c "$1" & main=$!
+trap 'stopping=1; kill $main' TERM
+wait $main; status=$?
+[ "$stopping" ] || exit $status
+wait $main; kill -TERM -1 2>/dev/null
+while kill -0 -1 2>/dev/null; do sleep 1; done"""
 _CONTAINER_SECURITY: Final = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
 
 _MAPPED: Final = frozenset(
@@ -215,7 +224,7 @@ def _container(name: str, spec: ServiceSpec, *, installed: bool) -> Object:
         {"name": "SERVICE_ID", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
     ]
     if spec.command:
-        words = ("/bin/sh", "-c", spec.command) if isinstance(spec.command, str) else spec.command
+        words = ("/bin/sh", "-c", _INIT, "init", spec.command) if isinstance(spec.command, str) else spec.command
         # Kubernetes expands $(NAME) in commands, and turns $$ into $.
         container["command"] = [re.sub(r"\$(?=[$(])", "$$", word) for word in words]
     memory = {"memory": f"{spec.memory_mib}Mi"} if spec.memory_mib else {}
@@ -234,8 +243,8 @@ def _readiness_probe(name: str, spec: ServiceSpec, check: Check) -> Object:
     probe = probe_of(ServiceInstance(name, name, "", 0, 0, metadata={"route": spec.route}, check=check))
     action: Object = {"tcpSocket": {"port": "http"}}
     if probe.path:
-        headers = {"httpHeaders": [{"name": "Host", "value": probe.host}]} if probe.host else {}
-        action = {"httpGet": {"path": probe.path, "port": "http", **headers}}
+        headers = [{"name": header, "value": value} for header, value in probe.headers.items()]
+        action = {"httpGet": {"path": probe.path, "port": "http", **({"httpHeaders": headers} if headers else {})}}
     return action | {
         "periodSeconds": math.ceil(check.interval_s),
         "timeoutSeconds": math.ceil(probe.timeout_s),
@@ -244,13 +253,13 @@ def _readiness_probe(name: str, spec: ServiceSpec, check: Check) -> Object:
     }
 
 
-def _ingress(name: str, route: str) -> Object:
-    host, path = checked_route(route)
+def _ingress(name: str, routes: str) -> Object:
     backend = {"service": {"name": name, "port": {"name": "http"}}}
-    rule: Object = {"http": {"paths": [{"path": path or "/", "pathType": "Prefix", "backend": backend}]}}
-    if host not in ("", "*"):
-        rule["host"] = host
-    return _object("networking.k8s.io/v1", "Ingress", name, {"rules": [rule]})
+    rules = []
+    for host, path in checked_routes(routes):
+        rule: Object = {"http": {"paths": [{"path": path or "/", "pathType": "Prefix", "backend": backend}]}}
+        rules.append(rule if host in ("", "*") else rule | {"host": host})
+    return _object("networking.k8s.io/v1", "Ingress", name, {"rules": rules})
 
 
 def _network_policy(name: str, callers: Sequence[str]) -> Object:

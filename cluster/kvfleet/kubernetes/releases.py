@@ -144,11 +144,17 @@ class Releases:
             self._kubectl.run("delete", "--ignore-not-found", "--wait=false", objects=unused)
 
     def _await_rollout(self, workload: Workload) -> str:
-        """Returns "" once the rollout is complete, or why it has failed."""
-        deadline_s = workload.spec.strategy.deadline_s
+        """Returns "" once the rollout is complete, or why it has failed. The deadline limits the time in which no
+        further pod becomes ready, not counting the wait for `min_ready_s`.
+        """
+        strategy = workload.spec.strategy
+        deadline_s, most_ready = strategy.deadline_s, 0
         deadline = time.monotonic() + deadline_s
         while not self._is_rolled_out(workload):
-            problems = sorted(self._problems(workload), reverse=True)
+            pods = self._pods(workload)
+            if (ready := sum(map(_is_ready, pods))) > most_ready:
+                most_ready, deadline = ready, time.monotonic() + strategy.min_ready_s + deadline_s
+            problems = sorted((problem for pod in pods for problem in _problems_of(pod)), reverse=True)
             restarts, problem = problems[0] if problems else (0, "")
             if restarts >= limits.FLEET_CRASHES_MAX:
                 return f"a pod has crashed {restarts} times: {problem}"
@@ -165,12 +171,12 @@ class Releases:
             return _template_of(applied) == _template_of(manifest.objects_of(self._name, workload))
         return False
 
-    def _problems(self, workload: Workload) -> Iterator[tuple[int, str]]:
-        """For the pods of `workload` that are not ready: how often each has restarted, and what Kubernetes reports."""
+    def _pods(self, workload: Workload) -> Sequence[Object]:
+        """The pods of `workload`; none if they cannot be listed."""
         template = _template_of(manifest.objects_of(self._name, workload))
         with suppress(KubectlFailed):
-            for pod in self._kubectl.get("pods", f"{self._selector},{TEMPLATE_LABEL}={template}"):
-                yield from _problems_of(pod)
+            return self._kubectl.get("pods", f"{self._selector},{TEMPLATE_LABEL}={template}")
+        return ()
 
     def _conclude(self, release: Release, reason: str) -> Release:
         status = DeploymentStatus.FAILED if reason else DeploymentStatus.SUCCESS
@@ -217,7 +223,13 @@ def _template_of(objects: Sequence[Object]) -> str | None:
     return next((template["metadata"]["labels"].get(TEMPLATE_LABEL) for template in templates), None)
 
 
+def _is_ready(pod: Object) -> bool:
+    conditions = pod.get("status", {}).get("conditions", ())
+    return any((each["type"], each["status"]) == ("Ready", "True") for each in conditions)
+
+
 def _problems_of(pod: Object) -> Iterator[tuple[int, str]]:
+    """For a pod that is not ready: how often it has restarted, and what Kubernetes reports."""
     status, name = pod.get("status", {}), pod["metadata"]["name"]
     for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
         waiting = container.get("state", {}).get("waiting")

@@ -60,10 +60,20 @@ def registered_route(service: Service) -> Route | None:
 
 
 def current_route(service: Service, deployed: Deployed | None) -> Route | None:
-    """The route of a deployed service is that of its release."""
+    """The route of a deployed service is that of its release.
+
+    It stays while the service has no instance, or a service with a wider route would get its requests. A first release
+    takes over its route with its first instance.
+    """
     if deployed is None or not deployed.releases:
         return registered_route(service)
-    return None if deployed.routed is None else route_of_release(deployed.routed)
+    has_served = deployed.rollout.good and deployed.routed is deployed.serving
+    if deployed.routed is None or not (service.instances or has_served):
+        return None
+    route = route_of_release(deployed.routed)
+    if route.balance == "leastconn" and deployed.traffic.candidate:
+        return route._replace(balance="roundrobin")  # leastconn ignores weights among idle servers, and so the share
+    return route
 
 
 def caller_tokens(services: Mapping[str, Deployed], running: Callable[[str], Collection[int]]) -> dict[str, str]:

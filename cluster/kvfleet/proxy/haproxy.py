@@ -7,6 +7,7 @@ import pwd
 import re
 import shutil
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -29,6 +30,10 @@ _FAILED: Final = {
 }
 
 
+Slot = tuple[str, str]
+"""The names of a backend and of a server in it."""
+
+
 class NoProxy(LocalError):
     """HAProxy is not installed, does not run, or rejects its configuration."""
 
@@ -39,7 +44,7 @@ class Stats(NamedTuple):
     """One line of `show stat`: a server, or with `server` "BACKEND" a whole backend. Counters start at 0 with each
     reload. `check`: "" if the last check passed, its reason if it failed, None during a check and before the first.
     `responses`: by `STATUS_CLASSES`. `response_ms`: the mean of the last 1,024. `active`: requests in progress.
-    `errors`: attempts that got no response.
+    `errors`: attempts that got no response. `timed_out`: the server is down because its checks time out.
     """
 
     backend: str
@@ -49,6 +54,7 @@ class Stats(NamedTuple):
     response_ms: int = 0
     active: int = 0
     errors: int = 0
+    timed_out: bool = False
 
 
 def program() -> str:
@@ -98,7 +104,10 @@ def _stats_of(row: dict[str, str]) -> Stats:
 
     responses = tuple(number(f"hrsp_{each}") for each in STATUS_CLASSES)
     errors = number("econ") + number("eresp") + number("wredis")
-    return Stats(row["pxname"], row["svname"], _check_result(row), responses, number("rtime"), number("scur"), errors)
+    timed_out = row.get("status", "").startswith("DOWN") and row["check_status"].endswith(("L4TOUT", "L7TOUT"))
+    return Stats(
+        row["pxname"], row["svname"], _check_result(row), responses, number("rtime"), number("scur"), errors, timed_out
+    )
 
 
 def _check_result(row: dict[str, str]) -> str | None:
@@ -108,15 +117,44 @@ def _check_result(row: dict[str, str]) -> str | None:
     return _FAILED[status].format(code=row["check_code"]) if status in _FAILED else None
 
 
+@contextmanager
+def socket_path(directory: Path, name: str) -> Iterator[str]:
+    """A short path of a socket: it may have 107 bytes, and that of the directory may be longer. Raises OSError."""
+    descriptor = os.open(directory, os.O_PATH)
+    try:
+        yield f"/proc/self/fd/{descriptor}/{name}"
+    finally:
+        os.close(descriptor)
+
+
 class RuntimeApi:
     """The socket of the HAProxy that runs in a directory. Every method raises NoProxy or OSError."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
+        self._old_workers: list[asyncio.StreamWriter] = []
+
+    async def stay_connected(self, seconds: int) -> None:
+        """Before a reload: keep sending changes of servers to the current worker for `seconds`.
+
+        The worker keeps its idle connections, and would send their next requests to instances that have ended since.
+        """
+        _, writer = await self._connect()
+        writer.write(b"prompt\nset timeout cli %d\n" % seconds)
+        self._old_workers.append(writer)
+        asyncio.get_running_loop().call_later(seconds, writer.close)
+
+    def close(self) -> None:
+        """Disconnect from the workers that reloads have replaced."""
+        while self._old_workers:
+            self._old_workers.pop().close()
 
     async def execute(self, commands: Iterable[str]) -> None:
         """Runs commands that change servers."""
         for line in command_lines(commands):
+            self._old_workers = [writer for writer in self._old_workers if not writer.is_closing()]
+            for writer in self._old_workers:  # their responses do not matter: they may lack a backend
+                writer.write(line.encode() + b"\n")
             response = await self.query(line)
             if errors := [each for each in response.splitlines() if each and not each.startswith(_ACCEPTED)]:
                 raise NoProxy(f"HAProxy: {errors[0]}")
@@ -130,14 +168,7 @@ class RuntimeApi:
 
     async def query(self, line: str) -> str:
         """The response to one line."""
-        # The path of a socket has 107 bytes at most, and that of the directory may be longer.
-        directory = os.open(self._directory, os.O_PATH)
-        try:
-            reader, writer = await asyncio.open_unix_connection(f"/proc/self/fd/{directory}/haproxy.sock")
-        except (FileNotFoundError, ConnectionRefusedError):
-            raise NoProxy("HAProxy does not run; its log says why ('kv logs haproxy')") from None
-        finally:
-            os.close(directory)
+        reader, writer = await self._connect()
         try:
             async with asyncio.timeout(limits.FLEET_PROXY_RESPONSE_S_MAX):
                 writer.write(line.encode() + b"\n")
@@ -146,3 +177,10 @@ class RuntimeApi:
             raise NoProxy("HAProxy does not respond") from None
         finally:
             writer.close()
+
+    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        with socket_path(self._directory, "haproxy.sock") as path:
+            try:
+                return await asyncio.open_unix_connection(path)
+            except (FileNotFoundError, ConnectionRefusedError):
+                raise NoProxy("HAProxy does not run; its log says why ('kv logs haproxy')") from None

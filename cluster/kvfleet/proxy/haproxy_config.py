@@ -6,6 +6,8 @@
    the connection ended without a response.
 3. Headers that describe the client are set here. A client's own are dropped, unless it is a trusted proxy.
 4. A caller is identified by its certificate, or else by its token. The token never reaches a service.
+5. The circuit breaker (`errors_max`) never takes a service down. Each slot sN has a twin bN, a backup server at the
+   same address without a breaker, and the twins get the requests while all slots are ejected.
 
 Names of our own contain a dot, which those of services cannot.
 """
@@ -25,17 +27,21 @@ from kvstore.config import Address
 
 SLOTS_MIN: Final = 8
 CHECK_INTERVAL_S: Final = 1
+LOG_SOCKET: Final = "haproxy-log.sock"
+_CLIENT_S_MIN: Final = 60
 _NOWHERE: Final = ("127.0.0.1", 1)
 _SETTINGS: Final = """# Written by kv agent, again with each change.
 global
     stats socket unix@haproxy.sock mode 600 level admin expose-fd listeners
     description -
-    hard-stop-after 5m
-    log stdout format raw daemon {log_level}{user}
+    mworker-max-reloads {old_workers}
+    log stdout format raw daemon {log_level}
+    log unix@{log_socket} len {line_bytes} format raw daemon info{user}
 defaults
     mode http
     timeout connect 2s
-    timeout client 60s
+    timeout client {client_s}s
+    timeout http-keep-alive {idle_s}s
     timeout server 60s
     timeout tunnel {tunnel_s}s
     timeout client-fin 30s
@@ -81,6 +87,7 @@ class Server(NamedTuple):
 class Frontend(NamedTuple):
     """How this host takes requests: the settings of its agent (`kvfleet.agent.settings`), and the files of TLS. `user`:
     of HAProxy's workers, "" to stay as it is. `tokens`: the names of callers, by the SHA-256 of their tokens.
+    `idle_s`: how long a connection stays open between requests.
     """
 
     listen: Address | None
@@ -88,6 +95,7 @@ class Frontend(NamedTuple):
     trusted: tuple[str, ...] = ()
     acme: Address | None = None
     access_log: bool = True
+    idle_s: int = limits.FLEET_PROXY_IDLE_S
     user: str = ""
     tls: TlsFiles = TlsFiles()
     tokens: Mapping[str, str] = MappingProxyType({})
@@ -99,6 +107,10 @@ class Backend(NamedTuple):
     name: str
     route: Route
     probe: Probe
+
+    def servers_of(self, number: int) -> list[str]:
+        """The names of the servers of a slot, which counts from 1; rule 5."""
+        return [f"s{number}", f"b{number}"] if self.route.errors_max else [f"s{number}"]
 
 
 def fill_slots(before: list[Server], wanted: Mapping[tuple[str, int], Server]) -> list[Server]:
@@ -131,9 +143,19 @@ def slot_commands(slot: str, server: Server) -> Iterator[str]:
 def configuration(frontend: Frontend, backends: Iterable[Backend], slots: Mapping[str, list[Server]]) -> str:
     """The whole file. Of two routes that match, the one with a host wins, and of these the longer path."""
     user, level = f"\n    user {frontend.user}" if frontend.user else "", "info" if frontend.access_log else "notice"
-    ordered = sorted(backends, key=_precedence)
+    ordered = sorted(backends, key=lambda backend: backend.name)
+    settings = _SETTINGS.format(
+        user=user,
+        old_workers=limits.FLEET_PROXY_OLD_WORKERS_MAX,
+        log_level=level,
+        log_socket=LOG_SOCKET,
+        line_bytes=limits.FLEET_PROXY_LINE_BYTES_MAX,
+        client_s=max(frontend.idle_s, _CLIENT_S_MIN),  # for HTTP/2 this is the idle timeout
+        idle_s=frontend.idle_s,
+        tunnel_s=limits.FLEET_TUNNEL_IDLE_S,
+    )
     text = [
-        _SETTINGS.format(user=user, log_level=level, tunnel_s=limits.FLEET_TUNNEL_IDLE_S),
+        settings,
         _section("frontend kv.requests", _frontend(frontend, ordered)),
         _OWN_BACKENDS,
     ]
@@ -159,20 +181,21 @@ def read_slots(text: str) -> dict[str, list[Server]]:
 
 def structure(text: str) -> str:
     """A digest of everything in a file that only a reload changes."""
-    return hashlib.sha256(re.sub(r"(?m)^(    server s\d+|    description) .*", r"\1", text).encode()).hexdigest()[:16]
+    return hashlib.sha256(re.sub(r"(?m)^(    server [sb]\d+|    description) .*", r"\1", text).encode()).hexdigest()[
+        :16
+    ]
 
 
-def _precedence(backend: Backend) -> tuple[bool, bool, int, str]:
-    route = backend.route
-    return not route.host, route.host.startswith("*"), -len(route.path), backend.name
+def _precedence(host: str, path: str) -> tuple[bool, bool, int]:
+    return not host, host.startswith("*"), -len(path)
 
 
 def _address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _condition(route: Route) -> str:
-    host, path = route.host, route.path.rstrip("/")
+def _condition(host: str, path: str) -> str:
+    path = path.rstrip("/")
     if host.startswith("*"):
         flags = "-m end --" if host.startswith("*-") else "-m end"  # HAProxy takes "-api.example" for a flag
         host = f"{{ req.hdr(host),host_only,lower {flags} {host[1:]} }}" if host[1:] else ""
@@ -200,11 +223,13 @@ def _frontend(frontend: Frontend, backends: list[Backend]) -> Iterator[str]:
     yield f"log-format '{_ACCESS_LOG}'"
     yield "http-request set-var(txn.host) req.hdr(host),host_only"
     yield from _forwarded_headers(frontend.trusted)
+    yield from _client_address(frontend.trusted)
     yield from _identity(frontend.tokens)
     if frontend.acme is not None:
         yield "use_backend kv.acme if { path -m beg /.well-known/acme-challenge/ }"
-    for each in backends:
-        yield f"use_backend {each.name} if {_condition(each.route)}"
+    routes = [(pattern, each.name) for each in backends for pattern in each.route.patterns]
+    for pattern, name in sorted(routes, key=lambda route: _precedence(*route[0])):
+        yield f"use_backend {name} if {_condition(*pattern)}"
     yield "default_backend kv.nothing"
 
 
@@ -216,6 +241,15 @@ def _forwarded_headers(trusted: tuple[str, ...]) -> Iterator[str]:
     yield "option forwardfor"
     for name, value in (("Proto", "%[ssl_fc,iif(https,http)]"), ("Host", "%[req.hdr(host)]"), ("Port", "%[dst_port]")):
         yield f"http-request set-header X-Forwarded-{name} {value} unless {{ req.hdr(X-Forwarded-{name}) -m found }}"
+
+
+def _client_address(trusted: tuple[str, ...]) -> Iterator[str]:
+    """Sets txn.client to the nearest address in X-Forwarded-For that is not a trusted proxy's."""
+    if trusted:
+        yield "http-request set-var(txn.client) src"
+        yield from (f"acl client_is_proxy var(txn.client) -m ip {each}" for each in trusted)
+        for hop in range(1, limits.FLEET_PROXY_HOPS_MAX + 1):
+            yield f"http-request set-var(txn.client) req.hdr_ip(X-Forwarded-For,-{hop}) if client_is_proxy"
 
 
 def _identity(tokens: Mapping[str, str]) -> Iterator[str]:
@@ -240,7 +274,8 @@ def _only_callers(name: str, callers: tuple[str, ...], dry_run: bool) -> Iterato
 
 def _backend(frontend: Frontend, backend: Backend, servers: list[Server]) -> Iterator[str]:
     route = backend.route
-    yield f"balance {route.balance}"
+    forwarded = route.balance == "source" and frontend.trusted
+    yield "balance hash var(txn.client)" if forwarded else f"balance {route.balance}"
     if route.balance == "source":
         yield "hash-type consistent"
     if route.sticky:  # its value is a hash of the instance's address, the same on every host
@@ -256,10 +291,19 @@ def _backend(frontend: Frontend, backend: Backend, servers: list[Server]) -> Ite
     if route.body_mib:
         yield from _body_limit(route.body_mib)
     yield "http-request disable-l7-retry unless METH_GET or { method OPTIONS }"
-    yield from _checks(backend.probe, route.errors_max)
+    yield from _checks(backend.probe)
+    if route.errors_max:  # rule 5
+        yield "option allbackups"
+        yield "default-server backup"
+        yield from _servers("b", servers)
+        yield f"default-server no-backup observe layer7 error-limit {route.errors_max} on-error mark-down"
+    yield from _servers("s", servers)
+
+
+def _servers(prefix: str, servers: list[Server]) -> Iterator[str]:
     for number, each in enumerate(servers, 1):
         state = "" if each.state == "ready" else " disabled"
-        yield f"server s{number} {_address(each.host, each.port)} weight {each.weight}{state}"
+        yield f"server {prefix}{number} {_address(each.host, each.port)} weight {each.weight}{state}"
 
 
 def _deny(status: int, reason: str, condition: str) -> str:
@@ -281,10 +325,10 @@ def _body_limit(mib: int) -> Iterator[str]:
     yield _deny(411, "the request needs a Content-Length", f"{{ req.hdr(transfer-encoding) -m found }} || {streamed}")
 
 
-def _checks(probe: Probe, errors_max: int) -> Iterator[str]:
+def _checks(probe: Probe) -> Iterator[str]:
     if probe.path:
         yield "option httpchk"
-        yield f"http-check send meth GET uri {probe.path} ver HTTP/1.1 hdr Host {probe.host}"
+        headers = "".join(f" hdr {name} {value}" for name, value in probe.headers.items())
+        yield f"http-check send meth GET uri {probe.path} ver HTTP/1.1{headers}"
     yield f"timeout check {round(1000 * probe.timeout_s)}ms"
-    observe = f" observe layer7 error-limit {errors_max} on-error mark-down" if errors_max else ""
-    yield f"default-server check inter {CHECK_INTERVAL_S}s downinter 2s fall 2 rise 1 tcp-ut 10s{observe}"
+    yield f"default-server check inter {CHECK_INTERVAL_S}s downinter 2s fall 2 rise 1 tcp-ut 10s"

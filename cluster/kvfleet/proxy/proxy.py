@@ -5,6 +5,7 @@
    store.
 3. The results of HAProxy's own checks are reported (`report`): a deployment waits for them.
 4. A release on trial that fails too many requests gets no more of them at once, also without the store.
+5. Requests that wait for a frozen host are ended (`kvfleet.proxy.frozen_servers`).
 """
 
 import asyncio
@@ -35,7 +36,8 @@ from kvfleet.proxy.backends import (
     with_shares,
 )
 from kvfleet.proxy.certificates import Certificates
-from kvfleet.proxy.haproxy import NoProxy, RuntimeApi, Stats, program, worker_user
+from kvfleet.proxy.frozen_servers import FrozenServers
+from kvfleet.proxy.haproxy import NoProxy, RuntimeApi, Slot, Stats, program, worker_user
 from kvfleet.proxy.haproxy_config import (
     CHECK_INTERVAL_S,
     SLOTS_MIN,
@@ -49,6 +51,7 @@ from kvfleet.proxy.haproxy_config import (
     structure,
 )
 from kvfleet.proxy.request_counts import RequestCounts
+from kvfleet.proxy.request_durations import RequestDurations
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.rows import Check, ServiceInstance
@@ -63,9 +66,6 @@ _STARTS_S: Final = 5.0
 _POLL_S: Final = 0.1
 _RETRY_S: Final = 0.5
 _RELOADS_MAX: Final = 10
-
-Slot = tuple[str, str]
-"""The names of a backend and of a server in it."""
 
 
 class _Occupant(NamedTuple):
@@ -98,7 +98,7 @@ class CheckResults:
 
     def status(self) -> ProxyStatus:
         """The results by instance."""
-        up = sorted(each.instance_id for each in self._slots.values() if each.check == "")
+        up = sorted({each.instance_id for each in self._slots.values() if each.check == ""})
         return ProxyStatus(tuple(up), {each.instance_id: each.check for each in self._slots.values() if each.check})
 
 
@@ -118,6 +118,7 @@ class Proxy:
         self.problem = ""
         self.reloads = self.failures = 0
         self.requests = RequestCounts()
+        self.durations = RequestDurations(self.requests.routes)
         self._agent = agent
         self._registry = agent.registry
         self._runner = runner
@@ -133,6 +134,7 @@ class Proxy:
         self._loaded = ""
         self._resolver = Resolver()
         self._results = CheckResults()
+        self._frozen = FrozenServers()
         self._judge = Judge()
         self._releases: dict[Slot, int] = {}
         self._missing: dict[tuple[str, str, int], float] = {}
@@ -160,6 +162,7 @@ class Proxy:
 
     async def begin(self) -> None:
         """From now on it follows the registry."""
+        self.durations.listen(self._directory, self._frontend.user)
         self._task = asyncio.create_task(self._run())
 
     async def end(self) -> None:
@@ -167,6 +170,8 @@ class Proxy:
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
+        self.durations.close()
+        self._api.close()
         await self._resolver.close()
 
     async def _run(self) -> None:
@@ -215,6 +220,9 @@ class Proxy:
         now = asyncio.get_running_loop().time()
         worker, stats, refusals = await self._api.stats()
         self._results.observe(stats, now)
+        for slot in self._frozen.observe(stats, self._registry.silent):
+            log.warning("ending the requests of a frozen instance", service=slot[0])
+            await self._api.execute([f"shutdown sessions server {'/'.join(slot)}"])
         tallies = self.requests.observe(worker, stats, refusals)
         handled = [(slot[0], self._releases[slot], each) for slot, each in tallies.items() if slot in self._releases]
         if self._judge.observe(handled, now):
@@ -224,24 +232,28 @@ class Proxy:
         backends: list[Backend] = []
         slots: dict[str, list[Server]] = {}
         instances: dict[Slot, ServiceInstance] = {}
+        hosts: dict[Slot, str] = {}
         deployed = self._deployed.services
         self._judge.follow({name: each.traffic for name, each in deployed.items()}, asyncio.get_running_loop().time())
-        for name in self._registry.names():
+        for name in sorted({*self._registry.names(), *deployed}):
             service = self._registry.service(name)
             if (route := current_route(service, deployed.get(name))) is None:
                 continue
-            self.requests.routes[name] = route.host + route.path or "/"
+            self.requests.routes[name] = route.label
             members = members_of(service, route, self._resolver.resolve)
             members = with_shares(members, self._judge.traffic(name), route)
             checked = members.values() or [each.instance for each in service.instances]
-            backends.append(Backend(name, route, common_probe(checked)))
+            backends.append(backend := Backend(name, route, common_probe(checked)))
             slots[name] = self._fill(name, members)
+            host_names = {(each.instance.host, each.instance.port): each.host_name for each in service.instances}
             for number, server in enumerate(slots[name], 1):
-                if server.state == "ready" and server in members:
-                    instances[name, f"s{number}"] = members[server]
-        await self._apply(self._configuration(backends, slots), slots, everything)
+                if server.state == "ready" and (member := members.get(server)):
+                    for slot in ((name, each) for each in backend.servers_of(number)):
+                        instances[slot], hosts[slot] = member, host_names[member.host, member.port]
+        await self._apply(backends, slots, everything)
         self._releases = {slot: release_number(each) for slot, each in instances.items()}
         self._results.place(instances, asyncio.get_running_loop().time())
+        self._frozen.place(hosts)
 
     def _configuration(self, backends: Iterable[Backend], slots: Mapping[str, list[Server]]) -> str:
         tokens = caller_tokens(self._deployed.services, self._deployed.running)
@@ -262,8 +274,9 @@ class Proxy:
                 del self._missing[key]
         return fill_slots(before, wanted)
 
-    async def _apply(self, text: str, slots: dict[str, list[Server]], everything: bool) -> None:
+    async def _apply(self, backends: list[Backend], slots: dict[str, list[Server]], everything: bool) -> None:
         """The file first, then HAProxy: one that starts meanwhile reads the file."""
+        text = self._configuration(backends, slots)
         if text == self._text and not everything:
             return
         if (digest := structure(text)) != structure(self._text):
@@ -274,10 +287,11 @@ class Proxy:
             await self._reload(digest)
         await self._api.execute(
             command
-            for name, servers in slots.items()
-            for at, server in enumerate(servers)
-            if everything or [server] != before.get(name, [])[at : at + 1]
-            for command in slot_commands(f"{name}/s{at + 1}", server)
+            for backend in backends
+            for at, server in enumerate(slots[backend.name])
+            if everything or [server] != before.get(backend.name, [])[at : at + 1]
+            for name in backend.servers_of(at + 1)
+            for command in slot_commands(f"{backend.name}/{name}", server)
         )
 
     async def _reload(self, digest: str) -> None:
@@ -291,6 +305,7 @@ class Proxy:
             pid = self._runner.supervisor.status(TASK).pid
             if pid is not None:
                 log.info("haproxy reloads")
+                await self._api.stay_connected(self._frontend.idle_s)
                 self.reloads += 1
                 os.kill(pid, signal.SIGUSR2)  # one that arrives during a reload is lost
             await asyncio.sleep(_RETRY_S)

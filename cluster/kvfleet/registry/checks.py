@@ -9,12 +9,13 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
+from urllib.parse import urlsplit
 
 import aiohttp
 import msgspec
 
 from kvfleet import limits
-from kvfleet.registry.rows import Check, HealthState, HealthStatus, ServiceInstance, checked_route
+from kvfleet.registry.rows import Check, HealthState, HealthStatus, ServiceInstance, checked_routes
 from kvstore.errors import BadRequest
 
 _OUTPUT_BYTES_MAX: Final = 4_096
@@ -24,23 +25,28 @@ _LOOPBACK_S_MAX: Final = 1.0
 
 
 class Probe(NamedTuple):
-    """The request of a check, the same from the agent and from HAProxy: a GET of `path` in HTTP/1.1 with `host` as its
-    Host header, which passes with a status from 200 to 399 within `timeout_s`. Without a path, a connection.
+    """The request of a check, the same from the agent and from HAProxy: a GET of `path` in HTTP/1.1 with `headers`,
+    which passes with a status from 200 to 399 within `timeout_s`. Without a path, a connection.
     """
 
     path: str
     host: str
     timeout_s: float
 
+    @property
+    def headers(self) -> dict[str, str]:
+        """Those of an HTTPS request through the proxy, so that the application does not redirect it to HTTPS."""
+        return {"Host": self.host, "X-Forwarded-Proto": "https"} if self.host else {}
+
 
 def probe_of(instance: ServiceInstance) -> Probe:
-    """The Host is that of the route, because applications refuse others (Django's ALLOWED_HOSTS): "www.example" for
+    """The Host is the first route's, because applications refuse others (Django's ALLOWED_HOSTS): "www.example" for
     "*.example", "localhost" for a route that is only a path, and "" (the instance's address) without a route.
     """
     host = ""
     if route := instance.metadata.get("route"):
         with suppress(BadRequest):
-            host = checked_route(route)[0]
+            host = checked_routes(route)[0][0]
             host = "localhost" if host in ("", "*") else host.replace("*", "www")
     return Probe(instance.check.http, host, instance.check.timeout_s)
 
@@ -123,12 +129,22 @@ class Checker:
             self._http = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
         host = f"[{instance.host}]" if ":" in instance.host else instance.host
         probe = probe_of(instance)
-        url, headers = f"http://{host}:{instance.port}{probe.path}", {"Host": probe.host} if probe.host else {}
-        async with self._http.get(url, headers=headers, allow_redirects=False) as response:
-            if 200 <= response.status < 400:
+        path = probe.path
+        while True:
+            url = f"http://{host}:{instance.port}{path}"
+            async with self._http.get(url, headers=probe.headers, allow_redirects=False) as response:
+                if not 200 <= response.status < 400:
+                    text = (await response.content.read(_OUTPUT_BYTES_MAX)).decode(errors="replace")
+                    return f"GET {path}: {response.status} {response.reason}: {text}"
+                location = urlsplit(response.headers.get("Location", "") if response.status >= 300 else "")
+            page, question_mark, query = path.partition("?")
+            if location.hostname not in (None, probe.host or instance.host):
                 return None
-            text = (await response.content.read(_OUTPUT_BYTES_MAX)).decode(errors="replace")
-            return f"GET {instance.check.http}: {response.status} {response.reason}: {text}"
+            if probe.host and (location.scheme, location.path) == ("https", page):
+                return f"GET {path}: redirected to HTTPS: the application must trust the header X-Forwarded-Proto"
+            if location.path != f"{page}/" or page.endswith("/"):
+                return None
+            path = f"{page}/{question_mark}{query}"  # Django and Flask redirect to the page with its trailing slash
 
 
 async def _connect(instance: ServiceInstance) -> None:

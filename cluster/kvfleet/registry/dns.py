@@ -184,8 +184,9 @@ def _fit(reply: DNSRecord, records: list[_Records], options: list[RR], size: int
 
 
 def _pack(reply: DNSRecord, records: list[_Records], options: list[RR]) -> bytes:
-    additional = {each.additional.rname: each.additional for each in records if each.additional is not None}
-    reply.rr, reply.ar = [each.answer for each in records], [*additional.values(), *options]
+    # An address is repeated for each instance on its host: HAProxy gives every additional record to one server only.
+    additional = [each.additional for each in records if each.additional is not None]
+    reply.rr, reply.ar = [each.answer for each in records], [*additional, *options]
     return bytes(reply.pack())
 
 

@@ -197,12 +197,18 @@ def _health(instance: ServiceInstance) -> str:
     return "unhealthy" if status.status is HealthState.UNHEALTHY or status.error_message else ""
 
 
-def checked_route(route: str) -> tuple[str, str]:
-    """Host, in lower case, and path of a route, each "" if the route leaves it out. Raises BadRequest."""
-    host, slash, path = route.partition("/")
-    if (host and not _ROUTED.fullmatch(host)) or (slash and not URL_PATH.fullmatch(slash + path)):
-        raise BadRequest(f"{route!r} is not a route: HOST, /PATH or both, as in shop.example/api")
-    return host.lower(), slash + path
+def checked_routes(routes: str) -> tuple[tuple[str, str], ...]:
+    """Host, in lower case, and path of each of the routes that spaces separate; "" for a part that a route leaves out.
+    Raises BadRequest.
+    """
+    parsed = []
+    for route in routes.split(" "):
+        host, slash, path = route.partition("/")
+        valid = (not host or _ROUTED.fullmatch(host)) and (not slash or URL_PATH.fullmatch(slash + path))
+        if not valid or (routes and not route):
+            raise BadRequest(f"{route or routes!r} is not a route: HOST, /PATH or both, as in shop.example/api")
+        parsed.append((host.lower(), slash + path))
+    return tuple(dict.fromkeys(parsed))
 
 
 def checked_host(name: str) -> str:

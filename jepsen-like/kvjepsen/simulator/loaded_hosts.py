@@ -34,6 +34,7 @@ from kvfleet.proxy.firewall import Firewall, NoFirewall
 from kvfleet.proxy.haproxy import NoProxy, Stats
 from kvfleet.proxy.haproxy_config import Frontend, Server, read_slots, structure
 from kvfleet.proxy.proxy import Proxy
+from kvfleet.proxy.request_durations import RequestDurations
 from kvfleet.registry import agent as agents
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.checks import Checker
@@ -128,6 +129,12 @@ class SimHAProxy:
         if structure(self.file.read_text()) != structure(self.text):
             self.load()
         return f"description: {structure(self.text)}"
+
+    async def stay_connected(self, _seconds: int) -> None:
+        """A simulated reload leaves no old worker."""
+
+    def close(self) -> None:
+        """It has no connections."""
 
     async def execute(self, commands: Iterable[str]) -> None:
         """`set server`."""
@@ -367,6 +374,7 @@ def loaded_hosts(nodes: tuple[str, ...], seed: int) -> Iterator[LoadedHosts]:
             (Resolver, "_refresh", mock.AsyncMock()),  # there is no DNS
             (proxy, "program", lambda: "haproxy"),
             (Proxy, "_validate", mock.AsyncMock()),
+            (RequestDurations, "listen", mock.Mock()),  # there are no sockets
             (firewall, "nft", hosts.nft),
         ):
             stack.enter_context(mock.patch.object(owner, name, substitute))

@@ -53,7 +53,7 @@ def haproxy_with_callers(directory: Path, pki: Pki, without: str) -> Iterator[Pr
     frontend = Frontend(Address("127.0.0.1", host.port), Address("127.0.0.1", host.tls_port), tls=tls, tokens=tokens)
     options = {"users": {"callers": ("billing",)}, "dry": {"callers": (), "callers_dry_run": True}, "open": {}}
     backends = [
-        Backend(name, Route(f"{name}.example", "", **each), Probe("", "", 60)) for name, each in options.items()
+        Backend(name, Route(((f"{name}.example", ""),), **each), Probe("", "", 60)) for name, each in options.items()
     ]
     text = configuration(frontend, backends, {name: [Server("127.0.0.1", port, 1, "ready")] for name in options})
     (directory / "cfg").write_text("".join(line for line in text.splitlines(True) if without not in line))

@@ -64,7 +64,8 @@ def service_table(name: str, settings: str, strategy: str = "") -> str:
 class ProxiedHost:
     """`api`, `port`, `tls_port`: of the agent, and of HAProxy. `settings` may name {tls_port}."""
 
-    def __init__(self, directory: Path, endpoints: str, settings: str) -> None:
+    def __init__(self, directory: Path, endpoints: str, settings: str, name: str = "web") -> None:
+        self.agent_pid = 0
         self.directory = directory
         self.api, self.port, self.tls_port = free_ports(3)
         self.env = {
@@ -76,7 +77,7 @@ class ProxiedHost:
         }
         (directory / "app.py").write_text(APPLICATION)
         (directory / "agent.toml").write_text(
-            f'[agent]\nname = "web"\nlisten = "127.0.0.1:{self.api}"\nlisten_proxy = "127.0.0.1:{self.port}"\n'
+            f'[agent]\nname = "{name}"\nlisten = "127.0.0.1:{self.api}"\nlisten_proxy = "127.0.0.1:{self.port}"\n'
             f'address = "127.0.0.1"\nservices = ["*"]\nuser = "{"root" if os.geteuid() == 0 else ""}"\n'
             + settings.format(tls_port=self.tls_port)
         )
@@ -113,10 +114,11 @@ class ProxiedHost:
 
 
 @contextmanager
-def proxied_host(directory: Path, endpoints: str, settings: str = "") -> Iterator[ProxiedHost]:
-    host = ProxiedHost(directory, endpoints, settings)
+def proxied_host(directory: Path, endpoints: str, settings: str = "", name: str = "web") -> Iterator[ProxiedHost]:
+    host = ProxiedHost(directory, endpoints, settings, name)
     with (directory / "log").open("ab") as log:
         agent = subprocess.Popen([sys.executable, "-m", "kvcli", "agent"], cwd=directory, env=host.env, stderr=log)
+    host.agent_pid = agent.pid
     try:
         wait_for(lambda: host.curl("nothing", "/")[0] == 404, within_s=120)
         yield host

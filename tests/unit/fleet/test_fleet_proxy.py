@@ -18,12 +18,15 @@ from kvfleet.deploy.deployed import Deployed
 from kvfleet.deploy.releases import ServiceSpec, checked_spec
 from kvfleet.deploy.reports import ProxyStatus, proxy_objection
 from kvfleet.deploy.routes import Route
+from kvfleet.deploy.traffic import Traffic
 from kvfleet.process.supervisor import Status
 from kvfleet.proxy.backends import Resolver, common_probe, current_route, members_of, registered_route
 from kvfleet.proxy.certificates import Certificates
+from kvfleet.proxy.frozen_servers import FrozenServers
 from kvfleet.proxy.haproxy import NoProxy, Stats, command_lines, parse_stats
 from kvfleet.proxy.haproxy_config import Backend, Frontend, Server, configuration, fill_slots, slot_commands
 from kvfleet.proxy.proxy import TASK, CheckResults, Proxy
+from kvfleet.proxy.request_durations import RequestDurations
 from kvfleet.registry.checks import Checker, Probe, probe_of
 from kvfleet.registry.registry import Placed, Service
 from kvfleet.registry.rows import Check, HealthState, HealthStatus, ServiceInstance
@@ -34,7 +37,7 @@ from tests.support.pki import Pki
 HAPROXY = shutil.which("haproxy", path="/usr/sbin:/usr/bin")
 A, B, C = (Server("10.0.0.1", port, 1, "ready") for port in (1001, 1002, 1003))
 
-ANY = Route("", "/")
+ANY = Route((("", "/"),))
 ODD = "/a-._~!$&()*+,;=:@%20%s"
 """Every kind of character that a path may have."""
 
@@ -88,7 +91,7 @@ def test_where_every_check_fails_the_last_instances_stay() -> None:
 
 def test_the_newest_route_counts_and_what_is_none_is_left_out() -> None:
     assert registered_route(service(instance(1, route="a.example"), instance(2, route="B.example/x"))) == (
-        Route("b.example", "/x")
+        Route((("b.example", "/x"),))
     )
     assert registered_route(service(instance(1, route="a.example/x }\n  bind :1"))) is None
 
@@ -114,11 +117,11 @@ def test_what_another_host_writes_is_no_line_of_the_configuration(wrong: dict[st
 def test_the_route_of_the_path_with_every_character_is_one() -> None:
     found = registered_route(service(instance(1, route=f"odd.example{ODD}")))
     assert found is not None
-    assert found.path == ODD
+    assert found.patterns == (("odd.example", ODD),)
 
 
 def test_a_route_that_would_get_no_requests_is_not_deployed() -> None:
-    for route in ("", "shop.example", "/api", "*.example/a"):
+    for route in ("", "shop.example", "/api", "*.example/a", "a.example b.example/x"):
         checked_spec("shop", ServiceSpec(command="true", route=route))
     with pytest.raises(BadRequest, match="'a_b.example' is not a route"):
         checked_spec("shop", ServiceSpec(command="true", route="a_b.example"))
@@ -127,12 +130,12 @@ def test_a_route_that_would_get_no_requests_is_not_deployed() -> None:
 @pytest.mark.skipif(HAPROXY is None, reason="needs haproxy")
 def test_haproxy_takes_every_kind_of_route(tmp_path: Path) -> None:
     backends = [
-        Backend("all", Route("", "/", callers=()), Probe("", "", 2.0)),
-        Backend("api", Route("", "/api", "leastconn", callers=("a", "b")), Probe("/up?deep=1", "localhost", 0.1)),
-        Backend("shop", Route("shop.example", "", "source", 5), Probe("/up", "shop.example", 5.0)),
-        Backend("cart", Route("shop.example", "/cart", errors_max=5, timeout_s=600), Probe("", "", 2.0)),
-        Backend("other", Route("*.example", "/", body_mib=1, sticky=True, encrypted=True), Probe("", "", 2.0)),
-        Backend("odd", Route("odd.example", ODD, errors_max=1_000_000), Probe(ODD, "odd.example", 2.0)),
+        Backend("all", Route((("", "/"),), callers=()), Probe("", "", 2.0)),
+        Backend("api", Route((("", "/api"),), "leastconn", callers=("a", "b")), Probe("/up?deep=1", "localhost", 0.1)),
+        Backend("shop", Route((("shop.example", ""),), "source", 5), Probe("/up", "shop.example", 5.0)),
+        Backend("cart", Route((("shop.example", "/cart"),), errors_max=5, timeout_s=600), Probe("", "", 2.0)),
+        Backend("other", Route((("*.example", "/"),), body_mib=1, sticky=True, encrypted=True), Probe("", "", 2.0)),
+        Backend("odd", Route((("odd.example", ODD),), errors_max=1_000_000), Probe(ODD, "odd.example", 2.0)),
     ]
     places = {each.name: [A, Server("::1", 8000, 3, "drain"), Server(), Server()] for each in backends}
     text = configuration(
@@ -141,11 +144,15 @@ def test_haproxy_takes_every_kind_of_route(tmp_path: Path) -> None:
     order = [line.split()[1] for line in text.splitlines() if "use_backend" in line]
     assert order == ["odd", "cart", "shop", "other", "api", "all"]
     for line in (
-        "http-check send meth GET uri /up ver HTTP/1.1 hdr Host shop.example\n    timeout check 5000ms",
+        "http-check send meth GET uri /up ver HTTP/1.1 hdr Host shop.example hdr X-Forwarded-Proto https\n",
+        "timeout check 5000ms",
+        "balance hash var(txn.client)",
+        "timeout http-keep-alive 65s",
         "timeout server 600s",
         "timeout tunnel 3600s",
     ):
         assert line in text
+    assert "hard-stop-after" not in text
     (tmp_path / "haproxy.cfg").write_text(text)
     checked = subprocess.run(
         [HAPROXY, "-c", "-f", tmp_path / "haproxy.cfg"], cwd=tmp_path, capture_output=True, text=True
@@ -183,7 +190,7 @@ async def test_that_haproxy_does_not_run_is_no_news_while_it_is_started(
 
 @pytest.mark.parametrize(
     ("route", "host"),
-    [("Shop.example/api", "shop.example"), ("*.example", "www.example"), ("/api", "localhost"), ("", ""), ("a b", "")],
+    [("Shop.example/api", "shop.example"), ("*.example", "www.example"), ("/api", "localhost"), ("", ""), ("a_b", "")],
 )
 def test_a_check_has_the_host_of_the_route(route: str, host: str) -> None:
     assert probe_of(checked_by(route, timeout_s=5.0)) == Probe("/up", host, 5.0)
@@ -258,9 +265,9 @@ def deployed(good: int, *specs: ServiceSpec) -> Deployed:
 def test_the_route_of_a_deployed_service_is_that_of_its_last_complete_release() -> None:
     old, new = ServiceSpec(route="a.example", timeout_s=300), ServiceSpec(route="b.example", encrypted=True)
     registered = service(instance(1, route="other.example"))
-    assert current_route(registered, deployed(1, old, new)) == Route("a.example", "", timeout_s=300)
-    assert current_route(registered, deployed(2, old, new)) == Route("b.example", "", encrypted=True)
-    assert current_route(registered, deployed(1, ServiceSpec(), new)).host == "b.example"
+    assert current_route(registered, deployed(1, old, new)) == Route((("a.example", ""),), timeout_s=300)
+    assert current_route(registered, deployed(2, old, new)) == Route((("b.example", ""),), encrypted=True)
+    assert current_route(registered, deployed(1, ServiceSpec(), new)).label == "b.example"
     assert current_route(registered, deployed(1, ServiceSpec())) is None
 
 
@@ -288,6 +295,82 @@ def test_a_certificate_is_replaced_only_by_one_that_works(tmp_path: Path) -> Non
 
 
 def test_a_wildcard_before_a_hyphen_is_no_flag_of_haproxy() -> None:
-    backend = Backend("shop", Route("*-api.example", ""), Probe("", "", 2.0))
+    backend = Backend("shop", Route((("*-api.example", ""),)), Probe("", "", 2.0))
     text = configuration(Frontend(Address("127.0.0.1", 8080)), [backend], {"shop": [A]})
     assert "use_backend shop if { req.hdr(host),host_only,lower -m end -- -api.example }" in text
+
+
+def test_route_stays_without_instances_once_it_has_served() -> None:
+    spec = ServiceSpec(route="a.example/api")
+    assert current_route(service(), deployed(1, spec)).label == "a.example/api"
+    assert current_route(service(), deployed(0, spec)) is None
+    assert current_route(service(), deployed(1, ServiceSpec(), spec)) is None
+
+
+def test_canary_is_balanced_by_weight() -> None:
+    spec = ServiceSpec(route="a.example", balance="leastconn")
+    settled = deployed(1, spec, spec)
+    on_trial = settled._replace(rollout=releases.Rollout(1, traffic=Traffic(2, 0.05)))
+    assert [current_route(service(), each).balance for each in (settled, on_trial)] == ["leastconn", "roundrobin"]
+
+
+def test_each_route_of_a_service_has_its_own_precedence() -> None:
+    routes = {"a": (("", "/"), ("shop.example", "/cart")), "b": (("shop.example", ""),)}
+    backends = [Backend(name, Route(patterns), Probe("", "", 2.0)) for name, patterns in routes.items()]
+    text = configuration(Frontend(Address("127.0.0.1", 8080)), backends, {"a": [A], "b": [B]})
+    assert [line.split()[1] for line in text.splitlines() if "use_backend" in line] == ["a", "b", "a"]
+
+
+@pytest.mark.parametrize(
+    ("path", "problem"),
+    [
+        ("/trusting", "GET /trusting: 500"),
+        ("/distrusting", "redirected to HTTPS"),
+        ("/slash", "GET /slash/: 500"),
+        ("/private", None),
+    ],
+)
+async def test_check_reaches_the_health_page_behind_a_redirect(path: str, problem: str | None) -> None:
+    async def broken(request: web.BaseRequest) -> web.Response:
+        locations = {"/distrusting": "https://shop.example/distrusting", "/slash": "/slash/", "/private": "/login"}
+        if request.headers.get("X-Forwarded-Proto") != "https":
+            return web.Response(status=301, headers={"Location": "https://elsewhere.example/"})
+        if request.path in locations:
+            return web.Response(status=301, headers={"Location": locations[request.path]})
+        return web.Response(status=500)
+
+    checker = Checker()
+    async with RawTestServer(broken) as server:
+        found = await checker.problem(checked_by("shop.example", path, 60.0, server.port))
+    await checker.close()
+    assert found is None if problem is None else problem in found
+
+
+def test_requests_are_ended_only_if_checks_time_out_and_the_host_is_silent() -> None:
+    frozen, slot = FrozenServers(), ("shop", "s1")
+    frozen.place({slot: "web"})
+    refusing = Stats(*slot, "the connection is refused", active=1)
+    assert frozen.observe([refusing], {"web"}) == []
+    assert frozen.observe([refusing._replace(timed_out=True)], set()) == []
+    frozen.place({})  # the registry drops the instance of a silent host, and its checks end
+    assert frozen.observe([Stats(*slot, active=1)], {"web"}) == [slot]
+    frozen.place({slot: "other"})
+    assert frozen.observe([Stats(*slot, active=1)], {"web"}) == []
+
+
+def test_request_durations_have_bounded_labels() -> None:
+    line = '1/Jan/2027:00:00:00.000 ::1 {} "a" "{}" status={} bytes=1 ms={} service={} instance=a:1 end=-- caller=-'
+    durations = RequestDurations({"shop"})
+    for fields in (
+        ("GET", "/", 200, 12, "shop"),
+        ("GET", '/\\" status=500 bytes=1 ms=1 service=shop ', 200, 8, "shop"),
+        ("BREW", "/", -1, 5, "shop"),
+        ("GET", "/", 101, 3_600_000, "shop"),
+        ("GET", "/", 404, 0, "kv.nothing"),
+    ):
+        durations.observe(line.format(*fields).encode())
+    durations.observe(b"Server shop/s1 is DOWN")
+    assert {labels: (each.count, each.total) for labels, each in durations.histograms.items()} == {
+        ("shop", "GET", "200"): (2, pytest.approx(0.02)),
+        ("shop", "other", "other"): (1, 0.005),
+    }

@@ -223,3 +223,12 @@ def test_agents_give_a_change_the_same_index_and_a_new_one_reuses_none() -> None
     other.update(hosts, {"h1": HostInstances(many)}, 7, hosts)
     new.update(hosts, placed, 8, hosts)
     assert new.service("shop").index > other.index
+
+
+def test_dns_repeats_the_address_for_each_instance_on_one_host() -> None:
+    fleet = Fleet(1)
+    instances = (ServiceInstance(f"shop-{n}", "shop", "10.0.0.1", 8000 + n, 1, health_status=HEALTHY) for n in range(9))
+    fleet.placed["h1"] = HostInstances(tuple(instances))
+    fleet.tell("h1")
+    answer = ask(Names(fleet.registry, "consul"), "_shop._tcp.service.consul", "SRV")
+    assert [str(each.rdata) for each in answer.ar] == ["10.0.0.1"] * len(answer.rr) == ["10.0.0.1"] * 8

@@ -2,17 +2,26 @@
 
 import base64
 import json
+import os
+import shlex
+import shutil
+import signal
+import subprocess
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 from click.testing import CliRunner
 
 from kvcli.main import cli
-from kvfleet.deploy.releases import ServiceSpec
+from kvfleet.deploy.releases import DeploymentStrategy, ServiceSpec
+from kvfleet.kubernetes import releases
 from kvfleet.kubernetes.manifest import Workload, objects_of, unmapped_fields
+from kvfleet.process import shim
 from kvstore.errors import BadRequest
+from tests.support.steady import PATIENCE_S, wait_for
 
 LOCKED = "shop==1.4 --hash=sha256:00\n"
 
@@ -39,7 +48,7 @@ def test_a_worker_gets_no_service_and_a_routed_service_gets_an_ingress() -> None
 
 def test_the_readiness_probe_sends_the_host_of_the_route() -> None:
     (container,) = pod(health="/up", route="shop.example", port=9000)["containers"]
-    headers = [{"name": "Host", "value": "shop.example"}]
+    headers = [{"name": "Host", "value": "shop.example"}, {"name": "X-Forwarded-Proto", "value": "https"}]
     assert container["readinessProbe"]["httpGet"] == {"path": "/up", "port": "http", "httpHeaders": headers}
     assert container["ports"] == [{"name": "http", "containerPort": 9000}]
     assert {"name": "PORT", "value": "9000"} in container["env"]
@@ -76,7 +85,38 @@ def test_locked_versions_are_installed_unless_there_is_an_image() -> None:
 
 def test_a_command_reaches_the_shell_as_it_was_written() -> None:
     command = pod(command="echo $PORT $$ $(PORT)")["containers"][0]["command"]
-    assert command == ["/bin/sh", "-c", "echo $PORT $$$ $$(PORT)"]
+    assert command[-1] == "echo $PORT $$$ $$(PORT)"
+
+
+@pytest.mark.parametrize("text", ["{worker}", "cd / && {worker} | cat", "exec {worker}"])
+def test_text_command_gets_sigterm_as_process_1(text: str, tmp_path: Path) -> None:
+    isolated = ["unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child"]
+    if shutil.which("unshare") is None or subprocess.run([*isolated, "true"], capture_output=True).returncode:
+        pytest.skip("needs a PID namespace")
+    script = f"trap 'touch {tmp_path}/stopped; exit' TERM; touch {tmp_path}/started; while :; do sleep 0.05; done"
+    command = pod(command=text.format(worker=f"sh -c {shlex.quote(script)}"))["containers"][0]["command"]
+    with subprocess.Popen([*isolated, *(word.replace("$$", "$") for word in command)]) as runtime:
+        try:
+            wait_for((tmp_path / "started").exists)
+            os.kill(*shim.children(runtime.pid), signal.SIGTERM)
+            runtime.wait(PATIENCE_S)
+        finally:
+            runtime.kill()
+    assert (tmp_path / "stopped").exists()
+
+
+def test_deadline_limits_the_time_without_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    def rollout(pods_that_start: int) -> str:
+        clock = Mock(monotonic=lambda: now[0], sleep=lambda _: now.append(now.pop() + 1))
+        now = [0]
+        monkeypatch.setattr(releases, "time", clock)
+        ready = {"metadata": {"name": "a"}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}}
+        own = releases.Releases(Mock(get=lambda *_: [ready] * min(now[0] // 10, pods_that_start)), "shop")
+        monkeypatch.setattr(own, "_is_rolled_out", lambda _: min(now[0] // 10, pods_that_start) == 6)
+        strategy = DeploymentStrategy(min_ready_s=4, deadline_s=12)
+        return own._await_rollout(Workload(ServiceSpec(image="shop", replicas=6, strategy=strategy), "3.12"))
+
+    assert (rollout(6), rollout(5)) == ("", "not ready within 12 s")
 
 
 def test_scaling_is_an_autoscaler_that_owns_the_number_of_replicas() -> None:

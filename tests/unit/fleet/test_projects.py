@@ -148,8 +148,9 @@ async def test_groups_are_added_to_the_main_dependencies(tmp_path: Path) -> None
 
 @pytest.mark.parametrize(
     ("constraint", "version"),
-    [(">=3.9", "3.11"), (">=3.11.4,<4", "3.11"), (">= 3.12", "3.13"), ("^3.12", "3.13"), ("~3.12", "3.12"), ("*", "3.11"),
-     ("3.12", "3.12"), ("==3.12.*", "3.12"), ("~=3.12.1", "3.12"), ("3.9 || 3.13.*", "3.13"), (">=3.14", "3.14")],
+    [(">=3.9", "3.11"), (">=3.11.4,<4", "3.11"), (">= 3.12", "3.13"), ("^3.12", "3.13"), ("~3.12", "3.12"),
+     ("*", "3.11"), ("3.12", "3.12"), ("==3.12.*", "3.12"), ("~=3.12.1", "3.12"), ("3.9 || 3.13.*", "3.13"),
+     (">=3.14", "3.14")],
 )  # fmt: skip
 def test_python_is_this_one_or_an_installed_one_or_the_oldest_that_fits(constraint, version, monkeypatch) -> None:
     monkeypatch.setattr(python_versions, "PYTHON", "3.11")

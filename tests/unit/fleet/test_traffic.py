@@ -46,7 +46,10 @@ def test_no_cookie_keeps_a_client_on_a_rejected_release() -> None:
         for number in (1, 2)
     }
     for traffic, state in ((Traffic(2, excluded=(2,)), "maint"), (Traffic(2, 0.0), "ready")):
-        assert [each.state for each in with_shares(members, traffic, Route("", "", sticky=True))] == ["ready", state]
+        assert [each.state for each in with_shares(members, traffic, Route((("", ""),), sticky=True))] == [
+            "ready",
+            state,
+        ]
 
 
 @pytest.mark.parametrize(

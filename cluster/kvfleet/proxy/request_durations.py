@@ -1,0 +1,75 @@
+"""The durations of the requests that this host's HAProxy has handled, from a copy of its access log.
+
+HAProxy sends each line as a datagram and never waits, so lines are lost while the agent is stopped or far behind.
+"""
+
+import asyncio
+import os
+import pwd
+import re
+import socket
+from collections.abc import Container
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from kvfleet import limits
+from kvfleet.proxy.haproxy import socket_path
+from kvfleet.proxy.haproxy_config import LOG_SOCKET
+from kvstore.telemetry.metrics import Seconds
+
+# The host and the path are quoted, and their quotes escaped, so a client cannot forge the fields after them.
+_LINE: Final = re.compile(
+    rb'\S+ \S+ (\S+) (?:(?:"(?:[^"\\]|\\.)*+"|-) ){2}status=(-?\d+) bytes=\S+ ms=\+?(\d+) service=(\S+) '
+)
+_METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
+_STATUSES: Final = range(100, 600)
+_BUCKETS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
+_LINES_PER_TURN: Final = 256
+_OTHER: Final = "other"
+
+
+class RequestDurations:
+    """`histograms`: by service, method and status, for the services in `routed`."""
+
+    def __init__(self, routed: Container[str]) -> None:
+        self.histograms: dict[tuple[str, ...], Seconds] = {}
+        self._routed = routed
+        self._socket: socket.socket | None = None
+
+    def listen(self, directory: Path, user: str) -> None:
+        """Receive the lines of the HAProxy whose workers run as `user` ("": as the agent). Raises OSError."""
+        (directory / LOG_SOCKET).unlink(missing_ok=True)
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        with socket_path(directory, LOG_SOCKET) as path:
+            self._socket.bind(path)
+        os.chmod(directory / LOG_SOCKET, 0o600)
+        if user:
+            os.chown(directory / LOG_SOCKET, pwd.getpwnam(user).pw_uid, -1)
+        asyncio.get_running_loop().add_reader(self._socket, self._receive, self._socket)
+
+    def close(self) -> None:
+        """Harmless when repeated."""
+        if self._socket is not None:
+            asyncio.get_running_loop().remove_reader(self._socket)
+            self._socket.close()
+            self._socket = None
+
+    def observe(self, line: bytes) -> None:
+        """Count one line of the access log; ignore HAProxy's other messages."""
+        if (match := _LINE.match(line)) is None:
+            return
+        method, status, milliseconds, service = (field.decode("latin-1") for field in match.groups())
+        if service not in self._routed or status == "101":  # the duration of a WebSocket is not a latency
+            return
+        labels = service, method if method in _METHODS else _OTHER, status if int(status) in _STATUSES else _OTHER
+        if labels not in self.histograms and len(self.histograms) >= limits.FLEET_PROXY_SERIES_MAX:
+            labels = service, _OTHER, _OTHER
+        if labels not in self.histograms:
+            self.histograms[labels] = Seconds(_BUCKETS)
+        self.histograms[labels].observe(int(milliseconds) / 1000)
+
+    def _receive(self, source: socket.socket) -> None:
+        with suppress(BlockingIOError):
+            for _ in range(_LINES_PER_TURN):
+                self.observe(source.recv(limits.FLEET_PROXY_LINE_BYTES_MAX))
