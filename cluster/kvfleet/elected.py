@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import re
 from abc import ABC, abstractmethod
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
@@ -17,6 +18,7 @@ from kvstore.errors import KvError, LocalError
 log = structlog.get_logger("kvfleet")
 
 _AGAIN_S: Final = 1.0, 2.0
+_CANDIDATE_ID: Final = re.compile(r"(?<=/)[0-9a-f]{16}\b")  # another one in each attempt
 _WELL_S: Final = 60.0
 
 
@@ -62,18 +64,21 @@ class Elected(ABC):
 
     async def _run(self) -> None:
         while True:
+            # A candidate that still waits for its turn after a while has overcome its last problem.
+            recovery = asyncio.get_running_loop().call_later(limits.FLEET_LEASE_S, self._forget_problem)
             try:
                 async with (
                     self._client.elect(self._election, self._host, limits.FLEET_LEASE_S) as election,
                     AsyncExitStack() as stack,
                 ):
-                    self.problem = ""
+                    recovery.cancel()
+                    self._forget_problem()
                     for cache in self._caches:
                         await stack.enter_async_context(cache)
                     self.leads = True
                     await self._lead(election)
             except (KvError, LocalError) as failed:
-                self.problem = str(failed)
+                self.problem = _CANDIDATE_ID.sub("", str(failed))
                 if self._is_new_problem():
                     self._fail(self.problem)
             except Exception as fault:
@@ -81,8 +86,12 @@ class Elected(ABC):
                 if self._is_new_problem():
                     log.exception("fault")
             finally:
+                recovery.cancel()
                 self.leads = False
             await asyncio.sleep(random.uniform(*self._again_s))
+
+    def _forget_problem(self) -> None:
+        self.problem = ""
 
     def _is_new_problem(self) -> bool:
         """Whether the problem has not been logged lately. Its wording can differ with each attempt."""

@@ -305,8 +305,8 @@ APPEND: Final = Operation(
 
 async def _cloud_event(services: Services, request: Request, timeout_s: float) -> tuple[bytes, float] | None:
     """The packed fields of a CloudEvent, and how long its body took; None if the request holds none."""
-    binary = is_binary(request.headers)
-    if not binary and media_type(request) != STRUCTURED:
+    binary = media_type(request) != STRUCTURED  # a structured event may repeat its attributes as headers
+    if binary and not is_binary(request.headers):
         return None
     with services.budget.account("requests") as held:
         body, took_s = await read_body(request, limits.EVENT_BYTES_MAX, held, timeout_s)

@@ -65,7 +65,7 @@ def set_(
         values[setting] = Value(_secret(setting, alone=len(secrets) == 1 and env_file != "-"), encrypted=True)
     if not values:
         raise click.UsageError("say which: NAME=VALUE, --secret NAME, --file NAME=PATH or --env-file FILE")
-    return _changed(name, values, detach)
+    return _changed(name, values, detach, if_changed=env_file is not None)
 
 
 def _of_env_file(name: str, path: str) -> "dict[str, Value]":
@@ -114,13 +114,13 @@ def unset(name: str, given: tuple[str, ...], detach: bool) -> int:
     return _changed(name, dict.fromkeys(given), detach)
 
 
-def _changed(name: str, values: "dict[str, Value | None]", detach: bool) -> int:
-    version, release = with_deployments(lambda deployments: deployments.configure(name, values))
+def _changed(name: str, values: "dict[str, Value | None]", detach: bool, *, if_changed: bool = False) -> int:
+    version, release = with_deployments(lambda deployments: deployments.configure(name, values, if_changed=if_changed))
     if release:
-        return report(name, release, detach)
-    output.write_answer(
-        {"service": name, "config": version}, f"{visible(name)} has them once it is deployed", settings().output
-    )
+        return report(name, release, detach, values.keys())
+    text = "has them once it is deployed" if version else "has these settings already"
+    version = version or with_deployments(lambda deployments: deployments.configured(name))
+    output.write_answer({"service": name, "config": version}, f"{visible(name)} {text}", settings().output)
     return Exit.OK
 
 

@@ -1,7 +1,7 @@
 """`kv deploy` and `kv scale`: new versions of services, without a request that fails."""
 
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -73,7 +73,7 @@ def with_deployments(action: "Callable[[Deployments], Coroutine[Any, Any, T]]") 
 @click.option("--include", metavar="PATTERN", multiple=True, help="Files to ship although git ignores them.")
 @click.option("--health", metavar="PATH", help="Healthy if a GET of it is answered well.")
 @click.option("--replicas", type=click.IntRange(0), metavar="N", help="How many instances.")
-@click.option("--route", metavar="HOST/PATH", help="Which requests HAProxy gives it.")
+@click.option("--route", metavar="HOST/PATH", multiple=True, help="Which requests HAProxy gives it; repeatable.")
 @click.option("--name", metavar="NAME", help="The service. [default: as the package is called]")
 @click.option("--detach", is_flag=True, help="Do not wait until it is complete.")
 @global_options
@@ -124,8 +124,8 @@ async def reporting_delays(reasons: Callable[[], Awaitable[list[str]]]) -> Async
             printing.cancel()
 
 
-def report(name: str, number: int, detach: bool) -> int:
-    """What becomes of the release; the exit code."""
+def report(name: str, number: int, detach: bool, changed_settings: Collection[str] = ()) -> int:
+    """Print what becomes of the release, or of a newer one that includes its change; return the exit code."""
     from kvfleet.deploy.deployments import shown
     from kvfleet.deploy.releases import NEW_KEY, DeploymentStatus
 
@@ -143,9 +143,14 @@ def report(name: str, number: int, detach: bool) -> int:
             output.message(_NO_CONTROLLER)
         if await deployments.is_stopped(name):
             output.warn(f"{name} is stopped, so no instance tries this release before 'kv start {name}'")
-        shown_too = settings().output is not Mode.JSON
+        await follow_release(deployments, number)
+
+    async def follow_release(deployments: "Deployments", number: int) -> None:
+        shown_too, successor = settings().output is not Mode.JSON, 0
         async with reporting_delays(lambda: deployments.waits_for(name, number)):
             async for deployment in deployments.follow(name, number):
+                if deployment.superseded and (successor := await deployments.successor(name, number, changed_settings)):
+                    continue
                 for host in sorted(deployment.skipped.keys() - (last[0].skipped if last else {})):
                     output.message(visible(f"warning: {host} is skipped: {deployment.skipped[host]}"))
                 if shown_too and not last and deployment.change:
@@ -160,6 +165,10 @@ def report(name: str, number: int, detach: bool) -> int:
                         f"{visible(name)} {visible(deployment.version)}: {deployment.status}{visible(reason)}"
                     )
                     output.flush()
+        if successor:
+            output.message(f"release {successor} replaces release {number}, and includes its change")
+            last.clear()
+            await follow_release(deployments, successor)
 
     try:
         with_deployments(follow)

@@ -11,7 +11,8 @@ from kvfleet.deploy.configuration import CONFIGURATIONS, KEYS
 from kvfleet.deploy.releases import CONTROLLER, RELEASES, ROLLOUTS, RUNS, SERVICES, STATUSES
 from kvfleet.deploy.remote_logs import LOGS
 from kvfleet.deploy.remote_run import JOBS
-from kvfleet.registry.events import DEPLOYMENTS, ensure_bounded
+from kvfleet.events import schedules, webhooks
+from kvfleet.registry.events import DEPLOYMENTS, SCHEDULES, ensure_bounded
 from kvfleet.registry.events import SERVICES as SERVICE_EVENTS
 from kvfleet.registry.rows import HOSTS, INSTANCES, checked_host, checked_service
 from kvstore.client import AsyncClient
@@ -36,8 +37,8 @@ async def has_user(client: AsyncClient, name: str) -> bool:
 
 
 async def admit(client: AsyncClient, host: str, password: str | None, *, controller: bool) -> list[str]:
-    """Lets the agent of `host` register and run services, and with `controller` direct deployments; its roles.
-    `password`: of a user that is new, None for one that exists.
+    """Lets the agent of `host` register and run services, and with `controller` direct deployments and schedules; its
+    roles. `password`: of a user that is new, None for one that exists.
     """
     roles = {
         "agents": _READ | {SERVICE_EVENTS: _PUBLISH},
@@ -45,7 +46,13 @@ async def admit(client: AsyncClient, host: str, password: str | None, *, control
     }
     if controller:
         roles["controllers"] = {RUNS: _WRITE, ROLLOUTS: _WRITE, f"{CONTROLLER}/": _LEASE, DEPLOYMENTS: _PUBLISH}
-    for stream in (SERVICE_EVENTS, DEPLOYMENTS):  # agents may not set their bounds
+        roles["schedulers"] = {
+            f"{schedules.ELECTION}/": _LEASE,
+            f"{webhooks.ELECTION}/": _LEASE,
+            schedules.RUNS: _WRITE,
+            SCHEDULES: _PUBLISH,
+        }
+    for stream in (SERVICE_EVENTS, DEPLOYMENTS, SCHEDULES):  # agents may not set their bounds
         await ensure_bounded(client, stream)
     return await _set_up(client, agent_user(host), password, roles)
 

@@ -29,6 +29,7 @@ from kvfleet.agent.settings import (
 )
 from kvfleet.controller.controller import Controller
 from kvfleet.deploy.deployed import DeployedServices
+from kvfleet.deploy.releases import HostStatus
 from kvfleet.errors import WrongSettings
 from kvfleet.events.scheduled_runs import ScheduledRuns
 from kvfleet.events.schedules import Schedules
@@ -43,6 +44,7 @@ from kvfleet.proxy.firewall import Firewall
 from kvfleet.proxy.proxy import TASK as PROXY_TASK
 from kvfleet.proxy.proxy import Proxy
 from kvfleet.registry.agent import Agent
+from kvfleet.registry.checks import shortened
 from kvfleet.registry.rows import Roles
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest
@@ -172,24 +174,28 @@ async def _events(
     stack: AsyncExitStack, client: AsyncClient, agent: Agent, settings: Settings, assignments: Assignments
 ) -> None:
     """What this host does for all: webhooks and schedules; and the commands of schedules that it may run."""
-    works: list[Webhooks | Schedules | ScheduledRuns] = []
+    works: dict[str, Webhooks | Schedules | ScheduledRuns] = {}
     if settings.events:
         try:
             networks = Networks(settings.webhook_networks)
         except ValueError as wrong:
             raise WrongSettings(f"webhook_networks: {wrong}") from None
-        elected = Webhooks(client, agent.name, networks), Schedules(client, agent.name)
-        agent.parts += elected
-        works += elected
+        works["sending webhooks"] = Webhooks(client, agent.name, networks)
+        works["starting schedules"] = Schedules(client, agent.name)
     if settings.schedules:
         runs = Path(settings.data_dir) / "scheduled"
-        allowed = settings.schedules
-        works.append(
-            ScheduledRuns(
-                client, agent.name, lambda: agent.id, allowed, runs, settings.user, assignments.task_in_release
-            )
+        works["running scheduled commands"] = ScheduledRuns(
+            client, agent.name, lambda: agent.id, settings.schedules, runs, settings.user, assignments.task_in_release
         )
-    for work in works:
+
+    def report(status: HostStatus) -> HostStatus:
+        problems = {duty: shortened(work.problem) for duty, work in works.items() if work.problem}
+        return msgspec.structs.replace(status, problems=problems)
+
+    if works:
+        assignments.reporters.append(report)
+    agent.parts += works.values()
+    for work in works.values():
         await work.begin()
         stack.push_async_callback(work.end)
 

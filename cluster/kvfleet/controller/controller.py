@@ -287,12 +287,16 @@ class Controller(Elected):
 
 
 def _events(name: str, before: Rollout, now: Rollout) -> list[txn.Append]:
-    """The event for a deployment's new status, if it has one."""
-    if not now.deployments:
-        return []
-    latest = now.deployments[-1]
-    if any((each.release, each.status) == (latest.release, latest.status) for each in before.deployments[-1:]):
-        return []
-    fields = {"type": f"deployment.{latest.status}", "subject": name, "release": str(latest.release)}
-    fields |= {"version": latest.version or "none", "reason": latest.reason or "none"}
-    return [txn.Append(DEPLOYMENTS, fields)]
+    """An event for each status that a deployment has reached in this step."""
+    known, events = {each.release: each.status for each in before.deployments}, []
+    for each in now.deployments:
+        if (previous := known.get(each.release)) is each.status:
+            continue
+        statuses = [each.status]
+        # A rollback that has nothing to replace, as that of a canary, ends in the step in which it begins.
+        if each is now.latest and (previous, each.status) == (DeploymentStatus.IN_PROGRESS, DeploymentStatus.FAILED):
+            statuses.insert(0, DeploymentStatus.ROLLBACK)
+        fields = {"subject": name, "release": str(each.release)}
+        fields |= {"version": each.version or "none", "reason": each.reason or "none"}
+        events += [txn.Append(DEPLOYMENTS, {"type": f"deployment.{status}", **fields}) for status in statuses]
+    return events

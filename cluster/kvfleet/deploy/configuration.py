@@ -23,6 +23,7 @@ import msgspec
 from kvfleet import limits
 from kvfleet.deploy.sealing import CannotOpen, PrivateKey, seal, seal_for
 from kvfleet.registry.checks import wall_ms
+from kvstore.auth import passwords
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Table
 from kvstore.errors import BadRequest
@@ -46,11 +47,14 @@ class Value(msgspec.Struct, frozen=True, omit_defaults=True):
     sha256: str = ""
 
 
-class Configuration(msgspec.Struct, frozen=True):
-    """All settings of a service, by name."""
+class Configuration(msgspec.Struct, frozen=True, omit_defaults=True):
+    """All settings of a service, by name. `fingerprint`: one salted scrypt hash over all secrets of the env file that
+    was loaded last, by which a deployer, who cannot open them, recognizes that file.
+    """
 
     created_at_ms: int
     values: dict[str, Value]
+    fingerprint: str = ""
 
 
 class ServiceKey(msgspec.Struct, frozen=True):
@@ -105,6 +109,32 @@ def changed(
     if len(msgspec.json.encode(found)) > limits.FLEET_CONFIG_BYTES_MAX:
         raise BadRequest(f"the settings of a service have at most {limits.FLEET_CONFIG_BYTES_MAX >> 10} KiB")
     return found
+
+
+def fingerprint_of(configuration: Configuration, given: Mapping[str, Value | None]) -> str:
+    """The fingerprint of the secrets among `given`, which `configuration` was made from. Slow."""
+    return passwords.record_of(_digest(configuration, given)).hex()
+
+
+def contains(configuration: Configuration, given: Mapping[str, Value | None]) -> bool:
+    """Whether `given`, in clear, is known to change nothing. Slow."""
+    plain = {setting: value for setting, value in given.items() if value is None or not value.encrypted}
+    if any(configuration.values.get(setting) != value for setting, value in plain.items()):
+        return False
+    if len(plain) == len(given):
+        return True
+    try:
+        return passwords.is_of(bytes.fromhex(configuration.fingerprint), _digest(configuration, given))
+    except ValueError:  # any deployer may have written the row
+        return False
+
+
+def _digest(configuration: Configuration, given: Mapping[str, Value | None]) -> str:
+    """It covers the sealed values too, so it no longer matches once one of them has been replaced."""
+    pairs = {
+        name: (value, configuration.values.get(name)) for name, value in given.items() if value and value.encrypted
+    }
+    return hashlib.sha256(msgspec.json.encode(pairs, order="sorted")).hexdigest()
 
 
 def new_token() -> Value:

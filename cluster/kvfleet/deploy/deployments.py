@@ -14,7 +14,7 @@ deployment of all of them (`kvfleet.deploy.applications`).
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -25,7 +25,7 @@ from kvfleet.build.bundles import BUNDLES
 from kvfleet.build.environments import PYTHON, lock
 from kvfleet.deploy.changes import same_code
 from kvfleet.deploy.compatibility import require_current_agents
-from kvfleet.deploy.configuration import Configuration, ServiceKey, Value, changed, new_key
+from kvfleet.deploy.configuration import Configuration, ServiceKey, Value, changed, contains, fingerprint_of, new_key
 from kvfleet.deploy.projects import Code
 from kvfleet.deploy.release_store import (
     CONCURRENT,
@@ -171,9 +171,14 @@ class Deployments:
 
     # -- settings and secrets
 
-    async def configure(self, name: str, given: Mapping[str, Value | None]) -> tuple[int, int]:
+    async def configure(
+        self, name: str, given: Mapping[str, Value | None], *, if_changed: bool = False
+    ) -> tuple[int, int]:
         """Changes settings of a service: `given` in clear, None to remove one. The version of the settings, and the
         release that deploys them: 0 if nothing is deployed yet. Raises BadRequest, CannotOpen.
+
+        With `if_changed`, a repetition of the last such call changes nothing and returns (0, 0). To recognize it, a
+        password hash of all its secrets together is stored.
         """
         store, owner = self._store, await self._store.owner(checked_service(name))
         group = {} if await store.services.get(name) is None else await store.current(name)
@@ -181,7 +186,13 @@ class Deployments:
         current = versions.get(await self.configured(owner))
         before = {} if current is None else current.values
         public, steps = await self._public_key(owner, group, before, given)
+        if if_changed and current is not None and not steps and await asyncio.to_thread(contains, current, given):
+            return 0, 0
         configuration = changed(owner, before, given, public)
+        fingerprint = "" if current is None else current.fingerprint
+        if if_changed and public is not None:
+            fingerprint = await asyncio.to_thread(fingerprint_of, configuration, given)
+        configuration = msgspec.structs.replace(configuration, fingerprint=fingerprint)
         number = max(versions, default=0) + 1
         steps.append(store.configurations.step(release_key(owner, number), configuration))
         unused = [~txn.exists(store.configurations.key(release_key(owner, number)))]
@@ -418,6 +429,21 @@ class Deployments:
                     at_ms, version = wall_ms(), "" if last is None else last.version
                     yield Deployment(number, version, DeploymentStatus.FAILED, at_ms, at_ms, "the service was removed")
                     return
+
+    async def successor(self, name: str, number: int, settings: Collection[str] = ()) -> int:
+        """The newest release, if it is later than `number` and has what that brought: its values of `settings`, or
+        without any its code. Otherwise 0. Raises NotFound.
+        """
+        newest = (await self._store.service(name)).row.release
+        own, other = await self._store.release(name, number), await self._store.release(name, newest)
+        if not settings:
+            kept = (own.spec, own.requirements, own.bundle) == (other.spec, other.requirements, other.bundle)
+            kept = kept and other.config >= own.config
+        else:
+            versions = await self.configurations(name)
+            mine, theirs = (versions[each.config].values if each.config in versions else {} for each in (own, other))
+            kept = all(mine.get(setting) == theirs.get(setting) for setting in settings)
+        return newest if kept and newest > number else 0
 
     async def waits_for(self, name: str, number: int) -> list[str]:
         """The instances of a release, and of those deployed with it, that are not ready, each with its host and why;

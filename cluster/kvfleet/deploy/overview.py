@@ -10,6 +10,7 @@ from kvfleet.deploy.releases import (
     Deployment,
     DeploymentStatus,
     HostStatus,
+    Release,
     Rollout,
     Service,
     TaskStatus,
@@ -28,7 +29,7 @@ from kvstore.client import AsyncClient
 
 
 class Problem(NamedTuple):
-    """Something that is wrong with a service, and what to do about it."""
+    """Something that is wrong with a service, or with a host if `service` is "", and what to do about it."""
 
     service: str
     detail: str
@@ -103,11 +104,17 @@ async def overview(client: AsyncClient) -> Overview:
     problems: list[Problem] = []
     for name, (service, rollout) in rows.items():
         if rollout.deployments:
-            serving, own = await _version(client, name, rollout), instances.get(name, [])
+            good = await find_release(client, release_key(name, rollout.good)) if rollout.good else None
+            serving, own = "" if good is None else good.version, instances.get(name, [])
             replicas, scaling = _replicas(service, rollout), await _scaling(client, name, service, rollout, statuses)
             watch = "" if rollout.traffic is None else rollout.traffic.watch(wall_ms())
             services[name] = ServiceOverview(replicas, rollout.good, serving, rollout.latest, own, scaling, watch)
             problems += _problems(name, service, services[name])
+            problems += () if good is None else _hosts_without_secrets(name, good, statuses)
+    for host, status in sorted(statuses.items()):
+        for duty, reason in status.problems.items():
+            remedy = f"see the agent's log; if a permission is missing, 'kv agent admit {host}' or 'kv role grant'"
+            problems.append(Problem("", f"{host!r} has a problem with {duty}: {reason}", remedy))
     for name in sorted(instances.keys() - rows.keys()):
         if not await store.is_being_removed(name):
             problems.append(_restored(name, instances[name], 0))
@@ -142,9 +149,12 @@ def _instances(statuses: Mapping[str, HostStatus]) -> dict[str, list[Instance]]:
     return instances
 
 
-async def _version(client: AsyncClient, name: str, rollout: Rollout) -> str:
-    release = await find_release(client, release_key(name, rollout.good)) if rollout.good else None
-    return "" if release is None else release.version
+def _hosts_without_secrets(name: str, release: Release, statuses: Mapping[str, HostStatus]) -> Iterator[Problem]:
+    """The hosts that would run a release, if they could read its secrets."""
+    for host, status in sorted(statuses.items()):
+        if (reason := status.lacks_secrets(host, name, release)) and reason == status.refuses(host, name, release):
+            remedy = f"'kv restart {name}' deploys it to new hosts; 'hosts' in its table keeps it from others"
+            yield Problem(name, f"{name!r} does not run on {host!r}, which {reason}", remedy)
 
 
 def _problems(name: str, service: Service, state: ServiceOverview) -> Iterator[Problem]:

@@ -110,6 +110,8 @@ class ScheduledRuns:
         """`agent`: the id of this host's agent. `user`: the user of commands that name none. `in_release`: a command as
         it runs in the release of a service, if this host has one.
         """
+        self.problem = ""
+        """Why this host runs no schedules; "" if it does."""
         self._in_release = in_release
         self._client = client
         self._writer = EventWriter(client, SCHEDULES)
@@ -138,23 +140,22 @@ class ScheduledRuns:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _run(self) -> None:
-        logged = ""
         while True:
             try:
                 await check_store(self._client)
                 async with self._schedules, self._runs:
-                    logged = ""
                     while True:
                         self._changed.clear()
                         for name, entry in [*self._runs.items()]:
                             await self._handle(name, entry)
+                        self.problem = ""
                         with suppress(TimeoutError):  # this host may have got the release that a due run needs
                             async with asyncio.timeout(_RETRY_S):
                                 await self._changed.wait()
             except (KvError, LocalError, OSError) as failed:
-                if logged != str(failed):
+                if self.problem != str(failed):
                     log.warning("runs no schedules", problem=str(failed))
-                logged = str(failed)
+                self.problem = str(failed)
             except Exception:
                 log.exception("fault")
             await asyncio.sleep(random.uniform(_RETRY_S / 2, _RETRY_S))

@@ -41,7 +41,8 @@ from kvstore.errors import BadRequest, Forbidden, LocalError, StreamFull, TooLar
 
 log = structlog.get_logger("kvfleet")
 
-_ELECTION: Final = "fleet/schedules"
+ELECTION: Final = "fleet/schedules"
+RUNS: Final = "fleet/scheduled/"
 _WRITE_S_MAX: Final = 2.0
 # What is wrong with one schedule, or the row of its last run.
 _OWN_PROBLEMS: Final = (BadRequest, Forbidden, StreamFull, TooLarge, UpgradeIncomplete, ValueError, OverflowError)
@@ -108,7 +109,7 @@ def schedules_of(client: AsyncClient) -> Table[Schedule]:
 
 def runs_of(client: AsyncClient) -> Table[Run]:
     """The last run of each."""
-    return Table(client, "fleet/scheduled/", Run)
+    return Table(client, RUNS, Run)
 
 
 def checked(schedule: Schedule) -> Schedule:
@@ -190,7 +191,7 @@ class Schedules(Elected):
         self._problems: dict[str, str] = {}
         # When each is due next, as it was worked out for a schedule and a time: that takes a while where it is seldom.
         self._next: dict[str, tuple[tuple[Schedule, int], int]] = {}
-        super().__init__(client, _ELECTION, host, self._schedules, self._runs, self._hosts)
+        super().__init__(client, ELECTION, host, self._schedules, self._runs, self._hosts)
 
     def _fail(self, problem: str) -> None:
         log.info("does not lead schedules", problem=problem)

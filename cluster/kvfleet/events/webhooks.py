@@ -58,7 +58,7 @@ from kvstore.util.cloudevents import of_event, to_binary, to_structured
 log = structlog.get_logger("kvfleet")
 
 DEAD: Final = ".dead"
-_ELECTION: Final = "fleet/events"
+ELECTION: Final = "fleet/events"
 _BASE64_PREFIX: Final = "whsec_"
 _AT_ONCE: Final = 100
 _WAIT_S: Final = 10.0
@@ -194,7 +194,7 @@ class Webhooks(Elected):
         """Why events of a webhook do not arrive."""
         self._networks = networks or Networks()
         self._webhooks: Cache[Webhook] = webhooks_of(client).cache()
-        super().__init__(client, _ELECTION, host, self._webhooks)
+        super().__init__(client, ELECTION, host, self._webhooks)
 
     def _fail(self, problem: str) -> None:
         log.info("sends no events", problem=problem)
@@ -344,10 +344,12 @@ class Sender:
                     taken = []
                     self._set_problem(f"{event.id}: {refused}")
                     log.info("event not taken", webhook=self._name, id=event.id, tries=deliveries, why=str(refused))
+                    requested_s = min(refused.after_s, limits.WEBHOOK_PAUSE_S_MAX)
                     if deliveries >= self._webhook.tries:
                         await self._bury(event, str(refused), deliveries)
+                        await asyncio.sleep(requested_s)  # Retry-After applies to the next event too
                         break
-                    await asyncio.sleep(max(pause_s(deliveries), min(refused.after_s, limits.WEBHOOK_PAUSE_S_MAX)))
+                    await asyncio.sleep(max(pause_s(deliveries), requested_s))
                     self._election.check()
                     # Counts the attempt in the store, for the next leader.
                     claimed = await self._client.consume(self._webhook.stream, self._group, self._host, ids=[event.id])

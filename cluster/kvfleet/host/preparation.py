@@ -158,7 +158,8 @@ class Preparer:
         if settings is None or configuration is None:
             return _REDACTED  # an agent that has just started does not open the secrets of a release that ends
         names = [name for name, value in configuration.values.items() if value.encrypted]
-        secrets = {each for name in names for each in settings[name].splitlines() if each.strip()}
+        secrets = {each for name in names for each in settings[name].splitlines()}
+        secrets = {each for each in secrets if len(each.strip()) >= limits.FLEET_MASKED_CHARS_MIN}
         for secret in sorted(secrets, key=len, reverse=True):  # one may begin with another
             line = line.replace(secret, _REDACTED)
         return shortened(line)

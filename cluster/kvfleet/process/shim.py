@@ -406,12 +406,12 @@ def resident(pid: int) -> int:
 
 
 def proportional(pid: int) -> int:
-    """Its share of what it has in memory, in bytes."""
+    """Its share of what it has in memory, in bytes; all of that where the share may not be read."""
     try:
         with open(f"/proc/{pid}/smaps_rollup") as rollup:
             return next((int(line.split()[1]) << 10 for line in rollup if line.startswith("Pss:")), 0)
-    except OSError:
-        return 0
+    except OSError:  # another user's process needs CAP_SYS_PTRACE, which containers lack
+        return resident(pid)
 
 
 def lease_s(directory: str) -> float:

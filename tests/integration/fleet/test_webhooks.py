@@ -26,13 +26,15 @@ class Receiver:
 
     def __init__(self) -> None:
         self.answers = [204]
+        self.headers: dict[str, str] = {}
         self.got: list[tuple[dict[str, str], bytes]] = []
         self.url = ""
         self.hanging = 0
 
     async def take(self, request: web.Request) -> web.Response:
         self.got.append((dict(request.headers), await request.read()))
-        return web.Response(status=self.answers.pop(0) if len(self.answers) > 1 else self.answers[0])
+        status = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
+        return web.Response(status=status, headers=self.headers)
 
     async def hang(self, request: web.Request) -> web.Response:
         self.hanging += 1
@@ -410,3 +412,36 @@ async def test_after_410_nothing_is_sent_until_the_webhook_is_added_again(
     await eventually(lambda: len(receiver.got) == 4)
     await works.end()
     assert receiver.ids == [*ids[:2], *ids[1:]]
+
+
+async def test_retry_after_of_the_last_attempt_delays_the_next_event(
+    client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests_before_pause, sleep = [], asyncio.sleep
+
+    async def skip_long_pause(seconds: float) -> None:
+        if seconds == 500:
+            requests_before_pause.append(len(receiver.got))
+        await sleep(0 if seconds == 500 else seconds)
+
+    monkeypatch.setattr(asyncio, "sleep", skip_long_pause)
+    ids = [await client.publish("orders", {"n": str(n)}) for n in range(2)]
+    receiver.answers, receiver.headers = [429, 204], {"Retry-After": "500"}
+    await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=1))
+    works = Webhooks(client, "h1")
+    await works.begin()
+    await eventually(lambda: receiver.ids == ids)
+    await works.end()
+    assert requests_before_pause == [1]
+
+
+async def test_content_type_decides_that_a_cloud_event_is_structured(client: AsyncClient, house: House) -> None:
+    attributes = {"specversion": "1.0", "id": "1", "source": "shop", "type": "ordered"}
+    headers = [
+        "Content-Type: application/cloudevents+json",
+        *(f"ce-{name}: {value}" for name, value in attributes.items()),
+    ]
+    body = json.dumps(attributes | {"data": {"n": 1}}).encode()
+    assert (await house.ask("POST", "/v1/streams/orders", *headers, body=body)).status == 201
+    (event,) = await client.consume("orders", group_of("billing"), "test")
+    assert json.loads(event.fields["data"]) == {"n": 1}

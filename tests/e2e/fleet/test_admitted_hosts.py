@@ -1,0 +1,43 @@
+"""Schedules on hosts that have only the permissions of `kv agent admit`."""
+
+import os
+
+import pytest
+
+from kvfleet.agent import access
+from kvfleet.events.scheduled_runs import ScheduledRuns
+from kvfleet.events.schedules import Schedule, Schedules, schedules_of
+from kvfleet.process.program import Program
+from kvfleet.registry.checks import wall_ms
+from kvfleet.registry.events import SCHEDULES
+from kvstore.client import AsyncClient
+from tests.support.steady import eventually
+
+PASSWORD = "correct horse battery"
+USER = "root" if os.geteuid() == 0 else ""
+
+
+@pytest.mark.parametrize("controller", [True, pytest.param(False, marks=pytest.mark.long)])
+async def test_admitted_host_runs_schedules_or_says_why_not(steady_cluster, tmp_path, controller):
+    endpoints = steady_cluster(1).endpoints
+    async with AsyncClient(endpoints) as anonymous:
+        await anonymous.enable_auth(PASSWORD)
+    async with (
+        AsyncClient(endpoints, user="root", password=PASSWORD) as root,
+        AsyncClient(endpoints, user="agent-h1", password=PASSWORD) as host,
+    ):
+        await access.admit(root, "h1", PASSWORD, controller=controller)
+        overdue = Schedule(cron="* * * * *", program=Program(command="true", user=USER), since_ms=wall_ms() - 60_000)
+        await schedules_of(root).put("backup", overdue)
+        timer, runner = Schedules(host, "h1"), ScheduledRuns(host, "h1", lambda: "agent", ("*",), tmp_path, USER)
+        for work in (timer, runner):
+            await work.begin()
+        try:
+            if controller:
+                await eventually(lambda: root.events(SCHEDULES))
+                assert (await root.events(SCHEDULES))[0].text("type") == "schedule.done"
+            else:
+                await eventually(lambda: timer.problem == "write is not allowed on the key 'fleet/schedules/'")
+        finally:
+            for work in (timer, runner):
+                await work.end()

@@ -1,0 +1,90 @@
+"""Settings, events, limits and permissions of services: what does not work is reported, and what works is not."""
+
+import builtins
+import os
+
+import msgspec
+
+from kvfleet.controller.controller import _events
+from kvfleet.deploy.configuration import Value
+from kvfleet.deploy.deployments import Deployments
+from kvfleet.deploy.overview import overview
+from kvfleet.deploy.releases import Deployment, DeploymentStatus, HostStatus, Rollout, find_statuses
+from kvfleet.process import shim
+from tests.integration.deploying import SLEEPER, client, hosts, known, outcome
+from tests.support.steady import eventually
+
+__all__ = ["client", "hosts"]
+
+ENV_FILE = {"PASSWORD": Value("hunter2", encrypted=True), "DEBUG": Value("0", encrypted=True), "LEVEL": Value("info")}
+
+
+async def test_same_env_file_changes_nothing_and_short_values_are_not_masked(client, hosts) -> None:
+    await known(host := await hosts("one"))
+    deployments = Deployments(client)
+    assert await deployments.configure("shop", ENV_FILE, if_changed=True) == (1, 0)
+    await deployments.configure("shop", {"OTHER": Value("a")})
+    assert await deployments.configure("shop", ENV_FILE, if_changed=True) == (0, 0)
+    await deployments.configure("shop", {"DEBUG": Value("1", encrypted=True)})
+    assert await deployments.configure("shop", ENV_FILE, if_changed=True) == (4, 0)
+    edited = ENV_FILE | {"PASSWORD": Value("hunter3", encrypted=True)}
+    assert await deployments.configure("shop", edited, if_changed=True) == (5, 0)
+
+    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    assert host.assignments._preparer.redact("shop/1", "hunter3 at 127.0.0.1") == "*** at 127.0.0.1"
+
+    await known(host, await hosts("late"))
+    (problem,) = (await overview(client)).problems
+    assert problem.detail == "'shop' does not run on 'late', which cannot read its secrets before the next deployment"
+    assert await outcome(deployments, "shop", await deployments.restart("shop")) is DeploymentStatus.SUCCESS
+    assert [each for each in (await overview(client)).problems if "secrets" in each.detail] == []
+
+
+async def test_superseded_change_is_followed_into_the_release_that_includes_it(client) -> None:
+    deployments = Deployments(client)
+    await deployments.deploy("shop", SLEEPER)
+    _, first = await deployments.configure("shop", {"A": Value("1")})
+    _, second = await deployments.configure("shop", {"B": Value("1")})
+    assert await deployments.successor("shop", first, ["A"]) == second
+    assert await deployments.successor("shop", 1) == second
+    await deployments.configure("shop", {"A": Value("2")})
+    newest = await deployments.deploy("shop", msgspec.structs.replace(SLEEPER, command="true"))
+    assert await deployments.successor("shop", first, ["A"]) == await deployments.successor("shop", 1) == 0
+    assert await deployments.successor("shop", second, ["B"]) == newest
+
+
+async def test_problem_of_a_host_with_schedules_is_in_the_overview(client, hosts) -> None:
+    def report(status: HostStatus) -> HostStatus:
+        return msgspec.structs.replace(status, problems={"starting schedules": "not allowed"})
+
+    async def is_published() -> bool:
+        return any(status.problems for status in (await find_statuses(client)).values())
+
+    (await hosts("one")).assignments.reporters.append(report)
+    await eventually(is_published)
+    (problem,) = (await overview(client)).problems
+    assert problem.detail == "'one' has a problem with starting schedules: not allowed"
+    assert "kv agent admit one" in problem.remedy
+
+
+def test_every_status_of_a_deployment_is_published() -> None:
+    def rollout(*statuses: str) -> Rollout:
+        return Rollout(0, tuple(Deployment(n, "v", DeploymentStatus(each), 0, 0) for n, each in enumerate(statuses, 1)))
+
+    def types(before: Rollout, now: Rollout) -> list[str]:
+        return [each.fields["type"].removeprefix("deployment.") for each in _events("shop", before, now)]
+
+    assert types(rollout("success", "in_progress"), rollout("success", "failed")) == ["rollback", "failed"]
+    assert types(rollout("rollback"), rollout("failed")) == ["failed"]
+    assert types(rollout("in_progress"), rollout("failed", "pending")) == ["failed", "pending"]
+    assert types(rollout("success"), rollout("success")) == []
+
+
+def test_memory_is_counted_where_smaps_may_not_be_read(monkeypatch) -> None:
+    def restricted(path, *arguments):
+        if path.endswith("smaps_rollup"):
+            raise PermissionError(13, "Permission denied")
+        return builtins.open(path, *arguments)
+
+    monkeypatch.setattr(shim, "open", restricted, raising=False)
+    assert shim.memory_bytes(os.getpid(), 1) > 1 << 20
