@@ -578,7 +578,10 @@ def _tls_reason(error: ssl.SSLError) -> str:
     if reason_of(error) == NOT_TLS:
         return reason + "; is this a port for http://?"
     if reason_of(error) == REJECTED and "EXPIRED" in error.reason:
-        return "no TLS: the client certificate has expired; renew it with 'kv cert client NAME --force' or at your CA"
+        return (
+            "no TLS: the client certificate has expired; renew it with 'kv cert client NAME --force', "
+            "'kv cluster renew' or at your CA"
+        )
     if reason_of(error) == REJECTED:
         return (
             f"{reason}; show one that is trusted there: --cert and --key, KV_CERT and KV_KEY (for kv and "

@@ -1,6 +1,7 @@
 """Settings from their four sources, checked as a whole; and the page that explains them."""
 
 import difflib
+import os
 import tomllib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -321,7 +322,7 @@ def read_tables(path: str) -> dict[str, Any]:
     ConfigError, also for tables that are meant to be one of these: what stands in them would say nothing.
     """
     try:
-        document = tomllib.loads(text_of(Path(path).read_bytes()))
+        document = tomllib.loads(text_of(Path(os.path.expanduser(path)).read_bytes()))
     except OSError as failed:
         raise ConfigError(f"{path}: {failed.strerror or failed}") from None
     except NotText as wrong:

@@ -29,7 +29,8 @@ def expired_message(node: str, expires_s: float) -> str:
     date = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expires_s))
     return (
         f"the certificate of {node} expired on {date}; renew it with 'kv cert node {node} --host HOST --force' "
-        "or at your CA, and replace the node's files, which it reloads without a restart"
+        "(for bundles: 'kv cluster renew') or at your CA, and replace the node's files, which it reloads without "
+        "a restart"
     )
 
 

@@ -49,7 +49,7 @@ def add(name: str, peer: str) -> None:
     """Add the member NAME, with the peer address HOST:PORT.
 
     It joins as a learner and is promoted to voter once it has caught up. Start it afterwards with an empty data
-    directory and --join URL, the HTTP address of any member.
+    directory and --join URL, the HTTP address of any member. For a cluster of 'kv cluster init', use 'kv cluster add'.
     """
 
     async def change(client: AsyncClient) -> "ClusterView":
@@ -57,8 +57,18 @@ def add(name: str, peer: str) -> None:
 
     view = run_with_client(change)
     _print_json({"name": name, "peer": peer})
-    output.message(f"added {name}; start it with: kv serve --name {name} --listen-peer {peer} --join URL ...")
+    output.message(f"added {name}; start it with: kv serve --name {name} {_peer_flags(peer)} --join URL ...")
     _warn_of_even(len(view.members))
+
+
+def _peer_flags(peer: str) -> str:
+    """On its own machine a host name may lead to loopback, so a remote member listens on every interface."""
+    from kvstore.config import parse_address
+
+    address = parse_address(peer)
+    if address.is_loopback or ":" in address.host:
+        return f"--listen-peer {peer}"
+    return f"--listen-peer 0.0.0.0:{address.port} --advertise-peer {peer}"
 
 
 @member.command("remove", short_help="Remove a member.")

@@ -81,20 +81,20 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
     grants += [(_USE, database_prefix(number)) for number in redis_db]
     if not grants:
         raise click.UsageError("Give at least one of --keys, --read, --locks, --redis-db and --channels.")
+    application_profile.check_owner(folder, name)
 
-    async def set_up(client: "AsyncClient") -> str | None:
-        is_new = all(each["name"] != name for each in await client.users())
-        password = application_profile.password_in(folder, create=is_new)
+    async def set_up(client: "AsyncClient") -> None:
         if all(each["name"] != role for each in await client.roles()):
             await client.add_role(role)
         for allowed, prefix in grants:
             await client.grant_permission(role, allowed, prefix=prefix)
-        if is_new:
-            await client.add_user(name, password)
+        if all(each["name"] != name for each in await client.users()):
+            await client.add_user(name, application_profile.new_password(folder))
         await client.grant_role(name, role)
-        return password
 
-    profile = None if run_with_client(set_up) is None else application_profile.write(folder, name, settings())
+    run_with_client(set_up)
+    has_password = (folder / application_profile.PASSWORD).exists()
+    profile = application_profile.write(folder, name, settings()) if has_password else None
     if settings().output is Mode.JSON:
         output.write_json({"user": name, "role": role, "profile": profile and str(profile)})
     elif profile is None:

@@ -5,7 +5,8 @@ import secrets
 from pathlib import Path
 from typing import Final
 
-from kvcli.connection.credentials import read_secret
+import click
+
 from kvcli.connection.settings import Settings
 from kvstore.util.atomic_file import write_atomically
 
@@ -14,13 +15,19 @@ PASSWORD: Final = "password"
 _CA: Final = "ca.pem"
 
 
-def password_in(folder: Path, *, create: bool) -> str | None:
-    """The folder's password. With `create`, a missing one is made up and saved, before any user has it."""
-    file = folder / PASSWORD
-    if create and not file.exists():
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_atomically(file, f"{secrets.token_hex(24)}\n", mode=0o600)
-    return read_secret(str(file), "--out") if file.exists() else None
+def check_owner(folder: Path, user: str) -> None:
+    """Raises click.UsageError if the folder has the profile of another user."""
+    profile = folder / PROFILE
+    if profile.exists() and _line("user", user) not in profile.read_text(errors="replace"):
+        raise click.UsageError(f"{profile} is the profile of another user. Give another --out.")
+
+
+def new_password(folder: Path) -> str:
+    """A random password. It is saved before a user gets it, so that an interruption cannot lose it."""
+    password = secrets.token_hex(24)
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_atomically(folder / PASSWORD, f"{password}\n", mode=0o600)
+    return password
 
 
 def write(folder: Path, user: str, chosen: Settings) -> Path:
@@ -30,6 +37,10 @@ def write(folder: Path, user: str, chosen: Settings) -> Path:
         write_atomically(folder / _CA, Path(chosen.tls.cacert).read_bytes())
         profile["cacert"] = _CA
     profile |= {"user": user, "password_file": PASSWORD}
-    lines = [f"{name} = {json.dumps(value)}\n" for name, value in profile.items()]
+    lines = [_line(name, value) for name, value in profile.items()]
     write_atomically(folder / PROFILE, "".join(["[client]\n", *lines]))
     return folder / PROFILE
+
+
+def _line(name: str, value: object) -> str:
+    return f"{name} = {json.dumps(value)}\n"

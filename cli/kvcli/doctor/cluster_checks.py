@@ -128,12 +128,18 @@ def _unreachable(evidence: Evidence, view: ClusterView, member: MemberView) -> F
         todo = f"check for a firewall between them, and the --listen-peer and the log of {member.name}"
     else:
         remove = f"kv member remove {member.name} --force"
-        todo = f"start it, with the directory that it had; if that is lost for good: {remove}, then kv member add"
+        todo = (
+            f"start it, with the directory that it had; if that is lost for good: {remove}, then kv member add "
+            f"(for bundles: kv cluster replace {member.name})"
+        )
     return Finding("member_unreachable", detail, todo)
 
 
 def _refusal_remedy(view: ClusterView, name: str, refusal: str) -> str:
-    replace = f"kv member remove {name} --force; then kv member add, and start it with --join"
+    replace = (
+        f"kv member remove {name} --force; then kv member add, and start it with --join "
+        f"(for bundles: kv cluster replace {name})"
+    )
     if ANOTHER_DIRECTORY in refusal:  # its disk was lost, most likely
         return replace
     if _ANOTHER_CLUSTER in refusal and view.commit_index <= 1:  # this cluster has never had a leader

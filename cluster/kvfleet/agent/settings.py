@@ -106,7 +106,18 @@ def load(path: str | None, flags: dict[str, Any]) -> tuple[Settings, dict[str, O
         except (NotText, tomllib.TOMLDecodeError, msgspec.ValidationError) as wrong:
             raise WrongSettings(f"{path}: {wrong}") from None
     given = {name: value for name, value in flags.items() if value is not None}
-    return msgspec.structs.replace(file.agent, **given), file.service
+    return _with_home_expanded(msgspec.structs.replace(file.agent, **given)), file.service
+
+
+def _with_home_expanded(settings: Settings) -> Settings:
+    """No shell expands ~ in a file."""
+    expand, certificates = os.path.expanduser, settings.proxy_certificate
+    return msgspec.structs.replace(
+        settings,
+        data_dir=expand(settings.data_dir),
+        proxy_client_ca=expand(settings.proxy_client_ca),
+        proxy_certificate=expand(certificates) if isinstance(certificates, str) else tuple(map(expand, certificates)),
+    )
 
 
 def started(services: dict[str, OwnService]) -> dict[str, Assignment]:

@@ -357,8 +357,8 @@ def test_the_page_names_every_flag_and_variable():
 
 @pytest.mark.parametrize("row", [row for row in SETTINGS if row.kind in ("DIR", "FILE")], ids=lambda row: row.name)
 def test_every_path_expands_the_home_directory(row, monkeypatch):
-    monkeypatch.setenv("HOME", "/home/ada")
-    assert (row.parse("~/kv"), row.parse("./~")) == ("/home/ada/kv", "./~")
+    monkeypatch.setenv("HOME", "/srv/ada")
+    assert (row.parse("~/kv"), row.parse("./~")) == ("/srv/ada/kv", "./~")
     with pytest.raises(ValueError, match="unknown home directory"):
         row.parse("~no-such-user/kv")
 

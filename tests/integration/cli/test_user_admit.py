@@ -1,0 +1,56 @@
+"""`kv user admit`: one command gives an application its user, role and profile."""
+
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import Client
+from kvstore.errors import Forbidden
+from kvstore.testing import InProcessStore
+from tests.support.kv_command import Kv
+
+PASSWORD = Path("shop-credentials/password")
+
+
+@pytest.fixture
+def kv(
+    kv_store: InProcessStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]
+) -> Kv:
+    monkeypatch.chdir(tmp_path)
+    return Kv([kv_store.environment["KV_ENDPOINTS"]], monkeypatch, capfdbinary)
+
+
+def test_the_profile_takes_and_releases_its_locks_and_nothing_else(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
+    kv("user", "admit", "shop", "--locks", "locks/shop/")
+    monkeypatch.setenv("KV_NEW_PASSWORD", "long enough")
+    kv("auth", "enable")
+    assert PASSWORD.stat().st_mode & 0o777 == 0o600
+    assert PASSWORD.read_bytes().strip() not in b"".join(kv.said)
+    with Client.from_profile("shop-credentials/client.toml", timeout_s=60) as shop:
+        for _ in range(2):
+            with shop.lock("locks/shop/job", ttl=600, wait_s=0):
+                pass
+        with pytest.raises(Forbidden):
+            shop.put("shop/color", "red")
+
+
+def test_a_repetition_keeps_the_password_and_a_new_user_never_gets_an_old_one(kv: Kv) -> None:
+    kv("user", "admit", "shop", "--keys", "shop/")
+    first = PASSWORD.read_text()
+    kv("user", "admit", "shop", "--read", "flags/")
+    assert PASSWORD.read_text() == first
+    assert len(kv.json("role", "show", "app-shop")["permissions"]) == 2
+    kv("user", "delete", "shop")
+    kv("user", "admit", "shop", "--keys", "shop/")
+    assert PASSWORD.read_text() != first
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [("blog",), ("root", "--keys", "a"), ("a/b", "--keys", "a"), ("blog", "--keys", "a", "--out", "shop-credentials")],
+)
+def test_a_request_that_cannot_be_meant_changes_nothing(kv: Kv, arguments: tuple[str, ...]) -> None:
+    kv("user", "admit", "shop", "--redis-db", "1")
+    before = kv.json("auth", "status"), PASSWORD.read_text()
+    kv("user", "admit", *arguments, code=2)
+    assert (kv.json("auth", "status"), PASSWORD.read_text()) == before
