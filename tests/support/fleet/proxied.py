@@ -4,6 +4,7 @@ import http.client
 import json
 import os
 import shutil
+import socket
 import subprocess
 import sys
 import threading
@@ -101,6 +102,10 @@ class ProxiedHost:
         body, _, status = output.rpartition("\n")
         return int(status), body
 
+    def has_agent(self) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", self.api)) == 0
+
     def metrics(self) -> str:
         with closing(http.client.HTTPConnection("127.0.0.1", self.api, timeout=60)) as connection:
             connection.request("GET", "/metrics")
@@ -114,17 +119,26 @@ class ProxiedHost:
 
 
 @contextmanager
-def proxied_host(directory: Path, endpoints: str, settings: str = "", name: str = "web") -> Iterator[ProxiedHost]:
-    host = ProxiedHost(directory, endpoints, settings, name)
-    with (directory / "log").open("ab") as log:
-        agent = subprocess.Popen([sys.executable, "-m", "kvcli", "agent"], cwd=directory, env=host.env, stderr=log)
+def running_agent(host: ProxiedHost) -> Iterator[None]:
+    """The host's agent runs during the block; what it has started outlives it."""
+    with (host.directory / "log").open("ab") as log:
+        agent = subprocess.Popen([sys.executable, "-m", "kvcli", "agent"], cwd=host.directory, env=host.env, stderr=log)
     host.agent_pid = agent.pid
     try:
-        wait_for(lambda: host.curl("nothing", "/")[0] == 404, within_s=120)
-        yield host
+        wait_for(lambda: host.curl("nothing", "/")[0] == 404 and host.has_agent(), within_s=120)
+        yield
     finally:
         agent.terminate()
         agent.wait()
+
+
+@contextmanager
+def proxied_host(directory: Path, endpoints: str, settings: str = "", name: str = "web") -> Iterator[ProxiedHost]:
+    host = ProxiedHost(directory, endpoints, settings, name)
+    try:
+        with running_agent(host):
+            yield host
+    finally:
         host.kv("agent", "--stop")
 
 

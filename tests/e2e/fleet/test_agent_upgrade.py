@@ -1,0 +1,47 @@
+"""An agent of the last release is replaced by this one, and its services and its HAProxy keep running."""
+
+import json
+import os
+import subprocess
+import urllib.request
+
+import pytest
+
+from tests.support.commands import ROOT
+from tests.support.fleet.proxied import ProxiedHost, needs_haproxy, running_agent, steady_requests
+from tests.support.steady import wait_for
+
+RELEASE = "e9e411e"
+
+pytestmark = [pytest.mark.long, needs_haproxy]
+
+
+def pids(host):
+    with urllib.request.urlopen(f"{host.env['KV_AGENT']}/v1/tasks", timeout=60) as response:
+        return {task["id"]: task["pid"] for task in json.load(response)["tasks"] if task["state"] == "running"}
+
+
+def test_services_keep_running_while_their_agent_is_upgraded(kv_cluster, tmp_path):
+    archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASE], capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip("the history of this checkout does not reach back to the last release")
+    (old := tmp_path / "old").mkdir()
+    subprocess.run(["tar", "-x", "-C", old], input=archive.stdout, check=True)
+    host = ProxiedHost(tmp_path, kv_cluster(1).endpoints[0], "")
+    current = host.env["PYTHONPATH"]
+    host.env["PYTHONPATH"] = os.pathsep.join(str(old / folder) for folder in (".", "cli", "cluster", "jepsen-like"))
+    try:
+        with running_agent(host):
+            assert "0.10.0" in host.kv("--version")
+            host.deploy("shop", "replicas = 2\nerrors_max = 5")
+            before = pids(host)
+        old.rename(tmp_path / "replaced")  # an upgrade removes the old modules
+        host.env["PYTHONPATH"] = current
+        with steady_requests(host, "shop", "/", 20) as results, running_agent(host):
+            wait_for(lambda: "fleet_request_duration_seconds_count" in host.metrics(), within_s=120)
+            assert pids(host) == before
+            host.kv("restart", "shop")
+        assert {status for _, status, _ in results} == {200}
+        assert {instance.rsplit("-", 1)[0] for _, _, instance in results} == {"shop-1", "shop-2"}
+    finally:
+        host.kv("agent", "--stop")
