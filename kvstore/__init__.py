@@ -1,3 +1,6 @@
-"""kvstore: a replicated key-value store with a write level per request."""
+"""kvstore: a replicated key-value store with a write level per request.
+
+It imports no other package of this project. `pyproject.toml` lists its layers.
+"""
 
 __version__ = "0.11.0"

@@ -1,1 +1,4 @@
-"""The harness: it puts load on a real cluster, breaks it, and checks that it kept what it promised."""
+"""The harness: it puts load on a cluster, injects faults, and checks the recorded history.
+
+May import `kvfleet`, `kvcluster` and `kvstore`, but not `kvcli`.
+"""

@@ -6,6 +6,8 @@ async with AsyncClient(["http://127.0.0.1:8480"]) as client:
     await client.put(b"greeting", b"hello")
     record = await client.get(b"greeting")
 ```
+
+May import only what needs no server: `model`, `config`, `tls`, `util`, `balancing`, `errors` and `limits`.
 """
 
 from typing import TYPE_CHECKING

@@ -6,6 +6,8 @@ tests fail when that page and this table differ. To write it anew: `python -m kv
 docs/reference/configuration.md`.
 
 Nothing here decides the result of a command: what the state machine reads is replicated, never configured on one node.
+
+May import `encryption`, `util`, `errors` and `limits`.
 """
 
 from kvstore.config.loading import ConfigError, ServerConfig, load, load_some, render_markdown

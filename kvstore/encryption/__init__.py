@@ -26,4 +26,6 @@ middle or cut off, but for what the form of the journal allows: the last group o
 **What it is not.** Whole files can be put back to what they were before, and plain files be put in the place of
 encrypted ones, because a directory may hold both: it is a protection against who reads the disk, not against who
 writes it. Lengths and times show.
+
+May import `util`, `errors` and `limits`.
 """

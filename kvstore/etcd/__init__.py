@@ -1,1 +1,4 @@
-"""etcd's API, version 3: its services, and the JSON gateway."""
+"""etcd's API, version 3, over gRPC and its JSON gateway.
+
+May import `http`, `service` and the layers below them.
+"""

@@ -1,4 +1,7 @@
-"""The HTTP API: raw bytes in, raw bytes out."""
+"""The HTTP API: its routes, their handlers, and the server.
+
+May import `service` and the layers below it, but no other client protocol.
+"""
 
 from kvstore.http.server import HttpServer
 from kvstore.service import Store

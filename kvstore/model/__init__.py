@@ -1,1 +1,4 @@
-"""The vocabulary of the store: commands that go into the log, answers that come out. Pure, no I/O."""
+"""The operations that the log carries, and their results. Pure: no I/O.
+
+May import `config`, `util`, `errors` and `limits`.
+"""

@@ -1,3 +1,4 @@
-"""The service layer of one node: writes and reads by level, on the engine and the state machine. No sockets, no
-disk.
+"""The services of one node: writes and reads by level, leases, watches, membership and recovery.
+
+May import `raft`, `storage`, `transport`, `state` and the layers below them, but no client protocol.
 """

@@ -8,6 +8,8 @@
 A request is checked against the users and roles that this node has applied. A write carries the auth revision of that
 check, and the state machine applies it only if the revision is still current (rule A2 of `kvstore.state.auth`): that
 is the check that decides. A read is checked again before its result is returned, if users or roles have changed.
+
+May import `auth`, `node` and the layers below them.
 """
 
 from kvstore.service.service import Service

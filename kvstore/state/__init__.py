@@ -16,4 +16,6 @@ one node, and nothing that depends on hash order: every node that applies the sa
     collections.py, collection.py  lists, hashes, sets and sorted sets, and popped elements that are handed out
     auth.py           users, roles and signing keys
     snapshot.py       the contents as a stream of bounded frames, and back
+
+May import `model` and the layers below it.
 """

@@ -1,1 +1,4 @@
-"""What Raft stands on, on the disk: the journal, its segments, snapshots; plain or encrypted."""
+"""Raft's durable state: the journal, its segments and snapshots, plain or encrypted.
+
+May import `model`, `encryption` and the other low layers, but not `raft` or `state`.
+"""

@@ -1,1 +1,4 @@
-"""What the node tells about itself: metrics and logs. Knows nothing of what it measures."""
+"""Metrics, logs and the audit log.
+
+May import `model` and the layers below it, but nothing that it measures.
+"""

@@ -3,6 +3,8 @@
 The rest simulates a whole cluster on virtual time, a simulated network and simulated disks, decided by one seed.
 `SimCluster` runs the real nodes; `Invariants` says what must hold at every moment; `SimDisk`, `SimNetwork` and
 `VirtualTime` can be used alone.
+
+May import all of `kvstore`; nothing else in `kvstore` imports it.
 """
 
 from kvstore.testing.cluster import NodeFailed, SimCluster

@@ -2,4 +2,6 @@
 
 Serving and dialing need nothing but Python's ssl module; what makes certificates (`authority`) knows the library
 `cryptography`, an optional extra.
+
+May import `config` and the other low layers, but no protocol.
 """

@@ -17,4 +17,6 @@ W3. A request whose response does not arrive has an unknown outcome.
 W4. What the log does not check against users and roles (writes at level ONE, changes of members) carries the worker's
     auth revision, and the main process refuses it if that is outdated.
 W5. A link is never resumed. A worker that is too far behind, silent or disconnected is replaced by a new one.
+
+May import `runtime`, the client protocols and the layers below them.
 """

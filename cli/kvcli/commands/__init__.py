@@ -1,1 +1,4 @@
-"""One file for each command; the table that names them is in kvcli.main."""
+"""One module for each command; `kvcli.catalog` lists them.
+
+May import every helper of `kvcli`. Heavy imports stand inside functions, so that `kv` starts quickly.
+"""

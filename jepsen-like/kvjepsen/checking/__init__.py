@@ -1,1 +1,4 @@
-"""Checkers: pure functions over a history, one idea a file. Each gives a small frozen result with its witness."""
+"""Checkers: pure functions from a history to a result with its witness, one property in each module.
+
+May import `records` and the durability ledger, but no workload or nemesis.
+"""

@@ -1,1 +1,4 @@
-"""Products with a bug, one promise taken away at a time: what the harness, the simulator and the odds have to find."""
+"""Mutants: deliberate bugs in the product, which the harness and the simulator must detect.
+
+May import the product that they patch, and the workloads that detect them.
+"""

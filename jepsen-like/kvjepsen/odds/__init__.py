@@ -1,1 +1,4 @@
-"""The odds on real and on simulated clusters: which subsets of nodes may fail, level by level, against the formulas."""
+"""Measured availability of real and simulated clusters, by level and failed nodes, against the formulas.
+
+May import `nemesis`, `simulator`, `report` and `run`.
+"""

@@ -1,1 +1,4 @@
-"""Whole clusters on virtual time: a plan from a seed, its clients and faults, and what must hold afterwards."""
+"""The simulator: whole clusters on virtual time, with clients, faults and checks that a seed determines.
+
+May import `mutants` and `kvstore.testing`.
+"""
