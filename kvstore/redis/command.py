@@ -146,6 +146,14 @@ class Peers(Protocol):
 _IDS: Final = itertools.count(1)
 
 
+_NAME_OVERHEAD_BYTES: Final = 400
+
+
+def name_memory(name: bytes) -> int:
+    """The bytes that a connection's watched key or subscription takes."""
+    return len(name) + _NAME_OVERHEAD_BYTES
+
+
 class Subscription(Protocol):
     """A subscription to a channel or pattern."""
 
@@ -181,6 +189,8 @@ class Session:
         self.watched: dict[bytes, Watched] = {}
         self.subscriptions: dict[tuple[str, bytes], Subscription] = {}
         """(subscribe or psubscribe, channel or pattern) -> what listens."""
+        self.watched_memory = self.subscribed_memory = 0
+        """Of the names in `watched` and `subscriptions`: the sums of `name_memory`."""
         self.plain = True
         self.database = 0
         self.prefix = b""
@@ -197,6 +207,11 @@ class Session:
         """Whether RESP2 leaves no place for replies between the messages of subscriptions."""
         return bool(self.subscriptions) and self.protocol == RESP2
 
+    @property
+    def memory(self) -> int:
+        """The bytes that it holds between commands."""
+        return self.queued_memory + self.watched_memory + self.subscribed_memory
+
     def settle(self) -> None:
         """To be called after what decides about `plain` has changed."""
         self.plain = self.queue is None and not self.listens_only
@@ -210,8 +225,12 @@ class Session:
         self.queue = None
         self.queued_bytes = self.queued_memory = 0
         self.aborted = False
-        self.watched = {}
+        self.unwatch()
         self.settle()
+
+    def unwatch(self) -> None:
+        """Forget the watched keys."""
+        self.watched, self.watched_memory = {}, 0
 
     def reset(self) -> None:
         """As it was when the connection began, its id and address aside."""
@@ -228,7 +247,7 @@ class Session:
         """Listen to nothing any more."""
         for subscription in list(self.subscriptions.values()):
             subscription.end()
-        self.subscriptions = {}
+        self.subscriptions, self.subscribed_memory = {}, 0
         self.settle()
 
 

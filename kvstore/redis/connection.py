@@ -212,6 +212,7 @@ class Connection(asyncio.Protocol):
         if self._output.unsent_bytes > limits.REDIS_SUBSCRIBER_BYTES_MAX:
             self.end(LAGGED)
         elif not self._ending:
+            self._input.touch()
             self._out.append(message.encoded(self.session.protocol))
             self._flush()
 

@@ -85,8 +85,12 @@ class Input:
     def drained(self) -> None:
         """All commands have been executed."""
         self.queued_bytes = 0
-        if self._paused or self._account.size or self._session.queued_memory or self._requests.waiting:
+        if self._paused or self._account.size or self._session.memory or self._requests.waiting:
             self._update()
+
+    def touch(self) -> None:
+        """The client is active although it sends nothing, as a subscriber is."""
+        self._account.touch()
 
     def close(self) -> None:
         """Drop everything, and ignore further input."""
@@ -116,7 +120,7 @@ class Input:
 
     def _update(self) -> None:
         """Charge the memory budget, and pause or resume reading. Each call is a sign of progress."""
-        size = self.queued_bytes + self._requests.waiting + self._session.queued_memory + sum(map(len, self.unparsed))
+        size = self.queued_bytes + self._requests.waiting + self._session.memory + sum(map(len, self.unparsed))
         self._account.touch()
         self._account.set(size if size > _SMALL_BYTES else 0)
         if self._account.closed:

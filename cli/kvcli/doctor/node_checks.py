@@ -89,9 +89,21 @@ def disk(evidence: Evidence) -> Outcome:
 
 
 def memory(evidence: Evidence) -> Outcome:
-    """Stored data against its bound. Near the bound the nodes raise alarms themselves."""
+    """Stored data against its bound. Near the bound the nodes raise alarms themselves. And the clients' buffers."""
     used, bounds = evidence.values("kv_data_bytes"), evidence.values("kv_data_limit_bytes")
-    return _by_node(bounds, lambda name: f"{human_bytes(int(used[name]))} of {human_bytes(int(bounds[name]))}", [])
+    findings = [
+        Finding(
+            "clients_evicted",
+            f"{name} has cut off {count:,.0f} clients since its start, because their buffers took too much memory",
+            "look for clients that do not read their responses, or raise buffer_bytes_max",
+            Exit.OK,
+        )
+        for name, samples in evidence.nodes("kv_buffer_evictions_total").items()
+        if (count := samples.total("kv_buffer_evictions_total"))
+    ]
+    return _by_node(
+        bounds, lambda name: f"{human_bytes(int(used[name]))} of {human_bytes(int(bounds[name]))}", findings
+    )
 
 
 def sync(evidence: Evidence) -> Outcome:

@@ -177,6 +177,7 @@ class Stream:
             self._give_back(-size)
         elif not self.finished:
             self._held_bytes += size
+            self._connection.account.touch()
             self._connection.account.add(size)
 
     def answer(self, data: bytes = b"", *, head: bytes = b"", trailers: bytes) -> None:

@@ -14,7 +14,7 @@ from kvstore.model import permissions, steps
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
 from kvstore.model.results import Change
-from kvstore.redis.command import Client, Command, Session, check_key, upper
+from kvstore.redis.command import Client, Command, Session, check_key, name_memory, upper
 from kvstore.redis.patterns import Glob, match_size
 from kvstore.redis.replies import LAGGED, NO_REPLY, CommandError, Error, Push, Reply, error, error_reply, too_large
 from kvstore.redis.sentinel import SWITCH_MASTER
@@ -254,6 +254,7 @@ async def _subscribe(client: Client, kind: str, names: list[bytes], parse: Calla
             if need is not None:
                 subscription.unsubscribe = services.channels.subscribe(client, name, need, pattern=kind == _PATTERN)
             session.subscriptions[kind, name] = subscription
+            session.subscribed_memory += name_memory(name)
         session.settle()
         client.push(Push([kind.encode(), name, len(session.subscriptions)]))
     return NO_REPLY
@@ -278,8 +279,9 @@ def _unsubscribe(client: Client, kind: str, names: list[bytes]) -> Reply:
     ending: list[bytes | None] = list(names) or [name for of_kind, name in session.subscriptions if of_kind == kind]
     for name in ending or [None]:
         listener = None if name is None else session.subscriptions.pop((kind, name), None)
-        if listener is not None:
+        if name is not None and listener is not None:
             listener.end()
+            session.subscribed_memory -= name_memory(name)
         word = b"unsubscribe" if kind == _CHANNEL else b"punsubscribe"
         client.push(Push([word, name, len(session.subscriptions)]))
     session.settle()

@@ -9,7 +9,7 @@ from kvstore import limits
 from kvstore.model import permissions
 from kvstore.model.auth import READ
 from kvstore.model.primitives import Level
-from kvstore.redis.command import Client, Command
+from kvstore.redis.command import Client, Command, name_memory
 from kvstore.redis.replies import NIL_ARRAY, OK, CommandError, Reply, too_large
 from kvstore.redis.updates import Watched, WatchLost
 
@@ -65,12 +65,13 @@ async def watch(client: Client, arguments: list[bytes]) -> Reply:
     machine = services.store.machine
     for key in keys:
         session.watched[key] = Watched(machine.revision, machine.guard_of(key))
+    session.watched_memory += sum(map(name_memory, keys))
     return OK
 
 
 def unwatch(client: Client, arguments: list[bytes]) -> Reply:
     """UNWATCH"""
-    client.session.watched = {}
+    client.session.unwatch()
     return OK
 
 

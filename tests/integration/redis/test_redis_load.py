@@ -255,6 +255,17 @@ async def test_open_transactions_share_the_budget_and_the_largest_gets_the_reaso
     assert await clients[-1]("EXEC") == ["OK"] * 40
 
 
+async def test_watched_keys_and_channels_are_charged_until_they_are_released(redis, budget):
+    await redis("WATCH", *NAMES)
+    await eventually(lambda: budget.used > 400 * COUNT)
+    await redis("UNWATCH")
+    await eventually(lambda: budget.used == 0)
+    for command, charged in (("SUBSCRIBE", True), ("UNSUBSCRIBE", False)):
+        redis.write(command, *NAMES)
+        assert [(await redis.read())[1] for _ in NAMES] == NAMES
+        await eventually(lambda charged=charged: budget.used > 400 * COUNT if charged else budget.used == 0)
+
+
 @pytest.mark.parametrize("command", ["LRANGE list 0 -1", "GET k"])
 async def test_large_reads_wait_behind_unread_replies_until_those_count_as_stalled(server, redis, budget, command):
     await redis("RPUSH", "list", *["x" * 1_000] * 1_000)

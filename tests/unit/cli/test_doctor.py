@@ -288,6 +288,7 @@ class TestNodes:
             ({"kv_sessions_open": 10_000.0}, "bound_reached", Exit.ABSENT),
             ({"kv_answers_kept": 199_000.0}, "growth", Exit.OK),
             ({"kv_watches": 20_000.0}, "growth", Exit.OK),
+            ({"kv_buffer_evictions_total": 3.0}, "clients_evicted", Exit.OK),
             ({"kv_journal_since_snapshot_bytes": 100.0 * (32 << 20)}, "log_uncovered", Exit.ABSENT),
         ],
     )
