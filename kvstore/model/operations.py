@@ -4,7 +4,7 @@ The layout of each kind in the log is in `kvstore.model.commands`, its effect in
 without a row is not accepted from a peer, not applied, and not permitted to any user.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from kvstore import limits
@@ -462,12 +462,14 @@ def op_bytes(op: Op) -> int:
     return size
 
 
-def _size(field: Any) -> int:
-    if type(field) is bytes:
-        return _FIELD_OVERHEAD_BYTES + len(field)
-    if isinstance(field, (tuple, list)):
-        return _OP_OVERHEAD_BYTES + sum(map(_size, field))
-    return _FIELD_OVERHEAD_BYTES
+def _size(fields: Sequence[Any]) -> int:
+    size = _OP_OVERHEAD_BYTES
+    for field in fields:
+        if type(field) is bytes:
+            size += _FIELD_OVERHEAD_BYTES + len(field)
+        else:
+            size += _size(field) if isinstance(field, (tuple, list)) else _FIELD_OVERHEAD_BYTES
+    return size
 
 
 # -- whole log entries

@@ -182,10 +182,14 @@ def _step_within_limits(step: Step) -> bool:
         return streams.within_bounds(step[2], names[0], step[3], consumes=action == CONSUME)
     if ttl_ms_of(step) > RUN_TTL_MS_MAX:
         return False
-    parts = (part for argument in step[2:] for part in (argument if type(argument) is tuple else (argument,)))
-    return all(len(name) <= KEY_BYTES_MAX for name in names) and all(
-        type(part) is not bytes or len(part) <= VALUE_BYTES_MAX for part in parts
-    )
+    for name in names:
+        if len(name) > KEY_BYTES_MAX:
+            return False
+    for argument in step[2:]:
+        for part in argument if type(argument) is tuple else (argument,):
+            if type(part) is bytes and len(part) > VALUE_BYTES_MAX:
+                return False
+    return True
 
 
 def _is_guard(guard: Any) -> bool:

@@ -37,6 +37,7 @@ _WORD: Final = re.compile(
 )
 _ESCAPED: Final = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)", re.DOTALL)
 _NAMED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"a": b"\a", b"b": b"\b"}
+_SHORT_LENGTH: Final = re.compile(rb"\$([0-9]{1,3})\r\n").match
 _HEADER_BYTES_MAX: Final = 32
 _VALUE_BYTES_MAX: Final = limits.VALUE_BYTES_MAX
 _STAR: Final = 0x2A
@@ -187,6 +188,8 @@ class _Exact:
             self._skip -= skipped
             return None if self._skip else self._argument_done()
         if self._left:
+            if self._refusal is None and not self._awaited:
+                self._take_short_arguments()
             return self._argument()
         if self._buffer[0] == _STAR:
             return self._begin()
@@ -204,6 +207,20 @@ class _Exact:
             return Broken(f"a command has {limits.REDIS_ARGUMENTS_MAX:,} arguments at most", "TOOLARGE")
         self._left = max(count, 0)
         return None
+
+    def _take_short_arguments(self) -> None:
+        """What `_argument` does for those that have arrived whole, up to the last but one, at a third of its cost."""
+        buffer, arguments, at = self._buffer, self._arguments, 0
+        while self._left > 1 and (head := _SHORT_LENGTH(buffer, at)) is not None:
+            length = int(head[1])
+            end = head.end() + length
+            if end + 2 > len(buffer) or self._size + length > limits.REDIS_COMMAND_BYTES_MAX:
+                break
+            arguments.append(bytes(buffer[end - length : end]))
+            self._size += length
+            self._left -= 1
+            at = end + 2
+        del buffer[:at]
 
     def _argument(self) -> Item | None:
         end = self._buffer.find(b"\r\n", 0, _HEADER_BYTES_MAX)

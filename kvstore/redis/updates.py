@@ -440,9 +440,14 @@ class Changes:
         """Write the changes of `view` as a run. Returns the results of its steps; None if something that it has read
         has changed. Raises KvError, CommandError.
         """
-        guards, steps = tuple(view.guards()), view.all_steps()
-        if not within_limits(_within_size(commands.run(guards, steps))):
+        guards = tuple(view.guards())
+        await _pause(len(guards) + len(view.writes) + len(view.steps))
+        steps = view.all_steps()
+        op = _within_size(commands.run(guards, steps))
+        await _pause(len(steps))
+        if not within_limits(op):
             raise too_large(f"a transaction has {limits.RUN_STEPS_MAX:,} changes at most, or an argument is too large")
+        await _pause(len(steps))
         began_s = self._loop.time()
         try:
             return await self.runs.write(
@@ -478,6 +483,13 @@ class Changes:
         self._leases.attached(leases)
         event_ids = answers[len(view.writes) :][: len(view.steps)]
         return [(NO_ERROR, OpResult(APPLIED, result.revision, 0, event_id)) for event_id in event_ids]
+
+
+async def _pause(steps: int) -> None:
+    """Between two passes over the steps of a write. After a long pass, the next one runs in another turn."""
+    if steps > limits.SLICE_SMALL_ITEMS_MAX:
+        slices.spend(steps)
+        await slices.take()
 
 
 def contended() -> CommandError:

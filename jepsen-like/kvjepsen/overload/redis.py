@@ -1,6 +1,7 @@
 """Heavy operations of the Redis protocol. They use a database of their own, which is flushed afterwards."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing
 from typing import Any, Final
@@ -31,6 +32,8 @@ _ARGUMENTS_MAX: Final = 10_000
 _REMOVED_MAX: Final = 100_000
 """The manual asks to remove no more elements in one command."""
 _ELEMENTS_MAX: Final = 1_000_000
+_EXPIRY_LEAD: Final = 4
+"""Setting the deadlines takes at most so many times as long as writing the keys."""
 
 
 def _connect(target: Target) -> closing[RedisClient]:
@@ -242,6 +245,56 @@ async def _blocked_workers(target: Target, workers: int) -> AsyncIterator[Run]:
             yield run
 
 
+@asynccontextmanager
+async def _concurrent_writes(target: Target, clients: int) -> AsyncIterator[Run]:
+    """Many clients each write 2,000 fields of a hash at the same time."""
+    async with _database(target):
+
+        async def write(number: int) -> None:
+            with _connect(target) as client:
+                await _pipeline(client, [_command(f"HSET h{number} m#,v", _FILLED_AT_ONCE)])
+
+        async def run() -> None:
+            await together(map(write, range(clients)))
+
+        yield run
+
+
+@asynccontextmanager
+async def _large_values(target: Target, clients: int) -> AsyncIterator[Run]:
+    """Many clients each read a value of 1 MB four times, in a pipeline."""
+    async with _database(target) as writer:
+        await _pipeline(writer, [(b"SET", b"large", bytes(1_000_000))])
+
+        async def read() -> None:
+            with _connect(target) as client:
+                expect("bytes", sum(map(len, await _pipeline(client, [(b"GET", b"large")] * 4))), 4_000_000)
+
+        async def run() -> None:
+            await together(read() for _ in range(clients))
+
+        yield run
+
+
+@asynccontextmanager
+async def _expiry(target: Target, count: int) -> AsyncIterator[Run]:
+    """Many keys get the same deadline, and expire together."""
+    async with _database(target) as client:
+        began_s = time.time()
+        for commands in _filling("each SET k# v", count):
+            await _pipeline(client, commands)
+        filling_s = time.time() - began_s
+
+        async def run() -> None:
+            deadline_ms = int(1_000 * (time.time() + _EXPIRY_LEAD * filling_s))
+            for commands in _filling(f"each PEXPIREAT k# {deadline_ms}", count):
+                await _pipeline(client, [(b"MULTI",), *commands, (b"EXEC",)])
+            while await client.one(b"DBSIZE", timeout_s=TIMEOUT_S):
+                await asyncio.sleep(0.1)
+
+        yield run
+
+
 class _Subscriber:
     """A connection that receives messages, which RedisClient does not."""
 
@@ -328,6 +381,9 @@ OPERATIONS: Final = (
     _STREAM,
     Operation("redis-transaction", "redis", ("MULTI", "EXEC", "EVAL", "EVALSHA"), 1_000, 10_000, _transaction),
     Operation("redis-blocked-workers", "redis", ("BLPOP",), 1_500, 3_000, _blocked_workers),
+    Operation("redis-concurrent-writes", "redis", ("HSET",), 10, 100, _concurrent_writes),
+    Operation("redis-large-values", "redis", ("GET",), 30, 300, _large_values),
+    Operation("redis-expiry", "redis", ("PEXPIREAT",), 20_000, 200_000, _expiry),
     Operation("redis-publish", "redis", ("PUBLISH",), 300, 3_000, _publish),
     Operation("redis-subscriptions", "redis", _SUBSCRIPTION_COMMANDS, 1_500, 10_000, _subscriptions),
 )

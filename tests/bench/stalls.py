@@ -1,0 +1,112 @@
+"""The longest turn of a node's event loop under each heavy operation: `python -m tests.bench.stalls [PATTERN...]`.
+
+Each row of `kvjepsen.overload` runs against a node of its own, at its usual size and at its largest. Times are CPU time
+of the loop's thread, so other load on the machine matters little. The exit code is 1 if a row misses a goal.
+"""
+
+import argparse
+import asyncio
+import json
+import os
+import signal
+import sys
+import tempfile
+from contextlib import ExitStack
+from fnmatch import fnmatch
+from pathlib import Path
+
+from kvcluster import lifecycle
+from kvjepsen.overload import OPERATIONS, Operation, Target, WrongReply
+from kvstore import limits
+from kvstore.errors import KvError, LocalError
+from kvstore.runtime.open_files import raise_limit
+from tests.bench.metered_node import PROGRAM, REPORT_VARIABLE, Longest
+from tests.support.steady import eventually
+
+TURN_MS_MAX = 50
+ENTRY_MS_MAX = 100
+"""A third of the shortest election timeout."""
+
+_ROOT = Path(__file__).parents[2]
+
+
+async def _longest(pid: int, report: Path) -> Longest:
+    """Since the last call."""
+    report.unlink(missing_ok=True)
+    os.kill(pid, signal.SIGUSR1)
+    await eventually(report.exists)
+    return Longest(*json.loads(report.read_text()))
+
+
+async def _run(operation: Operation, size: int, target: Target, pid: int, report: Path) -> Longest:
+    async with operation.load(target, size) as run:
+        await _longest(pid, report)
+        await run()
+        return await _longest(pid, report)
+
+
+def measure(operation: Operation, sizes: list[int]) -> list[Longest]:
+    """The longest turn and entry at each size, on a new node."""
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kv-stalls-")))
+        report = directory / "longest.json"
+        env = {REPORT_VARIABLE: str(report), "PYTHONPATH": str(_ROOT)}
+        stack.callback(lifecycle.end, directory / "cluster", keep=False)
+        etcd = operation.protocol == "etcd"
+        cluster = lifecycle.bring_up(directory / "cluster", 1, env=env, redis=True, etcd=etcd, program=PROGRAM)
+        (node,) = cluster.topology.nodes
+        target, pid = Target(node.http, node.redis, node.etcd), cluster.process(node.name).pid
+        return [asyncio.run(_run(operation, size, target, pid, report)) for size in sizes]
+
+
+def meets_goals(longest: Longest) -> bool:
+    return longest.turn_ms < TURN_MS_MAX and longest.entry_ms < ENTRY_MS_MAX
+
+
+def _cells(size: int, longest: Longest) -> list[str]:
+    def marked(ms: float, goal: int) -> str:
+        return f"{ms:.0f}" if ms < goal else f"**{ms:.0f}**"
+
+    return [f"{size:,}", marked(longest.turn_ms, TURN_MS_MAX), marked(longest.entry_ms, ENTRY_MS_MAX)]
+
+
+def _print_row(cells: list[str]) -> None:
+    print(f"| {' | '.join(cells)} |", flush=True)
+
+
+def main(arguments: list[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.stalls", description=__doc__)
+    parser.add_argument("patterns", nargs="*", default=["*"], metavar="PATTERN", help="names of rows, such as redis-*")
+    parser.add_argument("--sizes", choices=("both", "usual", "largest"), default="both")
+    parser.add_argument("--where", action="store_true", help="add the functions in which the longest turn was spent")
+    options = parser.parse_args(arguments)
+    chosen = [row for name, row in OPERATIONS.items() if any(fnmatch(name, each) for each in options.patterns)]
+    if not chosen:
+        parser.error(f"no row matches; there are {', '.join(OPERATIONS)}")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the node is stopped
+    raise_limit(2 * limits.HTTP_CONNECTIONS_MAX)
+    columns = {"both": slice(2), "usual": slice(1), "largest": slice(1, 2)}[options.sizes]
+    head = [
+        "operation",
+        *(cell for size in ("usual size", "largest size")[columns] for cell in (size, "turn", "entry")),
+    ]
+    _print_row(head + ["where"] * options.where)
+    _print_row(["---", *["---:"] * (len(head) - 1)] + ["---"] * options.where)
+    missed = 0
+    for operation in chosen:
+        sizes = [operation.size, operation.size_max][columns]
+        try:
+            results = measure(operation, sizes)
+        except (WrongReply, KvError, LocalError, OSError, EOFError) as error:
+            _print_row([operation.name, f"failed: {error}"])
+            missed += 1
+            continue
+        cells = [cell for size, longest in zip(sizes, results, strict=True) for cell in _cells(size, longest)]
+        _print_row([operation.name, *cells] + ["; ".join(longest.where for longest in results)] * options.where)
+        missed += not all(map(meets_goals, results))
+    print(f"\nMilliseconds of CPU. Goals: turn {TURN_MS_MAX}, entry {ENTRY_MS_MAX}. Rows that miss one: {missed}.")
+    return 1 if missed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

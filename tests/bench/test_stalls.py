@@ -1,0 +1,13 @@
+"""The benchmark of turns runs, and its meter sees a long log entry."""
+
+import pytest
+
+from kvjepsen.overload import OPERATIONS
+from tests.bench import stalls
+
+
+@pytest.mark.long
+def test_larger_write_is_a_longer_entry():
+    small, large = stalls.measure(OPERATIONS["redis-set-store"], [100, 30_000])
+    assert 0 < small.entry_ms < large.entry_ms
+    assert large.turn_ms > 0
