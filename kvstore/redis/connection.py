@@ -599,7 +599,9 @@ class Connection(asyncio.Protocol):
         if self._lost:
             self.session.end_subscriptions()  # what began while it was lost
             self._deliveries.on_connection_lost(reset=True)
-        if chunks:
+        if len(chunks) == 1:
+            self._out.append(chunks[0])
+        elif chunks:
             self._output.write_chunks(chunks)
         elif reply is not NO_REPLY:
             self._send(reply, of_collections=self.session.command_uses_collections)

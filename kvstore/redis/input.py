@@ -85,7 +85,7 @@ class Input:
     def drained(self) -> None:
         """All commands have been executed."""
         self.queued_bytes = 0
-        if self._paused or self._account.size or self._session.memory or self._requests.waiting:
+        if self._paused or self._account.size or self._session.memory:
             self._update()
 
     def touch(self) -> None:

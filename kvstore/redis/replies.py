@@ -179,6 +179,8 @@ def encode(reply: Reply, protocol: int) -> bytes:
 
 def encode_small(reply: Reply, protocol: int) -> bytes | None:
     """`encode`, or None for a reply that takes more than one slice."""
+    if type(reply) is bytes:
+        return bulk(reply) if len(reply) <= limits.BUFFER_SMALL_BYTES else None
     parts: list[bytes] = []
     try:
         _encode(reply, protocol, parts, limits.SLICE_ITEMS_MAX)

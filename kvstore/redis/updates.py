@@ -235,7 +235,7 @@ class Changes:
             await slices.take(_CALL_ITEMS)
             view = self.view(level, known_ttls)
             reply = view.run(call)
-            slices.spend(*view.cost())
+            _spend(view)
             return reply
 
         return await self._with_ttls(compute, {})
@@ -429,7 +429,7 @@ class Changes:
                     aborted[position] = error.reply
                     return await self._compute(calls, level, watched, aborted, known_ttls)
             replies.append(reply)
-        slices.spend(*view.cost())
+        _spend(view)
         view.check_work()
         return view, replies
 
@@ -483,6 +483,13 @@ class Changes:
         self._leases.attached(leases)
         event_ids = answers[len(view.writes) :][: len(view.steps)]
         return [(NO_ERROR, OpResult(APPLIED, result.revision, 0, event_id)) for event_id in event_ids]
+
+
+def _spend(view: View) -> None:
+    """Charge this turn for the reads of `view`. _CALL_ITEMS has paid for small ones."""
+    items, size = view.cost()
+    if items or size > limits.SLICE_ITEM_BYTES:
+        slices.spend(items, size)
 
 
 async def _pause(steps: int) -> None:
