@@ -386,6 +386,7 @@ class Changes:
             else:
                 results = await self._write_transaction(view, level, at, attempts.since)
             if results is not None:
+                await _pause(len(results))
                 return [each.resolve(results) if type(each) is Deferred else each for each in replies]
         except (EventNotPending, WrongType):
             pass  # another client was faster: compute it again
@@ -413,14 +414,18 @@ class Changes:
         known_ttls: dict[int, int],
     ) -> tuple[View, list[Reply]]:
         """A view with the changes of `calls`, and their replies. Scripts that were stopped are noted in `aborted`."""
-        await slices.take(_CALL_ITEMS * len(calls))
+        await slices.take(min(_CALL_ITEMS * len(calls), limits.SLICE_ITEMS_MAX))
         view, machine = self.view(level, known_ttls), self._store.machine
         for key, (revision, guard) in watched.items():
             if machine.changed_at(key) > revision or not machine.holds(guard):
                 raise WatchLost
             view.rely(key)
         replies: list[Reply] = []
+        blind, calls_per_slice = True, max(1, limits.SLICE_ITEMS_MAX // _CALL_ITEMS)
         for position, call in enumerate(calls):
+            # As long as the calls only write, they do not depend on the applied state, which may change in a pause.
+            if position and not position % calls_per_slice and (blind := blind and view.changes and not view.reads):
+                await slices.take(limits.SLICE_ITEMS_MAX)
             reply = aborted[position] if position in aborted else view.run(call)
             if type(reply) is CoroutineType:
                 try:
@@ -429,6 +434,8 @@ class Changes:
                     aborted[position] = error.reply
                     return await self._compute(calls, level, watched, aborted, known_ttls)
             replies.append(reply)
+        if not blind:
+            slices.spend(_CALL_ITEMS * len(calls))
         _spend(view)
         view.check_work()
         return view, replies

@@ -12,6 +12,7 @@ from kvstore.model.primitives import Level
 from kvstore.redis.command import Client, Command, name_memory
 from kvstore.redis.replies import NIL_ARRAY, OK, CommandError, Reply, too_large
 from kvstore.redis.updates import Watched, WatchLost
+from kvstore.util import slices
 
 
 def multi(client: Client, arguments: list[bytes]) -> Reply:
@@ -41,8 +42,7 @@ async def exec_(client: Client, arguments: list[bytes]) -> Reply:
     session.end_transaction()
     if aborted:
         raise CommandError("Transaction discarded because of previous errors.", "EXECABORT")
-    calls = [client.call(command, given, nested=True) for command, given in queue if command.pure is not None]
-    assert len(calls) == len(queue)
+    calls = await slices.each(lambda queued: client.call(*queued, nested=True), queue)
     try:
         if not any(command.writes for command, _ in queue):
             return await changes.commit(calls, session.read_level, watched)
@@ -62,6 +62,7 @@ async def watch(client: Client, arguments: list[bytes]) -> Reply:
         raise too_large(f"{limits.REDIS_WATCHED_KEYS_MAX:,} keys at most are watched")
     await services.changes.fresh(Level.QUORUM, keys)
     client.permit(permissions.both(*(permissions.on_key(READ, key) for key in keys)))
+    slices.spend(len(keys))
     machine = services.store.machine
     for key in keys:
         session.watched[key] = Watched(machine.revision, machine.guard_of(key))

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+from unittest import mock
 
 import pytest
 
@@ -9,6 +10,7 @@ from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model.features import COLLECTIONS
 from kvstore.redis import large_replies, replies
+from kvstore.redis.view import View
 from tests.support.redis_connection import Server
 from tests.support.steady import eventually
 from tests.support.turns import TurnMeter
@@ -141,6 +143,20 @@ async def test_large_samples_are_drawn_in_slices(redis, small_slices):
     assert meter.longest < COUNT // 4
     repeated = await redis("HRANDFIELD", "hash", -2 * COUNT, "WITHVALUES")
     assert (len(repeated), [name.upper() for name in repeated[::2]]) == (4 * COUNT, repeated[1::2])
+
+
+async def test_transaction_that_only_writes_is_prepared_in_slices_and_applied_at_one_revision(
+    server, redis, small_slices
+):
+    with mock.patch.object(View, "run", autospec=True, side_effect=View.run) as run:
+        most, before = 0, 0
+        writing = asyncio.create_task(redis.transaction(*(f"SET {name} v" for name in NAMES)))
+        while not writing.done():
+            most, before = max(most, run.call_count - before), run.call_count
+            await asyncio.sleep(0)
+    assert writing.result() == ["OK"] * COUNT
+    assert 0 < most <= limits.TURN_ITEMS_MAX
+    assert {record.mod_revision for record in server.store.records.values()} == {server.store.revision}
 
 
 async def test_scan_cursors_fit_a_double(redis):
