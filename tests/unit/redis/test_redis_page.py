@@ -77,6 +77,7 @@ def test_the_bounds() -> None:
         f"has {limits.REDIS_QUEUED_COMMANDS_MAX:,} commands at most",
         f"rounded up to {limits.LEASE_TTL_MS_MIN:,} ms",
         f"The longest is {limits.RUN_TTL_MS_MAX // 86_400_000:,} days",
-        f"up to {limits.REDIS_ATTEMPTS_MAX:,} times within {limits.REDIS_COMMAND_S_MAX:g} s",
+        f"After {limits.REDIS_CLAIM_AFTER_ATTEMPTS} attempts or {limits.REDIS_CLAIM_AFTER_S:g} s",
+        f"After {limits.REDIS_COMMAND_S_MAX:g} s more",
     ):
         assert text in page, text
