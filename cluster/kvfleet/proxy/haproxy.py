@@ -132,29 +132,10 @@ class RuntimeApi:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._old_workers: list[asyncio.StreamWriter] = []
-
-    async def stay_connected(self, seconds: int) -> None:
-        """Before a reload: keep sending changes of servers to the current worker for `seconds`.
-
-        The worker keeps its idle connections, and would send their next requests to instances that have ended since.
-        """
-        _, writer = await self._connect()
-        writer.write(b"prompt\nset timeout cli %d\n" % seconds)
-        self._old_workers.append(writer)
-        asyncio.get_running_loop().call_later(seconds, writer.close)
-
-    def close(self) -> None:
-        """Disconnect from the workers that reloads have replaced."""
-        while self._old_workers:
-            self._old_workers.pop().close()
 
     async def execute(self, commands: Iterable[str]) -> None:
         """Runs commands that change servers."""
         for line in command_lines(commands):
-            self._old_workers = [writer for writer in self._old_workers if not writer.is_closing()]
-            for writer in self._old_workers:  # their responses do not matter: they may lack a backend
-                writer.write(line.encode() + b"\n")
             response = await self.query(line)
             if errors := [each for each in response.splitlines() if each and not each.startswith(_ACCEPTED)]:
                 raise NoProxy(f"HAProxy: {errors[0]}")
@@ -168,7 +149,11 @@ class RuntimeApi:
 
     async def query(self, line: str) -> str:
         """The response to one line."""
-        reader, writer = await self._connect()
+        with socket_path(self._directory, "haproxy.sock") as path:
+            try:
+                reader, writer = await asyncio.open_unix_connection(path)
+            except (FileNotFoundError, ConnectionRefusedError):
+                raise NoProxy("HAProxy does not run; its log says why ('kv logs haproxy')") from None
         try:
             async with asyncio.timeout(limits.FLEET_PROXY_RESPONSE_S_MAX):
                 writer.write(line.encode() + b"\n")
@@ -177,10 +162,3 @@ class RuntimeApi:
             raise NoProxy("HAProxy does not respond") from None
         finally:
             writer.close()
-
-    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        with socket_path(self._directory, "haproxy.sock") as path:
-            try:
-                return await asyncio.open_unix_connection(path)
-            except (FileNotFoundError, ConnectionRefusedError):
-                raise NoProxy("HAProxy does not run; its log says why ('kv logs haproxy')") from None

@@ -8,6 +8,8 @@
 4. A caller is identified by its certificate, or else by its token. The token never reaches a service.
 5. The circuit breaker (`errors_max`) never takes a service down. Each slot sN has a twin bN, a backup server at the
    same address without a breaker, and the twins get the requests while all slots are ejected.
+6. A worker that a reload has replaced cannot learn of new instances. So it closes its connections within five seconds:
+   after their next response, or else while they are idle. Requests in progress and WebSockets continue.
 
 Names of our own contain a dot, which those of services cannot.
 """
@@ -35,6 +37,7 @@ global
     stats socket unix@haproxy.sock mode 600 level admin expose-fd listeners
     description -
     mworker-max-reloads {old_workers}
+    close-spread-time 5s
     log stdout format raw daemon {log_level}
     log unix@{log_socket} len {line_bytes} format raw daemon info{user}
 defaults
@@ -55,7 +58,6 @@ defaults
     retries 3
     option redispatch 1
     option http-server-close
-    option idle-close-on-response
     option dontlognull
 """
 _ACCESS_LOG: Final = (

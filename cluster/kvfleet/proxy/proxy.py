@@ -171,7 +171,6 @@ class Proxy:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
         self.durations.close()
-        self._api.close()
         await self._resolver.close()
 
     async def _run(self) -> None:
@@ -305,7 +304,6 @@ class Proxy:
             pid = self._runner.supervisor.status(TASK).pid
             if pid is not None:
                 log.info("haproxy reloads")
-                await self._api.stay_connected(self._frontend.idle_s)
                 self.reloads += 1
                 os.kill(pid, signal.SIGUSR2)  # one that arrives during a reload is lost
             await asyncio.sleep(_RETRY_S)

@@ -130,12 +130,6 @@ class SimHAProxy:
             self.load()
         return f"description: {structure(self.text)}"
 
-    async def stay_connected(self, _seconds: int) -> None:
-        """A simulated reload leaves no old worker."""
-
-    def close(self) -> None:
-        """It has no connections."""
-
     async def execute(self, commands: Iterable[str]) -> None:
         """`set server`."""
         for command in commands if self.runs else ():

@@ -54,19 +54,16 @@ def test_broken_page_does_not_take_the_service_down_and_clients_are_spread(host)
     assert len(instances) == 3
 
 
-def test_idle_connection_survives_a_reload_and_reaches_the_next_release(host):
-    def instance():
-        connection.request("GET", "/", headers={"Host": "shop.example"})
-        response = connection.getresponse()
-        assert response.status == 200
-        return json.loads(response.read())["id"]
-
+def test_reload_keeps_requests_in_progress_and_closes_idle_connections(host):
     host.deploy("shop")
-    with closing(http.client.HTTPConnection("127.0.0.1", host.port, timeout=60)) as connection:
-        assert instance() == "shop-1-1"
+    with ThreadPoolExecutor() as pool, closing(http.client.HTTPConnection("127.0.0.1", host.port, timeout=60)) as idle:
+        idle.request("GET", "/", headers={"Host": "shop.example"})
+        idle.getresponse().read()
+        slow = pool.submit(host.curl, "shop", "/sleep/30")
+        wait_for(lambda: 'fleet_requests_active{service="shop"} 1.0' in host.metrics())
         host.deploy("other")  # a new route needs a reload
-        host.kv("restart", "shop")
-        assert instance() == "shop-2-1"
+        assert idle.sock.recv(1) == b""  # its next request would go to the instances of before the reload
+        assert slow.result()[0] == 200
 
 
 def test_requests_to_a_frozen_host_are_ended(kv_cluster, tmp_path):
