@@ -134,7 +134,8 @@ class RunWriter:
         if machine.feature_level < COLLECTIONS:
             return None  # the run may be refused, and should then leave nothing in the log
         idle_s_max = machine.settings[SESSION_WINDOW_MS] / 2_000
-        if self._session is None or self._loop.time() - self._session.used_s > idle_s_max:
+        gone = self._session is not None and machine.session_user(self._session.number) == ""
+        if self._session is None or gone or self._loop.time() - self._session.used_s > idle_s_max:
             self._session = None
             if self._opening is None:
                 self._opening = self._loop.create_task(self._open(timeout_s))
