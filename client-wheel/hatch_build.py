@@ -26,18 +26,18 @@ def imported_files(source: Path) -> Iterator[Path]:
 
 
 def client_files() -> set[Path]:
-    """The client's modules and all that they import, directly or not."""
+    """The client's modules and all that they import, directly or not, and the marker for type checkers."""
     files: set[Path] = set()
     pending = {*(ROOT / "kvstore" / "client").glob("*.py"), ROOT / "kvstore" / "huey.py"}
     while pending:
         files |= pending
         pending = {file for source in pending for file in imported_files(source)} - files
-    return files
+    return {*files, ROOT / "kvstore" / "py.typed"}
 
 
 class ClientFiles(BuildHookInterface):
     """Includes them under the paths that they have in the full wheel."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        for file in sorted({*client_files(), ROOT / "kvstore" / "py.typed"}):
+        for file in sorted(client_files()):
             build_data["force_include"][str(file)] = file.relative_to(ROOT).as_posix()

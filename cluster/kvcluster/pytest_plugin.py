@@ -6,7 +6,7 @@
 
 Enable them with `pytest_plugins = ["kvcluster.pytest_plugin"]` in the conftest.py at the root of your tests, or with
 `pytest -p kvcluster.pytest_plugin`. They are not enabled by being installed: other tests should not have to load them.
-docs/guides/python-client.md has an example that kills a leader.
+docs/guides/testing.md describes them.
 """
 
 import shutil
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import pytest
 
+import kvstore.installation  # noqa: F401
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import NO_ENV, PROGRAM, START_S_DEFAULT, Cluster
 from kvcluster.topology import FILE_NAME

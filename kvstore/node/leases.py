@@ -184,6 +184,12 @@ class LeaseKeeper:
         if self._timers is not None:
             self._timers.advance(seconds)
 
+    @property
+    def overdue(self) -> bool:
+        """Whether a lease still exists although its time is over. For the same tests: it looks at every lease."""
+        timers = self._timers
+        return timers is not None and not all(map(timers.remaining_s, self._machine().leases))
+
     def close(self) -> None:
         """Stop expiring leases."""
         if self._timers is not None:

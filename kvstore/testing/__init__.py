@@ -7,6 +7,7 @@ The rest simulates a whole cluster on virtual time, a simulated network and simu
 May import all of `kvstore`; nothing else in `kvstore` imports it.
 """
 
+import kvstore.installation  # noqa: F401
 from kvstore.testing.cluster import NodeFailed, SimCluster
 from kvstore.testing.disk import KEPT, LOST, PowerLoss, SimDisk
 from kvstore.testing.in_process import InProcessStore

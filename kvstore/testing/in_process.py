@@ -2,28 +2,34 @@
 
 ```python
 with InProcessStore() as store, store.client() as client:
-    client.put("code", "4711")
+    client.put("code", "4711", ttl=300)
+    store.advance(301)
+    assert client.get("code") is None
 ```
 
-State machine, consensus and protocols are those of `kv serve`, and clients connect over loopback. Only the disk is
-replaced.
+State machine, consensus and protocols are those of `kv serve`, and clients connect over loopback. Only the disk and the
+node's clock are replaced.
 """
 
 import asyncio
 import random
 import threading
 from collections.abc import Callable, MutableMapping
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
+from itertools import islice
 from types import TracebackType
 from typing import Any, Final, Self
 
 import structlog
 
+from kvstore import limits
 from kvstore.auth import Authenticator
-from kvstore.client import AsyncClient, Client, config
+from kvstore.client import AsyncClient, Client, Duration, config
+from kvstore.client.arguments import seconds
 from kvstore.client.runner import LoopThread
-from kvstore.errors import Outcome
+from kvstore.errors import LeaseNotFound, Outcome
+from kvstore.model import commands, steps
 from kvstore.node.node import Node
 from kvstore.node.recovery.directory import Bootstrap, open_directory
 from kvstore.raft.context import RaftSettings
@@ -48,6 +54,7 @@ class InProcessStore:
     """
 
     def __init__(self) -> None:
+        self._clock = _AdjustableClock()
         self._parts = AsyncExitStack()
         self._clients: list[Client] = []
         self._thread = LoopThread()
@@ -74,6 +81,16 @@ class InProcessStore:
         """An `AsyncClient` with these options, for `async with`."""
         return AsyncClient(self.endpoint, **options)
 
+    def advance(self, duration: Duration) -> None:
+        """Moves the store's clock forward, and returns when all that has expired is gone.
+
+        For clients no time passes: to the store they look paused, so a lock whose `ttl` is exceeded is lost.
+        """
+        duration_s = seconds("duration", duration)
+        if not 0 <= duration_s < float("inf"):
+            raise ValueError(f"'duration' must be finite and not negative, not {duration_s}")
+        self._thread.run(self._advance(duration_s))
+
     def fail_next_write(self, outcome: Outcome = "not_applied", *, applied: bool | None = None) -> None:
         """Makes the next write of a `Client` or `AsyncClient` fail, as if its retries had failed too.
 
@@ -81,6 +98,11 @@ class InProcessStore:
         DeadlineExceeded, and `applied` decides whether it takes effect. Each call fails one more write.
         """
         self._http.faults.append(WriteFault.of(outcome, applied))
+
+    def clear(self) -> None:
+        """Deletes all keys, streams and leases, and the failures that are still to come. Clients stay connected."""
+        self._http.faults.clear()
+        self._thread.run(self._clear())
 
     def close(self) -> None:
         """Closes the clients from `client`, and discards the store. Can be called repeatedly."""
@@ -103,7 +125,7 @@ class InProcessStore:
         node = self._node = Node(
             opened=open_directory(SimDisk(), "data", bootstrap, rng, segment_bytes=_SEGMENT_BYTES),
             settings=RaftSettings(),
-            clock=SystemClock(),
+            clock=self._clock,
             rng=rng,
             loop=loop,
             offload=_run_now,
@@ -123,7 +145,40 @@ class InProcessStore:
             await server.start()
             self._parts.push_async_callback(server.close)
         node.start(_NoPeers(), f"http://{_HOST}:{self._http.address[1]}")
-        await _until(lambda: node.ready() is None)
+        await _until(lambda: node.engine.leads)
+
+    async def _advance(self, duration_s: float) -> None:
+        node = self._node
+        self._clock.offset_s += duration_s
+        node.leases.advance(duration_s)
+        node.expiry.check()
+        await _until(lambda: not node.expiry.overdue_s and not node.leases.overdue)
+        with suppress(LeaseNotFound):  # any entry will do: sessions and idempotency keys age when one is applied
+            await self._write(commands.revoke(limits.REVISION_MAX))
+
+    async def _clear(self) -> None:
+        machine = self._node.machine
+        while names := list(islice(machine.names(b"", None), limits.REDIS_FLUSHED_KEYS_MAX)):
+            await self._write(commands.run((), [(steps.DELETE, (name,)) for name in dict.fromkeys(names)]))
+        for lease in list(machine.leases):
+            with suppress(LeaseNotFound):
+                await self._write(commands.revoke(lease))
+
+    async def _write(self, op: commands.Op) -> None:
+        auth = self._node.auth
+        await self._node.write(commands.checked(op, auth.revision if auth.enabled else 0), timeout_s=_TIMEOUT_S)
+
+
+class _AdjustableClock(SystemClock):
+    """Both clocks of the system, `offset_s` ahead."""
+
+    offset_s = 0.0
+
+    def monotonic(self) -> float:  # type: ignore[override]
+        return SystemClock.monotonic() + self.offset_s
+
+    def wall_ms(self) -> int:
+        return super().wall_ms() + round(self.offset_s * 1000)
 
 
 class _NoPeers:

@@ -21,7 +21,7 @@ SHELLS = {"sh", "console"}
 ENDS = re.compile(r"&&|\|\||[;|&()`]|\$\(")
 VARIABLE = r"\b_?KV_[A-Z_]+\b"
 # What begins like a metric and is a fixture.
-NO_METRICS = {"kv_cluster"}
+NO_METRICS = {"kv_store", "kv_session_cluster", "kv_cluster"}
 CONTEXT = click.Context(cli, info_name="kv")
 # What stands for a name that the reader chooses.
 OPEN = re.compile(r"[A-Z_]{2,}|[A-Z]|\.\.\.|<.*>|…")

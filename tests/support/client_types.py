@@ -15,6 +15,12 @@ def kept(client: Client) -> None:
     assert_type(client.get_text("k", "none"), str)
     assert_type(client.scan(prefix="k"), Iterator[tuple[bytes, Record]])
     assert_type(client.elect("k").leader(), Leader | None)
+    assert_type(client.mirror("k")["a"], str)
+    assert_type(client.mirror("k", decode=int).get("a"), int | None)
+    assert_type(client.mirror("k", decode=int).get("a", 0), int)
+    assert_type(client.txn().gets[0].record, Record | None)
+    assert_type(Client.from_env(), Client)
+    assert_type(client.lock("k")(len)("text"), int)
 
 
 def refused(client: Client) -> None:

@@ -1,10 +1,11 @@
-"""docs/guides/python-client.md is true: its code runs on a real cluster, its tests pass, its tree of errors is
+"""docs/guides/python-client.md is true: its code runs on a real cluster, it is typed, its tree of errors is
 complete.
 """
 
 import inspect
 import os
 import re
+import shutil
 import subprocess
 import sys
 import textwrap
@@ -16,9 +17,9 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvstore import balancing, errors
 from kvstore.client import AsyncClient, Client
 from kvstore.errors import KvError, LocalError
-from tests.support.commands import SOURCES
 from tests.support.pages import blocks, read
 
+ROOT = Path(__file__).resolve().parents[3]
 NAME = "docs/guides/python-client.md"
 PAGE = read(NAME)
 ADDRESS = '"http://127.0.0.1:8480"'
@@ -40,23 +41,28 @@ def test_the_code_of_the_page_runs_from_top_to_bottom(
         exec(compile(code, f"docs/guides/python-client.md, block {number}", "exec"), names)
 
 
-def test_the_tests_of_the_page_pass(tmp_path: Path) -> None:
-    files = [(block.rest, block.text) for block in blocks(NAME) if block.rest.endswith(".py")]
-    assert {name for name, _ in files} == {"conftest.py", "test_counter.py"}
-    for name, text in files:
-        (tmp_path / name).write_text(text)
+@pytest.mark.long
+@pytest.mark.parametrize("checker", ["mypy", "pyright"])
+def test_the_examples_pass_the_type_checker(checker: str, tmp_path: Path) -> None:
+    if checker == "pyright" and shutil.which("node") is None:
+        pytest.skip("pyright needs Node.js")
+    page = tmp_path / "page.py"
+    page.write_text("\n".join(block.text for block in blocks(NAME) if block.language == "python"), encoding="utf-8")
+    files = [page, *sorted((ROOT / "docs/examples").glob("*.py")), ROOT / "tests/support/client_types.py"]
+    options = {
+        "mypy": ["--config-file=", "--check-untyped-defs", "--follow-imports=silent", f"--cache-dir={tmp_path}/cache"],
+        "pyright": ["--pythonpath", sys.executable],
+    }
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "--basetemp", str(tmp_path / "own"), "-p", "no:cacheprovider"],
-        cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": SOURCES},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
+        [sys.executable, "-m", checker, *options[checker], *files],
+        cwd=ROOT,
+        env={**os.environ, "PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"},  # or it looks for a newer version
+        capture_output=True,
         text=True,
-        timeout=120,
+        timeout=600,
         check=False,
     )
-    assert done.returncode == 0, done.stdout
-    assert "2 passed" in done.stdout
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def tree() -> dict[str, tuple[str, str]]:

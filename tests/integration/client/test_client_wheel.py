@@ -1,12 +1,17 @@
-"""The wheel `kvstore-client` is small, and works with nothing but the dependencies that it declares."""
+"""The wheel `kvstore-client` is small, and works with nothing but the dependencies that it declares. The wheel
+`kvstore-testing` completes it.
+"""
 
 import importlib.util
+import os
 import re
 import subprocess
 import sys
 import tomllib
 import zipfile
 from pathlib import Path
+
+import pytest
 
 from tests.integration.client.test_client_blocking import Served, served
 
@@ -31,10 +36,16 @@ def dependencies(project: Path) -> list[str]:
     return tomllib.loads((project / "pyproject.toml").read_text(encoding="utf-8"))["project"]["dependencies"]
 
 
+def build(project: Path, folder: Path) -> Path:
+    program = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
+    folder.mkdir()
+    subprocess.run([sys.executable, "-c", program, folder], cwd=project, check=True, timeout=120)
+    (wheel,) = folder.glob("*.whl")
+    return wheel
+
+
 def test_the_client_wheel_works_alone(served: Served, tmp_path: Path) -> None:
-    build = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
-    subprocess.run([sys.executable, "-c", build, tmp_path], cwd=ROOT / "client-wheel", check=True, timeout=120)
-    (wheel,) = tmp_path.glob("kvstore_client-*.whl")
+    wheel = build(ROOT / "client-wheel", tmp_path / "dist")
     site = tmp_path / "site"
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(site)
@@ -51,3 +62,71 @@ def test_the_client_wheel_works_alone(served: Served, tmp_path: Path) -> None:
     command = [sys.executable, "-I", "-S", "-B", "-c", PROGRAM, site, served.endpoint]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert (done.stdout, done.stderr) == ("blue 1\n", "")
+
+
+@pytest.mark.long
+def test_the_two_wheels_share_no_file_and_require_no_name_of_this_project(tmp_path: Path) -> None:
+    files = []
+    for project in (ROOT, ROOT / "client-wheel", ROOT / "testing-wheel"):
+        with zipfile.ZipFile(build(project, tmp_path / f"dist-{len(files)}")) as archive:
+            files.append({name for name in archive.namelist() if ".dist-info/" not in name})
+            metadata = archive.read(next(name for name in archive.namelist() if name.endswith("/METADATA")))
+        assert b"Requires-Dist: kv" not in metadata
+    full, client, kit = files
+    assert (client & kit, client | kit) == (set(), full)
+
+
+APPLICATION_TEST = """
+from kvstore.client import Client
+
+def test_it(kv_store, kv_cluster):
+    with Client.from_env(timeout_s=60) as first, Client(kv_cluster(nodes=1).endpoints, timeout_s=60) as second:
+        assert first.increment("n") == second.increment("n") == 1
+"""
+
+
+def run(folder: Path, *command: object, succeeds: bool = True) -> str:
+    """With the installers' settings of this machine, but without this repository on the path."""
+    variables = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
+    done = subprocess.run(
+        list(map(str, command)), cwd=folder, env=variables, capture_output=True, text=True, timeout=600, check=False
+    )
+    assert (done.returncode == 0) == succeeds, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def check_installation(folder: Path, *, with_kit: bool) -> None:
+    python = folder / ".venv/bin/python"
+    run(folder, python, "-c", "from kvstore.client import Client; Client.from_env().close()")
+    if with_kit:
+        (folder / "test_it.py").write_text(APPLICATION_TEST)
+        run(folder, python, "-m", "pytest", "-p", "kvcluster.pytest_plugin", "test_it.py")
+    else:
+        run(folder, python, "-c", "import kvstore.server", succeeds=False)
+
+
+@pytest.mark.long
+def test_uv_switches_between_development_and_production(tmp_path: Path) -> None:
+    uv = (sys.executable, "-m", "uv")
+    run(tmp_path, *uv, "init", "--bare", "--name", "shop", "--python", sys.executable)
+    run(tmp_path, *uv, "add", "--python", sys.executable, "--dev", ROOT / "testing-wheel", "pytest")
+    run(tmp_path, *uv, "add", ROOT / "client-wheel")
+    for options in ([], ["--no-dev"], []):
+        run(tmp_path, *uv, "sync", *options)
+        check_installation(tmp_path, with_kit=not options)
+
+
+@pytest.mark.long
+def test_pip_installs_and_removes_them_in_any_order(tmp_path: Path) -> None:
+    run(tmp_path, sys.executable, "-m", "venv", "--without-pip", ".venv")
+    python = tmp_path / ".venv/bin/python"
+    pip = (sys.executable, "-m", "pip", "--python", python)
+    run(tmp_path, *pip, "install", "--no-compile", ROOT / "testing-wheel", "pytest")
+    for module in ("kvstore.testing", "kvcluster.pytest_plugin"):
+        assert "needs kvstore-client" in run(tmp_path, python, "-c", f"import {module}", succeeds=False)
+    run(tmp_path, *pip, "install", ROOT / "client-wheel")
+    run(tmp_path, *pip, "uninstall", "--yes", "kvstore-client")
+    run(tmp_path, *pip, "install", ROOT / "client-wheel")
+    check_installation(tmp_path, with_kit=True)
+    run(tmp_path, *pip, "uninstall", "--yes", "kvstore-testing")
+    check_installation(tmp_path, with_kit=False)
