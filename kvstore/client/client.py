@@ -134,7 +134,7 @@ class AsyncClient(
 
     async def _close(self) -> None:
         try:
-            await self._leases.revocations.wait()
+            await self._leases.revocations.wait(limits.CLIENT_CLOSE_S_MAX / 2)
             for mirror in list(self._mirrors.values()):
                 await mirror.close()
             for watch in list(self._watches):

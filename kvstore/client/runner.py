@@ -63,8 +63,10 @@ class LoopThread:
         """Raises WrongLoop in a forked child."""
         self._binding.check_process()
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """The result of `work`. Raises RuntimeError after `close`, and ConnectionLost if it is closed meanwhile."""
+    def run(self, work: Coroutine[Any, Any, T], *, cleanup: bool = False) -> T:
+        """The result of `work`. Raises RuntimeError after `close`, and ConnectionLost if it is closed meanwhile. A
+        `cleanup` continues if its caller is interrupted.
+        """
         try:
             self.check()
             with self._lock:
@@ -80,7 +82,8 @@ class LoopThread:
         except concurrent.futures.CancelledError:
             raise ConnectionLost("the client was closed before the response arrived") from None
         except BaseException:
-            future.cancel()
+            if not cleanup:
+                future.cancel()
             raise
         finally:
             self._open.discard(future)

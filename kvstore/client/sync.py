@@ -14,6 +14,7 @@ import inspect
 import os
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import date
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, overload
@@ -31,6 +32,7 @@ from kvstore.client.runner import LoopThread, Wrapper, blocking, blocking_iterat
 from kvstore.client.transport import Transport
 from kvstore.client.txn import Comparison
 from kvstore.client.watch import AsyncWatch, WatchEvent
+from kvstore.errors import ConnectionLost
 from kvstore.tls.certificates import Tls
 
 P = ParamSpec("P")
@@ -234,14 +236,32 @@ class _LeaseLike(Wrapper[L_co]):
         self._wrapped.check()
 
     def __enter__(self) -> Self:
-        self._thread.run(self._wrapped.__aenter__())
+        entered = False
+
+        async def enter() -> None:
+            nonlocal entered
+            await self._wrapped.__aenter__()
+            entered = True
+
+        async def undo(error: BaseException) -> None:
+            if entered:
+                await self._wrapped.__aexit__(type(error), error, None)
+
+        try:
+            self._thread.run(enter())
+        except BaseException as error:
+            # An interrupt (Ctrl-C, a time limit of gevent or Celery) may come just after the acquisition. No block
+            # would end it, and it would be kept alive for ever.
+            with suppress(RuntimeError, ConnectionLost):
+                self._thread.run(undo(error), cleanup=True)
+            raise
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if not self._thread.forked:  # only the parent ends it
-            self._thread.run(self._wrapped.__aexit__(kind, error, trace))
+            self._thread.run(self._wrapped.__aexit__(kind, error, trace), cleanup=True)
 
 
 class Lease(_LeaseLike[AsyncLease]):

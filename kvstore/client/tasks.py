@@ -21,8 +21,8 @@ class Cleanups:
         task.add_done_callback(self._tasks.discard)
         await asyncio.shield(task)
 
-    async def wait(self) -> None:
-        """Waits for the cleanups in progress in this event loop."""
+    async def wait(self, timeout_s: float) -> None:
+        """Waits for the cleanups in progress in this event loop, for at most `timeout_s`."""
         loop = asyncio.get_running_loop()
         if tasks := [task for task in self._tasks if task.get_loop() is loop]:
-            await asyncio.wait(tasks)
+            await asyncio.wait(tasks, timeout=timeout_s)

@@ -174,7 +174,7 @@ class _AdjustableClock(SystemClock):
 
     offset_s = 0.0
 
-    def monotonic(self) -> float:  # type: ignore[override]
+    def monotonic(self) -> float:
         return SystemClock.monotonic() + self.offset_s
 
     def wall_ms(self) -> int:

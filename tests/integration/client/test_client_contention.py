@@ -3,7 +3,9 @@
 import asyncio
 import random
 import socket
+import threading
 from collections.abc import AsyncIterator
+from concurrent.futures import Future
 
 import anyio
 import pytest
@@ -14,7 +16,7 @@ from kvstore.client.http_transport import HttpTransport
 from kvstore.client.lock_queue import LocalContenders, Place, contender_key
 from kvstore.client.transport import Reply, Request, TimedOut
 from kvstore.testing import InProcessStore
-from tests.support.steady import PATIENCE_S, eventually
+from tests.support.steady import PATIENCE_S, eventually, wait_for
 
 
 class Recording(HttpTransport):
@@ -122,8 +124,35 @@ async def test_anyio_cancellation_releases_holder_waiter_and_lease(
             await own.lock("l", 600).acquire()
     await cancelling
     assert scope.cancelled_caught
-    await own._closings.wait()
+    await own._closings.wait(PATIENCE_S)
     assert await client.leases() == []
+
+
+@pytest.mark.parametrize("moment", ["after the acquisition", "before the release"])
+def test_interrupted_blocking_caller_leaves_no_lock(
+    kv_store: InProcessStore, monkeypatch: pytest.MonkeyPatch, moment: str
+) -> None:
+    client, result = kv_store.client(timeout_s=PATIENCE_S), Future.result
+    loop_may_go_on = threading.Event()
+
+    def interrupted(future: Future) -> None:
+        monkeypatch.setattr(Future, "result", result)
+        if moment == "after the acquisition":
+            result(future)
+        raise KeyboardInterrupt
+
+    def use_lock() -> None:
+        lock = client.lock("l", 600)
+        if moment == "after the acquisition":
+            monkeypatch.setattr(Future, "result", interrupted)
+        with lock:
+            client._thread._loop.call_soon_threadsafe(loop_may_go_on.wait)
+            monkeypatch.setattr(Future, "result", interrupted)
+
+    with pytest.raises(KeyboardInterrupt):
+        use_lock()
+    loop_may_go_on.set()
+    wait_for(lambda: client.leases() == [])
 
 
 def test_release_without_delete_permission_names_it(kv_store: InProcessStore, caplog: pytest.LogCaptureFixture) -> None:
