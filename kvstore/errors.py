@@ -46,6 +46,7 @@ client library raises the same class again, the CLI turns it into an exit code.
       ConnectionLost        exit 5, outcome unknown
       LeaseLost             exit 5: a lease, or a lock or an election on it, is no longer held
       CorruptData           exit 7: file, offset and what to do
+        NewerFormat         exit 7: a file of a newer version
 """
 
 from typing import Any, ClassVar, Literal
