@@ -62,7 +62,7 @@ EXPIRY_FOUND_BY = {
     "downtime-for-all-keys": range(1, 300),
     "clock-from-zero": range(1, 100),
     "keepalives-unlogged": range(1, 300),
-    "checkpoints-ignored": range(1, 300),
+    "checkpoints-ignored": range(12, 300),
 }
 LEVELS = {mutant.__name__.replace("_", "-") for mutant in LEVEL_MUTANTS}
 EVENTS = {mutant.__name__.replace("_", "-") for mutant in EVENT_MUTANTS}

@@ -139,7 +139,7 @@ async def _keyspace(client: Client) -> _Section:
     machine = client.services.store.machine
     return {
         f"db{database}": f"keys={count},expires={machine.deadlines.keys_in(database)}"
-        + (f",kv_bytes={machine.database_bytes(database)}" if database else "")
+        + (f",bytes={machine.database_bytes(database)}" if database else "")
         for database in range(limits.REDIS_DATABASES)
         if (count := count_keys(machine, database))
     }

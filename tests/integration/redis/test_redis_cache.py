@@ -56,7 +56,7 @@ def test_evicting_database_keeps_the_latest_deadlines_and_its_locks(store, cache
     fill(cache)
     assert cache.keys("page:*") == [b"page:%d" % number for number in range(21, 30)]
     assert (lock.owned(), cache.info("stats")["evicted_keys"]) == (True, 21)
-    assert cache.info("keyspace")["db2"]["kv_bytes"] < 100_000
+    assert cache.info("keyspace")["db2"]["bytes"] < 100_000
 
 
 @pytest.mark.parametrize(("name", "value"), [("db0_evict", 1), ("db16_evict", 1), ("db2_evict", 2), ("leases_max", 0)])
