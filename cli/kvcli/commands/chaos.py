@@ -26,6 +26,21 @@ VIOLATED: Final = 1
 
 # Repeated from kvjepsen/formats.py, so that --help does not import the harness.
 _FORMATS: Final = ("jsonl", "jepsen", "porcupine-kv")
+_COUNTERS: Final = {
+    "simulated_hours": "hours of virtual time",
+    "wall_seconds": "seconds of real time",
+    "acknowledged": "writes acknowledged",
+    "unknown": "requests with an unknown outcome",
+    "reads": "reads",
+    "events": "events published",
+    "expired": "keys and leases expired",
+    "entries": "log entries committed",
+    "elections": "elections",
+    "faults": "faults injected",
+    "crashes": "crashes injected",
+    "delivered": "messages delivered",
+    "lost": "messages dropped by faults",
+}
 
 
 @group(short_help="Inject faults and check the guarantees.")
@@ -181,9 +196,14 @@ def _print_totals(totals: "Totals", seconds: float) -> None:
     if mode in (Mode.JSON, Mode.RAW):
         output.write_json(document)
         return
-    rows = [[name.replace("_", " "), str(value)] for name, value in document.items() if name != "failed"]
-    rows.insert(1, ["failed", str(len(totals.failures))])
-    output.write_rows(["what", "value"], rows, mode)
+    runs, failed = f"{totals.seeds:,} run{'s' * (totals.seeds != 1)}", len(totals.failures)
+    output.write_line(
+        f"Failed: a guarantee was violated in {failed:,} of {runs}"
+        if failed
+        else f"Passed: every guarantee held in {runs}"
+    )
+    rows = [[label, f"{document[name]:,}"] for name, label in _COUNTERS.items() if document.get(name)]
+    output.write_rows(["what was simulated", "amount"], rows, mode)
 
 
 def _explain(totals: "Totals", directory: Path, members: bool, mutant: str | None) -> None:

@@ -14,9 +14,10 @@ from kvcli.options import global_options, output_mode
 from kvcli.output import Mode
 from kvstore.limits import ODDS_NODES_MAX
 
-_COLUMNS: Final = ["n", "majority", "documented", "raft", "one", "quorum", "all", "nines", "down/year"]
+_COLUMNS: Final = ["n", "majority", "one", "quorum", "all", "down/year", "usual formula"]
 # Shorter headings, so that a table with borders fits into 80 columns.
-_NARROW: Final = ["n", "maj.", "docu-\nmented", "raft", "one", "quorum", "all", "nines", "down/\nyear"]
+_NARROW: Final = ["n", "maj.", "one", "quorum", "all", "down/\nyear", "usual\nformula"]
+_DECIMALS_MAX: Final = 5
 
 
 def _nodes(context: click.Context, parameter: click.Parameter, text: str) -> list[int]:
@@ -79,9 +80,9 @@ def _picture(context: click.Context, parameter: click.Parameter, path: Path | No
 def odds(nodes: list[int], p: Decimal, target: Decimal | None, plot: Path | None) -> int:
     """Estimate the availability of a cluster of n nodes, each down independently with probability P.
 
-    DOCUMENTED is the probability that no majority fails, RAFT that a majority is alive; for even n the first is too
-    high. ONE, QUORUM and ALL are what a client sees if it tries every node. NINES (3 is 99.9%) and DOWN/YEAR refer to
-    QUORUM. 1-2e-4 means 0.9998. See docs/internals/availability.md.
+    ONE, QUORUM and ALL are the availability of each level for a client that tries every node; DOWN/YEAR is that of
+    QUORUM. The USUAL FORMULA ("documented" in JSON) is the probability that no majority fails. Raft needs a majority
+    that is alive, so for even n that formula is too high. See docs/internals/availability.md.
 
     Exit code 1 if none of the given sizes reaches the target.
     """
@@ -98,6 +99,7 @@ def odds(nodes: list[int], p: Decimal, target: Decimal | None, plot: Path | None
     else:
         output.write_rows(_NARROW if mode is Mode.TABLE else _COLUMNS, [_cells(row, float(p)) for row in rows], mode)
         output.flush()
+        output.message(f"availability if each node is down {_as_given(p)} of the time; down/year is that of quorum")
         for n in nodes:
             if n % 2 == 0:
                 output.message(_even(n, float(p)))
@@ -108,14 +110,9 @@ def _cells(row: dict[str, Any], p: float) -> list[str]:
     from kvstore.availability import losses
 
     lost = losses(row["n"], p)
-    nines = row["nines"]["quorum"]
-    return [
-        str(row["n"]),
-        str(row["majority"]),
-        *(_chance(row[name], loss) for name, loss in lost.items()),
-        "-" if nines is None else f"{nines:.1f}",
-        duration(row["downtime_s_per_year"]["quorum"]),
-    ]
+    one, quorum, all_, documented = (_percent(row[name], lost[name]) for name in ("one", "quorum", "all", "documented"))
+    downtime = duration(row["downtime_s_per_year"]["quorum"])
+    return [str(row["n"]), str(row["majority"]), one, quorum, all_, downtime, documented]
 
 
 def _significant(probability: float) -> float:
@@ -123,31 +120,33 @@ def _significant(probability: float) -> float:
     return float(f"{probability:.12g}")
 
 
-def _chance(chance: float, loss: float) -> str:
-    """At most seven characters that keep what matters: the distance to 1 or to 0."""
-    chance, loss = _significant(chance), _significant(loss)
-    if min(chance, loss) >= 1e-4:
-        return f"{chance:.4f}"
-    small, before = (chance, "") if chance < loss else (loss, "1-")
-    if small < 1e-99:
-        return f"{chance:.0f}"
-    digit, _, exponent = f"{small:.0e}".partition("e")
-    return f"{before}{digit}e{int(exponent)}"
+def _percent(chance: float, loss: float) -> str:
+    """A probability, with as many decimals as show its distance from 0% or 100%. `loss` is its complement."""
+    distance = _significant(100 * min(chance, loss))
+    if not distance:
+        return f"{chance:.0%}"
+    if distance < 10**-_DECIMALS_MAX:
+        return f"<{10**-_DECIMALS_MAX:.{_DECIMALS_MAX}f}%" if chance < loss else f">99.{'9' * _DECIMALS_MAX}%"
+    decimals = next(each for each in range(2, _DECIMALS_MAX + 1) if distance >= 10**-each)
+    return f"{_significant(100 * chance):.{decimals}f}%"
+
+
+def _as_given(share: Decimal) -> str:
+    return f"{(share * 100).normalize():f}%"
 
 
 def _even(n: int, p: float) -> str:
     from kvstore.availability import overstatement
 
-    too_much = overstatement(n, p)
-    documented = f"documented is {too_much:.3g} too high; " if too_much else ""
-    return f"even n={n}: {documented}survives {n // 2 - 1} failure{'s' * (n != 4)}, like n={n - 1}"
+    too_high = ", so the usual formula is too high" if overstatement(n, p) else ""
+    return f"n={n} survives {n // 2 - 1} failure{'s' * (n != 4)}, no more than n={n - 1}{too_high}"
 
 
 def _reach(target: Decimal, nodes: list[int], p: float) -> int:
     from kvstore.availability import raft_failure
 
     allowed = _significant(float(1 - target))
-    percent = f"{(target * 100).normalize():f}%"
+    percent = _as_given(target)
     for n in nodes:
         if _significant(raft_failure(n, p)) <= allowed:
             output.message(f"{percent} at QUORUM needs at least n={n}")

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from kvjepsen.odds.plan import LEVELS
-from kvjepsen.odds.verdict import COLUMNS, OVER_TIME_COLUMNS, over_time_line, over_time_rows, rows
+from kvjepsen.odds.verdict import COLUMNS, OVER_TIME_COLUMNS, conclusion, over_time_line, over_time_rows, rows
 from kvjepsen.report import markup
 from kvjepsen.report import page as report
 from kvjepsen.report.markup import Child, Html, join, number, tag
@@ -192,7 +192,8 @@ def _verdict(document: dict[str, Any]) -> Iterator[Html]:
     where = "simulated clusters" if document["simulated"] else "real clusters"
     versions = ", ".join(f"{name} {value}" for name, value in document["versions"].items())
     done = f"{document['trials']:,} trials on {where}, fault {document['fault']}, seed {document['seed']}"
-    yield report.banner(_SHOWN_AS[document["verdict"]], f"The odds: {document['verdict']}", done)
+    found = conclusion(document["verdict"], document["documented_refuted"])
+    yield report.banner(_SHOWN_AS[document["verdict"]], f"The odds: {found}", done)
     yield tag("pre", tag("code", document["command"]), class_="command")
     yield markup.note(versions)
     if document["notes"]:

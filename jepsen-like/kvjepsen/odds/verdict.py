@@ -37,12 +37,15 @@ Verdict = Literal["confirmed", "refuted", "incomplete"]
 
 
 class Judged(NamedTuple):
-    """All that is said. `cells` and `subsets` have the shape of odds.json; `notes` are lines for people."""
+    """All that is said. `cells` and `subsets` have the shape of odds.json; `notes` are lines for people.
+    `documented_refuted`: the cluster sizes at which trials contradict the documented formula.
+    """
 
     verdict: Verdict
     cells: list[dict[str, Any]]
     subsets: list[dict[str, Any]]
     notes: list[str]
+    documented_refuted: list[int]
 
 
 def judge(
@@ -74,7 +77,21 @@ def judge(
         *(f"over time, n={each['n']}: never enough nodes for {', '.join(each['untried'])}" for each in short),
         *_draw_notes(observations, nodes, cells),
     ]
-    return Judged(verdict, cells, _subsets(observations), notes)
+    contradicting = (
+        each for each in observations if documented(each.trial.n, len(each.trial.failed)) != each.served("quorum")
+    )
+    return Judged(verdict, cells, _subsets(observations), notes, sorted({each.trial.n for each in contradicting}))
+
+
+def conclusion(verdict: Verdict, documented_refuted: Sequence[int]) -> str:
+    """Which formula the observations confirm, and which they refute."""
+    if verdict == "incomplete":
+        return "incomplete, so neither formula is confirmed"
+    exact = f"the exact formula (a majority is alive) is {verdict}"
+    if not documented_refuted:
+        return f"{exact}; no trial contradicts the documented one (no majority has failed)"
+    sizes = ", ".join(map(str, documented_refuted))
+    return f"{exact}; the documented one (no majority has failed) is refuted for n={sizes}"
 
 
 def _cell(observations: Sequence[Observation], n: int, p: float, level: str, cells: int) -> dict[str, Any]:
@@ -203,6 +220,7 @@ def document(
         "fault": fault,
         "simulated": simulated,
         "verdict": judged.verdict,
+        "documented_refuted": judged.documented_refuted,
         "trials": trials,
         "cells": judged.cells,
         "subsets": judged.subsets,
@@ -278,7 +296,8 @@ def summary(
     unknown = any(cell["unknown"] for cell in judged.cells)
     if unknown:
         lines.append("writes that ended unknown count as not served; the cells of odds.json say how many there were")
-    lines.append(f"{judged.verdict}: {f'{trials:,} trials, ' * bool(trials)}{seconds:.0f} s")
+    effort = f"{f'{trials:,} trials, ' * bool(trials)}{seconds:.0f} s"
+    lines.append(f"{effort}: {conclusion(judged.verdict, judged.documented_refuted)}")
     return lines
 
 

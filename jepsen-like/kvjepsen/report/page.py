@@ -1,4 +1,4 @@
-"""The page of a report, in the order in which it is read: verdict, promises, faults, outcomes, level ONE."""
+"""The page of a report, in the order in which it is read: verdict, timeline, promises, faults, outcomes, level ONE."""
 
 import base64
 import hashlib
@@ -52,7 +52,7 @@ def findings(results: Results) -> list[tuple[Check, Found]]:
 def _headline(results: Results) -> str:
     judged = [check for check in results.checks if check.verdict != "unknown"]
     if results.verdict == "passed":
-        return f"Passed: {markup.count(len(judged), 'check')} looked, and every promise held"
+        return f"Passed: {len(judged):,} of {markup.count(len(results.checks), 'check')}"
     if results.verdict == "failed":
         broken = sum(check.verdict == "invalid" for check in results.checks)
         return f"Failed: {markup.count(broken, 'promise was', 'promises were')} broken" if broken else "Failed"
@@ -74,6 +74,8 @@ def _reasons(run: Run) -> Iterator[Html]:
     if undecided:
         said = f"{markup.names(undecided)}. There was nothing to judge, or judging it took too long."
         yield tag("p", tag("strong", "Not decided: "), said, class_="reason")
+    if untested := [*(each.fault for each in results.skipped), *results.not_reached]:
+        yield tag("p", tag("strong", "Never injected: "), markup.names(untested), class_="reason")
     if run.unread is not None:
         yield tag("p", tag("strong", "Without history: "), run.unread, class_="reason")
     if results.expected is not None:
@@ -206,11 +208,12 @@ def _kind(fault: Injected) -> str:
 
 
 def _skipped(run: Run) -> Html:
-    skipped = run.results.skipped
+    skipped = [[each.fault, each.why] for each in run.results.skipped]
+    skipped += [[name, "the run ended before its turn"] for name in run.results.not_reached]
     if not skipped:
-        return markup.paragraph("No requested fault was skipped.")
+        return markup.paragraph("Every requested fault was injected.")
     shown = skipped[: limits.REPORT_ROWS_MAX]
-    table = markup.table(["skipped", "why"], [[each.fault, each.why] for each in shown])
+    table = markup.table(["skipped", "why"], shown)
     return join(
         tag("h3", "Skipped"),
         markup.paragraph("Requested, but not injected here. What is skipped is not tested by this run."),
@@ -365,6 +368,7 @@ def document(title: str, *content: Child, style: str = "", script: str = "") -> 
 def _sections(run: Run) -> list[Html]:
     broken = findings(run.results)
     sections = [
+        _section("timeline", "Timeline of the nodes and the faults", timeline.draw_tracks(run)),
         _section("promised", "What was promised", draw_promises(run)),
         _section("done", "What was done to the cluster", draw_faults(run)),
         _section(
@@ -375,8 +379,6 @@ def _sections(run: Run) -> list[Html]:
             plots.draw_latency(run),
             tag("h3", "Answers per second"),
             plots.draw_throughput(run),
-            tag("h3", "The nodes"),
-            timeline.draw_tracks(run),
         ),
         _section("one", "Level ONE: late, superseded, stale", draw_level_one(run)),
         _section("again", "Run it again", *_again(run)),

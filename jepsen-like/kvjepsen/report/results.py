@@ -127,6 +127,7 @@ class Results(msgspec.Struct):
     phases: list[Phase] = []
     faults: list[Injected] = []
     skipped: list[Skipped] = []
+    not_reached: list[str] = []
     checks: list[Check] = []
     vacuous: list[str] = []
     problem: str | None = None

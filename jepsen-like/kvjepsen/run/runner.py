@@ -311,11 +311,13 @@ async def _conduct(
         history, left.phases, left.injuries, faults_wanted=bool(plan.faults), last_write=left.last_write
     )
     verdict = judge.verdict(found, doubts, left.problem)
+    injected = {injury.fault for injury in left.injuries}
+    reached = tuple(name for name in faults if injected.issuperset(parts(name)))
     document = {
         "version": 1,
         "verdict": verdict,
         "scenario": plan.scenario or None,
-        "title": msgspec.structs.replace(plan, faults=tuple(faults)).name,
+        "title": msgspec.structs.replace(plan, faults=reached).name,
         "command": plan.command(() if cluster is not None else tuple(nodes.values())),
         "seed": plan.seed,
         "kvstore": __version__,
@@ -335,6 +337,7 @@ async def _conduct(
         "operations": {**judge.operations(history), "ok_by_phase": judge.ok_by_phase(history, left.phases)},
         "faults": [asdict(injury) for injury in left.injuries],
         "skipped": [{"fault": name, "why": why} for name, why in skipped],
+        "not_reached": [name for name in faults if name not in reached],
         "checks": [judge.check_json(workload, check) for workload, check in found],
         "vacuous": doubts,
         "problem": left.problem,

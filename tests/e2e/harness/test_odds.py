@@ -73,7 +73,7 @@ def test_every_subset_shows_what_the_number_of_nodes_says(nodes: str, fault: str
     confirmed(odds(*arguments, "--budget", "600", "-o", "json"), tmp_path, nodes)
     again = odds(*arguments, "--budget", "1")
     assert (again.exception, again.return_value) == (None, 0)
-    assert "confirmed" in again.stderr
+    assert "the exact formula (a majority is alive) is confirmed" in again.stderr
 
 
 def confirmed(done: Result, folder: Path, nodes: str) -> None:

@@ -25,5 +25,5 @@ def test_the_tour_runs_from_top_to_bottom(tmp_path: Path) -> None:
     assert "exit code 4" in alone
     assert "receipt n" in alone
     assert "words" in alone.partition("receipt n")[2]
-    assert "failed           0" in simulated
+    assert "Passed: every guarantee held in 10 runs" in simulated
     assert not (tmp_path / "demo" / "n1").exists()

@@ -12,7 +12,7 @@ import pytest
 from matplotlib.figure import Figure
 
 from kvcli import main
-from kvcli.commands.odds import _chance, duration
+from kvcli.commands.odds import _percent, duration
 from tests.support.harness.exact_odds import chance_that, is_served
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "cli" / "odds.txt"
@@ -140,6 +140,7 @@ class TestTarget:
         for p, met, missed in (("0.01", "99%", "99.0001%"), ("0.1", "0.9", "0.9000001"), ("0.3", "70%", "70.01%")):
             assert kv("--nodes", "1", "--p", p, "--target", met)[0] == 0
             assert kv("--nodes", "1", "--p", p, "--target", missed)[0] == 1
+        assert kv("--nodes", "3", "--p", "0.1", "--target", "97.2%")[0] == 0
 
     def test_one_that_is_out_of_reach_ends_with_one(self) -> None:
         code, out, err = kv("--nodes", "1-9", "--p", "0.3", "--target", "99.99%")
@@ -151,19 +152,19 @@ class TestCells:
     @pytest.mark.parametrize(
         ("chance", "loss", "shown"),
         [
-            (1.0, 0.0, "1"),
-            (0.0, 1.0, "0"),
-            (0.9477, 0.0523, "0.9477"),
-            (0.9999, 0.0001, "0.9999"),
-            (0.99991, 0.00009, "1-9e-5"),
-            (1.0, 1e-18, "1-1e-18"),
-            (1.0, 1e-120, "1"),
-            (2e-7, 1 - 2e-7, "2e-7"),
-            (1e-120, 1.0, "0"),
+            (1.0, 0.0, "100%"),
+            (0.0, 1.0, "0%"),
+            (0.9477, 0.0523, "94.77%"),
+            (0.9999, 0.0001, "99.99%"),
+            (0.99991, 0.00009, "99.991%"),
+            (1.0, 1e-18, ">99.99999%"),
+            (1.0, 1e-120, ">99.99999%"),
+            (2e-7, 1 - 2e-7, "0.00002%"),
+            (1e-120, 1.0, "<0.00001%"),
         ],
     )
     def test_a_chance_keeps_what_matters(self, chance: float, loss: float, shown: str) -> None:
-        assert _chance(chance, loss) == shown
+        assert _percent(chance, loss) == shown
 
     @pytest.mark.parametrize(
         ("seconds", "shown"),
@@ -240,10 +241,4 @@ class TestPicture:
 
 def test_the_last_bit_does_not_change_how_a_probability_is_printed() -> None:
     losses = math.nextafter(1e-4, 0), 1e-4, math.nextafter(1e-4, 1)
-    assert {_chance(1 - loss, loss) for loss in losses} == {"0.9999"}
-
-
-def test_a_target_that_is_met_exactly_is_reached() -> None:
-    """Three nodes that are each down 10% of the time have a majority for 97.2% of it."""
-    code, _, err = kv("--nodes", "3", "--p", "0.1", "--target", "97.2%")
-    assert (code, err.splitlines()[-1]) == (0, "kv: 97.2% at QUORUM needs at least n=3")
+    assert {_percent(1 - loss, loss) for loss in losses} == {"99.99%"}

@@ -240,6 +240,7 @@ class TestVerdict:
         found = judged([as_it_must(trial) for n in (3, 4) for trial in exhaustive(n)], [0.1, 0.5])
         assert found.verdict == "confirmed"
         assert {cell["verdict"] for cell in found.cells} == {"confirmed"}
+        assert summary(found, 1, [], 1.0)[-1].endswith("(no majority has failed) is refuted for n=4")
         assert found.notes == [
             "n=4: the documented formula calls 2 failures consistent; QUORUM was not served in 12 of 12 such trials"
         ]
@@ -328,7 +329,7 @@ class TestReport:
         trials = exhaustive(4)
         found = judged([as_it_must(trials[0])], [0.3], unreached=trials[1:])
         lines = summary(found, 1, trials[1:], 2.0)
-        assert lines[-1] == "incomplete: 1 trials, 2 s"
+        assert lines[-1] == "1 trials, 2 s: incomplete, so neither formula is confirmed"
         assert trials[1].id in lines[-2]
         assert "and 9 more" in lines[-2]
 

@@ -73,7 +73,7 @@ def stale(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize(
     ("kind", "says"),
     [
-        ("passing", "Passed: 4 checks looked, and every promise held"),
+        ("passing", "Passed: 4 of 4 checks"),
         ("stale", "Failed: 1 promise was broken"),
         ("vacuous", "Vacuous: too little happened for this run to mean anything"),
     ],
@@ -85,7 +85,13 @@ def test_the_verdict_comes_first(tmp_path: Path, kind: str, says: str) -> None:
     assert first[1].lstrip().startswith(says)
     titles = re.findall(r"<h2>([^<]+)", text)
     broke = ["What broke"] if kind == "stale" else []
-    assert titles[:-2] == [*broke, "What was promised", "What was done to the cluster", "What was observed"]
+    assert titles[:-2] == [
+        *broke,
+        "Timeline of the nodes and the faults",
+        "What was promised",
+        "What was done to the cluster",
+        "What was observed",
+    ]
     assert f"--seed {7}" in page.text
 
 
@@ -340,3 +346,12 @@ class TestMarkup:
         assert printable("a" * 50 + "b" * 50, 11) == "aaaaa…bbbbb"
         assert printable("\n\x1b\u202e\udcff\ud800", 40) == "\\n\\x1b\\u202e\\udcff\\ud800"
         assert printable("\udcff") == "\\xff"
+
+
+def test_faults_that_never_ran_are_named_above_the_timeline(tmp_path: Path) -> None:
+    write_run(tmp_path, "passing")
+    results = json.loads((tmp_path / "results.json").read_text())
+    (tmp_path / "results.json").write_text(json.dumps(results | {"skipped": [], "not_reached": ["pause"]}))
+    text = report.write(tmp_path).read_text()
+    assert text.index("Never injected: </strong>pause") < text.index('id="timeline"') < text.index('id="promised"')
+    assert "the run ended before its turn" in text
