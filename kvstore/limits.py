@@ -179,6 +179,8 @@ ETCD_BUFFER_BYTES_MAX: Final = 2 * ETCD_RANGE_BYTES_MAX
 BUFFER_SMALL_BYTES: Final = 64 << 10
 BUFFER_STALLED_S: Final = 2.0
 BUFFER_POLL_S: Final = 0.02
+# How long a request waits for room before it is refused; stalled consumers are evicted before.
+BUFFER_WAIT_S_MAX: Final = 4.0
 # Released names of the parts of that budget.
 HTTP_BODIES_BYTES_MAX: Final = BUFFER_BYTES_MAX // 2
 REDIS_INPUT_BYTES_MAX: Final = BUFFER_BYTES_MAX // 2

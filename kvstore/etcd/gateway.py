@@ -7,6 +7,7 @@ bytes in base64, and what is zero, false or empty is left out. Everything that i
 
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import ExitStack
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -14,7 +15,7 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 
 from kvstore import limits
-from kvstore.etcd.errors import Code, EtcdError
+from kvstore.etcd.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.etcd.events import EventFormat, EventsResponse
 from kvstore.etcd.maintenance import CLUSTER_VERSION, VERSION
 from kvstore.etcd.methods import METHODS, Method
@@ -24,6 +25,7 @@ from kvstore.etcd.service import Call, Parts
 from kvstore.etcd.services import Services
 from kvstore.http.answer import JSON
 from kvstore.util import slices
+from kvstore.util.memory_budget import Account
 
 _ROUTES: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     "etcdserverpb.KV": {
@@ -173,13 +175,9 @@ class Gateway:
         try:
             requests = [_parsed(method, each) for each in _documents(body)] or [method.request()]
             if method.request is RangeRequest:
-                call.parts = Parts()
+                return await self._range(method, requests[0], call)
             if not method.server_streams:
-                message = await self._services.unary(method, requests[0], call)
-                answer = await _document(message)
-                if call.parts is not None and call.parts.size:
-                    return Reply(200, b"", _in_parts(call.parts, answer))
-                return Reply(200, _encode(answer))
+                return Reply(200, _encode(await _document(await self._services.unary(method, requests[0], call))))
         except EtcdError as error:
             return refusal(error)
         incoming: Any = _each(requests) if method.client_streams else requests[0]
@@ -189,6 +187,27 @@ class Gateway:
         except EtcdError as error:
             return Reply(_STATUS.get(error.code, 500), _broken(error))
         return Reply(200, b"", _lines(first, answers))
+
+    async def _range(self, method: Method, request: Message, call: Call) -> Reply:
+        """The pages of a large range are charged to the memory budget until they are sent. Raises EtcdError."""
+        with ExitStack() as stack:
+            held = stack.enter_context(self._services.node.budget.account("responses"))
+
+            def hold(size: int) -> None:
+                held.touch()
+                held.add(size)
+
+            parts = call.parts = Parts(hold)
+            held.evict = parts.evict
+            answer = await _document(await self._services.unary(method, request, call))
+            if held.closed:
+                raise EtcdError(*TOO_MANY_REQUESTS)
+            if not parts.size:
+                return Reply(200, _encode(answer))
+            chunks = _in_parts(parts, answer, held)
+            await anext(chunks)
+            stack.pop_all()
+            return Reply(200, b"", chunks)
 
 
 def _now(path: str) -> str:
@@ -252,15 +271,19 @@ async def _each(requests: list[Message]) -> AsyncIterator[Message]:
         yield request
 
 
-async def _in_parts(parts: Parts, end: dict[str, Any]) -> AsyncGenerator[bytes, None]:
-    """A large answer to a range, of which `end` is what is not in `parts`."""
-    yield b'{"header":' + _encode(end.pop("header")) + b',"kvs":['
-    comma = b""
-    async for part in parts.taken():
-        yield comma + _encode((await _document(RangeResponse.FromString(part)))["kvs"])[1:-1]
-        comma = b","
-    last = _encode(end.pop("kvs", []))[1:-1]
-    yield (last and comma + last) + b"]" + _encode(end).replace(b"{", b",", 1)
+async def _in_parts(parts: Parts, end: dict[str, Any], held: Account) -> AsyncGenerator[bytes, None]:
+    """A large answer to a range, of which `end` is what is not in `parts`. Once its first, empty chunk is taken, the
+    generator closes `held` however it ends.
+    """
+    with held:
+        yield b""
+        yield b'{"header":' + _encode(end.pop("header")) + b',"kvs":['
+        comma = b""
+        async for part in parts.taken():
+            yield comma + _encode((await _document(RangeResponse.FromString(part)))["kvs"])[1:-1]
+            comma = b","
+        last = _encode(end.pop("kvs", []))[1:-1]
+        yield (last and comma + last) + b"]" + _encode(end).replace(b"{", b",", 1)
 
 
 async def _lines(

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 from kvstore import limits, service
 from kvstore.auth.authenticator import Caller, user_of
-from kvstore.errors import Discarded, KvError, NoLeader, NoQuorum, Unauthenticated
+from kvstore.errors import Discarded, KvError, NoLeader, NoQuorum, Overloaded, Unauthenticated
 from kvstore.etcd.errors import INVALID_TOKEN, NO_LEADER, PERMISSION_DENIED, TIMED_OUT, USER_EMPTY, EtcdError
 from kvstore.etcd.members import Members
 from kvstore.etcd.proto.rpc_pb2 import ResponseHeader
@@ -42,6 +42,7 @@ class Parts:
         self.size = 0
         """Of the serialized parts, in bytes."""
         self.held_bytes = 0
+        self._evicted: Overloaded | None = None
 
     def add(self, part: bytes) -> None:
         """Append a part."""
@@ -49,6 +50,8 @@ class Parts:
 
     def add_deferred(self, serialize: Callable[[], bytes], *, size: int, held_bytes: int) -> None:
         """Append a part of `size` bytes that is serialized when it is taken, and holds `held_bytes` until then."""
+        if self._evicted is not None:
+            raise self._evicted
         self._parts.append((serialize, size, held_bytes))
         self._count(size, held_bytes)
 
@@ -59,6 +62,13 @@ class Parts:
             self._count(-size, -held_bytes)
             await slices.take(1, size)
             yield serialize()
+        if self._evicted is not None:
+            raise ConnectionAbortedError("the rest of the response was dropped")
+
+    def evict(self, reason: Overloaded) -> None:
+        """Drop all parts for lack of memory. Adding then raises `reason`, and taking ConnectionAbortedError."""
+        self._evicted = reason
+        self.clear()
 
     def clear(self) -> None:
         """Drop all parts."""

@@ -4,7 +4,7 @@ import asyncio
 import copy
 import math
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from email.utils import formatdate
 from functools import lru_cache
@@ -16,11 +16,11 @@ from aiohttp.http import HttpVersion10
 from msgspec import UNSET, UnsetType
 
 from kvstore import limits
-from kvstore.errors import KvError, Outcome
+from kvstore.errors import DeadlineExceeded, KvError, Outcome
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import ClusterView, Record, WriteAnswer
 from kvstore.util import slices
-from kvstore.util.memory_budget import Account
+from kvstore.util.memory_budget import Account, MemoryBudget
 
 if TYPE_CHECKING:
     from kvstore.http.request import Request
@@ -42,6 +42,7 @@ NOT_GATHERED: Final = b"X-Accel-Buffering: no\r\n"
 
 # Below this, joining head and body costs less than a second write.
 _JOIN_BYTES_MAX: Final = 64 << 10
+_ELEMENT_OVERHEAD_BYTES: Final = 250
 _PROGRESS_CHECK_S: Final = limits.BUFFER_STALLED_S / 4
 
 
@@ -466,12 +467,45 @@ def encode(body: Any, media_type: str) -> bytes:
     return encode_json(body)
 
 
+class NoRoom(Exception):
+    """The response to a GET needs `size` bytes that the memory budget does not admit now."""
+
+    def __init__(self, size: int) -> None:
+        super().__init__(size)
+        self.size = size
+
+
 async def encode_elements(
-    make: Callable[[T], Any], items: Iterable[T], media_type: str, size: Callable[[T], int] | None = None
+    budget: MemoryBudget,
+    make: Callable[[T], Any],
+    items: Sequence[T],
+    media_type: str,
+    size: Callable[[T], int] | None = None,
+    *,
+    repeatable: bool = False,
 ) -> list[Any]:
-    """`make(item)` for each item, encoded in slices. The result stands for that list in a body for `encode`."""
-    elements = await slices.each(
-        lambda item: msgspec.Raw(encode(make(item), media_type)), items, weight=_ELEMENT_ITEMS, size=size
-    )
-    await slices.take(1, sum(map(len, elements)))  # for the copy into the body
-    return elements
+    """`make(item)` for each item, encoded in slices. The result stands for that list in a body for `encode`.
+
+    Meanwhile the items and their encoding are charged to `budget`. Raises NoRoom if they are not admitted and the
+    request is `repeatable`. If they are evicted, it raises Overloaded, or else an error with an unknown outcome.
+    """
+    memory = min(2 * memory_of(items, size), budget.bytes_max // 2)
+    with budget.account("responses", lambda _error: None) as held:
+        if repeatable and not held.admits(memory):
+            raise NoRoom(memory)
+        held.add(memory)
+        elements: list[Any] = []
+        async for part in slices.split(items, weight=_ELEMENT_ITEMS, size=size):
+            if held.closed:
+                if repeatable:
+                    raise budget.refusal(read=True)
+                raise DeadlineExceeded(f"the response was dropped: {budget.refusal().detail}")
+            held.touch()
+            elements += [msgspec.Raw(encode(make(item), media_type)) for item in part]
+        await slices.take(1, sum(map(len, elements)))  # for the copy into the body
+        return elements
+
+
+def memory_of(items: Sequence[T], size: Callable[[T], int] | None) -> int:
+    """Roughly the bytes that `items` take."""
+    return _ELEMENT_OVERHEAD_BYTES * len(items) + (0 if size is None else sum(map(size, items)))

@@ -154,8 +154,9 @@ async def post_batch(services: Services, request: Request, raw_key: str, query: 
     for place, answer in zip(places, answers, strict=True):
         results[place] = answer
     bodies = await encode_elements(
+        services.budget,
         lambda pair: _result_body(*pair, level),
-        zip(batch.ops, results, strict=True),
+        list(zip(batch.ops, results, strict=True)),
         structured_offer(request),
         lambda pair: len(pair[1].value) if isinstance(pair[1], Record) else 0,
     )

@@ -28,6 +28,7 @@ from kvstore.http.answer import (
     OCTETS,
     Answer,
     LineBody,
+    NoRoom,
     RangeBody,
     ReceiptBody,
     RecordBody,
@@ -40,6 +41,7 @@ from kvstore.http.answer import (
     encode_elements,
     encode_json,
     line,
+    memory_of,
     stamp_line,
     state_lines,
 )
@@ -74,6 +76,7 @@ from kvstore.node import queries
 from kvstore.node.refusals import refusal
 from kvstore.node.store import Entry, Result
 from kvstore.util import slices
+from kvstore.util.memory_budget import Account
 
 # Handlers of single keys: PUT, GET, HEAD and DELETE of `/v1/kv/{key}`. The hot path of the server.
 
@@ -430,13 +433,20 @@ async def get_range(services: Services, request: Request, raw_key: str, query: s
     first = await _page(services, options)
     headers = _TYPE[offer] + state_lines(first.revision, first.applied_index, first.leader, first.stamp)
     if offer == NDJSON:
-        return StreamAnswer(200, headers, _lines(services, options, first), options.level.value)
+        held, memory = services.budget.account("responses"), memory_of(first.records, _row_bytes(options))
+        if not held.admits(memory):
+            raise NoRoom(memory)
+        held.add(memory)
+        lines = _lines(services, options, first, held)
+        return StreamAnswer(200, headers, lines, options.level.value, close=held.close)
     more = None if options.count_only else _cursor(options, first)
     records = await encode_elements(
+        services.budget,
         lambda row: RecordBody.of(*row, with_value=not options.keys_only),
         [] if options.count_only else first.records,
         offer,
         _row_bytes(options),
+        repeatable=True,
     )
     cursor = None if more is None else parse.cursor(more, reverse=options.reverse)
     body = RangeBody(first.revision, first.count, cursor, records)
@@ -475,8 +485,10 @@ async def _page(services: Services, options: parse.RangeOptions) -> RangeAnswer:
     return await services.store.view(query, level=options.level, timeout_s=options.timeout_s)
 
 
-async def _lines(services: Services, options: parse.RangeOptions, page: RangeAnswer) -> AsyncGenerator[bytes, None]:
-    """Chunks of lines. A page that fails ends the stream as a truncated body."""
+async def _lines(
+    services: Services, options: parse.RangeOptions, page: RangeAnswer, held: Account
+) -> AsyncGenerator[bytes, None]:
+    """Chunks of lines; `held` is charged for each page. A page that fails ends the stream as a truncated body."""
     left = options.limit
     while True:
         async for rows in slices.split(page.records, size=_row_bytes(options)):
@@ -491,6 +503,7 @@ async def _lines(services: Services, options: parse.RangeOptions, page: RangeAns
         except KvError as failed:
             _log.warning("range_stream_cut", code=failed.code, detail=failed.detail)
             raise ConnectionAbortedError("the stream cannot go on") from failed
+        held.set(memory_of(page.records, _row_bytes(options)))
 
 
 # Sessions and receipts.

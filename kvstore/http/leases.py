@@ -148,7 +148,9 @@ async def get_lease(services: Services, request: Request, raw_key: str, query: s
     """A lease, its remaining time, and its keys."""
     timeout_s = parse.timeout_option(query)
     answer = await services.store.lease(parse.number_of(raw_key, "lease"), timeout_s=timeout_s)
-    keys = await encode_elements(lambda key: LeaseKey(*keyed(key)), answer.keys, structured_offer(request), len)
+    keys = await encode_elements(
+        services.budget, lambda key: LeaseKey(*keyed(key)), answer.keys, structured_offer(request), len, repeatable=True
+    )
     return structured_answer(
         services, request, 200, LeaseViewBody(answer.id, answer.ttl_ms / 1000, answer.left_ms / 1000, keys)
     )

@@ -31,7 +31,7 @@ from kvstore.errors import (
     Unauthenticated,
 )
 from kvstore.http import openapi, parse, ui
-from kvstore.http.answer import Answer, Refused, StreamAnswer, problem
+from kvstore.http.answer import Answer, NoRoom, Refused, StreamAnswer, problem
 from kvstore.http.audit import audit
 from kvstore.http.connection import Connections
 from kvstore.http.cross_origin import CrossOrigin
@@ -177,8 +177,8 @@ class HttpServer:
             outcome: Answer | Exception
             try:
                 services = self._admit(endpoint, request)
-                outcome = await endpoint.route.handler(services, request, argument, query)
-                if len(outcome.body) > limits.BUFFER_SMALL_BYTES:
+                outcome = await self._handle(endpoint.route, services, request, argument, query)
+                if methods is self._key_endpoints and len(outcome.body) > limits.BUFFER_SMALL_BYTES:
                     outcome = self._admit_response(endpoint.route, outcome)
             except Exception as error:
                 outcome = error
@@ -188,6 +188,21 @@ class HttpServer:
         if took_s > self._service.slow.threshold_s:
             self._log_slow(meter, request, answer, took_s)
         return answer
+
+    async def _handle(self, route: Route, services: Services, request: Request, argument: str, query: str) -> Answer:
+        """A read whose response finds no room is repeated once there is some. Raises Overloaded if that takes long."""
+        until = self._loop.time() + limits.BUFFER_WAIT_S_MAX
+        while True:
+            try:
+                return await route.handler(services, request, argument, query)
+            except NoRoom as no_room:
+                size = no_room.size
+            try:
+                async with asyncio.timeout_at(until):
+                    await asyncio.sleep(limits.BUFFER_POLL_S)
+                    await self.budget.wait_for_room(size)
+            except TimeoutError:
+                raise self.budget.refusal(read=True) from None
 
     def _find(self, path: str) -> tuple[dict[str, _Endpoint] | None, str]:
         """The endpoints of a path by method, or None; and its argument, still percent-encoded."""
@@ -307,8 +322,8 @@ class HttpServer:
         return answer
 
     def _admit_response(self, route: Route, answer: Answer) -> Answer | Overloaded:
-        """A read of data whose large response finds no room is refused, so that its client repeats it later."""
-        if route.read and route.levelled and not self.budget.admits(len(answer.body)):
+        """A read of a key whose large response finds no room is refused, so that its client repeats it later."""
+        if route.read and not self.budget.admits(len(answer.body)):
             return self.budget.refusal(read=True)
         return answer
 

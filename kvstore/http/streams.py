@@ -368,7 +368,9 @@ async def get_events(services: Services, request: Request, raw_key: str, query: 
         event = services.store.wait_for_events({name: after or FIRST_ID}, timeout_s=wait_ms / 1_000)
         woken = await services.waiting.client(request, event)
         events, last_id = await services.store.view(page, level=Level.ONE if woken else level, timeout_s=timeout_s)
-    bodies = await encode_elements(EventBody.of, events, structured_offer(request), _event_bytes)
+    bodies = await encode_elements(
+        services.budget, EventBody.of, events, structured_offer(request), _event_bytes, repeatable=True
+    )
     return structured_answer(services, request, 200, EventsBody(bodies, show_id(last_id)))
 
 
@@ -385,7 +387,13 @@ async def get_streams(services: Services, request: Request, raw_key: str, query:
     given = LIST.parse(query)
     timeout_s = parse.timeout_s(given)
     rows = await services.store.view(queries.streams(_PREFIX.of(given) or b""), timeout_s=timeout_s)
-    bodies = await encode_elements(lambda row: ListedBody(_text(row[0]), *row[1:]), rows, structured_offer(request))
+    bodies = await encode_elements(
+        services.budget,
+        lambda row: ListedBody(_text(row[0]), *row[1:]),
+        rows,
+        structured_offer(request),
+        repeatable=True,
+    )
     return structured_answer(services, request, 200, StreamsBody(bodies))
 
 
@@ -581,7 +589,11 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
     times = given.times or (1,) * len(given.events)
     rows = [(each, often) for each, often in zip(given.events, times, strict=True) if isinstance(each, Event)]
     events = await encode_elements(
-        lambda row: EventBody.of(*row), rows, structured_offer(request), lambda row: _event_bytes(row[0])
+        services.budget,
+        lambda row: EventBody.of(*row),
+        rows,
+        structured_offer(request),
+        lambda row: _event_bytes(row[0]),
     )
     return structured_answer(services, request, 200, ConsumedBody(events))
 

@@ -48,6 +48,7 @@ from kvstore.model.results import Record
 from kvstore.model.streams import GROUP_ACK, STREAM_ADD, show_id
 from kvstore.model.transactions import STEP_GET, STEP_RANGE, Comparison, Step
 from kvstore.node import queries, writes
+from kvstore.util.memory_budget import MemoryBudget
 
 _RELATIONS: Final = {
     "=": transactions.EQUAL,
@@ -226,7 +227,7 @@ async def transact(services: Services, request: Request, raw_key: str, query: st
     op = transactions.transaction(comparisons, then, otherwise, once)
     answer = await writes.transact(services.store, op, level=level, timeout_s=timeout_s - took_s)
     taken = then if answer.succeeded else otherwise
-    results = await _results(answer.answers, taken, structured_offer(request))
+    results = await _results(services.budget, answer.answers, taken, structured_offer(request))
     answer_body = TxnAnswerBody(
         answer.succeeded, answer.revision, answer.level, answer.required, answer.acked, "committed", results
     )
@@ -359,11 +360,13 @@ def _step(body: _Step) -> Step:
 # -- from the model to the response body
 
 
-async def _results(answers: tuple[Any, ...], steps: tuple[Step, ...], offer: str) -> list[dict[str, Any]]:
-    return [await _result(answer, step, offer) for answer, step in zip(answers, steps, strict=True)]
+async def _results(
+    budget: MemoryBudget, answers: tuple[Any, ...], steps: tuple[Step, ...], offer: str
+) -> list[dict[str, Any]]:
+    return [await _result(budget, answer, step, offer) for answer, step in zip(answers, steps, strict=True)]
 
 
-async def _result(answer: Any, step: Step, offer: str) -> dict[str, Any]:
+async def _result(budget: MemoryBudget, answer: Any, step: Step, offer: str) -> dict[str, Any]:
     kind = step[0]
     if kind == OP_PUT:
         return {"op": "put", "version": answer}
@@ -381,10 +384,10 @@ async def _result(answer: Any, step: Step, offer: str) -> dict[str, Any]:
         )
     if kind == STEP_RANGE:
         count, rows, more = answer
-        records = await encode_elements(lambda row: _record(row[0], row[1:]), rows, offer)
+        records = await encode_elements(budget, lambda row: _record(row[0], row[1:]), rows, offer)
         return {"op": "range", "count": count, "more": more, "records": records}
     succeeded, inner = answer
-    results = await _results(inner, step[2] if succeeded else step[3], offer)
+    results = await _results(budget, inner, step[2] if succeeded else step[3], offer)
     return {"op": "txn", "succeeded": succeeded, "results": results}
 
 

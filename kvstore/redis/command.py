@@ -45,7 +45,7 @@ class Client(Protocol):
     def services(self) -> Services:
         """What all connections share."""
 
-    def push(self, reply: Reply) -> None:
+    def push(self, *replies: Reply) -> None:
         """Sends something that is no answer to a command, or an answer before the last one of it."""
 
     def deliver(self, message: Message) -> None:
@@ -219,6 +219,12 @@ class Session:
     def select(self, database: int) -> None:
         """Use another database."""
         self.database, self.prefix = database, database_prefix(database)
+
+    def abort_transaction(self) -> None:
+        """A command was refused. If it was to be queued, EXEC will fail, so the queued ones are not kept."""
+        if self.queue is not None:
+            self.queue, self.aborted = [], True
+            self.queued_bytes = self.queued_memory = 0
 
     def end_transaction(self) -> None:
         """Neither queued commands nor watched keys are left."""

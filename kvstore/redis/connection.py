@@ -165,9 +165,9 @@ class Connection(asyncio.Protocol):
 
     # -- kvstore.redis.command.Client
 
-    def push(self, reply: Reply) -> None:
+    def push(self, *replies: Reply) -> None:
         if not self._ending:
-            self._out.append(encode(reply, self.session.protocol))
+            self._out.extend(encode(reply, self.session.protocol) for reply in replies)
             self._flush()
 
     async def writable(self) -> bool:
@@ -311,8 +311,7 @@ class Connection(asyncio.Protocol):
         if isinstance(item, Broken):
             self.end(item.reply)
             return
-        if self.session.queue is not None:
-            self.session.aborted = True
+        self.session.abort_transaction()
         self._send(item.reply)
 
     def _send(self, reply: Reply, *, of_collections: bool = False) -> None:
@@ -554,8 +553,7 @@ class Connection(asyncio.Protocol):
         try:
             self._check(command, arguments)
         except CommandError as refused:
-            if session.queue is not None:
-                session.aborted = True
+            session.abort_transaction()
             self._count(_STRAY if command is None else command.name, refused.reply)
             self._access.audit(command, arguments, refused.reply)
             return refused.reply
@@ -565,9 +563,10 @@ class Connection(asyncio.Protocol):
         elif session.queue is None:
             session.command_uses_collections = False
         if session.queue is not None and command.name not in CONTROL:
-            session.queue.append((command, arguments))
-            session.queued_bytes += sum(map(len, arguments))
-            session.queued_memory += memory_of(arguments)
+            if not session.aborted:
+                session.queue.append((command, arguments))
+                session.queued_bytes += sum(map(len, arguments))
+                session.queued_memory += memory_of(arguments)
             return QUEUED
         session.last_command = command.name.lower()
         if command.local is not None:

@@ -1,6 +1,7 @@
 """The commands of one connection between the socket and their execution.
 
-Large input is parsed in slices. Nothing is read while some is unparsed or the queue is full.
+Large input is parsed in slices.
+Nothing is read while some is unparsed, the queue is full, or an argument waits for memory.
 """
 
 import asyncio
@@ -50,9 +51,10 @@ class Input:
         self._budget = budget
         self._on_commands = on_commands
         self._account = budget.account("requests", self._evict)
-        self._requests = Requests(self._refuse_argument)
+        self._requests = Requests(self._admit_argument)
         self.queued_bytes = 0
         """Of the commands since the queue was last drained."""
+        self._blocked_since_s: float | None = None
         self._paused = False
         self._eof = False
 
@@ -64,8 +66,10 @@ class Input:
             commands = self._requests.take(data)
             self.queue.extend(commands)
             self.queued_bytes += len(data)
+            if self._blocked_since_s is not None:
+                self._retry_later()
             self._on_commands()
-            if self.queue or not commands:
+            if self.queue or self.unparsed or not commands:
                 self._update()
             return
         parsing = bool(self.unparsed)
@@ -96,7 +100,7 @@ class Input:
         """Drop everything, and ignore further input."""
         self.queue.clear()
         self.unparsed.clear()
-        self._requests = Requests(self._refuse_argument)
+        self._requests = Requests(self._admit_argument)
         self._account.close()
 
     def _parse_piece(self) -> None:
@@ -111,12 +115,18 @@ class Input:
         self.queued_bytes += sum(map(memory_of, commands))
         if commands and type(commands[-1]) is Broken:
             self.unparsed.clear()
+        if blocked := self._blocked_since_s is not None:
+            self._retry_later()
         if self._eof and not self.unparsed:
             self.queue.append(EndOfInput())
         self._on_commands()
         self._update()
-        if self.unparsed:
+        if self.unparsed and not blocked:
             slices.call(self._parse_piece)
+
+    def _retry_later(self) -> None:
+        self.unparsed.appendleft(b"")
+        asyncio.get_running_loop().call_later(limits.BUFFER_POLL_S, slices.call, self._parse_piece)
 
     def _update(self) -> None:
         """Charge the memory budget, and pause or resume reading. Each call is a sign of progress."""
@@ -136,8 +146,16 @@ class Input:
             elif not self._eof:
                 self._transport.resume_reading()
 
-    def _refuse_argument(self, size: int) -> Error | None:
-        return None if self._account.admits(size) else error_reply(self._budget.refusal())
+    def _admit_argument(self, size: int) -> bool | Error:
+        """A large argument waits for room in the memory budget, for a bounded time."""
+        now_s, since_s = self._budget.clock(), self._blocked_since_s
+        self._blocked_since_s = None
+        if self._account.admits(size):
+            return True
+        if since_s is not None and now_s - since_s >= limits.BUFFER_WAIT_S_MAX:
+            return error_reply(self._budget.refusal())
+        self._blocked_since_s = now_s if since_s is None else since_s
+        return False
 
     def _evict(self, reason: Overloaded) -> None:
         """The error answers the first of the dropped commands; one that is running gets its own reply before."""

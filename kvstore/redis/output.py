@@ -94,6 +94,7 @@ class Output:
             data = self._backlog.popleft()
             self._backlog_bytes -= len(data)
             self._transport.write(data)
+            slices.spend(0, len(data))
         self._account.touch()
         self._charge(len(data))
         if self._closing and not self._backlog:

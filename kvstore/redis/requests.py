@@ -70,13 +70,13 @@ def memory_of(item: Item) -> int:
 
 
 class Requests:
-    """The commands of one connection. `refuse(n)` is called before `n` bytes of one argument are collected; an error
-    that it returns becomes the reply to the command.
+    """The commands of one connection. `admit(n)` is called before `n` bytes of one argument are collected. After False
+    it is asked again at the next `take`, which may be of no bytes. An error becomes the reply to the command.
     """
 
-    def __init__(self, refuse: Callable[[int], Error | None]) -> None:
+    def __init__(self, admit: Callable[[int], bool | Error]) -> None:
         self._reader = hiredis.Reader()
-        self._exact = _Exact(refuse)
+        self._exact = _Exact(admit)
 
     @property
     def waiting(self) -> int:
@@ -145,8 +145,9 @@ def _is_command(parsed: object) -> bool:
 class _Exact:
     """Reads commands byte by byte where that is needed; holds at most one, within the bounds."""
 
-    def __init__(self, refuse: Callable[[int], Error | None]) -> None:
-        self._refuse = refuse
+    def __init__(self, admit: Callable[[int], bool | Error]) -> None:
+        self._admit = admit
+        self._blocked = False
         self._buffer = bytearray()
         self._left = 0  # arguments of the present command that are still to come
         self._arguments: Command = []
@@ -235,6 +236,8 @@ class _Exact:
         whole = end + 2 + length + 2
         if self._refusal is None and not self._awaited:
             self._refusal = self._refused(length)
+            if self._blocked:
+                return None
         if self._refusal is not None:
             self._skipped += whole
             if self._skipped > limits.REDIS_SKIPPED_BYTES_MAX:
@@ -258,8 +261,10 @@ class _Exact:
             )
         if self._size + length > limits.REDIS_COMMAND_BYTES_MAX:
             return Refused(too_large(f"a command has {limits.REDIS_COMMAND_BYTES_MAX:,} bytes at most").reply)
-        if len(self._buffer) < length and (refusal := self._refuse(length)) is not None:
-            return Refused(refusal)
+        admitted = len(self._buffer) >= length or self._admit(length)
+        self._blocked = admitted is False
+        if isinstance(admitted, Error):
+            return Refused(admitted)
         return None
 
     def _argument_done(self) -> Item | None:

@@ -136,7 +136,7 @@ def invalid_time(command: str) -> CommandError:
 
 T = TypeVar("T")
 
-_CALL_ITEMS: Final = 4
+_CALL_ITEMS: Final = 8
 
 _log = structlog.get_logger("kvstore.redis")
 
@@ -327,6 +327,7 @@ class Changes:
         if not keys:
             return await self.commit(calls, level, watched)
         async with self.turns.hold(keys):
+            await _pause(len(keys))
             return await self.commit(calls, level, watched)
 
     async def commit(self, calls: Sequence[Call], level: Level, watched: Mapping[bytes, Watched]) -> list[Reply]:

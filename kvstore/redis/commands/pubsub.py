@@ -150,8 +150,7 @@ class Listener:
                     if not self._watch.allowed():
                         client.end(self._refusal())
                         return
-                    for message in chain.from_iterable(map(self._messages, part)):
-                        client.push(message)
+                    client.push(*chain.from_iterable(map(self._messages, part)))
                     if not await client.writable():
                         return
         except KvError as failed:
@@ -277,13 +276,14 @@ async def psubscribe(client: Client, arguments: list[bytes]) -> Reply:
 def _unsubscribe(client: Client, kind: str, names: list[bytes]) -> Reply:
     session = client.session
     ending: list[bytes | None] = list(names) or [name for of_kind, name in session.subscriptions if of_kind == kind]
+    word, confirmations = b"unsubscribe" if kind == _CHANNEL else b"punsubscribe", []
     for name in ending or [None]:
         listener = None if name is None else session.subscriptions.pop((kind, name), None)
         if name is not None and listener is not None:
             listener.end()
             session.subscribed_memory -= name_memory(name)
-        word = b"unsubscribe" if kind == _CHANNEL else b"punsubscribe"
-        client.push(Push([word, name, len(session.subscriptions)]))
+        confirmations.append(Push([word, name, len(session.subscriptions)]))
+    client.push(*confirmations)
     session.settle()
     return NO_REPLY
 

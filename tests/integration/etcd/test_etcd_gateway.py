@@ -518,3 +518,17 @@ async def test_what_was_refused_is_let_go(etcd: EtcdHouse, monkeypatch: pytest.M
         for _ in range(20):
             refused = await etcd.post("kv/put", key=b64("k"), value=value)
             assert refused["message"] == "etcdserver: too many requests"
+
+
+async def test_pages_of_a_range_are_charged_until_sent_and_refused_beyond_the_budget(
+    etcd: EtcdHouse, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)
+    for number in range(10):
+        await put(etcd, f"k{number}", "v" * 100)
+    budget, asked = etcd.server.budget, {"key": b64("k"), "range_end": b64("l")}
+    assert len((await etcd.post("kv/range", **asked))["kvs"]) == 10
+    await eventually(lambda: budget.used == 0)
+    budget.bytes_max = 500
+    assert (await etcd.post("kv/range", **asked))["error"] == "etcdserver: too many requests"
+    assert (budget.used, budget.evictions["responses"]) == (0, 1)

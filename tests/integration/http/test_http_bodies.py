@@ -1,9 +1,11 @@
 """Bodies on their way in: how they come, how large they may be, how long they may take."""
 
+import asyncio
 import gc
 import os
 import tracemalloc
 from contextlib import contextmanager
+from unittest import mock
 
 import pytest
 
@@ -209,3 +211,21 @@ async def test_unread_response_is_charged_and_large_reads_are_refused_until_it_i
 
     await eventually(evicted)
     assert (await house.ask("GET", "/v1/kv/a")).status == 200
+
+
+@pytest.mark.parametrize("accept", ["application/json", "application/x-ndjson"])
+async def test_large_range_waits_for_room_and_is_refused_only_after_a_while(
+    house: House, monkeypatch: pytest.MonkeyPatch, accept: str
+) -> None:
+    await house.ask("PUT", "/v1/kv/a", body=b"x" * 100_000)
+    budget = house.store.budget
+    with budget.account("requests") as other:
+        other.add(budget.bytes_max // 2)
+        monkeypatch.setattr(limits, "BUFFER_WAIT_S_MAX", 0.0)
+        assert (await house.ask("GET", "/v1/kv?prefix=a", f"Accept: {accept}")).status == 429
+        monkeypatch.setattr(limits, "BUFFER_WAIT_S_MAX", 3_600.0)
+        with mock.patch.object(budget, "wait_for_room", wraps=budget.wait_for_room) as waiting:
+            reading = asyncio.create_task(house.ask("GET", "/v1/kv?prefix=a", f"Accept: {accept}"))
+            await eventually(lambda: waiting.called)
+    assert (await reading).status == 200
+    await eventually(lambda: budget.used == 0)

@@ -271,6 +271,26 @@ async def test_open_transactions_share_the_budget_and_the_largest_gets_the_reaso
     assert await clients[-1]("EXEC") == ["OK"] * 40
 
 
+async def test_large_argument_waits_for_room_and_is_refused_only_after_a_while(redis, budget):
+    with budget.account("requests") as other:
+        other.add(budget.bytes_max // 2)
+        redis.write("SET", "k", "x" * 100_000)
+
+        async def refusal():
+            reply = asyncio.create_task(redis.read())
+            while not reply.done():
+                budget.now += 1
+                await asyncio.wait([reply], timeout=limits.BUFFER_POLL_S)
+            return reply.result()
+
+        assert (await refusal()).startswith("-OVERLOADED the buffers")
+        assert budget.now >= limits.BUFFER_WAIT_S_MAX
+        redis.write("SET", "k", "y" * 100_000)
+        await eventually(lambda: budget.used > other.size)
+    assert await redis.read() == "OK"
+    assert await redis("GET k") == "y" * 100_000
+
+
 async def test_watched_keys_and_channels_are_charged_until_they_are_released(redis, budget):
     await redis("WATCH", *NAMES)
     await eventually(lambda: budget.used > 400 * COUNT)

@@ -13,8 +13,8 @@ from kvstore.redis.replies import error
 from kvstore.redis.requests import Broken, Refused, Requests
 
 
-def room(size: int) -> None:
-    """Refuses nothing."""
+def room(size: int) -> bool:
+    return True
 
 
 def written(command: list[bytes]) -> bytes:
