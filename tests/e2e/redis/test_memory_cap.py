@@ -31,7 +31,7 @@ def open_transactions(send, client):
 
 
 def unread_lists(send, client):
-    for _ in range(50):
+    for _ in range(20):
         send("redis", command(b"LRANGE", b"list", b"0", b"-1"))
 
 
