@@ -13,7 +13,7 @@ UNINDEXED_MAX: Final = 512
 """A collection gets an index when it grows beyond this."""
 
 _BUCKET_MAX: Final = 256
-_CRC_END: Final = 1 << 32
+CRC_END: Final = 1 << 32
 
 
 class ScanIndex:
@@ -70,7 +70,7 @@ class ScanIndex:
     def _split(self, position: int) -> None:
         """Halve the range of a bucket until it is small enough, or has a single CRC."""
         starts, bucket = self._starts, self._buckets[position]
-        end = starts[position + 1] if position + 1 < len(starts) else _CRC_END
+        end = starts[position + 1] if position + 1 < len(starts) else CRC_END
         middle = (starts[position] + end) // 2
         if len(bucket) <= _BUCKET_MAX or middle == starts[position]:
             return

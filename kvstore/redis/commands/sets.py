@@ -1,5 +1,6 @@
 """Sets."""
 
+import random
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Final, TypeVar, cast
@@ -24,7 +25,9 @@ from kvstore.redis.commands.rows import (
 )
 from kvstore.redis.replies import Members, Paged, Reply, Stepwise, syntax_error
 from kvstore.redis.view import Function, View
+from kvstore.state import work
 from kvstore.state.collection import Set
+from kvstore.state.scan_index import CRC_END, UNINDEXED_MAX
 
 T = TypeVar("T")
 
@@ -62,10 +65,22 @@ def spop(view: View, arguments: list[bytes]) -> Reply:
     if len(arguments) > 3:
         raise syntax_error()
     count = count_of(arguments[2]) if len(arguments) == 3 else 1
-    chosen = view.counted(sample(view, _members(view, arguments[1]), count))
+    chosen = view.counted(_some_members(view, view.collection(arguments[1], Set), count))
     if chosen:
         view.step(steps.REMOVE, arguments[1], steps.SET, tuple(chosen))
     return Members(chosen) if len(arguments) == 3 else next(iter(chosen), None)
+
+
+def _some_members(view: View, source: Set, count: int) -> list[bytes]:
+    """Of a large set, those that follow a random cursor: that costs in proportion to `count`, not to the set."""
+    if len(source) <= UNINDEXED_MAX or count >= len(source):
+        return sample(view, source.fields, count)
+    view.charge(count + UNINDEXED_MAX, work.VISIT)
+    cursor, chosen = random.randrange(CRC_END), dict[bytes, None]()
+    while len(chosen) < count:
+        cursor, page = source.scan(cursor, count - len(chosen))
+        chosen.update(dict.fromkeys(page))
+    return list(islice(chosen, count))
 
 
 def smove(view: View, arguments: list[bytes]) -> Reply:

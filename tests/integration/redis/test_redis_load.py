@@ -10,6 +10,7 @@ from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model.features import COLLECTIONS
 from kvstore.redis import large_replies, replies
+from kvstore.redis.commands import sets
 from kvstore.redis.view import View
 from tests.support.redis_connection import Server
 from tests.support.steady import eventually
@@ -157,6 +158,16 @@ async def test_transaction_that_only_writes_is_prepared_in_slices_and_applied_at
     assert writing.result() == ["OK"] * COUNT
     assert 0 < most <= limits.TURN_ITEMS_MAX
     assert {record.mod_revision for record in server.store.records.values()} == {server.store.revision}
+
+
+async def test_spop_of_a_large_set_does_not_visit_every_member(redis):
+    await redis("SADD", "set", *NAMES, *(name.upper() for name in NAMES))
+    with mock.patch.object(sets, "sample", side_effect=AssertionError):
+        popped = [await redis("SPOP set"), *await redis("SPOP set 600")]
+        in_transaction, left = await redis.transaction("SPOP set 50", "SCARD set")
+    popped += in_transaction + await redis("SPOP set 1000")
+    assert left == 2 * COUNT - 651
+    assert sorted(popped) == sorted(NAMES + [name.upper() for name in NAMES])
 
 
 async def test_scan_cursors_fit_a_double(redis):
