@@ -17,7 +17,7 @@
 # With --events DIR nothing but what speaks of events: redis-server; FastStream and cloudevents in an environment in DIR.
 #
 # With --jobs DIR nothing but job queue libraries, in an environment in DIR: Celery, RQ, arq, taskiq, huey and dramatiq;
-# limits; and BullMQ if npm is there.
+# limits, django-redis and Channels; and BullMQ and ioredis if npm is there.
 #
 # With --etcd-clients DIR nothing but etcd and programs that keep their state in it: PostgreSQL, and in environments of their
 # own in DIR Patroni, Traefik and three Python libraries. The environments are made with Debian's Python: PostgreSQL has a
@@ -77,7 +77,8 @@ fi
 
 if [ "${1:-}" = --jobs ]; then
     . "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
-    "$(find_python)" -m venv "$2" && "$2/bin/pip" install -q celery rq taskiq taskiq-redis huey dramatiq limits hiredis
+    "$(find_python)" -m venv "$2" && "$2/bin/pip" install -q celery rq taskiq taskiq-redis huey dramatiq limits hiredis \
+        django django-redis channels-redis
     ! command -v npm >/dev/null 2>&1 || npm install --prefix "$2" --ignore-scripts --no-audit --no-fund bullmq ioredis
     "$2/bin/pip" install -q --no-deps arq  # it asks for an older redis-py than taskiq, and works with the newer one
     exit

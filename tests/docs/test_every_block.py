@@ -41,6 +41,8 @@ RUN_BY = {
     ("docs/runbooks/deleted-prefix.md", "sh"): "tests/e2e/manual/test_handbook_pages.py",
     ("docs/runbooks/leaked-password.md", "sh"): "tests/e2e/manual/test_handbook_pages.py",
     ("docs/runbooks/moving-a-cluster.md", "sh"): "tests/e2e/manual/test_handbook_pages.py",
+    ("docs/guides/redis-failover.md", "python"): "tests/e2e/redis/test_redis_failover.py",
+    ("docs/guides/redis-failover.md", "js"): "tests/e2e/redis/test_redis_failover.py",
     ("docs/guides/python-client.md", "python"): "tests/e2e/manual/test_python_client_page.py",
     ("docs/guides/django.md", "python"): "tests/e2e/manual/test_application_guides.py",
     ("docs/guides/fastapi.md", "python"): "tests/e2e/manual/test_application_guides.py",

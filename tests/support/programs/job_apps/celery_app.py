@@ -1,6 +1,6 @@
 import ledger
 from celery import Celery, chord
-from kombu.transport.redis import QoS
+from dropped_jobs import note_dropped_jobs
 
 app = Celery("jobs", broker=ledger.URL, backend=ledger.URL)
 app.conf.update(
@@ -17,24 +17,7 @@ def total(numbers):
     return sum(numbers)
 
 
-def observed(record):
-    """Celery pops a job, and then records it as unacknowledged. In between only the worker has it."""
-
-    def append(qos, message, tag):
-        number = message.decode()[0][0] if message.headers.get("task") == "work" else None
-        if number is not None:
-            ledger.hang_if_requested("on-receipt", number)
-        try:
-            record(qos, message, tag)
-        except Exception:
-            if number is not None:
-                ledger.note("dropped", number)
-            raise
-
-    return append
-
-
-QoS.append = observed(QoS.append)
+note_dropped_jobs()
 
 if __name__ == "__main__":
     ledger.main(work.delay, lambda n: chord([work.s(n - 1), work.s(1)])(total.s()).get(timeout=120))

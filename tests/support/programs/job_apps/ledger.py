@@ -38,6 +38,12 @@ def work(number):
     return 2 * number
 
 
+def poll(result):
+    while (value := result()) is None:
+        time.sleep(0.1)
+    return value
+
+
 def main(enqueue, result):
     if sys.argv[1] == "result":
         print(result(21))

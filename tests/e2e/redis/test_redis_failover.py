@@ -1,0 +1,261 @@
+"""Redis clients fail over with the settings of docs/guides/redis-failover.md.
+
+KV_TEST_JOBS names a folder in which the libraries' environment is kept. KV_TEST_JOBS_SECONDS is how long faults go on.
+With KV_TEST_TIMED=1, for an otherwise idle machine, each library must also resume within RESUME_S_MAX.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from itertools import cycle
+from pathlib import Path
+from runpy import run_path
+from threading import Event
+from types import SimpleNamespace
+
+import pytest
+from redis import Redis, RedisError
+from redis.backoff import ConstantBackoff
+from redis.retry import Retry
+
+from kvcluster.faults import heal, partition
+from kvcluster.topology import HOST, free_ports
+from tests.support.commands import kv
+from tests.support.programs.job_libraries import ROOT, install
+from tests.support.programs.sentinel_fleet import WORKERS, SentinelApplication, write_guide_files
+from tests.support.steady import wait_for
+
+pytestmark = pytest.mark.long
+
+PATIENCE_S = 300
+FAULTS_S = float(os.environ.get("KV_TEST_JOBS_SECONDS", "60"))
+RESUME_S_MAX = {"kill": 3, "freeze": 10}
+CACHE_BYTES_MAX = 500_000  # ten of Django's pages
+PASSWORD = "a-password-for-the-test"
+RETRY = Retry(ConstantBackoff(0.1), 1_000)
+HAPROXY = shutil.which("haproxy", path=f"{os.environ['PATH']}{os.pathsep}/usr/sbin")
+# RQ's workers hold these while they look for abandoned jobs. One that is interrupted leaves them for up to 15 minutes.
+RQ_LOCKS = ("rq:clean_registries:default", "rq:clean_started_registry:default")
+
+
+@pytest.fixture(scope="module")
+def programs(tmp_path_factory):
+    pytest.importorskip("lupa")
+    folder = install(Path(os.environ.get("KV_TEST_JOBS") or tmp_path_factory.mktemp("libraries")))
+    if folder is None or not (folder.parent / "node_modules" / "ioredis").exists():
+        pytest.skip("the libraries could not be installed (cluster/install-extras.sh --jobs DIR, which needs npm)")
+    return folder
+
+
+@pytest.fixture
+def start_fleet(programs, tmp_path):
+    with ExitStack() as stack:
+
+        def start(cluster, **settings):
+            settings["REDIS_NODES"] = ",".join(node.redis for node in cluster.topology.nodes)
+            apps = (SentinelApplication(library, programs, settings, tmp_path / library) for library in WORKERS)
+            return Fleet({app.library: stack.enter_context(closing(app)) for app in apps})
+
+        yield start
+
+
+class Fleet:
+    def __init__(self, apps):
+        self.apps = apps
+
+    def wait_until_none(self, pending):
+        """Wait until `pending(app)` is false for all, and restart workers that exit, as a supervisor would."""
+        deadline = time.monotonic() + PATIENCE_S
+        while left := {library: state for library, app in self.apps.items() if (state := pending(app))}:
+            assert time.monotonic() < deadline, left
+            for app in self.apps.values():
+                app.supervise()
+            time.sleep(0.1)
+
+    def check_results(self):
+        for app in self.apps.values():
+            app.produce("result")
+        self.wait_until_none(lambda app: app.producer.poll() is None)
+        for app in self.apps.values():
+            assert app.log("producer").split()[-1] == "42", app.log("producer")
+
+    def resume(self, since):
+        """Wait until each library has run a job that was sent after `since`, and return how long each took."""
+        self.wait_until_none(lambda app: app.resumed_after_s(since) is None)
+        return {library: app.resumed_after_s(since) for library, app in self.apps.items()}
+
+
+@pytest.fixture
+def through_sentinel(tmp_path, monkeypatch):
+    """A function that returns the guide's client of redis-py, with more patience."""
+
+    def connect(cluster, db=1):
+        write_guide_files(tmp_path)
+        monkeypatch.setenv("REDIS_NODES", ",".join(node.redis for node in cluster.topology.nodes))
+        nodes = SimpleNamespace(**run_path(tmp_path / "nodes.py"))
+        nodes.MASTER["socket_timeout"] = PATIENCE_S
+        monkeypatch.setitem(sys.modules, "nodes", nodes)
+        client = run_path(tmp_path / "redis_client.py")["connect"](db)
+        client.set_retry(RETRY)
+        return client
+
+    return connect
+
+
+def test_every_library_fails_over_with_tls_and_auth(steady_cluster, start_fleet):
+    cluster = steady_cluster(3, redis=True, tls=True)
+    files = cluster.describe()["tls"]
+    env = {"KV_ENDPOINTS": ",".join(cluster.endpoints), "KV_CACERT": files["cacert"], "KV_NEW_PASSWORD": PASSWORD}
+    rights = ["role", "grant", "apps", "read,write,delete,watch", "--prefix"]
+    for words in (
+        ["role", "add", "apps"],
+        [*rights, ""],
+        *map(str.split, ("user add app", "user grant app apps", "auth enable")),
+    ):
+        done = kv(*words, env=env)
+        assert done.returncode == 0, done.stderr
+
+    def leader_at(node):
+        with Redis.from_url(f"rediss://app:{PASSWORD}@{node.redis}", ssl_ca_certs=files["cacert"]) as client:
+            return client.info("replication")["kv_leader"]
+
+    (leader,) = set(map(leader_at, cluster.topology.nodes))
+    fleet = start_fleet(cluster, REDIS_CA=files["cacert"], REDIS_USER="app", REDIS_PASSWORD=PASSWORD)
+    fleet.check_results()
+    for app in fleet.apps.values():
+        app.produce(1_000_000, 1)
+    fleet.resume(0)
+    cluster.kill(leader)
+    fleet.resume(time.monotonic())
+
+
+def test_a_fleet_resumes_during_each_fault_of_the_leader_and_loses_no_acknowledged_job(
+    kv_cluster, start_fleet, through_sentinel
+):
+    cluster = kv_cluster(3, redis=True, proxy=True, timeout_s=PATIENCE_S)
+    names, fleet = cluster.topology.names, start_fleet(cluster)
+    faults = {
+        "kill": (cluster.kill, cluster.start),
+        "freeze": (cluster.pause, cluster.resume),
+        "cut": (
+            lambda name: partition(cluster.topology, f"{name}|{','.join(set(names) - {name})}"),
+            lambda _: heal(cluster.topology),
+        ),
+        "stop": (cluster.stop, cluster.start),
+    }
+    for setting, value in (("db5_bytes_max", CACHE_BYTES_MAX), ("db5_evict", 1)):
+        done = kv("settings", "set", setting, str(value), "--endpoints", ",".join(cluster.endpoints))
+        assert done.returncode == 0, done.stderr
+    for app in fleet.apps.values():
+        app.produce(1_000_000, 0.75 if app.library == "rq" else 0.25)  # RQ forks for each job
+    fleet.resume(0)
+    gaps, end = defaultdict(list), time.monotonic() + FAULTS_S
+    for kind in cycle(faults):
+        if len(gaps) == len(faults) and time.monotonic() >= end:
+            break
+        (cause, mend), leader = faults[kind], cluster.wait_leader(PATIENCE_S)
+        cause(leader)
+        gaps[kind].append(fleet.resume(time.monotonic()))
+        print(f"{kind} of {leader}:", ", ".join(f"{library} {gap:.1f} s" for library, gap in gaps[kind][-1].items()))
+        mend(leader)
+        cluster.wait_ready(names, PATIENCE_S)
+        fleet.resume(time.monotonic() + 2)
+
+    healed = time.monotonic()
+    acknowledged = {library: app.jobs("acknowledged") for library, app in fleet.apps.items()}
+    fleet.apps["dramatiq"].kill_worker()  # jobs whose fetch got no reply wait for the end of their worker
+    with through_sentinel(cluster, db=2) as client:
+        client.delete(*RQ_LOCKS)
+        assert 0 < client.info("keyspace")["db5"]["keys"] < len(acknowledged["django"]) / 2
+    print(f"\nfaults: { {kind: len(each) for kind, each in gaps.items()} }")
+    longest = {(kind, library): max(gap[library] for gap in gaps[kind]) for kind in gaps for library in WORKERS}
+    for library in WORKERS:
+        print(f"{library} resumed within", ", ".join(f"{longest[kind, library]:.1f} s of a {kind}" for kind in gaps))
+
+    def missing(app):
+        """Channels promises at most once. Only Celery reports dropped jobs: it popped them, but could not record it."""
+        return app.library != "channels" and sorted(acknowledged[app.library] - app.jobs("ran") - app.jobs("dropped"))
+
+    fleet.wait_until_none(missing)
+    fleet.wait_until_none(
+        lambda app: app.library in ("celery", "rq") and all(event.time < healed for event in app.events("scheduled"))
+    )
+    for library, app in fleet.apps.items():
+        lost = len(acknowledged[library] - app.jobs("ran"))
+        print(f"{library}: {len(acknowledged[library])} acknowledged, {lost} lost, {app.starts} workers started")
+        assert acknowledged[library]
+        assert not app.events("lost")
+    if os.environ.get("KV_TEST_TIMED"):
+        assert {case: gap for case, gap in longest.items() if gap > RESUME_S_MAX.get(case[0], PATIENCE_S)} == {}
+
+
+@pytest.fixture
+def through_haproxy(tmp_path):
+    """A function that starts HAProxy with the shipped file, and returns its port."""
+    if HAPROXY is None:
+        pytest.skip("needs haproxy")
+    with ExitStack() as stack:
+
+        def start(cluster):
+            (port,) = free_ports(1)
+            config = (ROOT / "cluster/deploy/haproxy/redis.cfg").read_text().replace("127.0.0.1:6379", f"{HOST}:{port}")
+            for number, node in enumerate(cluster.topology.nodes, 1):
+                http_port = node.http.rpartition(":")[2]
+                config = config.replace(f"10.0.0.{number}:6379 port 8480", f"{node.redis} port {http_port}")
+            (tmp_path / "redis.cfg").write_text(config)
+            stack.callback(stack.enter_context(subprocess.Popen([HAPROXY, "-db", "-f", tmp_path / "redis.cfg"])).kill)
+            return port
+
+        yield start
+
+
+@pytest.mark.parametrize("way", ["sentinel", "haproxy"])
+def test_a_rolling_restart_shows_no_error_to_clients_that_retry_lost_connections(way, steady_cluster, request):
+    cluster, done = steady_cluster(3, redis=True), Event()
+    if way == "sentinel":
+        client = request.getfixturevalue("through_sentinel")(cluster)
+    else:
+        client = Redis(HOST, request.getfixturevalue("through_haproxy")(cluster), retry=RETRY)
+
+    def work(key):
+        number = 0
+        while not done.wait(0.005):
+            number += 1
+            client.set(key, number)
+            assert client.get(key) == b"%d" % number
+            assert client.incr(f"{key}:count") == number
+        return number
+
+    with client, ThreadPoolExecutor() as pool:
+        workers = [pool.submit(work, f"key{number}") for number in range(4)]
+        try:
+            for name in [*cluster.topology.names, None]:
+                cluster.restart(name or cluster.wait_leader(PATIENCE_S), PATIENCE_S)
+        finally:
+            done.set()
+        assert all(worker.result() for worker in workers)
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_haproxy_moves_a_blocked_client_without_a_timeout_to_another_node(fault, steady_cluster, through_haproxy):
+    cluster = steady_cluster(3, redis=True)
+    other = Redis.from_url(f"redis://{cluster.topology.nodes[1].redis}", retry=RETRY)
+    with (
+        other,
+        Redis(HOST, through_haproxy(cluster), retry=RETRY, socket_timeout=None) as client,
+        ThreadPoolExecutor() as pool,
+    ):
+        other.sadd("first", "collection")  # that needs all members
+        popped = pool.submit(client.blpop, "queue", 60)
+        wait_for(lambda: client.info("clients")["blocked_clients"])
+        getattr(cluster, fault)("n1")
+        while not popped.done():
+            with suppress(RedisError):
+                other.rpush("queue", "job")
+            time.sleep(0.5)
+        assert (popped.result(), client.info("replication")["kv_node"]) == ((b"queue", b"job"), "n2")

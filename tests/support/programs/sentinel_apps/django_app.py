@@ -1,0 +1,28 @@
+"""A job is a request: it caches a large page, and updates a session, which must never go back or vanish."""
+
+import ledger
+from django.conf import settings
+from django_settings import CACHES, SESSION_CACHE_ALIAS, SESSION_ENGINE
+
+settings.configure(CACHES=CACHES, SESSION_ENGINE=SESSION_ENGINE, SESSION_CACHE_ALIAS=SESSION_CACHE_ALIAS)
+
+from django.contrib.sessions.backends.cache import SessionStore  # noqa: E402
+from django.core.cache import cache, caches  # noqa: E402
+
+session = SessionStore()
+acknowledged = None
+
+
+def request(number):
+    global acknowledged
+    cache.set(f"page:{number}", bytes(50_000), 3_600)
+    if acknowledged is not None and caches["sessions"].get(session.cache_key, {"job": 0})["job"] < acknowledged:
+        ledger.note("lost", acknowledged)
+    session["job"] = number
+    session.save()
+    acknowledged = number
+    return ledger.work(number)
+
+
+if __name__ == "__main__":
+    ledger.main(request, request)

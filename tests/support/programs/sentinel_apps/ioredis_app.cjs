@@ -1,0 +1,31 @@
+// A job is a write that is read back. The arguments and the ledger are those of ledger.py.
+const { appendFileSync } = require("node:fs");
+const { setTimeout: sleep } = require("node:timers/promises");
+const redis = require("ioredis_client.cjs");
+
+const note = (event, job) =>
+  appendFileSync(`${process.env.JOBS_DIR}/events`, `${Number(process.hrtime.bigint()) / 1e9} ${event} ${job} ${process.pid}\n`);
+
+async function double(job) {
+  await redis.set("job", 2 * job);
+  return Number(await redis.get("job"));
+}
+
+async function main([count, pause]) {
+  redis.on("error", (error) => console.error(error.message));
+  if (count === "result") console.log(await double(21));
+  for (let job = 100; job < 100 + Number(count); job++) {
+    note("sent", job);
+    try {
+      const result = await double(job);
+      note("acknowledged", job);
+      note(result === 2 * job ? "ran" : "lost", job);
+    } catch {
+      note("failed", job);
+    }
+    await sleep(1000 * pause);
+  }
+  process.exit();
+}
+
+main(process.argv.slice(2));
