@@ -5,34 +5,37 @@ from typing import Final, NamedTuple
 
 from kvstore.etcd.proto import kv_pb2
 from kvstore.etcd.proto.rpc_pb2 import WatchResponse
-from kvstore.etcd.records import key_value
+from kvstore.etcd.records import fill_key_value
 from kvstore.model.results import Change
-from kvstore.node.watches import Event
+from kvstore.node.watches import ENCODING_ITEMS, Event
 from kvstore.util import slices
 
 
-def event_message(change: Change, *, prev_kv: bool) -> kv_pb2.Event:
-    """The message for `change`, with the record before it if `prev_kv`."""
+def response_of(change: Change, *, prev_kv: bool) -> WatchResponse:
+    """A response with nothing but the event for `change`; with the record before it if `prev_kv`."""
     revision, key, record, before = change
-    # What is created had nothing before, even if it was there earlier.
-    shown = prev_kv and (record is None or record.version > 1)
-    previous = key_value(key, before) if shown and before is not None else None
+    response = WatchResponse()
+    event = response.events.add()
     if record is None:
-        deleted = kv_pb2.KeyValue(key=key, mod_revision=revision + 1)
-        return kv_pb2.Event(type=kv_pb2.Event.DELETE, kv=deleted, prev_kv=previous)
-    return kv_pb2.Event(kv=key_value(key, record), prev_kv=previous)
+        event.type, event.kv.key, event.kv.mod_revision = kv_pb2.Event.DELETE, key, revision + 1
+    else:
+        fill_key_value(event.kv, key, record)
+    # What is created had nothing before, even if it was there earlier.
+    if prev_kv and before is not None and (record is None or record.version > 1):
+        fill_key_value(event.prev_kv, key, before)
+    return response
 
 
 class EventFormat:
-    """A wire format of events, with and without `prev_kv`."""
+    """A wire format of events, with and without `prev_kv`. `encode` gets a response that holds one event."""
 
-    def __init__(self, encode: Callable[[kv_pb2.Event], bytes]) -> None:
-        self.plain: Callable[[Change], bytes] = lambda change: encode(event_message(change, prev_kv=False))
-        self.with_previous: Callable[[Change], bytes] = lambda change: encode(event_message(change, prev_kv=True))
+    def __init__(self, encode: Callable[[WatchResponse], bytes]) -> None:
+        self.plain: Callable[[Change], bytes] = lambda change: encode(response_of(change, prev_kv=False))
+        self.with_previous: Callable[[Change], bytes] = lambda change: encode(response_of(change, prev_kv=True))
 
 
-PROTOBUF: Final = EventFormat(lambda event: WatchResponse(events=[event]).SerializeToString())
-"""Each event as a response of its own: concatenated protobuf messages parse as one."""
+PROTOBUF: Final = EventFormat(lambda response: response.SerializeToString())
+"""Concatenated protobuf messages parse as one."""
 
 
 class EventsResponse(NamedTuple):
@@ -47,8 +50,9 @@ class EventsResponse(NamedTuple):
         encode = wire_format.with_previous if self.prev_kv else wire_format.plain
 
         def encoding_of(event: Event) -> bytes:
-            if not event.has_encoding(encode):
-                on_new(len(event.encoded(encode)))
-            return event.encoded(encode)
+            shared, encoding = event.has_encoding(encode), event.encoded(encode)
+            if not shared:
+                on_new(len(encoding))
+            return encoding
 
-        return await slices.each(encoding_of, self.events, size=Event.size_of)
+        return await slices.each(encoding_of, self.events, weight=ENCODING_ITEMS, size=Event.size_of)

@@ -20,7 +20,7 @@ from kvstore.etcd.events import EventFormat, EventsResponse
 from kvstore.etcd.maintenance import CLUSTER_VERSION, VERSION
 from kvstore.etcd.methods import METHODS, Method
 from kvstore.etcd.metrics import EtcdMetrics
-from kvstore.etcd.proto.rpc_pb2 import RangeRequest, RangeResponse
+from kvstore.etcd.proto.rpc_pb2 import RangeRequest, RangeResponse, WatchResponse
 from kvstore.etcd.service import Call, Parts
 from kvstore.etcd.services import Services
 from kvstore.http.answer import JSON
@@ -258,9 +258,9 @@ async def _document(message: Message) -> dict[str, Any]:
     return document
 
 
-def _event_json(event: Message) -> bytes:
+def _event_json(response: WatchResponse) -> bytes:
     slices.spend(_MESSAGE_ITEMS)
-    return _encode(_shown(event))
+    return _encode(_shown(response.events[0]))
 
 
 _EVENTS: Final = EventFormat(_event_json)

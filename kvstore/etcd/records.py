@@ -24,15 +24,18 @@ Span = tuple[bytes, bytes | None]
 
 def key_value(key: bytes, record: Record) -> KeyValue:
     """`record`, held under `key`."""
-    value, create_revision, mod_revision, version, lease, _ = record
-    return KeyValue(
-        key=key,
-        create_revision=create_revision + 1,
-        mod_revision=mod_revision + 1,
-        version=version,
-        value=value,
-        lease=lease and lease + LEASES_FROM,
-    )
+    kv = KeyValue()
+    fill_key_value(kv, key, record)
+    return kv
+
+
+def fill_key_value(kv: KeyValue, key: bytes, record: Record) -> None:
+    """The same in an empty message. Nested messages are filled in place, since protobuf would copy them."""
+    kv.key = key
+    kv.value, create_revision, mod_revision, kv.version, lease, _ = record
+    kv.create_revision, kv.mod_revision = create_revision + 1, mod_revision + 1
+    if lease:
+        kv.lease = lease + LEASES_FROM
 
 
 def lease_of(lease_id: int) -> int:

@@ -184,6 +184,11 @@ class _Stream:
 
     # -- called by watches
 
+    @property
+    def awaits_progress(self) -> bool:
+        """Whether a progress request is pending."""
+        return self._progress is not None
+
     async def reached(self, number: int, revision: int) -> None:
         """A watch has queued all its responses up to `revision`."""
         if self._progress is not None and revision >= self._progress:
@@ -246,7 +251,8 @@ class _Watched:
                 self._source.close()
                 raise
         self.revision = start - 1
-        self._source.wake()  # a progress request may have arrived while there was no source
+        if self._stream.awaits_progress:  # the request may have arrived while there was no source
+            self._source.wake()
 
     async def _watch(self, start: int) -> Watch:
         key, prefix = watched(self._span)

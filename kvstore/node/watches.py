@@ -16,6 +16,7 @@ W6. Beyond a small amount, queues count against the memory budget, and grow only
 
 import asyncio
 from bisect import bisect_left, bisect_right
+from collections import defaultdict
 from collections.abc import Callable, Container, Sequence
 from itertools import accumulate
 from operator import itemgetter
@@ -33,18 +34,21 @@ from kvstore.state.machine import Machine
 from kvstore.util import slices
 from kvstore.util.memory_budget import Account, MemoryBudget
 
-# Costs in items of `kvstore.util.slices`: running a reader up to its next wait, offering it changes, making an event or
-# one of its encodings.
+# Costs in items of `kvstore.util.slices`: running a reader up to its next wait, offering it changes, making an event,
+# and encoding one.
 _READER_ITEMS: Final = 16
 _OFFER_ITEMS: Final = 2
 _EVENT_ITEMS: Final = 2
+ENCODING_ITEMS: Final = 2
 # So many dictionary lookups or comparisons are one item.
 _LOOKUPS_PER_ITEM: Final = 8
+# The changes that a step of the scan reads for each watch, beyond `WATCH_SLICE_CHANGES_MAX`.
+_STEP_PER_WATCH: Final = 8
+_GATHER_TURNS_MAX: Final = 512
 
 _Range = tuple[bytes, bytes | None]
 
 _revision: Final = itemgetter(0)
-_key: Final = itemgetter(1)
 
 
 class Watched(NamedTuple):
@@ -97,7 +101,6 @@ class Event(Change):
         encoding = self._encodings.get(encode)
         if encoding is None:
             encoding = self._encodings[encode] = encode(self)
-            slices.spend(_EVENT_ITEMS, len(encoding))
         return encoding
 
 
@@ -258,9 +261,10 @@ class Watch:
             end = bisect_right(events, events[end - 1].revision, lo=end, key=_revision)
             self._queue += events[first:end]
             self._queue_bytes += offsets[end] - offsets[first]
-            self.wake_reader()
         if end < len(events):
             self._pause(events[end].revision - 1)
+        if self.state != "unsynced":  # one large response costs less than many small ones
+            self.wake_reader()
         if self._queue_bytes > limits.BUFFER_SMALL_BYTES and len(self._queue) > 1:  # one large value is shared
             self._account = self._account or self._watches.budget.account("watches", self._evicted)
             self._account.set(self._queue_bytes - limits.BUFFER_SMALL_BYTES)
@@ -270,6 +274,12 @@ class Watch:
         if self.ended is None:
             self.ended = ended
             self._watches.forget(self)
+            self.wake_reader()
+
+    def synced(self) -> None:
+        """It has caught up."""
+        self.state, self.overflowed = "synced", False
+        if self._queue:
             self.wake_reader()
 
     def wake_reader(self) -> None:
@@ -309,51 +319,72 @@ class _Index:
 
     async def dispatch(self, changes: Sequence[RawChange], among: Container[Watch]) -> None:
         """Offer `changes`, which are whole revisions, to the matching watches that are `among` these."""
-        for target, events in (await self._match(changes)).items():
-            by_key: list[Event] = []
-            for within in list(self._targets.get(target, ())):
-                if within is not None and not by_key:
-                    by_key = sorted(events, key=_key)
-                selected = events if within is None else _within(by_key, within)
-                await slices.take(_OFFER_ITEMS + len(selected) // _LOOKUPS_PER_ITEM)
-                if selected:
-                    await _offer(Batch(selected), list(self._targets.get(target, {}).get(within, ())), among)
+        events = _Events(changes)
+        for target, positions in (await self._match(changes)).items():
+            by_key: list[int] = []
+            for within, same in list(self._targets.get(target, {}).items()):
+                selected = positions
+                if within is not None:
+                    by_key = by_key or sorted(positions, key=events.key_at)
+                    selected = events.within(by_key, within)
+                watches = [watch for watch in same if watch in among] if selected else []
+                offers = min(_OFFER_ITEMS * len(watches), limits.SLICE_ITEMS_MAX)  # those of the first slice
+                await slices.take(1 + offers + (len(same) + len(selected)) // _LOOKUPS_PER_ITEM)
+                if watches:
+                    await _offer(Batch(await events.at(selected)), watches, among)
 
-    async def _match(self, changes: Sequence[RawChange]) -> dict[tuple[bytes, bool], list[Event]]:
-        """The events of each watched key and prefix."""
-        matched: dict[tuple[bytes, bool], list[Event]] = {}
+    async def _match(self, changes: Sequence[RawChange]) -> dict[tuple[bytes, bool], list[int]]:
+        """For each watched key and prefix, the positions of its changes."""
+        matched: defaultdict[tuple[bytes, bool], list[int]] = defaultdict(list)
         targets, lengths = self._targets, self._prefix_lengths
-        async for part in slices.split(changes, weight=_EVENT_ITEMS + len(lengths) // _LOOKUPS_PER_ITEM):
-            for change in part:
-                key = change[1]
-                hits = [(key[:n], True) for n in lengths if n <= len(key) and (key[:n], True) in targets]
-                if (key, False) in targets:
-                    hits.append((key, False))
-                if hits:
-                    event = _event(change)
-                    for target in hits:
-                        matched.setdefault(target, []).append(event)
+        async for part in slices.split(range(len(changes)), weight=1 + len(lengths) // _LOOKUPS_PER_ITEM):
+            for position in part:
+                key = changes[position][1]
+                if (target := (key, False)) in targets:
+                    matched[target].append(position)
+                for length in lengths:
+                    if length <= len(key) and (target := (key[:length], True)) in targets:
+                        matched[target].append(position)
         return matched
 
 
-def _event(change: RawChange) -> Event:
-    revision, key, after, before, _ = change
-    return Event.of(
-        revision, key, None if after is None else record_of(after), None if before is None else record_of(before)
-    )
+class _Events(dict[int, Event]):
+    """The events of `changes` by position, each made when a watch first needs it."""
 
+    def __init__(self, changes: Sequence[RawChange]) -> None:
+        self._changes = changes
 
-def _within(by_key: list[Event], within: _Range) -> list[Event]:
-    """The events in a range, in the order of their revisions."""
-    start, end = within
-    last = len(by_key) if end is None else bisect_left(by_key, end, key=_key)
-    return sorted(by_key[bisect_left(by_key, start, key=_key) : last], key=_revision)
+    def __missing__(self, position: int) -> Event:
+        revision, key, after, before, _ = self._changes[position]
+        event = self[position] = Event.of(
+            revision, key, None if after is None else record_of(after), None if before is None else record_of(before)
+        )
+        return event
+
+    async def at(self, positions: list[int]) -> list[Event]:
+        if len(positions) > limits.SLICE_SMALL_ITEMS_MAX:
+            return await slices.each(self.__getitem__, positions, weight=_EVENT_ITEMS)
+        slices.spend(_EVENT_ITEMS * len(positions))
+        return [self[position] for position in positions]
+
+    def key_at(self, position: int) -> bytes:
+        return self._changes[position][1]
+
+    def within(self, by_key: list[int], within: _Range) -> list[int]:
+        """Of positions that are sorted by their keys: those in a range, ascending."""
+        start, end = within
+        last = len(by_key) if end is None else bisect_left(by_key, end, key=self.key_at)
+        return sorted(by_key[bisect_left(by_key, start, key=self.key_at) : last])
 
 
 async def _offer(batch: Batch, watches: list[Watch], among: Container[Watch]) -> None:
-    async for part in slices.split(watches, weight=_OFFER_ITEMS + len(batch.events) // limits.SLICE_ITEMS_MAX):
-        for watch in part:
-            if watch in among:
+    weight = _OFFER_ITEMS + len(batch.events) // limits.SLICE_ITEMS_MAX
+    at_once = max(1, limits.SLICE_ITEMS_MAX // weight)
+    for first in range(0, len(watches), at_once):
+        if first:
+            await slices.take(limits.SLICE_ITEMS_MAX)
+        for watch in watches[first : first + at_once]:
+            if watch in among:  # it may have been paused or closed meanwhile
                 watch.offer(batch)
 
 
@@ -383,7 +414,7 @@ class Watches:
         self._backlog: list[RawChange] = []
 
         self._unsynced = _Index()
-        self._scanned = 0
+        self._scanned = limits.REVISION_MAX
         """Where the present pass over the history stands."""
         self._scanning: dict[Watch, None] = {}
         """The unsynced watches that take part in its present step."""
@@ -454,7 +485,7 @@ class Watches:
 
     def _place(self, watch: Watch) -> None:
         if watch.position >= self._dispatching:
-            watch.state, watch.overflowed = "synced", False
+            watch.synced()
             self._synced.add(watch)
         else:
             watch.state = "unsynced"
@@ -481,7 +512,7 @@ class Watches:
                 if self.awaiting_progress:
                     await self._report_progress()
         finally:
-            self._task = None
+            self._task, self._scanned = None, limits.REVISION_MAX
 
     def _skip_to_present(self) -> None:
         self.dispatched = self._dispatching = self._captured = self.machine().revision
@@ -518,13 +549,18 @@ class Watches:
         machine, waiting = self.machine(), self._unsynced.watches
         if not waiting:
             return
-        ahead = [watch for watch in waiting if watch.position >= self._scanned] or list(waiting)
+        ahead = [watch for watch in waiting if watch.position >= self._scanned]
+        if not ahead:
+            await self._gather()
+            return
         begin = min(watch.position for watch in ahead)
         if begin < machine.compacted:
             await self._end_compacted([watch for watch in ahead if watch.position < machine.compacted])
             return
-        changes = machine.changes(begin, limits.WATCH_SLICE_CHANGES_MAX)
-        end = self._scanned = changes[-1][0] if len(changes) >= limits.WATCH_SLICE_CHANGES_MAX else machine.revision
+        # A step costs something for each watch, so more of them take longer steps.
+        step = min(limits.WATCH_SLICE_CHANGES_MAX + _STEP_PER_WATCH * len(ahead), limits.WATCH_BACKLOG_CHANGES_MAX)
+        changes = machine.changes(begin, step)
+        end = self._scanned = changes[-1][0] if len(changes) >= step else machine.revision
         self._scanning = {watch: None for watch in ahead if watch.position <= end}
         await self._unsynced.dispatch(changes, self._scanning)
         async for part in slices.split(list(self._scanning)):
@@ -535,6 +571,17 @@ class Watches:
                         self._displace(watch)
                         self._place(watch)
         self._scanning = {}
+
+    async def _gather(self) -> None:
+        """Prepare a new pass. Watches resume in crowds, so it waits a little while more of them arrive in every turn."""
+        for _ in range(_GATHER_TURNS_MAX):
+            before = len(self._unsynced.watches)
+            await asyncio.sleep(0)
+            await slices.take(limits.SLICE_ITEMS_MAX)
+            if len(self._unsynced.watches) <= before:
+                break
+            await self._dispatch_backlog()
+        self._scanned = 0
 
     async def _end_compacted(self, watches: list[Watch]) -> None:
         async for part in slices.split(watches, weight=_OFFER_ITEMS):

@@ -19,7 +19,7 @@ from kvjepsen.overload.operation import Job
 from kvstore.errors import KvError, LocalError
 
 # These have cost elections, so even a short run sends them.
-_FIRST: Final = ("http-watch-fanout", "etcd-watch-resume", "redis-hash", "http-large-values")
+_FIRST: Final = ("http-watch-fanout", "redis-hash", "http-large-values", "etcd-watch-resume")
 _LEADER_SHARE: Final = 0.75
 _LARGEST_SHARE: Final = 0.25
 

@@ -27,6 +27,7 @@ from kvstore.redis.client import Command, RedisClient, parsed
 _DATABASE: Final = b"9"
 _READERS: Final = 4
 _FILLED_AT_ONCE: Final = 2_000
+_TRANSACTION_COMMANDS: Final = 100
 _ARGUMENTS_MAX: Final = 10_000
 """Elements in one command; half of what it may have, since some take two arguments."""
 _REMOVED_MAX: Final = 100_000
@@ -79,7 +80,9 @@ def _filling(template: str, size: int) -> Iterator[list[Command]]:
     for first in range(0, size, _FILLED_AT_ONCE):
         numbers = range(first, min(first + _FILLED_AT_ONCE, size))
         if template.startswith("each "):
-            yield [_command(template.removeprefix("each "), size, range(number, number + 1)) for number in numbers]
+            commands = [_command(template.removeprefix("each "), size, range(number, number + 1)) for number in numbers]
+            for at in range(0, len(commands), _TRANSACTION_COMMANDS):  # or each would wait for its own commit
+                yield [(b"MULTI",), *commands[at : at + _TRANSACTION_COMMANDS], (b"EXEC",)]
         else:
             yield [_command(template, size, numbers)]
 

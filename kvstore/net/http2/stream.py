@@ -8,9 +8,9 @@ from kvstore import limits
 from kvstore.net.http2.frames import (
     DATA,
     END_STREAM,
+    ENHANCE_YOUR_CALM,
     FLOW_CONTROL_ERROR,
     FRAME_BYTES,
-    INTERNAL_ERROR,
     NO_ERROR,
     WINDOW_BYTES,
     ConnectionFault,
@@ -238,7 +238,7 @@ class Stream:
                     await self._sends
         except TimeoutError:
             if connection.writable:
-                self.reset(INTERNAL_ERROR)
+                self.reset(ENHANCE_YOUR_CALM)  # gRPC reports it as RESOURCE_EXHAUSTED
             else:
                 connection.abort()
             raise StreamGone from None

@@ -52,7 +52,7 @@ async def write_while_unread(etcd):
 
 async def test_progress_follows_the_events_of_all_watches_which_share_one_encoding(etcd, stream):
     await create(stream, 200, key=b"k")
-    with mock.patch.object(events, "event_message", wraps=events.event_message) as encode, TurnMeter() as meter:
+    with mock.patch.object(events, "response_of", wraps=events.response_of) as encode, TurnMeter() as meter:
         etcd.store._apply(commands.put(b"k", bytes(50_000)))
         await stream.write(WatchRequest(progress_request=WatchProgressRequest()))
         responses = [await stream.read() for _ in range(201)]

@@ -144,7 +144,7 @@ async def test_who_takes_nothing_for_long_is_cut_off(monkeypatch, blocked):
     client.ask(1)
     await ended.wait()
     assert client.transport.closed == ("aborted" if blocked == "socket" else "")
-    assert blocked == "socket" or client.heard()[-1] == (f.RST_STREAM, 0, 1, f.INTERNAL_ERROR.to_bytes(4, "big"))
+    assert blocked == "socket" or client.heard()[-1] == (f.RST_STREAM, 0, 1, f.ENHANCE_YOUR_CALM.to_bytes(4, "big"))
 
 
 async def test_what_has_come_whole_may_be_answered_without_a_task():

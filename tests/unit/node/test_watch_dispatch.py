@@ -76,6 +76,15 @@ async def test_watches_that_resume_together_share_one_scan():
     assert meter.within_budget
 
 
+async def test_watch_that_catches_up_gets_its_scattered_changes_together(monkeypatch):
+    monkeypatch.setattr(limits, "WATCH_SLICE_CHANGES_MAX", 2)
+    monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 10)
+    store = Store()
+    store.apply(*(put(b"%d" % (number % 20), b"") for number in range(100)))
+    events = await store.watches.open(Watched(b"0", False), 1).changes(NEVER)
+    assert [event.revision for event in events] == [1, 21, 41, 61, 81]
+
+
 async def test_new_watches_cannot_keep_an_older_one_from_catching_up(monkeypatch):
     monkeypatch.setattr(limits, "WATCH_SLICE_CHANGES_MAX", 10)
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 10)
@@ -84,7 +93,7 @@ async def test_new_watches_cannot_keep_an_older_one_from_catching_up(monkeypatch
     first = asyncio.ensure_future(store.watches.open(Watched(b"k", False), 1).changes(NEVER))
     later = []
     while not first.done():
-        assert len(later) < 2_000
+        assert len(later) < limits.WATCHES_MAX // 2
         later.append(asyncio.ensure_future(store.watches.open(Watched(b"k", False), 1).changes(NEVER)))
         await asyncio.sleep(0)
     assert {events[0].revision for events in await asyncio.gather(first, *later)} == {101}
