@@ -573,7 +573,7 @@ class Watches:
         self._scanning = {}
 
     async def _gather(self) -> None:
-        """Prepare a new pass. Watches resume in crowds, so it waits a little while more of them arrive in every turn."""
+        """Prepare a new pass. Watches resume in crowds, so it waits a little while more arrive in every turn."""
         for _ in range(_GATHER_TURNS_MAX):
             before = len(self._unsynced.watches)
             await asyncio.sleep(0)

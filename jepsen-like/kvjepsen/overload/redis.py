@@ -80,9 +80,7 @@ def _filling(template: str, size: int) -> Iterator[list[Command]]:
     for first in range(0, size, _FILLED_AT_ONCE):
         numbers = range(first, min(first + _FILLED_AT_ONCE, size))
         if template.startswith("each "):
-            commands = [_command(template.removeprefix("each "), size, range(number, number + 1)) for number in numbers]
-            for at in range(0, len(commands), _TRANSACTION_COMMANDS):  # or each would wait for its own commit
-                yield [(b"MULTI",), *commands[at : at + _TRANSACTION_COMMANDS], (b"EXEC",)]
+            yield [_command(template.removeprefix("each "), size, range(number, number + 1)) for number in numbers]
         else:
             yield [_command(template, size, numbers)]
 
@@ -106,7 +104,8 @@ def _row(
         async with _database(target) as writer:
             for template in fill:
                 for commands in _filling(template, size):
-                    await _pipeline(writer, commands)
+                    for at in range(0, len(commands), _TRANSACTION_COMMANDS):  # or each would wait for its own commit
+                        await _pipeline(writer, [(b"MULTI",), *commands[at : at + _TRANSACTION_COMMANDS], (b"EXEC",)])
 
             async def run() -> None:
                 with ExitStack() as stack:
