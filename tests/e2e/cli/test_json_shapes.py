@@ -135,6 +135,8 @@ def test_every_document_has_the_members_that_are_told(
     kv("bench put --count 5 --keys 2 --warmup 0")
 
     # Nothing asked for anything between the two rounds of `kv top`.
-    kv.shapes["top"] = kv.shapes["top"].replace("loads: []", "loads: [{kind, level, outcome, hz, p50_s, p99_s}]")
+    kv.shapes["top"] = kv.shapes["top"].replace(
+        "loads: []", "loads: [{kind, level, outcome, hz, p50_s, p99_s, protocol}]"
+    )
     kv.shapes["top"] = kv.shapes["top"].replace("statuses: {}", "statuses")
     assert kv.shapes == {path: shape for path, shape in SHAPES.items() if path not in ELSEWHERE}
