@@ -8,7 +8,8 @@ from kvjepsen.run.access import OPEN, secure_cluster
 SIZE = 16
 
 
-@pytest.mark.parametrize("sealed", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("sealed", [False, True])
 async def test_every_operation_is_served_and_leaves_no_data(steady_cluster, sealed):
     cluster = steady_cluster(1, redis=True, etcd=True, tls=sealed)
     (node,) = cluster.topology.nodes
