@@ -107,4 +107,6 @@ def test_a_cluster_is_set_up_changed_repaired_and_restored(hosts: Site) -> None:
     assert "3 of 3 voters reachable" in hosts.type("\n".join([install, *rest]))[-1]
     assert hosts.type(f"{AS_SHOP} kv get shop/color") == ["red"]
     assert "kv1.replaced-" in kv1.shell("ls /var/lib/kvstore")
-    wait_for(lambda: scraped(hosts) == {"kv1", "kv3", "kv4"})
+    files = "kv-production/prometheus/kvstore"
+    as_prometheus = f"--cacert {files}-ca.pem --cert {files}-client.pem --key {files}-client-key.pem"
+    assert "kv_raft_has_leader 1" in hosts.type(f"curl -sf {as_prometheus} https://kv4:8480/metrics")[0]
