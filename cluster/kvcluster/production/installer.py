@@ -50,7 +50,9 @@ _DATA_ID_FILE: Final = "bundle-data-id"
 _READY_S_MAX: Final = 60.0
 # How long a new member looks for the other first members, which may not be installed yet.
 _FIRST_ELECTION_S: Final = 3.0
+# Parts of the reasons that /readyz gives meanwhile: for an empty member, and for a restored one.
 _FIRST_ELECTION: Final = "first election"
+_NO_QUORUM: Final = "no quorum"
 _POLL_S: Final = 0.2
 _WILDCARDS: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 # The unit hides these from the node.
@@ -322,13 +324,14 @@ class _Installation:
 
     def _wait_until_ready(self) -> None:
         name, deadline = self._manifest.name, time.monotonic() + _READY_S_MAX
+        waiting = _NO_QUORUM if BACKUP in self._archive.namelist() else _FIRST_ELECTION
         waiting_since = None
         while (reason := self._not_ready()) is not None:
             if not _succeeds("systemctl", "is-active", self._service):
                 command = ["journalctl", "--unit", self._service, "--lines", "10", "--output", "cat", "--no-pager"]
                 log = subprocess.run(command, capture_output=True, text=True, errors="replace").stdout
                 raise InstallError(f"{self._service} has ended. From journalctl -u {self._service}:\n{log}")
-            if _FIRST_ELECTION in reason:
+            if waiting in reason:
                 waiting_since = waiting_since or time.monotonic()
                 if time.monotonic() > waiting_since + _FIRST_ELECTION_S:
                     port = self._manifest.settings["listen_peer"].rpartition(":")[2]
