@@ -102,6 +102,14 @@ def assert_holds(found: Any, wanted: Any, at: str = "") -> None:
         assert found == wanted, at
 
 
+def assert_contents(found: dict[str, Any], stored: dict[str, Any]) -> None:
+    """A leader raises the feature level by itself if it finds long leases, and with it the default of `leases_max`."""
+    settings = dict(stored["settings"])
+    if (settings["leases_max"], found["settings"]["leases_max"]) == (100_000, 1_000_000):
+        settings["leases_max"] = 1_000_000
+    assert_holds(found, stored | {"settings": settings})
+
+
 def assert_repeated(door: Door, told: dict[str, Any]) -> None:
     """Each named write, sent again, gets the answer that it got then, and is not carried out again."""
     for method, path, body, headers, status, answer in told["repeats"]:
@@ -160,7 +168,7 @@ async def test_a_directory_holds_what_it_held(stored: Path, tmp_path: Path, monk
             door.token = told.get("token")  # signed by the release
             assert_arrived(door, told)
             found = contents(door, told["compacted"], told["revision"], receipts=told["receipts"])
-            assert_holds(found, told["contents"])
+            assert_contents(found, told["contents"])
             assert_repeated(door, told)
         if listen:  # last, because EXPIRE raises the feature level, which turns leases into deadlines
             assert redis(redis_port, [command for command, _ in told["redis"]]) == told["redis"]
@@ -181,7 +189,7 @@ async def test_a_directory_holds_it_years_later(stored: Path, tmp_path: Path, mo
         assert door.ask("GET", "/v1/leases")[0] == 401
         door.log_in()
         found = contents(door, told["compacted"], told["revision"], receipts=told["receipts"])
-        assert_holds(found, told["contents"])
+        assert_contents(found, told["contents"])
 
     async with served(unpacked(stored, tmp_path)) as doors:
         await asyncio.to_thread(compare, doors)
@@ -204,9 +212,10 @@ async def test_a_backup_is_verified_and_restored(
     keys = keys_for(backup, tmp_path)
     options = [f"--encryption-key-file={path}" for path in keys.values()]
     assert run(["snapshot", "verify", str(backup), *options, "-o", "json"]) == 0
-    if named(backup) == "0.10.0-expiring.kvsnap":
-        told["verified"]["keys"] += 5  # that release did not count collections and streams
-    assert_holds(json.loads(capfd.readouterr().out), told["verified"])
+    verified = json.loads(capfd.readouterr().out)
+    if "collections" not in told["verified"]:  # before 0.11.0, `keys` counted strings only
+        verified["keys"] -= verified["collections"] + verified["streams"]
+    assert_holds(verified, told["verified"])
     home = tmp_path / "nodes"
     home.mkdir()
     assert run(["snapshot", "restore", str(backup), f"--data-dir={home / 'n1'}", *options]) == 0
@@ -215,7 +224,7 @@ async def test_a_backup_is_verified_and_restored(
     def compare(doors: list[Door]) -> None:
         (door,) = doors
         found = contents(door, 0, 0, history=False, receipts=told["receipts"])
-        assert_holds(found, {name: value for name, value in told["contents"].items() if name in found})
+        assert_contents(found, {name: value for name, value in told["contents"].items() if name in found})
         assert_repeated(door, told)
 
     async with served(home, **keys) as doors:
