@@ -6,6 +6,7 @@ tests/e2e/manual/test_production_page.py has the same with systemd, on separate 
 import shlex
 import subprocess
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -42,7 +43,9 @@ class Nodes:
 
     def wait_until_healthy(self) -> None:
         profile._read.cache_clear()  # a process reads its profile once, and the members may have changed
-        wait_for(lambda: self.kv.code("doctor", "--production") == 0)
+        with suppress(AssertionError):  # the next line fails with the doctor's findings
+            wait_for(lambda: self.kv.code("doctor", "--production") == 0)
+        self.kv("doctor", "--production")
         wait_for(lambda: all(member["voter"] for member in self.kv.json("status")["members"]))
         assert {member["name"] for member in self.kv.json("status")["members"]} == self.running.keys()
 
