@@ -26,7 +26,7 @@ def span(method: str, path: str) -> AbstractContextManager[None]:
 
 
 def _operation(method: str, path: str) -> str:
-    _, _, resource, *argument = path.split("/", 3)
+    resource, *argument = path.removeprefix("/v1").removeprefix("/").split("/", 1)
     if resource == "kv":
         return method.lower() if argument else _RANGE_OPERATIONS[method]
     return resource if resource in ("txn", "batch") else f"{method} {resource}"

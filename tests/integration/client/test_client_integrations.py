@@ -54,6 +54,14 @@ def test_spans_are_children_of_the_caller_and_reach_the_node(
     ]
 
 
+async def test_metrics_can_be_read_while_opentelemetry_is_loaded(kv_store: InProcessStore) -> None:
+    """Their path is the only one without /v1."""
+    import opentelemetry.trace  # noqa: F401
+
+    async with kv_store.async_client(timeout_s=PATIENCE_S) as client:
+        assert "# TYPE" in await client.metrics()
+
+
 def test_settings_source_fills_and_validates_fields(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     from pydantic import BaseModel, ValidationError
     from pydantic_settings import BaseSettings, SettingsConfigDict
