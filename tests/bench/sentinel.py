@@ -1,0 +1,171 @@
+"""Failover of a Sentinel client: three nodes, and redis-server with two replicas and three Sentinels, in one run.
+
+    python -m tests.bench.sentinel [--rounds 5] [--down-after-ms 1000]
+
+Four threads add unique members to a set through redis-py, with socket timeouts of 2 s and no retries. The master's
+machine (with Redis, also its Sentinel) is killed or frozen until they write again. The gap is the time until a write
+that began after the fault is acknowledged. A lost write was acknowledged and is missing once the master has returned.
+"""
+
+import argparse
+import os
+import signal
+import statistics
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from threading import Event
+from typing import NamedTuple
+
+from redis import Redis, RedisError
+from redis.sentinel import Sentinel
+
+from kvcluster.lifecycle import bring_up
+from kvcluster.topology import HOST, free_ports
+from tests.bench.procs import Servers, wait_for
+
+PATIENCE_S = 120
+WRITERS = 4
+STEADY_S = 1.0
+OPTIONS = {"socket_timeout": 2, "socket_connect_timeout": 2, "retry": None}
+
+
+class System(NamedTuple):
+    """`servers` and `sentinels` are ports, by machine. `faults`: name -> (cause, mend), which take a machine."""
+
+    name: str
+    servers: list[int]
+    sentinels: list[int]
+    faults: dict[str, tuple[Callable[[int], object], Callable[[int], object]]]
+    wait_healthy: Callable[[], object]
+
+
+@contextmanager
+def kvstore(folder: Path) -> Iterator[System]:
+    cluster = bring_up(folder / "cluster", 3, timeout_s=PATIENCE_S, redis=True)
+    names = cluster.topology.names
+    ports = [int(node.redis.rpartition(":")[2]) for node in cluster.topology.nodes]
+    faults = {
+        "kill": (lambda machine: cluster.kill(names[machine]), lambda machine: cluster.start(names[machine])),
+        "freeze": (lambda machine: cluster.pause(names[machine]), lambda machine: cluster.resume(names[machine])),
+    }
+    try:
+        yield System("kvstore", ports, ports, faults, lambda: cluster.wait_ready(names, PATIENCE_S))
+    finally:
+        for name in cluster.topology.processes:
+            cluster.kill(name)
+
+
+@contextmanager
+def redis_with_sentinels(folder: Path, down_after_ms: int) -> Iterator[System]:
+    ports = free_ports(6)
+    commands = []
+    for place, port in enumerate(ports):
+        (home := folder / str(port)).mkdir()
+        lines = [f"bind {HOST}", f"port {port}", f"dir {home}"]
+        if place < 3:
+            lines += ['save ""', "appendonly yes", "appendfsync always", "repl-diskless-sync-delay 0"]
+            lines += [f"replicaof {HOST} {ports[0]}"] * (place > 0)
+        else:
+            lines += [f"sentinel monitor mymaster {HOST} {ports[0]} 2"]
+            lines += [f"sentinel down-after-milliseconds mymaster {down_after_ms}"]
+            lines += [f"sentinel failover-timeout mymaster {2 * down_after_ms}"]
+        (home / "redis.conf").write_text("\n".join(lines) + "\n")
+        commands.append(["redis-server", str(home / "redis.conf"), *["--sentinel"] * (place >= 3)])
+    servers = Servers(commands, folder / "redis.log")
+
+    def healthy() -> bool | None:
+        """One master with two replicas, which every Sentinel knows. A Sentinel that was frozen pauses for 30 s."""
+        with suppress(RedisError):
+            infos = [Redis(HOST, port, **OPTIONS).info() for port in ports]
+            replicas = sum(info.get("master_link_status") == "up" for info in infos[:3])
+            views = [
+                (info["master0"]["slaves"], info["master0"]["sentinels"], info["sentinel_tilt"]) for info in infos[3:]
+            ]
+            return (replicas == 2 and views == [(2, 3, 0)] * 3) or None
+        return None
+
+    def send(number: signal.Signals) -> Callable[[int], object]:
+        return lambda machine: [os.kill(pid, number) for pid in servers.pids[machine::3]]
+
+    faults = {
+        "kill": (
+            lambda machine: [servers.kill(place) for place in (machine, machine + 3)],
+            lambda machine: servers.start((machine, machine + 3)),
+        ),
+        "freeze": (send(signal.SIGSTOP), send(signal.SIGCONT)),
+    }
+    servers.start()
+    try:
+        yield System("Redis", ports[:3], ports[3:], faults, lambda: wait_for("Redis' replicas", healthy, PATIENCE_S))
+    finally:
+        servers.stop()
+
+
+def one_round(system: System, fault: str, key: str) -> tuple[float, int, int]:
+    """(gap in seconds, acknowledged writes, lost writes)"""
+    system.wait_healthy()
+    sentinel = Sentinel([(HOST, port) for port in system.sentinels], sentinel_kwargs=OPTIONS)
+    client, numbers, done = sentinel.master_for("mymaster", **OPTIONS), count(), Event()
+    acknowledged: list[tuple[int, float, float]] = []
+
+    def write() -> None:
+        while not done.wait(0.005):
+            number, began = next(numbers), time.monotonic()
+            with suppress(RedisError):
+                client.sadd(key, number)
+                acknowledged.append((number, began, time.monotonic()))
+
+    cause, mend = system.faults[fault]
+    with client, ThreadPoolExecutor(WRITERS) as pool:
+        try:
+            for _ in range(WRITERS):
+                pool.submit(write)
+            time.sleep(STEADY_S)
+            machine = system.servers.index(sentinel.discover_master("mymaster")[1])
+            cause(machine)
+            failed = time.monotonic()
+            try:
+                resumed = wait_for(
+                    "a write", lambda: next((end for _, began, end in acknowledged if began > failed), None), PATIENCE_S
+                )
+            finally:
+                mend(machine)
+            time.sleep(STEADY_S)
+        finally:
+            done.set()
+    with sentinel.master_for("mymaster", **OPTIONS) as reader:
+        stored = set(map(int, reader.smembers(key)))
+    return resumed - failed, len(acknowledged), sum(number not in stored for number, _, _ in acknowledged)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--faults", nargs="+", choices=("kill", "freeze"), default=("kill", "freeze"))
+    parser.add_argument("--down-after-ms", type=int, default=1_000, help="Sentinel's own default is 30,000")
+    options = parser.parse_args()
+    results = defaultdict(list)
+    with (
+        tempfile.TemporaryDirectory() as name,
+        kvstore(Path(name)) as ours,
+        redis_with_sentinels(Path(name), options.down_after_ms) as theirs,
+    ):
+        print("| fault | system | gap, s | acknowledged | lost |\n|---|---|---:|---:|---:|")
+        for fault in options.faults:
+            for number in range(options.rounds):
+                for system in (ours, theirs):
+                    results[fault, system.name].append(one_round(system, fault, f"{fault}:{number}"))
+            for system in (ours, theirs):
+                gaps, acknowledged, lost = zip(*results[fault, system.name], strict=True)
+                gap = f"{statistics.median(gaps):.1f} ({min(gaps):.1f} to {max(gaps):.1f})"
+                print(f"| {fault} | {system.name} | {gap} | {sum(acknowledged):,} | {sum(lost):,} |", flush=True)
+
+
+if __name__ == "__main__":
+    main()
