@@ -54,7 +54,7 @@ def main(keys=500_000, due=100_000):
             _fill(Redis.from_url(f"redis://{old.redis}/1"), "session", keys, ex=3_600)
             term, began_s = _metric(old, "kv_raft_term"), time.monotonic()
             cluster.kill(old.name)
-            leader = topology.node(cluster.wait_leader())
+            leader = topology.node(wait_for(lambda: (name := cluster.leader()) != old.name and name))
             redis = Redis.from_url(f"redis://{leader.redis}/1")
             wait_for(lambda: _size(redis))
             served_s = time.monotonic() - began_s

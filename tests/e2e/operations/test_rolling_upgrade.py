@@ -395,9 +395,7 @@ def test_times_to_live_become_deadlines_in_an_upgrade_under_load(tmp_path, wheel
             keys = sorted({"before"}.union(*(each.result() for each in loads)))
             wait_for(lambda: not client.range(prefix="__db1__:short:").count)
             # Each node may have had one write with a lease in flight when the level rose.
-            wait_for(
-                lambda: sum(bool(each.lease) for each in client.range(prefix="__db1__:", limit=10_000).records) <= 3
-            )
+            wait_for(lambda: sum(bool(r.lease) for _, r in client.range(prefix="__db1__:", limit=10_000).records) <= 3)
             assert (client.settings()["feature_level"], client.get("session").lease) == (DEADLINES, lease)
             assert lease in client.keep_alive([lease]).leases
             leader = new.wait_leader()
