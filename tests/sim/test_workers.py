@@ -8,7 +8,7 @@ import pytest
 
 from kvjepsen.simulator.workers import MUTANTS, simulate_workers
 from kvstore import limits
-from kvstore.errors import AuthChanged, DeadlineExceeded, NoQuorum, Overloaded
+from kvstore.errors import AuthChanged, DeadlineExceeded, NoLeader, NoQuorum
 from kvstore.model import auth, commands
 from kvstore.model.primitives import Stamp
 from kvstore.node import queries
@@ -102,7 +102,7 @@ def test_a_write_in_flight_when_the_link_breaks_has_an_unknown_outcome(single: S
     with pytest.raises(DeadlineExceeded) as lost:
         single.run(writing)
     assert (lost.value.outcome, lost.value.retry_safe) == ("unknown", False)
-    with pytest.raises(Overloaded) as refused:
+    with pytest.raises(NoLeader, match="main process has ended") as refused:
         single.run(single.call_worker(worker, put(b"later")))
     assert refused.value.outcome == "not_applied"
     assert in_main(single, get(b"k")).record is not None

@@ -85,7 +85,7 @@ def members(group: int) -> Iterator[int]:
     """The live processes of `group`, according to /proc."""
     for name in os.listdir("/proc") if os.path.isdir("/proc") else ():
         if name.isdigit():
-            with suppress(OSError), open(f"/proc/{name}/stat", "rb") as file:
+            with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as file:  # it may be exiting
                 state, _parent, its_group = file.read().rpartition(b")")[2].split()[:3]
                 if int(its_group) == group and state not in (b"Z", b"X"):
                     yield int(name)

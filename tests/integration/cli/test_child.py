@@ -121,7 +121,7 @@ async def test_it_is_not_over_before_the_last_of_what_the_command_has_started(
         while "sh has exited; the lock is held until its child processes exit" not in said:
             await asyncio.sleep(0.01)
             said += capfd.readouterr().err
-    assert not running.done()
+            assert not running.done(), (running.result(), said)
     gate.write_text("work\n")
     assert await running == 3
     assert done.read_text() == "work\n"

@@ -14,7 +14,9 @@ from kvcli import main
 from kvcli.commands.export import _export
 from kvcli.exit_codes import Exit
 from kvcli.help.examples import EXAMPLES
+from kvcli.transfer.exporter import Exporter
 from kvcluster.topology import FILE_NAME, Topology
+from kvstore.client import KeyPart
 from tests.support.commands import ROOT, environment
 from tests.unit.cli.test_cli_help import TREE, kv
 
@@ -62,11 +64,11 @@ class Terminal(io.BytesIO):
 def test_export_escapes_control_characters_on_a_terminal_only(form):
     value = "a\x1b[2J\x9bb\x7f"
 
-    async def scan(**_):
-        yield b"NAME", SimpleNamespace(value=value.encode())
+    async def dump(_prefix, **_):
+        yield KeyPart(b"NAME", "string", [value.encode()])
 
     def exported(file: io.BytesIO) -> str:
-        asyncio.run(_export(SimpleNamespace(scan=scan), b"", b"", form, "one", file, quiet=True))
+        asyncio.run(_export(SimpleNamespace(dump=dump), Exporter(form, b""), b"", form, "one", file, quiet=True))
         return file.getvalue().decode()
 
     shown, piped = exported(Terminal()), exported(io.BytesIO())
