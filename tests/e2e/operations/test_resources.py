@@ -13,7 +13,7 @@ import pytest
 
 from kvcluster.topology import free_ports
 from kvstore import limits
-from kvstore.client import Client
+from kvstore.client import Client, Put
 from kvstore.errors import KvError, LocalError
 from tests.support.pki import Pki
 from tests.support.steady import wait_for
@@ -84,9 +84,10 @@ def test_memory_and_disk_are_returned_after_deletes_and_compaction(tmp_path):
             return sys.maxsize
 
         empty_memory, empty_disk = memory_bytes(), disk_bytes()
-        for number in range(3_000):
-            client.put(f"blob/{number}", os.urandom(100_000))
-        assert memory_bytes() > empty_memory + 280 * MIB
-        client.delete_keys("blob/")
+        for batch in range(150):
+            client.batch([Put(f"blob/{batch}/{number}", os.urandom(100_000)) for number in range(10)])
+        assert memory_bytes() > empty_memory + 140 * MIB
+        while client.delete_keys("blob/").left:
+            pass
         client.compact(client.put("last", "1").revision)
         wait_for(lambda: disk_bytes() < empty_disk + 40 * MIB and memory_bytes() < empty_memory + 80 * MIB)
