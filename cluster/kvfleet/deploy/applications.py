@@ -1,11 +1,11 @@
-"""Applications: several services with one code, one set of settings and secrets, and one outcome of each deployment.
+"""Applications: several services that share their code, settings and secrets, and the outcome of each deployment.
 
 An application is named after its first service, whose rows hold the settings, the key and the bundles. A deployment
-writes a release for every service in one transaction; each names the application and the numbers of all (`members`).
+writes a release for every service in one transaction; each names the application and all release numbers (`members`).
 
-1. No service starts an instance before all have their release prepared, and the release command has succeeded.
-2. None is a success before all are complete. If one fails, all go back.
-3. A host gives a service the application's settings only if the first service's release names it: otherwise anybody who
+1. No service starts an instance until all have their release prepared, and the release command has succeeded.
+2. No service's deployment succeeds until all are complete. If one fails, all are rolled back.
+3. A host gives a service the application's settings only if the first service's release names it: otherwise a user who
    may deploy one service could read the secrets of another.
 """
 
@@ -16,14 +16,14 @@ from kvfleet.deploy.releases import Deployment, DeploymentStatus, Release, Stage
 from kvstore.client import AsyncClient
 
 Peers = Mapping[str, Deployment | None]
-"""The other services of an application, each with its part of the same deployment; None before that has begun."""
+"""The other services of an application, each with its part of the same deployment (None until that starts)."""
 
 _FAILED: Final = (DeploymentStatus.ROLLBACK, DeploymentStatus.FAILED)
 _PEER_FAILED: Final = "service "
 
 
 async def is_member(client: AsyncClient, key: str, release: Release) -> bool:
-    """Rule 3, for the release under `key`; True for a service that stands alone or is the first."""
+    """Whether the application's first service lists the release `key`; True for a standalone or first service."""
     name, _, number = key.rpartition("/")
     if release.owner(name) == name:
         return True
@@ -32,7 +32,7 @@ async def is_member(client: AsyncClient, key: str, release: Release) -> bool:
 
 
 def failure_among(peers: Peers) -> tuple[str, tuple[str, ...]] | None:
-    """Rule 2: the reason and the last lines of the service that has failed first."""
+    """The reason and last log lines of the peer that failed first, if any. One failure fails the whole application."""
     failed = {name: each for name, each in peers.items() if each is not None and each.status in _FAILED}
     if not failed:
         return None
@@ -42,7 +42,7 @@ def failure_among(peers: Peers) -> tuple[str, tuple[str, ...]] | None:
 
 
 def may_start(name: str, release: Release, peers: Peers) -> bool:
-    """Rule 1, for a prepared service: the first waits for the others, and they wait until it has started."""
+    """Whether a prepared service may start: the first waits until all are prepared, the others until it has started."""
     if (owner := release.owner(name)) == name:
         return all(each is not None and each.stage is not Stage.WORKING for each in peers.values())
     first = peers.get(owner)
@@ -50,7 +50,7 @@ def may_start(name: str, release: Release, peers: Peers) -> bool:
 
 
 def all_complete(peers: Peers) -> bool:
-    """Rule 2."""
+    """Whether every peer is complete, which a service's deployment needs in order to succeed."""
     return all(
         each is not None and (each.stage is Stage.COMPLETE or each.status is DeploymentStatus.SUCCESS)
         for each in peers.values()

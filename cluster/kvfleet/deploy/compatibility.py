@@ -1,5 +1,5 @@
-"""What agents of earlier versions cannot run. They refuse a whole release for one field that they do not know, so
-`kv deploy` refuses such a release first, while one of them is alive.
+"""Features that older agents cannot run. Such an agent rejects a whole release if it has one unknown field, so `kv
+deploy` refuses the release up front while one of them is alive.
 """
 
 import re
@@ -25,7 +25,7 @@ _KNOWN_STRATEGIES: Final = ("rolling_update", "recreate")
 
 
 def new_features(release: Release) -> dict[str, tuple[int, int]]:
-    """What a release uses that came after 0.6, each with the first version that has it."""
+    """The features newer than 0.6 that a release uses, each with the first version that supports it."""
     spec: Mapping[str, Any] = msgspec.to_builtins(release.spec)
     names = [*spec, *(f"{table}.{name}" for table in ("check", "strategy") for name in spec.get(table, ()))]
     features = [name for name in names if name not in _KNOWN]

@@ -1,15 +1,15 @@
-"""Settings and secrets of services: versions of them, each of which a release names.
+"""Versioned settings and secrets of services. Each release names the version that it uses.
 
     fleet/config/NAME/N      all settings of a service, as of version N; never changed
     fleet/key/NAME           the service's key: secrets are sealed with its public part; its private part is sealed for
                              each host that may run the service
 
-1. To change a setting is to deploy: a new release that differs in nothing else. So instances are restarted one by one,
-   and a setting that breaks the service is taken back.
-2. Who writes a secret does not have to be able to read the others. A host reads them once a release names it, with its
-   public key. The key is handed on to it by a host that has it.
-3. A host that has another key than before gets nothing until whoever deploys the service has said that it was installed
-   anew: its name alone could be anybody's who has its password.
+1. Changing a setting deploys a new release that differs in nothing else. So instances are restarted one by one,
+   and a setting that breaks the service is rolled back.
+2. Writing a secret does not require access to the others. A host can read them once a release lists it, with its
+   public key. It receives the service's key from a host that already has it.
+3. A host whose public key has changed gets no secrets until the service's deployer confirms that it was reinstalled:
+   anyone who has a host's password could claim its name.
 """
 
 import hashlib
@@ -37,8 +37,8 @@ _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
 class Value(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A setting. `encrypted`: `value` is a box for the service's key. `file`: its variable has the path of a file.
-    `sha256`: of a token, by which HAProxy recognizes it.
+    """A setting. `encrypted`: `value` is sealed with the service's key. `file`: its variable holds the path of a file.
+    `sha256`: for a token, the hash by which HAProxy recognizes it.
     """
 
     value: str
@@ -49,7 +49,7 @@ class Value(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class Configuration(msgspec.Struct, frozen=True, omit_defaults=True):
     """All settings of a service, by name. `fingerprint`: one salted scrypt hash over all secrets of the env file that
-    was loaded last, by which a deployer, who cannot open them, recognizes that file.
+    was loaded last. It lets a deployer, who cannot decrypt the secrets, recognize that file.
     """
 
     created_at_ms: int
@@ -58,7 +58,9 @@ class Configuration(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ServiceKey(msgspec.Struct, frozen=True):
-    """`public` seals; `private` is sealed for hosts, by their names. `readers`: with which public keys of theirs."""
+    """A service's key pair. `public` seals secrets. `private`: the private key, sealed for each host, by host name.
+    `readers`: the public key of each of those hosts.
+    """
 
     public: str
     private: dict[str, str]
@@ -66,17 +68,17 @@ class ServiceKey(msgspec.Struct, frozen=True):
 
 
 def configurations_of(client: AsyncClient) -> Table[Configuration]:
-    """Versions, by NAME/N."""
+    """The table of settings versions, by NAME/N."""
     return Table(client, CONFIGURATIONS, Configuration)
 
 
 def keys_of(client: AsyncClient) -> Table[ServiceKey]:
-    """Keys, by the service's name."""
+    """The table of service keys, by service name."""
     return Table(client, KEYS, ServiceKey)
 
 
 def new_key(name: str, readers: Mapping[str, str]) -> ServiceKey:
-    """A key for `readers`: hosts by name, with their public keys. Raises BadRequest if there are none."""
+    """Create a service key for `readers` (host name to public key). Raises BadRequest if there are none."""
     key = PrivateKey()
     private = seal_for(readers, key.private, name)
     if not private:
@@ -87,8 +89,8 @@ def new_key(name: str, readers: Mapping[str, str]) -> ServiceKey:
 def changed(
     name: str, before: Mapping[str, Value], given: Mapping[str, Value | None], public: str | None
 ) -> Configuration:
-    """The next version: `given` in clear, None for what is to go. Secrets are sealed with `public`. Raises
-    BadRequest.
+    """Build the next version of the settings. `given`: values in plaintext, or None to remove a setting. Secrets are
+    sealed with `public`. Raises BadRequest.
     """
     values = dict(before)
     for setting, value in given.items():
@@ -105,10 +107,10 @@ def changed(
             assert public is not None
             value = msgspec.structs.replace(value, value=seal(public, value.value.encode(), f"{name}/{setting}"))
         values[setting] = value
-    found = Configuration(wall_ms(), dict(sorted(values.items())))
-    if len(msgspec.json.encode(found)) > limits.FLEET_CONFIG_BYTES_MAX:
+    configuration = Configuration(wall_ms(), dict(sorted(values.items())))
+    if len(msgspec.json.encode(configuration)) > limits.FLEET_CONFIG_BYTES_MAX:
         raise BadRequest(f"the settings of a service have at most {limits.FLEET_CONFIG_BYTES_MAX >> 10} KiB")
-    return found
+    return configuration
 
 
 def fingerprint_of(configuration: Configuration, given: Mapping[str, Value | None]) -> str:
@@ -117,7 +119,7 @@ def fingerprint_of(configuration: Configuration, given: Mapping[str, Value | Non
 
 
 def contains(configuration: Configuration, given: Mapping[str, Value | None]) -> bool:
-    """Whether `given`, in clear, is known to change nothing. Slow."""
+    """Whether applying the plaintext values `given` is known to change nothing. Slow."""
     plain = {setting: value for setting, value in given.items() if value is None or not value.encrypted}
     if any(configuration.values.get(setting) != value for setting, value in plain.items()):
         return False
@@ -130,7 +132,7 @@ def contains(configuration: Configuration, given: Mapping[str, Value | None]) ->
 
 
 def _digest(configuration: Configuration, given: Mapping[str, Value | None]) -> str:
-    """It covers the sealed values too, so it no longer matches once one of them has been replaced."""
+    """Hash the given secrets with their sealed values, so that the hash changes when one of those is replaced."""
     pairs = {
         name: (value, configuration.values.get(name)) for name, value in given.items() if value and value.encrypted
     }
@@ -138,24 +140,24 @@ def _digest(configuration: Configuration, given: Mapping[str, Value | None]) -> 
 
 
 def new_token() -> Value:
-    """The setting TOKEN in clear: it identifies a service as a caller."""
+    """A new plaintext value for the setting TOKEN, which identifies a service as a caller."""
     token = secrets.token_urlsafe(32)
     return Value(token, encrypted=True, sha256=hashlib.sha256(token.encode()).hexdigest())
 
 
 def token_sha256(configuration: Configuration | None) -> str:
-    """That of the service's token; "" without one."""
+    """The SHA-256 hash of the service's token; "" without a token."""
     return "" if configuration is None else configuration.values.get(TOKEN, Value("")).sha256
 
 
 def has_secrets(configuration: Configuration | None) -> bool:
-    """Whether it needs the service's key."""
+    """Whether any setting is encrypted, and so needs the service's key."""
     return configuration is not None and any(value.encrypted for value in configuration.values.values())
 
 
 def opened(name: str, configuration: Configuration, key: PrivateKey | None) -> dict[str, str]:
-    """Every setting in clear, secrets too. Raises CannotOpen."""
-    found = {}
+    """Every setting in plaintext, including the secrets. Raises CannotOpen."""
+    plaintext = {}
     for setting, value in configuration.values.items():
         if not _NAME.fullmatch(setting):  # it may name a file, and the row's writer may not have used `changed`
             raise CannotOpen(f"{setting!r} in the settings of {name!r} is not the name of a variable")
@@ -163,5 +165,5 @@ def opened(name: str, configuration: Configuration, key: PrivateKey | None) -> d
         if value.encrypted:
             assert key is not None
             text = key.open(text, f"{name}/{setting}").decode()
-        found[setting] = text
-    return found
+        plaintext[setting] = text
+    return plaintext

@@ -1,4 +1,4 @@
-"""The deployed services as an agent needs them for HAProxy and for measuring load: rows and releases, from memory."""
+"""An agent's in-memory view of the deployed services and their releases, for HAProxy and for measuring load."""
 
 import asyncio
 from collections.abc import Mapping
@@ -31,7 +31,7 @@ _FORBIDDEN_RETRY_S: Final = 60.0
 
 
 class Deployed(NamedTuple):
-    """One service. `releases`: the newest, the last complete one and those that run, as far as they are valid."""
+    """One service. `releases`: the newest, the last complete and the running ones, except any that are invalid."""
 
     service: Service
     rollout: Rollout
@@ -39,7 +39,7 @@ class Deployed(NamedTuple):
 
     @property
     def traffic(self) -> Traffic:
-        """The shares of its releases."""
+        """How requests are split between its releases."""
         return self.rollout.traffic or Traffic(0)
 
     @property
@@ -58,31 +58,32 @@ class Deployed(NamedTuple):
 
 
 class DeployedServices:
-    """Follows the store between `begin` and `end`. Without the store `services` stays as it is."""
+    """Watches the store between `begin` and `end`. While the store is unreachable, `services` does not change."""
 
     def __init__(self, client: AsyncClient, registry: Registry) -> None:
         self.services: dict[str, Deployed] = {}
         self.changes = 0
         """Grows whenever `services` changes."""
         self.loaded = False
-        """Whether `services` has been read once, or this agent may not read it."""
+        """Whether `services` has been loaded once, or the store has denied this agent access."""
         self.problem = ""
         self._client = client
         self._registry = registry
         self._services = services_of(client).cache()
         self._rollouts = rollouts_of(client).cache()
-        self._releases: dict[tuple[int, str], Release | None] = {}  # by the revision that created the service, too
+        # keyed by the service's creation revision and the release key
+        self._releases: dict[tuple[int, str], Release | None] = {}
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     async def begin(self) -> None:
-        """Returns at once, whether the store can be reached or not."""
+        """Start watching. Returns at once, whether or not the store is reachable."""
         for cache in (self._services, self._rollouts):
             cache.on_change(lambda _: self._changed.set())
         self._task = asyncio.create_task(self._run())
 
     async def end(self) -> None:
-        """Harmless when repeated."""
+        """Stop watching. Idempotent."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -104,8 +105,8 @@ class DeployedServices:
                 await self._refresh()
                 self.loaded, self.problem = True, ""
                 await self._changed.wait()
-            except Forbidden as refused:
-                self.loaded, self.problem = True, str(refused)
+            except Forbidden as error:
+                self.loaded, self.problem = True, str(error)
                 log.warning("cannot read deployed services", problem=self.problem)
                 await asyncio.sleep(_FORBIDDEN_RETRY_S)
             except (KvError, LocalError):  # the agent reports that the store cannot be reached
@@ -131,7 +132,7 @@ class DeployedServices:
             self.changes += 1
 
     async def _fetch(self, name: str, number: int) -> Release | None:
-        """None if it is missing or invalid: its writer may not have used `kv deploy`."""
+        """Read a release; None if it is missing or invalid, since its writer may not have used `kv deploy`."""
         if (release := await find_release(self._client, release_key(name, number))) is not None:
             with suppress(BadRequest):
                 checked_spec(name, release.spec)

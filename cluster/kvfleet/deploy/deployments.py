@@ -1,4 +1,4 @@
-"""`Deployments`: new versions of services, for Python programs; `kv deploy` and the agent's HTTP API are made of it.
+"""`Deployments`: the Python API for deploying services. `kv deploy` and the agent's HTTP API are built on it.
 
 ```python
 async with AsyncClient() as client:
@@ -8,7 +8,7 @@ async with AsyncClient() as client:
         print(deployment.status, deployment.reason)
 ```
 
-A deployment is one write; hosts and the controller do the rest, whether the caller stays or not. Writing the keys of a
+A deployment is one write; hosts and the controller do the rest, even if the caller exits. Write access to the keys of a
 service (`kvfleet.deploy.releases`) is the permission to deploy it. A change to one service of an application is a
 deployment of all of them (`kvfleet.deploy.applications`).
 """
@@ -69,7 +69,7 @@ DONE: Final = (DeploymentStatus.SUCCESS, DeploymentStatus.FAILED)
 
 
 class Deployments:
-    """Deployments through one client, with its permissions. Errors are the client's."""
+    """Deploys services through one client, with its permissions. The client's errors are passed on."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
@@ -80,8 +80,9 @@ class Deployments:
     async def deploy(
         self, name: str, spec: ServiceSpec, *, requirements: str | None = None, code: Code | None = None
     ) -> int:
-        """A new release of a service, which may be new itself; its number. Its packages are locked now, unless they are
-        given as `requirements`, or as `code` from `kvfleet.deploy.projects.build`. Raises BadRequest, CannotInstall.
+        """Deploy a new release of a new or existing service, and return its number. Its packages are locked now, unless
+        they are given as `requirements`, or as `code` from `kvfleet.deploy.projects.build`. Raises BadRequest,
+        CannotInstall.
         """
         checked_spec(name, spec)
         code = code or await code_of(spec, requirements)
@@ -93,7 +94,7 @@ class Deployments:
         return (await self._deploy(next(iter(specs)), specs | {name: spec}, code))[name]
 
     async def deploy_application(self, specs: Mapping[str, ServiceSpec], code: Code | None = None) -> dict[str, int]:
-        """New releases of several services that change together; their numbers. The first service names the
+        """Deploy new releases of several services together, and return their numbers. The first service names the
         application. Raises BadRequest, CannotInstall.
         """
         if not specs:
@@ -124,20 +125,20 @@ class Deployments:
         await self._client.txn([exists, ~exists], steps)
 
     async def spec(self, name: str) -> ServiceSpec:
-        """That of the newest release, or of the one that runs if the newest has failed, with the number of instances
-        that is wanted. Raises NotFound.
+        """The spec of the newest release, or of the running one if the newest has failed, with the desired number of
+        instances. Raises NotFound.
         """
         return (await self._store.base(name)).spec
 
     async def code(self, name: str) -> Code:
-        """That of the same release as `spec`. Raises NotFound."""
+        """The code of the release that `spec` describes. Raises NotFound."""
         release = await self._store.base(name)
         return Code(release.requirements, release.python, release.bundle)
 
     async def rollback(self, name: str, number: int | None = None) -> int:
-        """Deploys an earlier release again, under a new number: `number` with the settings that it had, or the last
-        complete one with other code than the newest, with today's settings. The release command runs only for a release
-        that was never complete. Raises NotFound.
+        """Redeploy an earlier release under a new number. With `number`: that release, with the settings that it had.
+        Without: the last complete release whose code differs from the newest, with the current settings. The release
+        command runs only for a release that was never complete. Raises NotFound.
         """
         await self._store.service(name)
         target = await self._earlier_code(name) if number is None else number
@@ -151,16 +152,18 @@ class Deployments:
         return (await self._store.write(group, cause=f"rollback to {target}", repeated=repeated, promoted=True))[name]
 
     async def _earlier_code(self, name: str) -> int:
-        """Raises NotFound."""
+        """The number of the last complete release whose code differs from the newest. Raises NotFound."""
         service, rollout = (await self._store.service(name)).row, await self._store.rollout(name)
         newest = await self._store.newest(name)
-        now = {} if newest is None else await self._store.group(name, newest)
+        newest_group = {} if newest is None else await self._store.group(name, newest)
         complete = {each.release for each in rollout.deployments if each.status is DeploymentStatus.SUCCESS}
         earlier = sorted((complete | {rollout.good}) - {0, service.release}, reverse=True)
         for number in earlier:
             if (release := await find_release(self._client, release_key(name, number))) is not None:
-                then = await self._store.group(name, release)
-                if then.keys() != now.keys() or not all(same_code(then[each], now[each]) for each in now):
+                earlier_group = await self._store.group(name, release)
+                if earlier_group.keys() != newest_group.keys() or not all(
+                    same_code(earlier_group[each], newest_group[each]) for each in newest_group
+                ):
                     return number
         if earlier:
             raise NotFound(
@@ -174,11 +177,12 @@ class Deployments:
     async def configure(
         self, name: str, given: Mapping[str, Value | None], *, if_changed: bool = False
     ) -> tuple[int, int]:
-        """Changes settings of a service: `given` in clear, None to remove one. The version of the settings, and the
-        release that deploys them: 0 if nothing is deployed yet. Raises BadRequest, CannotOpen.
+        """Change settings of a service: `given` has plaintext values, or None to remove a setting. Returns the new
+        version of the settings, and the release that deploys it (0 if nothing is deployed yet). Raises BadRequest,
+        CannotOpen.
 
-        With `if_changed`, a repetition of the last such call changes nothing and returns (0, 0). To recognize it, a
-        password hash of all its secrets together is stored.
+        With `if_changed`, repeating the last such call changes nothing and returns (0, 0). To recognize a repetition,
+        one password hash of all its secrets is stored.
         """
         store, owner = self._store, await self._store.owner(checked_service(name))
         group = {} if await store.services.get(name) is None else await store.current(name)
@@ -228,7 +232,7 @@ class Deployments:
         return row.public, [self._store.keys.step(owner, row)]
 
     async def _is_lost(self, owner: str, key: ServiceKey, group: Group) -> bool:
-        """Whether hosts that may run the group are alive, and no host that is alive has its key."""
+        """Whether the key is lost: some hosts that may run the group are alive, but no live host has the key."""
         alive = {each.key async for each in hosts_of(self._client).scan()}
         if any(
             host in alive and (key.public in each.service_keys or key.readers.get(host) == each.public_key)
@@ -238,7 +242,7 @@ class Deployments:
         return not alive.isdisjoint(await self._store.readers(owner, group))
 
     async def configurations(self, name: str) -> Mapping[int, Configuration]:
-        """All versions of its settings that are kept, the newest last."""
+        """All retained versions of a service's settings, the newest last."""
         return await self._store.versions(await self._store.owner(name))
 
     async def configured(self, name: str) -> int:
@@ -248,7 +252,7 @@ class Deployments:
         return max(await self.configurations(name), default=0)
 
     async def reconfigure(self, name: str, number: int) -> int:
-        """An earlier version of the settings again; the release that deploys it. Raises NotFound."""
+        """Redeploy an earlier version of the settings; return the new release's number. Raises NotFound."""
         if number not in await self.configurations(name):
             raise NotFound(f"{name} has no version {number} of its settings")
         group = _changed(await self._store.current(name), config=number)
@@ -256,8 +260,8 @@ class Deployments:
         return (await self._store.write(group, cause=f"rollback to settings {number}", repeated=repeated))[name]
 
     async def trust(self, name: str, host: str) -> int:
-        """Confirms that a host was installed anew, and may read the secrets of the service again; the release that
-        brings them to it. Raises NotFound, BadRequest.
+        """Confirm that a host was reinstalled, and may read the service's secrets again. Returns the number of the
+        release that delivers them. Raises NotFound, BadRequest.
         """
         group = await self._store.current(name)
         if host not in await self.changed_hosts(name):
@@ -266,7 +270,7 @@ class Deployments:
         return (await self._store.write(group, trusted=host, cause=f"trusts {host}", repeated=repeated))[name]
 
     async def changed_hosts(self, name: str) -> list[str]:
-        """Hosts that cannot read the secrets of the service because they have another key than before; see `trust`."""
+        """The hosts that cannot read the service's secrets because their key has changed; see `trust`."""
         release = await self._store.newest(name)
         if release is None or not (known := release.readers):
             return []
@@ -279,15 +283,15 @@ class Deployments:
     # -- instances
 
     async def scale(self, name: str, replicas: int) -> None:
-        """From now on so many instances run. Raises NotFound, BadRequest."""
+        """Set a fixed number of instances. Raises NotFound, BadRequest."""
         release = await self._store.release(name, (await self._store.service(name)).row.release)
         checked_spec(name, msgspec.structs.replace(release.spec, replicas=replicas))
         fixed = {"replicas": replicas, "held": 0, "min_replicas": 0, "max_replicas": 0, "stopped": False}
         await self._store.services.update(name, lambda row: msgspec.structs.replace(row, **fixed))
 
     async def restart(self, name: str) -> int:
-        """Deploys what runs once more, so that every instance is replaced; the release. A release that is still being
-        deployed keeps its trial, and its release command if that is due. Raises NotFound.
+        """Redeploy the current release, so that every instance is replaced; return the new release's number. A release
+        that is still being deployed keeps its trial, and its release command if that has yet to run. Raises NotFound.
         """
         store = self._store
         group, service, rollout = await store.current(name), (await store.service(name)).row, await store.rollout(name)
@@ -296,10 +300,11 @@ class Deployments:
         return (await store.write(group, cause="restart", repeated=repeated, promoted=promoted))[name]
 
     async def stop(self, name: str) -> None:
-        """No instance runs until `start`, `scale` or `autoscale`. Raises NotFound, BadRequest."""
+        """Stop all instances until `start`, `scale` or `autoscale` is called. Raises NotFound, BadRequest."""
         await self._store.service(name)
         await require_current_agents(self._client, "kv stop")
-        rollout = await self._store.rollout(name)  # it forgets the number of a scaled service that is stopped
+        # the rollout drops an autoscaled service's instance count once it is stopped
+        rollout = await self._store.rollout(name)
 
         def stopped(row: Service) -> Service:
             row = row.started()
@@ -309,19 +314,19 @@ class Deployments:
         await self._store.services.update(name, stopped)
 
     async def start(self, name: str) -> int:
-        """Ends `stop`; the number of instances that are wanted. Raises NotFound, BadRequest."""
+        """Undo `stop`; return the desired number of instances. Raises NotFound, BadRequest."""
         if not (replicas := (await self.spec(name)).replicas):
             raise BadRequest(f"{name!r} was scaled to 0 instances: say how many, with 'kv scale {name} N'")
         await self._store.services.update(name, Service.started)
         return replicas
 
     async def is_stopped(self, name: str) -> bool:
-        """Whether `stop` holds for a service."""
+        """Whether a service has been stopped with `stop`."""
         entry = await self._store.services.get(name)
         return entry is not None and entry.row.stopped
 
     async def autoscale(self, name: str, min_replicas: int, max_replicas: int) -> None:
-        """From now on the load decides the number of instances, within this range. Raises NotFound, BadRequest."""
+        """Let the load decide the number of instances, within this range. Raises NotFound, BadRequest."""
         if min_replicas < 1:
             raise BadRequest(f"a range begins at 1 or more; 'kv scale {name} 0' stops the service")
         spec, rollout = await self.spec(name), await self._store.rollout(name)
@@ -336,7 +341,7 @@ class Deployments:
         )
 
     async def promote(self, name: str) -> int:
-        """Ends the watch of a canary or blue-green release; its number. Raises NotFound, BadRequest."""
+        """End the trial of a canary or blue-green release; return its number. Raises NotFound, BadRequest."""
         service, rollout = await self._store.service(name), await self._store.rollout(name)
         if rollout.traffic is None or not rollout.on_trial or rollout.traffic.candidate != service.row.release:
             raise BadRequest(f"no release of {name!r} is on trial: see 'kv deploy status'")
@@ -344,28 +349,28 @@ class Deployments:
         return service.row.release
 
     async def remove(self, name: str) -> None:
-        """Removes a service for good, with its releases, bundles, settings and secrets. Its instances end as those of
-        an old release do; see `ended`. Raises NotFound, and BadRequest for the first of an application's services.
+        """Permanently remove a service, with its releases, bundles, settings and secrets. Its instances are stopped
+        like those of an old release; see `ended`. Raises NotFound, and BadRequest for an application's first service.
         """
         store, key = self._store, self._store.services.key(checked_service(name))
         first, *others = await store.current_or_empty(name) or [name]
         if first == name and others:
             raise BadRequest(f"{name!r} holds the settings of its application: first remove {', '.join(others)}")
-        with suppress(Forbidden, NotFound):  # a caller who may not read logs may deploy all the same
+        with suppress(Forbidden, NotFound):  # a deployer need not have permission for the logs
             await self._client.delete(LOGS + name)
-        while True:  # by the records, so that a damaged row is deleted too
+        while True:  # uses raw records, so that a damaged row is deleted too
             record = await self._client.get(key)
             steps: list[txn.Step] = [txn.Delete(key), txn.DeleteRange(prefix=store.releases.key(f"{name}/"))]
-            # Only what exists: each needs a permission of its own.
+            # Delete only what exists: each prefix needs a separate permission.
             for prefix in (store.configurations.key(f"{name}/"), f"{BUNDLES}{name}/".encode()):
                 steps += [txn.DeleteRange(prefix=prefix) async for _ in self._client.scan(prefix=prefix, limit=1)]
             if await self._client.get(store.keys.key(name)) is not None:
                 steps.append(txn.Delete(store.keys.key(name)))
             unchanged = txn.mod_revision(key) == (0 if record is None else record.mod_revision)
-            done = await self._client.txn([unchanged], steps)
-            if not done.succeeded:
+            result = await self._client.txn([unchanged], steps)
+            if not result.succeeded:
                 continue
-            deleted = any(isinstance(each, txn.DeleteDone) and each.deleted for each in done.results)
+            deleted = any(isinstance(each, txn.DeleteDone) and each.deleted for each in result.results)
             if not deleted and not await store.is_being_removed(name):
                 raise NotFound(NOT_DEPLOYED.format(name))
             return
@@ -380,7 +385,7 @@ class Deployments:
         return [f"{task_id} on {host}" for host, task_id in sorted(left)]
 
     async def ended(self, name: str) -> None:
-        """Returns when all instances of a removed service have ended: then it can be deployed anew."""
+        """Wait until all instances of a removed service have ended; it can then be deployed again."""
         key = self._store.rollouts.key(name)
         async with self._client.watch(key) as changes:
             if await self._client.get(key) is not None:
@@ -395,28 +400,28 @@ class Deployments:
         return await self._store.every()
 
     async def history(self, name: str) -> tuple[Deployment, ...]:
-        """Its deployments, the newest last. Raises NotFound."""
+        """The deployments of a service, the newest last. Raises NotFound."""
         await self._store.service(name)
         return (await self._store.rollout(name)).deployments
 
     async def follow(self, name: str, number: int) -> AsyncIterator[Deployment]:
-        """The deployment of a release, after each change, until it is complete or has failed; also because a newer one
-        came before it had begun, or the service was removed.
+        """Yield the deployment of a release after each change, until it succeeds or fails. It also fails if a newer
+        release supersedes it before it starts, or if the service is removed.
         """
         rollouts, last = self._store.rollouts, None
         async with self._client.watch(rollouts.key(name)) as changes:
             entry = await rollouts.get(name)
             while True:
-                every = () if entry is None else entry.row.deployments
-                now = next((each for each in every if each.release == number), None)
-                if now is None and every and every[-1].release > number:
+                history = () if entry is None else entry.row.deployments
+                current = next((each for each in history if each.release == number), None)
+                if current is None and history and history[-1].release > number:
                     release, reason = await self._store.release(name, number), "came before it had begun"
-                    reason = f"release {every[-1].release} {reason}"
-                    now = Deployment.of(number, release, DeploymentStatus.FAILED, every[-1].created_at_ms, reason)
-                if now is not None and now != last:
-                    last = now
-                    yield now
-                if now is not None and now.status in DONE:
+                    reason = f"release {history[-1].release} {reason}"
+                    current = Deployment.of(number, release, DeploymentStatus.FAILED, history[-1].created_at_ms, reason)
+                if current is not None and current != last:
+                    last = current
+                    yield current
+                if current is not None and current.status in DONE:
                     return
                 try:
                     async with asyncio.timeout(_POLL_S):
@@ -431,8 +436,8 @@ class Deployments:
                     return
 
     async def successor(self, name: str, number: int, settings: Collection[str] = ()) -> int:
-        """The newest release, if it is later than `number` and has what that brought: its values of `settings`, or
-        without any its code. Otherwise 0. Raises NotFound.
+        """The newest release, if it is later than `number` and includes that release's change: its values of
+        `settings`, or its code if `settings` is empty. Otherwise 0. Raises NotFound.
         """
         newest = (await self._store.service(name)).row.release
         own, other = await self._store.release(name, number), await self._store.release(name, newest)
@@ -441,13 +446,15 @@ class Deployments:
             kept = kept and other.config >= own.config
         else:
             versions = await self.configurations(name)
-            mine, theirs = (versions[each.config].values if each.config in versions else {} for each in (own, other))
-            kept = all(mine.get(setting) == theirs.get(setting) for setting in settings)
+            own_values, newest_values = (
+                versions[each.config].values if each.config in versions else {} for each in (own, other)
+            )
+            kept = all(own_values.get(setting) == newest_values.get(setting) for setting in settings)
         return newest if kept and newest > number else 0
 
     async def waits_for(self, name: str, number: int) -> list[str]:
-        """The instances of a release, and of those deployed with it, that are not ready, each with its host and why;
-        and its watch.
+        """What a deployment is waiting for: its watch period, and each unready instance (with host and reason) of this
+        release and of those deployed with it.
         """
         traffic = (await self._store.rollout(name)).traffic
         watch = "" if traffic is None or traffic.candidate != number else traffic.watch()
@@ -467,7 +474,7 @@ class Deployments:
 
 
 async def code_of(spec: ServiceSpec, requirements: str | None = None) -> Code:
-    """The code of a service without a bundle: its package, locked now unless it is in `requirements`. Raises
+    """The code of a service without a bundle: its package, which is locked now unless `requirements` is given. Raises
     CannotInstall.
     """
     if requirements is None:
@@ -476,7 +483,7 @@ async def code_of(spec: ServiceSpec, requirements: str | None = None) -> Code:
 
 
 def _was_complete(rollout: Rollout, number: int) -> bool:
-    """A release from before the history that is kept counts as complete: later migrations have run since."""
+    """Whether a release was ever complete. One older than the retained history counts: later migrations have run."""
     if number < rollout.good and all(number < each.release for each in rollout.deployments):
         return True
     complete = (each.release for each in rollout.deployments if each.status is DeploymentStatus.SUCCESS)
@@ -488,7 +495,7 @@ def _changed(group: Group, **fields: Any) -> dict[str, Release]:
 
 
 def service_of(package: str) -> str:
-    """The name of a service that is called like its package: shop of "shop[fast]==1.4". Raises BadRequest."""
+    """The default service name for a package: "shop" for "shop[fast]==1.4". Raises BadRequest."""
     if not (name := package_name(package)):
         raise BadRequest(f"{package!r} is not a package")
     return name

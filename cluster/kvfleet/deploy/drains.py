@@ -35,7 +35,7 @@ class Drain(msgspec.Struct, frozen=True):
 
 
 def drains_of(client: AsyncClient) -> Table[Drain]:
-    """By the host's name."""
+    """The table of drains, by host name."""
     return Table(client, DRAINS, Drain)
 
 
@@ -54,7 +54,7 @@ async def undrain(client: AsyncClient, host: str) -> None:
 
 
 async def remaining(client: AsyncClient, host: str) -> list[str]:
-    """The deployed instances that are assigned to a host, or still end on it."""
+    """The deployed instances that are assigned to a host, or are still stopping on it."""
     run, status = await runs_of(client).get(host), (await find_statuses(client)).get(host)
     alive = await hosts_of(client).get(host) is not None
     return sorted({*(() if run is None else run.row.tasks), *(status.tasks if status is not None and alive else ())})

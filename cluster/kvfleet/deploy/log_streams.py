@@ -29,7 +29,7 @@ _FOLLOWERS_MAX: Final = 4
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """Lines by instance, read at `at_ms`; 0 for the first batch, which has earlier ones. `dropped`: lines left out."""
+    """Lines by instance, read at `at_ms` (0 for the first batch, which has older lines). `dropped`: lines left out."""
 
     number: int
     at_ms: int
@@ -38,7 +38,7 @@ class Batch(msgspec.Struct, frozen=True):
 
 
 class Received(NamedTuple):
-    """A batch of a host. `gap`: one before it is missing."""
+    """A batch from a host. `gap`: an earlier batch was missed."""
 
     host: str
     batch: Batch
@@ -62,7 +62,7 @@ class LogFollowers:
         self._followers: dict[str, _Follower] = {}
 
     def on_request(self, service: str, request: LogRequest) -> None:
-        """Rule 1."""
+        """Add a follower, or renew it. A follower expires if it does not repeat its request."""
         expires_at = asyncio.get_running_loop().time() + _EXPIRES_S
         if request.public_key in self._followers:
             self._followers[request.public_key].expires_at = expires_at
@@ -71,7 +71,9 @@ class LogFollowers:
             self._followers[request.public_key] = _Follower(service, lines, expires_at)
 
     def batches(self, tasks: Mapping[str, Assigned], home: Callable[[str], Path]) -> dict[str, str]:
-        """Rule 2, for `HostStatus.said`. `tasks`: the deployed instances; `home`: the directory of each."""
+        """The newest batch for each follower, sealed for it, to be published in `HostStatus.said`. `tasks`: the
+        deployed instances; `home`: the directory of each.
+        """
         now = asyncio.get_running_loop().time()
         for public, follower in [*self._followers.items()]:
             if now >= follower.expires_at:
@@ -83,7 +85,7 @@ class LogFollowers:
         return {_key(public): each.box for public, each in self._followers.items() if each.box}
 
     def close(self) -> None:
-        """Closes their files."""
+        """Close the log files of all followers."""
         for public in [*self._followers]:
             self._drop(public)
 
@@ -109,13 +111,13 @@ def _next_batch(follower: _Follower, homes: Mapping[str, Path]) -> Batch | None:
 
 
 def _key(public: str) -> str:
-    """Not the key itself, under which an agent from before 0.7 answers once."""
+    """A follower's key in `HostStatus.said`. Agents before 0.7 respond once under the plain public key."""
     return f"{public} follow"
 
 
 async def follow_logs(client: AsyncClient, name: str, lines: int, *, but: str = "") -> AsyncIterator[Received]:
-    """The last `lines` of each instance of a service on every host except `but`, then every new one. Raises Forbidden,
-    and CannotOpen without the library.
+    """Yield the last `lines` of each instance of a service on every host except `but`, then each new line. Raises
+    Forbidden, and CannotOpen if `cryptography` is not installed.
     """
     key, loop, numbers = PrivateKey(), asyncio.get_running_loop(), dict[str, int]()
     async with client.watch(prefix=STATUSES) as changes:

@@ -29,7 +29,7 @@ from kvstore.client import AsyncClient
 
 
 class Problem(NamedTuple):
-    """Something that is wrong with a service, or with a host if `service` is "", and what to do about it."""
+    """A problem with a service, or with a host if `service` is "", and its remedy."""
 
     service: str
     detail: str
@@ -46,9 +46,9 @@ class Instance(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ServiceOverview:
-    """`good`: the last complete release, 0 for none, and `serving`: its version. `instances`: on live hosts.
-    `scaling`: the range and the load of a scaled service, as "(2-10) cpu 0.91 of 0.8". `watch`: the state of a
-    release on trial.
+    """The state of one service. `good`: the last complete release, 0 for none. `serving`: that release's version.
+    `instances`: those on live hosts. `scaling`: the range and the load of an autoscaled service, as "(2-10) cpu 0.91 of
+    0.8". `watch`: the state of a release on trial.
     """
 
     replicas: int
@@ -66,7 +66,7 @@ class ServiceOverview:
 
     @property
     def restarts(self) -> int:
-        """How often the processes of its present instances have ended by themselves."""
+        """How often the processes of its current instances have exited on their own."""
         return sum(each.status.restarts for each in self.instances)
 
 
@@ -95,7 +95,7 @@ class Overview(NamedTuple):
 
 
 async def overview(client: AsyncClient) -> Overview:
-    """Reads the store. Errors are the client's."""
+    """Read the state of all deployed services from the store. The client's errors are passed on."""
     alive = {entry.key async for entry in hosts_of(client).scan()}
     statuses = {host: status for host, status in (await find_statuses(client)).items() if host in alive}
     store = ReleaseStore(client)
@@ -122,7 +122,7 @@ async def overview(client: AsyncClient) -> Overview:
 
 
 def _replicas(service: Service, rollout: Rollout) -> int:
-    """After a failed deployment, the number from before it."""
+    """The desired number of instances; after a failed deployment, the number from before it."""
     return (
         in_force(service, rollout)[1] if rollout.latest.status is DeploymentStatus.FAILED else wanted(service, rollout)
     )

@@ -21,8 +21,8 @@ from kvfleet.deploy.releases import package_name
 
 
 class Code(NamedTuple):
-    """What a release runs: locked packages for a Python version, and perhaps a bundle with its `archive`, which is
-    empty if the store has it already. `lock_file`: the one that the versions come from, "" for none.
+    """The code of a release: locked packages for a Python version, and optionally a bundle with its `archive`, which is
+    empty if the store already has it. `lock_file`: the file that the versions come from, "" for none.
     """
 
     requirements: str = ""
@@ -33,12 +33,12 @@ class Code(NamedTuple):
 
 
 def is_source(text: str) -> bool:
-    """Whether `build` is for this argument of `kv deploy`, and not a package index."""
+    """Whether an argument of `kv deploy` is a source for `build`, rather than a package from an index."""
     return "git+" in text or text.startswith((".", "/")) or (text.endswith(".whl") and "://" not in text)
 
 
 def name_of(source: str) -> str:
-    """The name of a service that is called like its repository, folder or wheel."""
+    """The default service name for a source: the name of its repository, folder or wheel."""
     if "git+" in source:
         return package_name(Repository.of(source).url.rstrip("/").rpartition("/")[2].removesuffix(".git"))
     path = Path(source).resolve()
@@ -46,9 +46,9 @@ def name_of(source: str) -> str:
 
 
 async def build(source: str, python: str = "", *, groups: Sequence[str] = (), include: Sequence[str] = ()) -> Code:
-    """Raises CannotInstall, OSError.
+    """Build the code of a release from a folder, git URL or wheel. Raises CannotInstall, OSError.
 
-    `python`: the version; by default the project's. `groups`: dependency groups to install beside the main
+    `python`: the version; by default the project's. `groups`: dependency groups to install in addition to the main
     dependencies. `include`: patterns of files to ship although git ignores them.
     """
     with TemporaryDirectory(prefix="kv-deploy-") as temporary:

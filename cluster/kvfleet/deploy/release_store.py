@@ -1,7 +1,7 @@
-"""The releases of services in the store: what a change starts from, and the one transaction that writes it.
+"""Reads the releases that a change is based on, and writes the new releases in one transaction.
 
-It works on groups: the releases of one deployment by their services. A group has one service, or all of an application
-(`kvfleet.deploy.applications`). Its first service is the owner of settings, key and bundles.
+It works on groups: the releases of one deployment, by service name. A group has one service, or all services of an
+application (`kvfleet.deploy.applications`). Its first service owns the settings, the key and the bundles.
 """
 
 import getpass
@@ -46,12 +46,12 @@ CONCURRENT: Final = "somebody else changes {} at the same time; look at what it 
 NOT_DEPLOYED: Final = "no service {!r} is deployed"
 DELETIONS_MAX: Final = 50  # in one transaction, which has a limited number of steps
 
-_ENDING: Final = "{} was removed, and its instances are still ending; deploy it when they have ended"
+_STILL_ENDING: Final = "{} was removed, and its instances are still ending; deploy it when they have ended"
 _FAILED: Final = (DeploymentStatus.ROLLBACK, DeploymentStatus.FAILED)
 
 
 class Reader(NamedTuple):
-    """The public key of a host, and the one that it had when it was last allowed to read the secrets of a service."""
+    """A host's current public `key`, and the one `known` from when it was last allowed to read a service's secrets."""
 
     key: str
     known: str
@@ -66,7 +66,7 @@ class NewSettings(NamedTuple):
 
 
 class ReleaseStore:
-    """The rows of services, through one client."""
+    """Reads and writes the rows of services through one client."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
@@ -79,24 +79,24 @@ class ReleaseStore:
     # -- reading
 
     async def service(self, name: str) -> Entry[Service]:
-        """Raises NotFound."""
+        """The row of a deployed service. Raises NotFound."""
         if (entry := await self.services.get(name)) is None:
             raise NotFound(NOT_DEPLOYED.format(name))
         return entry
 
     async def rollout(self, name: str) -> Rollout:
-        """An empty one before the first deployment has begun."""
+        """A service's rollout; an empty one before its first deployment has started."""
         entry = await self.rollouts.get(name)
         return Rollout() if entry is None else entry.row
 
     async def release(self, name: str, number: int) -> Release:
-        """Raises NotFound, NotARow."""
+        """A release, by its number. Raises NotFound, NotARow."""
         if (entry := await self.releases.get(release_key(name, number))) is None:
             raise NotFound(f"{name} has no release {number}")
         return entry.row
 
     async def newest(self, name: str) -> Release | None:
-        """None if the service is not deployed, or its newest release cannot be read."""
+        """The newest release; None if the service is not deployed, or that release cannot be read."""
         entry = await self.services.get(name)
         return None if entry is None else await find_release(self._client, release_key(name, entry.row.release))
 
@@ -111,8 +111,8 @@ class ReleaseStore:
         return dict(sorted(rows.items()))
 
     async def base(self, name: str) -> Release:
-        """What a change starts from: the newest release, or the one that serves if the newest has failed, with the
-        number of instances that is wanted now. Raises NotFound, NotARow.
+        """The release that a change is based on: the newest, or the serving one if the newest has failed, with the
+        currently desired number of instances. Raises NotFound, NotARow.
         """
         number, service, rollout = await self._base_rows(name)
         return with_size(await self.release(name, number), service, rollout)
@@ -126,7 +126,7 @@ class ReleaseStore:
         return service.release, service, rollout
 
     async def is_released(self, name: str) -> bool:
-        """Whether the release command of a service's `current` group is no longer due. Raises NotFound, NotARow."""
+        """Whether the release command of a service's `current` group need not run. Raises NotFound, NotARow."""
         owner = await self.owner(name)
         number, rollout = (await self.service(owner)).row.release, await self.rollout(owner)
         status = next((each.status for each in rollout.deployments if each.release == number), DeploymentStatus.PENDING)
@@ -140,7 +140,7 @@ class ReleaseStore:
         return name
 
     async def current(self, name: str) -> dict[str, Release]:
-        """The group of a service, as `base` has it. Raises NotFound, NotARow."""
+        """A service's group, built from its owner's `base` release. Raises NotFound, NotARow."""
         owner = await self.owner(name)
         return await self.group(owner, await self.base(owner))
 
@@ -151,8 +151,8 @@ class ReleaseStore:
         return {}
 
     async def group(self, name: str, release: Release) -> dict[str, Release]:
-        """A release with those that were deployed together with it, except of services that have left since, each with
-        the number of instances that is wanted now. Raises NotFound, NotARow.
+        """A release and those deployed together with it, each with the currently desired number of instances. Services
+        that have since left the application are omitted. Raises NotFound, NotARow.
         """
         owner, group = release.owner(name), {}
         for member in sorted(release.members or [name], key=lambda each: each != owner):
@@ -165,7 +165,7 @@ class ReleaseStore:
         return group
 
     async def readers(self, owner: str, group: Group) -> dict[str, Reader]:
-        """The hosts that can have secrets and may run a service of `group`, or `owner` if that is empty."""
+        """The hosts that have a public key and may run a service of `group` (or `owner`, if `group` is empty)."""
         known: dict[str, str] = {}
         if await self.services.get(owner) is not None:
             key, newest = await self.keys.get(owner), await self.newest(owner)
@@ -191,10 +191,11 @@ class ReleaseStore:
         repeated: bool = False,
         promoted: bool = False,
     ) -> dict[str, int]:
-        """Writes the releases under their next numbers, which it returns, and makes them the wanted ones. `archive`:
-        that of a new bundle. `trusted`: a host whose new key is accepted. `cause`: why releases are deployed again that
-        were before. `repeated`: their release command is skipped. `promoted`: they get no trial. Raises BadRequest,
-        PreconditionFailed.
+        """Write the releases under their next numbers, make them the desired ones, and return the numbers.
+
+        `archive`: the content of a new bundle. `trusted`: a host whose new key is accepted. `cause`: why earlier
+        releases are being redeployed. `repeated`: skip the release command. `promoted`: skip the trial. Raises
+        BadRequest, PreconditionFailed.
         """
         owner, first = next(iter(group.items()))
         before, replaced = {name: await self.services.get(name) for name in group}, await self.current_or_empty(owner)
@@ -224,7 +225,7 @@ class ReleaseStore:
         if not (await self._client.txn(compare, steps)).succeeded:
             for name in group:
                 if before[name] is None and await self.is_being_removed(name):
-                    raise PreconditionFailed(_ENDING.format(name))
+                    raise PreconditionFailed(_STILL_ENDING.format(name))
             raise PreconditionFailed(CONCURRENT.format(owner))
         return numbers
 
@@ -234,7 +235,7 @@ class ReleaseStore:
         return (await self._client.txn(exists)).succeeded
 
     async def _check(self, group: Group, replaced: Group) -> None:
-        """Raises BadRequest."""
+        """Check that `group` may replace `replaced`: its size, features, members and routes. Raises BadRequest."""
         owner = next(iter(group))
         if len(group) > limits.FLEET_APP_SERVICES_MAX:
             raise BadRequest(f"an application has at most {limits.FLEET_APP_SERVICES_MAX} services")
@@ -260,7 +261,7 @@ class ReleaseStore:
                 _check_route(name, group[name].spec.route, routes)
 
     async def _routes(self) -> list[tuple[str, str]]:
-        """Each service with its route: those that are registered, those that serve and those being deployed."""
+        """All (service, route) pairs: of registered instances, serving releases and releases being deployed."""
         routes = [
             (each.service_name, each.metadata.get("route", ""))
             async for entry in instances_of(self._client).scan()
@@ -298,7 +299,9 @@ class ReleaseStore:
         return ""
 
     async def _next_numbers(self, services: Mapping[str, Entry[Service] | None]) -> dict[str, int]:
-        """Above every release that runs: after a restore from a backup, hosts have some that the store has lost."""
+        """The next release numbers, above every running one: after a restore, hosts may run releases the store has
+        lost.
+        """
         alive = {entry.key async for entry in hosts_of(self._client).scan()}
         statuses = [status for host, status in (await find_statuses(self._client)).items() if host in alive]
         highest = {name: 0 if entry is None else entry.row.release for name, entry in services.items()}
@@ -327,8 +330,9 @@ class ReleaseStore:
         return [self.releases.step(release_key(name, number), release), self.services.step(name, service)]
 
     async def _deletions(self, numbers: Mapping[str, int], first: Release, *, with_settings: bool) -> list[txn.Step]:
-        """Deletes old releases, and the bundles that only these had. `with_settings`, for a caller who may: also the
-        versions of the settings that no remaining release names, but not the newest, so that no number is used twice.
+        """The steps that delete old releases, and the bundles that only they used. `with_settings`, for a caller with
+        that permission: also delete the settings versions that no remaining release names, except the newest, so that
+        no number is reused.
         """
         owner, keys = next(iter(numbers)), list[bytes]()
         kept: list[Release] = []
@@ -358,7 +362,7 @@ class ReleaseStore:
 
 
 def with_size(release: Release, service: Service, rollout: Rollout) -> Release:
-    """The release with the number of instances and the range of these rows."""
+    """A copy of `release` with the instance count and scaling range from `service` and `rollout`."""
     spec = msgspec.structs.replace(with_range(release.spec, service), replicas=wanted(service.started(), rollout))
     return msgspec.structs.replace(release, spec=spec)
 
@@ -368,7 +372,9 @@ def _number(key: str) -> int:
 
 
 def _outdated(releases: Mapping[int, Release], good: int) -> list[int]:
-    """The releases before the newest hundred, or with a bundle before the newest few; never the `good` one."""
+    """The releases to delete: older than the newest hundred, or using a bundle older than the newest few. The `good`
+    release is always kept.
+    """
     numbers = sorted(releases, reverse=True)
     recent = [*dict.fromkeys(releases[number].bundle for number in numbers if releases[number].bundle is not None)]
     kept = {None, *recent[: limits.FLEET_BUNDLES_KEPT]}
@@ -388,7 +394,7 @@ def _check_route(name: str, route: str, routes: Sequence[tuple[str, str]]) -> No
 
 
 def _normalized(routes: str) -> set[tuple[str, str]]:
-    """Equal for routes that match the same requests; empty for invalid ones."""
+    """A canonical form, equal for routes that match the same requests; empty for invalid routes."""
     try:
         return {("" if host == "*" else host, path.rstrip("/")) for host, path in checked_routes(routes)}
     except BadRequest:

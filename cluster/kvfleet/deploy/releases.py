@@ -1,17 +1,17 @@
-"""What the store says of deployments, and under which keys.
+"""The rows that describe deployments, and their keys in the store.
 
-    fleet/service/NAME      which release of a service is wanted, and how often; by who may deploy it
-    fleet/release/NAME/N    a release, with its locked versions; never changed
-    fleet/run/HOST          what a host is to run; by the controller
-    fleet/status/HOST       what a host may run, and how far it is; by its agent
-    fleet/rollout/NAME      what has become of each deployment; by the controller
+    fleet/service/NAME      a service's desired release and number of instances; written by its deployer
+    fleet/release/NAME/N    a release, with its locked versions; immutable
+    fleet/run/HOST          the instances assigned to a host; written by the controller
+    fleet/status/HOST       what a host may run, and the state of its instances; written by its agent
+    fleet/rollout/NAME      the outcome of each deployment; written by the controller
     fleet/controller/...    which agent is the controller (an election)
 
-A host needs two of them to run something: the assignment, and the release. So permission for only one of them is not
-enough to run code on a host.
+A host needs two rows to run an instance: the assignment and the release. So write permission for only one of them is
+not enough to run code on a host.
 
-Removing a service deletes all rows that its deployer has written, in one transaction. A rollout without its service
-is what is left of it: the controller ends the instances, and deletes that row last.
+Removing a service deletes all rows that its deployer has written, in one transaction. Only its rollout remains: the
+controller stops the instances, and deletes that row last.
 """
 
 import re
@@ -81,9 +81,10 @@ class StrategyType(StrEnum):
 
 
 class DeploymentStrategy(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """With `max_surge` instances more than wanted, `max_unavailable` fewer. A new instance counts once it has been
-    healthy for `min_ready_s`. After `deadline_s`, not counting these waits, an incomplete deployment has failed. A
-    canary gets `share` of the requests for `watch_s`; with blue-green the new release gets all of them for that time.
+    """How a deployment proceeds. It may run up to `max_surge` instances more than desired, and `max_unavailable` fewer.
+    A new instance counts once it has been healthy for `min_ready_s`. After `deadline_s`, not counting these waits, an
+    incomplete deployment fails. A canary gets `share` of the requests for `watch_s`; with blue-green the new release
+    gets all of them for that time.
     """
 
     strategy_type: StrategyType = StrategyType.ROLLING_UPDATE
@@ -96,26 +97,27 @@ class DeploymentStrategy(msgspec.Struct, frozen=True, omit_defaults=True, forbid
 
     @property
     def has_trial(self) -> bool:
-        """Whether the old release stays whole while the new one is watched."""
+        """Whether the old release keeps all its instances while the new one is watched."""
         return self.strategy_type in (StrategyType.CANARY, StrategyType.BLUE_GREEN)
 
 
 class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown_fields=True):
-    """A table [service.NAME] of what is deployed: a program, in an environment of its own with `package` if that is
-    given, on hosts with a name like one of `hosts` that have all `labels`.
+    """The [service.NAME] table of a deployed service. The program runs on hosts whose name matches one of `hosts` and
+    that have all `labels`; if `package` is given, in an environment of its own with that package.
 
-    `health`: short for a check by a GET. `route`: HOST/PATH of the requests that it gets, either part alone too, or
-    several with spaces between them; how they are spread is `balance`. An instance that answers with `errors_max`
-    errors in a row gets none for a while, unless it is the last; 0: no limit. `drain_s`: how long it may take to answer
-    what it has when it is to end. `single`: never two at once, also where that means none.
+    `health`: shorthand for an HTTP GET check. `route`: HOST/PATH of the requests that it gets, or either part alone, or
+    several routes separated by spaces. `balance`: how requests are spread over instances. An instance that returns
+    `errors_max` errors in a row gets no requests for a while, unless it is the last; 0: no limit. `drain_s`: how long a
+    stopping instance may take to finish its requests. `single`: never run two instances at once, even if that means
+    running none.
 
-    Of the route: `timeout_s`, how long an instance may be silent (0: a minute); `body_mib`, the largest request body
-    (0: any); `sticky`, a cookie keeps a client on its instance; `encrypted`, HTTPS only; `callers`, the only
-    services that get in (None: everybody); `callers_dry_run`, others are only counted.
+    Route options: `timeout_s`, how long an instance may send nothing (0: a minute); `body_mib`, the largest request
+    body (0: any); `sticky`, a cookie keeps a client on its instance; `encrypted`, HTTPS only; `callers`, the only
+    services allowed to call it (None: anyone); `callers_dry_run`, other callers are counted but not refused.
 
     `python`: its version, such as "3.12". `build`: a command that each host runs in the files of a release before it
-    starts an instance; `release`: one that a single host runs before any instance starts. `ports`: names of further
-    free ports, which an instance finds in PORT_NAME.
+    starts an instance. `release`: a command that a single host runs before any instance starts. `ports`: names of
+    further free ports, which an instance finds in PORT_NAME.
     """
 
     package: str = ""
@@ -149,7 +151,7 @@ class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid
 
     @property
     def wanted_check(self) -> Check | None:
-        """How an instance is checked; None: by its process alone."""
+        """The health check of an instance; None if only its process is monitored."""
         if self.health:
             return Check(http=self.health, interval_s=2.0)
         if self.check.kind == "none":
@@ -158,8 +160,8 @@ class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid
 
     @property
     def exact_port(self) -> bool:
-        """Whether an instance needs `port` itself: clients connect to it directly, or the command names it. Behind
-        HAProxy an instance takes the first free port from `port` upwards, so that it can start beside the old one.
+        """Whether an instance needs exactly `port`: clients connect to it directly, or the command names it. Behind
+        HAProxy an instance takes the first free port from `port` upwards, so that it can start while the old one runs.
         """
         command = self.command if isinstance(self.command, str) else " ".join(self.command)
         named = re.search(rf"(?<![\w.]){self.port}(?![\w.])", " ".join((command, *self.env.values())))
@@ -167,23 +169,24 @@ class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid
 
     @property
     def restricted(self) -> bool:
-        """Whether only its `callers` get in."""
+        """Whether requests from anyone but its `callers` are refused."""
         return self.callers is not None and not self.callers_dry_run
 
     @property
     def one_at_a_time(self) -> bool:
-        """Whether all of the old release has to end first."""
+        """Whether all instances of the old release must stop before a new one starts."""
         return self.single or self.strategy.strategy_type is StrategyType.RECREATE
 
 
 class Release(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A release: its spec, and the packages that this means, locked with their hashes, for a `python` of this
-    version. `config`: the version of its settings, 0 for none; `readers`: the public keys of the hosts that may read
-    the secrets among them, if there are any. `change`: how it differs from the release that it replaces.
-    `token_sha256`: of the token that identifies its instances as callers.
+    """A release: its spec, and its `requirements`, locked with hashes for this `python` version. `config`: the version
+    of its settings, 0 for none. `readers`: the public keys of the hosts that may read its secrets, if it has any.
+    `change`: how it differs from the release that it replaces. `token_sha256`: the hash of the token that identifies
+    its instances as callers.
 
-    `bundle`: its files, if it was built from a project. `app`: its application, and `members`: the releases of all its
-    services in this deployment. `repeated`: it has run before, as in a rollback, and skips the release command.
+    `bundle`: its files, if it was built from a project. `app`: its application. `members`: the release numbers of all
+    the application's services in this deployment. `repeated`: it has run before, as in a rollback, and skips the
+    release command.
     """
 
     spec: ServiceSpec
@@ -205,7 +208,7 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.app or name
 
     def is_same(self, other: "Release") -> bool:
-        """Whether both are one release; an agent of an earlier version has kept only the fields that it knew."""
+        """Whether both are the same release. Compares only the fields that an older agent would also have saved."""
         return (self.created_at_ms, self.spec, self.requirements, self.config) == (
             other.created_at_ms,
             other.spec,
@@ -220,7 +223,7 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def version(self) -> str:
-        """What people call it: its package, in the version that was locked."""
+        """A label for display: the bundle's label, or the package with its locked version."""
         if self.bundle is not None:
             return self.bundle.label
         if not self.spec.package:
@@ -230,10 +233,10 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Service(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Which release is wanted: the newest. `held` and `held_range`: the number of instances and its range from before
-    it, which stay if it fails; `held` is 0 once `kv scale` has set them. With `max_replicas` the controller chooses the
-    number, beginning with `replicas`. `promoted`: a release that is not to be watched any longer. `stopped`: no
-    instance runs, and the numbers are those for its next start.
+    """The desired state of a service: `release` is the newest one. `held` and `held_range`: the number of instances and
+    its range from before that release, which are kept if it fails; `held` is 0 once `kv scale` has set them. With
+    `max_replicas` the controller chooses the number, starting from `replicas`. `promoted`: a release whose trial should
+    end. `stopped`: no instance runs, and the numbers apply to the next start.
     """
 
     release: int
@@ -246,7 +249,7 @@ class Service(msgspec.Struct, frozen=True, omit_defaults=True):
     held_range: tuple[int, int] = (0, 0)
 
     def started(self) -> "Service":
-        """The row as it is when the service is not stopped."""
+        """A copy of the row with `stopped` cleared."""
         return msgspec.structs.replace(self, stopped=False)
 
 
@@ -258,13 +261,13 @@ class Assigned(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        """The name of the row of its release."""
+        """The key of its release, NAME/N."""
         return release_key(self.service_name, self.release)
 
 
 class HostRun(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a host is to run, by the ids of the instances; and for which releases, NAME/N, it is to get ready.
-    `jobs`: the releases whose release command it is to run.
+    """A host's assignments. `tasks`: the instances to run, by id. `prepare`: the releases (NAME/N) to prepare. `jobs`:
+    the releases whose release command it should run.
     """
 
     tasks: dict[str, Assigned] = {}
@@ -273,9 +276,10 @@ class HostRun(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class TaskStatus(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How far an instance is. `ready`: healthy for long enough. `problem`: why it is not, and with `failed` never will
-    be; `log` has its last lines then. `crashes`: how often it has ended by itself since it last ran well for a while,
-    `restarts`: in all, and `last_exit`: how. `blocked_by`: the instance that still holds its port.
+    """The state of an instance. `ready`: healthy for long enough. `problem`: why it is not ready. `failed`: it never
+    will be; `log` then has its last lines. `crashes`: how often it has exited on its own since it last ran steadily.
+    `restarts`: how often in total. `last_exit`: how it last exited. `blocked_by`: the instance that still holds its
+    port.
     """
 
     service_name: str
@@ -313,14 +317,16 @@ class JobStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a host runs, and may run: services whose names match one of `services`, with a `python` of this version.
-    `prepared`: releases that it could start at once, or why not. `service_keys`: the public parts of those that it has;
-    `handed`: these keys, sealed for other hosts. `taken`: ids of its own instances that a release could have, too.
-    `said`: responses to requests for logs (`kvfleet.deploy.remote_logs`). `heard`: the revision of its `HostRun`.
-    `proxy`: what its HAProxy reports, if it runs one. `load`: by service, of those that are scaled.
-    `no_firewall`: why it cannot close the ports of services with `callers`.
-    `pythons`: all versions on its PATH; with `uv` it may get others. `jobs`: see `kvfleet.host.one_offs`.
-    `problems`: why it fails at a duty, such as "starting schedules".
+    """A host's report of what it runs and can run.
+
+    `services`: patterns of the service names that it may run. `python`: its Python version. `pythons`: all versions on
+    its PATH; with `uv` it may get others. `prepared`: by release, "" if it could start at once, or else why not.
+    `service_keys`: the public parts of the service keys that it has. `handed`: these keys, sealed for other hosts.
+    `taken`: ids of its own instances that could collide with those of a release. `said`: responses to log requests
+    (`kvfleet.deploy.remote_logs`). `heard`: the revision of the `HostRun` that it has seen. `proxy`: the report of its
+    HAProxy, if it runs one. `load`: the load of each autoscaled service. `no_firewall`: why it cannot close the ports
+    of services with `callers`. `jobs`: see `kvfleet.host.one_offs`. `problems`: why it fails at a duty, such as
+    "starting schedules".
     """
 
     services: tuple[str, ...] = ()
@@ -343,7 +349,7 @@ class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     problems: dict[str, str] = {}
 
     def refuses(self, host: str, name: str, release: Release) -> str:
-        """Why this host, by its name, does not run a service; "" if it does."""
+        """Why this host, called `host`, cannot run a release of the service `name`; "" if it can."""
         if not any(fnmatchcase(name, pattern) for pattern in self.services):
             return "may not run it"
         if not any(fnmatchcase(host, pattern) for pattern in release.spec.hosts):
@@ -368,7 +374,7 @@ class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class DeploymentStatus(StrEnum):
-    """What has become of a deployment. `rollback`: it has failed, and what ran before is completed again."""
+    """The state of a deployment. `rollback`: it has failed, and the previous release is being restored."""
 
     PENDING = "pending"
     IN_PROGRESS = "in_progress"
@@ -378,7 +384,7 @@ class DeploymentStatus(StrEnum):
 
 
 class Stage(StrEnum):
-    """How far one service is with its part of a deployment, for the other services of its application."""
+    """One service's progress in a deployment, which the other services of its application wait for."""
 
     WORKING = "working"
     PREPARED = "prepared"
@@ -386,8 +392,8 @@ class Stage(StrEnum):
 
 
 class Deployment(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One release on its way, or the end of it. `skipped`: the hosts that could not prepare it, with the reason.
-    `job_host`: where its release command runs, or ran.
+    """The progress or outcome of deploying one release. `skipped`: the hosts that could not prepare it, with the
+    reason. `job_host`: where its release command runs, or ran.
     """
 
     release: int
@@ -415,10 +421,10 @@ class Deployment(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Rollout(msgspec.Struct, frozen=True, omit_defaults=True):
-    """All that a service has seen, the newest last; and `good`, the last release that was complete. `given_up`: the
-    instances that were replaced since then because they crashed again and again, with their hosts. `previous`: the
-    release that was complete before `good`, until the next deployment. `scaled`: the number of instances of a scaled
-    service. `traffic`: the shares of requests, if they are not even.
+    """The deployments of a service, the newest last. `good`: the last complete release. `given_up`: the instances that
+    were replaced since then because they kept crashing, with their hosts. `previous`: the release that was complete
+    before `good`, until the next deployment. `scaled`: the number of instances of an autoscaled service. `traffic`: the
+    shares of requests, if they are not even.
     """
 
     good: int = 0
@@ -430,7 +436,7 @@ class Rollout(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def on_trial(self) -> bool:
-        """Whether the newest release runs beside the last complete one, and does not replace it yet."""
+        """Whether the newest release runs alongside the last complete one, and does not replace it yet."""
         return self.traffic is not None and self.traffic.on_trial
 
     @property
@@ -450,7 +456,7 @@ def wanted(service: Service, rollout: Rollout) -> int:
 
 
 def serving_row(service: Service, rollout: Rollout) -> Service:
-    """The row with the number and range of the release that serves: those of a new one apply once it is complete."""
+    """The row with the serving release's instance count and range; a new release's apply once it is complete."""
     if not service.held or rollout.good in (0, service.release):
         return service
     least, most = service.held_range
@@ -472,7 +478,7 @@ def with_range(spec: ServiceSpec, service: Service) -> ServiceSpec:
 
 
 def service_for(number: int, spec: ServiceSpec, running: int) -> Service:
-    """The row for a new release, where `running` instances were wanted before it. A scaled service keeps its number."""
+    """The row for a new release. `running`: the previous instance count, which an autoscaled service keeps."""
     if spec.scaling is None or not spec.scaling.max_replicas:
         return Service(number, spec.replicas, running)
     return Service(number, running or spec.replicas, running, spec.scaling.min_replicas, spec.scaling.max_replicas)
@@ -494,17 +500,17 @@ def releases_of(client: AsyncClient) -> Table[Release]:
 
 
 def runs_of(client: AsyncClient) -> Table[HostRun]:
-    """What each host is to run, by the host's name."""
+    """The table of assignments, by host name."""
     return Table(client, RUNS, HostRun)
 
 
 def statuses_of(client: AsyncClient) -> Table[HostStatus]:
-    """What each host says of itself, by its name."""
+    """The table of host statuses, by host name."""
     return Table(client, STATUSES, HostStatus)
 
 
 async def find_statuses(client: AsyncClient) -> dict[str, HostStatus]:
-    """What every host says of itself now. Each writes its own row: one that cannot be read is left out."""
+    """The current status of every host. Hosts write their own rows, so an unreadable one is skipped."""
     table, statuses = statuses_of(client), {}
     async for key, record in client.scan(prefix=STATUSES):
         with suppress(NotARow):
@@ -514,8 +520,9 @@ async def find_statuses(client: AsyncClient) -> dict[str, HostStatus]:
 
 
 async def remove_host(client: AsyncClient, host: str) -> tuple[ServiceInstance, ...]:
-    """Forgets a host that does not come back; what ran there. What the store had it run is started elsewhere, and ends
-    there if it does come back. Raises MembershipRefused while its agent is alive, NotFound.
+    """Forget a host that is gone for good, and return the instances that ran there. Its deployed instances are started
+    elsewhere, and are stopped on the host if it does return. Raises MembershipRefused while its agent is alive,
+    NotFound.
     """
     checked_host(host)
     alive, writer = hosts_of(client).key(host), EventWriter(client, SERVICE_EVENTS, quiet=True)
@@ -547,12 +554,12 @@ async def find_release(client: AsyncClient, key: str) -> Release | None:
 
 
 def rollouts_of(client: AsyncClient) -> Table[Rollout]:
-    """What has become of deployments, by the service's name."""
+    """The table of rollouts, by service name."""
     return Table(client, ROLLOUTS, Rollout)
 
 
 def release_key(name: str, number: int) -> str:
-    """The name of a row of `releases_of`."""
+    """A release's key in `releases_of`: NAME/N."""
     return f"{name}/{number}"
 
 
@@ -563,13 +570,13 @@ def package_name(requirement: str) -> str:
 
 
 def is_task_id(task_id: str, assigned: Assigned) -> bool:
-    """Whether it is one that the controller gives an instance: SERVICE-RELEASE-N."""
+    """Whether `task_id` has the form that the controller gives to instances: SERVICE-RELEASE-N."""
     number = task_id.removeprefix(f"{assigned.service_name}-{assigned.release}-")
     return number != task_id and number.isascii() and number.isdecimal() and "/" not in task_id
 
 
 def checked_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
-    """Raises BadRequest for what no host could run."""
+    """Validate and return a spec. Raises BadRequest if no host could run it."""
     checked_service(name)
     checked_program(spec)
     if spec.health and spec.check.kind != "none":
@@ -640,7 +647,7 @@ def _check_callers(spec: ServiceSpec) -> None:
 
 
 def nobody_runs(name: str, release: Release, hosts: Iterable[tuple[str, HostStatus]]) -> str:
-    """Why no host runs it."""
+    """A message that explains why no host can run a release."""
     reasons = [f"{host} {why}" for host, status in sorted(hosts) if (why := status.refuses(host, name, release))]
     return "no host runs it: " + (
         "; ".join(reasons[:3]) + "; ..." * (len(reasons) > 3) if reasons else "no agent is alive"

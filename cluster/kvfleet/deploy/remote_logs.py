@@ -1,10 +1,10 @@
-"""The last lines of a deployed service from whichever hosts it runs on, requested and returned through the store.
+"""Fetches the last log lines of a deployed service from its hosts. Request and responses go through the store.
 
-    fleet/logs/NAME    the newest request for the logs of a service; who may write it may read them
+    fleet/logs/NAME    the newest request for a service's logs; write access to it grants access to the logs
 
-1. A request has a public key that is made for it. Each host seals its answer for that key and puts it, for a moment,
-   into its own row (`HostStatus.said`). So only the caller can read it, also in the store's log and backups.
-2. A host answers only for what the store has it run, not for services of its own file.
+1. Each request has a fresh public key. Each host seals its response for that key and briefly publishes it in its own
+   row (`HostStatus.said`). So only the caller can read it, even in the store's log and backups.
+2. A host responds only for deployed services, not for those in its own configuration file.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ _ESCAPED_BYTES_MAX: Final = 6  # of one character, in JSON
 
 
 class LogRequest(msgspec.Struct, frozen=True):
-    """So many lines of each instance, sealed for `public_key`. `follow`: see `kvfleet.deploy.log_streams`."""
+    """A request for `lines` of each instance, sealed for `public_key`. `follow`: see `kvfleet.deploy.log_streams`."""
 
     public_key: str
     lines: int
@@ -45,12 +45,12 @@ def requests_of(client: AsyncClient) -> Table[LogRequest]:
 
 
 class LogAnswers:
-    """Answers of one host."""
+    """One host's responses to log requests."""
 
     def __init__(
         self, client: AsyncClient, wake: Callable[[], None], on_follow: Callable[[str, LogRequest], None]
     ) -> None:
-        """`wake` is called when there is something to answer, `on_follow` with a service and a request to follow it."""
+        """`wake` is called when a request arrives, `on_follow` with the service and the request if it is to follow."""
         self._requests: Cache[LogRequest] = requests_of(client).cache()
         self._wake = wake
         self._on_follow = on_follow
@@ -59,19 +59,19 @@ class LogAnswers:
         self._responses: dict[str, tuple[float, str]] = {}
 
     async def follow(self) -> None:
-        """From now on requests are answered; earlier ones have timed out. Raises KvError."""
+        """Start watching for requests. Earlier ones are ignored, as they have timed out. Raises KvError."""
         if not self._followed:
             await self._requests.begin()
             self._requests.on_change(self._on_change)
             self._followed = True
 
     async def end(self) -> None:
-        """Harmless when repeated."""
+        """Stop watching. Idempotent."""
         await self._requests.end()
 
     def answer(self, tasks: Mapping[str, Assigned], home: Callable[[str], Path]) -> dict[str, str]:
-        """What is to stand in the host's row now, by the keys that it is sealed for. `tasks`: what the store has this
-        host run; `home`: the directory of each.
+        """The responses to publish in the host's row now, by the public key that each is sealed for. `tasks`: this
+        host's deployed instances; `home`: the directory of each.
         """
         now = asyncio.get_running_loop().time()
         self._responses = {public: each for public, each in self._responses.items() if now - each[0] < _RESPONSE_S}
@@ -101,15 +101,15 @@ class LogAnswers:
 
 
 def sealed(public: str, text: bytes, service: str) -> dict[str, str]:
-    """A box for `public`, under that key; none if it cannot be sealed."""
+    """Return {public: `text` sealed for that key}, or {} if it cannot be sealed."""
     try:
         return seal_for({public: public}, text, PURPOSE.format(service))
     except CannotOpen:
-        return {}  # without the library this host cannot answer
+        return {}  # without `cryptography` this host cannot respond
 
 
 def bounded(logs: dict[str, list[str]]) -> dict[str, list[str]]:
-    """The last lines of each, as many as go into its share of an answer."""
+    """Trim each instance's log, in place, to the last lines that fit into its share of a response."""
     share = limits.FLEET_LOG_ASKED_BYTES_MAX // len(logs)
     for lines in logs.values():
         room, last = share, len(lines) - 1
@@ -124,8 +124,8 @@ def bounded(logs: dict[str, list[str]]) -> dict[str, list[str]]:
 async def read_logs(
     client: AsyncClient, name: str, lines: int, *, but: str = "", within_s: float = 5.0
 ) -> dict[str, dict[str, list[str]] | None]:
-    """The last lines of each instance of a service on every host but `but`, by host and id. None for a host that has
-    not answered in time. Raises Forbidden, and CannotOpen without the library.
+    """The last lines of each instance of a service on every host except `but`, by host and id. None for a host that has
+    not responded in time. Raises Forbidden, and CannotOpen if `cryptography` is not installed.
     """
     key = PrivateKey()
     alive = {each.key async for each in hosts_of(client).scan()}
@@ -134,8 +134,8 @@ async def read_logs(
         for host, status in (await find_statuses(client)).items()
         if host != but and any(task.service_name == name for task in status.tasks.values())
     }
-    waited = logs.keys() & alive
-    if not waited:
+    pending = logs.keys() & alive
+    if not pending:
         return logs
     async with statuses_of(client).cache() as statuses:
         changed = asyncio.Event()
@@ -143,12 +143,14 @@ async def read_logs(
         await requests_of(client).put(name, LogRequest(key.public, lines))
         try:
             async with asyncio.timeout(within_s):
-                while waited:
+                while pending:
                     await changed.wait()
                     changed.clear()
-                    for host in [each for each in waited if each in statuses and key.public in statuses[each].row.said]:
-                        waited.discard(host)
-                        with suppress(CannotOpen, msgspec.DecodeError):  # that is no answer
+                    for host in [
+                        each for each in pending if each in statuses and key.public in statuses[each].row.said
+                    ]:
+                        pending.discard(host)
+                        with suppress(CannotOpen, msgspec.DecodeError):  # an unreadable response counts as none
                             text = key.open(statuses[host].row.said[key.public], PURPOSE.format(name))
                             logs[host] = msgspec.json.decode(text, type=dict[str, list[str]])
         except TimeoutError:

@@ -1,6 +1,6 @@
 """`kv run`: one command in the release that serves, on one of its hosts, with its output sent back through the store.
 
-    fleet/job/NAME/ID    a request, under the caller's lease; whoever may write it may run anything as that service
+    fleet/job/NAME/ID    a request, under the caller's lease; write access allows any command as that service
 
 1. The request names the host, which starts the command at most once, and ends it when the request is deleted.
 2. The host seals the output for a key that is made for this request, and reports it part by part in its status
@@ -31,7 +31,7 @@ _START_S_MAX: Final = 60.0
 
 
 class JobRequest(msgspec.Struct, frozen=True):
-    """`received`: how many bytes of the output the caller has."""
+    """A request to run a command on `host`. `received`: how many bytes of output the caller has acknowledged."""
 
     host: str
     release: int
@@ -47,18 +47,18 @@ class JobFailed(LocalError):
 
 
 def jobs_of(client: AsyncClient) -> Table[JobRequest]:
-    """Requests, by NAME/ID."""
+    """The table of job requests, by NAME/ID."""
     return Table(client, JOBS, JobRequest)
 
 
 def output_context(key: str, offset: int) -> str:
-    """What a part of the output is sealed with."""
+    """The context string that a part of the output is sealed with."""
     return f"output of {key} at {offset}"
 
 
 async def run(client: AsyncClient, name: str, command: Sequence[str], write: Callable[[bytes], None]) -> int:
-    """Runs `command` for the service `name`, and passes its output to `write`; its exit status. Cancelling this ends
-    the command. Raises NotFound, JobFailed, CannotOpen.
+    """Run `command` for the service `name`, pass its output to `write`, and return its exit status. Cancelling the call
+    stops the command. Raises NotFound, JobFailed, CannotOpen.
     """
     host, release = await _choose(client, checked_service(name))
     private, key, table = PrivateKey(), f"{name}/run-{uuid.uuid4().hex[:12]}", jobs_of(client)
@@ -89,7 +89,7 @@ async def run(client: AsyncClient, name: str, command: Sequence[str], write: Cal
 
 
 async def _choose(client: AsyncClient, name: str) -> tuple[str, int]:
-    """A host that has the release that serves, and the number of that release."""
+    """Pick a host that has prepared the serving release; return it and the release's number."""
     rollout = await rollouts_of(client).get(name)
     if await services_of(client).get(name) is None or rollout is None or not rollout.row.good:
         raise NotFound(f"no release of {name!r} is complete: deploy it first")

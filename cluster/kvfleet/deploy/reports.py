@@ -1,4 +1,4 @@
-"""What agents measure for the controller. It is part of a host's status (`fleet/status/HOST`)."""
+"""The measurements that agents report to the controller, as part of a host's status (`fleet/status/HOST`)."""
 
 from collections.abc import Mapping
 

@@ -53,8 +53,8 @@ def route_of_release(spec: ServiceSpec) -> Route:
 
 
 def route_of(metadata: Mapping[str, str]) -> Route:
-    """The route in metadata. Other hosts write it, so a wrong option has its default. Raises BadRequest if the route
-    itself is wrong.
+    """Parse the route in an instance's metadata. Other hosts write it, so an invalid option falls back to its default.
+    Raises BadRequest if the route itself is invalid.
     """
 
     def number(name: str, most: int) -> int:
@@ -70,5 +70,5 @@ def route_of(metadata: Mapping[str, str]) -> Route:
         number("body_mib", limits.FLEET_ROUTE_BODY_MIB_MAX),
         metadata.get("sticky") == "true",
         metadata.get("encrypted") == "true",
-        () if is_restricted(metadata) else None,  # without its release nobody gets in
+        () if is_restricted(metadata) else None,  # the allowed callers are in the release; without it, allow none
     )

@@ -1,12 +1,12 @@
-"""The rule that sets the number of instances from their load. Pure: figures in, a number out.
+"""The autoscaling rule: a pure function from load metrics ("figures") to the number of instances.
 
-1. Upwards by `scale_up_factor` while a figure is above its threshold, once the last step has been measured or is two
-   minutes old. Steps are factors, not ratios: a saturated process cannot say how much is missing.
-2. Downwards by `scale_down_factor` if for five minutes the load would have used at most 80 % of fewer instances.
-   Memory does not count here, because processes seldom return it.
-3. Instances without figures count as idle upwards, and as at their threshold downwards.
-4. A step for memory or response time is repeated only if the last one helped, so that a slow database does not get
-   more and more connections.
+1. Scale up by `scale_up_factor` while a metric is above its threshold, once the last step has been measured or is two
+   minutes old. Steps are fixed factors, not ratios: a saturated process does not show how much capacity is missing.
+2. Scale down by `scale_down_factor` if for five minutes the load would have used at most 80 % of the smaller number of
+   instances. Memory does not count here, because processes seldom return it.
+3. Instances without metrics count as idle for scaling up, and as at their threshold for scaling down.
+4. A step caused by memory or response time is repeated only if the last one helped, so that a slow database does not
+   get more and more connections.
 """
 
 import math
@@ -30,9 +30,9 @@ _GAP_S_MAX: Final = 10.0
 
 
 class ScalingPolicy(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A table [service.NAME.scaling]. Both bounds 0: the number is fixed for now. `cpus`: how many one instance can
-    keep busy; `cpu_threshold` is a share of them, `memory_threshold` of `memory_mib`. `response_time_threshold_ms` 0:
-    not considered. `dry_run`: events only.
+    """A [service.NAME.scaling] table. If both bounds are 0, the number is fixed for now. `cpus`: how many CPUs one
+    instance can keep busy; `cpu_threshold` is a share of them, `memory_threshold` a share of `memory_mib`.
+    `response_time_threshold_ms`: 0 ignores response times. `dry_run`: only publish events.
     """
 
     min_replicas: int
@@ -47,8 +47,9 @@ class ScalingPolicy(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
 
 
 class Scaled(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The number that the controller has chosen, when and why. `would`: that of a dry run. `tried`: for rule 4, the
-    value of a figure and the requests per second at the last step that it caused.
+    """The number of instances that the controller has chosen, when and why. `would`: the number that a dry run would
+    choose. `tried`: for each metric, its value and the requests per second at the last step that it caused, to tell
+    whether that step helped.
     """
 
     replicas: int
@@ -76,8 +77,9 @@ class Figure(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """A service at one moment. `figures`: means over the `measured` instances, of the `serving` ones that get requests.
-    `may_shrink`: False during a deployment, and while a response time that counts is unknown.
+    """A service at one moment. `serving`: the number of instances that get requests. `figures`: means over the
+    `measured` ones among them. `may_shrink`: False during a deployment, and while a response time that the policy needs
+    is unknown.
     """
 
     figures: Mapping[str, Figure]
@@ -97,7 +99,7 @@ class DemandHistory:
         self._since_s = self._last_s = -math.inf
 
     def peak(self, demand: float, now_s: float) -> float:
-        """Adds the current demand; the highest of the window, infinite until a whole one was observed without a gap."""
+        """Record the current demand; return the window's peak, or infinity until a full window has no gap."""
         if not 0 <= now_s - self._last_s <= _GAP_S_MAX:
             self._since_s = now_s
             self._peaks.clear()
@@ -111,7 +113,7 @@ class DemandHistory:
 
 
 def check_policy(policy: ScalingPolicy) -> None:
-    """Raises BadRequest."""
+    """Raises BadRequest for an invalid policy."""
     least, most = policy.min_replicas, policy.max_replicas
     for valid, problem in (
         (
@@ -130,7 +132,7 @@ def check_policy(policy: ScalingPolicy) -> None:
 
 
 def figures_of(policy: ScalingPolicy, memory_mib: int, loads: Iterable[Load]) -> dict[str, Figure]:
-    """The figures that count for `policy` and are known, from the reports of all hosts."""
+    """The known metrics that `policy` uses, aggregated from the reports of all hosts."""
     loads, figures = [*loads], []
     if measured := sum(each.instances for each in loads):
         cpus = sum(each.instances * each.cpus for each in loads) / measured
@@ -146,12 +148,12 @@ def figures_of(policy: ScalingPolicy, memory_mib: int, loads: Iterable[Load]) ->
 
 
 def more(policy: ScalingPolicy, replicas: int) -> int:
-    """The next step upwards."""
+    """The number of instances after one step up."""
     return min(policy.max_replicas, max(replicas + 1, _times(replicas, policy.scale_up_factor)))
 
 
 def fewer(policy: ScalingPolicy, replicas: int) -> int:
-    """The next step downwards."""
+    """The number of instances after one step down."""
     return max(policy.min_replicas, min(replicas - 1, _times(replicas, policy.scale_down_factor)))
 
 
@@ -160,7 +162,7 @@ def _times(replicas: int, factor: float) -> int:
 
 
 def decide(policy: ScalingPolicy, before: Scaled, seen: Observation, history: DemandHistory, now_ms: int) -> Scaled:
-    """`before`, or what replaces it. To be called every second or so."""
+    """Return the new scaling decision, or `before` if it still holds. Call it about once a second."""
     replicas, age_s = before.replicas, abs(now_ms - before.at_ms) / 1000
     peak = history.peak(_demand(seen, replicas), now_ms / 1000)
     if age_s < limits.FLEET_LOAD_WINDOW_S:
@@ -184,13 +186,15 @@ def decide(policy: ScalingPolicy, before: Scaled, seen: Observation, history: De
 
 
 def _demand(seen: Observation, replicas: int) -> float:
-    """How many instances would be exactly at their threshold; rules 2 and 3."""
+    """How many instances the load would put exactly at their threshold. An unmeasured instance counts as one."""
     cpu, response = (seen.figures[name].ratio if name in seen.figures else 0.0 for name in (CPU, RESPONSE))
     return max(cpu * seen.measured + max(0, replicas - seen.measured), response * replicas)
 
 
 def _cause(seen: Observation, tried: Mapping[str, tuple[float, float]]) -> Figure | None:
-    """The figure that calls for more instances; rules 3 and 4."""
+    """The metric that calls for scaling up, if any. Unmeasured instances count as idle, and a metric is ignored if its
+    last step did not help.
+    """
     known = seen.measured / max(seen.measured, seen.serving, 1)
     causes = [
         figure

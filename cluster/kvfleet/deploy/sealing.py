@@ -1,7 +1,7 @@
-"""Secrets that only some hosts can read: boxes that anybody may fill, and only the holder of a private key opens.
+"""Sealed boxes for secrets: anyone can encrypt with a public key, and only the private key's holder can decrypt.
 
-X25519 with a key for once, HKDF-SHA256, AES-256-GCM. The one file here that knows the library `cryptography`, which is
-an optional extra.
+X25519 with an ephemeral key, HKDF-SHA256, AES-256-GCM. This is the only module here that imports the library
+`cryptography`, which is an optional extra.
 """
 
 import base64
@@ -19,68 +19,68 @@ MISSING: Final = "secrets need the package cryptography: pip install cryptograph
 
 
 class CannotOpen(LocalError):
-    """A secret that this host has no key for, or no library to open it with."""
+    """A secret cannot be decrypted: this host lacks the key, or the library `cryptography`."""
 
     exit_code = 6
 
 
 class PrivateKey:
-    """A key that opens boxes; `public` is what they are filled with."""
+    """A private key, which opens the boxes that were sealed with its `public` key."""
 
     def __init__(self, private: bytes | None = None) -> None:
-        """A new one, unless `private` is given. Raises CannotOpen without the library."""
+        """Generate a key, unless `private` is given. Raises CannotOpen without the library."""
         x25519, _, _ = _library()
         self._key = x25519.X25519PrivateKey.generate() if private is None else _private(private)
         self.public = text_of_key(self._key.public_key().public_bytes_raw())
 
     @property
     def private(self) -> bytes:
-        """To be kept where only its holder reads."""
+        """The raw private key. Store it where only its holder can read it."""
         raw: bytes = self._key.private_bytes_raw()
         return raw
 
     def open(self, box: str, context: str) -> bytes:
-        """What is in a box that was filled for this key. Raises CannotOpen."""
+        """Decrypt a box that was sealed for this key. Raises CannotOpen."""
         try:
             data = base64.b64decode(box, validate=True)
-            theirs, sealed = data[:KEY_BYTES], data[KEY_BYTES:]
-            shared = self._key.exchange(_public(theirs))
-            cipher = _cipher(shared, theirs, base64.b64decode(self.public))
+            ephemeral_public, sealed = data[:KEY_BYTES], data[KEY_BYTES:]
+            shared = self._key.exchange(_public(ephemeral_public))
+            cipher = _cipher(shared, ephemeral_public, base64.b64decode(self.public))
             return cipher.open(bytes(NONCE_BYTES), sealed, context.encode())
         except (BrokenSeal, ValueError):
             raise CannotOpen(f"{context} was not sealed for this key, or has changed") from None
 
 
 def seal(public: str, plain: bytes, context: str) -> str:
-    """A box for the holder of `public`. It opens only with the same `context`. Raises CannotOpen without the library,
-    ValueError for what is no key.
+    """Encrypt `plain` for the holder of `public`. The box opens only with the same `context`. Raises CannotOpen without
+    the library, and ValueError for an invalid key.
     """
     x25519, _, _ = _library()
-    once, theirs = x25519.X25519PrivateKey.generate(), base64.b64decode(public, validate=True)
-    mine: bytes = once.public_key().public_bytes_raw()
-    # Each key seals once, so that its nonce may always be the same.
-    cipher = _cipher(once.exchange(_public(theirs)), mine, theirs)
-    return text_of_key(mine + cipher.seal(bytes(NONCE_BYTES), plain, context.encode()))
+    ephemeral, recipient = x25519.X25519PrivateKey.generate(), base64.b64decode(public, validate=True)
+    ephemeral_public: bytes = ephemeral.public_key().public_bytes_raw()
+    # Each ephemeral key is used once, so a constant nonce is safe.
+    cipher = _cipher(ephemeral.exchange(_public(recipient)), ephemeral_public, recipient)
+    return text_of_key(ephemeral_public + cipher.seal(bytes(NONCE_BYTES), plain, context.encode()))
 
 
 def seal_for(readers: Mapping[str, str], plain: bytes, context: str) -> dict[str, str]:
-    """A box for each of `readers`, who have a name and a public key. Whoever names something else gets none: hosts
-    write their keys themselves, and one that is wrong must not keep secrets from the others.
+    """Seal a box for each of `readers` (name to public key). A reader with an invalid key is skipped: hosts write their
+    own keys, and one bad key must not keep secrets from the others.
     """
-    found = {}
+    boxes = {}
     for name, public in readers.items():
         with suppress(ValueError):
-            found[name] = seal(public, plain, context)
-    return found
+            boxes[name] = seal(public, plain, context)
+    return boxes
 
 
 def text_of_key(raw: bytes) -> str:
-    """As it stands in rows."""
+    """Encode bytes in base64, as rows store them."""
     return base64.b64encode(raw).decode()
 
 
 def load_or_make(path: str) -> PrivateKey | None:
-    """The key in a file, a new one if there is none; None without the library. Raises CannotOpen for another file."""
+    """Load the key from a file, or create both; None without the library. Raises CannotOpen if the file is no key."""
     if not installed():
         return None
     try:

@@ -18,8 +18,8 @@ _MERGED: Final = ("env", "strategy", "metadata", "labels")
 
 
 class ServiceFile(NamedTuple):
-    """`tables`: the fields of each service, including those that it has from [app]; `from` is an absolute path or a
-    URL. `is_application`: the file has [app].
+    """A parsed file. `tables`: the fields of each service, including those inherited from [app]; `from` is an absolute
+    path or a URL. `is_application`: the file has [app].
     """
 
     tables: dict[str, dict[str, Any]]
@@ -27,13 +27,13 @@ class ServiceFile(NamedTuple):
 
 
 def read(path: Path) -> ServiceFile:
-    """Other tables, such as [agent], are ignored. Raises BadRequest, OSError."""
+    """Parse the file. Other tables, such as [agent], are ignored. Raises BadRequest, OSError."""
     try:
         document = tomllib.loads(text_of(path.read_bytes()))
         defaults = msgspec.convert(document.get("app", {}), dict[str, Any])
         services = msgspec.convert(document.get("service", {}), dict[str, dict[str, Any]])
-    except (NotText, tomllib.TOMLDecodeError) as wrong:
-        raise BadRequest(f"{path}: {wrong}") from None
+    except (NotText, tomllib.TOMLDecodeError) as error:
+        raise BadRequest(f"{path}: {error}") from None
     except msgspec.ValidationError:
         raise BadRequest(f"{path}: settings belong into [app] or [service.NAME], each a table") from None
     tables = {name: _table(defaults, own, path) for name, own in services.items()}
@@ -60,5 +60,5 @@ def spec_of(name: str, table: dict[str, Any]) -> ServiceSpec:
         if isinstance(routes := fields.get("route"), list | tuple):
             fields["route"] = " ".join(msgspec.convert(routes, list[str]))
         return msgspec.convert(fields, ServiceSpec)
-    except msgspec.ValidationError as wrong:
-        raise BadRequest(f"[service.{name}]: {wrong}") from None
+    except msgspec.ValidationError as error:
+        raise BadRequest(f"[service.{name}]: {error}") from None

@@ -1,4 +1,4 @@
-"""Shares of requests between releases, and the verdict on a release that is on trial. Pure.
+"""How requests are split between releases, and whether a release on trial is rejected. No I/O.
 
 The shares of a service are one value in its rollout, which every HAProxy follows: one write switches all of them.
 """
@@ -22,7 +22,7 @@ _BUCKETS_MAX: Final = 360
 
 
 class Phase(StrEnum):
-    """Of a candidate: its first instances start, it is watched, it replaces the old release."""
+    """The phase of a candidate release: its first instances start, it is watched, it replaces the old release."""
 
     STARTING = "starting"
     WATCHING = "watching"
@@ -30,9 +30,9 @@ class Phase(StrEnum):
 
 
 class Traffic(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The release `candidate` gets `share` of the requests (None: as any other), those in `excluded` get none, and the
-    others get the rest. The watch lasts `watch_ms` from `since_ms`, plus `paused_ms`; it stands still from
-    `silent_since_ms`. `unobserved`: it ended without any request to the candidate.
+    """The release `candidate` gets `share` of the requests (None: like any other release), those in `excluded` get
+    none, and the others get the rest. The watch period lasts `watch_ms` from `since_ms`, plus `paused_ms`; it has been
+    paused since `silent_since_ms`, if that is set. `unobserved`: it ended without any request to the candidate.
     """
 
     candidate: int
@@ -47,7 +47,7 @@ class Traffic(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def on_trial(self) -> bool:
-        """Whether the old release is kept whole."""
+        """Whether the old release still keeps all its instances."""
         return self.phase is not Phase.REPLACING
 
     def is_idle(self, release: int) -> bool:
@@ -55,11 +55,11 @@ class Traffic(msgspec.Struct, frozen=True, omit_defaults=True):
         return release in self.excluded or self.share == (0 if release == self.candidate else 1)
 
     def left_ms(self, now_ms: int) -> int:
-        """The rest of the watch."""
+        """The time left in the watch period."""
         return max(0, self.since_ms + self.watch_ms + self.paused_ms - (self.silent_since_ms or now_ms))
 
     def watch(self, now_ms: int | None = None) -> str:
-        """As "10 % for 180 s more", or without a time with its whole length; "" outside the watch."""
+        """Describe the watch period, as "10 % for 180 s more", or its full length without `now_ms`; "" outside it."""
         if self.phase is not Phase.WATCHING:
             return ""
         length = f"{self.watch_ms / 1000:g} s" if now_ms is None else f"{self.left_ms(now_ms) / 1000:.0f} s more"
@@ -68,7 +68,7 @@ class Traffic(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def release_number(instance: ServiceInstance) -> int:
-    """0 for an instance that was not deployed."""
+    """The release of an instance; 0 for one that was not deployed."""
     text = instance.metadata.get("release", "")
     return int(text) if text.isascii() and text.isdecimal() else 0
 
@@ -134,7 +134,7 @@ class Judge:
         self._recent: dict[str, deque[tuple[float, Tally]]] = {}
 
     def follow(self, traffic: Mapping[str, Traffic], now_s: float) -> None:
-        """The shares of every deployed service, as the store has them."""
+        """Update the traffic shares of every deployed service from the store."""
         before, self._cases, self._traffic = self._cases, {}, traffic
         self._recent = {name: each for name, each in self._recent.items() if name in traffic}
         for name, each in traffic.items():
@@ -160,7 +160,7 @@ class Judge:
         return any(each.verdict for each in pending)
 
     def traffic(self, name: str) -> Traffic:
-        """The shares of a service at this HAProxy: those of the store, without a candidate that is rejected."""
+        """The shares of a service at this HAProxy: those in the store, but excluding a rejected candidate."""
         traffic, case = self._traffic.get(name, Traffic(0)), self._cases.get(name)
         if case is not None and case.verdict and traffic.on_trial:
             return Traffic(traffic.candidate, excluded=(*traffic.excluded, traffic.candidate))
@@ -179,7 +179,7 @@ class Judge:
             buckets.append((now_s, tally))
 
     def _baseline(self, name: str, traffic: Traffic, now_s: float) -> Tally:
-        """With blue-green the old release gets no requests during the watch, so those from before it count."""
+        """The old release's requests from before the trial. With blue-green it gets none during the watch period."""
         recent = self._recent.get(name, ()) if traffic.share in (0, 1) else ()
         tallies = [tally for at_s, tally in recent if now_s - at_s <= traffic.watch_ms / 1000 + _BUCKET_S]
         return Tally(sum(each.requests for each in tallies), sum(each.failures for each in tallies))

@@ -1,10 +1,10 @@
-"""The process beside a scheduled command. It outlives the agent, bounds the command's log, and records how it ended.
+"""The wrapper process of a scheduled command. It outlives the agent, bounds the log, and records the outcome.
 
     python -I -S job.py RECORD LOCK_FD < TASK > LOG
 
 The first line of RECORD names the run; this process appends the second, "" for success or else the reason. It and the
-command hold a lock on RECORD through LOCK_FD: while the lock is held and the second line is missing, the run goes on.
-Only the standard library is imported.
+command hold a lock on RECORD through LOCK_FD: while the lock is held and the second line is missing, the run is still
+in progress. Only the standard library is imported.
 """
 
 import json
@@ -18,7 +18,7 @@ _LOG_CHECK_S: Final = 2.0
 
 
 def run(task: dict[str, Any], lock: int) -> str:
-    """Runs the command; why it failed, "" if it did not."""
+    """Run the command; return the reason for its failure, or "" on success."""
     user = task["user"] or {}
     try:
         process = subprocess.Popen(
@@ -32,8 +32,8 @@ def run(task: dict[str, Any], lock: int) -> str:
             group=user.get("gid"),
             extra_groups=user.get("groups"),
         )
-    except OSError as failed:
-        return f"cannot be started: {failed}"
+    except OSError as error:
+        return f"cannot be started: {error}"
     while process.returncode is None:
         with suppress(subprocess.TimeoutExpired):
             process.wait(_LOG_CHECK_S)
@@ -44,13 +44,13 @@ def run(task: dict[str, Any], lock: int) -> str:
 
 
 def bound_log(log: int, bytes_max: int) -> None:
-    """Empties a log that has grown past `bytes_max`. Its writer appends."""
+    """Truncate a log that has grown past `bytes_max`. Its writer must be in append mode."""
     if os.fstat(log).st_size > bytes_max:
         os.ftruncate(log, 0)
 
 
 def main(record: str, lock: int) -> None:
-    """Returns at once; a child that is not the agent's does the work."""
+    """Fork and return at once, so that the command runs under a process that is not the agent's child."""
     task = json.load(sys.stdin)
     if os.fork() == 0:
         reason = run(task, lock)

@@ -1,4 +1,4 @@
-"""The log of a supervised task: its last lines, and each new one, over the change of a file too."""
+"""Reads the log of a supervised task: its last lines, and new lines as they arrive, across log rotation."""
 
 import os
 from pathlib import Path
@@ -9,7 +9,7 @@ _PIECE_BYTES: Final = 1 << 16
 
 
 class Reader:
-    """Begins at the end of what there is; `from_start` at the beginning. Raises PermissionError, as `lines` does."""
+    """Starts at the log's current end, or its beginning with `from_start`. Raises PermissionError, as `lines` does."""
 
     def __init__(self, home: Path, *, from_start: bool = False) -> None:
         self._home = home
@@ -18,7 +18,7 @@ class Reader:
         self._begun = 0 if self._file is None or from_start else self._file.seek(0, os.SEEK_END)
 
     def last(self, count: int) -> list[bytes]:
-        """The last lines before the place where it began, `count` at most."""
+        """Up to `count` lines before the reader's starting position."""
         data = b""
         if self._file is None or not count:
             return []
@@ -32,18 +32,18 @@ class Reader:
             if older is None:
                 continue
             with older:
-                if (inode := os.fstat(older.fileno()).st_ino) not in seen:  # else it has just got another name
+                if (inode := os.fstat(older.fileno()).st_ino) not in seen:  # otherwise it has just been rotated
                     seen.add(inode)
                     data = _backwards(older, older.seek(0, os.SEEK_END), count, data)
         return data.splitlines()[-count:]
 
     def lines(self) -> list[bytes]:
-        """What has come since; the last line once it is complete."""
+        """The lines written since the last call. An incomplete last line is held back."""
         if self._file is None:
             self._file = _open(self._home / LOG)
         data = [self._rest]
         while self._file is not None:
-            following = self._following()  # checked first: what is written until then is in the file that is open
+            following = self._following()  # checked first: all output up to now is then in the open file
             while piece := self._file.read(_PIECE_BYTES):
                 data.append(piece)
             if following is None:
@@ -59,7 +59,7 @@ class Reader:
             file = _open(path)
             if file is None:
                 continue
-            again = self._next_path()  # files get other names at any time
+            again = self._next_path()  # files may be rotated at any time
             if again is not None and again.exists() and again.stat().st_ino == os.fstat(file.fileno()).st_ino:
                 return file
             file.close()
@@ -67,19 +67,19 @@ class Reader:
 
     def _next_path(self) -> Path | None:
         assert self._file is not None
-        mine = os.fstat(self._file.fileno()).st_ino
+        inode = os.fstat(self._file.fileno()).st_ino
         after: Path | None = None
         for path in files(self._home):
             try:
-                if path.stat().st_ino == mine:
+                if path.stat().st_ino == inode:
                     return after
             except FileNotFoundError:
                 continue
             after = path
-        return after  # it is deleted; everything that is there came later, the oldest first
+        return after  # the open file was deleted, so all remaining files are newer: take the oldest
 
     def close(self) -> None:
-        """Ends it."""
+        """Close the open file."""
         if self._file is not None:
             self._file.close()
 

@@ -22,8 +22,8 @@ class PortInUse(LocalError):
 
 
 def choose(wanted: int, exact: bool, previous: int, is_usable: Callable[[int], bool]) -> int:
-    """The port for a new process: `wanted` if it has to be `exact`; otherwise the `previous` one of its instance, or
-    the first from `wanted` upwards, or for 0 a random one outside the kernel's range for outgoing connections. Raises
+    """Choose the port for a new process: `wanted` if `exact`; otherwise the instance's `previous` port, or the first
+    usable one from `wanted` upwards, or, if `wanted` is 0, a random one outside the kernel's ephemeral range. Raises
     PortInUse.
     """
     if wanted and exact:
@@ -44,8 +44,8 @@ def is_free(port: int, address: str = "0.0.0.0") -> bool:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((address, port))
-        except OSError as failed:
-            return failed.errno != errno.EADDRINUSE  # the service may have rights that the agent has not
+        except OSError as error:
+            return error.errno != errno.EADDRINUSE  # the service may have privileges that the agent lacks
     return True
 
 

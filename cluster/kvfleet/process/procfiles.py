@@ -1,4 +1,4 @@
-"""The `release` line of a Procfile: it runs once, to its end, before the agent starts the other lines."""
+"""The `release` line of a Procfile: it runs once, to completion, before the agent starts the other lines."""
 
 import asyncio
 from collections.abc import Iterable
@@ -20,14 +20,14 @@ _POLL_S: Final = 0.05
 
 
 class ReleaseFailed(LocalError):
-    """The release command has not ended with status 0; the message has its last lines."""
+    """The release command did not exit with status 0; the message includes its last lines of output."""
 
     exit_code = 4
 
 
 async def run_release(program: Program, others: Iterable[str], directory: Path, user: str) -> None:
-    """Runs `program`, unless one of the tasks `others` is running: then only the agent is restarting. `directory`: the
-    agent's. Raises ReleaseFailed, BadRequest.
+    """Run `program`, unless one of the tasks `others` is running, which means that only the agent has restarted.
+    `directory` is the agent's directory. Raises ReleaseFailed, BadRequest.
     """
     if any(Supervisor(directory / TASKS).status(task_id).state != "ended" for task_id in others):
         return

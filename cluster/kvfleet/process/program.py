@@ -19,7 +19,7 @@ from kvfleet import limits
 from kvstore.errors import BadRequest
 from kvstore.util.text_files import NotText, text_of
 
-# What a program gets of the agent's variables; among the others may be the agent's own password.
+# The agent's environment variables that a program inherits; the others may include the agent's password.
 _INHERITED: Final = ("PATH", "LANG", "LC_ALL", "LC_CTYPE", "TZ", "TMPDIR")
 _STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH", "KILL")
 _PROCESS_TYPE: Final = re.compile(r"([A-Za-z0-9_-]+):\s*(\S.*)")
@@ -27,11 +27,11 @@ _VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
 class Program(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """A command as text is for the shell; as a list it is run as it is. It finds its port in PORT.
+    """A service's command and limits. A string is run by the shell, a list directly. The port is passed in PORT.
 
-    `user`: as whom. `memory_mib`: a service that uses more is ended and started again; `open_files`: its limit. 0 is no
-    limit. `stop_s`: how long it may take to end after its main process has received `stop_signal`. Its output is kept
-    in `log_files` files of `log_mib`.
+    `user`: the user to run as. `memory_mib`: a service that uses more is restarted. `open_files`: its limit of open
+    files. 0 means no limit. `stop_s`: how long it may take to exit after its main process has received `stop_signal`.
+    Its output is kept in `log_files` files of `log_mib` each.
     """
 
     command: str | tuple[str, ...] = ""
@@ -47,7 +47,7 @@ class Program(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 
 class User(msgspec.Struct, frozen=True):
-    """As whom a program runs, by numbers."""
+    """The numeric user and group ids that a program runs with."""
 
     uid: int
     gid: int
@@ -55,8 +55,8 @@ class User(msgspec.Struct, frozen=True):
 
 
 class Task(msgspec.Struct, frozen=True):
-    """A program as its shim receives it. `digest` stands for its configuration: while it is the same, a process that
-    runs is left alone. `once`: it is not started again when it has ended.
+    """A program as its shim receives it. `digest` is a hash of its configuration: while that is unchanged, a running
+    process is left alone. `once`: it is not restarted after it exits.
     """
 
     digest: str
@@ -75,11 +75,11 @@ class Task(msgspec.Struct, frozen=True):
 
 
 def checked_program(program: Program) -> None:
-    """Raises BadRequest for what cannot be run anywhere."""
+    """Raises BadRequest for a program that no host could run."""
     if not program.command:
         raise BadRequest("a command is missing")
-    if wrong := [name for name in program.env if not _VARIABLE.fullmatch(name)]:
-        raise BadRequest(f"{wrong[0]!r} is not the name of a variable")
+    if invalid := [name for name in program.env if not _VARIABLE.fullmatch(name)]:
+        raise BadRequest(f"{invalid[0]!r} is not the name of a variable")
     texts = (program.directory, program.user, *program.env.values())
     texts += (program.command,) if isinstance(program.command, str) else program.command
     if any("\0" in each for each in texts):
@@ -99,8 +99,8 @@ def checked_program(program: Program) -> None:
 def task_of(
     program: Program, variables: Mapping[str, str], *, user: str, path: Path | None = None, version: object = None
 ) -> Task:
-    """The program as it runs on this host with `variables`, as `user` unless it names one, with the commands of `path`
-    before others. `version`: what else makes it another one. Raises BadRequest.
+    """Build the task that runs `program` on this host with `variables`, as `user` unless the program names one, and
+    with `path` first in PATH. `version` is included in the task's digest. Raises BadRequest.
     """
     checked_program(program)
     account = _account(program.user or user)
@@ -128,19 +128,19 @@ def task_of(
 
 
 def _signal(name: str) -> int:
-    """Raises BadRequest."""
+    """The number of a stop signal. Raises BadRequest."""
     if (short := name.upper().removeprefix("SIG")) not in _STOP_SIGNALS:
         raise BadRequest(f"stop_signal is one of {', '.join(_STOP_SIGNALS)}, not {name!r}")
     return int(signal.Signals[f"SIG{short}"])
 
 
 def user_of(program: Program, user: str) -> User | None:
-    """Whom a program runs as, unless that is the agent's own user. Raises BadRequest."""
+    """The user that a program runs as; None if that is the agent's own user. Raises BadRequest."""
     return _numbers(_account(program.user or user))
 
 
 def _account(name: str) -> pwd.struct_passwd:
-    """Whom a program runs as: the agent itself does, too, unless that is root."""
+    """The account called `name`. The default is the agent's own account, unless that is root."""
     if not name and os.geteuid() == 0:
         raise BadRequest('this agent is root, and runs nothing as root unless told: say as whom, user = "NAME"')
     try:
@@ -162,8 +162,8 @@ def procfile(path: str) -> dict[str, str]:
     """The command of each process type in a Procfile. Raises BadRequest, OSError."""
     try:
         lines = text_of(Path(path).read_bytes()).splitlines()
-    except NotText as wrong:
-        raise BadRequest(f"{path}: {wrong}") from None
+    except NotText as error:
+        raise BadRequest(f"{path}: {error}") from None
     commands: dict[str, str] = {}
     for number, line in enumerate(lines, 1):
         if not line.strip() or line.lstrip().startswith("#"):
@@ -179,5 +179,5 @@ def procfile(path: str) -> dict[str, str]:
 
 
 def shown(task: Task) -> dict[str, Any]:
-    """A task as its shim reads it."""
+    """A task in the JSON form that its shim reads."""
     return {name: msgspec.to_builtins(getattr(task, name)) for name in task.__struct_fields__}

@@ -1,10 +1,10 @@
-"""What this host is to run, made true: processes are started and ended, and stand in the registry as they are.
+"""Reconciles this host's processes with its assignments: starts and stops them, and keeps the registry in step.
 
-1. An instance has a directory before it is registered, and is registered, with its port, before its process is started;
-   so an agent that starts again finds all that was begun.
-2. A process whose assignment is as it was is left alone, whichever agent has started it.
-3. What is to end gets no new requests first, and then has its time for those that it has.
-4. A process is started only on a port that is free, so that its check reaches no other process.
+1. An instance gets its directory, is then registered with its port, and only then is its process started. So a
+   restarted agent finds every instance that was partly started.
+2. A process whose assignment is unchanged is left alone, even if an earlier agent started it.
+3. Before an instance is stopped it is drained: it gets no new requests, and has time to finish those in flight.
+4. A process is started only on a free port, so that its check reaches no other process.
 """
 
 import asyncio
@@ -41,10 +41,10 @@ _PORT_RELEASED_S: Final = 0.2
 
 
 class Assignment(msgspec.Struct, frozen=True):
-    """One instance that this host is to run. `port` 0: any that is free; without `exact_port`: the first free one
-    from `port` upwards. `drain_s`: how long it may take to answer the
-    requests that it has. `path`: the commands of its release, `version`: which one. `lease`: only for as long as
-    `Supervisor.allow_until` says. `extra_ports`: names of further free ports, which its metadata has as port_NAME.
+    """One instance that this host should run. `port`: 0 means any free port; without `exact_port`, the first free one
+    from `port` upwards. `drain_s`: how long it may take to finish its requests in flight. `path`: the directory of its
+    release's executables. `version`: identifies the release. `lease`: it runs only until the time set by
+    `Supervisor.allow_until`. `extra_ports`: names of further free ports, listed in its metadata as port_NAME.
     """
 
     service_name: str
@@ -64,19 +64,19 @@ class Assignment(msgspec.Struct, frozen=True):
 
 
 class Runner:
-    """Runs between `begin` and `end`; what it has started goes on afterwards."""
+    """Runs between `begin` and `end`; the processes that it has started keep running afterwards."""
 
     def __init__(self, agent: Agent, directory: Path, *, user: str = "") -> None:
         """`user`: the user of programs that name none."""
         self.supervisor = Supervisor(directory / TASKS)
         self.problems: dict[str, str] = {}
-        """Why something does not run that should."""
+        """By task id, why a task that should be running is not."""
         self.blocked: dict[str, str] = {}
         """For an instance that waits for its port: the instance of the same service that holds it."""
         self.problem = ""
-        """Why it cannot supervise anything."""
+        """The error that prevents all supervision, if any."""
         self.restarts: Counter[str] = Counter()
-        """How often processes of each service have ended by themselves, as far as this agent has seen."""
+        """How often processes of each service have exited on their own, as far as this agent has seen."""
         self.before_start: Callable[[ServiceInstance, list[int]], Awaitable[None]] | None = None
         """Called with a registered instance and its ports before its process starts; an error prevents the start."""
         self._agent = agent
@@ -85,24 +85,24 @@ class Runner:
         self._turns: dict[str, asyncio.Task[None]] = {}
         self._kept: dict[str, Assignment] = {}
         self._exits: dict[str, int] = {}
-        self._beaten: dict[str, float] = {}
+        self._last_heartbeat_s: dict[str, float] = {}
         self._awake = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
 
     async def begin(self, wanted: Mapping[str, Assignment]) -> None:
-        """Goes on with what runs already, as far as it is `wanted`."""
+        """Start reconciling. Processes that are already running are kept if they are in `wanted`."""
         self.want(wanted)
         self._running = asyncio.create_task(self._run())
 
     async def end(self) -> None:
-        """Harmless when repeated."""
+        """Stop reconciling, and leave the processes running. Idempotent."""
         tasks = [*self._turns.values(), *([self._running] if self._running is not None else [])]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def finish(self) -> None:
-        """Ends everything that runs, and returns when the store has been updated, if it can be reached."""
+        """Stop all processes, and return when the store has been updated, if it is reachable."""
         self.want({})
         while self._turns or any(status.state != "ended" or instance for status, instance in self.tasks().values()):
             await asyncio.sleep(_POLL_S)
@@ -112,16 +112,16 @@ class Runner:
                     await asyncio.sleep(_POLL_S)
 
     def want(self, wanted: Mapping[str, Assignment]) -> None:
-        """From now on this runs here, and nothing else."""
+        """Set the complete list of assignments that this host should run."""
         self._wanted = dict(wanted)
         self._awake.set()
 
     def runs(self, task_id: str) -> bool:
-        """Whether its shim is alive."""
+        """Whether the task's shim is alive."""
         return self.supervisor.status(task_id).state != "ended"
 
     def tasks(self) -> dict[str, tuple[Status, ServiceInstance | None]]:
-        """Everything that runs here or has run, with what the registry has of it."""
+        """Every running or ended task, with its status and its registered instance, if any."""
         instances = {each.id: each for each in self._agent.instances}
         return {task_id: (status, instances.get(task_id)) for task_id, status in self.supervisor.statuses().items()}
 
@@ -131,9 +131,9 @@ class Runner:
             try:
                 self._reconcile()
                 self.problem = ""
-            except Exception as failed:  # a disk that is full for a while must not be the last that this sees
-                fault = f"a fault of the agent: {type(failed).__name__}"
-                problem = str(failed) if isinstance(failed, OSError) else fault
+            except Exception as error:  # a temporary error, such as a full disk, must not end this loop
+                fault = f"a fault of the agent: {type(error).__name__}"
+                problem = str(error) if isinstance(error, OSError) else fault
                 if problem != self.problem:
                     log.exception("cannot supervise", problem=problem)
                 self.problem = problem
@@ -144,11 +144,11 @@ class Runner:
                 pass
 
     def _reconcile(self) -> None:
-        """Begins what is to be done now. Raises OSError."""
+        """Start the actions that bring the tasks in line with the assignments. Raises OSError."""
         tasks = self.tasks()
         for task_id, (status, instance) in tasks.items():
             if task_id not in self._wanted and (status.state != "ended" or instance is not None):
-                self._take_turn(task_id, partial(self._finish, task_id, status, instance))
+                self._start_action(task_id, partial(self._finish, task_id, status, instance))
         for task_id, assignment in self._wanted.items():
             status, instance = tasks.get(task_id, (_ENDED, None))
             settled = status.state != "ended" and self._kept.get(task_id) == assignment
@@ -156,16 +156,16 @@ class Runner:
                 self._update_health(instance, status)
                 if self._has_lost_port(instance, status):
                     log.warning("port taken by another program", task=task_id, port=instance.port)
-                    self._take_turn(task_id, partial(self._finish, task_id, status, instance))
+                    self._start_action(task_id, partial(self._finish, task_id, status, instance))
             else:
-                self._take_turn(task_id, partial(self._ensure_running, task_id, assignment))
+                self._start_action(task_id, partial(self._ensure_running, task_id, assignment))
         for task_id in self.problems.keys() - self._wanted.keys() - self._turns.keys():
             del self.problems[task_id]
             self.blocked.pop(task_id, None)
         self._forget_old(tasks)
 
-    def _take_turn(self, task_id: str, action: Callable[[], Awaitable[None]]) -> None:
-        """One thing at a time is done to each task; what is still to do is done in a later pass."""
+    def _start_action(self, task_id: str, action: Callable[[], Awaitable[None]]) -> None:
+        """Start `action` unless one is already in progress for this task; a later pass picks up the remaining work."""
         if task_id in self._turns:
             return
 
@@ -173,10 +173,10 @@ class Runner:
             try:
                 await action()
                 self.problems.pop(task_id, None)
-            except (KvError, LocalError, OSError) as failed:
-                if self.problems.get(task_id) != str(failed):
-                    log.warning("cannot run", task=task_id, problem=str(failed))
-                self.problems[task_id] = str(failed)
+            except (KvError, LocalError, OSError) as error:
+                if self.problems.get(task_id) != str(error):
+                    log.warning("cannot run", task=task_id, problem=str(error))
+                self.problems[task_id] = str(error)
             except Exception as fault:
                 log.exception("fault", task=task_id)
                 self.problems[task_id] = f"a fault of the agent: {type(fault).__name__}"
@@ -186,7 +186,7 @@ class Runner:
         self._turns[task_id] = asyncio.create_task(turn())
 
     async def _ensure_running(self, task_id: str, assignment: Assignment) -> None:
-        """Rules 1 and 2."""
+        """Create the task's directory, register it, then start its process. Keep a process whose task is unchanged."""
         before = next((each for each in self._agent.instances if each.id == task_id), None)
         status = self.supervisor.status(task_id)
         try:
@@ -206,7 +206,7 @@ class Runner:
         self.supervisor.home(task_id).mkdir(mode=0o700, parents=True, exist_ok=True)
         wanted = ServiceInstance(task_id, assignment.service_name, host, port, 0, *registration)
         instance = await self._agent.register(wanted, trusted=True)
-        if instance.maintenance == _ENDS:  # the agent was killed while it was to end
+        if instance.maintenance == _ENDS:  # the agent was killed while it was draining this instance
             await self._agent.maintain(task_id, "")
         if status.state == "ended":
             if self.before_start is not None:
@@ -216,13 +216,13 @@ class Runner:
         self._kept[task_id] = assignment
 
     def _port(self, task_id: str, assignment: Assignment, before: ServiceInstance | None, status: Status) -> int:
-        """Rule 4. An instance keeps its port if it can. Raises PortInUse."""
+        """Choose a free port for the instance; it keeps its previous port if possible. Raises PortInUse."""
         self.blocked.pop(task_id, None)
         exact = assignment.port if assignment.exact_port else 0
         own = exact or (0 if before is None else before.port)
         if own and (status.state != "ended" or self.supervisor.orphan(task_id) is not None):
             return own
-        # The port of an instance that is between two starts is free for the kernel, but not for another instance.
+        # The kernel considers the port of a restarting instance free, but no other instance may take it.
         holders = {each.port: each for each in self._agent.instances if each.id != task_id and not each.configured}
         if not exact:
             return ports.choose(assignment.port, False, own, lambda port: port not in holders and ports.is_free(port))
@@ -234,13 +234,13 @@ class Runner:
             return ports.choose(
                 exact, True, 0, lambda port: task_id not in self.blocked and ports.is_free(port, address)
             )
-        except ports.PortInUse as held:
-            raise ports.PortInUse(f"{held} by {'another program' if holder is None else holder.id}") from None
+        except ports.PortInUse as error:
+            raise ports.PortInUse(f"{error} by {'another program' if holder is None else holder.id}") from None
 
     def _extra_ports(
         self, assignment: Assignment, port: int, before: ServiceInstance | None, status: Status
     ) -> dict[str, str]:
-        """By their names in the metadata. Those of a process that runs stay."""
+        """The instance's extra ports, by their metadata keys. A running process keeps its ports."""
         names, known = [f"port_{name}" for name in assignment.extra_ports], {} if before is None else before.metadata
         if status.state != "ended" and all(name in known for name in names):
             return {name: known[name] for name in names}
@@ -271,18 +271,18 @@ class Runner:
         """An instance whose process has ended is not healthy until a check passes again. One without a check is
         healthy while its process runs.
         """
-        if (more := status.exits - self._exits.setdefault(instance.id, status.exits)) > 0:
-            self.restarts[instance.service_name] += more
+        if (new_exits := status.exits - self._exits.setdefault(instance.id, status.exits)) > 0:
+            self.restarts[instance.service_name] += new_exits
             self._agent.fail(instance.id, f"its process {status.last}", status.exits)
         self._exits[instance.id] = status.exits
         steady = status.state == "running" and wall_ms() - status.since_ms >= 1000 * limits.FLEET_STEADY_S
         now = asyncio.get_running_loop().time()
-        if instance.check.kind == "ttl" and steady and now - self._beaten.get(instance.id, 0.0) >= _BEAT_S:
+        if instance.check.kind == "ttl" and steady and now - self._last_heartbeat_s.get(instance.id, 0.0) >= _BEAT_S:
             self._agent.beat(instance.id)
-            self._beaten[instance.id] = now
+            self._last_heartbeat_s[instance.id] = now
 
     async def _finish(self, task_id: str, status: Status, instance: ServiceInstance | None) -> None:
-        """Rule 3."""
+        """Drain an instance, stop its process, and deregister it."""
         kept = self._kept.pop(task_id, None)
         if status.state == "running" and instance is not None and instance.check.kind != "ttl":
             await self._agent.maintain(task_id, _ENDS)
@@ -291,7 +291,7 @@ class Runner:
             log.info("ends", task=task_id)
         await self.supervisor.end(task_id)
         self._exits.pop(task_id, None)
-        self._beaten.pop(task_id, None)
+        self._last_heartbeat_s.pop(task_id, None)
         with suppress(NotFound):
             await self._agent.deregister(task_id)
 
@@ -303,7 +303,7 @@ class Runner:
             await asyncio.sleep(0.1)
 
     def _forget_old(self, tasks: Mapping[str, tuple[Status, ServiceInstance | None]]) -> None:
-        """The logs of what has ended are kept for a while."""
+        """Delete the directories and logs of ended tasks, except the latest FLEET_ENDED_KEPT_MAX."""
         ended = [(status.since_ms, task_id) for task_id, (status, _) in tasks.items() if status.state == "ended"]
         for _, task_id in sorted(ended)[: -limits.FLEET_ENDED_KEPT_MAX]:
             if task_id not in self._wanted and task_id not in self._turns:

@@ -1,22 +1,22 @@
-"""The process beside each supervised service: it starts the service, writes its output to files, and starts it again.
+"""The shim: the parent process of a supervised service. It starts the service, logs its output, and restarts it.
 
     python -I -S shim.py DIRECTORY < TASK
 
-DIRECTORY is the task's own; TASK, as JSON, is never on the disk, because its variables may be secret. It imports
-nothing but the standard library, and little of that: there is one for each service.
+DIRECTORY is the task's own directory. TASK is JSON, and is never written to disk because its variables may be secret.
+There is one shim per service, so it imports only a small part of the standard library.
 
-1. The holder of the lock in DIRECTORY is the task's only shim. A second one ends at once, so that an agent that does
-   not know whether it has started one may do so.
-2. A process is recorded before its program begins. What a killed shim has left behind is ended before anything is
-   started, so that there is never a second one.
-3. The output goes through a pipe that only this process reads. It outlives the agent and the service's restarts; a file
-   is replaced by the next at the end of a line.
-4. SIGTERM ends the service, then the shim. The agent's end means nothing to either. The stop signal goes to the main
-   process, which may let its workers finish; to those only if it leaves them behind. After `stop_s` all are killed.
-5. With `lease` the service runs no longer than the time in the file of that name, whatever becomes of the agent.
-6. The shim adopts the service's orphans, so that it also finds processes that have made a session of their own. None
-   of them outlives the main process for longer than rule 4 allows.
-7. With `once` the service is not started again: the shim records its exit status, and ends.
+1. The holder of the lock in DIRECTORY is the task's only shim. A second shim exits at once, so an agent that does not
+   know whether it has started one can safely start another.
+2. A process is recorded before its program starts. Processes left behind by a killed shim are killed before anything is
+   started, so the service never runs twice.
+3. Output goes through a pipe that only the shim reads. The pipe outlives the agent and the service's restarts. Log
+   files are rotated at the end of a line.
+4. SIGTERM stops the service, then the shim. Neither is affected when the agent exits. The stop signal goes to the main
+   process, which may let its workers finish; workers get it only if they are orphaned. After `stop_s` all are killed.
+5. With `lease`, the service runs only until the time in the file `lease`, whatever happens to the agent.
+6. The shim adopts the service's orphans, so it also finds processes that have started a session of their own. None of
+   them outlives the main process for longer than rule 4 allows.
+7. With `once`, the service is not restarted: the shim records its exit status, and exits.
 """
 
 import fcntl
@@ -47,8 +47,8 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 class Log:
-    """The output: `log`, and older parts as `log.1`, `log.2` and so on. No line is parted, unless it is longer than a
-    file may be.
+    """The service's output: `log`, and older parts as `log.1`, `log.2` and so on. A line is never split across files,
+    unless it is longer than a file may be.
     """
 
     def __init__(self, path: str, bytes_max: int, files: int) -> None:
@@ -71,7 +71,7 @@ class Log:
             self._put(data)
 
     def note(self, text: str) -> None:
-        """A line of the shim's own."""
+        """Write a line from the shim itself."""
         self.write(b"\n" * (not self._at_line_end) + f"[agent] {text}\n".encode())
 
     def _open(self) -> None:
@@ -79,7 +79,7 @@ class Log:
         self._size = os.fstat(self._fd).st_size
 
     def _put(self, data: bytes) -> None:
-        """A full disk must not stop the service: what does not fit is counted, and the count written later."""
+        """Append `data`. A full disk must not stop the service: lost bytes are counted, and the count logged later."""
         try:
             if self._lost:
                 notice = b"\n[agent] %d bytes of output are lost: the disk was full\n" % self._lost
@@ -104,21 +104,21 @@ class Log:
                 if os.path.exists(newer):
                     os.rename(newer, older)
             before = self._fd
-            self._open()  # first: without another file the one that is open goes on
+            self._open()  # before the close: if this fails, the open file stays in use
             os.close(before)
         except OSError:
-            self._size = 0  # tried again after as much output
+            self._size = 0  # retry after another `bytes_max` of output
 
 
 class Shim:
-    """One task, from `run` to the end of the process."""
+    """Supervises one task, from `run` until the shim exits."""
 
     def __init__(self, directory: str, task: dict[str, Any]) -> None:
         self._directory = directory
         self._task = task
         self._log = Log(os.path.join(directory, _LOG), task["log_bytes_max"], task["log_files"])
         self._output, self._input = os.pipe()
-        with suppress(OSError):  # the user's pipes hold too much already; it works with less
+        with suppress(OSError):  # the user's pipe quota is used up; a smaller pipe works too
             fcntl.fcntl(self._output, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
         os.set_blocking(self._output, False)
         self._pid = 0
@@ -129,7 +129,7 @@ class Shim:
         self._ending = False
         self._end_requested = False
         self._cause = ""  # why the shim itself has stopped the process
-        self._code: int | None = None  # of a main process that has ended, until its descendants have too
+        self._code: int | None = None  # the main process's exit code, kept until its descendants have exited
         self._signalled: set[int] = set()
         self._status = {
             "task": task["digest"],
@@ -141,7 +141,7 @@ class Shim:
         }
 
     def run(self) -> None:
-        """Returns when the service has ended for good."""
+        """Supervise the service; return when it has exited and will not be restarted."""
         wakeup, woken = os.pipe()
         os.set_blocking(wakeup, False)
         os.set_blocking(woken, False)
@@ -169,7 +169,7 @@ class Shim:
         self._end_requested = True
 
     def _act(self) -> None:
-        """Everything that is due."""
+        """Start, stop or kill the service, as its state, lease and limits require."""
         now = time.monotonic()
         if self._end_requested and not self._ending:
             self._end("asked to end")
@@ -191,7 +191,7 @@ class Shim:
     def _pause_ms(self) -> int:
         due = [at for at in (self._kill_at if self._pid else None, None if self._pid else self._start_at) if at]
         pause_s = min(due) - time.monotonic() if due else 3600.0
-        if self._code is not None:  # no signal says that an orphan has left orphans of its own
+        if self._code is not None:  # no signal arrives when an orphan leaves orphans of its own
             pause_s = min(pause_s, _LEASE_WATCH_S)
         if self._pid and self._task["memory_bytes_max"]:
             pause_s = min(pause_s, _WATCH_S)
@@ -211,7 +211,7 @@ class Shim:
             self._kill_at = time.monotonic() + self._task["stop_s"]
 
     def _kill_all(self) -> None:
-        """Repeated until nothing is left: a process may fork meanwhile."""
+        """Kill the service and its descendants. Repeated until none is left, since a process may fork meanwhile."""
         kill(self._pid, signal.SIGKILL)
         for pid in descendants(os.getpid())[1:]:
             send(pid, signal.SIGKILL)
@@ -236,7 +236,7 @@ class Shim:
             os.setsid()
             os.write(set_ready, b".")
             if os.read(go, 1) != b".":
-                os._exit(_CANNOT_START)  # the shim has ended before this was recorded
+                os._exit(_CANNOT_START)  # the shim died before recording this process
             execute(self._task, self._input)
         os.close(set_ready)
         os.close(go)
@@ -249,7 +249,7 @@ class Shim:
         os.close(set_go)
 
     def _reap(self) -> None:
-        """Collects the processes that have ended; the service has ended with the last of them."""
+        """Reap the processes that have exited; the service has ended once the last one has."""
         with suppress(ChildProcessError):
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == self._pid:
@@ -261,7 +261,7 @@ class Shim:
         if not orphans:
             kill(self._pid, signal.SIGKILL)
             self._ended(self._code)
-        elif self._kill_at is None:  # a crash: nothing of it may hold a port or a lock at the next start
+        elif self._kill_at is None:  # a crash: no leftover process may hold a port or a lock at the next start
             self._kill_all()
         else:
             for pid in orphans - self._signalled:
@@ -270,25 +270,29 @@ class Shim:
 
     def _ended(self, code: int) -> None:
         self._copy()
-        how = self._cause or (f"ended with status {code}" if code >= 0 else f"ended by {signal_name(-code)}")
+        reason = self._cause or (f"ended with status {code}" if code >= 0 else f"ended by {signal_name(-code)}")
         if time.monotonic() - self._since >= _STEADY_S:
             self._backoff_s = _BACKOFF_S_MIN
         self._pid, self._kill_at, self._code, self._cause, self._signalled = 0, None, None, "", set()
         self._status["process"] = None
         if self._task.get("once") and not self._ending:
             self._ending = True
-            self._status |= {"last": how, "code": code if code >= 0 else _SIGNALLED - code}
+            self._status |= {"last": reason, "code": code if code >= 0 else _SIGNALLED - code}
         elif self._ending:
-            self._log.note(how)
+            self._log.note(reason)
         else:
-            self._log.note(f"{how}; starts again in {self._backoff_s:g} s")
+            self._log.note(f"{reason}; starts again in {self._backoff_s:g} s")
             self._start_at = time.monotonic() + self._backoff_s
             self._backoff_s = min(2 * self._backoff_s, _BACKOFF_S_MAX)
-            self._status |= {"exits": self._status["exits"] + 1, "last": how, "since_ms": time.time_ns() // 1_000_000}
+            self._status |= {
+                "exits": self._status["exits"] + 1,
+                "last": reason,
+                "since_ms": time.time_ns() // 1_000_000,
+            }
             self._write_status()
 
     def _copy(self) -> None:
-        """What is in the pipe, at most as much as fits into it: who prints without pause is still watched."""
+        """Copy at most one pipeful of output to the log, so that endless output cannot block supervision."""
         for _ in range(16):
             try:
                 self._log.write(os.read(self._output, _PIPE_BYTES // 16))
@@ -296,22 +300,23 @@ class Shim:
                 return
 
     def _write_status(self) -> bool:
-        """No fsync: after a loss of power none of it would be true. False if the disk takes nothing: then nothing may
-        begin, because a second one might be started some day. What waits to begin ends by itself.
+        """Write the status file. No fsync: after a power loss its content would be stale anyway. Returns False if the
+        write fails. The service must then not start, because an unrecorded process could later be started twice; the
+        forked child that is waiting to start exits on its own.
         """
         path = os.path.join(self._directory, _STATUS)
         try:
             with open(path + ".new", "w") as file:
                 json.dump(self._status, file)
             os.rename(path + ".new", path)
-        except OSError as failed:
-            self._log.note(f"{path}: {failed.strerror}")
+        except OSError as error:
+            self._log.note(f"{path}: {error.strerror}")
             return False
         return True
 
 
 def execute(task: dict[str, Any], output: int) -> NoReturn:
-    """Becomes the service."""
+    """Replace this process with the service's command."""
     try:
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         os.dup2(output, 1)
@@ -325,21 +330,21 @@ def execute(task: dict[str, Any], output: int) -> NoReturn:
         os.chdir(task["directory"])
         os.umask(0o022)
         os.execvpe(task["command"][0], task["command"], task["env"])
-    except (OSError, ValueError) as failed:
-        why = (failed.strerror or failed) if isinstance(failed, OSError) else failed
+    except (OSError, ValueError) as error:
+        why = (error.strerror or error) if isinstance(error, OSError) else error
         os.write(2, f"[agent] cannot start {task['command'][0]}: {why}\n".encode())
     finally:
         os._exit(_CANNOT_START)
 
 
 def kill(pid: int, number: signal.Signals) -> None:
-    """To the whole session that `pid` leads."""
-    with suppress(ProcessLookupError, PermissionError):  # what has become root by itself ends when it likes
+    """Send a signal to the process group that `pid` leads."""
+    with suppress(ProcessLookupError, PermissionError):  # a process that has become root cannot be signalled
         os.killpg(pid, number)
 
 
 def send(pid: int, number: int) -> bool:
-    """To one process; False if that is not possible."""
+    """Send a signal to one process; False if that is not possible."""
     try:
         os.kill(pid, number)
     except (ProcessLookupError, PermissionError):
@@ -348,12 +353,12 @@ def send(pid: int, number: int) -> bool:
 
 
 def signal_name(number: int) -> str:
-    """Real-time signals have none of their own."""
+    """The name of a signal, or "signal N" for real-time signals, which have none."""
     return signal.Signals(number).name if number in {*signal.Signals} else f"signal {number}"
 
 
 def adopt_orphans() -> None:
-    """Rule 6. A Python without ctypes still finds the processes of the service's own session."""
+    """Become the parent of the service's orphans. Without ctypes, only those in the service's session are found."""
     with suppress(ImportError, OSError, AttributeError):
         import ctypes
 
@@ -361,7 +366,7 @@ def adopt_orphans() -> None:
 
 
 def identity(pid: int) -> list[Any] | None:
-    """A process by more than its number, as kvcluster.processes has it."""
+    """A process's pid, start time and boot id, as in kvcluster.processes: the pid alone may be reused."""
     try:
         with open(f"/proc/{pid}/stat", errors="replace") as stat, open("/proc/sys/kernel/random/boot_id") as boot:
             return [pid, int(stat.read().rpartition(")")[2].split()[19]), boot.read().strip()]
@@ -370,16 +375,16 @@ def identity(pid: int) -> list[Any] | None:
 
 
 def memory_bytes(pid: int, limit: int) -> int:
-    """What a process and its descendants have in memory. What they share is counted once only if it matters, because
-    the kernel takes long to compute that.
+    """The memory use of a process and its descendants. Shared pages are counted once (PSS) only if the sum of RSS
+    exceeds `limit`, because the kernel is slow to compute PSS.
     """
-    every = descendants(pid)
-    simply = sum(resident(each) for each in every)
-    return simply if simply <= limit else sum(proportional(each) for each in every)
+    pids = descendants(pid)
+    rss = sum(resident(each) for each in pids)
+    return rss if rss <= limit else sum(proportional(each) for each in pids)
 
 
 def descendants(pid: int) -> list[int]:
-    """The process and all below it."""
+    """The pids of a process and all its descendants."""
     tree = [pid]
     for each in tree:
         tree += children(each)
@@ -387,7 +392,7 @@ def descendants(pid: int) -> list[int]:
 
 
 def children(pid: int) -> list[int]:
-    """The processes directly below one."""
+    """The pids of a process's direct children."""
     pids: list[int] = []
     with suppress(OSError):  # it has just ended
         for thread in os.listdir(f"/proc/{pid}/task"):
@@ -397,7 +402,7 @@ def children(pid: int) -> list[int]:
 
 
 def resident(pid: int) -> int:
-    """All that it has in memory, in bytes."""
+    """The resident set size (RSS) of a process, in bytes."""
     try:
         with open(f"/proc/{pid}/statm") as statm:
             return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
@@ -406,7 +411,7 @@ def resident(pid: int) -> int:
 
 
 def proportional(pid: int) -> int:
-    """Its share of what it has in memory, in bytes; all of that where the share may not be read."""
+    """The proportional set size (PSS) of a process, in bytes; its RSS if the PSS cannot be read."""
     try:
         with open(f"/proc/{pid}/smaps_rollup") as rollup:
             return next((int(line.split()[1]) << 10 for line in rollup if line.startswith("Pss:")), 0)
@@ -415,7 +420,7 @@ def proportional(pid: int) -> int:
 
 
 def lease_s(directory: str) -> float:
-    """For how long the host may still run it."""
+    """The seconds left on the task's lease."""
     try:
         with open(os.path.join(directory, _LEASE)) as file:
             return float(file.read()) - time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -424,21 +429,21 @@ def lease_s(directory: str) -> float:
 
 
 def end_left_behind(directory: str, wait: Callable[[float], None]) -> None:
-    """Rule 2, for a shim that was killed."""
+    """Kill the processes that a killed shim has left behind, so that the service never runs twice."""
     try:
         with open(os.path.join(directory, _STATUS)) as file:
-            left = json.load(file)["process"]
+            process = json.load(file)["process"]
     except (OSError, ValueError, KeyError, TypeError):
         return
-    while left is not None and identity(left[0]) == left and not is_zombie(left[0]):
-        for pid in descendants(left[0]):
+    while process is not None and identity(process[0]) == process and not is_zombie(process[0]):
+        for pid in descendants(process[0]):
             send(pid, signal.SIGKILL)
-        kill(left[0], signal.SIGKILL)
+        kill(process[0], signal.SIGKILL)
         wait(0.01)
 
 
 def is_zombie(pid: int) -> bool:
-    """Whether it has ended, and its parent has not collected it."""
+    """Whether a process has exited and its parent has not reaped it."""
     try:
         with open(f"/proc/{pid}/stat", errors="replace") as stat:
             return stat.read().rpartition(")")[2].split()[0] in "ZXx"
@@ -447,7 +452,7 @@ def is_zombie(pid: int) -> bool:
 
 
 def main(directory: str) -> None:
-    """The whole life of the process."""
+    """Read the task, take the directory's lock, and supervise the service until it ends."""
     try:
         task = json.load(sys.stdin)
     except ValueError:
@@ -457,9 +462,9 @@ def main(directory: str) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return
-    nowhere = os.open(os.devnull, os.O_RDWR)
+    devnull = os.open(os.devnull, os.O_RDWR)
     for number in range(3):
-        os.dup2(nowhere, number)
+        os.dup2(devnull, number)
     end_left_behind(directory, time.sleep)
     adopt_orphans()
     Shim(directory, task).run()

@@ -1,8 +1,8 @@
-"""What runs on this host under supervision: one directory and one shim (`kvfleet.process.shim`) for each task.
+"""The supervised tasks of this host: one directory and one shim (`kvfleet.process.shim`) for each task.
 
-Everything is read from the directories, so that an agent that starts goes on with what it finds: processes, their
-restarts and their logs are the shims'. A task is known by its id; where it is unknown whether a shim was started,
-another one is harmless.
+All state is read from the directories, so a restarted agent resumes from what it finds there: the shims own the
+processes, their restarts and their logs. A task is identified by its id. If it is unknown whether a shim was started,
+starting another one is harmless.
 """
 
 import asyncio
@@ -34,9 +34,9 @@ _POLL_S: Final = 0.05
 
 
 class Status(NamedTuple):
-    """A task as it is now. `state`: its shim is "starting", its process "running", or "waiting" to be started again; or
-    the task has "ended". `exits`: how often its process has ended by itself, `last`: how. `code`: the exit status of a
-    task that runs once, as a shell has it.
+    """The current status of a task. `state`: its shim is "starting", its process is "running" or "waiting" for a
+    restart, or the task has "ended". `exits`: how often its process has exited on its own. `last`: how it last exited.
+    `code`: the exit status of a task that runs once, as a shell reports it.
     """
 
     state: Literal["starting", "running", "waiting", "ended"]
@@ -48,8 +48,8 @@ class Status(NamedTuple):
     code: int | None = None
 
 
-class _Written(msgspec.Struct):
-    """The status file of a shim; also one of another version, so that nothing here may be renamed."""
+class _StatusFile(msgspec.Struct):
+    """The status file of a shim. The shim may be of another version, so no field may be renamed."""
 
     task: str
     shim: Process
@@ -72,7 +72,7 @@ class Supervisor:
         return {task_id: self.status(task_id) for task_id in self._ids()}
 
     def status(self, task_id: str) -> Status:
-        """The task as it is now."""
+        """The current status of a task."""
         child = self._children.get(task_id)
         if child is not None and child.poll() is not None:
             del self._children[task_id]
@@ -117,7 +117,7 @@ class Supervisor:
         return written is not None and processes.send(written.shim, signal.SIGTERM)
 
     async def end(self, task_id: str) -> None:
-        """Ends a task, and returns when nothing of it runs any more."""
+        """Stop a task, and return when all its processes have exited."""
         while self.status(task_id).state != "ended":
             self.request_end(task_id)
             await asyncio.sleep(_POLL_S)
@@ -132,13 +132,14 @@ class Supervisor:
         return None if processes.state(written.process) == "dead" else written.process
 
     def forget(self, task_id: str) -> bool:
-        """Removes the directory of a task that has ended, its logs with it. False if a shim has it."""
+        """Remove the directory of an ended task, including its logs. False if a shim holds its lock."""
         try:
             lock = os.open(self.home(task_id) / _LOCK, os.O_RDWR | os.O_CREAT, 0o600)
         except FileNotFoundError:
             return True
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # a shim that is just beginning finds it taken, and ends
+            # a shim that is just starting finds the lock taken, and exits
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             shutil.rmtree(self.home(task_id), ignore_errors=True)
         except BlockingIOError:
             return False
@@ -147,7 +148,7 @@ class Supervisor:
         return True
 
     def allow_until(self, task_id: str, boot_s: float) -> None:
-        """A task with a lease may run until then, by the clock that counts from the machine's start."""
+        """Allow a task with a lease to run until `boot_s`, a time on CLOCK_BOOTTIME."""
         path = self.home(task_id) / _LEASE
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomically(path, repr(boot_s), durable=False)
@@ -162,8 +163,8 @@ class Supervisor:
         except FileNotFoundError:
             return []
 
-    def _written(self, task_id: str) -> _Written | None:
+    def _written(self, task_id: str) -> _StatusFile | None:
         try:
-            return msgspec.json.decode((self.home(task_id) / _STATUS).read_bytes(), type=_Written)
+            return msgspec.json.decode((self.home(task_id) / _STATUS).read_bytes(), type=_StatusFile)
         except (OSError, msgspec.DecodeError):
-            return None  # nothing yet, or what a loss of power has left of it
+            return None  # not written yet, or damaged by a power loss

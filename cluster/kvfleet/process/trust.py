@@ -1,5 +1,5 @@
-"""What a host refuses, whatever the store says: to run anything where everybody may write, and to run something as root
-unless its own file says so.
+"""Safety checks that the store cannot override: a host runs nothing for a store that anyone may write to, and nothing
+as root unless the host's own configuration file allows it.
 """
 
 import ipaddress
@@ -12,9 +12,9 @@ from kvstore.errors import BadRequest, LocalError
 
 
 async def check_store(client: AsyncClient) -> None:
-    """Raises LocalError unless the store knows who writes, or all of it is on this machine."""
+    """Raises LocalError unless the store has authentication enabled, or runs entirely on this machine."""
     members = (await client.cluster_document())["members"]
-    addresses = [member[door] for member in members for door in ("http", "peer") if member.get(door)]
+    addresses = [member[kind] for member in members for kind in ("http", "peer") if member.get(kind)]
     if all(_is_loopback(each) for each in (*addresses, *client.endpoints)):
         return
     if not (await client.auth_status())["enabled"]:
@@ -22,7 +22,7 @@ async def check_store(client: AsyncClient) -> None:
 
 
 def check_user(program: Program, user: str) -> None:
-    """`user`: as whom the host's own file has programs run. Raises BadRequest for one that names root itself."""
+    """Raises BadRequest if `program` asks for root and `user`, the default in the host's own file, is not root."""
     if _is_root(program.user) and not _is_root(user):
         raise BadRequest(f"this host runs nothing as {program.user} unless its own file says so")
 

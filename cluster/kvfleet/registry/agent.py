@@ -1,13 +1,13 @@
-"""The agent of one host: what is registered on it, its health, and what is published to the store.
+"""The agent of one host: it registers instances, checks their health, and publishes them to the store.
 
-1. A registration or deregistration is acknowledged once it is on this host's disk. It is published as soon as the
-   store can be reached, as the state at that moment, not as each step on the way.
-2. The host's row is written only if it has changed, at most five times a second, and on two conditions: the lease of
-   this host is this agent's, and the row is as this agent left it. So an agent that was replaced, or stood still,
+1. A registration or deregistration is acknowledged once it is on this host's disk. As soon as the store is reachable,
+   the current state is published; intermediate states are not.
+2. The host's row is written only if it has changed, at most five times a second, and on two conditions: this agent
+   holds the host's lease, and the row is unchanged since this agent's last write. So a replaced or paused agent
    overwrites nothing.
-3. If the row differs, it was edited while this agent was down: instances that it lacks were deregistered and stay so,
-   and its maintenance marks apply.
-4. The lease outlives the agent: one that restarts in time keeps it, without any change in the store.
+3. If the row differs, it was edited while this agent was down: instances missing from it stay deregistered, and its
+   maintenance marks apply.
+4. The lease outlives the agent: an agent that restarts in time keeps it, without any change in the store.
 """
 
 import asyncio
@@ -55,21 +55,19 @@ _RETRY_S: Final = 1.0
 
 
 class Published(msgspec.Struct, frozen=True):
-    """What this agent wrote last: the revision of the row, and which instances were in it, each with its creation and
-    its maintenance.
-    """
+    """This agent's last write: the row's revision, and each instance's creation time and maintenance reason."""
 
     revision: int = 0
     instances: dict[str, tuple[int, str]] = {}
 
     @classmethod
     def of(cls, revision: int, row: HostInstances) -> "Published":
-        """The row at its revision."""
+        """Summarize a row that was written at `revision`."""
         return cls(revision, {each.id: (each.created_at_ms, each.maintenance) for each in row.instances})
 
 
 class State(msgspec.Struct):
-    """What is on the disk of this host."""
+    """The agent's persistent state on this host's disk."""
 
     agent: str
     lease: int = 0
@@ -78,7 +76,7 @@ class State(msgspec.Struct):
 
 
 class Remembered(msgspec.Struct, frozen=True):
-    """The registry as it was last, for an agent that starts while the store cannot be reached."""
+    """The last saved copy of the registry, for an agent that starts while the store is unreachable."""
 
     hosts: dict[str, Host]
     placed: dict[str, HostInstances]
@@ -87,29 +85,29 @@ class Remembered(msgspec.Struct, frozen=True):
 
 
 class Part(Protocol):
-    """Something that runs beside the agent."""
+    """A component that runs in the agent's process and reports its current problem."""
 
     problem: str
 
 
 class Agent:
-    """Runs between `begin` and `end`. `registry` answers at any time."""
+    """Runs between `begin` and `end`. `registry` can be queried at any time."""
 
     def __init__(
         self, client: AsyncClient, directory: Path, *, name: str, address: str, roles: Roles | None = None
     ) -> None:
-        """`address`: where other hosts reach this one. Raises BadRequest for a name that is none."""
+        """`address`: where other hosts reach this one. Raises BadRequest for an invalid name."""
         self.name = checked_host(name)
         self.address = address
         self._roles = roles or Roles()
         self.problems: dict[str, str] = {}
-        """Why the store does not know this host as it is now, or this agent the others; empty if all is well."""
+        """The last error of each background task that syncs with the store; empty if there is none."""
         self.alive_until_boot_s = 0.0
-        """Until then the store takes this host to be alive, by the clock that counts from the machine's start."""
+        """The time, on CLOCK_BOOTTIME, until which the store considers this host alive."""
         self.name_conflict = ""
         """Set while another agent is alive under this host's name; nothing can be registered then."""
         self.parts: list[Part] = []
-        """What else this host does, each with its problem, if any."""
+        """The other components of this host, each with its problem, if any."""
         self.redact: Callable[[ServiceInstance, str], str] = _without_details
         """Removes secrets from the reason why an instance is unhealthy, before that is kept or published."""
         self._client = client
@@ -122,7 +120,7 @@ class Agent:
         self._checker = Checker()
         self._changed = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
-        self._disk = ThreadPoolExecutor(1)  # one after the other, also for callers that were cancelled
+        self._disk = ThreadPoolExecutor(1)  # one thread keeps writes in order, even if a caller is cancelled
         self._hosts: Cache[Host] = hosts_of(client).cache()
         self._placed: Cache[HostInstances] = instances_of(client).cache()
         self._remembered = self._remembered_ms = 0
@@ -133,13 +131,13 @@ class Agent:
 
     @property
     def id(self) -> str:
-        """The same for as long as its directory is there."""
+        """The agent's id, which is stable for as long as its directory exists."""
         return self._state.agent
 
-    # -- its life
+    # -- lifecycle
 
     async def begin(self) -> None:
-        """Goes on with what is on the disk, and begins to talk to the store, whether it can be reached or not."""
+        """Resume from the state on disk and start the background tasks, whether or not the store is reachable."""
         self._directory.mkdir(parents=True, exist_ok=True)
         self._state = _read(self._directory / _STATE, State) or self._state
         if (remembered := _read(self._directory / _REGISTRY, Remembered)) is not None:
@@ -159,9 +157,7 @@ class Agent:
             self._tasks.append(asyncio.create_task(self._repeat(work, every_s)))
 
     async def end(self) -> None:
-        """Stops, and leaves everything as it is: what runs here goes on, and the lease has its time. Harmless when
-        repeated.
-        """
+        """Stop the agent. Instances keep running, and the lease is left to expire. Idempotent."""
         if not self._tasks:
             return
         tasks, self._tasks = [*self._tasks, *self._checks.values()], []
@@ -176,26 +172,26 @@ class Agent:
         self._disk.shutdown()
 
     async def _repeat(self, work: Callable[[], Coroutine[None, None, None]], every_s: float) -> None:
-        """Does `work` with pauses of up to `every_s`, shorter ones where it failed."""
+        """Run `work` repeatedly, pausing up to `every_s` after a success and up to `_RETRY_S` after a failure."""
         while True:
             try:
                 await work()
                 self.problems.pop(work.__name__, None)
-                await asyncio.sleep(every_s * random.uniform(0.8, 1.0))  # not all hosts at once
-            except Exception as failed:  # a disk that is full is not so for ever, and a fault here ends nothing else
-                problem = str(failed)
-                if not isinstance(failed, KvError | LocalError | OSError):
-                    problem = f"a fault of the agent: {type(failed).__name__}"
+                await asyncio.sleep(every_s * random.uniform(0.8, 1.0))  # jitter, to spread the hosts' requests
+            except Exception as error:  # a full disk is temporary, and a bug here must not stop other tasks
+                problem = str(error)
+                if not isinstance(error, KvError | LocalError | OSError):
+                    problem = f"a fault of the agent: {type(error).__name__}"
                     if self.problems.get(work.__name__) != problem:
                         log.exception("fault")
                 self.problems[work.__name__] = problem
                 await asyncio.sleep(random.uniform(_RETRY_S / 2, _RETRY_S))
 
-    # -- what runs here
+    # -- local instances
 
     @property
     def instances(self) -> list[ServiceInstance]:
-        """What is registered on this host, each as it is now."""
+        """The instances registered on this host, with their current health."""
         return [
             msgspec.structs.replace(each, health_status=self._health[each.id].status)
             for each in self._state.instances.values()
@@ -203,7 +199,7 @@ class Agent:
 
     @property
     def lease(self) -> int:
-        """That of this host, 0 before there was one."""
+        """This host's lease, or 0 before the first one is granted."""
         return self._state.lease
 
     @property
@@ -212,8 +208,8 @@ class Agent:
         return self._state.published.instances.keys() == self._state.instances.keys()
 
     async def register(self, instance: ServiceInstance, *, trusted: bool = False) -> ServiceInstance:
-        """Registers an instance, in place of one with the same id; as it is then. `trusted`: it is from this host's own
-        configuration, and may be checked by a command. Raises BadRequest, Overloaded.
+        """Register an instance, replacing any with the same id, and return it as registered. `trusted`: it comes from
+        this host's own configuration, so its check may be a command. Raises BadRequest, Overloaded.
         """
         checked(instance)
         if self.name_conflict and not trusted:
@@ -237,7 +233,7 @@ class Agent:
             maintenance="" if before is None else before.maintenance,
             restarts=0 if before is None else before.restarts,
         )
-        # In one go: an instance that is missing for a moment gets no requests for as long.
+        # Replace it in one step: an instance that is briefly missing would get no requests during that time.
         self._state.instances[instance.id] = instance
         if before is None or not same_address or before.check != instance.check:
             self._stop_check(instance.id)
@@ -247,7 +243,7 @@ class Agent:
         return instance
 
     async def deregister(self, instance_id: str) -> None:
-        """Raises NotFound."""
+        """Remove an instance from this host. Raises NotFound."""
         if instance_id not in self._state.instances:
             raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
         self._forget(instance_id)
@@ -255,7 +251,7 @@ class Agent:
         self._changed.set()
 
     async def maintain(self, instance_id: str, reason: str) -> ServiceInstance:
-        """In maintenance for `reason`, so that it gets no requests; or not any more, for "". Raises NotFound."""
+        """Put an instance in maintenance, where it gets no requests; an empty `reason` ends that. Raises NotFound."""
         instance = self._state.instances.get(instance_id)
         if instance is None:
             raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
@@ -265,9 +261,7 @@ class Agent:
         return next(each for each in self.instances if each.id == instance_id)
 
     def beat(self, instance_id: str, problem: str | None = None) -> None:
-        """A heartbeat of an instance that is checked by them, or its own report of a problem. Raises
-        NotFound, BadRequest.
-        """
+        """Record a heartbeat or a self-reported problem for a TTL check. Raises NotFound, BadRequest."""
         instance = self._state.instances.get(instance_id)
         if instance is None:
             raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
@@ -277,7 +271,7 @@ class Agent:
         self._beats[instance_id].set()
 
     def fail(self, instance_id: str, problem: str, restarts: int = 0) -> None:
-        """The process of an instance has ended: from now on it is like a new one, healthy once a check has said so."""
+        """Record that an instance's process has exited. Like a new instance, it is healthy once a check passes."""
         self._stop_check(instance_id)
         health = HealthStatus(HealthState.UNKNOWN, wall_ms(), shortened(problem))
         instance = msgspec.structs.replace(self._state.instances[instance_id], health_status=health, restarts=restarts)
@@ -286,7 +280,7 @@ class Agent:
         self._changed.set()
 
     def _start_check(self, instance: ServiceInstance, *, anew: bool = False) -> None:
-        """`anew`: nothing has checked it in this way before, so that the first success is enough."""
+        """`anew`: this check is new for the instance, so the first success makes it healthy."""
         health = self._health[instance.id] = Health(instance.check, instance.health_status, wall_ms, anew=anew)
         if instance.check.kind == "none":
             health.note(None)
@@ -330,28 +324,28 @@ class Agent:
     # -- publishing
 
     async def _stay_known(self) -> None:
-        """Keeps the host's lease, or gets another one, with the row that says that this agent is alive."""
+        """Renew the host's lease or get a new one, and keep the row that marks this agent as alive up to date."""
         table, lease = hosts_of(self._client), self._state.lease
         sent_s = time.clock_gettime(time.CLOCK_BOOTTIME)
-        alive = lease in (await self._client.keep_alive([lease])).leases if lease else False
-        if alive:
+        lease_alive = lease in (await self._client.keep_alive([lease])).leases if lease else False
+        if lease_alive:
             self.alive_until_boot_s = sent_s + limits.FLEET_LEASE_S
         row = self._hosts.get(self.name)
-        if alive and self._is_current(row):
+        if lease_alive and self._is_current(row):
             return
-        known = await table.get(self.name)
-        if alive and self._is_current(known):
+        stored = await table.get(self.name)
+        if lease_alive and self._is_current(stored):
             return
-        if known is not None and known.row.agent != self._state.agent:
-            conflict = f"another agent is alive by the name {self.name}, at {known.row.address}"
+        if stored is not None and stored.row.agent != self._state.agent:
+            conflict = f"another agent is alive by the name {self.name}, at {stored.row.address}"
             if not self.name_conflict:
                 log.error("name in use", problem=f"{conflict}; no other host sees what runs here")
             self.name_conflict = f"{conflict}: give one of them another name"
             raise LocalError(self.name_conflict)
         self.name_conflict = ""
-        if not alive:
+        if not lease_alive:
             lease = await self._client.grant(limits.FLEET_LEASE_S)
-        unchanged = txn.mod_revision(table.key(self.name)) == (0 if known is None else known.revision)
+        unchanged = txn.mod_revision(table.key(self.name)) == (0 if stored is None else stored.revision)
         if (await self._client.txn([unchanged], [table.step(self.name, self._host(), lease=lease)])).succeeded:
             self._state.lease = lease
             self.alive_until_boot_s = sent_s + limits.FLEET_LEASE_S
@@ -365,31 +359,31 @@ class Agent:
         return msgspec.structs.replace(entry.row, started_at_ms=self._started_ms) == self._host()
 
     async def _publish(self) -> None:
-        """Rule 2."""
+        """Write the host's row if it has changed, provided this agent holds the lease and was the row's last writer."""
         await self._changed.wait()
         self._changed.clear()
         self._update_registry({}, {}, {self.name})
         if not self._followed or not self._state.lease:
-            return  # both will set it again
+            return  # `_follow` and `_stay_known` set `_changed` again
         published, entry = self._state.published, self._placed.get(self.name)
         if self._placed.revision < published.revision:
-            return  # the cache has not seen yet what was written last; it sets it when it has
+            return  # the cache has not seen the last write yet; `_changed` is set when it does
         row = self._row()
         if entry is None and not row.instances:
             return
         if entry is not None and entry.revision == published.revision and entry.row == row:
             return
         table = instances_of(self._client)
-        mine = txn.lease(hosts_of(self._client).key(self.name)) == self._state.lease
+        holds_lease = txn.lease(hosts_of(self._client).key(self.name)) == self._state.lease
         unchanged = txn.mod_revision(table.key(self.name)) == published.revision
         try:
             events = change_events(self.name, None if entry is None else entry.row, row)
-            done = await self._writer.write([mine, unchanged], [table.step(self.name, row)], events)
+            result = await self._writer.write([holds_lease, unchanged], [table.step(self.name, row)], events)
         except (KvError, LocalError):
             self._changed.set()
             raise
-        if done.succeeded:
-            self._state.published = Published.of(done.revision, row)
+        if result.succeeded:
+            self._state.published = Published.of(result.revision, row)
         else:
             await self._adopt()
             self._changed.set()
@@ -402,8 +396,8 @@ class Agent:
         return HostInstances(tuple(sorted(self.instances, key=lambda each: each.id)))
 
     async def _adopt(self) -> None:
-        """Rule 3. A row that is gone, or older than what was written, is that of a store that was restored: nothing
-        was deregistered.
+        """Apply the deregistrations and maintenance marks that others have written to this host's row. A row that is
+        missing, or older than the last write, means that the store was restored: nothing was deregistered.
         """
         entry = await instances_of(self._client).get(self.name)
         published, row = self._state.published, HostInstances(()) if entry is None else entry.row
@@ -424,8 +418,8 @@ class Agent:
 
     @property
     def up_to_date(self) -> bool:
-        """False from the start of an agent until it has reached the store: what it remembers may lack the last changes
-        that the previous agent had received.
+        """False from the agent's start until it has reached the store: its saved registry may lack the last changes
+        that the previous agent received.
         """
         return self._followed or not self._state.lease
 
@@ -435,7 +429,7 @@ class Agent:
         return self._followed or bool(self._remembered_ms)
 
     def age_s(self) -> float:
-        """How old the answers of `registry` may be."""
+        """The maximum staleness of `registry`, in seconds."""
         if self._followed:
             return max(self._hosts.age_s(), self._placed.age_s())
         return max(0.0, (wall_ms() - self._remembered_ms) / 1000) if self._remembered_ms else float("inf")
@@ -450,7 +444,7 @@ class Agent:
                 raise
             self._followed = True
             if self._placed.revision < self._state.published.revision:
-                self._state.published = Published()  # another store, or one that was put back
+                self._state.published = Published()  # a different store, or one that was restored
             self._on_change({*self.registry.hosts, *self.registry.silent, *self._hosts, *self._placed, self.name})
         for host in self.registry.forget_old():
             log.warning("host forgotten", host=host, silent_s=limits.FLEET_FORGET_S)
@@ -465,15 +459,15 @@ class Agent:
             self._changed.set()
 
     def _update_registry(self, hosts: dict[str, Host], placed: dict[str, HostInstances], changed: set[str]) -> None:
-        """Of its own host the agent goes by what it knows itself, which the store may not have yet."""
+        """Update `registry`. For its own host the agent uses its local state, which the store may not have yet."""
         if self.name in changed:
             hosts[self.name], placed[self.name] = self._host(), self._row()
         self.registry.update(hosts, placed, max(self._hosts.revision, self._placed.revision), changed)
 
-    # -- the disk
+    # -- persistence
 
     async def _save(self) -> None:
-        """The state is on the disk when this returns."""
+        """Write the state to disk, and return once it is there."""
         self._state.instances = {each.id: each for each in self.instances}
         self._unsaved = True
         await self._write(_STATE, self._state)
@@ -497,12 +491,12 @@ class Agent:
 
 
 def _without_details(instance: ServiceInstance, problem: str) -> str:
-    """Checks resume before the secrets of deployed instances are known again."""
+    """The default redaction: hide a deployed instance's problem, as checks resume before its secrets are loaded."""
     return "fails its health check" if {"release", "version"} <= instance.metadata.keys() else problem
 
 
 def _same(before: ServiceInstance, now: ServiceInstance) -> bool:
-    """Whether a registration only repeats the present one: then its state stays, and nothing is published."""
+    """Whether a registration repeats the current one. If so, its state is kept and nothing is published."""
     same = msgspec.structs.replace(
         now, created_at_ms=before.created_at_ms, health_status=before.health_status, maintenance=before.maintenance
     )
@@ -510,10 +504,10 @@ def _same(before: ServiceInstance, now: ServiceInstance) -> bool:
 
 
 def _read(path: Path, kind: type[Row]) -> Row | None:
-    """What is on the disk; None if nothing is. Raises LocalError for a file that cannot be read."""
+    """Decode a JSON file; None if it does not exist. Raises LocalError if it cannot be decoded."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
     except FileNotFoundError:
         return None
-    except msgspec.DecodeError as wrong:
-        raise LocalError(f"{path} cannot be read: {wrong}. Move it away to begin anew") from None
+    except msgspec.DecodeError as error:
+        raise LocalError(f"{path} cannot be read: {error}. Move it away to begin anew") from None

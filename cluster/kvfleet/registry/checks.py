@@ -1,4 +1,4 @@
-"""Health checks: the request that is sent to an instance, and the state that its results add up to."""
+"""Health checks: the probe that is sent to an instance, and the health state derived from the results."""
 
 import asyncio
 import errno
@@ -25,8 +25,8 @@ _LOOPBACK_S_MAX: Final = 1.0
 
 
 class Probe(NamedTuple):
-    """The request of a check, the same from the agent and from HAProxy: a GET of `path` in HTTP/1.1 with `headers`,
-    which passes with a status from 200 to 399 within `timeout_s`. Without a path, a connection.
+    """The request of a check, the same from the agent and from HAProxy: an HTTP/1.1 GET of `path` with `headers`, which
+    passes with a status from 200 to 399 within `timeout_s`. Without a path, a TCP connect.
     """
 
     path: str
@@ -35,13 +35,14 @@ class Probe(NamedTuple):
 
     @property
     def headers(self) -> dict[str, str]:
-        """Those of an HTTPS request through the proxy, so that the application does not redirect it to HTTPS."""
+        """The headers of an HTTPS request through the proxy, so that the application does not redirect it to HTTPS."""
         return {"Host": self.host, "X-Forwarded-Proto": "https"} if self.host else {}
 
 
 def probe_of(instance: ServiceInstance) -> Probe:
-    """The Host is the first route's, because applications refuse others (Django's ALLOWED_HOSTS): "www.example" for
-    "*.example", "localhost" for a route that is only a path, and "" (the instance's address) without a route.
+    """The probe for an instance. Its Host header comes from the first route, because applications refuse other hosts
+    (Django's ALLOWED_HOSTS): "www.example" for "*.example", "localhost" for a route that is only a path, and "" (the
+    instance's address) without a route.
     """
     host = ""
     if route := instance.metadata.get("route"):
@@ -52,11 +53,11 @@ def probe_of(instance: ServiceInstance) -> Probe:
 
 
 class Health:
-    """The state of one instance.
+    """The health state of one instance.
 
-    A new one is unhealthy with its first failure and healthy with its first success: it is still starting. From then on
-    it takes `fall` failures in a row, and `rise` successes. One that gets another check stays as it is until that has
-    spoken: `anew`, for which the first success is enough, too.
+    While an instance is starting, one failure makes it unhealthy and one success makes it healthy. After that it takes
+    `fall` consecutive failures or `rise` consecutive successes. An instance whose check was replaced (`anew`) keeps its
+    state until the new check has a result; here too the first success is enough.
     """
 
     def __init__(self, check: Check, status: HealthStatus, now_ms: Callable[[], int], *, anew: bool = False) -> None:
@@ -72,12 +73,13 @@ class Health:
         return min(self._check.interval_s, _STARTING_S) if self._starting else self._check.interval_s
 
     def note(self, problem: str | None) -> bool:
-        """The outcome of a check, None for a success; whether the state is another one now."""
+        """Record the result of a check (None for a success); return whether the status has changed."""
         wanted = HealthState.HEALTHY if problem is None else HealthState.UNHEALTHY
         if self.status.status is wanted:
             self._in_a_row = 0
             message = shortened(problem or "")
-            # Not for the body of a response alone, which may differ each time: every change is a write to the store.
+            # Ignore a change in the response body alone, which may differ each time: every change is a write to the
+            # store.
             if message.split(": ")[:2] == self.status.error_message.split(": ")[:2]:
                 return False
             self.status = msgspec.structs.replace(self.status, error_message=message)
@@ -99,12 +101,12 @@ class Checker:
         self._http: aiohttp.ClientSession | None = None
 
     async def close(self) -> None:
-        """Ends its connections."""
+        """Close the HTTP connections."""
         if self._http is not None:
             await self._http.close()
 
     async def problem(self, instance: ServiceInstance) -> str | None:
-        """What is wrong with the instance, None if nothing is."""
+        """Run the instance's check; return the reason for a failure, or None if it passes."""
         check = instance.check
         async with self._turns:
             try:
@@ -117,15 +119,15 @@ class Checker:
                     return await _run(instance)
             except TimeoutError:
                 return f"no answer within {check.timeout_s:g} s"
-            except (OSError, aiohttp.ClientError, ValueError) as failed:  # ValueError: what is no name, or no argument
-                wrong = failed.errno if isinstance(failed, OSError) else None
-                if wrong == errno.ECONNREFUSED:
+            except (OSError, aiohttp.ClientError, ValueError) as error:  # ValueError: invalid host name or argument
+                code = error.errno if isinstance(error, OSError) else None
+                if code == errno.ECONNREFUSED:
                     return await _refused(instance)
-                return os.strerror(wrong) if wrong is not None else str(failed) or type(failed).__name__
+                return os.strerror(code) if code is not None else str(error) or type(error).__name__
 
     async def _get(self, instance: ServiceInstance) -> str | None:
         if self._http is None:
-            # A connection that is kept would go on to an instance that takes no new ones any more.
+            # No keep-alive: a reused connection would still reach an instance that accepts no new ones.
             self._http = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
         host = f"[{instance.host}]" if ":" in instance.host else instance.host
         probe = probe_of(instance)
@@ -153,7 +155,7 @@ async def _connect(instance: ServiceInstance) -> None:
 
 
 async def _refused(instance: ServiceInstance) -> str:
-    """Many programs listen on loopback by default, where other hosts cannot reach them."""
+    """Explain a refused connection. Many programs listen on loopback by default, which other hosts cannot reach."""
     where = f"{instance.host}:{instance.port}"
     try:
         async with asyncio.timeout(_LOOPBACK_S_MAX):
@@ -164,7 +166,7 @@ async def _refused(instance: ServiceInstance) -> str:
 
 
 async def _run(instance: ServiceInstance) -> str | None:
-    """The command, in a process group of its own, which is killed when its time is over."""
+    """Run a check's command in its own process group, which is killed on timeout."""
     process = await asyncio.create_subprocess_exec(
         *instance.check.command,
         stdin=asyncio.subprocess.DEVNULL,
@@ -189,18 +191,18 @@ async def _run(instance: ServiceInstance) -> str | None:
 
 
 def shortened(text: str) -> str:
-    """One line that fits into a row."""
+    """`text` as one printable line, truncated to fit into a row."""
     line = "".join(each if each.isprintable() else " " for each in text.strip())
     return line if len(line) <= limits.FLEET_TEXT_CHARS_MAX else line[: limits.FLEET_TEXT_CHARS_MAX - 1] + "…"
 
 
 def is_own_address(host: str) -> bool:
-    """Whether `host` is an address of this machine: no other is checked."""
+    """Whether `host` is an address of this machine. Only such addresses are health-checked."""
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, kind, protocol) as probe:
             probe.bind(address)
-    except (OSError, ValueError):  # ValueError: a name that is none
+    except (OSError, ValueError):  # ValueError: an invalid host name
         return False
     return True
 

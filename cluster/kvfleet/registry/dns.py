@@ -27,7 +27,7 @@ from kvfleet.registry.registry import Registry
 _TTL: Final = 0
 _UDP_BYTES: Final = 512
 _UDP_BYTES_MAX: Final = 8_192
-_TCP_BYTES_MAX: Final = 0x3FFF  # as far as a compressed name can point
+_TCP_BYTES_MAX: Final = 0x3FFF  # the largest offset of a name compression pointer
 _RECORD_BYTES_MIN: Final = 16
 _ORDERS: Final = 8
 _CACHED_MAX: Final = 1_000
@@ -40,7 +40,7 @@ _PKTINFO_BYTES_MAX: Final = 64
 
 
 class Target(NamedTuple):
-    """An instance, or with port 0 a host. `host` is an IP address or a name."""
+    """An instance, or a host if `port` is 0. `host` is an IP address or a name."""
 
     host: str
     port: int = 0
@@ -48,7 +48,7 @@ class Target(NamedTuple):
 
 
 class _Records(NamedTuple):
-    """An answer, and the additional record that must not be separated from it."""
+    """An answer record, and the additional record that must be sent with it."""
 
     answer: RR
     additional: RR | None = None
@@ -114,16 +114,16 @@ class Names:
             return []
         if targets is None:
             reply.header.rcode = RCODE.NXDOMAIN
-        # By hash: an instance that comes or goes displaces at most one other from a truncated response.
+        # Ordered by hash, so that adding or removing an instance displaces at most one other from a truncated response.
         ordered = sorted(set(targets or ()), key=lambda each: hashlib.sha256(repr(each[:2]).encode()).digest())
         records = self._records(reply.q.qname, reply.q.qtype, ordered)
-        if not records:  # its last number says how long resolvers may cache that: not at all
+        if not records:  # the SOA's last field is the negative caching TTL: 0
             origin = SOA(f"ns.{self._zone}", f"hostmaster.{self._zone}", (1, 1, 1, 1, 0))
             reply.add_auth(RR(self._zone, QTYPE.SOA, ttl=_TTL, rdata=origin))
         return records
 
     def _targets(self, labels: tuple[str, ...]) -> list[Target] | None:
-        """None if the name does not exist."""
+        """The targets of a name; None if the name does not exist."""
         if labels[-1:] == (self._datacenter,):
             labels = labels[:-1]
         match labels:
@@ -191,7 +191,7 @@ def _pack(reply: DNSRecord, records: list[_Records], options: list[RR]) -> bytes
 
 
 class DnsServer:
-    """UDP and TCP at one address."""
+    """Serves DNS over UDP and TCP at one address."""
 
     def __init__(self, names: Names) -> None:
         self._names = names
@@ -200,7 +200,7 @@ class DnsServer:
         self._connections = 0
 
     async def start(self, host: str, port: int) -> int:
-        """The port. Raises OSError."""
+        """Start listening, and return the port. Raises OSError."""
         for _ in range(_PORT_TRIES - 1 if port == 0 else 0):  # one that is free for TCP may be taken for UDP
             try:
                 return await self._listen(host, port)
@@ -221,7 +221,7 @@ class DnsServer:
         return int(listener.getsockname()[1])
 
     async def close(self) -> None:
-        """Ends both."""
+        """Close the UDP and TCP listeners."""
         if self._udp is not None:
             asyncio.get_running_loop().remove_reader(self._udp)
             self._udp.close()
@@ -239,7 +239,7 @@ class DnsServer:
                 udp.sendmsg([response], destination, 0, client)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Queries one after the other, each behind its length."""
+        """Serve the length-prefixed queries of one TCP connection, in order."""
         self._connections += 1
         try:
             while self._connections <= limits.FLEET_WAITING_MAX:

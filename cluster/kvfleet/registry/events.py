@@ -53,19 +53,19 @@ class EventWriter:
         events: Sequence[txn.Append],
         timeout_s: float | None = None,
     ) -> TxnResult:
-        """The transaction, with the events if the store accepts them."""
+        """Run the transaction, with the events if the store accepts them."""
         now_s = asyncio.get_running_loop().time()
         if events and now_s >= self._retry_at_s:
             try:
                 if now_s - self._bounded_s >= _RETRY_S:  # the stream may have been deleted
                     await ensure_bounded(self._client, self._stream)
                     self._bounded_s = now_s
-                done = await self._client.txn(compare, [*steps, *events], timeout_s=timeout_s)
+                result = await self._client.txn(compare, [*steps, *events], timeout_s=timeout_s)
                 self._refusal = ""
-                return done
-            except _REFUSED as refused:
+                return result
+            except _REFUSED as error:
                 self._retry_at_s = now_s + _RETRY_S
-                if not self._quiet and self._refusal != str(refused):
-                    log.warning("no events", stream=self._stream, problem=str(refused))
-                self._refusal = str(refused)
+                if not self._quiet and self._refusal != str(error):
+                    log.warning("no events", stream=self._stream, problem=str(error))
+                self._refusal = str(error)
         return await self._client.txn(compare, steps, timeout_s=timeout_s)

@@ -1,13 +1,16 @@
-"""Which instances of a service are returned to clients: from memory, also while the store cannot be reached.
+"""Decides which instances of a service are returned to clients. Works from memory, even without the store.
+
+A host is "silent" once its agent's lease has expired.
 
 1. An instance is returned if its host last reported it healthy, and the host's agent is alive.
-2. Agents that are silent must not take a service away: if fewer than half of the instances that were healthy are left,
-   those of silent hosts are returned, too, marked as such.
-3. If two hosts or more, and a third of all, are silent, more is wrong than these hosts: rule 2 holds for everything.
-4. What was on a host that is silent for an hour is no longer returned.
+2. Silent hosts must not make a service unavailable: if fewer than half of the healthy instances are left, the instances
+   on silent hosts are also returned, marked as such.
+3. If at least two hosts, and at least a third of all hosts, are silent, the outage is taken to be wider than those
+   hosts: rule 2 then applies to every service.
+4. The instances of a host that has been silent for an hour are no longer returned.
 
-That an agent is silent is known by the end of its lease, which is an entry of the store's log. So while the store has
-no majority no host is silent, and every response stays as it is.
+Lease expiry is an entry in the store's log. So while the store has no majority, no host becomes silent and responses do
+not change.
 """
 
 import asyncio
@@ -33,7 +36,7 @@ class Placed(NamedTuple):
     connected: bool
 
     def order(self) -> tuple[str, str]:
-        """By the id."""
+        """The sort key: instance id, then host name."""
         return self.instance.id, self.host_name
 
 
@@ -52,41 +55,41 @@ _NOTHING: Final = Service(0, (), ())
 
 
 class Registry:
-    """All services, out of the rows of all hosts."""
+    """All services, built from the rows of all hosts."""
 
     def __init__(self, now: Callable[[], float]) -> None:
-        """`now`: seconds of any clock that goes on steadily."""
+        """`now`: any monotonic clock, in seconds."""
         self.index = 0
         """Grows with every change: the store's revision times 1,000, plus the changes that the store has not confirmed.
         So agents that see a change give it the same index, and a new agent reuses none for another state.
         """
         self._now = now
         self._hosts: dict[str, Host] = {}
-        self._at: dict[str, dict[tuple[str, str], Placed]] = {}  # of each host, by service and id
+        self._at: dict[str, dict[tuple[str, str], Placed]] = {}  # per host, by service and id
         self._by_service: dict[str, SortedKeyList[Placed]] = {}
         self._silent_since: dict[str, float] = {}
         self._widespread = False
         self._services: dict[str, Service] = {}  # as of their last query
-        self._changed: dict[str, int] = {}  # the index of those that have changed since
+        self._changed: dict[str, int] = {}  # the new index of each service that has changed since
         self._revision = 0
-        self._unconfirmed: set[str] = set()  # services whose index is no revision
+        self._unconfirmed: set[str] = set()  # services whose index is not based on a store revision
         self._waiting: dict[str, set[asyncio.Future[None]]] = {}
 
     # -- queries
 
     @property
     def hosts(self) -> Mapping[str, Host]:
-        """Those whose agents are alive."""
+        """The hosts whose agents are alive."""
         return self._hosts
 
     @property
     def silent(self) -> list[str]:
-        """Hosts on which something runs, or ran, and whose agents are not alive."""
+        """The hosts that have or had instances, and whose agents are not alive."""
         return sorted(self._silent_since)
 
     @property
     def widespread(self) -> bool:
-        """Rule 3."""
+        """Whether at least two hosts, and at least a third of all hosts, are silent."""
         return self._widespread
 
     def names(self) -> list[str]:
@@ -94,15 +97,15 @@ class Registry:
         return sorted(name for name, placed in self._by_service.items() if placed)
 
     def service(self, name: str) -> Service:
-        """A service; one that has no instance has an empty answer."""
+        """The service called `name`; an empty one if it has no instances."""
         index = self._changed.pop(name, 0)
-        if index:  # put together only now: most agents are never queried for most services
+        if index:  # built lazily: most agents are never queried for most services
             instances = tuple(self._by_service[name])
             self._services[name] = Service(index, instances, self._usable(instances))
         return self._services.get(name, _NOTHING)
 
     async def wait(self, name: str, index: int, timeout_s: float) -> None:
-        """Returns once `service(name)`, or for "" anything, has another index than `index`, or the time is over."""
+        """Wait until the index of `service(name)` (for "", of the registry) differs from `index`, or the timeout."""
         if (self.service(name).index if name else self.index) != index:
             return
         changed = asyncio.get_running_loop().create_future()
@@ -121,7 +124,7 @@ class Registry:
     def update(
         self, hosts: Mapping[str, Host], placed: Mapping[str, HostInstances], revision: int, changed: Iterable[str]
     ) -> None:
-        """The rows of the store at `revision`; those of the hosts in `changed` are others than before."""
+        """Apply the store's rows at `revision`. `changed`: the hosts whose rows have changed."""
         names: set[str] = set()
         hosts_changed = False
         for host in changed:
@@ -138,7 +141,7 @@ class Registry:
         self._advance(names, revision, hosts_changed=hosts_changed)
 
     def forget_old(self) -> list[str]:
-        """Rule 4, to be called now and then: the hosts that are forgotten now."""
+        """Drop the hosts that have been silent for FLEET_FORGET_S, and return their names. Call it periodically."""
         if self._widespread:
             return []
         old = [host for host, since in self._silent_since.items() if self._now() - since >= limits.FLEET_FORGET_S]
@@ -150,7 +153,7 @@ class Registry:
         return old
 
     def _place(self, host: str, row: HostInstances | None) -> set[str]:
-        """Replaces what runs on a host; the services of which something has changed."""
+        """Replace a host's instances; return the names of the services that have changed."""
         before, now, connected = self._at.pop(host, {}), {}, host in self._hosts
         if row is not None:
             now = {(each.service_name, each.id): Placed(each, host, connected) for each in row.instances}
@@ -189,7 +192,7 @@ class Registry:
                     future.set_result(None)
 
     def _usable(self, instances: Sequence[Placed]) -> tuple[Placed, ...]:
-        """Rules 1 to 3."""
+        """The healthy instances on live hosts; all healthy ones if that is under half, or the outage is widespread."""
         healthy = [each for each in instances if each.instance.healthy]
         connected = [each for each in healthy if each.connected]
         if self._widespread or 2 * len(connected) < len(healthy):

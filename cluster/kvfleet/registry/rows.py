@@ -23,18 +23,18 @@ from kvstore.errors import BadRequest, NotFound
 HOSTS: Final = "fleet/up/"
 INSTANCES: Final = "fleet/at/"
 
-# Names of services are labels of the DNS, and names of hosts are those of machines.
+# Service names are DNS labels; host names are machine names.
 _LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _HOST: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
 _ROUTED: Final = re.compile(r"[A-Za-z0-9*]([A-Za-z0-9.-]*[A-Za-z0-9])?")
 URL_PATH: Final = re.compile(r"/[A-Za-z0-9._~!$&()*+,;=:@%/-]*")
 _ID: Final = re.compile(r"[A-Za-z0-9_.:@-]{1,128}")
 _PORT_MAX: Final = 65_535
-_EVENTS_MAX: Final = 100  # the rest of the transaction has its place beside them
+_EVENTS_MAX: Final = 100  # leaves room for the rest of the transaction
 
 
 class HealthState(StrEnum):
-    """What the last checks of an instance say."""
+    """The result of an instance's recent checks."""
 
     HEALTHY = "healthy"
     UNHEALTHY = "unhealthy"
@@ -42,7 +42,7 @@ class HealthState(StrEnum):
 
 
 class HealthStatus(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The state of an instance, since when, and why, where a check has said why."""
+    """An instance's health state, when it began, and the reason if a check gave one."""
 
     status: HealthState = HealthState.UNKNOWN
     since_ms: int = 0
@@ -68,7 +68,7 @@ class Check(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
 
     @property
     def kind(self) -> Literal["http", "tcp", "ttl", "command", "none"]:
-        """Which of them it is."""
+        """The type of this check."""
         if self.http:
             return "http"
         if self.tcp:
@@ -79,9 +79,10 @@ class Check(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
 
 
 class ServiceInstance(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One running instance of a service: where it listens, and how it is. `created_at_ms` distinguishes it from an
-    earlier one of the same id. `maintenance`: why it gets no requests although it may be healthy. `configured`: by the
-    file of its host's agent, without which it ends. `restarts`: how often its process has ended by itself.
+    """One running instance of a service: its address and its health. `created_at_ms` distinguishes it from an earlier
+    instance with the same id. `maintenance`: why it gets no requests although it may be healthy. `configured`: it is
+    defined in the agent's configuration file, and is removed when it no longer is. `restarts`: how often its process
+    has exited on its own.
     """
 
     id: str
@@ -113,8 +114,8 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Host(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A host whose agent is alive. `agent`: a name that only this agent has, in case two hosts are given one name.
-    `roles`: None from an agent before 0.7.0.
+    """A host whose agent is alive. `agent`: the agent's unique id, in case two hosts are given the same name. `roles`:
+    None from an agent before 0.7.0.
     """
 
     address: str
@@ -131,7 +132,7 @@ class HostInstances(msgspec.Struct, frozen=True):
 
 
 def whole(row: msgspec.Struct) -> dict[str, Any]:
-    """Every field of a row: in the store those are left out that have their default."""
+    """A row as a dict with every field; the stored form omits fields that have their default."""
     fields = zip(row.__struct_encode_fields__, row.__struct_fields__, strict=True)
     values = ((name, getattr(row, field)) for name, field in fields)
     return {name: whole(each) if isinstance(each, msgspec.Struct) else each for name, each in values}
@@ -143,19 +144,19 @@ def hosts_of(client: AsyncClient) -> Table[Host]:
 
 
 def instances_of(client: AsyncClient) -> Table[HostInstances]:
-    """What runs on each host, by the host's name."""
+    """The instances of each host, by host name."""
     return Table(client, INSTANCES, HostInstances)
 
 
 async def edit_instance(
     client: AsyncClient, host: str, instance_id: str, change: Callable[[ServiceInstance], ServiceInstance | None]
 ) -> ServiceInstance | None:
-    """Changes an instance by the row of its host, whose agent may be gone: if it comes back, it does as the row says.
-    None for an instance takes it out. Raises NotFound.
+    """Change an instance by editing its host's row. The host's agent may be down: it applies the edit when it returns.
+    If `change` returns None, the instance is removed. Raises NotFound.
     """
     table, writer = instances_of(client), EventWriter(client, SERVICES, quiet=True)
-    while (known := await table.get(host)) is not None:
-        before = known.row
+    while (entry := await table.get(host)) is not None:
+        before = entry.row
         instance = next((each for each in before.instances if each.id == instance_id), None)
         if instance is None:
             raise NotFound(f"no instance {instance_id!r} is registered on {host}")
@@ -166,31 +167,31 @@ async def edit_instance(
         if row == before:
             return changed
         events = change_events(host, before, row)
-        if (await writer.write([table.unchanged(known)], [table.step(host, row)], events)).succeeded:
+        if (await writer.write([table.unchanged(entry)], [table.step(host, row)], events)).succeeded:
             return changed
     raise NotFound(f"nothing is registered on {host}")
 
 
 def change_events(host: str, before: HostInstances | None, now: HostInstances) -> list[txn.Append]:
     """The events for a change of a host's row, as many as fit into its transaction."""
-    was = {} if before is None else {each.id: each for each in before.instances}
+    previous = {} if before is None else {each.id: each for each in before.instances}
     changes: list[tuple[str, ServiceInstance, str]] = []
     for instance in now.instances:
-        old = was.pop(instance.id, None)
+        old = previous.pop(instance.id, None)
         if old is None or old.created_at_ms != instance.created_at_ms:
             changes.append(("registered", instance, ""))
         if (health := _health(instance)) and (old is None or health != _health(old)):
             changes.append((health, instance, instance.health_status.error_message))
-    changes[:0] = [("deregistered", each, "") for each in was.values()]
+    changes[:0] = [("deregistered", each, "") for each in previous.values()]
     events = []
-    for what, each, why in changes[:_EVENTS_MAX]:
-        fields = {"type": f"service.{what}", "subject": each.service_name, "instance": each.id, "host": host}
-        events.append(txn.Append(SERVICES, {**fields, "reason": why or "none"}))
+    for kind, each, reason in changes[:_EVENTS_MAX]:
+        fields = {"type": f"service.{kind}", "subject": each.service_name, "instance": each.id, "host": host}
+        events.append(txn.Append(SERVICES, {**fields, "reason": reason or "none"}))
     return events
 
 
 def _health(instance: ServiceInstance) -> str:
-    """As events name it: "" before the first check, and unhealthy also if its process has ended."""
+    """The health as events name it: "" before the first check, and "unhealthy" also if its process has exited."""
     status = instance.health_status
     if status.status is HealthState.HEALTHY:
         return "healthy"
@@ -198,9 +199,7 @@ def _health(instance: ServiceInstance) -> str:
 
 
 def checked_routes(routes: str) -> tuple[tuple[str, str], ...]:
-    """Host, in lower case, and path of each of the routes that spaces separate; "" for a part that a route leaves out.
-    Raises BadRequest.
-    """
+    """Parse space-separated routes into (lower-case host, path) pairs; an omitted part is "". Raises BadRequest."""
     parsed = []
     for route in routes.split(" "):
         host, slash, path = route.partition("/")
@@ -212,21 +211,21 @@ def checked_routes(routes: str) -> tuple[tuple[str, str], ...]:
 
 
 def checked_host(name: str) -> str:
-    """The name of a host. Raises BadRequest."""
+    """Validate and return a host name. Raises BadRequest."""
     if not _HOST.fullmatch(name):
         raise BadRequest(f"{name!r} is not the name of a host: letters, digits, and . _ - between them")
     return name
 
 
 def checked_service(name: str) -> str:
-    """The name of a service. Raises BadRequest."""
+    """Validate and return a service name. Raises BadRequest."""
     if not _LABEL.fullmatch(name):
         raise BadRequest(f"{name!r} is not the name of a service: 1 to 63 of a-z and 0-9, with - between them")
     return name
 
 
 def checked(instance: ServiceInstance) -> ServiceInstance:
-    """An instance that is to be registered. Raises BadRequest for what no client of the registry could use."""
+    """Validate and return an instance to register. Raises BadRequest if the registry's clients could not use it."""
     checked_service(instance.service_name)
     if not _ID.fullmatch(instance.id):
         raise BadRequest(f"{instance.id!r} is not an id: 1 to 128 letters, digits and _ . : @ -")
@@ -235,8 +234,8 @@ def checked(instance: ServiceInstance) -> ServiceInstance:
     if not 0 <= instance.weight <= limits.FLEET_WEIGHT_MAX:
         raise BadRequest(f"{instance.weight} is not a weight from 0 to {limits.FLEET_WEIGHT_MAX}")
     texts = (*instance.tags, *instance.metadata, *instance.metadata.values(), instance.check.http)
-    if wrong := [each for each in texts if len(each) > limits.FLEET_TEXT_CHARS_MAX or not each.isprintable()]:
-        raise BadRequest(f"{wrong[0][:20]!r}... is not printable text of {limits.FLEET_TEXT_CHARS_MAX} characters")
+    if invalid := [each for each in texts if len(each) > limits.FLEET_TEXT_CHARS_MAX or not each.isprintable()]:
+        raise BadRequest(f"{invalid[0][:20]!r}... is not printable text of {limits.FLEET_TEXT_CHARS_MAX} characters")
     if len(instance.tags) > limits.FLEET_TAGS_MAX or len(instance.metadata) > limits.FLEET_METADATA_MAX:
         raise BadRequest(f"an instance has at most {limits.FLEET_TAGS_MAX} tags, and as many entries of metadata")
     _check_times(instance.check)
