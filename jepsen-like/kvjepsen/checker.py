@@ -1,11 +1,11 @@
-"""Whether a history is linearizable, key by key. This is all there is to know:
+"""Checks a history for linearizability, key by key.
 
     result = check(read_history("history.jsonl"), "kv")
     result.verdict, result.witness
 
-Two checkers judge each key whose history tells revisions, the search and the one that reads revisions. Where both
-know, they have to agree; where one does not, the other one's word counts. A key that neither decides is UNKNOWN.
-`checking/` has both, the models, and the checkers of other promises.
+A key whose history has revisions goes through two checkers: the search and the revision checker. If both reach a
+verdict, they must agree; if only one does, its verdict counts; if neither does, the key is UNKNOWN. Both are in
+`checking/`, with the models and the checkers for other properties.
 """
 
 import time
@@ -24,7 +24,7 @@ from kvjepsen.records import NEVER, History, Operation
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """How far one key is searched. `concurrent_max`: calls under way at once, not counting those that never ended."""
+    """Limits on the search for one key. `concurrent_max` does not count calls that never completed."""
 
     ops_max: int = limits.CHECK_OPS_PER_KEY_MAX
     concurrent_max: int = limits.CHECK_CONCURRENT_OPS_MAX
@@ -37,7 +37,7 @@ class Disagreement(AssertionError):
 
 
 class Witness(NamedTuple):
-    """Operations (their `i`) of one key that no order explains, whatever became of all others."""
+    """Operations (their `i`) on one key that have no linearization, whatever the outcomes of all other operations."""
 
     key: str | None
     ops: tuple[int, ...]
@@ -45,9 +45,9 @@ class Witness(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Linearizability:
-    """`keys` and `ops` count what the history has; `undecided` gives each UNKNOWN key its reason.
+    """The result of `check`. `keys` and `ops` are counts; `undecided` pairs each UNKNOWN key with the reason.
 
-    `witness` is of the key whose history fails first; `failed` has them all.
+    `failed` lists the keys that are not linearizable, and `witness` is for the key that fails earliest.
     """
 
     verdict: Verdict
@@ -70,7 +70,10 @@ def check(
     clock: Callable[[], float] = time.monotonic,
     each: Callable[[], None] = lambda: None,
 ) -> Linearizability:
-    """Check every key; `each` is called after each. Raises UnknownOperation for what the model lacks, Disagreement."""
+    """Check every key, calling `each` after each one.
+
+    Raises UnknownOperation if the model does not support an operation, and Disagreement if the two checkers disagree.
+    """
     failed: dict[str | None, tuple[list[Call], Outcome]] = {}
     by_revision: dict[str | None, tuple[int, ...]] = {}
     undecided: list[tuple[str | None, str]] = []
@@ -89,16 +92,18 @@ def check(
         elif Verdict.VALID not in (outcome.verdict, second.verdict):
             undecided.append((key, outcome.reason))
         each()
-    shown = None
+    found_witness = None
     if failed:
         key = min(failed, key=lambda key: failed[key][1].reached)
         calls, outcome = failed[key]
-        shown = Witness(key, tuple(call.i for call in witness(calls, outcome.reached, clock=clock)))
+        found_witness = Witness(key, tuple(call.i for call in witness(calls, outcome.reached, clock=clock)))
     elif by_revision:
-        shown = Witness(*next(iter(by_revision.items())))
-    wrong = (*failed, *by_revision)
-    verdict = Verdict.INVALID if wrong else Verdict.UNKNOWN if undecided else Verdict.VALID
-    return Linearizability(verdict, model, len(by_key), len(history.operations), wrong, tuple(undecided), shown)
+        found_witness = Witness(*next(iter(by_revision.items())))
+    invalid_keys = (*failed, *by_revision)
+    verdict = Verdict.INVALID if invalid_keys else Verdict.UNKNOWN if undecided else Verdict.VALID
+    return Linearizability(
+        verdict, model, len(by_key), len(history.operations), invalid_keys, tuple(undecided), found_witness
+    )
 
 
 def _second(operations: list[Operation]) -> Judgement:
@@ -117,7 +122,7 @@ def _check_key(calls: list[Call], bounds: Bounds, clock: Callable[[], float]) ->
 
 
 def concurrency(calls: list[Call]) -> int:
-    """The most calls that were under way at once, without those that never ended."""
+    """Return the maximum number of concurrent calls, ignoring calls that never completed."""
     events = [(call.invoked, 1) for call in calls if call.ended != NEVER]
     events += [(call.ended, -1) for call in calls if call.ended != NEVER]
     most = now = 0

@@ -1,4 +1,4 @@
-"""Kills nodes at random moments under load, so and so often: `kv chaos run` with the faults that kill.
+"""Kills nodes a given number of times at random moments under load: `kv chaos run` with only the kill faults.
 
 python -m kvjepsen.crashloop --kills 50 --seed 1 --nodes 3
 """

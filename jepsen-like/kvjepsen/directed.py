@@ -1,19 +1,20 @@
-"""What chance hardly ever brings about, in one order of events: figure 8 of the Raft paper, with real processes.
+"""Reproduces figure 8 of the Raft paper with real processes, a schedule that random faults almost never produce.
 
-An entry of an older term must not be committed by counting copies.
+The rule under test: a leader must not commit an entry from an older term by counting replicas.
 
     python -m kvjepsen.figure8
-    python -m kvjepsen.figure8 --mutant older-term-commit     has to fail
+    python -m kvjepsen.figure8 --mutant older-term-commit     must fail
 
-Five nodes; what leaders send is bounded by order (kvjepsen.programs.fault_agent), so that exactly this happens:
+There are five nodes. kvjepsen.programs.fault_agent restricts which entries leaders send, to force this schedule:
 
-(a) n1 leads, and gets a write to n2 only. n1 dies, n2 stands still.
-(b) One of the other three is elected. It has an entry of its own at the same place, which it sends to nobody, and dies.
-(c) n2 goes on, is elected by the two that are left, and sends them the write, but not the entry of its new term. A
-    majority holds the write now. It must not be committed; a node that thinks so shows it to readers.
-(d) n2 dies. The one of (b) comes back, is elected, because its last entry is of a later term, and overwrites the write.
+(a) n1 leads and replicates a write to n2 only. n1 is killed and n2 is paused.
+(b) One of the other three is elected. It appends its own entry at the same index, sends it to no peer, and is killed.
+(c) n2 resumes, is elected by the remaining two, and sends them the write but not the entry of its new term. A majority
+    now holds the write, but it must not be committed. A node that commits it shows it to readers.
+(d) n2 is killed. The leader from (b) restarts, is elected because its last entry has a later term, and overwrites the
+    write.
 
-`kv chaos run --mutant older-term-commit` is not expected to find it.
+`kv chaos run --mutant older-term-commit` is not expected to find this bug.
 """
 
 import asyncio
@@ -49,8 +50,10 @@ _SECOND: Final = "n2"
 
 @dataclass
 class Outcome:
-    """`shown`: how often n2 showed the write in (c); `copies`: how many nodes held it then. `findings`: what is wrong;
-    `problem`: why it could not go on.
+    """The result of running the schedule `times` times.
+
+    `shown`: how often n2 showed the write in step (c). `copies`: the nodes that held it then, summed over all rounds.
+    `findings`: violations. `problem`: why the run had to stop.
     """
 
     times: int = 0
@@ -61,15 +64,16 @@ class Outcome:
 
     @property
     def verdict(self) -> RunVerdict:
-        """vacuous: not each time a majority held the write."""
+        """The run's verdict: "vacuous" unless a majority held the write in every round."""
         if self.problem is not None or self.findings:
             return "failed"
         return "passed" if self.times > 0 and self.copies == 3 * self.times else "vacuous"
 
 
 async def figure8(cluster: Cluster, *, times: int, progress: Progress = lambda line: None) -> Outcome:
-    """Against a cluster of five that is ready and runs kvjepsen.programs.fault_agent or
-    kvjepsen.programs.mutant_server.
+    """Run the schedule `times` times, stopping after the first round with a finding.
+
+    `cluster` must have five ready nodes that run kvjepsen.programs.fault_agent or kvjepsen.programs.mutant_server.
     """
     outcome = Outcome()
     try:
@@ -84,7 +88,7 @@ async def figure8(cluster: Cluster, *, times: int, progress: Progress = lambda l
 
 
 class _Schedule:
-    """One time through (a) to (d)."""
+    """One round of steps (a) to (d)."""
 
     def __init__(self, cluster: Cluster, outcome: Outcome, number: int, progress: Progress) -> None:
         self._cluster = cluster
@@ -95,7 +99,7 @@ class _Schedule:
         self._others = [name for name in cluster.topology.names if name not in (_FIRST, _SECOND)]
 
     async def run(self) -> None:
-        """Raises NotReady, NoChange."""
+        """Run all steps. Raises NotReady, NoChange."""
         place = await self._begin()
         await self._write_to_one(place)
         third = await self._another_entry()
@@ -103,7 +107,7 @@ class _Schedule:
         await self._overwrite(third)
 
     async def _begin(self) -> int:
-        """n1 leads, all have everything; the index of the next entry."""
+        """Make n1 the leader, sync all nodes and restrict replication. Return the index of the next entry."""
         async with AsyncClient(self._cluster.topology.endpoints, sessions=False, timeout_s=_STEP_S_MAX) as client:
             if await in_thread(self._cluster.leader) != _FIRST:
                 await client.transfer_leader(_FIRST)
@@ -117,7 +121,7 @@ class _Schedule:
         return place
 
     async def _write_to_one(self, place: int) -> None:
-        """(a)"""
+        """Step (a): replicate a write to n2 only, then pause n2 and kill n1."""
         async with AsyncClient([self._http(_FIRST)], sessions=False, timeout_s=_STEP_S_MAX) as client:
             writing = asyncio.create_task(client.put(_KEY, self._write))
             await self._until(_FIRST, lambda view: _holds(view, _SECOND, place), f"has not sent {place} to {_SECOND}")
@@ -129,7 +133,7 @@ class _Schedule:
         self._progress(f"(a) {_FIRST} is dead, {_SECOND} holds entry {place} alone")
 
     async def _another_entry(self) -> str:
-        """(b): who was elected."""
+        """Step (b): wait for a new leader, kill it, and return its name."""
         deadline = time.monotonic() + _STEP_S_MAX
         while time.monotonic() < deadline:
             for name in self._others:
@@ -142,7 +146,7 @@ class _Schedule:
         raise NoChange(f"none of {', '.join(self._others)} leads after {_STEP_S_MAX:g} s")
 
     async def _older_majority(self, place: int, third: str) -> None:
-        """(c)"""
+        """Step (c): let n2 replicate the old write to a majority, and record whether a read shows it."""
         left = [name for name in self._others if name != third]
         await in_thread(self._cluster.resume, _SECOND)
         await self._until(
@@ -163,7 +167,7 @@ class _Schedule:
                 await asyncio.sleep(_POLL_S)
 
     async def _overwrite(self, third: str) -> None:
-        """(d), and what everybody holds in the end."""
+        """Step (d): let `third` overwrite the write, then check every node's final value."""
         await in_thread(self._cluster.kill, _SECOND)
         await in_thread(self._cluster.start, third)
         if not await self._ready(self._others):
@@ -184,7 +188,7 @@ class _Schedule:
                 )
 
     async def _ready(self, names: Sequence[str]) -> bool:
-        """Wait until they are; false if one never will be, as it has committed what its leader does not have."""
+        """Wait until the nodes are ready. Return False if one has committed an entry that its leader lacks."""
         deadline = time.monotonic() + _STEP_S_MAX
         while True:
             try:
@@ -209,7 +213,7 @@ class _Schedule:
         return self._cluster.topology.node(name).http
 
     async def _until(self, name: str, wanted: Callable[[dict[str, Any]], bool], otherwise: str) -> dict[str, Any]:
-        """What `name` knows of the cluster, as soon as it is what is wanted."""
+        """Poll the cluster view of node `name` until it satisfies `wanted`, and return it."""
         deadline = time.monotonic() + _STEP_S_MAX
         while True:
             view = await in_thread(probe.cluster_view, self._cluster.topology.node(name))
@@ -226,7 +230,7 @@ def _holds(view: dict[str, Any], name: str, place: int) -> bool:
 
 
 def conduct(directory: Path, times: int, mutant: str | None, progress: Progress) -> Outcome:
-    """On five nodes that take orders, with that bug if one is named. Data and logs stay unless it has passed."""
+    """Run the schedule on a new five-node cluster, optionally with a mutant. Keep data and logs unless it passes."""
     env = {} if mutant is None else {mutant_server.VARIABLE: mutant}
     program = fault_agent.PROGRAM if mutant is None else mutant_server.PROGRAM
     outcome = Outcome(problem="the nodes did not start")

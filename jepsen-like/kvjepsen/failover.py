@@ -1,17 +1,15 @@
-"""The measurement of `kv bench failover`: how long nobody can write when the leader dies, or falls silent.
+"""`kv bench failover`: measures how long writes are unavailable when the leader is killed or paused.
 
-Writers run without a pause, several through each node, each attempt with a short deadline of its own. When the leader
-is killed or paused, the gap is the time from just before the signal to the first acknowledgement of a write that was
-begun after the leader had stopped.
+Several writers per node write continuously, with a short deadline for each attempt. The gap is the time from just
+before the signal to the first acknowledgement of a write that began after the leader had stopped.
 
-A request that waits in a node for a leader is answered as soon as there is one. One that was passed on to a leader that
-then fell silent is lost, and its writer finds out only when the attempt ends; so attempts end after a random time, from
-half of `attempt_s` to the whole, and the writers do not find out all at once. What the clients add to a gap is about
-`attempt_s` divided by the number of writers at other nodes.
+A request that is waiting in a node for a leader is answered as soon as one is elected. A request that was forwarded to
+a paused leader is lost, and its writer only finds out when the attempt times out. Timeouts are therefore random,
+between half of `attempt_s` and all of it, so that writers do not all retry at once. The writers add about `attempt_s`
+divided by the number of writers at other nodes to a gap.
 
-One more writer is a client as people use it: it knows all nodes, sends again by itself, and has a usual deadline. Its
-result is reported separately: its longest time between two acknowledgments, which is longer where it waits for a silent
-node.
+One more writer is an ordinary client: it knows all nodes, retries by itself, and has the default deadline. Its longest
+time between two acknowledgements is reported separately, and is longer if it waits for a paused node.
 """
 
 import asyncio
@@ -41,14 +39,15 @@ _VALUE: Final = b"failover"
 
 
 class Failover:
-    """One measurement on a running cluster. `gaps_s` holds the gap of every round, by fault; `client_gaps_s` what the
-    one client saw.
+    """One measurement on a running cluster.
+
+    `gaps_s` holds the gap of every round, by fault. `client_gaps_s` holds the gaps that the ordinary client saw.
     """
 
     def __init__(
         self, cluster: Cluster, writers: int, attempt_s: float, progress: Callable[[str], None] = lambda line: None
     ) -> None:
-        """`writers`: how many through each node."""
+        """`writers` is the number of writers per node."""
         self.gaps_s: dict[Fault, list[float]] = {"kill": [], "pause": []}
         self.client_gaps_s: dict[Fault, list[float]] = {"kill": [], "pause": []}
         self.acknowledged = 0
@@ -62,12 +61,12 @@ class Failover:
         self._client = _Client()
 
     async def run(self, kills: int, pauses: int) -> None:
-        """Kills first, then pauses; every node runs and has caught up at the end. Raises NotReady."""
+        """Run the kill rounds, then the pause rounds, and wait for every node to catch up. Raises NotReady."""
         endpoints = self._cluster.topology.endpoints
         keys = [f"{self._stem}{number}".encode() for number in range(self._writers * len(endpoints))]
         async with AsyncExitStack() as stack:
-            # Each keeps to one node, and sends each write once: whether another node has noticed is not to be hidden by
-            # failing over, and an attempt is not to end later than it should.
+            # Each client uses one node and does not retry: failing over would hide whether that node has noticed the
+            # fault, and an attempt must not outlast its deadline.
             clients = [
                 await stack.enter_async_context(
                     AsyncClient([url], timeout_s=self._attempt_s, sessions=False, discover=False)
@@ -78,9 +77,9 @@ class Failover:
             tasks = [
                 asyncio.create_task(self._write(clients[number % len(clients)], key)) for number, key in enumerate(keys)
             ]
-            usual = await stack.enter_async_context(AsyncClient(endpoints))
+            ordinary = await stack.enter_async_context(AsyncClient(endpoints))
             keys.append(f"{self._stem}client".encode())
-            tasks.append(asyncio.create_task(self._client.write(usual, keys[-1])))
+            tasks.append(asyncio.create_task(self._client.write(ordinary, keys[-1])))
             try:
                 plan: tuple[tuple[Fault, int], ...] = (("kill", kills), ("pause", pauses))
                 for fault, rounds in plan:
@@ -97,7 +96,7 @@ class Failover:
                     await anywhere.delete(key)
 
     def to_json(self) -> dict[str, Any]:
-        """The document of `-o json`. Seconds; null where there was no round."""
+        """Return the document for `-o json`. Times are in seconds, and null if there was no round."""
         return {
             "dir": str(self._cluster.topology.directory),
             "nodes": len(self._cluster.topology.nodes),
@@ -113,13 +112,13 @@ class Failover:
 
     async def _round(self, fault: Fault, client: AsyncClient) -> None:
         await self._until_caught_up(client)
-        # At any moment between two heartbeats, and not while connections are still being made.
+        # Inject the fault at a random point between heartbeats, after connections are established.
         await asyncio.sleep(random.uniform(*_SETTLE_S))
         leader = await in_thread(self._cluster.wait_leader)
         self._client.watch()
         since = time.monotonic()
         await in_thread(self._cluster.kill if fault == "kill" else self._cluster.pause, leader)
-        # What was begun before the node had certainly stopped may still have been its own.
+        # A write that began before this point may still have been served by the old leader.
         self._stopped, self._awaited = time.monotonic(), asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(_GAP_S_MAX):
@@ -148,7 +147,7 @@ class Failover:
                 self._awaited.set_result(time.monotonic())
 
     async def _until_caught_up(self, client: AsyncClient) -> None:
-        """Wait until every node is ready and has what was in the log when the wait began."""
+        """Wait until every node is ready and has applied everything that was committed when the wait began."""
         names = self._cluster.topology.names
         deadline = time.monotonic() + _CAUGHT_UP_S_MAX
         await in_thread(self._cluster.wait_ready, names, _CAUGHT_UP_S_MAX)
@@ -166,7 +165,7 @@ class Failover:
 
 
 class _Client:
-    """The writer that is a usual client: one write after the other, and the longest wait for an acknowledgment."""
+    """The ordinary client: writes sequentially and tracks the longest time between acknowledgements."""
 
     def __init__(self) -> None:
         self._acknowledged = time.monotonic()
@@ -175,11 +174,11 @@ class _Client:
         self._stopped = math.inf
 
     def watch(self) -> None:
-        """Forget what was before."""
+        """Start a new measurement."""
         self._longest_s, self._after, self._stopped = 0.0, None, math.inf
 
     async def gap_s(self, stopped: float) -> float:
-        """The longest wait since `watch`, once a write is acknowledged that was begun after `stopped`."""
+        """Wait for the acknowledgement of a write begun after `stopped`, and return the longest gap since `watch`."""
         self._stopped, self._after = stopped, asyncio.get_running_loop().create_future()
         return await self._after
 
@@ -204,7 +203,7 @@ def _summary(gaps_s: list[float]) -> dict[str, Any]:
     return {
         "rounds": len(ordered),
         "median_s": round(statistics.median(ordered), 3) if ordered else None,
-        # The nearest rank: a value that was measured.
+        # Nearest-rank percentile, so that the result is a measured value.
         "p90_s": ordered[math.ceil(0.9 * len(ordered)) - 1] if ordered else None,
         "worst_s": ordered[-1] if ordered else None,
         "gaps_s": [round(gap, 3) for gap in gaps_s],

@@ -1,4 +1,4 @@
-"""Files of histories: our own JSONL, and two foreign formats. One that cannot be used raises BadHistory with the line.
+"""Reads history files: our own JSONL and two foreign formats. Invalid input raises BadHistory with the line number.
 
     jsonl         docs/reference/history-format.md
     jepsen        the log lines of Jepsen's register tests: INFO jepsen.util - PROCESS :TYPE :F VALUE
@@ -35,13 +35,13 @@ _ESCAPES: Final = {"n": "\n", "t": "\t", "r": "\r", '"': '"', "\\": "\\"}
 
 
 class BadHistory(LocalError):
-    """A history that cannot be read: says which file, which line, and what is wrong with it."""
+    """A history file cannot be read. The message gives the file, the line and the reason."""
 
     exit_code: ClassVar[int] = 7
 
 
 def read_history(path: Path | str, format: str = "jsonl") -> History:
-    """The history in a file. Raises BadHistory, also when the file cannot be read at all or holds no operation."""
+    """Read a history file. Raises BadHistory if it is invalid, unreadable or has no operations."""
     decode, timed = _FORMATS[format]
     pairing = Pairing()
     for number, raw in _lines(Path(path)):
@@ -49,8 +49,8 @@ def read_history(path: Path | str, format: str = "jsonl") -> History:
             line = decode(raw, number)
             if line is not None:
                 pairing.add(line, timed=timed)
-        except ValueError as wrong:
-            raise BadHistory(f"{path}:{number}: {wrong}") from wrong
+        except ValueError as error:
+            raise BadHistory(f"{path}:{number}: {error}") from error
     if not pairing.history.operations:
         raise BadHistory(f"{path}: there is no operation in it, so nothing can be checked")
     return pairing.history
@@ -58,21 +58,21 @@ def read_history(path: Path | str, format: str = "jsonl") -> History:
 
 def _lines(path: Path) -> Iterator[tuple[int, bytes]]:
     number = 0
-    most = limits.HISTORY_LINE_BYTES_MAX
+    max_bytes = limits.HISTORY_LINE_BYTES_MAX
     try:
         with path.open("rb") as file, _plain(file) as source:
-            while raw := source.readline(most + 1):
+            while raw := source.readline(max_bytes + 1):
                 number += 1
-                if len(raw) > most:
-                    raise BadHistory(f"{path}:{number}: a line of more than {most:,} bytes")
+                if len(raw) > max_bytes:
+                    raise BadHistory(f"{path}:{number}: a line of more than {max_bytes:,} bytes")
                 if raw.strip():
                     yield number, raw
-    except (EOFError, zlib.error, RuntimeError) as wrong:
-        raise BadHistory(f"{path}:{number + 1}: the compressed file is damaged or ends early: {wrong}") from wrong
-    except NotText as wrong:
-        raise BadHistory(f"{path} {wrong}") from None
+    except (EOFError, zlib.error, RuntimeError) as error:
+        raise BadHistory(f"{path}:{number + 1}: the compressed file is damaged or ends early: {error}") from error
+    except NotText as error:
+        raise BadHistory(f"{path} {error}") from None
     except OSError as failed:
-        # gzip says this of a damaged file too.
+        # gzip also raises OSError for a damaged file.
         raise BadHistory(f"{path}: {failed.strerror or failed}") from failed
 
 
@@ -113,7 +113,7 @@ def _jepsen(raw: bytes, number: int) -> Line | None:
 
 
 def _clojure(text: str) -> tuple[Any, str | None]:
-    """A value of a Jepsen log, and the error if it is one."""
+    """Parse a value in a Jepsen log into (value, error). A keyword is an error."""
     if text.startswith(":"):
         return None, text[1:]
     pair = _PAIR.fullmatch(text)

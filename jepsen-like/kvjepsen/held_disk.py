@@ -1,16 +1,15 @@
-"""A disk that loses what was not synced when its process ends, for machines where no image can be mounted.
+"""A disk that loses unsynced writes when its process exits, for machines that cannot mount a disk image.
 
-`install` puts it between a node and the disk of the operating system. What is written is held back in memory until
-`File.sync`, and what is created, renamed or removed until `sync_dir`: reads see it, the real files do not. So a SIGKILL
-leaves exactly what a loss of power must leave, and any other end of the process too: who ends in an orderly way has
-synced what counts. A node that skips an fsync loses what it acknowledged.
+`install` puts this layer between a node and the operating system. It buffers writes in memory until `File.sync`, and
+creations, renames and removals until `sync_dir`. Reads see the buffered changes, but the real files do not. So SIGKILL,
+or any other exit, leaves exactly what must survive a power loss; a clean shutdown has synced everything that matters. A
+node that skips an fsync loses acknowledged writes.
 
-Held back are bytes, sizes and truncations, names. A file that was created lies under a hidden name until its directory
-is synced; hidden files that a process has left behind are removed by the next one. Not held back: directories
-themselves, which are there as soon as they are made. Always the whole of what was not synced is lost, never a part of
-it: for parts there are `nemesis/torn_tail.py` and the simulator's disk.
+Data, file sizes, truncations and file names are buffered. A new file has a hidden name until its directory is synced,
+and the next process removes leftover hidden files. Creating a directory is not buffered. Unsynced data is always lost
+entirely; for partial loss, see `nemesis/torn_tail.py` and the simulator's disk.
 
-A bug that is to be found with it is built in after it, so that an fsync that is skipped skips this one.
+Install a mutant after this layer, so that a mutant which skips an fsync skips this layer's sync.
 """
 
 import errno
@@ -32,7 +31,7 @@ _HIDDEN: Final = ".held-"
 
 
 class _Bytes:
-    """What a file's writer has done since the last sync, in order: writes with their offset, and sizes."""
+    """A file's unsynced changes, in order: (offset, data) for a write and (size, None) for a resize."""
 
     def __init__(self, size: int) -> None:
         self.size = size
@@ -47,7 +46,7 @@ class _Bytes:
         self.size = size
 
     def over(self, found: bytes, size: int, offset: int) -> bytes:
-        """What a read of `size` bytes at `offset` shows, if the real file holds `found` there."""
+        """Return `size` bytes at `offset`: `found`, read from the real file, overlaid with the unsynced changes."""
         seen = bytearray(found.ljust(size, b"\0"))
         for place, data in self._done:
             start = place - offset
@@ -62,7 +61,7 @@ class _Bytes:
         return bytes(seen[: max(self.size - offset, 0)])
 
     def flush(self, fd: int) -> None:
-        """Do it to the real file, and forget it."""
+        """Apply the buffered changes to the real file, and clear them."""
         for place, data in self._done:
             if data is not None:
                 _write(fd, data, place)
@@ -74,9 +73,9 @@ class _Bytes:
 
 
 class _Names:
-    """What has become of the names of a directory since its last sync.
+    """A directory's unsynced creations, renames and removals.
 
-    `real` has the real name of each file under a changed name, None for a name that is no more.
+    `real` maps each changed name to the file's name on the real disk, or to None if the name was removed.
     """
 
     _numbers = itertools.count()
@@ -90,12 +89,12 @@ class _Names:
                 os.unlink(os.path.join(directory, name))
 
     def list(self) -> "list[str]":
-        there = {name for name in os.listdir(self.directory) if not name.startswith(_HIDDEN)}
-        gone = {name for name, real in self.real.items() if real is None}
-        return sorted((there - gone) | {name for name, real in self.real.items() if real is not None})
+        on_disk = {name for name in os.listdir(self.directory) if not name.startswith(_HIDDEN)}
+        removed = {name for name, real in self.real.items() if real is None}
+        return sorted((on_disk - removed) | {name for name, real in self.real.items() if real is not None})
 
     def path(self, name: str) -> str:
-        """Where the file is in truth. Raises FileNotFoundError."""
+        """Return the file's path on the real disk. Raises FileNotFoundError."""
         real = self.real.get(name, name)
         if real is None:
             raise FileNotFoundError(os.path.join(self.directory, name))
@@ -122,8 +121,10 @@ class _Names:
         self.real[name] = None
 
     def flush(self, forget: Callable[[str], None]) -> None:
-        """Do it to the real directory, and forget it. Whoever is in another's way goes first; `forget` hears of each
-        file that goes.
+        """Apply the buffered changes to the real directory, and clear them.
+
+        A file is renamed away before another takes its name. `forget` is called for each file that is deleted or
+        replaced.
         """
         moves = {real: name for name, real in self.real.items() if real not in (None, name)}
         kept = set(self.real.values())
@@ -144,14 +145,14 @@ class _Names:
 
 
 class _Held:
-    """All that is held back in this process. Its methods take the place of those of OsFile and OsDisk."""
+    """All unsynced changes of this process, by file and by directory."""
 
     def __init__(self) -> None:
         self._files: dict[tuple[int, int], _Bytes] = {}
         self._directories: dict[str, _Names] = {}
 
     def bytes_of(self, file: OsFile) -> _Bytes:
-        """By inode: whoever opens a file sees what others have written to it, as in the kernel's memory."""
+        """Return the file's buffer. Buffers are keyed by inode, so all handles share them, as in the page cache."""
         stat = os.fstat(file._fd)
         return self._files.setdefault((stat.st_dev, stat.st_ino), _Bytes(stat.st_size))
 
@@ -162,19 +163,19 @@ class _Held:
         return self._directories[real]
 
     def forget(self, path: str) -> None:
-        """A file is about to go: its inode's number may be another's soon."""
+        """Drop the buffer of a file that is about to be deleted, because its inode number may be reused."""
         stat = os.stat(path)
         self._files.pop((stat.st_dev, stat.st_ino), None)
 
 
 def install_if_wanted() -> None:
-    """`install`, if the environment asks for it and nobody has yet."""
+    """Call `install`, at most once, if the environment variable requests it."""
     if os.environ.pop(VARIABLE, ""):
         install()
 
 
 def install() -> None:
-    """From now on every OsFile and OsDisk of this process holds back."""
+    """Patch OsFile and OsDisk so that this process buffers all unsynced changes."""
     held, lock = _Held(), threading.RLock()  # snapshots are written by a thread
     plain_pread, plain_sync, plain_sync_dir = OsFile.pread, OsFile.sync, OsDisk.sync_dir
 
@@ -242,7 +243,7 @@ def install() -> None:
 
 
 def _alone(lock: threading.RLock, function: Callable[..., T]) -> Callable[..., T]:
-    """One at a time."""
+    """Wrap `function` so that it runs under `lock`."""
 
     @functools.wraps(function)
     def call(*arguments: Any, **named: Any) -> T:

@@ -2,13 +2,13 @@
 
 from typing import Final
 
-# `kv chaos odds`: the nodes of a trial cluster, and of one in which every subset of nodes is failed.
+# `kv chaos odds`: the size of a trial cluster, and of a cluster in which every subset of nodes is failed.
 ODDS_TRIAL_NODES_MAX: Final = 9
 ODDS_EXHAUSTIVE_NODES_MAX: Final = 5
-# For how long nodes may fail and come back by themselves.
+# The duration of a trial in which nodes fail and recover at random.
 ODDS_OVER_TIME_S_MAX: Final = 86_400.0
 
-# Histories of the harness, and how far a search for a linearization of one key goes before it says "unknown".
+# History files, and the limits at which the search for one key's linearization gives up with "unknown".
 HISTORY_LINE_BYTES_MAX: Final = 4 << 20
 CHECK_OPS_PER_KEY_MAX: Final = 10_000
 CHECK_CONCURRENT_OPS_MAX: Final = 100
@@ -21,12 +21,12 @@ CHAOS_RUN_S_MAX: Final = 86_400
 CHAOS_RATE_HZ_MAX: Final = 10_000
 CHAOS_ATTACH_S_MAX: Final = 3.0
 
-# One heavy operation with its preparation: its time, and the process that sends it.
+# One heavy operation: its duration including setup, and the limits of the process that sends it.
 OVERLOAD_S_MAX: Final = 600.0
 OVERLOAD_OPEN_FILES: Final = 8_192
 OVERLOAD_NICENESS: Final = 10
 
-# The report of a run: what is read, what is drawn, and how large the page can get, whatever was recorded.
+# A run's report: limits on its input, its plots and the size of the page, however long the history is.
 RESULTS_BYTES_MAX: Final = 64 << 20
 REPORT_BYTES_MAX: Final = 16 << 20
 REPORT_TEXT_CHARS_MAX: Final = 400

@@ -1,14 +1,14 @@
 """Histories: the requests of clients and their responses, in order of occurrence (docs/reference/history-format.md).
 
-A history is written as lines, one event each, and read as operations: an invocation and what became of it, paired by
-process. No file is opened here; `formats.py` does that.
+A history is written as one line per event, and read as operations: an invocation and its completion, paired by process.
+This module opens no files; `formats.py` does. An operation's outcome is one of:
 
     ok      it took effect between `i` and `ended`
-    fail    it did not take effect; some errors tell what was seen instead (`UNMET`, `ABSENT`)
-    info    nobody knows: it may take effect at any time after `i`, or never. Its `ended` is NEVER
+    fail    it did not take effect; some errors reveal the key's state (`UNMET`, `ABSENT`)
+    info    unknown: it may take effect at any time after `i`, or never. Its `ended` is NEVER
 
-An `info` may be followed by one more line of its process, `ok` or `fail`: what became of it, learned later (a receipt).
-`answered` is then the first of the two lines, `ended` the second.
+An `info` may be followed by an `ok` or `fail` line of the same process, if the outcome was learned later from a
+receipt. `answered` is then the first of the two lines, and `ended` the second.
 """
 
 import time
@@ -27,7 +27,7 @@ NEMESIS: Final = "nemesis"
 OBSERVER: Final = "observer"
 FINAL: Final = "final"
 
-# Later than every line: where an operation ends whose outcome is unknown.
+# Later than every line: the completion time of an operation with unknown outcome.
 NEVER: Final = 1 << 62
 
 # Errors of a `fail` that are observations: the condition did not hold, the key was absent, the lease had ended.
@@ -58,10 +58,10 @@ class Line(msgspec.Struct):
 
 @dataclass(slots=True, eq=False)
 class Operation:
-    """An invocation and what became of it. Times are nanoseconds of one monotonic clock, None in formats without them.
+    """An invocation and its outcome. Times are nanoseconds on one monotonic clock, or None if the format has none.
 
-    `i`, `answered` and `ended` are the `i` of lines, so they order events. `value` is the argument (a cas:
-    [old, new]), `shown` what the answer showed. `asked_revision` is the condition (writes) or min_revision (reads).
+    `i`, `answered` and `ended` are line indices, so they order events. `value` is the argument ([old, new] for a cas)
+    and `shown` is the result. `asked_revision` is a write's condition or a read's min_revision.
     """
 
     i: int
@@ -97,12 +97,12 @@ class Operation:
 
     @property
     def took_effect(self) -> bool:
-        """Certainly: acknowledged, or its revision is known although nobody knows when it was given."""
+        """Whether the operation certainly took effect: it was acknowledged, or it is a write with a known revision."""
         return self.outcome == "ok" or (self.outcome == "info" and self.revision is not None and self.f != "read")
 
 
 class Fault(NamedTuple):
-    """What the nemesis did."""
+    """An action of the nemesis."""
 
     i: int
     t_ns: int | None
@@ -112,7 +112,7 @@ class Fault(NamedTuple):
 
 
 class Observation(NamedTuple):
-    """What one node said about itself; `view` has some of term, role, commit_index, digest {"index", "value"}."""
+    """A node's self-reported state. `view` has some of term, role, commit_index and digest {"index", "value"}."""
 
     i: int
     t_ns: int | None
@@ -129,23 +129,23 @@ class History:
     observations: list[Observation] = field(default_factory=list)
 
     def by_key(self) -> dict[str | None, list[Operation]]:
-        """The operations of each key, keys in the order in which they appear."""
+        """Group the operations by key, with keys in order of first appearance."""
         keys: dict[str | None, list[Operation]] = {}
         for operation in self.operations:
             keys.setdefault(operation.key, []).append(operation)
         return keys
 
     def select(self, keep: Callable[[Operation], bool]) -> "History":
-        """The same history with some of its operations only: of one workload, say."""
+        """Return the history with only the operations that `keep` accepts, such as those of one workload."""
         return History([op for op in self.operations if keep(op)], self.faults, self.observations)
 
     def final_reads(self) -> list[Operation]:
-        """The reads made after everything was healed: those of client `final` that were answered."""
+        """Return the successful reads of client `final`, which runs after all faults are healed."""
         return [op for op in self.operations if op.client == FINAL and op.f == "read" and op.outcome == "ok"]
 
 
 class Pairing:
-    """Lines in, operations out. `add` raises ValueError for a line that cannot follow those before it."""
+    """Pairs invocations with completions. `add` raises ValueError for a line that cannot follow the earlier ones."""
 
     def __init__(self) -> None:
         self.history = History()
@@ -154,7 +154,7 @@ class Pairing:
         self._last_ns = 0
 
     def add(self, line: Line, *, timed: bool = True) -> None:
-        """Take the next line. `timed=False`: its t_ns means nothing."""
+        """Add the next line. With `timed=False`, its t_ns is ignored."""
         if line.i <= self._last_i:
             raise ValueError(f"i is {line.i} after {self._last_i}: it has to rise")
         if timed and line.t_ns < self._last_ns:
@@ -203,7 +203,7 @@ class Pairing:
             raise ValueError(f"process {line.process!r} has no operation that {line.type!r} could end")
         event = line.type
         if event == "ok" and line.revision is None and "one" in (line.level, operation.level) and line.f != "read":
-            event = "info"  # accepted, not yet in effect: its receipt will tell
+            event = "info"  # accepted but not yet in effect: the receipt gives the outcome
         if operation.answered != NEVER and event == "info":
             raise ValueError(f"{operation.f} (i {operation.i}) is of unknown outcome already")
         if line.f != operation.f or key_of(line) not in (None, operation.key):
@@ -222,9 +222,10 @@ class Pairing:
 
 
 class Recorder:
-    """Writes a history while it happens: gives each line its `i` and its time. One writer, so the order is real.
+    """Records a history as it happens, giving each line its index `i` and its time.
 
-    `invoke` before the request leaves, `ok`, `fail` or `info` after its answer came; then lines order as events did.
+    Call `invoke` before sending a request, and `ok`, `fail` or `info` after the response. There is a single writer, so
+    the order of lines is the real-time order of events.
     """
 
     def __init__(self, sink: BinaryIO, clock_ns: Callable[[], int] = time.monotonic_ns) -> None:
@@ -233,27 +234,27 @@ class Recorder:
         self._next_i = 0
 
     def invoke(self, process: int | str, f: str, *, key: str | None = None, value: Any = None, **more: Any) -> Line:
-        """An operation begins. `more`: other fields of Line. The result goes to what ends the operation."""
+        """Record an invocation. `more` sets other fields of Line. Pass the result to `ok`, `fail` or `info`."""
         return self._write("invoke", process, f, key=key, value=value, **more)
 
     def ok(self, invoked: Line, **shown: Any) -> Line:
-        """It took effect. `shown`: value, revision, version, node."""
+        """Record that the operation took effect. `shown` may set value, revision, version and node."""
         return self._end("ok", invoked, **shown)
 
     def fail(self, invoked: Line, error: str, **shown: Any) -> Line:
-        """It did not take effect."""
+        """Record that the operation did not take effect."""
         return self._end("fail", invoked, error=error, **shown)
 
     def info(self, invoked: Line, error: str | None = None, **shown: Any) -> Line:
-        """Nobody knows. The client goes on as a new process."""
+        """Record that the outcome is unknown. The client must continue as a new process."""
         return self._end("info", invoked, error=error, **shown)
 
     def fault(self, f: str, value: Any = None, node: str | None = None) -> Line:
-        """The nemesis did something."""
+        """Record an action of the nemesis."""
         return self._write("info", NEMESIS, f, value=value, node=node)
 
     def observe(self, node: str, view: dict[str, Any]) -> Line:
-        """A node said something about itself."""
+        """Record a node's self-reported state."""
         return self._write("info", OBSERVER, "view", value=view, node=node)
 
     def _end(self, event: Event, invoked: Line, **shown: Any) -> Line:
@@ -270,7 +271,7 @@ class Recorder:
 
 
 def encode(line: Line) -> bytes:
-    """The line as it stands in a file: every field, null where there is nothing. Raises ValueError."""
+    """Encode a line as JSON, with null for unset fields. Raises ValueError if it is too long."""
     key = key_of(line)
     key_field: dict[str, Any] = {"key": key}
     if key is not None and not key.isascii():
@@ -291,14 +292,14 @@ def encode(line: Line) -> bytes:
 
 
 def key_of(line: Line) -> str | None:
-    """The key as text; bytes that are not UTF-8 as surrogates."""
+    """Return the key as text, with non-UTF-8 bytes escaped as surrogates."""
     if line.key_base64 is not None:
         return line.key_base64.decode("utf-8", "surrogateescape")
     return line.key
 
 
 def comparable(value: Any) -> Any:
-    """A JSON value as something that can be hashed, equal only for equal JSON (in Python, true equals 1)."""
+    """Return a hashable form of a JSON value that is equal only for equal JSON (in Python, True equals 1)."""
     if value is None or type(value) is str or type(value) is int:
         return value
     return msgspec.json.encode(value, order="sorted")
@@ -325,7 +326,7 @@ _WRITTEN: Final = (
 
 
 def requested(op: Operation, value: Callable[[Any], str]) -> str:
-    """What the client wanted. `value` puts a value into words."""
+    """Describe the client's request. `value` formats a value."""
     if op.f == "cas":
         what = f"cas {value(op.value[0])} to {value(op.value[1])}"
     else:
@@ -335,7 +336,7 @@ def requested(op: Operation, value: Callable[[Any], str]) -> str:
 
 
 def answered(op: Operation, value: Callable[[Any], str]) -> str:
-    """The response that the client received."""
+    """Describe the response that the client received. `value` formats a value."""
     at = "" if op.revision is None else f" at revision {op.revision}"
     if op.outcome == "ok":
         return (value(op.shown) if op.f == "read" else "ok") + at

@@ -1,4 +1,4 @@
-"""Agreement of the logs, from what nodes said about themselves: one leader a term, one digest at an index."""
+"""Checks the nodes' self-reported state: at most one leader per term, and one digest per log index."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -18,12 +18,12 @@ class Agreement(Result):
 
 
 def check(observations: Iterable[Observation]) -> Agreement:
-    """Election safety (paper, 5.2), state machine safety (5.4.3), and terms that never go back (5.1).
+    """Check election safety (Raft paper, 5.2), state machine safety (5.4.3), and that terms never decrease (5.1).
 
-    A node whose disk was taken away is another one under its name: its terms begin anew. UNKNOWN if no node reported
-    itself as leader, or anything comparable with an earlier observation.
+    A wiped node counts as a new node, so its term may start over. The verdict is UNKNOWN if no node reported itself as
+    leader and no observation could be compared with an earlier one.
     """
-    found = Findings()
+    findings = Findings()
     count = judged = 0
     leaders: dict[int, Observation] = {}
     terms: dict[str, Observation] = {}
@@ -38,7 +38,7 @@ def check(observations: Iterable[Observation]) -> Agreement:
             before = terms.get(observation.node)
             judged += before is not None
             if before is not None and term < before.view["term"]:
-                found.note(
+                findings.note(
                     "term went back",
                     f"{observation.node} was in term {before.view['term']}, then {term}",
                     before.i,
@@ -49,7 +49,7 @@ def check(observations: Iterable[Observation]) -> Agreement:
                 judged += 1
                 other = leaders.setdefault(term, observation)
                 if other.node != observation.node:
-                    found.note(
+                    findings.note(
                         "two leaders",
                         f"{other.node} and {observation.node} both lead term {term}",
                         other.i,
@@ -63,11 +63,11 @@ def check(observations: Iterable[Observation]) -> Agreement:
                 compared.add(digest["index"])
             if other.view["digest"]["value"] != digest["value"]:
                 problem = f"{other.node} and {observation.node} differ at index {digest['index']}"
-                found.note("divergence", problem, other.i, observation.i)
+                findings.note("divergence", problem, other.i, observation.i)
     return Agreement(
-        verdict=found.verdict(judged),
-        broken=len(found),
-        findings=first(found),
+        verdict=findings.verdict(judged),
+        broken=len(findings),
+        findings=first(findings),
         observations=count,
         terms=len({observation.view["term"] for observation in terms.values()} | set(leaders)),
         leaders=len({observation.node for observation in leaders.values()}),

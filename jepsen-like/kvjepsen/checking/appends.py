@@ -1,10 +1,9 @@
-"""A list that only grows: `append` of one element, `read` of all in order. No element is appended twice by the clients.
+"""Checker for append-only lists: `append` adds one unique element, and `read` returns all elements in order.
 
-Every read is a beginning of the longest one. So the longest one gives every append its place, and then:
-
-- what is shown was appended, was not refused, and is there once;
-- an append that ended before another one began stands before it; a read shows no append that had not begun;
-- a linearizable read shows every append that ended before it began, and all that a read before it has shown.
+Every read must be a prefix of the longest read, which therefore fixes the position of each append. Then:
+- each element that is read was appended, was not rejected, and appears once;
+- an append that completed before another was invoked precedes it, and no read shows an append not yet invoked;
+- a linearizable read shows every append that completed before it was invoked, and everything that earlier reads showed.
 """
 
 from collections.abc import Sequence
@@ -17,7 +16,7 @@ from kvjepsen.records import History, Operation, comparable
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Appends(Result):
-    """Lists (keys), and how many appends and reads they had. `shown`: elements of the longest reads."""
+    """Counts of lists (keys), appends and reads. `shown`: the total length of the longest read of each list."""
 
     lists: int
     appends: int
@@ -26,8 +25,8 @@ class Appends(Result):
 
 
 def check(history: History) -> Appends:
-    """Every list (key) of the history. Raises ValueError if clients appended one element twice."""
-    found = Findings()
+    """Check every list (key) in the history. Raises ValueError if clients appended the same element twice."""
+    findings = Findings()
     lists = appended = reads = shown = 0
     for operations in history.by_key().values():
         appends = [op for op in operations if op.f == "append"]
@@ -37,11 +36,11 @@ def check(history: History) -> Appends:
             lists, appended, reads = lists + 1, appended + len(appends), reads + len(judged)
             if longest is not None:
                 shown += len(longest.shown or [])
-                _check_list(appends, judged, longest, found)
+                _check_list(appends, judged, longest, findings)
     return Appends(
-        verdict=found.verdict(reads),
-        broken=len(found),
-        findings=first(found),
+        verdict=findings.verdict(reads),
+        broken=len(findings),
+        findings=first(findings),
         lists=lists,
         appends=appended,
         reads=reads,
@@ -72,10 +71,10 @@ def _check_elements(
     found: Findings,
 ) -> None:
     if len(set(order)) < len(order):
-        twice = next(value for at, value in enumerate(order) if value in order[:at])
-        found.note("duplicated", "an element is there twice", by_value.get(twice), longest)
-    strange = {value for value in order if value not in by_value or by_value[value].outcome == "fail"}
-    for value in strange:
+        duplicate = next(value for at, value in enumerate(order) if value in order[:at])
+        found.note("duplicated", "an element is there twice", by_value.get(duplicate), longest)
+    unexpected = {value for value in order if value not in by_value or by_value[value].outcome == "fail"}
+    for value in unexpected:
         found.note("unexpected", "an element is shown that was refused or never appended", by_value.get(value), longest)
     for read in reads:
         for value in read.shown or []:
@@ -85,7 +84,7 @@ def _check_elements(
 
 
 def _check_time(order: Sequence[Any], by_value: dict[Any, Operation], found: Findings) -> None:
-    """No append may stand behind one that began after it had ended."""
+    """Check real-time order: an append must precede every append that was invoked after it completed."""
     latest: Operation | None = None
     for value in order:
         op = by_value.get(value)
@@ -101,18 +100,20 @@ def _check_reads(
     order: Sequence[Any], appends: Sequence[Operation], reads: Sequence[Operation], found: Findings
 ) -> None:
     place = {value: at for at, value in reversed(list(enumerate(order)))}
-    # How long the list was at least when each of these ended.
+    # For each completed operation, a lower bound on the length of the list when it completed.
     acknowledged = [op for op in appends if op.outcome == "ok"]
     ended = [(op.ended, place.get(comparable(op.value), len(order)) + 1, op) for op in acknowledged]
     judged = [op for op in reads if op.linearizable]
     ended += [(op.ended, len(op.shown or []), op) for op in judged]
     ended.sort(key=lambda end: end[0])
-    at, least, why = 0, 0, None
+    at, min_length, witness = 0, 0, None
     for read in judged:
         while at < len(ended) and ended[at][0] < read.i:
-            if ended[at][1] > least:
-                _, least, why = ended[at]
+            if ended[at][1] > min_length:
+                _, min_length, witness = ended[at]
             at += 1
-        if len(read.shown or []) < least and why is not None:
-            kind = "lost" if why.f == "append" else "stale"
-            found.note(kind, f"a read shows {len(read.shown or [])} elements, {least} were there before it", why, read)
+        if len(read.shown or []) < min_length and witness is not None:
+            kind = "lost" if witness.f == "append" else "stale"
+            found.note(
+                kind, f"a read shows {len(read.shown or [])} elements, {min_length} were there before it", witness, read
+            )

@@ -1,8 +1,8 @@
-"""A bank: `transfer` of {"from", "to", "amount"} between accounts, `create` of all of them, and `read` of all balances.
+"""Checker for the bank workload: `create` all accounts, `transfer` {"from", "to", "amount"}, `read` all balances.
 
-Every read, at whatever level or revision, shows all accounts, the same total and no account below zero. In the end each
-account has what the acknowledged transfers make of it, plus some of those whose outcome nobody knows, each once. This
-is checked for each account separately.
+Every read, at any level or revision, must show all accounts, the same total and no negative balance. Each final balance
+must reflect all acknowledged transfers plus some subset of those with unknown outcome. This is checked for each account
+separately.
 """
 
 from collections.abc import Sequence
@@ -12,13 +12,13 @@ from typing import Any, Final
 from kvjepsen.checking.verdict import Findings, Result, first
 from kvjepsen.records import FINAL, History, Operation
 
-# Beyond it the sums of what is unknown are not tried.
+# The subset-sum check is skipped if the transfers with unknown outcome add up to more than this.
 _SUMS_MAX: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bank(Result):
-    """Transfers by outcome, and the reads that were judged, by how they were made."""
+    """Counts of transfers by outcome, and of checked reads by kind."""
 
     acknowledged: int
     unknown: int
@@ -30,27 +30,27 @@ class Bank(Result):
 
 
 def check(history: History) -> Bank:
-    """Every bank (key) of the history. The `value` of a read is how it was made: "whole", "past" or "pages"."""
-    found = Findings()
+    """Check every bank (key) in the history. A read's `value` is its kind: "whole", "past" or "pages"."""
+    findings = Findings()
     transfers: list[Operation] = []
     judged: list[Operation] = []
     for operations in history.by_key().values():
-        opened = next((op for op in operations if op.f == "create"), None)
-        if opened is None:
+        creation = next((op for op in operations if op.f == "create"), None)
+        if creation is None:
             continue
-        moved = [op for op in operations if op.f == "transfer"]
+        key_transfers = [op for op in operations if op.f == "transfer"]
         reads = [op for op in operations if op.f == "read" and op.outcome == "ok"]
         for read in reads:
-            _check_read(opened, read, found)
+            _check_read(creation, read, findings)
         for read in reads:
             if read.client == FINAL:
-                _check_final(opened, moved, read, found)
-        transfers += moved
+                _check_final(creation, key_transfers, read, findings)
+        transfers += key_transfers
         judged += reads
     return Bank(
-        verdict=found.verdict(len(judged)),
-        broken=len(found),
-        findings=first(found),
+        verdict=findings.verdict(len(judged)),
+        broken=len(findings),
+        findings=first(findings),
         acknowledged=sum(op.outcome == "ok" for op in transfers),
         unknown=sum(op.outcome == "info" for op in transfers),
         refused=sum(op.outcome == "fail" for op in transfers),
@@ -81,24 +81,24 @@ def _check_read(opened: Operation, read: Operation, found: Findings) -> None:
 
 
 def _check_final(opened: Operation, transfers: Sequence[Operation], read: Operation, found: Findings) -> None:
-    for account, begun in opened.value.items():
-        certain = begun + sum(_share(op, account) for op in transfers if op.outcome == "ok")
-        open_shares = [_share(op, account) for op in transfers if op.outcome == "info"]
+    for account, initial in opened.value.items():
+        certain = initial + sum(_share(op, account) for op in transfers if op.outcome == "ok")
+        unknown_shares = [_share(op, account) for op in transfers if op.outcome == "info"]
         shown = (read.shown or {}).get(account, 0)
-        if not _is_sum(shown - certain, open_shares):
+        if not _is_sum(shown - certain, unknown_shares):
             problem = f"account {account} has {shown} in the end; acknowledged transfers make {certain}"
             found.note("wrong balance", problem, read)
 
 
 def _share(transfer: Operation, account: str) -> int:
-    """What a transfer does to an account."""
+    """Return the amount by which the transfer changes the account's balance."""
     order = transfer.value
     amount = int(order["amount"])
     return amount * (int(account == order["to"]) - int(account == order["from"]))
 
 
 def _is_sum(total: int, shares: Sequence[int]) -> bool:
-    """Whether it is the sum of some of them. Bit n of `sums` stands for the sum n above the lowest possible one."""
+    """Whether a subset of `shares` adds up to `total`. Bit n of `sums` stands for the lowest possible sum plus n."""
     if sum(map(abs, shares)) > _SUMS_MAX:
         return True
     above = total - sum(share for share in shares if share < 0)

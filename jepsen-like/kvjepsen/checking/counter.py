@@ -1,10 +1,9 @@
-"""A counter: `increment` by a number (1 if none is given) and `read`. Bounds while it runs, the exact sum in the end.
+"""Checker for counters: `increment` by a number (default 1) and `read`. A read must be at least the sum acknowledged
+before it was invoked, and at most the sum invoked before it completed; increments with unknown outcome may or may not
+be included. The final value must be the acknowledged sum plus some subset of the unknown increments.
 
-A read is at least what was acknowledged before it began, at most what was requested before it ended; increments of
-unknown outcome may be in it or not. The final value is what was acknowledged plus some of the unknown ones, each once.
-
-An increment whose answer tells where the counter stands then, `{"stands": n}`, is judged like a read that has itself in
-it; and where counters only rise, no two of them stand at the same number.
+An increment that returns the new value, as `{"stands": n}`, is checked like a read that includes that increment. If a
+counter only increases, no two increments may return the same value.
 """
 
 import bisect
@@ -16,13 +15,13 @@ from typing import Final
 from kvjepsen.checking.verdict import Findings, Result, first
 from kvjepsen.records import FINAL, History, Operation
 
-# Sums of the unknown increments are tried one by one only up to this many values.
+# The subset-sum check is skipped if the increments with unknown outcome add up to more than this.
 _SUMS_MAX: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Counter(Result):
-    """`acknowledged` and `unknown` are sums of increments, `reads` counts those that were judged."""
+    """`acknowledged` and `unknown` are sums of increments; `reads` is the number of reads checked."""
 
     acknowledged: int
     unknown: int
@@ -30,8 +29,8 @@ class Counter(Result):
 
 
 def check(history: History, *, exactly_once: bool = True) -> Counter:
-    """Every counter (key) of the history. `exactly_once=False`: an increment may count more than once."""
-    found = Findings()
+    """Check every counter (key) in the history. With `exactly_once=False`, an increment may apply more than once."""
+    findings = Findings()
     acknowledged = unknown = judged = 0
     for operations in history.by_key().values():
         increments = [op for op in operations if op.f == "increment" and op.outcome != "fail"]
@@ -41,15 +40,15 @@ def check(history: History, *, exactly_once: bool = True) -> Counter:
         acknowledged += sum(_amount(op) for op in increments if op.outcome == "ok")
         unknown += sum(_amount(op) for op in increments if op.outcome == "info")
         judged += len(reads)
-        _check_bounds(increments, reads, found, exactly_once)
+        _check_bounds(increments, reads, findings, exactly_once)
         if exactly_once and all(_amount(op) > 0 for op in increments):
-            _check_answers(increments, found)
+            _check_answers(increments, findings)
         if exactly_once:
-            _check_final(increments, [op for op in reads if op.client == FINAL], found)
+            _check_final(increments, [op for op in reads if op.client == FINAL], findings)
     return Counter(
-        verdict=found.verdict(judged),
-        broken=len(found),
-        findings=first(found),
+        verdict=findings.verdict(judged),
+        broken=len(findings),
+        findings=first(findings),
         acknowledged=acknowledged,
         unknown=unknown,
         reads=judged,
@@ -75,22 +74,22 @@ def _check_bounds(
 
 def _check_answers(increments: Sequence[Operation], found: Findings) -> None:
     certain, possible = _Sums(increments, certain=True), _Sums(increments, certain=False)
-    given: dict[int, Operation] = {}
+    by_result: dict[int, Operation] = {}
     for op in increments:
-        stands = _stands(op)
-        if stands is None:
+        returned = _counter_value(op)
+        if returned is None:
             continue
         low, high = certain.before(op.i) + _amount(op), possible.before(op.ended)
-        if not low <= stands <= high:
-            kind = "too low" if stands < low else "too high"
-            found.note(kind, f"an increment returned {stands}; between {low} and {high} is possible", op)
-        twin = given.setdefault(stands, op)
+        if not low <= returned <= high:
+            kind = "too low" if returned < low else "too high"
+            found.note(kind, f"an increment returned {returned}; between {low} and {high} is possible", op)
+        twin = by_result.setdefault(returned, op)
         if twin is not op:
-            found.note("told twice", f"two increments returned the same value, {stands}", twin, op)
+            found.note("told twice", f"two increments returned the same value, {returned}", twin, op)
 
 
 class _Sums:
-    """Sums of the increments that were certain (acknowledged), or possible (requested), before a moment."""
+    """Prefix sums over time of the acknowledged increments (`certain`), or else of all invoked increments."""
 
     def __init__(self, increments: Sequence[Operation], *, certain: bool) -> None:
         if certain:
@@ -106,27 +105,27 @@ class _Sums:
 
 def _check_final(increments: Sequence[Operation], reads: Iterable[Operation], found: Findings) -> None:
     certain = sum(_amount(op) for op in increments if op.outcome == "ok")
-    open_amounts = [_amount(op) for op in increments if op.outcome == "info"]
-    if sum(map(abs, open_amounts)) > _SUMS_MAX:
+    unknown_amounts = [_amount(op) for op in increments if op.outcome == "info"]
+    if sum(map(abs, unknown_amounts)) > _SUMS_MAX:
         return
-    # Bit n is set if n, less the lowest possible sum, is the sum of some of them.
-    lowest = sum(amount for amount in open_amounts if amount < 0)
+    # Bit n is set if some subset of the unknown increments adds up to `lowest` + n.
+    lowest = sum(amount for amount in unknown_amounts if amount < 0)
     sums = 1
-    for amount in open_amounts:
+    for amount in unknown_amounts:
         sums |= sums << abs(amount)
     for read in reads:
         extra = (read.shown or 0) - certain - lowest
         if extra < 0 or not sums >> extra & 1:
             problem = (
-                f"the final value is {read.shown or 0}; {certain} was acknowledged, unknown are {open_amounts[:10]}"
+                f"the final value is {read.shown or 0}; {certain} was acknowledged, unknown are {unknown_amounts[:10]}"
             )
             found.note("wrong sum", problem, read)
 
 
-def _stands(op: Operation) -> int | None:
-    """Where the counter stands by the answer, if that tells it."""
-    stands = op.shown.get("stands") if op.outcome == "ok" and isinstance(op.shown, dict) else None
-    return stands if isinstance(stands, int) else None
+def _counter_value(op: Operation) -> int | None:
+    """Return the counter value in an increment's response, or None if it has none."""
+    returned = op.shown.get("stands") if op.outcome == "ok" and isinstance(op.shown, dict) else None
+    return returned if isinstance(returned, int) else None
 
 
 def _amount(op: Operation) -> int:

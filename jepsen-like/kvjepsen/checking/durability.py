@@ -1,7 +1,7 @@
-"""Durability: what was acknowledged is there in the final reads. The ledger of the crash loop judges (`ledger.py`).
+"""Durability checker: acknowledged writes must appear in the final reads.
 
-The ledger knows one writer for each key; here many write at once, and revisions say in which order. So it is filled
-when the history is complete, in that order.
+Uses the ledger in `run/ledger.py`. The ledger assumes one writer per key, but a history has concurrent writers, ordered
+by revision. So the ledger is filled from the complete history, in revision order.
 """
 
 from dataclasses import dataclass
@@ -19,7 +19,7 @@ from kvstore.model.results import Record
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Durability(Result):
-    """Writes by what became of them; `judged` final reads, and `unjudged` ones: no revision, so no order, is known."""
+    """Counts of writes by outcome, and of final reads. `unjudged` reads lack the revisions needed to order them."""
 
     acknowledged: int
     refused: int
@@ -29,11 +29,11 @@ class Durability(Result):
 
 
 def check(history: History) -> Durability:
-    """Hold the final reads against every write of the history."""
+    """Check the final reads against every write in the history."""
     ledger, newest, unordered = _fill(history)
-    found = Findings()
+    findings = Findings()
     for broken in ledger.findings:
-        found.note(broken.kind, broken.detail, newest.get(_text(broken.key)))
+        findings.note(broken.kind, broken.detail, newest.get(_text(broken.key)))
     judged = unjudged = 0
     for read in history.final_reads():
         if read.key in unordered or (read.shown is not None and read.revision is None):
@@ -42,11 +42,11 @@ def check(history: History) -> Durability:
         judged += 1
         finding = ledger.judge(_bytes(read.key), _record(read), f"{read.node or 'a node'} at {read.level or 'quorum'}")
         if finding is not None:
-            found.note(finding.kind, f"{finding.where}: {finding.detail}", newest.get(read.key), read)
+            findings.note(finding.kind, f"{finding.where}: {finding.detail}", newest.get(read.key), read)
     return Durability(
-        verdict=found.verdict(judged),
-        broken=len(found),
-        findings=first(found),
+        verdict=findings.verdict(judged),
+        broken=len(findings),
+        findings=first(findings),
         acknowledged=ledger.acknowledged,
         refused=ledger.refused,
         unknown=ledger.unknown,
@@ -56,7 +56,7 @@ def check(history: History) -> Durability:
 
 
 def _fill(history: History) -> tuple[Ledger, dict[str | None, Operation], set[str | None]]:
-    """The ledger, the newest acknowledged write of each key, and the keys of which not every one has a revision."""
+    """Return the ledger, each key's newest acknowledged write, and the keys with such a write but no revision."""
     ledger = Ledger()
     newest: dict[str | None, Operation] = {}
     unordered: set[str | None] = set()

@@ -1,19 +1,21 @@
-"""Events: what was published stays, in its order, and is given to the consumers of a group until they acknowledge it.
+"""Checker for event streams: events persist in order, and are redelivered to a group until acknowledged.
 
-`publish` of a number is answered with the event's id, `take` shows [id, number, deliveries] of each event, and
-`acknowledge` names ids. A read shows [id, number] of the whole stream. `receive` shows [id, number] of what has come to
-the receiver of the stream's webhook, in that order. Ids are compared as [milliseconds, sequence].
+`publish` takes a number and returns the event's id. `take` returns [id, number, deliveries] for each event, and
+`acknowledge` takes ids. `read` returns [id, number] for the whole stream. `receive` returns [id, number] for the events
+that reached the stream's webhook receiver, in arrival order. Ids compare as [milliseconds, sequence].
 
-    lost         published, and missing from a final read
-    twice        there twice
-    unexpected   there, though it was refused or never published
-    order        one that was published when another's publishing began has a later id, or was first given later
-    never given  published, and nobody was given it, though consumers polled until nothing was left
-    forgotten    given, and not given again, though no consumer acknowledged it and they polled until nothing was left
-    given again  though it had been acknowledged when the consumer polled
-    never sent   published, and it never came to the receiver
-    disorder     it came to the receiver for the first time behind a later one
-    another id   it came by another id than it was published with, or than the first time
+The kinds of finding:
+
+    lost         published, but missing from a final read
+    twice        appears twice in the stream
+    unexpected   present, but rejected or never published
+    order        has a later id, or a later first delivery, than an event published strictly after it
+    never given  published but never delivered, although consumers drained the stream
+    forgotten    delivered, never acknowledged, and not redelivered, although consumers drained the stream
+    given again  redelivered to a poll that began after the acknowledgement
+    never sent   published, but never reached the receiver
+    disorder     first reached the receiver after a later event
+    another id   reached the receiver with an id other than that of its publication or first delivery
 """
 
 from collections.abc import Iterable, Sequence
@@ -26,7 +28,7 @@ from kvjepsen.records import FINAL, History, Operation
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Events(Result):
-    """`again`: events that were given more than once. `sent`: what has come to receivers; `sent_again`: once more."""
+    """`again`: redeliveries to consumers. `sent`: events that reached a webhook receiver; `sent_again`: repeats."""
 
     published: int
     given: int
@@ -37,35 +39,35 @@ class Events(Result):
 
 
 def check(history: History) -> Events:
-    """Every stream (key) of the history."""
-    found = Findings()
+    """Check every stream (key) in the history."""
+    findings = Findings()
     published = given = again = acknowledged = sent = sent_again = 0
     for operations in history.by_key().values():
         publishes = {op.value: op for op in operations if op.f == "publish"}
         takes = [op for op in operations if op.f == "take" and op.outcome == "ok"]
         done = [op for op in operations if op.f == "acknowledge" and op.outcome == "ok"]
-        sure = [op for op in publishes.values() if op.outcome == "ok"]
-        _check_reads(publishes, sure, [op for op in operations if op.f == "read" and op.client == FINAL], found)
-        _check_order([(op, _place(op.shown), _place(op.shown)) for op in sure], found)
+        confirmed = [op for op in publishes.values() if op.outcome == "ok"]
+        _check_reads(publishes, confirmed, [op for op in operations if op.f == "read" and op.client == FINAL], findings)
+        _check_order([(op, _place(op.shown), _place(op.shown)) for op in confirmed], findings)
         fresh = [(take, [_place(each[0]) for each in take.shown if each[2] == 1]) for take in takes]
-        _check_order([(take, min(places), max(places)) for take, places in fresh if places], found)
+        _check_order([(take, min(places), max(places)) for take, places in fresh if places], findings)
         seen = {each[1] for take in takes for each in take.shown}
         if any(take.client == FINAL and not take.shown for take in takes):
-            _check_drained(sure, seen, operations, found)
-        _check_acknowledged(takes, done, found)
+            _check_drained(confirmed, seen, operations, findings)
+        _check_acknowledged(takes, done, findings)
         for receipt in [op for op in operations if op.f == "receive" and op.outcome == "ok"]:
-            _check_received(publishes, sure, receipt, found)
+            _check_received(publishes, confirmed, receipt, findings)
             numbers = [number for _, number in receipt.shown]
             sent += len(set(numbers))
             sent_again += len(numbers) - len(set(numbers))
-        published += len(sure)
+        published += len(confirmed)
         given += len(seen)
         again += sum(each[2] > 1 for take in takes for each in take.shown)
         acknowledged += sum(len(op.value) for op in done)
     return Events(
-        verdict=found.verdict(given),
-        broken=len(found),
-        findings=first(found),
+        verdict=findings.verdict(given),
+        broken=len(findings),
+        findings=first(findings),
         published=published,
         given=given,
         again=again,
@@ -86,20 +88,20 @@ def _check_reads(
         if read.outcome != "ok":
             continue
         numbers = [number for _, number in read.shown]
-        there = set(numbers)
-        if len(there) < len(numbers):
+        present = set(numbers)
+        if len(present) < len(numbers):
             found.note("twice", "a stream has an event twice", read)
         for op in sure:
-            if op.value not in there:
+            if op.value not in present:
                 found.note("lost", f"event {op.value} was published, and is gone", op, read)
-        for number in there:
+        for number in present:
             publish = publishes.get(number)
             if publish is None or publish.outcome == "fail":
                 found.note("unexpected", f"event {number} is there, and was refused or never published", publish, read)
 
 
 def _check_drained(sure: Iterable[Operation], seen: set[Any], operations: Iterable[Operation], found: Findings) -> None:
-    """Once nothing is left to take, each event was given, and an acknowledgement of it may have been applied."""
+    """After a drain, every event must have been delivered and have an acknowledgement that did not fail."""
     acknowledged = {each for op in operations if op.f == "acknowledge" and op.outcome != "fail" for each in op.value}
     for op in sure:
         if op.value not in seen:
@@ -112,7 +114,7 @@ def _check_received(
     publishes: dict[Any, Operation], sure: Sequence[Operation], receipt: Operation, found: Findings
 ) -> None:
     ids = {op.value: op.shown for op in sure}
-    came: set[Any] = set()
+    received: set[Any] = set()
     last: tuple[int, ...] = ()
     for event_id, number in receipt.shown:
         publish = publishes.get(number)
@@ -120,17 +122,21 @@ def _check_received(
             found.note("unexpected", f"event {number} was sent, and was refused or never published", publish, receipt)
         if ids.setdefault(number, event_id) != event_id:
             found.note("another id", f"event {number} was sent as {event_id}, and is {ids[number]}", publish, receipt)
-        if number not in came and _place(event_id) < last:
+        if number not in received and _place(event_id) < last:
             found.note("disorder", f"event {number} was sent behind a later one", publish, receipt)
         last = max(last, _place(event_id))
-        came.add(number)
+        received.add(number)
     for op in sure:
-        if op.value not in came:
+        if op.value not in received:
             found.note("never sent", f"event {op.value} was published, and never came to the receiver", op, receipt)
 
 
 def _check_order(placed: Iterable[tuple[Operation, tuple[int, ...], tuple[int, ...]]], found: Findings) -> None:
-    """Each with the first and the last place that it tells of: what ended before it began has none behind the first."""
+    """Check that event ids follow real-time order.
+
+    Each item is (operation, lowest id, highest id). An operation's lowest id must exceed the ids of all operations that
+    completed before it was invoked.
+    """
     ended: list[tuple[int, tuple[int, ...], Operation]] = []
     began = []
     for op, least, most in placed:
@@ -150,9 +156,9 @@ def _check_order(placed: Iterable[tuple[Operation, tuple[int, ...], tuple[int, .
 def _check_acknowledged(takes: Iterable[Operation], done: Iterable[Operation], found: Findings) -> None:
     acknowledged: dict[str, Operation] = {}
     for op in sorted(done, key=lambda op: op.ended, reverse=True):
-        acknowledged |= dict.fromkeys(op.value, op)  # the first one stays
+        acknowledged |= dict.fromkeys(op.value, op)  # the earliest acknowledgement wins
     for take in takes:
         for event_id, number, _ in take.shown:
-            over = acknowledged.get(event_id)
-            if over is not None and over.ended < take.i:
-                found.note("given again", f"event {number} was acknowledged, and is given again", over, take)
+            acknowledgement = acknowledged.get(event_id)
+            if acknowledgement is not None and acknowledgement.ended < take.i:
+                found.note("given again", f"event {number} was acknowledged, and is given again", acknowledgement, take)

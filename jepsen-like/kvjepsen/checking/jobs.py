@@ -27,7 +27,7 @@ class Jobs(Result):
 
 
 def check(history: History) -> Jobs:
-    """All queues of the history; a job's number is unique among them."""
+    """Check all queues in the history. Job numbers are unique across queues."""
     findings = Findings()
     pushes = {op.value: op for op in history.operations if op.f == "enqueue"}
     takes = [op for op in history.operations if op.f == "take" and op.outcome == "ok"]

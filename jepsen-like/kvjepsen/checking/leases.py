@@ -1,17 +1,17 @@
-"""Leases: a key is there as long as its lease is kept alive in time, and gone in the end.
+"""Checker for leases: a key exists while its lease is renewed in time, and eventually expires.
 
-Each key has one lease. `attach` puts the key under it, and `keep` keeps it alive. The value of both is the moment up to
-which the lease lasts then at least, in the nanoseconds of the history's clock: its time to live after the moment when
-the grant, or the keepalive, was requested. The store's own count begins later. So of each that was acknowledged
+Each key has one lease. `attach` puts the key under the lease, and `keep` renews the lease. The value of both operations
+is the earliest time at which the lease may expire, in nanoseconds on the history's clock: the time of the grant or
+keepalive request plus the time to live. (The store starts counting later.) After either is acknowledged:
 
-    a read at QUORUM that began after its answer, and ended before its time was over, shows the key;
-    a keepalive likewise does not report the lease as expired.
+- a QUORUM read that is invoked later, and completes before that time, must show the key;
+- a keepalive in the same interval must not report the lease as expired.
 
-The final reads find no key. Before that, lateness is judged in served time, which passes between two acknowledged
-operations that follow each other closely. A read at QUORUM does not show
+The final reads must find no key. Before then, late expiry is measured in served time, which only advances between
+acknowledged operations that follow each other closely. A QUORUM read must not show:
 
-    a key with a deadline (`check_deadlines`), once writes were served for its time to live and `_LATE_NS` more;
-    a leased key, once the cluster has served for `_LEASE_LATE_NS` since the last keepalive, without a gap or a fault.
+- a key with a deadline (`check_deadlines`), once writes were served for its time to live plus `_LATE_NS`;
+- a leased key, once the cluster has served for `_LEASE_LATE_NS` since the last keepalive, without a gap or a fault.
 """
 
 from bisect import bisect_right
@@ -25,12 +25,12 @@ from kvjepsen.records import FINAL, GONE, History, Operation
 
 _GAP_NS_MAX: Final = 200 * 10**6
 _LATE_NS: Final = 2 * 10**9
-# Twice the workload's longest time to live, because a transfer of leadership leaves no gap, and `_LATE_NS`.
+# Twice the workload's longest time to live (a leadership transfer leaves no gap in served time), plus `_LATE_NS`.
 _LEASE_LATE_NS: Final = 6 * 10**9 + _LATE_NS
 
 
 class _ServedTime:
-    """The time in which `operations` were acknowledged without a gap."""
+    """Measures the time during which `operations` were acknowledged at most `_GAP_NS_MAX` apart."""
 
     def __init__(self, operations: Iterable[Operation]) -> None:
         self._times = sorted(op.ended_ns for op in operations if op.outcome == "ok" and op.ended_ns is not None)
@@ -44,7 +44,10 @@ class _ServedTime:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leases(Result):
-    """`judged`: reads and keepalives that fell into a time that was promised; `expired`: keys seen gone."""
+    """`judged`: reads and keepalives made while the lease was guaranteed to be alive.
+
+    `expired`: keys seen to expire.
+    """
 
     keys: int
     keepalives: int
@@ -53,7 +56,7 @@ class Leases(Result):
 
 
 def check(history: History) -> Leases:
-    """Every leased key of the history."""
+    """Check every leased key in the history."""
     served = _ServedTime(op for op in history.operations if op.linearizable)
     faults = [fault.t_ns or 0 for fault in history.faults]
 
@@ -69,7 +72,7 @@ def check(history: History) -> Leases:
 
 
 def check_deadlines(history: History) -> Leases:
-    """Every key of the history that was put once, by `attach`, with a time to live."""
+    """Check every key that was put once, by `attach`, with a time to live."""
     served = _ServedTime(op for op in history.operations if op.f == "attach")
 
     def is_late(renewals: Sequence[Operation], read_ns: int) -> bool:
@@ -82,32 +85,32 @@ def check_deadlines(history: History) -> Leases:
 
 def _check(history: History, is_late: Callable[[Sequence[Operation], int], bool]) -> Leases:
     """`is_late` takes all attempts to put or renew a key, and the time at which a read that showed it began."""
-    found = Findings()
+    findings = Findings()
     keys = keepalives = judged = expired = 0
     for operations in history.by_key().values():
         if not any(op.f == "attach" and op.outcome == "ok" for op in operations):
             continue
         keys += 1
         renewals = [op for op in operations if op.f in ("attach", "keep") and op.outcome == "ok"]
-        probes = [op for op in operations if _tells(op)]
+        probes = [op for op in operations if _is_probe(op)]
         keepalives += sum(op.f == "keep" for op in renewals)
         for probe in probes:
             promised = _promise(renewals, probe)
             judged += promised is not None
             if promised is not None and _shows_expiry(probe):
-                found.note("too early", "a key is gone before its time to live is over", promised, probe)
+                findings.note("too early", "a key is gone before its time to live is over", promised, probe)
         attempts = [op for op in operations if op.f in ("attach", "keep")]
         shown = [probe for probe in probes if probe.f == "read" and probe.shown is not None and probe.client != FINAL]
         if shown and is_late(attempts, shown[-1].t_ns or 0):
-            found.note("too late", "a key is there long after its time to live", attempts[-1], shown[-1])
+            findings.note("too late", "a key is there long after its time to live", attempts[-1], shown[-1])
         expired += any(_shows_expiry(probe) for probe in probes)
         for read in operations:
             if read.f == "read" and read.client == FINAL and read.outcome == "ok" and read.shown is not None:
-                found.note("stayed", f"a key is there at {read.level}, long after its lease was given up", read)
+                findings.note("stayed", f"a key is there at {read.level}, long after its lease was given up", read)
     return Leases(
-        verdict=found.verdict(judged),
-        broken=len(found),
-        findings=first(found),
+        verdict=findings.verdict(judged),
+        broken=len(findings),
+        findings=first(findings),
         keys=keys,
         keepalives=keepalives,
         judged=judged,
@@ -115,8 +118,8 @@ def _check(history: History, is_late: Callable[[Sequence[Operation], int], bool]
     )
 
 
-def _tells(op: Operation) -> bool:
-    """Whether it says that the key, or the lease, is there or gone."""
+def _is_probe(op: Operation) -> bool:
+    """Whether the operation reveals if the key, or its lease, still exists."""
     if op.f == "read":
         return op.outcome == "ok" and op.linearizable
     return op.f == "keep" and (op.outcome == "ok" or op.error == GONE)
@@ -127,7 +130,7 @@ def _shows_expiry(probe: Operation) -> bool:
 
 
 def _promise(renewals: Sequence[Operation], probe: Operation) -> Operation | None:
-    """The renewal that was answered before `look` began, and whose time lasts until after it ended."""
+    """Return a renewal that completed before `probe` was invoked and guarantees the lease until `probe` completed."""
     assert probe.ended_ns is not None
     for renewal in renewals:
         if renewal.ended < probe.i and probe.ended_ns < renewal.value:

@@ -1,10 +1,10 @@
-"""R + W > N: what one level has written, the opposite level shows. Needs revisions.
+"""Checker for R + W > N: a write at ALL is visible at ONE, and the reverse. Needs revisions.
 
-- Written at ALL, read at ONE: a read of any node that begins after the write was acknowledged shows it or a newer one.
-- Written at ONE, read at ALL: a read that begins after the node had accepted the write shows it or a newer one, if its
-  receipt says that it took effect. What was superseded (`fail`) need not show.
+- Written at ALL, read at ONE: a read on any node, invoked after the acknowledgement, shows that write or a newer one.
+- Written at ONE, read at ALL: a read invoked after the node accepted the write shows that write or a newer one, if the
+  write's receipt says that it took effect. A superseded write (`fail`) need not be visible.
 
-QUORUM with QUORUM is linearizability, which is checked elsewhere.
+QUORUM reads of QUORUM writes are covered by the linearizability checker.
 """
 
 from collections.abc import Sequence
@@ -17,24 +17,24 @@ from kvjepsen.records import NEVER, History, Operation
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Levels(Result):
-    """How many reads were judged: at ONE after a write at ALL, and at ALL after a write at ONE."""
+    """Counts of checked reads: at ONE after a write at ALL, and at ALL after a write at ONE."""
 
     one_after_all: int
     all_after_one: int
 
 
 def check(history: History) -> Levels:
-    """Every read at ONE and at ALL."""
-    found = Findings()
+    """Check every read at ONE and at ALL."""
+    findings = Findings()
     placed = Placed(history.operations)
     one_after_all = all_after_one = 0
     for operations in history.by_key().values():
-        one_after_all += _check_pair(operations, "all", "one", placed, found)
-        all_after_one += _check_pair(operations, "one", "all", placed, found)
+        one_after_all += _check_pair(operations, "all", "one", placed, findings)
+        all_after_one += _check_pair(operations, "one", "all", placed, findings)
     return Levels(
-        verdict=found.verdict(one_after_all + all_after_one),
-        broken=len(found),
-        findings=first(found),
+        verdict=findings.verdict(one_after_all + all_after_one),
+        broken=len(findings),
+        findings=first(findings),
         one_after_all=one_after_all,
         all_after_one=all_after_one,
     )

@@ -1,13 +1,12 @@
-"""What one key is: pure step functions from a state and a call to the next state. No clock, no search, no history.
+"""Sequential models of one key: pure step functions from a state and a call to the next state.
 
-A call is an operation reduced to what it does and what it saw. A key is a register that begins absent; `append` puts a
-string behind the one that is there. Where a history carries revisions or versions, the state has them too:
-
-- A write acknowledged at revision r has its place: after every mutation below r, before every one above.
-- A read that shows (value, r) saw exactly that mutation. So it tells the revision of a write of unknown outcome.
-- Each mutation adds 1 to the key's version; absent is version 0.
-
-A revision that no response contains is only known to be above the one before it.
+A call is an operation reduced to its effect and its result. A key is a register that is initially absent; `append`
+concatenates a string to its value. If the history has revisions or versions, the state includes them:
+- A write acknowledged at revision r is ordered after every mutation below r and before every mutation above r.
+- A read that returns (value, r) saw exactly that mutation, so it can reveal the revision of a write with unknown
+  outcome.
+- Each mutation adds 1 to the key's version; an absent key has version 0.
+If no response contains a mutation's revision, it is only known to be above the previous revision.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,13 +16,13 @@ from kvjepsen.records import ABSENT, NEVER, UNMET, Operation, comparable
 from kvstore.errors import LocalError
 
 READ: Final = 0
-WRITE: Final = 1  # of None: a delete
+WRITE: Final = 1  # writing None is a delete
 CAS: Final = 2
 APPEND: Final = 3
-UNEQUAL: Final = 4  # a cas that failed: another value was there
+UNEQUAL: Final = 4  # a cas that failed because the key had another value
 UNMOVED: Final = 5  # a write that failed: the key did not have the expected revision
 
-# A step that the state does not allow.
+# Returned by a step function if the call is illegal in that state.
 IMPOSSIBLE: Final = object()
 
 State = Any
@@ -31,15 +30,16 @@ Step = Callable[[State, "Call"], State]
 
 
 class UnknownOperation(LocalError):
-    """The model does not know what this operation does."""
+    """The history has an operation that the model does not support."""
 
     exit_code: ClassVar[int] = 7
 
 
 class Call(NamedTuple):
-    """What an operation did, between `invoked` and `ended`. `condition` is the revision that it required.
+    """An operation as the model sees it, between `invoked` and `ended`. `condition` is the revision that it required.
 
-    `required`: it took effect for certain. Else it may have, at any time after `invoked`, or never.
+    A `required` call certainly took effect. Any other call is optional: it may take effect at any time after `invoked`,
+    or never.
     """
 
     i: int
@@ -55,18 +55,20 @@ class Call(NamedTuple):
 
     @property
     def observes(self) -> bool:
-        """Whether it only looks."""
+        """Whether the call is read-only: a read, or a conditional write that failed."""
         return self.kind in (READ, UNEQUAL, UNMOVED)
 
     @property
     def blind(self) -> bool:
-        """Whether its result does not depend on what was there."""
+        """Whether the call is an unconditional write, which is legal in every state of the value."""
         return self.kind == WRITE and self.condition is None
 
 
 class Versioned(NamedTuple):
-    """The state of a key whose revisions are known. Not `exact`: the revision is only known to be above `revision`, and
-    none of `barred`. `version` is None throughout a history without versions.
+    """The state of a key in a history with revisions.
+
+    If not `exact`, the key's revision is only known to be above `revision` and not in `barred`. `version` is always
+    None in a history without versions.
     """
 
     value: Any = None
@@ -77,7 +79,7 @@ class Versioned(NamedTuple):
 
 
 class Model(NamedTuple):
-    """A name, and the operations that it knows."""
+    """A model's name and the operations that it supports."""
 
     name: str
     functions: frozenset[str]
@@ -90,7 +92,7 @@ MODELS: Final = {
 
 
 def calls_of(operations: Sequence[Operation], model: Model) -> list[Call]:
-    """The calls of one key; what observed nothing and did nothing is left out. Raises UnknownOperation."""
+    """Convert one key's operations to calls, dropping those without effect or result. Raises UnknownOperation."""
     calls = []
     for operation in operations:
         if operation.f not in model.functions:
@@ -103,7 +105,7 @@ def calls_of(operations: Sequence[Operation], model: Model) -> list[Call]:
 
 
 def stepper(calls: Sequence[Call]) -> tuple[State, Step]:
-    """The first state of a key and its step: with revisions where one of its calls tells any."""
+    """Return a key's initial state and step function: `versioned` if any call has a revision or version."""
     if any(call.version is not None for call in calls):
         return Versioned(version=0), versioned
     if any(call.revision is not None or call.condition is not None for call in calls):
@@ -112,7 +114,7 @@ def stepper(calls: Sequence[Call]) -> tuple[State, Step]:
 
 
 def register(value: State, call: Call) -> State:
-    """A key without revisions; the state is its value, None when absent."""
+    """Step function for a key without revisions. The state is the value, or None if the key is absent."""
     kind = call.kind
     if kind == READ:
         return value if value == call.value else IMPOSSIBLE
@@ -127,7 +129,7 @@ def register(value: State, call: Call) -> State:
 
 
 def versioned(state: Versioned, call: Call) -> State:
-    """A key with revisions."""
+    """Step function for a key with revisions."""
     kind = call.kind
     if kind == READ:
         return _read(state, call)
@@ -150,7 +152,7 @@ def versioned(state: Versioned, call: Call) -> State:
 def _read(state: Versioned, call: Call) -> State:
     if state.value != call.value:
         return IMPOSSIBLE
-    # A store may leave out the version of what is absent, or call it 0.
+    # A store may omit the version of an absent key, or report it as 0.
     if call.version is not None and call.value is not None and call.version != state.version:
         return IMPOSSIBLE
     if call.revision is None or call.value is None:
@@ -171,7 +173,7 @@ def _unmoved(state: Versioned, condition: int) -> State:
 
 
 def _met(state: Versioned, condition: int) -> bool:
-    """Whether the condition can hold: 0 asks for absence."""
+    """Whether the revision condition can hold in this state. Condition 0 requires the key to be absent."""
     if condition == 0:
         return state.value is None
     if state.exact:
@@ -206,7 +208,7 @@ def _call(op: Operation) -> Call | None:
 
 
 def _failed(op: Operation) -> Call | None:
-    """A failure did nothing; but it may tell what was there."""
+    """Return the read-only call that a failed operation amounts to, if its error reveals the key's state."""
     position = (op.i, op.i, op.ended, True)
     if op.error == ABSENT:
         return Call(*position, READ)
@@ -218,7 +220,7 @@ def _failed(op: Operation) -> Call | None:
 
 
 def cut(calls: Sequence[Call], moment: int) -> list[Call]:
-    """The calls as they were known at a moment: what ended later was of unknown outcome then."""
+    """Return the history's prefix up to `moment`. Mutations still pending then get an unknown outcome."""
     known = []
     for call in calls:
         if call.invoked <= moment:
@@ -230,5 +232,5 @@ def cut(calls: Sequence[Call], moment: int) -> list[Call]:
 
 
 def loosened(call: Call) -> Call:
-    """The same mutation, as if nobody knew whether, when and at which revision it took effect."""
+    """Return the mutation with unknown outcome, completion time, revision and version."""
     return call._replace(ended=NEVER, required=False, revision=None, version=None)

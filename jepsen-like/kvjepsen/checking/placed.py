@@ -1,4 +1,4 @@
-"""What a history tells about the revisions of each key, and whether a read hides one that it should have shown."""
+"""An index of each key's known revisions, used to detect stale reads."""
 
 import bisect
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ MUTATIONS: Final = ("write", "cas", "delete")
 
 
 def removes(op: Operation) -> bool:
-    """Whether it leaves the key absent."""
+    """Whether the operation leaves the key absent."""
     return op.f == "delete" or (op.f == "write" and op.value is None) or (op.f == "cas" and op.value[1] is None)
 
 
@@ -19,7 +19,7 @@ class Placed:
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self._places: dict[str | None, list[tuple[int, int, Operation]]] = {}
-        self._removed_from: dict[str | None, int] = {}  # when the first removal of unknown revision began
+        self._removed_from: dict[str | None, int] = {}  # when the first delete with unknown revision was invoked
         for op in operations:
             if op.outcome == "fail":
                 continue
@@ -31,10 +31,10 @@ class Placed:
             places.sort(key=lambda place: place[:2])
 
     def hidden_by(self, read: Operation, floor: int) -> Operation | None:
-        """The operation that reported the newest revision of the key at or below `floor`, if the read shows something
-        older.
+        """If `read` is stale with respect to revision `floor`, return the operation that proves it.
 
-        A read that shows a value without a revision (a write not in effect yet) hides nothing.
+        That operation reported the key's newest revision at or below `floor`. A read that returns a value without a
+        revision (a write that is not in effect yet) is never stale.
         """
         places = self._places.get(read.key, [])
         at = bisect.bisect_right(places, floor, key=lambda place: place[0]) - 1

@@ -1,4 +1,4 @@
-"""Convergence: in the end all nodes show the same. From final reads at level ONE, which one node answers by itself."""
+"""Convergence checker: all replicas end up equal. Uses final reads at ONE, which each node serves locally."""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from kvjepsen.records import History, Operation, comparable
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replicas(Result):
-    """`missing`: keys that were not read on every node; with one of them nothing is VALID."""
+    """`missing`: keys that were not read on every node. If there are any, the verdict cannot be VALID."""
 
     keys: int
     nodes: int
@@ -18,13 +18,13 @@ class Replicas(Result):
 
 
 def check(history: History) -> Replicas:
-    """Compare value, revision and version of each key over all nodes; the last final read of each counts."""
+    """Compare each key's value, revision and version across nodes, using each node's last final read."""
     shown: dict[str | None, dict[str, Operation]] = {}
     for read in history.final_reads():
         if read.level == "one" and read.node is not None:
             shown.setdefault(read.key, {})[read.node] = read
     nodes = {node for by_node in shown.values() for node in by_node}
-    found = Findings()
+    findings = Findings()
     for key, by_node in shown.items():
         states = Counter(_state(read) for read in by_node.values())
         if len(states) > 1:
@@ -32,13 +32,13 @@ def check(history: History) -> Replicas:
             one = next(read for read in by_node.values() if _state(read) == usual)
             others = [read for read in by_node.values() if _state(read) != usual]
             answers = ", ".join(f"{read.node} {read.shown!r} at {read.revision}" for read in [one, *others])
-            found.note("divergence", f"key {key!r}: {answers}", one, *others)
+            findings.note("divergence", f"key {key!r}: {answers}", one, *others)
     missing = sum(len(by_node) < len(nodes) for by_node in shown.values())
-    verdict = Verdict.UNKNOWN if not found and (missing or len(nodes) < 2) else found.verdict(len(shown))
+    verdict = Verdict.UNKNOWN if not findings and (missing or len(nodes) < 2) else findings.verdict(len(shown))
     return Replicas(
         verdict=verdict,
-        broken=len(found),
-        findings=first(found),
+        broken=len(findings),
+        findings=first(findings),
         keys=len(shown),
         nodes=len(nodes),
         missing=missing,

@@ -1,21 +1,20 @@
-"""The second checker of linearizability, for histories that tell revisions. It searches nothing; its time is linear.
+"""A linear-time linearizability checker for histories with revisions. It does not search.
 
-Every acknowledged mutation returned its revision, every read the revision of what it showed. So each has its place in
-the order already, and only these can be wrong:
+Every acknowledged mutation returns its revision, and every read returns the revision of its value. That already fixes
+the order of operations, so only these violations are possible:
 
-1. Two mutations of one revision. A revision that shows two values, or not the value that was written at it.
-2. A revision that no mutation returned shows a value that no mutation of unknown outcome can account for, each once. So
-   a write that was refused never shows, and none takes effect twice.
-3. What a mutation needed to find was not there: the old value of a cas, the revision of a condition, the version
-   before its own. Versions that jump count mutations of unknown outcome that took effect unseen.
-4. Real time: something in a later place ended before something in an earlier place began.
-5. A look without a revision (a key that is absent, a condition that failed) fits nowhere between the places that real
-   time leaves it.
+1. Two mutations have the same revision, or a read shows a value other than the one written at its revision.
+2. A read shows a revision that no mutation returned, and no unused mutation with unknown outcome wrote that value.
+   This catches rejected writes that become visible, and writes that take effect twice.
+3. A mutation's precondition did not hold: the old value of a cas, the revision in a condition, or the previous
+   version. A jump in versions counts mutations with unknown outcome that took effect unobserved.
+4. Real-time order is violated: an operation completed before one that is ordered earlier was invoked.
+5. An observation without a revision (an absent key, a failed condition) fits no position that real time allows.
 
-For 3 and 5, a mutation of unknown outcome that no read ever showed may be the explanation. Then this checker says
-UNKNOWN and leaves it to the search. It shares no code with the search, so that each can be held against the other.
+An unobserved mutation with unknown outcome may explain 3 or 5. The verdict is then UNKNOWN, and the search decides.
+This checker shares no code with the search, so that they can cross-check each other.
 
-Over the whole store: revisions rise in real time across keys, and a read shows what any answer before it has implied.
+Across keys, revisions must increase in real time, and a read must reflect every revision in an earlier response.
 """
 
 import bisect
@@ -40,30 +39,30 @@ class Revisions(Result):
 
 
 class Judgement(NamedTuple):
-    """Of one key."""
+    """The verdict for one key."""
 
     verdict: Verdict
     finding: Finding | None = None
 
 
 def check(history: History) -> Revisions:
-    """Every key by itself, and the order of revisions over the whole store."""
-    found = Findings()
+    """Check each key separately, then the order of revisions across keys."""
+    findings = Findings()
     undecided = 0
     by_key = history.by_key()
     for operations in by_key.values():
         judgement = check_key(operations)
         if judgement.finding is not None:
-            found.append(judgement.finding)
+            findings.append(judgement.finding)
         undecided += judgement.verdict is Verdict.UNKNOWN
-    _check_store(history.operations, found)
-    verdict = Verdict.INVALID if found else Verdict.UNKNOWN if undecided or not by_key else Verdict.VALID
+    _check_store(history.operations, findings)
+    verdict = Verdict.INVALID if findings else Verdict.UNKNOWN if undecided or not by_key else Verdict.VALID
     placed = [op for op in history.operations if op.revision is not None and op.outcome != "fail"]
     reads = sum(op.f == "read" for op in placed)
     return Revisions(
         verdict=verdict,
-        broken=len(found),
-        findings=first(found),
+        broken=len(findings),
+        findings=first(findings),
         keys=len(by_key),
         undecided=undecided,
         mutations=len(placed) - reads,
@@ -72,7 +71,7 @@ def check(history: History) -> Revisions:
 
 
 def check_key(operations: Sequence[Operation]) -> Judgement:
-    """One key by itself: linearizable (VALID), not, or undecidable from its revisions."""
+    """Check one key for linearizability. The verdict is UNKNOWN if its revisions alone cannot decide."""
     key = _Key()
     try:
         for operation in operations:
@@ -83,14 +82,14 @@ def check_key(operations: Sequence[Operation]) -> Judgement:
         key.check_looks()
     except _Undecided:
         return Judgement(Verdict.UNKNOWN)
-    except _Broken as broken:
-        finding = Finding("not linearizable", broken.problem, tuple(sorted({op.i for op in broken.ops})))
+    except _Broken as violation:
+        finding = Finding("not linearizable", violation.problem, tuple(sorted({op.i for op in violation.ops})))
         return Judgement(Verdict.UNKNOWN if key.ambiguous else Verdict.INVALID, finding if not key.ambiguous else None)
     return Judgement(Verdict.VALID)
 
 
 class _Undecided(Exception):
-    """The revisions alone do not tell."""
+    """Revisions alone cannot decide whether the key is linearizable."""
 
 
 class _Broken(Exception):
@@ -102,7 +101,7 @@ class _Broken(Exception):
 
 @dataclass(slots=True)
 class _Place:
-    """One revision of the key."""
+    """One revision of the key: the mutation that created it and the reads that returned it."""
 
     revision: int
     mutation: Operation | None = None
@@ -116,7 +115,7 @@ class _Place:
 
     @property
     def reported_version(self) -> int | None:
-        """The version that the mutation returned, else the one that the first read shows that shows any."""
+        """The version that the mutation returned, or else the first version that a read returned."""
         versions = [op.version for op in self.reads if op.version is not None]
         if self.mutation is not None and self.mutation.f != "delete" and self.mutation.version is not None:
             return self.mutation.version
@@ -124,21 +123,25 @@ class _Place:
 
 
 class _Key:
-    """One key's places in the order of their revisions, and what has none."""
+    """One key's operations: those with a revision in revision order, and those without one."""
 
     def __init__(self) -> None:
         self.ambiguous = False
         self._places: dict[int, _Place] = {}
-        self._loose: list[Operation] = []
+        self._indeterminate: list[Operation] = []
         self._unseen: list[Operation] = []
         self._unseen_max = 0
-        self._spare_from = NEVER  # when the first mutation began that may have taken effect unseen
+        self._spare_from = NEVER  # invocation of the first mutation that may have taken effect unobserved
         self._refused: list[Operation] = []
-        self._looks: list[tuple[Operation, Callable[[_Place], bool]]] = []
+        self._observations: list[tuple[Operation, Callable[[_Place], bool]]] = []
         self._order: list[_Place] = []
 
     def take(self, op: Operation) -> None:
-        """Sort the operation in. Raises _Undecided if it should tell a revision and does not, _Broken for rule 1."""
+        """Add an operation.
+
+        Raises _Undecided if it should have a revision but has none, and _Broken if two mutations have the same
+        revision.
+        """
         if not op.linearizable:
             return
         if op.outcome == "fail":
@@ -148,7 +151,7 @@ class _Key:
         elif op.f not in MUTATIONS or (op.outcome == "ok" and op.revision is None):
             raise _Undecided
         elif op.revision is None:
-            self._loose.append(op)
+            self._indeterminate.append(op)
         else:
             place = self._places.setdefault(op.revision, _Place(op.revision))
             if place.mutation is not None:
@@ -159,7 +162,7 @@ class _Key:
         if op.outcome != "ok":
             return
         if op.shown is None:
-            self._looks.append((op, lambda place: place.value is None))
+            self._observations.append((op, lambda place: place.value is None))
         elif op.revision is None:
             raise _Undecided
         else:
@@ -170,15 +173,15 @@ class _Key:
         if op.f in MUTATIONS:
             self._refused.append(op)
         if op.error == ABSENT:
-            self._looks.append((op, lambda place: place.value is None))
+            self._observations.append((op, lambda place: place.value is None))
         elif op.error == UNMET and condition is not None:
-            self._looks.append((op, lambda place: not _holds(place, condition)))
+            self._observations.append((op, lambda place: not _holds(place, condition)))
         elif op.error == UNMET and op.f == "cas":
             old = comparable(op.value[0])
-            self._looks.append((op, lambda place: place.value != old))
+            self._observations.append((op, lambda place: place.value != old))
 
     def attribute(self) -> None:
-        """Give each revision that only reads know a mutation of unknown outcome: rules 1 and 2."""
+        """Check the values read, and match each revision seen only by reads to a mutation with unknown outcome."""
         self._order = [_Place(0), *sorted(self._places.values(), key=lambda place: place.revision)]
         needs: dict[Any, list[_Place]] = {}
         for place in self._order:
@@ -186,21 +189,23 @@ class _Key:
             if place.reads and place.mutation is None:
                 needs.setdefault(place.value, []).append(place)
         for value, places in needs.items():
-            candidates = [op for op in self._loose if _result(op) == value]
+            candidates = [op for op in self._indeterminate if _result(op) == value]
             if len(candidates) < len(places):
                 raise self._unwritten(places[len(candidates)])
             blind = all(op.f != "cas" and op.asked_revision is None for op in candidates)
             self.ambiguous |= len(candidates) > 1 and not blind
-            # The one invoked first goes to the lowest revision: no other way would fit if this does not.
+            # Match the earliest invocation to the lowest revision. If this matching does not fit, none does.
             for place, op in zip(places, sorted(candidates, key=lambda op: op.i), strict=False):
                 place.mutation = op
         given = {id(place.mutation) for place in self._order}
-        self._unseen_max = sum(id(op) not in given for op in self._loose)
-        unseen = {_result(op) for op in self._loose if id(op) not in given}
-        # Those whose effect depends on nothing may be put anywhere.
-        self._unseen = [op for op in self._loose if id(op) not in given and op.f != "cas" and op.asked_revision is None]
-        # Any of those with one value may be the one that was not seen.
-        self._spare_from = min((op.i for op in self._loose if _result(op) in unseen), default=NEVER)
+        self._unseen_max = sum(id(op) not in given for op in self._indeterminate)
+        unseen = {_result(op) for op in self._indeterminate if id(op) not in given}
+        # Unconditional mutations can be placed anywhere.
+        self._unseen = [
+            op for op in self._indeterminate if id(op) not in given and op.f != "cas" and op.asked_revision is None
+        ]
+        # Among mutations that write the same value, any one may be the unobserved one.
+        self._spare_from = min((op.i for op in self._indeterminate if _result(op) in unseen), default=NEVER)
 
     def _check_reads(self, place: _Place) -> None:
         value, version = place.value, place.reported_version
@@ -223,7 +228,7 @@ class _Key:
         return _Broken(f"{shown}; nobody can have written it there", read)
 
     def check_chain(self) -> None:
-        """Rule 3: what each mutation needed to find."""
+        """Check each mutation's precondition and version against the previous revision."""
         _, ends = self._times()
         version = 0
         for at, (before, place) in enumerate(zip(self._order, self._order[1:], strict=False)):
@@ -241,13 +246,13 @@ class _Key:
                 problem = f"version {reported} at revision {place.revision}, it should be {version}"
                 if reported < 1 or op.f == "cas" or op.asked_revision is not None:
                     self._missing(problem, before, op)
-                # Either some were written over unseen, or the key was removed and written again.
+                # Either unobserved writes were overwritten, or the key was deleted and written again.
                 writes, removals = (reported - version, 0) if reported > version else (reported - 1, 1)
-                self._hide(writes, removals, ends[at], _Broken(problem, before.mutation, op))
+                self._explain_unobserved(writes, removals, ends[at], _Broken(problem, before.mutation, op))
                 version = reported
 
-    def _hide(self, writes: int, removals: int, deadline: int, broken: _Broken) -> None:
-        """Account for mutations that nobody saw, invoked before `deadline`, by those of unknown outcome."""
+    def _explain_unobserved(self, writes: int, removals: int, deadline: int, broken: _Broken) -> None:
+        """Explain unobserved writes and removals by mutations with unknown outcome invoked before `deadline`."""
         self._unseen_max -= writes + removals
         if self._unseen_max < 0:
             raise broken
@@ -255,7 +260,7 @@ class _Key:
             fitting = [op for op in self._unseen if op.i < deadline and (_result(op) is None) is removing]
             if len(fitting) < count:
                 raise _Undecided
-            # Places come with rising deadlines: those invoked first are taken first.
+            # Deadlines increase from call to call, so use the earliest invocations first.
             for op in fitting[:count]:
                 self._unseen.remove(op)
 
@@ -265,7 +270,7 @@ class _Key:
         raise _Broken(problem, before.mutation, op)
 
     def check_time(self) -> None:
-        """Rule 4."""
+        """Check that revision order agrees with real-time order."""
         latest: Operation | None = None
         for place in self._order[1:]:
             op = place.mutation
@@ -282,20 +287,23 @@ class _Key:
                     latest = read
 
     def check_looks(self) -> None:
-        """Rule 5. Each look takes the first place that it can: that leaves the most to those after it."""
+        """Check that each observation without a revision fits a position that real time allows.
+
+        Each takes the earliest possible position, which leaves the most room for later observations.
+        """
         begun, ends = self._times()
-        floor = 0  # the place of the looks that ended before this one began
-        under_way: list[tuple[int, int]] = []
-        for op, fits in sorted(self._looks, key=lambda look: look[0].i):
-            while under_way and under_way[0][0] < op.i:
-                floor = max(floor, heapq.heappop(under_way)[1])
+        floor = 0  # highest position of the observations that completed before this one was invoked
+        pending: list[tuple[int, int]] = []
+        for op, fits in sorted(self._observations, key=lambda look: look[0].i):
+            while pending and pending[0][0] < op.i:
+                floor = max(floor, heapq.heappop(pending)[1])
             low = bisect.bisect_right(ends, op.i)
             high = bisect.bisect_left(begun, op.ended) - 1
             chosen = next((at for at in range(max(low, floor), high + 1) if fits(self._order[at])), None)
             if chosen is None:
                 self._misplaced(op, low)
             else:
-                heapq.heappush(under_way, (op.ended, chosen))
+                heapq.heappush(pending, (op.ended, chosen))
 
     def _misplaced(self, op: Operation, low: int) -> None:
         if self._spare_from < op.ended:
@@ -305,7 +313,7 @@ class _Key:
         )
 
     def _times(self) -> tuple[list[int], list[int]]:
-        """For each place: when the last thing before a look there began, and when the first one after it ends."""
+        """For each position, return the latest invocation ordered before it and the earliest completion after it."""
         begun, latest = [], -1
         for place in self._order:
             latest = max(latest, place.mutation.i if place.mutation is not None else -1)
@@ -320,7 +328,7 @@ class _Key:
 
 
 def _check_store(operations: Sequence[Operation], found: Findings) -> None:
-    """Over all keys: revisions are given once and rise in real time; a read shows what was implied before it began."""
+    """Check across keys that revisions are unique and increase in real time, and that no read is stale."""
     given: dict[int, Operation] = {}
     for op in operations:
         if op.f in MUTATIONS and op.outcome != "fail" and op.revision is not None:
@@ -352,7 +360,7 @@ def _result(op: Operation) -> Any:
 
 
 def _holds(place: _Place, condition: int) -> bool:
-    """Whether a condition on the revision (0: absent) holds there."""
+    """Whether a revision condition (0: the key is absent) holds at `place`."""
     return place.value is None if condition == 0 else place.value is not None and place.revision == condition
 
 

@@ -19,7 +19,7 @@ class Roles(Result):
 
 
 def check(history: History) -> Roles:
-    """Every user of the history."""
+    """Check every user in the history."""
     findings = Findings()
     served = judged = 0
     for operations in history.by_key().values():

@@ -1,17 +1,16 @@
-"""The search for a linearization of one key's calls: Wing and Gong's, with Lowe's memo. Iterative and bounded.
+"""Searches for a linearization of one key's calls: Wing and Gong's algorithm with Lowe's memoization.
 
-A configuration is a set of calls that have been put in order and the state after them; sets are bitmasks. From it,
-every call may come next that was invoked before any call still outside ended. The history is linearizable if some way
-leads to a configuration with all required calls in it. What keeps it small, each without losing a linearization:
+The search is iterative and bounded. A configuration is a set of linearized calls (a bitmask) and the resulting state. A
+call is enabled if it was invoked before every call not yet linearized completed. The history is linearizable if some
+path reaches a configuration that contains all required calls. These reductions lose no linearization:
 
-1. A configuration that was seen is not visited again. One with the same required calls and state, and fewer of the
-   optional ones (those of unknown outcome), makes it superfluous too: it can do all that the other can.
-2. A call that only looks, and may come next, comes next: it changes nothing for the others.
-3. Of optional calls that do the same, the one invoked first is taken first. Values that no call looks for are all the
-   same.
-4. An optional call is taken only if what comes next needs its result: overwritten unseen, it may as well never have
-   been. Those whose result nobody could need are left out from the beginning. Not where versions are counted: there
-   every mutation is seen by the count.
+1. No configuration is visited twice. One is also skipped if a visited configuration has the same required calls and
+   state, and a subset of its optional calls (those with unknown outcome).
+2. An enabled read-only call is linearized at once, since it does not affect other calls.
+3. Identical optional calls are linearized in invocation order. Values that no call observes count as identical.
+4. An optional call is linearized only if the next call needs its result, since a write that is overwritten unobserved
+   might as well not have happened. Calls whose result no call could need are dropped at the start. This does not apply
+   to histories with versions, because the version counts every mutation.
 5. Known revisions determine the order of calls.
 """
 
@@ -24,12 +23,15 @@ from kvjepsen.checking.models import APPEND, CAS, IMPOSSIBLE, READ, UNEQUAL, UNM
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import NEVER
 
-_LOOK_AT_CLOCK_EVERY: Final = 512
+_CLOCK_CHECK_INTERVAL: Final = 512
 _UNSEEN: Final = object()
 
 
 class Outcome(NamedTuple):
-    """INVALID: no order of the calls gets past the moment `reached`, the end of one. VALID: `order` explains them."""
+    """The result of a search.
+
+    If VALID, `order` is a linearization. If INVALID, no linearization extends past `reached`, the completion of a call.
+    """
 
     verdict: Verdict
     reached: int = NEVER
@@ -38,7 +40,7 @@ class Outcome(NamedTuple):
     order: tuple[Call, ...] = ()
 
 
-# How a configuration was reached: the way to the one before it, the looks (a bitmask) and then the call that followed.
+# The path to a configuration: the path to its parent, the read-only calls linearized there (a bitmask), the next call.
 Way = tuple["Way", int, int] | None
 Configuration = tuple[int, int, State, Way]
 
@@ -50,7 +52,7 @@ def search(
     states_max: int = limits.CHECK_STATES_PER_KEY_MAX,
     clock: Callable[[], float] = time.monotonic,
 ) -> Outcome:
-    """Whether the calls of one key can be put into an order that explains them; UNKNOWN beyond the bounds."""
+    """Search for a linearization of one key's calls. The verdict is UNKNOWN if a bound is exceeded."""
     first, step = stepper(calls)
     plan = _Plan(calls, step)
     seen: dict[tuple[int, State], list[int]] = {}
@@ -59,7 +61,7 @@ def search(
     reached = popped = states = 0
     while stack:
         popped += 1
-        if popped % _LOOK_AT_CLOCK_EVERY == 0 and clock() > until:
+        if popped % _CLOCK_CHECK_INTERVAL == 0 and clock() > until:
             return Outcome(Verdict.UNKNOWN, states=states, reason=f"not decided within {seconds_max:g} s")
         if states > states_max:
             return Outcome(Verdict.UNKNOWN, states=states, reason=f"more than {states_max:,} configurations")
@@ -78,17 +80,17 @@ def search(
 
 
 class _Plan:
-    """The calls of a search with what can be said of them beforehand."""
+    """The calls to linearize, with precomputed ordering constraints."""
 
     def __init__(self, calls: Sequence[Call], step: Step) -> None:
         self._step = step
         self._required = sorted((call for call in calls if call.required), key=lambda call: call.invoked)
-        self._frugal = not any(call.version is not None for call in calls)
+        self._prune_unobserved = not any(call.version is not None for call in calls)
         optional = [call for call in calls if not call.required]
-        if self._frugal:
-            optional = _of_use(optional, self._required)
-        self._optional = sorted(_alike(optional, calls), key=lambda call: call.invoked)
-        # Read often: plain lists are much quicker than attributes of the calls.
+        if self._prune_unobserved:
+            optional = _useful_calls(optional, self._required)
+        self._optional = sorted(_merge_unobserved_values(optional, calls), key=lambda call: call.invoked)
+        # For the hot loop: indexing a list is much faster than reading an attribute of a call.
         self._invoked = [call.invoked for call in self._required]
         self._ended = [call.ended for call in self._required]
         self._observes = [call.observes for call in self._required]
@@ -97,15 +99,18 @@ class _Plan:
         self._twin = _twins(self._optional)
 
     def advance(self, done: int, state: State) -> tuple[int, list[int], int]:
-        """`done` and all that only looks and may come next; then what may come next, and when the first of it ends."""
+        """Linearize all enabled read-only calls that leave the state unchanged.
+
+        Return the new `done` set, the frontier of enabled calls, and the earliest completion among the remaining calls.
+        """
         required, before, step = self._required, self._before, self._step
         invoked, ended, observes = self._invoked, self._ended, self._observes
         count = len(required)
         while True:
             frontier: list[int] = []
             moment = NEVER
-            looked = 0
-            # The lowest call that is not done yet.
+            reads = 0
+            # Start at the first call that is not linearized yet.
             for j in range((~done & (done + 1)).bit_length() - 1, count):
                 if invoked[j] > moment:
                     break
@@ -117,18 +122,18 @@ class _Plan:
                 if before is not None and before[j] & ~done:
                     continue
                 if observes[j] and step(state, required[j]) == state:
-                    looked |= bit
+                    reads |= bit
                 else:
                     frontier.append(j)
-            if not looked:
+            if not reads:
                 return done, frontier, moment
-            done |= looked
+            done |= reads
 
     def moves(self, at: Configuration, looked: int, frontier: list[int], moment: int) -> list[Configuration]:
-        """The configurations that may follow, the most promising last."""
+        """Return the successor configurations, the most promising last."""
         done, used, state, way = at
         step, required = self._step, self._required
-        found: list[Configuration] = []
+        successors: list[Configuration] = []
         for k, call in enumerate(self._optional):
             if call.invoked > moment:
                 break
@@ -137,16 +142,16 @@ class _Plan:
             after = step(state, call)
             if after is IMPOSSIBLE or after == state:
                 continue
-            if not self._frugal or self._needed(after, used | 1 << k, frontier, moment):
-                found.append((done, used | 1 << k, after, (way, looked, ~k)))
+            if not self._prune_unobserved or self._needed(after, used | 1 << k, frontier, moment):
+                successors.append((done, used | 1 << k, after, (way, looked, ~k)))
         for j in reversed(frontier):
             after = step(state, required[j])
             if after is not IMPOSSIBLE:
-                found.append((done | 1 << j, used, after, (way, looked, j)))
-        return found
+                successors.append((done | 1 << j, used, after, (way, looked, j)))
+        return successors
 
     def order(self, way: Way, looked: int) -> tuple[Call, ...]:
-        """The calls in the order in which they were taken."""
+        """Reconstruct the linearization from a path."""
         backwards: list[Call] = []
         while True:
             backwards += [call for j, call in enumerate(self._required) if looked >> j & 1]
@@ -156,7 +161,7 @@ class _Plan:
             backwards.append(self._required[taken] if taken >= 0 else self._optional[~taken])
 
     def _needed(self, state: State, used: int, frontier: list[int], moment: int) -> bool:
-        """Whether something that may come next does so because of this state."""
+        """Whether an enabled call, other than an unconditional write, is legal in `state`."""
         step = self._step
         for j in frontier:
             call = self._required[j]
@@ -170,35 +175,35 @@ class _Plan:
         return False
 
 
-def _alike(optional: list[Call], calls: Sequence[Call]) -> list[Call]:
-    """The optional calls, with one value for all that nobody looks for."""
+def _merge_unobserved_values(optional: list[Call], calls: Sequence[Call]) -> list[Call]:
+    """Return the optional calls, with every value that no call observes replaced by one placeholder."""
     if any(call.kind == APPEND for call in calls):
         return optional
     looked_for: set[object] = {call.value for call in calls if call.kind == READ}
     looked_for |= {call.old for call in calls if call.kind in (CAS, UNEQUAL)}
-    looked_for.add(None)  # absence has a version of its own
+    looked_for.add(None)  # an absent key has its own version, so None stays distinct
     return [call if call.value in looked_for else call._replace(value=_UNSEEN) for call in optional]
 
 
-def _of_use(optional: list[Call], required: Sequence[Call]) -> list[Call]:
-    """The optional calls whose result a required call may need, or another one of use."""
+def _useful_calls(optional: list[Call], required: Sequence[Call]) -> list[Call]:
+    """Return the optional calls whose result a required call may need, directly or through other optional calls."""
     wanted: set[object] = set()
     if not all(_wants(call, wanted) for call in required):
         return optional
     kept: list[Call] = []
     left = optional
     while True:
-        found = [call for call in left if call.kind == APPEND or call.value in wanted]
-        if not found:
+        useful = [call for call in left if call.kind == APPEND or call.value in wanted]
+        if not useful:
             return kept
-        if not all(_wants(call, wanted) for call in found):
+        if not all(_wants(call, wanted) for call in useful):
             return optional
-        kept += found
-        left = [call for call in left if call not in found]
+        kept += useful
+        left = [call for call in left if call not in useful]
 
 
 def _wants(call: Call, wanted: set[object]) -> bool:
-    """Adds the value that the call needs to find. False if there are too many to name."""
+    """Add the value that the call requires to `wanted`. Return False if it accepts too many values to list."""
     if call.kind in (UNEQUAL, UNMOVED, APPEND) or call.condition:
         return False
     if call.kind == READ:
@@ -211,12 +216,12 @@ def _wants(call: Call, wanted: set[object]) -> bool:
 
 
 def _order_by_revision(required: Sequence[Call]) -> list[int] | None:
-    """For each call the set of those that come before it because of their revisions; None if none has one."""
+    """For each call, return a bitmask of the calls that precede it by revision; None if no call has a revision."""
     known = [j for j, call in enumerate(required) if call.revision is not None]
     if not known:
         return None
     before = [0] * len(required)
-    below = 0  # all with a lower revision
+    below = 0  # bitmask of the calls with a lower revision
     by_revision: dict[int, list[int]] = {}
     for j in known:
         by_revision.setdefault(required[j].revision or 0, []).append(j)
@@ -230,7 +235,7 @@ def _order_by_revision(required: Sequence[Call]) -> list[int] | None:
 
 
 def _twins(optional: Sequence[Call]) -> list[int]:
-    """For each call the index of the last one before it that does the same, or -1."""
+    """For each call, return the index of the previous identical call, or -1."""
     last: dict[tuple[object, ...], int] = {}
     twins = []
     for k, call in enumerate(optional):

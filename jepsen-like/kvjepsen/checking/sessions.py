@@ -1,13 +1,13 @@
-"""Session guarantees (Terry et al., 1994), of each client, at the levels that promise them. Needs revisions.
+"""Checker for session guarantees (Terry et al., 1994), per client. Needs revisions.
 
-    monotonic reads      a read shows what the session's reads before it have implied
-    read your writes     a read shows what the session's writes before it have implied
-    monotonic writes     the revisions of a session's writes rise
-    writes follow reads  a write has a revision above all that the session has read
-    minimal revision     a read at ONE with `min_revision` shows what it implies
+    monotonic reads      a read reflects every revision that the session has read
+    read your writes     a read reflects every revision that the session has written
+    monotonic writes     the revisions of a session's writes increase
+    writes follow reads  a write's revision is above every revision that the session has read
+    minimal revision     a read at ONE with `min_revision` reflects that revision
 
-Reads at QUORUM and ALL promise the first two. A read at ONE promises what its options require, and nothing otherwise. A
-revision implies every one below it, of all keys.
+Reads at QUORUM and ALL guarantee the first two. A read at ONE guarantees only what its options require. Reflecting a
+revision means reflecting all lower revisions too, across all keys.
 """
 
 import heapq
@@ -22,7 +22,7 @@ from kvjepsen.records import History, Operation
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sessions(Result):
-    """How many sessions, reads and writes were judged."""
+    """Counts of the sessions, reads and writes that were checked."""
 
     sessions: int
     reads: int
@@ -40,20 +40,20 @@ class _Floor(NamedTuple):
 
 
 def check(history: History) -> Sessions:
-    """Every session by itself."""
+    """Check each session separately."""
     by_session: dict[int | str, list[Operation]] = {}
     for op in history.operations:
         by_session.setdefault(op.session, []).append(op)
     placed = Placed(history.operations)
-    found = Findings()
+    findings = Findings()
     reads = writes = 0
     for operations in by_session.values():
-        judged = _check_session(operations, placed, found)
+        judged = _check_session(operations, placed, findings)
         reads, writes = reads + judged[0], writes + judged[1]
     return Sessions(
-        verdict=found.verdict(reads + writes),
-        broken=len(found),
-        findings=first(found),
+        verdict=findings.verdict(reads + writes),
+        broken=len(findings),
+        findings=first(findings),
         sessions=len(by_session),
         reads=reads,
         writes=writes,
@@ -62,18 +62,18 @@ def check(history: History) -> Sessions:
 
 def _check_session(operations: Sequence[Operation], placed: Placed, found: Findings) -> tuple[int, int]:
     read = written = _Floor()
-    under_way: list[tuple[int, int, Operation]] = []
+    pending: list[tuple[int, int, Operation]] = []
     reads = writes = 0
     for op in operations:
-        while under_way and under_way[0][0] < op.i:
-            ended = heapq.heappop(under_way)[2]
+        while pending and pending[0][0] < op.i:
+            ended = heapq.heappop(pending)[2]
             if ended.f == "read":
                 read = read.raised(ended)
             elif ended.f in MUTATIONS:
                 written = written.raised(ended)
         if op.outcome != "ok":
             continue
-        heapq.heappush(under_way, (op.ended, op.i, op))
+        heapq.heappush(pending, (op.ended, op.i, op))
         if op.f == "read":
             reads += _check_read(op, read, written, placed, found)
         elif op.f in MUTATIONS and op.revision is not None and op.level != "one":

@@ -1,16 +1,16 @@
-"""A set: every element that was added stays. `add` of one element, `read` of all of them; like Jepsen's set-full.
+"""Checker for grow-only sets, like Jepsen's set-full: `add` adds one element, and `read` returns all of them.
 
-An element is known from the end of its add, or of the first read that shows it, whichever is earlier.
+An element is known once its add, or a read that shows it, has completed. Elements are classified as:
 
     stable     shown by the last reads
-    lost       known, and absent from a read that began after the last one to show it
-    stale      stable, but a read that began when it was known missed it
-    never read no read could tell
-    recovered  shown, though nobody knew whether its add took effect
-    unexpected shown, though its add was refused or never made
+    lost       known, but missing from a read invoked after the last read that showed it
+    stale      stable, but missing from a read invoked after it was known
+    never read no read shows whether it is present
+    recovered  shown, although the outcome of its add was unknown
+    unexpected shown, although its add was rejected or never invoked
     duplicated shown twice by one read
 
-Only final reads and linearizable ones tell that something is not there: a read at ONE may be behind.
+Only final reads and linearizable reads prove that an element is missing, because a read at ONE may be stale.
 """
 
 from collections.abc import Sequence
@@ -23,7 +23,7 @@ from kvjepsen.records import FINAL, NEVER, History, Operation, comparable
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetFull(Result):
-    """Elements by what became of them."""
+    """Counts of elements by class."""
 
     attempted: int
     acknowledged: int
@@ -40,19 +40,19 @@ class SetFull(Result):
 class _Element:
     add: Operation | None
     known: int = NEVER
-    shown: Operation | None = None  # the read that began last of those that show it
-    missed: Operation | None = None  # and of those that do not
-    hidden: Operation | None = None  # a linearizable read that began when it was known, and does not show it
+    shown: Operation | None = None  # the last-invoked read that shows the element
+    missed: Operation | None = None  # the last-invoked read that lacks it
+    hidden: Operation | None = None  # a linearizable read that lacks it, invoked after it was known
 
 
 def check(history: History) -> SetFull:
-    """Every set (key) of the history."""
-    found = Findings()
+    """Check every set (key) in the history."""
+    findings = Findings()
     elements: list[_Element] = []
     duplicated = 0
     for operations in history.by_key().values():
         if any(op.f == "add" for op in operations):
-            in_set, twice = _follow(operations, found)
+            in_set, twice = _follow(operations, findings)
             elements += in_set
             duplicated += twice
     stable = never_read = recovered = 0
@@ -60,29 +60,29 @@ def check(history: History) -> SetFull:
         add, shown, missed = element.add, element.shown, element.missed
         if add is None or add.outcome == "fail":
             if shown is not None:
-                found.note("unexpected", "an element is shown that was refused or never added", add, shown)
+                findings.note("unexpected", "an element is shown that was refused or never added", add, shown)
         elif shown is not None and (missed is None or missed.i < shown.i):
             stable += 1
             recovered += add.outcome == "info"
             if element.hidden is not None:
-                found.note("stale", f"{add.value!r} was known when a read began that misses it", add, element.hidden)
+                findings.note("stale", f"{add.value!r} was known when a read began that misses it", add, element.hidden)
         elif missed is not None and element.known < missed.i:
-            found.note("lost", f"{add.value!r} was known, and is gone", add, shown, missed)
+            findings.note("lost", f"{add.value!r} was known, and is gone", add, shown, missed)
         else:
             never_read += 1
     adds = [element.add for element in elements if element.add is not None]
     return SetFull(
-        verdict=found.verdict(stable),
-        broken=len(found),
-        findings=first(found),
+        verdict=findings.verdict(stable),
+        broken=len(findings),
+        findings=first(findings),
         attempted=len(adds),
         acknowledged=sum(add.outcome == "ok" for add in adds),
         stable=stable,
-        lost=found.of("lost"),
-        stale=found.of("stale"),
+        lost=findings.of("lost"),
+        stale=findings.of("stale"),
         never_read=never_read,
         recovered=recovered,
-        unexpected=found.of("unexpected"),
+        unexpected=findings.of("unexpected"),
         duplicated=duplicated,
     )
 

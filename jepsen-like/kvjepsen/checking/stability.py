@@ -12,7 +12,7 @@ from kvjepsen.records import Fault, History, Observation
 
 OVERLOAD: Final = "overload"
 
-# Members of observations that the nemesis records.
+# Keys of the observations that the nemesis records.
 EXITED: Final = "exited"
 LOST_LEASE: Final = "lost_lease"
 FAILED_OPERATION: Final = "failed_operation"
@@ -38,8 +38,8 @@ def applies(history: History) -> bool:
 
 
 def check(history: History) -> Stability:
-    """Each finding names the heavy operation that was sent last. UNKNOWN without any."""
-    found = Findings()
+    """Check stability. Each finding names the latest heavy operation; the verdict is UNKNOWN if there is none."""
+    findings = Findings()
     events: list[Fault | Observation] = [*history.faults, *history.observations]
     operations = faults_open = 0
     settled_ns = 0
@@ -48,7 +48,7 @@ def check(history: History) -> Stability:
     for event in sorted(events, key=lambda event: event.i):
         if isinstance(event, Observation):
             if load and not faults_open and (event.t_ns or 0) >= settled_ns:
-                _judge(event, term, load, found)
+                _judge(event, term, load, findings)
             if "term" in event.view:
                 term = max(term or 0, event.view["term"])
         elif event.f == OVERLOAD:
@@ -58,13 +58,13 @@ def check(history: History) -> Stability:
         elif event.f != OVERLOAD + _ENDS:
             faults_open, settled_ns = faults_open - 1, (event.t_ns or 0) + SETTLE_NS
     return Stability(
-        verdict=found.verdict(operations),
-        broken=len(found),
-        findings=first(found),
+        verdict=findings.verdict(operations),
+        broken=len(findings),
+        findings=first(findings),
         operations=operations,
-        elections=found.of("election"),
-        lost_leases=found.of("lost lease"),
-        exits=found.of("exit"),
+        elections=findings.of("election"),
+        lost_leases=findings.of("lost lease"),
+        exits=findings.of("exit"),
     )
 
 

@@ -1,7 +1,7 @@
-"""How old the answers of reads at level ONE are. A report, and a check where a read set `max_staleness_ms`.
+"""Measures the staleness of reads at ONE, and checks it for reads that set `max_staleness_ms`.
 
-The age of an answer, as far as the history proves it: the time from the moment at which something newer of that key
-was acknowledged to the moment at which the read began. 0 if nothing newer was. Needs revisions and times.
+A read's age is the time from the acknowledgement of a newer write of the key to the read's invocation, or 0 if there
+was no such write. This is the lower bound that the history proves. Needs revisions and timestamps.
 """
 
 import bisect
@@ -15,7 +15,7 @@ from kvjepsen.records import NEVER, History, Operation
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Staleness(Result):
-    """`reads` at ONE whose age is known, how many were `stale`, and ages in ms. `bounded`: those with a bound."""
+    """`reads` at ONE with a known age, how many were `stale` or `bounded` by `max_staleness_ms`, and ages in ms."""
 
     reads: int
     stale: int
@@ -26,8 +26,8 @@ class Staleness(Result):
 
 
 def check(history: History) -> Staleness:
-    """Every read at ONE. UNKNOWN if none set a bound: then this is a report only."""
-    found = Findings()
+    """Check every read at ONE. If no read set a bound, the verdict is UNKNOWN and only the statistics matter."""
+    findings = Findings()
     ages: list[float] = []
     bounded = 0
     for operations in history.by_key().values():
@@ -43,12 +43,12 @@ def check(history: History) -> Staleness:
                 bounded += 1
                 if age_ms > read.max_staleness_ms:
                     problem = f"a read is at least {age_ms:.1f} ms old; it allowed {read.max_staleness_ms} ms at most"
-                    found.note("too stale", problem, write, read)
+                    findings.note("too stale", problem, write, read)
     ages.sort()
     return Staleness(
-        verdict=found.verdict(bounded),
-        broken=len(found),
-        findings=first(found),
+        verdict=findings.verdict(bounded),
+        broken=len(findings),
+        findings=first(findings),
         reads=len(ages),
         stale=sum(age > 0 for age in ages),
         bounded=bounded,
@@ -59,7 +59,7 @@ def check(history: History) -> Staleness:
 
 
 class _Newer:
-    """The acknowledged mutations of a key by revision, each with the soonest end of those from there on."""
+    """A key's acknowledged mutations by revision, each with the first to complete at that revision or above."""
 
     def __init__(self, mutations: Sequence[Operation]) -> None:
         placed = sorted((op for op in mutations if _placed(op)), key=lambda op: op.revision or 0)
@@ -72,7 +72,7 @@ class _Newer:
         self._removals = [op for op in mutations if removes(op)]
 
     def age_ms(self, read: Operation) -> tuple[float, Operation | None]:
-        """The age of what the read shows, and the write that proves it."""
+        """Return the age of the read's result, and the write that proves it."""
         shown = read.revision or 0 if read.shown is not None else self._absent_since(read)
         at = bisect.bisect_right(self._revisions, shown)
         if at == len(self._revisions):
@@ -83,7 +83,7 @@ class _Newer:
         return (read.t_ns - write.ended_ns) / 1e6, write
 
     def _absent_since(self, read: Operation) -> int:
-        """The newest removal that may have been what an empty answer shows; 0: from before the first write."""
+        """Return the revision of the newest delete that could explain an empty read, or 0 if there is none."""
         began = [op for op in self._removals if op.i < read.ended]
         return max((NEVER if op.revision is None else op.revision for op in began), default=0)
 

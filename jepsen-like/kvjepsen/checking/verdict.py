@@ -1,4 +1,4 @@
-"""What every checker answers: a verdict, the operations that prove it, and one sentence for people."""
+"""The result of every checker: a verdict, and findings that describe each violation and name its operations."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -9,7 +9,7 @@ from kvjepsen.records import Operation
 
 
 class Verdict(StrEnum):
-    """UNKNOWN is neither good nor bad: there was nothing to judge, or judging it went beyond a bound."""
+    """UNKNOWN means that there was nothing to check, or that the check exceeded a bound."""
 
     VALID = "valid"
     INVALID = "invalid"
@@ -17,7 +17,7 @@ class Verdict(StrEnum):
 
 
 class Finding(NamedTuple):
-    """One broken promise: its kind, one sentence, and the operations (their `i`) that show it."""
+    """One violation: its kind, a one-sentence description, and the operations (their `i`) that prove it."""
 
     kind: str
     problem: str
@@ -26,7 +26,7 @@ class Finding(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """The base of all results. `findings` has at most FINDINGS_MAX of what was found, `broken` counts all."""
+    """Base class of checker results. `broken` counts all findings; `findings` keeps the first FINDINGS_MAX."""
 
     verdict: Verdict
     broken: int = 0
@@ -42,30 +42,30 @@ FINDINGS_MAX = 20
 
 
 class Findings(list[Finding]):
-    """Collects what is broken."""
+    """Collects a checker's findings."""
 
     def note(self, kind: str, problem: str, *ops: Operation | int | None) -> None:
-        """`ops` that are None are left out."""
+        """Add a finding. Any None in `ops` is ignored."""
         numbers = sorted({op if isinstance(op, int) else op.i for op in ops if op is not None})
         self.append(Finding(kind, problem, tuple(numbers)))
 
     def of(self, kind: str) -> int:
-        """How many there are of one kind."""
+        """Return the number of findings of one kind."""
         return sum(finding.kind == kind for finding in self)
 
     def verdict(self, judged: int) -> Verdict:
-        """INVALID if there is a finding, UNKNOWN if nothing was judged."""
+        """Return INVALID if there is a finding, UNKNOWN if nothing was checked, and VALID otherwise."""
         return Verdict.INVALID if self else Verdict.VALID if judged else Verdict.UNKNOWN
 
 
 def worst(verdicts: Iterable[Verdict]) -> Verdict:
-    """INVALID before UNKNOWN before VALID; UNKNOWN for none at all."""
-    found = set(verdicts)
-    if Verdict.INVALID in found:
+    """Return the worst verdict: INVALID, then UNKNOWN, then VALID. UNKNOWN if there are none."""
+    distinct = set(verdicts)
+    if Verdict.INVALID in distinct:
         return Verdict.INVALID
-    return Verdict.VALID if found == {Verdict.VALID} else Verdict.UNKNOWN
+    return Verdict.VALID if distinct == {Verdict.VALID} else Verdict.UNKNOWN
 
 
 def first(findings: Sequence[Finding]) -> tuple[Finding, ...]:
-    """As many as a result keeps."""
+    """Return the first FINDINGS_MAX findings."""
     return tuple(findings[:FINDINGS_MAX])

@@ -1,14 +1,13 @@
-"""Watches: every change once, in order, and by all watchers the same.
+"""Checker for watches: every watcher receives the same changes, once each and in order.
 
-A `change` has a number `n` of its own and the keys that it puts (each with the value n) and deletes. The events that a
-watcher received are in its operations `watched`, one after the other: a list of [revision, key, n], n null for a
-delete. A watcher that had to begin anew behind a compaction says so with `compacted` and [first, last] revision of its
-gap.
+A `change` has a unique number `n`, the keys that it puts (each with the value n) and the keys that it deletes. A
+watcher's successive `watched` operations hold the events that it received, as lists of [revision, key, n]; n is null
+for a delete. A watcher that had to restart after a compaction records `compacted`, with the [first, last] revision of
+the gap.
 
-Revisions rise, and so do the keys of one revision. Every acknowledged change is received by each watcher at its
-revision, and nothing that was refused; a change of unknown outcome is received whole, and once, or not at all. All
-watchers receive the same events for a revision. Each has followed up to the last acknowledged change. The final reads
-at QUORUM show the last event of each key.
+Events must be ordered by revision, then by key. Every watcher must receive each acknowledged change at its revision, up
+to the last one, and no rejected change. A change with unknown outcome is received once and whole, or not at all. All
+watchers must receive the same events for a revision. The final QUORUM reads must match each key's last event.
 """
 
 from collections.abc import Iterable, Sequence
@@ -25,7 +24,7 @@ KeyChange = tuple[str, int | None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Watches(Result):
-    """`changes` were acknowledged; `events` were received, by all watchers together; `gaps` were reported as gaps."""
+    """Counts of acknowledged changes, watchers, events received by all watchers, and reported gaps."""
 
     changes: int
     watchers: int
@@ -42,25 +41,25 @@ class _Watcher:
     operation: Operation | None = None
 
     def missed(self, revision: int) -> bool:
-        """Whether it is excused from that revision."""
+        """Whether the revision lies in a compaction gap that the watcher reported."""
         return any(begin <= revision <= end for begin, end in self.gaps)
 
 
 def check(history: History) -> Watches:
-    """All watchers of the history follow all of its changes."""
-    found = Findings()
+    """Check that every watcher in the history received every change."""
+    findings = Findings()
     changes = [op for op in history.operations if op.f == "change"]
-    watchers = _watchers(history.operations, found)
+    watchers = _watchers(history.operations, findings)
     acknowledged = {op.revision: op for op in changes if op.outcome == "ok" and op.revision is not None}
     for name, watcher in watchers.items():
-        _check_acknowledged(name, watcher, acknowledged, found)
-        _check_received(name, watcher, {op.value["n"]: op for op in changes}, found)
-    _check_the_same(watchers, found)
-    _check_final(watchers, history.final_reads(), found)
+        _check_acknowledged(name, watcher, acknowledged, findings)
+        _check_received(name, watcher, {op.value["n"]: op for op in changes}, findings)
+    _check_the_same(watchers, findings)
+    _check_final(watchers, history.final_reads(), findings)
     return Watches(
-        verdict=found.verdict(len(acknowledged) if watchers else 0),
-        broken=len(found),
-        findings=first(found),
+        verdict=findings.verdict(len(acknowledged) if watchers else 0),
+        broken=len(findings),
+        findings=first(findings),
         changes=len(acknowledged),
         watchers=len(watchers),
         events=sum(len(events) for watcher in watchers.values() for events in watcher.received.values()),
@@ -119,7 +118,7 @@ def _check_received(name: str, watcher: _Watcher, changes: dict[int, Operation],
 
 
 def _wrong(change: Operation | None, revision: int, events: Sequence[KeyChange]) -> str:
-    """What is wrong with the events of a revision that this change should have made."""
+    """Describe how a revision's events differ from the change that caused them; "" if they match."""
     if change is None or change.outcome == "fail":
         return "a change that was refused, or never requested"
     if change.outcome == "ok" and change.revision != revision:

@@ -1,15 +1,15 @@
-"""The smallest failing window: which few calls of a key suffice to show that no order explains them. Pure.
+"""Finds a witness: a small set of one key's calls that has no linearization.
 
-A witness stands by itself: whatever became of the calls that it does not name, those that it names cannot be put into
-an order. So every other call is loosened: a mutation may have taken effect at any time, or never; a look is left out.
+A witness is self-contained: it has no linearization whatever the outcomes of the other calls. So while searching, every
+other call is loosened: a mutation may take effect at any time or never, and a read-only call is dropped.
 
-1. The failing prefix: what happened after the moment that no order gets past proves nothing.
-2. The witness grows. It begins with the call that ended at that moment. While what it names can be ordered, such an
-   order breaks somewhere when the other calls are put back one by one; the first that does not fit joins the witness.
-   Where many calls do the same, such orders are hard to find; then all mutations are in it from the beginning.
-3. It shrinks: a call without which it fails too is loosened again.
+1. Cut the history to its failing prefix. Events after the point where the search got stuck prove nothing.
+2. Grow the witness, starting with the call that completed at that point. While the witness has a linearization, put
+   the other calls back into it one by one, and add the first that does not fit. If many calls are identical, such
+   linearizations are hard to find; the witness then starts with all mutations.
+3. Shrink the witness: loosen every call without which it still fails.
 
-Where it fails only because of the counts of versions, every mutation belongs to it; then only looks are left out.
+If the history fails only because of version counts, every mutation stays in the witness and only reads are dropped.
 """
 
 import time
@@ -21,7 +21,7 @@ from kvjepsen.checking.models import IMPOSSIBLE, Call, State, Step, cut, loosene
 from kvjepsen.checking.search import Outcome, search
 from kvjepsen.checking.verdict import Verdict
 
-# A smaller window is not worth a long search: what cannot be decided soon is kept.
+# A smaller witness is not worth a long search: if a trial times out, its calls stay in the witness.
 _TRIAL_S_MAX: Final = 1.0
 
 
@@ -32,7 +32,7 @@ def witness(
     seconds_max: float = limits.WITNESS_S_MAX,
     clock: Callable[[], float] = time.monotonic,
 ) -> list[Call]:
-    """The calls that cannot be put into an order, in the order of their invocation. `reached`: what the search gave."""
+    """Return a witness, in invocation order. `reached` comes from the Outcome of the failed search."""
     until = clock() + seconds_max
 
     def trial(trying: Sequence[Call]) -> Outcome:
@@ -54,8 +54,8 @@ def witness(
     return sorted((call for call in known if call.i in kept), key=lambda call: call.invoked)
 
 
-def _only(calls: Iterable[Call], needed: set[int]) -> list[Call]:
-    """The calls, with all that are not needed loosened."""
+def _loosen_others(calls: Iterable[Call], needed: set[int]) -> list[Call]:
+    """Return the calls, with those not in `needed` loosened, or dropped if they are read-only."""
     return [call if call.i in needed or not call.required else loosened(call) for call in calls if _kept(call, needed)]
 
 
@@ -66,12 +66,12 @@ def _kept(call: Call, needed: set[int]) -> bool:
 def _grow(
     calls: Sequence[Call], reached: int, begin: set[int], trial: Callable[[Sequence[Call]], Outcome]
 ) -> set[int] | None:
-    """A set that fails, small but not minimal; None if it was not found in time. `begin` belongs to it beforehand."""
+    """Grow `begin` into a small, not necessarily minimal, failing set. Return None if none is found in time."""
     real = {call.i: call for call in calls}
     needed = begin | {call.i for call in calls if call.required and call.ended == reached}
     first, step = stepper(calls)
     while True:
-        outcome = trial(_only(calls, needed))
+        outcome = trial(_loosen_others(calls, needed))
         if outcome.verdict is not Verdict.VALID:
             return needed if outcome.verdict is Verdict.INVALID else None
         order = [real[call.i] for call in outcome.order]
@@ -83,7 +83,7 @@ def _grow(
 
 
 def _broken(order: list[Call], needed: set[int], first: State, step: Step) -> Call | None:
-    """A loosened call that stands in the order where, as it really was, it cannot."""
+    """Return a loosened call whose position in `order` contradicts its real timing or result, or None."""
     state, suspect = first, None
     latest = -1
     for call in order:
@@ -99,16 +99,16 @@ def _broken(order: list[Call], needed: set[int], first: State, step: Step) -> Ca
 
 
 def _misfit(order: list[Call], rest: Sequence[Call], first: State, step: Step) -> Call | None:
-    """Puts the calls of `rest` into the order, one after the other; the first for which there is no place."""
+    """Insert the calls of `rest` into `order` one by one, and return the first that fits nowhere."""
     states = [first]
     for call in order:
         states.append(step(states[-1], call))
     for call in sorted(rest, key=lambda call: call.invoked):
         for place in _places(order, call):
-            behind = _behind(order, states, place, call, step)
-            if behind is not None:
+            new_states = _behind(order, states, place, call, step)
+            if new_states is not None:
                 order.insert(place, call)
-                states[place + 1 : place + len(behind)] = behind
+                states[place + 1 : place + len(new_states)] = new_states
                 break
         else:
             return call
@@ -116,7 +116,7 @@ def _misfit(order: list[Call], rest: Sequence[Call], first: State, step: Step) -
 
 
 def _places(order: Sequence[Call], call: Call) -> range:
-    """Where real time lets it stand, the last place first."""
+    """Return the positions in `order` that real time allows for `call`, last first."""
     low, high = 0, len(order)
     for place, other in enumerate(order):
         if other.ended < call.invoked:
@@ -128,24 +128,24 @@ def _places(order: Sequence[Call], call: Call) -> range:
 
 
 def _behind(order: Sequence[Call], states: Sequence[State], place: int, call: Call, step: Step) -> list[State] | None:
-    """The states from there on until they are as before, if the call can stand there; None if it breaks what follows.
+    """Return the states that result from inserting `call` at `place`, or None if that makes a call illegal.
 
-    The first one is new, the others take the place of as many old ones.
+    The list stops where the states rejoin the old ones. Its first state is new; the others replace as many old states.
     """
     state = step(states[place], call)
-    behind = [state]
+    new_states = [state]
     for at in range(place, len(order) + 1):
         if state is IMPOSSIBLE:
             return None
         if state == states[at] or at == len(order):
-            return behind
+            return new_states
         state = step(state, order[at])
-        behind.append(state)
-    return behind
+        new_states.append(state)
+    return new_states
 
 
 def _shrink(calls: Sequence[Call], needed: set[int], fails: Callable[[Sequence[Call]], bool]) -> set[int]:
-    """A smaller set that fails as well; in halves, quarters and so on down to single calls, the earliest first."""
+    """Shrink a failing set by removing halves, then quarters, down to single calls, earliest first."""
     counted = any(call.version is not None for call in calls)
     size = max(1, len(needed) // 2)
     while True:
@@ -153,7 +153,7 @@ def _shrink(calls: Sequence[Call], needed: set[int], fails: Callable[[Sequence[C
         before = len(needed)
         for start in range(0, len(candidates), size):
             fewer = needed - set(candidates[start : start + size])
-            if len(fewer) < len(needed) and fails(_only(calls, fewer)):
+            if len(fewer) < len(needed) and fails(_loosen_others(calls, fewer)):
                 needed = fewer
         if size == 1 and len(needed) == before:
             return needed

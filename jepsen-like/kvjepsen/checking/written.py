@@ -1,5 +1,7 @@
-"""Reads at ONE show only written values: each value comes from a write that began before the read
-ended, and was not refused. That much holds at every level, also where no order and no age is promised.
+"""Checks that reads at ONE return only written values.
+
+Each value must come from a write that was invoked before the read completed and was not rejected. This holds at every
+level, even where neither order nor freshness is guaranteed.
 """
 
 from collections import defaultdict
@@ -21,12 +23,12 @@ class Written(Result):
 
 
 def check(history: History) -> Written:
-    """Every read at ONE, by its key and value."""
+    """Check every read at ONE against the writes of the same key and value."""
     writes: dict[tuple[str | None, Any], list[Operation]] = defaultdict(list)
     for op in history.operations:
         if op.f in ("write", "cas"):
             writes[op.key, comparable(op.value[1] if op.f == "cas" else op.value)].append(op)
-    found = Findings()
+    findings = Findings()
     reads = values = 0
     for read in history.operations:
         if read.f != "read" or read.level != "one" or read.outcome != "ok":
@@ -37,8 +39,10 @@ def check(history: History) -> Written:
         values += 1
         before = [op for op in writes[read.key, comparable(read.shown)] if op.i < read.ended]
         if not before:
-            found.note("never asked for", f"a read at ONE shows {read.shown!r}, which no client had sent", read)
+            findings.note("never asked for", f"a read at ONE shows {read.shown!r}, which no client had sent", read)
         elif all(op.outcome == "fail" for op in before):
             problem = f"a read at ONE shows {read.shown!r}, a write that was refused ({before[0].error})"
-            found.note("refused", problem, before[0], read)
-    return Written(verdict=found.verdict(reads), broken=len(found), findings=first(found), reads=reads, values=values)
+            findings.note("refused", problem, before[0], read)
+    return Written(
+        verdict=findings.verdict(reads), broken=len(findings), findings=first(findings), reads=reads, values=values
+    )

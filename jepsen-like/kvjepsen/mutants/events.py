@@ -1,4 +1,7 @@
-"""Rules of streams switched off (`kvstore.state.streams`): consumers of a simulated run must notice."""
+"""Mutants that disable rules of streams (`kvstore.state.streams`).
+
+The consumers in a simulated run must detect them.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -44,9 +47,9 @@ def sent_once() -> Iterator[None]:
 
     async def post(self: Sender, event: Any) -> None:
         with suppress(Refused):
-            await whole(self, event)
+            await original(self, event)
 
-    whole = Sender._post
+    original = Sender._post
     with mock.patch.object(Sender, "_post", post):
         yield
 

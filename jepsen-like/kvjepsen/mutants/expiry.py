@@ -1,4 +1,4 @@
-"""Rules of deadlines and leases switched off: keys or leases then expire early or late."""
+"""Mutants that disable rules of deadlines and leases, so that keys or leases expire early or late."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -91,4 +91,4 @@ def late_leases() -> Iterator[None]:
 
 
 EXPIRY_MUTANTS = (early_deadlines, downtime_for_all_keys, clock_from_zero, keepalives_unlogged, checkpoints_ignored)
-"""Those for the simulator."""
+"""The mutants that the simulator runs."""

@@ -1,5 +1,6 @@
-"""Promises of the levels switched off, one at a time (docs/internals/consistency.md): the simulator must miss
-each of them.
+"""Mutants that each disable one guarantee of the levels (docs/internals/consistency.md).
+
+The simulator must detect each.
 """
 
 from collections.abc import Iterator
@@ -57,7 +58,7 @@ def intents_applied_twice() -> Iterator[None]:
         if isinstance(known, int) and known > 0:
             node = self._nodes[origin.node]
             node.mark = origin.first_sequence - 1
-            # Results are kept in the order of sequences, else no snapshot of them could be read.
+            # Results must stay in sequence order, or a snapshot of them would be unreadable.
             node.drop(origin.epoch)
             node.runs[origin.epoch] = _Runs()
             return 0
@@ -70,17 +71,17 @@ def intents_applied_twice() -> Iterator[None]:
 @contextmanager
 def pruned_when_sent() -> Iterator[None]:
     """An intent is dropped as soon as the leader has it, not once it is applied here."""
-    here = Forwarder._serve
+    original = Forwarder._serve
 
     async def handle_quietly(self: Forwarder, peer: str, body: list[Any]) -> None:
         with suppress(KvError):
-            await here(self, peer, body)
+            await original(self, peer, body)
 
     async def served(self: Forwarder, peer: str, body: list[Any]) -> list[Any]:
         if self._site.engine.leads:
             self._site.loop.create_task(handle_quietly(self, peer, body))
             return [0]
-        return await here(self, peer, body)
+        return await original(self, peer, body)
 
     send = Forwarder._send
 

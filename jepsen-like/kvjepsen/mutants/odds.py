@@ -1,9 +1,9 @@
-"""Stores that serve a level when they must not, or do not when they must: the odds have to find each of them.
+"""Mutants that serve a level when they must not, or fail to when they must. The odds trials must detect each.
 
-    half-quorum     QUORUM is acknowledged when half of an even cluster is alive, as the documented formula has it
-    one-by-leader   ONE is acknowledged only where a leader is known
+    half-quorum     QUORUM is acknowledged when half of an even cluster is alive, as the documented formula predicts
+    one-by-leader   ONE is acknowledged only by a node that knows a leader
 
-In a simulation `with MUTANTS[name]()`; on a real cluster see kvjepsen.programs.mutant_server.
+In a simulation, use `with MUTANTS[name]()`. For a real cluster, see kvjepsen.programs.mutant_server.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -25,7 +25,7 @@ _PATIENCE_S: Final = 1.0
 @contextmanager
 def half_quorum() -> Iterator[None]:
     """A write at QUORUM that was refused is acknowledged if half of the voters are there."""
-    whole = Writes.decide
+    original = Writes.decide
 
     async def decide(self: Writes, ops: Sequence[Op], level: Level, *how: Any) -> list[Written | KvError]:
         voters = len(self._site.engine.configuration.voters)
@@ -37,7 +37,7 @@ def half_quorum() -> Iterator[None]:
             and fate.outcome == "not_applied"
             and 2 * alive == voters
             else fate
-            for fate in await whole(self, ops, level, *how)
+            for fate in await original(self, ops, level, *how)
         ]
 
     with mock.patch.object(Writes, "decide", decide):
@@ -47,7 +47,7 @@ def half_quorum() -> Iterator[None]:
 @contextmanager
 def one_by_leader() -> Iterator[None]:
     """A write at ONE waits for a leader, and is refused if there is none."""
-    whole = LocalWrites.write_all
+    original = LocalWrites.write_all
 
     def write_all(self: LocalWrites, pending: Pending, ops: Sequence[Op]) -> None:
         site = self._status._site
@@ -58,7 +58,7 @@ def one_by_leader() -> Iterator[None]:
             except KvError as refused:
                 pending.on_result([refused] * len(ops), 0, NO_ENTRY)
             else:
-                whole(self, pending, ops)
+                original(self, pending, ops)
 
         waiting.add(site.loop.create_task(later()))
 

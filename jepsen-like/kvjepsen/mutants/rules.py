@@ -1,8 +1,8 @@
-"""Rules switched off, one at a time: the simulator must find each. A simulator that does not is not finished.
+"""Mutants that each disable one rule. The simulator must detect every one.
 
-Each mutant is a context manager that brings back, in this process, what the engine alone (or a naive store) would do.
-Some faults need an occasion that our own code never gives: a peer that says a thing twice. Those mutants bring the
-occasion along; `OCCASIONS` has it alone, with all rules on, and nothing must break then.
+Each mutant is a context manager that restores, in this process, what the unmodified engine (or a naive store) would do.
+Some bugs need a trigger that our own code never produces, such as a peer that sends a message twice. Those mutants
+include the trigger. `OCCASIONS` has each trigger alone, with all rules enabled, and must not cause a violation.
 """
 
 from collections.abc import Callable, Iterator
@@ -160,13 +160,13 @@ def counted_votes() -> Iterator[None]:
 @contextmanager
 def cleared_log() -> Iterator[None]:
     """Fact 10: a node that finds a snapshot when it starts forgets the log behind it."""
-    go_on = directory._continue_log_from
+    original = directory._continue_log_from
 
     def gone_on(log: Journal, info: Any) -> None:
         if info.index > log.entries[0][1]:
             log._commit_index = min(log.commit_index, info.index)
             log.reset(info.index, info.term, info.configuration)
-        go_on(log, info)
+        original(log, info)
 
     with mock.patch.object(directory, "_continue_log_from", gone_on):
         yield

@@ -1,4 +1,4 @@
-"""Servers with a bug: each takes one promise away from a node of `kv`, and a run of the harness has to find it."""
+"""Server mutants: each breaks one guarantee of a `kv` node, and a run of the harness must detect it."""
 
 import sys
 import zlib
@@ -41,8 +41,7 @@ from kvstore.storage.disk import OsFile
 from kvstore.storage.journal import Journal
 from kvstore.util.slices import Budget
 
-# Redis servers with a bug: each takes one promise of docs/guides/redis.md away, and a run over that protocol has to
-# find it.
+# Redis mutants: each breaks one guarantee in docs/guides/redis.md, and a run over that protocol must detect it.
 
 
 @contextmanager
@@ -50,9 +49,9 @@ def watch_ignored() -> Iterator[None]:
     """EXEC does not look at what was watched."""
 
     async def commit(self: Changes, calls: Sequence[Call], level: Level, watched: Mapping[bytes, int]) -> list[Reply]:
-        return await whole(self, calls, level, {})
+        return await original(self, calls, level, {})
 
-    whole = Changes.commit
+    original = Changes.commit
     with mock.patch.object(Changes, "commit", commit):
         yield
 
@@ -62,9 +61,9 @@ def nothing_compared() -> Iterator[None]:
     """What a command has computed from what it read is written, whoever has written in between: INCRs are lost."""
 
     def operation(writes: Any, compared: Any, *others: Any) -> Any:
-        return whole(writes, {}, *others)
+        return original(writes, {}, *others)
 
-    whole = updates._operation
+    original = updates._operation
     with mock.patch.object(updates, "_operation", operation), mock.patch.object(View, "guards", return_value=()):
         yield
 
@@ -74,9 +73,9 @@ def lost_job() -> Iterator[None]:
     """Of many pushes one is acknowledged, and not made."""
 
     def push(self: List, elements: Sequence[bytes], *, left: bool) -> None:
-        whole(self, [element for element in elements if zlib.crc32(element) % _LOST_IN], left=left)
+        original(self, [element for element in elements if zlib.crc32(element) % _LOST_IN], left=left)
 
-    whole = List.push
+    original = List.push
     with mock.patch.object(List, "push", push):
         yield
 
@@ -99,15 +98,14 @@ def gets_unasked() -> Iterator[None]:
         yield
 
 
-# Servers with a bug: each takes one promise away from a node of `kv`, and a run of the harness has to find it.
+# Mutants of the node itself.
 #
-# A mutant is a context manager that changes this process only. `kvjepsen.programs.mutant_server` starts a node inside
-# of one. `MUTANTS` says with which workloads and faults each is looked for: those that it concerns. The seed is not
-# chosen.
+# A mutant is a context manager that patches only this process. `kvjepsen.programs.mutant_server` starts a node inside
+# one. `MUTANTS` lists the workloads and faults that should expose each mutant. It does not pick a seed.
 
 Mutant = Callable[[], AbstractContextManager[None]]
 
-# Bugs that strike some writes only are decided by the value, so that every replica has the same one.
+# Bugs that affect only some writes select them by hash of key and value, so that all replicas select the same ones.
 _LOST_IN: Final = 40
 _SWAPPED_IN: Final = 40
 _DROPPED_ONE_IN: Final = 40
@@ -118,7 +116,7 @@ _STOCK_FAULTS: Final = ("power", "kill-leader", "isolate-leader")
 
 
 class Hunt(NamedTuple):
-    """How a mutant is looked for."""
+    """The parameters of a run that should detect a mutant."""
 
     workloads: tuple[str, ...]
     faults: tuple[str, ...]
@@ -135,11 +133,11 @@ def stale_read() -> Iterator[None]:
 
     def read_index(self: RaftNode, done: Any) -> None:
         if self.leadership is None:
-            whole(self, done)
+            original(self, done)
         else:
             done(self._core.applied_index, None)
 
-    whole = RaftNode.read_index
+    original = RaftNode.read_index
     with mock.patch.object(RaftNode, "read_index", read_index):
         yield
 
@@ -149,12 +147,12 @@ def lost_write() -> Iterator[None]:
     """Of many writes one is acknowledged, and not made."""
 
     def written(contents: Contents, revision: int, key: bytes, value: bytes, old: Any, *others: Any) -> Any:
-        version = whole(contents, revision, key, value, old, *others)
+        version = original(contents, revision, key, value, old, *others)
         if old is not None and _strikes(key, value, _LOST_IN):
             contents.records.put(key, old)
         return version
 
-    whole = changes.write
+    original = changes.write
     with mock.patch.object(changes, "write", written):
         yield
 
@@ -164,14 +162,14 @@ def lost_tail() -> Iterator[None]:
     """A node that starts forgets the last entries of its log."""
 
     def opened(*arguments: Any, **named: Any) -> Journal:
-        journal = whole(*arguments, **named)
+        journal = original(*arguments, **named)
         first, last = journal.entries[0][1], journal.entries[-1][1]
         if named.get("segment_bytes") and last - _TAIL > first:
             journal._commit_index = min(journal._commit_index, last - _TAIL)
             journal.truncate(last - _TAIL + 1)
         return journal
 
-    whole = Journal.open
+    original = Journal.open
     with mock.patch.object(Journal, "open", opened):
         yield
 
@@ -181,9 +179,9 @@ def commit_alone() -> Iterator[None]:
     """A leader takes every follower to have what it has itself: two leaders acknowledge side by side."""
 
     def committed(log: Any, commit: int, term: int, held: list[int]) -> int:
-        return whole(log, commit, term, [held[0]] * len(held))
+        return original(log, commit, term, [held[0]] * len(held))
 
-    whole = rules.committed
+    original = rules.committed
     with mock.patch.object(rules, "committed", committed):
         yield
 
@@ -193,13 +191,13 @@ def dirty_read() -> Iterator[None]:
     """A write whose condition does not hold is refused, and made."""
 
     def put(contents: Contents, entry: operations.Entry, bound: str, key: bytes, value: bytes, *others: Any) -> Any:
-        result = whole(contents, entry, bound, key, value, *others)
+        result = original(contents, entry, bound, key, value, *others)
         if result.status != APPLIED:
             old = contents.records.get(key)
             changes.write(contents, contents.revision + 1, key, value, old, entry.pack)
         return result
 
-    whole = operations._EFFECTS[OP_PUT]
+    original = operations._EFFECTS[OP_PUT]
     with mock.patch.dict(operations._EFFECTS, {OP_PUT: put}):
         yield
 
@@ -229,10 +227,10 @@ def drifting_pages() -> Iterator[None]:
     """Each page of a range is of its own present: the cursor does not keep the revision of the first."""
 
     def cursor(options: Any, page: Any) -> Any:
-        at = whole(options, page)
+        at = original(options, page)
         return None if at is None else at._replace(revision=0)
 
-    whole = kv._cursor
+    original = kv._cursor
     with mock.patch.object(kv, "_cursor", cursor):
         yield
 
@@ -243,9 +241,9 @@ def forgetful_watches() -> Iterator[None]:
 
     def offer(self: Watch, batch: Batch) -> None:
         dropping = self.state == "synced"
-        whole(self, Batch([event for event in batch.events if not dropping or event.revision % _DROPPED_ONE_IN]))
+        original(self, Batch([event for event in batch.events if not dropping or event.revision % _DROPPED_ONE_IN]))
 
-    whole = Watch.offer
+    original = Watch.offer
     with mock.patch.object(Watch, "offer", offer):
         yield
 
@@ -265,9 +263,9 @@ def guard_ignored() -> Iterator[None]:
     """A transaction does not look at create_revision: who has lost a lock writes all the same."""
 
     def holds(record: Any, comparison: Any) -> bool:
-        return comparison[0] == TARGET_CREATE_REVISION or whole(record, comparison)
+        return comparison[0] == TARGET_CREATE_REVISION or original(record, comparison)
 
-    whole = transactions._holds
+    original = transactions._holds
     with mock.patch.object(transactions, "_holds", holds):
         yield
 
@@ -277,9 +275,9 @@ def short_leases() -> Iterator[None]:
     """A leader lets leases end when half of their time is over."""
 
     def renew(self: Any, lease: int, seconds: float) -> None:
-        whole(self, lease, seconds / 2)
+        original(self, lease, seconds / 2)
 
-    whole = LeaseTimers.renew
+    original = LeaseTimers.renew
     with mock.patch.object(LeaseTimers, "renew", renew):
         yield
 
@@ -290,19 +288,19 @@ def delete_undone() -> Iterator[None]:
 
     def buried(contents: Contents, revision: int, key: bytes, old: Any, *others: Any) -> None:
         if old is not None:
-            grave.append([key, old, 5])
+            deleted.append([key, old, 5])
         bury(contents, revision, key, old, *others)
 
     def written(contents: Contents, *arguments: Any) -> Any:
-        for entry in list(grave):
+        for entry in list(deleted):
             entry[2] -= 1
             if entry[2] <= 0:
-                grave.remove(entry)
+                deleted.remove(entry)
                 if contents.records.get(entry[0]) is None:
                     contents.records.put(entry[0], entry[1])
         return write(contents, *arguments)
 
-    grave: list[list[Any]] = []
+    deleted: list[list[Any]] = []
     bury, write = changes.bury, changes.write
     with mock.patch.object(changes, "bury", buried), mock.patch.object(changes, "write", written):
         yield
@@ -315,10 +313,10 @@ def keys_swapped() -> Iterator[None]:
     def written(contents: Contents, revision: int, key: bytes, value: bytes, *others: Any) -> Any:
         struck = before and _strikes(key, value, _SWAPPED_IN)
         said, before[:] = (before[0] if struck else value), [value]
-        return whole(contents, revision, key, said, *others)
+        return original(contents, revision, key, said, *others)
 
     before: list[bytes] = []
-    whole = changes.write
+    original = changes.write
     with mock.patch.object(changes, "write", written):
         yield
 
@@ -328,9 +326,9 @@ def all_but_one() -> Iterator[None]:
     """Level ALL is acknowledged when one voter is missing."""
 
     def behind(self: Leadership, index: int) -> list[str]:
-        return whole(self, index)[1:]
+        return original(self, index)[1:]
 
-    whole = Leadership.behind
+    original = Leadership.behind
     with mock.patch.object(Leadership, "behind", behind):
         yield
 
@@ -349,10 +347,10 @@ def seldom_fsync() -> Iterator[None]:
     def sync(file: OsFile) -> None:
         syncs[0] += 1
         if syncs[0] < _WELL_STARTED or syncs[0] % 10 == 0:
-            whole(file)
+            original(file)
 
     syncs = [0]
-    whole = OsFile.sync
+    original = OsFile.sync
     with mock.patch.object(OsFile, "sync", sync):
         yield
 
@@ -364,12 +362,12 @@ def forgetful_session() -> Iterator[None]:
     def request(self: QuorumReads, done: ReadDone) -> bool:
         turns[0] += 1
         if not turns[0] % 2:
-            return whole(self, done)
+            return original(self, done)
         done(self._engine.applied_index, None)
         return True
 
     turns = [0]
-    whole = QuorumReads.request
+    original = QuorumReads.request
     with mock.patch.object(QuorumReads, "request", request):
         yield
 
@@ -442,5 +440,5 @@ MUTANTS: Final[dict[str, tuple[Mutant, Hunt]]] = {
     "stock": (stock, Hunt(("register", "set", "counter"), _STOCK_FAULTS, 3, "kvjepsen.programs.stock_server")),
 }
 
-# What whole runs have not met so far: a schedule of its own brings it about (kvjepsen.directed).
+# Mutants that random runs have not exposed so far. kvjepsen.directed forces a schedule that does.
 DIRECTED: Final = ("older-term-commit",)

@@ -1,4 +1,4 @@
-"""Workers with a bug, for the simulator and for real runs."""
+"""Mutants of worker processes, for the simulator and for real runs."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -28,7 +28,7 @@ def worker_keeps_role() -> Iterator[None]:
     """A worker keeps the rights of a role that has been revoked."""
 
     def rights(self: Authenticator, caller: Caller) -> Rights:
-        present = whole(self, caller)
+        present = original(self, caller)
         if not isinstance(self.store, Replica):
             return present
         if self.store.auth.users[caller.user].roles:
@@ -36,7 +36,7 @@ def worker_keeps_role() -> Iterator[None]:
         return kept.get((self, caller.user), present)
 
     kept: dict[tuple[Authenticator, str], Rights] = {}
-    whole = Authenticator.rights
+    original = Authenticator.rights
     with mock.patch.object(Authenticator, "rights", rights):
         yield
 

@@ -1,4 +1,4 @@
-"""What is done to a cluster to break it: one kind of fault a file, all of them in `FAULTS`, and who inflicts them.
+"""Fault injection: the kinds of faults, all listed in `FAULTS`, and the `Nemesis` that injects them.
 
 nemesis = Nemesis(Field(cluster, random.Random(7)))
 await nemesis.run(("kill", "pause"), (0.5, 2.0), stop)

@@ -1,4 +1,4 @@
-"""Faults of disks: damaged, full, slow, and cut in the middle of a write."""
+"""Disk faults: corruption, a full disk, slow syncs, and torn writes."""
 
 import random
 from collections.abc import AsyncIterator
@@ -18,15 +18,14 @@ from kvstore.errors import KvError, LocalError, StorageFull
 from kvstore.storage import journal_format as form
 from kvstore.storage.journal_format import replay_sealed, sealed_group
 
-# No room on the disk of a minority, or of all. By order to `kvjepsen.programs.fault_agent`: allocation fails with
-# ENOSPC.
+# A full disk on a minority or on all nodes: `kvjepsen.programs.fault_agent` makes allocation fail with ENOSPC.
 
 _ALL_SHARE: Final = 0.4
 _WRITES_MAX: Final = 80
 
 
 class DiskFull(Fault):
-    """It writes until a segment is full, so that more space is allocated."""
+    """Makes allocation fail, then writes until a journal segment fills up and the node needs more space."""
 
     name = "disk-full"
     title = "the disks of some nodes, or of all, have no room"
@@ -49,7 +48,7 @@ class DiskFull(Fault):
 
 
 async def _fill(field: Field) -> bool:
-    """Write until it is refused, or enough: whether it was."""
+    """Write large values until one is rejected as StorageFull, at most `_WRITES_MAX` times. Return whether one was."""
     async with AsyncClient(field.cluster.topology.endpoints, timeout_s=1.0, tls=field.cluster.tls) as client:
         for _ in range(_WRITES_MAX):
             try:
@@ -61,11 +60,11 @@ async def _fill(field: Field) -> bool:
     return False
 
 
-# Where a dead node's journal ends, and how much of it was known to be durable: read with the store's own format.
+# Finds the end of a stopped node's journal, and how much of it is known to be durable, using the store's own decoder.
 
 
 class Segment(NamedTuple):
-    """The file that is written to: its records end at `end`; below `mark` a group says that all was durable."""
+    """The active journal segment. Its records end at `end`, and a group record marks all below `mark` as durable."""
 
     path: Path
     size: int
@@ -78,7 +77,7 @@ class Segment(NamedTuple):
 
 
 def newest_segment(journal: Path, vault: Vault = NO_KEYS) -> Segment:
-    """The last segment of the journal in this directory; `vault` opens it. Raises CorruptData, WrongKey."""
+    """Read the last segment in the `journal` directory, decrypting with `vault`. Raises CorruptData, WrongKey."""
     path = max(journal.glob("*.seg"), key=lambda path: int(path.stem))
     data = path.read_bytes()
     header, start = form.decode_header(data, str(path))
@@ -93,21 +92,21 @@ def newest_segment(journal: Path, vault: Vault = NO_KEYS) -> Segment:
     return Segment(path, len(data), found.end, found.mark, header.salt, index, term, cipher)
 
 
-# A flipped bit on one node's disk, in what was durable: a record of its journal, or its snapshot.
+# A flipped bit in one node's durable data: a journal record or a snapshot.
 #
-# The node must refuse to start, and name the file and an offset: going on without what it had acknowledged could lose
-# it. Then it is replaced as an operator would do it: removed by force, its directory emptied, and added again. What it
-# alone has acknowledged at level ONE is lost with it, so workloads that write at ONE and this fault do not go together.
+# The node must refuse to start and report the file and an offset, because continuing could lose acknowledged writes. It
+# is then replaced as an operator would: removed by force, wiped, and added again. Writes that only this node
+# acknowledged at ONE are lost, so this fault cannot run with workloads that write at ONE.
 
 _SNAPSHOT_SHARE: Final = 0.4
 
 
 class DamageMissed(LocalError):
-    """A node did not notice that its disk had changed, or did not say where."""
+    """A node did not detect corruption on its disk, or did not report its location."""
 
 
 class BitFlip(Fault):
-    """One node: of those that are left a majority must be whole."""
+    """Corrupts one node only, so that an intact majority remains."""
 
     name = "bit-flip"
     title = "a bit changes on a node's disk: it refuses to start, and is replaced"
@@ -123,9 +122,9 @@ class BitFlip(Fault):
         path, offset = await field.blocking(flip_somewhere, data, field.rng, field.vault)
         struck = Struck([victim], f"{path.relative_to(data)}:{offset}", held_s=0.0)
         yield struck
-        said = await self._refusal(field, victim)
-        if path.name not in said or "offset" not in said:
-            raise DamageMissed(f"{victim} does not start, but does not name {path} and an offset either:\n{said}")
+        message = await self._refusal(field, victim)
+        if path.name not in message or "offset" not in message:
+            raise DamageMissed(f"{victim} does not start, but does not name {path} and an offset either:\n{message}")
         struck.effects.append(f"{victim} refused to start, and named {path.name}")
         await members.remove(field, victim, force=True)
         await members.wipe(field, victim)
@@ -136,15 +135,15 @@ class BitFlip(Fault):
         try:
             await field.blocking(field.cluster.start, victim)
             await field.blocking(field.cluster.wait_ready, [victim], READY_S_MAX)
-        except NodeCorrupt as refused:
-            return str(refused)
+        except NodeCorrupt as error:
+            return str(error)
         except NotReady as otherwise:
             raise DamageMissed(f"{victim} did not end as a node with a damaged disk must: {otherwise}") from otherwise
         raise DamageMissed(f"{victim} runs, although a bit of what it had made durable is another")
 
 
 def flip_somewhere(data: Path, rng: random.Random, vault: Vault = NO_KEYS) -> tuple[Path, int]:
-    """Change one bit of the newest snapshot, or of the newest journal segment below its last mark: which, and where."""
+    """Flip one bit in the newest snapshot, or in the durable part of the newest segment. Return (file, offset)."""
     snapshots = sorted((data / "snapshots").glob("*.snap"))
     if snapshots and rng.random() < _SNAPSHOT_SHARE:
         path, size = snapshots[-1], snapshots[-1].stat().st_size
@@ -160,14 +159,14 @@ def flip_somewhere(data: Path, rng: random.Random, vault: Vault = NO_KEYS) -> tu
     return path, offset
 
 
-# A slow disk: every fsync of some nodes takes 20 to 150 ms longer. By order to `kvjepsen.programs.fault_agent`.
+# A slow disk: `kvjepsen.programs.fault_agent` adds 20 to 150 ms to every fsync on some nodes.
 
 _SLOW_MS: Final = (20, 150)
 _SUM: Final = "kv_journal_sync_seconds_sum"
 
 
 class SlowSync(Fault):
-    """A minority, or the leader."""
+    """Slows the disks of a minority or of the leader."""
 
     name = "slow-fsync"
     title = "every fsync of some nodes takes 20 to 150 ms longer"
@@ -196,7 +195,7 @@ class SlowSync(Fault):
 
 
 class SlowStorage(SlowSync):
-    """The storage below all nodes, slower than an election timeout."""
+    """Slows the disks of all nodes, so that an fsync outlasts an election timeout."""
 
     name = "slow-storage"
     title = "every fsync of all nodes takes 300 to 400 ms longer"
@@ -206,35 +205,35 @@ class SlowStorage(SlowSync):
         return field.names
 
 
-# A torn tail: a node dies in the middle of writing a group to its journal, and part of that group is on the disk.
+# A torn tail: a node dies while writing a group to its journal, and only part of the group reaches the disk.
 #
-# A killed process leaves whole writes behind, so the torn one is put there while the node is dead: above everything
-# that it has written, and so above all that anybody was promised. Some of a group's bytes, or sectors of it in the
-# wrong order. No whole entry is among them: an entry that no leader has made must not be invented. The node has to
-# start, cut it off, and miss nothing of what stood below.
+# A killed process leaves only whole writes, so the torn group is added while the node is down, after everything that it
+# has written or acknowledged. It is a prefix of a group, or a group with a missing sector. It never contains a whole
+# entry, since that would invent an entry that no leader created. The node must start, truncate the tail, and lose
+# nothing before it.
 
 _SECTOR: Final = 512
 _COMMAND_BYTES: Final = 3 * _SECTOR
 
 
 class _Torn(NamedTuple):
-    """What was put where."""
+    """The torn bytes and their location."""
 
     path: Path
     offset: int
     data: bytes
 
     def is_there(self) -> bool:
-        """Whether it still is, byte for byte."""
+        """Whether the torn bytes are still in the file, unchanged."""
         if not self.path.exists():
-            return False  # the log has been cut since
+            return False  # the segment has been compacted away
         with self.path.open("rb") as file:
             file.seek(self.offset)
             return file.read(len(self.data)) == self.data
 
 
 class TornTail(Fault):
-    """A minority, or every node at once."""
+    """Tears the journal of a minority, or of all nodes at once."""
 
     name = "torn-tail"
     title = "nodes die in the middle of a write to the journal, of which a part is on the disk"
@@ -255,10 +254,10 @@ class TornTail(Fault):
             for victim in victims:
                 await field.blocking(field.cluster.start, victim)
         await field.blocking(field.cluster.wait_ready, victims, READY_S_MAX)
-        for victim, what in torn.items():
-            if what.is_there():
-                raise NotReady(f"{victim} runs, but {len(what.data)} torn bytes at {what.path}:{what.offset} are left")
-            struck.effects.append(f"{victim} cut {len(what.data):,} torn bytes at {what.offset:,}")
+        for victim, tail in torn.items():
+            if tail.is_there():
+                raise NotReady(f"{victim} runs, but {len(tail.data)} torn bytes at {tail.path}:{tail.offset} are left")
+            struck.effects.append(f"{victim} cut {len(tail.data):,} torn bytes at {tail.offset:,}")
 
 
 def _tear(field: Field, victim: str) -> _Torn:
@@ -271,7 +270,7 @@ def _tear(field: Field, victim: str) -> _Torn:
 
 
 def torn_group(segment: Segment, rng: random.Random) -> bytes:
-    """What a power cut may leave of a group of one entry that was about to be written at the segment's end."""
+    """Return what a power loss might leave of a one-entry group being written at the end of the segment."""
     command = rng.randbytes(_COMMAND_BYTES)
     group = form.group_record(segment.salt, segment.end, segment.end)
     records = form.entry_head(command, segment.last_index + 1, segment.last_term) + command

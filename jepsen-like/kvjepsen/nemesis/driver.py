@@ -1,11 +1,11 @@
-"""Who inflicts faults, with quiet times between, each kind once before any comes again: one at a time, or two at once.
+"""The nemesis: injects faults, singly or in pairs, with quiet periods in between.
 
-A fault counts once its effect was seen: an election, another process id, connections reset, bytes held up, writes that
-were refused, or what the fault itself has watched. One without any effect has shown nothing.
+It injects every kind once before repeating any. A fault counts only if it had an observable effect: an election, a new
+process id, connection resets, delayed bytes, rejected writes, or an effect that the fault reports itself.
 
-`kill+delay` is two at once: one on the nodes, and one on the network between them. Then an election proves neither, and
-each has to be seen by what only it can bring about. Both together choose no more than a minority, where each chooses
-one at all (`Field.minority`): what a single kind does to all nodes or to a majority it does here, too.
+A name like `kill+delay` is a pair: one fault on nodes and one on the network. An election then counts for neither; each
+needs an effect that only it can cause. If both faults pick a minority (`Field.minority`), they hit at most a minority
+together. A fault that hits a majority or all nodes does so in a pair too.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ _SHOWN_S: Final = 0.5
 
 @dataclass
 class Injury:
-    """One fault as it was inflicted, until every node was ready again (`to_ns`, 0 before), by `time.monotonic_ns`."""
+    """An injected fault. Times are from `time.monotonic_ns`; `to_ns` is 0 until every node is ready again."""
 
     fault: str
     title: str
@@ -39,7 +39,7 @@ class Injury:
 
 
 class _Signs(NamedTuple):
-    """What can be seen from outside, before and after a fault."""
+    """The externally visible state of the cluster, compared before and after a fault."""
 
     term: int
     leader: str | None
@@ -50,7 +50,10 @@ class _Signs(NamedTuple):
 
 
 class Nemesis:
-    """`done` counts the faults by name, `injuries` tells of each. `watch` hears of each when it begins and ends."""
+    """Injects faults.
+
+    `done` counts them by name, `injuries` lists them, and `watch` is called as each starts and ends.
+    """
 
     def __init__(
         self,
@@ -59,7 +62,7 @@ class Nemesis:
         watch: Callable[[Injury], None] = lambda injury: None,
         unserved: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`unserved`: how many operations were refused, or got no answer, so far."""
+        """`unserved` returns the number of operations so far that were rejected or unanswered."""
         self.done: Counter[str] = Counter()
         self.injuries: list[Injury] = []
         self._field = field
@@ -68,8 +71,10 @@ class Nemesis:
 
     @asynccontextmanager
     async def prepared(self, names: Iterable[str]) -> AsyncIterator[dict[str, str]]:
-        """What these faults need is there: to be entered before the load begins, and left after all is read. Gives the
-        URLs, by name, of nodes that clients must not go to directly.
+        """Set up what the named faults need.
+
+        Enter before the load starts, and exit after the final reads. Yields replacement URLs, by node name, for the
+        nodes that clients must reach through a proxy.
         """
         async with AsyncExitStack() as stack:
             for part in dict.fromkeys(part for name in names for part in parts(name)):
@@ -77,19 +82,20 @@ class Nemesis:
             yield self._field.client_urls
 
     async def run(self, names: Sequence[str], calm_s: tuple[float, float], stop: asyncio.Event) -> None:
-        """Faults and quiet times in turn until `stop` is set. Raises NotReady if the cluster does not recover."""
+        """Alternate quiet periods and faults until `stop` is set. Raises NotReady if the cluster does not recover."""
         rng = self._field.rng
-        left: list[str] = []
+        remaining: list[str] = []
         while not stop.is_set():
             try:
                 await asyncio.wait_for(stop.wait(), rng.uniform(*calm_s))
             except TimeoutError:
-                left = left or rng.sample(names, len(names))
-                await self.inflict(left.pop(), stop)
+                remaining = remaining or rng.sample(names, len(names))
+                await self.inflict(remaining.pop(), stop)
 
     async def inflict(self, name: str, stop: asyncio.Event | None = None) -> list[Injury]:
-        """One fault, or the two of `name`, from the beginning until every node is ready again; shorter if `stop` is
-        set, but long enough to be seen. Raises NotReady.
+        """Inject the fault or pair of faults `name`, heal it, and wait until every node is ready.
+
+        Setting `stop` shortens the fault, but leaves it time to have an effect. Raises NotReady.
         """
         before = await self._signs()
         faults = [FAULTS[part] for part in parts(name)]
@@ -103,7 +109,7 @@ class Nemesis:
                     self._field.hit.update(struck[-1].nodes)
                     injuries.append(self._begin(fault, struck[-1], before.leader))
                 held_s = self._field.rng.uniform(*faults[0].held_s) if struck[0].held_s is None else struck[0].held_s
-                # What ends at once, because the run was over when it began, has no time to show any effect.
+                # Hold the fault briefly even if `stop` is already set, or it would have no observable effect.
                 short_s = min(held_s, _SHOWN_S)
                 await asyncio.sleep(short_s)
                 with suppress(TimeoutError):
@@ -156,12 +162,12 @@ class Nemesis:
 
 
 def parts(name: str) -> list[str]:
-    """The one or two kinds of faults that a plan names by one word."""
+    """Split a name like `kill+delay` into its one or two kinds of fault."""
     return name.split("+")
 
 
 def cannot_overlap(name: str) -> str:
-    """Why these two cannot be there at once; empty if they can, or if it is only one."""
+    """Return why the faults in `name` cannot be combined, or "" if they can or there is only one."""
     faults = [FAULTS[part] for part in parts(name)]
     if len(faults) == 1 or (len(faults) == 2 and [fault.sign for fault in faults] == [Sign.NODES, Sign.LINKS]):
         return ""
@@ -170,15 +176,15 @@ def cannot_overlap(name: str) -> str:
 
 
 def _seen(before: _Signs, after: _Signs, sign: Sign = Sign.ANY) -> list[str]:
-    """What has changed, of one kind or of any."""
+    """Describe the changes from `before` to `after` that count as effects for a fault with this `sign`."""
     seen = []
     if sign is Sign.ANY and after.term > before.term:
         seen.append(f"election: term {before.term} to {after.term}")
     if sign is Sign.ANY and after.leader != before.leader and after.leader is not None:
         seen.append(f"{after.leader} leads instead of {before.leader or 'nobody'}")
-    renewed = [name for name, pid in after.pids.items() if pid != before.pids.get(name)]
-    if sign is not Sign.LINKS and renewed:
-        seen.append(f"another process: {', '.join(renewed)}")
+    restarted = [name for name, pid in after.pids.items() if pid != before.pids.get(name)]
+    if sign is not Sign.LINKS and restarted:
+        seen.append(f"another process: {', '.join(restarted)}")
     if sign is not Sign.NODES and after.resets > before.resets:
         seen.append(f"{after.resets - before.resets:,} connections reset")
     if sign is not Sign.NODES and after.held_bytes > before.held_bytes:

@@ -1,4 +1,4 @@
-"""What every fault is made of. A new kind is a class, and its row in `kinds.py`."""
+"""Base classes for faults. To add a kind of fault, write a class and list it in `kinds.py`."""
 
 import asyncio
 import random
@@ -26,19 +26,19 @@ T = TypeVar("T")
 # Followers wait for 300 to 500 ms of silence before an election. Most faults need not outlast one.
 HELD_S: Final = (0.2, 1.4)
 
-# Where it counts what the others do meanwhile: elect another leader, and let it acknowledge something.
+# For faults that must last long enough for the other nodes to elect a new leader and acknowledge writes.
 HELD_LONG_S: Final = (0.3, 2.5)
 READY_S_MAX: Final = 30.0
 
 _METRICS_TRIES: Final = 10
 _METRICS_PAUSE_S: Final = 0.1
 
-# What faults write themselves, to make logs grow.
+# The key that faults write to make the logs grow.
 FILLER_KEY: Final = b"nemesis/filler"
 
 
 class Sign(Enum):
-    """By what a fault is known when another is there at the same time. Those of ANY are always alone."""
+    """Which effects identify a fault that is injected in a pair. Faults with ANY are never paired."""
 
     ANY = "any"
     NODES = "nodes"
@@ -46,13 +46,17 @@ class Sign(Enum):
 
 
 class Field:
-    """A cluster, as faults see it: who is there, who leads, and chance, which a seed decides. `hit`: who is struck
-    already, by the other one of two faults. `held_disks`: a
-    node loses what it has not synced whenever it ends (kvjepsen.held_disk). `drops`: packets can be dropped here.
-    `loss`: those that are dropped now. `vault`: what opens the files of the nodes. `client_urls`: by name, for
-    clients that must not go to the nodes directly. `receiver`: of webhooks, where there is one. `access`:
-    the credentials of clients. `observe` records a fact about a node. `overloads`: the coming heavy operations, with
-    their sizes.
+    """The cluster as faults see it: its nodes, its leader, and a seeded random number generator.
+
+    - `hit`: nodes already hit by the other fault of a pair.
+    - `held_disks`: nodes lose unsynced data whenever they exit (kvjepsen.held_disk).
+    - `drops`: this machine can drop packets. `loss`: the active packet loss, if any.
+    - `vault`: the keys that decrypt the nodes' files.
+    - `client_urls`: proxy URLs by node name, for clients that must not connect directly.
+    - `receiver`: the webhook receiver, if any.
+    - `access`: the clients' credentials.
+    - `observe`: records an observation about a node.
+    - `overloads`: the upcoming heavy operations, with their sizes.
     """
 
     def __init__(self, cluster: Cluster, rng: random.Random, progress: Progress = lambda line: None) -> None:
@@ -72,37 +76,37 @@ class Field:
 
     @property
     def names(self) -> list[str]:
-        """All nodes."""
+        """The names of all nodes."""
         return self.cluster.topology.names
 
     async def blocking(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Calls of the supervisor block."""
+        """Run a blocking call, such as a method of the cluster's supervisor, in a thread."""
         return await in_thread(function, *args, **kwargs)
 
     async def leader(self) -> str | None:
-        """Who leads now."""
+        """Return the current leader, or None."""
         return await self.blocking(self.cluster.leader)
 
     async def leader_or_any(self) -> str:
-        """Who leads now, or somebody."""
+        """Return the current leader if it may be hit, or else a random node."""
         leader = await self.leader()
         return leader if leader in self._open() else self.any()
 
     def any(self) -> str:
-        """Somebody."""
+        """Return a random node that may be hit."""
         return self.rng.choice(self._open())
 
     def minority(self) -> list[str]:
-        """Fewer than half of the nodes, one at least, together with who is hit already."""
+        """Return at least one random node, such that these and the nodes already hit are a minority."""
         some = max(1, self.rng.randint(1, max(1, (len(self.names) - 1) // 2)) - len(self.hit))
         return self.rng.sample(self._open(), some)
 
     def _open(self) -> list[str]:
-        """Who may be hit. Once a minority is, only they."""
+        """Return the nodes that may be hit: all, or only those already hit once they are the largest minority."""
         return self.names if len(self.hit) < (len(self.names) - 1) // 2 or not self.hit else sorted(self.hit)
 
     async def leader_or_minority(self) -> list[str]:
-        """Whoever leads, or fewer than half of the nodes, as chance has it."""
+        """Return either the leader or a random minority, with equal probability."""
         return [await self.leader_or_any()] if self.rng.random() < 0.5 else self.minority()
 
     @property
@@ -111,7 +115,7 @@ class Field:
         return [(link.source, link.target) for link in self.cluster.topology.links]
 
     async def order(self, names: list[str], **what: Any) -> None:
-        """Have each of these nodes do it: see kvjepsen.programs.fault_agent."""
+        """Send a command to the fault agent in each of these nodes; see kvjepsen.programs.fault_agent."""
         for name in names:
             await self.blocking(fault_agent.order, self.cluster, name, **what)
 
@@ -127,9 +131,9 @@ class Field:
 
 @dataclass
 class Struck:
-    """What was hit: nodes, and one phrase for people. A fault adds `effects` that it saw itself.
+    """The target of a fault: its nodes, a short description, and the `effects` that the fault observed itself.
 
-    `held_s`: how long it lasts, None for as long as its kind says.
+    `held_s` is the fault's duration, or None for the default of its kind.
     """
 
     nodes: list[str]
@@ -139,7 +143,7 @@ class Struck:
 
 
 class Fault(ABC):
-    """One kind of fault. Each needs the processes at least: the driver looks at them for what it sees of the fault."""
+    """One kind of fault. Every kind needs Need.PROCESSES, because the nemesis inspects the processes for effects."""
 
     name: ClassVar[str]
     title: ClassVar[str]
@@ -147,25 +151,27 @@ class Fault(ABC):
     nodes_min: ClassVar[int] = 2
     held_s: ClassVar[tuple[float, float]] = HELD_S
     sign: ClassVar[Sign] = Sign.ANY
-    loses_ones: ClassVar[bool] = False  # a node is lost with what it alone has acknowledged, at level ONE
+    # destroys a node's disk, and with it writes that only that node acknowledged at ONE
+    loses_ones: ClassVar[bool] = False
     needs_workers: ClassVar[bool] = False
-    workload: ClassVar[str] = ""  # the one that it is about; empty for all
+    workload: ClassVar[str] = ""  # the workload that it requires; empty for any
     conflicts: ClassVar[tuple[str, ...]] = ()  # workloads that cannot run with it
 
     @asynccontextmanager
     async def prepared(self, field: Field) -> AsyncIterator[None]:
-        """What has to be there from before the load until after the last read."""
+        """Set up what the fault needs, from before the load starts until after the final reads."""
         yield
 
     @abstractmethod
     def strike(self, field: Field) -> AbstractAsyncContextManager[Struck]:
-        """The fault lasts as long as the `async with`. On leaving it is over, though nodes may not be ready yet."""
+        """Inject the fault for the duration of the `async with`.
+
+        On exit it is healed, but nodes may not be ready yet.
+        """
 
 
 class Toggle(Fault):
-    """A fault that is switched on, and off again after a while: for a minority, so that the others can go on, unless
-    its kind says otherwise.
-    """
+    """A fault that is switched on and later off. By default it hits a minority, so the cluster stays available."""
 
     @asynccontextmanager
     async def strike(self, field: Field) -> AsyncIterator[Struck]:
@@ -177,20 +183,20 @@ class Toggle(Fault):
             await self.stop(field, struck)
 
     async def victims(self, field: Field) -> list[str]:
-        """Who is hit."""
+        """Choose the nodes to hit."""
         return field.minority()
 
     @abstractmethod
     async def start(self, field: Field, struck: Struck) -> None:
-        """Hit the nodes of `struck`, and describe there what was done."""
+        """Inject the fault on `struck.nodes`, and describe it in `struck`."""
 
     @abstractmethod
     async def stop(self, field: Field, struck: Struck) -> None:
-        """Take it back, as far as it was done."""
+        """Undo the fault, even if `start` only partly completed."""
 
 
 class AtLeader(Toggle):
-    """For whoever leads."""
+    """A fault that hits the current leader."""
 
     async def victims(self, field: Field) -> list[str]:
         return [await field.leader_or_any()]

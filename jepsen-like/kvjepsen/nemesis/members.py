@@ -1,4 +1,4 @@
-"""Members that go and come, and a follower that falls so far behind that it needs a snapshot."""
+"""Membership changes, and a follower that falls so far behind that it needs a snapshot."""
 
 import asyncio
 import shutil
@@ -14,14 +14,14 @@ from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 
-# Members go and come: one is removed under load, its disk is wiped, and it is added again: a learner, then a voter.
+# Membership changes: a member is removed under load, wiped, and added again, first as a learner and then as a voter.
 
 _ANSWER_S_MAX: Final = 5.0
 _POLL_S: Final = 0.05
 
 
 class Membership(Fault):
-    """Anybody, the leader too. Without force: what it has acknowledged at level ONE is handed on before it may go."""
+    """Removes any member, even the leader, without force: it first hands over the writes it acknowledged at ONE."""
 
     name = "membership"
     title = "a member is removed, wiped, and added again until it votes"
@@ -43,7 +43,7 @@ class Membership(Fault):
 
 
 async def remove(field: Field, victim: str, *, force: bool) -> None:
-    """Have the others remove it, asking again until they have. Raises NotReady."""
+    """Remove `victim` from the cluster, retrying through the other nodes until it is gone. Raises NotReady."""
     await _until(
         field,
         victim,
@@ -54,13 +54,13 @@ async def remove(field: Field, victim: str, *, force: bool) -> None:
 
 
 async def wipe(field: Field, victim: str) -> None:
-    """Its data directory is empty. It must be dead."""
+    """Empty the data directory of `victim`, which must not be running."""
     await field.blocking(_empty, field, victim)
     field.observe(victim, {"role": None, "wiped": True})
 
 
 async def add(field: Field, victim: str) -> None:
-    """Start it on its empty directory, and have the others take it in until it votes. Raises NotReady."""
+    """Start `victim` on its empty directory, add it to the cluster, and wait until it votes. Raises NotReady."""
     peer = field.cluster.topology.node(victim).peer
     await field.blocking(field.cluster.start, victim)
     await _until(
@@ -86,7 +86,7 @@ async def _until(
     wanted: Callable[[dict[str, Any] | None], bool],
     otherwise: str,
 ) -> None:
-    """Ask the others, for as long as what they know of `victim` is not what is wanted."""
+    """Repeat the request `ask` at the other nodes until their member entry for `victim` satisfies `wanted`."""
     others = [node.http for node in field.cluster.topology.nodes if node.name != victim]
     deadline, problem = time.monotonic() + READY_S_MAX, ""
     async with AsyncClient(others, timeout_s=_ANSWER_S_MAX, tls=field.cluster.tls) as client:
@@ -100,13 +100,13 @@ async def _until(
             try:
                 if ask is not None:
                     await ask(client)
-            except (KvError, LocalError) as refused:
-                problem = str(refused)
+            except (KvError, LocalError) as error:
+                problem = str(error)
             await asyncio.sleep(_POLL_S)
 
 
 def _empty(field: Field, victim: str) -> None:
-    """All that is in it goes; the directory stays, on which an image may be mounted."""
+    """Delete the contents of the data directory, but keep the directory: it may be a mount point."""
     for entry in field.cluster.topology.data_dir(victim).iterdir():
         if entry.is_dir():
             shutil.rmtree(entry)
@@ -114,9 +114,9 @@ def _empty(field: Field, victim: str) -> None:
             entry.unlink()
 
 
-# Lag: a follower stays dead until the others have cut the log that it needs, so that it must get a snapshot.
+# Lag: a follower stays down until the others have compacted the log entries it needs, so it must install a snapshot.
 #
-# It needs nodes that take snapshots often (KV_SNAPSHOT_LOG_BYTES), and writes a few MiB of its own.
+# The nodes must take snapshots often (KV_SNAPSHOT_LOG_BYTES). The fault writes a few MiB itself.
 
 _LAG_S_MAX: Final = 60.0
 _FILLER_BYTES: Final = 3 * limits.SEGMENT_BYTES
@@ -125,7 +125,7 @@ _INSTALLED: Final = "kv_snapshots_installed_total"
 
 
 class Lag(Fault):
-    """A log is cut by whole segments: it has to grow by some of them while the victim is dead."""
+    """Logs are compacted in whole segments, so this writes several segments while the victim is down."""
 
     name = "lag"
     title = "a follower is dead until the others have cut the log that it needs: it gets a snapshot"
@@ -141,14 +141,14 @@ class Lag(Fault):
         struck = Struck([victim], held_s=0.0)
         try:
             yield struck
-            await self._outgrow(field, others)
+            await self._force_compaction(field, others)
         finally:
             await field.blocking(field.cluster.start, victim)
         await field.blocking(field.cluster.wait_ready, [victim], READY_S_MAX)
         await self._until_above(field, victim, _INSTALLED, 0, "no snapshot was installed")
         struck.effects.append(f"{victim} installed a snapshot")
 
-    async def _outgrow(self, field: Field, others: list[str]) -> None:
+    async def _force_compaction(self, field: Field, others: list[str]) -> None:
         endpoints = [field.cluster.topology.node(name).http for name in others]
         async with AsyncClient(endpoints, timeout_s=_LAG_S_MAX, tls=field.cluster.tls) as client:
             for _ in range(_FILLER_BYTES // limits.VALUE_BYTES_MAX):
@@ -159,7 +159,7 @@ class Lag(Fault):
             await client.put(FILLER_KEY, b"")
 
     async def _until_above(self, field: Field, name: str, sample: str, bound: float, otherwise: str) -> None:
-        """Ask again and again: a metric is no event to wait for."""
+        """Poll the metric `sample` of node `name` until it exceeds `bound`. Raises NotReady."""
         deadline = time.monotonic() + _LAG_S_MAX
         while await field.metric(name, sample) <= bound:
             if time.monotonic() >= deadline:

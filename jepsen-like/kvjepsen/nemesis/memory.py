@@ -1,4 +1,4 @@
-"""Stored data at its bound, `data_bytes_max`."""
+"""A fault that makes stored data reach its limit, `data_bytes_max`."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -43,7 +43,7 @@ class MemoryFull(Fault):
 
 
 async def _fill(client: AsyncClient, key: bytes) -> bool:
-    """Put a growing value until it is refused; whether it was."""
+    """Put a growing value until it is rejected as StorageFull. Return whether it was."""
     for count in range(1, _PUTS_MAX + 1):
         try:
             await client.put(key, bytes(min(count, 4) * _FILLER_BYTES))

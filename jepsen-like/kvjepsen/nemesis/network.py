@@ -16,7 +16,7 @@ from kvjepsen.run.capabilities import Need
 
 
 class _OnLinks(Toggle):
-    """What is done to the links is over for all of them at once."""
+    """A fault on the link proxies. Stopping it heals all links at once."""
 
     needs = frozenset({Need.PROCESSES, Need.LINKS})
     sign = Sign.LINKS
@@ -31,7 +31,7 @@ _DELAY_MS: Final = (5, 120)
 
 
 class Delay(_OnLinks):
-    """Links of one node, or all."""
+    """Delays the links of one node, or all links."""
 
     name = "delay"
     title = "messages between the nodes take 5 to 120 ms longer"
@@ -46,13 +46,13 @@ class Delay(_OnLinks):
         await field.blocking(faults.delay, field.cluster.topology, pairs, milliseconds)
 
 
-# Packet loss between the nodes: nftables drops one packet in some, on loopback, to and from peer ports.
+# Packet loss between the nodes: nftables drops a share of the loopback packets to and from peer ports.
 
 _PERCENT: Final = (2, 25)
 
 
 class Loss(Toggle):
-    """TCP sends again: what is seen is delay, in bursts, and connections that hang."""
+    """TCP retransmits lost packets, so the nodes see bursts of delay and hanging connections."""
 
     name = "loss"
     title = "2 to 25 % of the packets between the nodes are lost"
@@ -68,18 +68,18 @@ class Loss(Toggle):
         await _drop(field, [node.peer_port for node in field.cluster.topology.nodes], percent)
 
     async def stop(self, field: Field, struck: Struck) -> None:
-        await _drop_no_more(field, struck)
+        await _stop_dropping(field, struck)
 
 
 async def _drop(field: Field, ports: Sequence[int], percent: int) -> None:
-    """From now on so many packets to and from these ports are lost."""
+    """Start dropping `percent` of the packets to and from these ports."""
     loss = privileged.Loss(ports, percent)
     await field.blocking(loss.begin)
     field.loss = loss
 
 
-async def _drop_no_more(field: Field, struck: Struck) -> None:
-    """That some were is an effect."""
+async def _stop_dropping(field: Field, struck: Struck) -> None:
+    """Stop dropping packets, and record the number dropped as an effect."""
     if field.loss is None:
         return
     loss, field.loss = field.loss, None
@@ -87,14 +87,14 @@ async def _drop_no_more(field: Field, struck: Struck) -> None:
         struck.effects.append(f"{dropped:,} packets dropped")
 
 
-# Connections between the nodes are reset, again and again, and come back at once.
+# Connections between the nodes are reset repeatedly, and can reconnect at once.
 
 _TIMES: Final = (3, 12)
 _PAUSE_S: Final = 0.08
 
 
 class Reset(Fault):
-    """Some links, a few times."""
+    """Resets random links several times."""
 
     name = "reset"
     title = "connections between nodes are reset, many times in a row"
@@ -112,11 +112,11 @@ class Reset(Fault):
             await asyncio.sleep(rng.uniform(0, 2 * _PAUSE_S))
 
 
-# Stall and late release: nothing passes between any two nodes, no connection breaks, and then all of it arrives.
+# Stall and late release: links stop forwarding without breaking connections, then deliver all buffered data.
 
 
 class Stall(_OnLinks):
-    """A random half of the directed links."""
+    """Stalls a random half of the directed links."""
 
     name = "stall"
     title = "links stand still without breaking, and release everything late"
@@ -130,7 +130,7 @@ class Stall(_OnLinks):
         await field.blocking(faults.stall, field.cluster.topology, chosen)
 
 
-# Connections of clients are cut in the middle of requests and of answers. What is sent again must take effect once.
+# Client connections are cut in the middle of requests and responses. A retried request must take effect only once.
 
 _BYTES_BETWEEN_CUTS: Final = 6_000.0
 
@@ -164,13 +164,13 @@ class CutClients(Toggle):
     async def start(self, field: Field, struck: Struck) -> None:
         for link in self._links:
             link.cuts_total = 0
-        # Those that are there end at once. Later ones carry too little to be cut where there is little load.
-        if there := sum(len(link.pipes) for link in self._links):
-            struck.effects.append(f"{there:,} connections of clients reset")
+        # Existing connections are reset at once. Under light load, new ones may not carry enough bytes to be cut.
+        if open_connections := sum(len(link.pipes) for link in self._links):
+            struck.effects.append(f"{open_connections:,} connections of clients reset")
         self._cut_after(lambda: field.rng.expovariate(1 / _BYTES_BETWEEN_CUTS))
 
     def _cut_after(self, size: Callable[[], float]) -> None:
-        """How many bytes a connection may carry; it is read on connect, so all connections are reset."""
+        """Set how many bytes a connection may carry. The limit is read on connect, so reset all connections."""
         for link in self._links:
             link.cut_after = size
             link.reset()
@@ -182,36 +182,35 @@ class CutClients(Toggle):
             struck.effects.append(f"{cuts:,} connections of clients cut")
 
 
-# Partitions of every shape. Clients still reach every node.
+# Partitions of various shapes. Clients still reach every node.
 #
-# What is cut is stalled (connections stay up, and what was sent arrives late) or reset by the link proxies, or, where
-# nftables can be had, its packets vanish in the kernel: neither end is notified, and TCP has to find out. The ports of
-# the proxies tell the directed links apart, so that this takes no network namespaces. Which of these it is, chance
-# decides.
+# A link is cut in one of three ways, chosen at random. The link proxies stall it (connections stay up, and data arrives
+# late) or reset it. Or, if nftables is available, the kernel drops its packets, so that neither end is notified and TCP
+# has to detect it. Each directed link has its own proxy port, so no network namespaces are needed.
 
 
 class _Partition(_OnLinks):
     @abstractmethod
     def cut(self, field: Field, nodes: Sequence[str]) -> tuple[list[Pair], str]:
-        """The directed links that are cut to hit these nodes, and what to call it."""
+        """Return the directed links to cut for these nodes, and a description of the partition."""
 
     async def start(self, field: Field, struck: Struck) -> None:
         topology = field.cluster.topology
         pairs, shape = self.cut(field, struck.nodes)
-        way = field.rng.choice(("stall", "reset", "drop")[: 3 if field.drops else 2])
-        struck.detail = f"{shape}, {way}"
-        if way == "drop":
+        method = field.rng.choice(("stall", "reset", "drop")[: 3 if field.drops else 2])
+        struck.detail = f"{shape}, {method}"
+        if method == "drop":
             await _drop(field, [link.port for link in topology.links if (link.source, link.target) in pairs], 100)
         else:
-            await field.blocking(faults.stall if way == "stall" else faults.reset, topology, pairs)
+            await field.blocking(faults.stall if method == "stall" else faults.reset, topology, pairs)
 
     async def stop(self, field: Field, struck: Struck) -> None:
-        await _drop_no_more(field, struck)
+        await _stop_dropping(field, struck)
         await super().stop(field, struck)
 
 
 class Halves(_Partition):
-    """Two parts, of which one has a majority."""
+    """Splits the cluster into a majority and a minority."""
 
     name = "halves"
     title = "the cluster is split into a majority and a minority"
@@ -225,7 +224,7 @@ class Halves(_Partition):
 
 
 class Isolate(_Partition):
-    """One node alone."""
+    """Isolates one node."""
 
     name = "isolate"
     title = "one node is cut off from all others"
@@ -238,7 +237,7 @@ class Isolate(_Partition):
 
 
 class IsolateLeader(AtLeader, Isolate):
-    """The leader alone: it has to notice that it leads nobody."""
+    """Isolates the leader, which must notice that it has lost its followers."""
 
     held_s = HELD_LONG_S
     name = "isolate-leader"
@@ -246,7 +245,7 @@ class IsolateLeader(AtLeader, Isolate):
 
 
 class Bridge(_Partition):
-    """Two halves that only one node sees both of."""
+    """Splits the cluster into two halves, with one node that still reaches both."""
 
     name = "bridge"
     title = "two halves, and one node between them that reaches both"
@@ -262,7 +261,7 @@ class Bridge(_Partition):
 
 
 class Ring(_Partition):
-    """Majorities ring: everybody sees a majority, nobody sees the same one."""
+    """Jepsen's majorities ring: every node reaches a majority, but no two nodes reach the same one."""
 
     name = "ring"
     title = "every node reaches a majority, and each another one"
@@ -293,7 +292,7 @@ class OneWay(_Partition):
 
     def cut(self, field: Field, nodes: Sequence[str]) -> tuple[list[Pair], str]:
         others = [name for name in field.names if name not in nodes]
-        # One that is dead or stands still says nothing that could be cut off.
+        # A killed or paused node sends nothing, so cutting its outgoing links would have no effect.
         silent = any(field.cluster.state(name) != "running" for name in nodes)
         deaf = field.rng.random() < 0.5 or silent
         return cut_pairs([others, nodes] if deaf else [nodes, others], one_way=True), "deaf" if deaf else "mute"

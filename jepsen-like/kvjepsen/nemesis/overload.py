@@ -1,6 +1,6 @@
-"""Load instead of a fault: heavy but legal operations (`kvjepsen.overload`), which must not cost the cluster anything.
+"""Load instead of a fault: heavy but legal operations (`kvjepsen.overload`) that must not destabilize the cluster.
 
-While one runs, a lease is kept alive. Its loss and the exit of a node are recorded for `kvjepsen.checking.stability`.
+While one runs, a lease is kept alive. A lost lease or a node exit is recorded for `kvjepsen.checking.stability`.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from kvjepsen.overload import OPERATIONS, Operation, Target
 from kvjepsen.overload.operation import Job
 from kvstore.errors import KvError, LocalError
 
-# These have cost elections, so even a short run sends them.
+# These operations have caused elections before, so even a short run sends them.
 _FIRST: Final = ("http-watch-fanout", "redis-hash", "http-large-values", "etcd-watch-resume")
 _LEADER_SHARE: Final = 0.75
 _LARGEST_SHARE: Final = 0.25
@@ -48,7 +48,7 @@ class Overload(Fault):
         at_leader = operation.name in _FIRST or field.rng.random() < _LEADER_SHARE
         node = field.cluster.topology.node(await field.leader_or_any() if at_leader else field.any())
         struck = Struck([node.name], f"{operation.name} {size:,}", held_s=0.0)
-        yield struck  # it is in the history before the load begins
+        yield struck  # so that the history records the operation before it starts
         async with AsyncExitStack() as stack:
             if operation.link_mbit and field.links:
                 stack.push_async_callback(field.blocking, faults.heal, field.cluster.topology)
@@ -79,7 +79,7 @@ def _schedule(field: Field) -> Iterator[tuple[Operation, int]]:
 
 
 async def _run(job: Job) -> tuple[bool, str]:
-    """Whether the node served it, and a line about that."""
+    """Run the operation in a subprocess. Return whether it succeeded, and the last line of its output."""
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "kvjepsen.overload", stdin=pipe, stdout=pipe, stderr=pipe

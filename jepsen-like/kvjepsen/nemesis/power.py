@@ -1,12 +1,10 @@
-"""Power loss: what was not synced is gone. For one node, some, or all at once.
+"""Power loss on one node, several or all: unsynced data is lost. Before the load starts, each node's data directory is
+moved onto a file system in a disk image. To inject the fault, the victims are paused (SIGSTOP) so that they acknowledge
+nothing more, their images are copied, and they are killed and restarted on the copies. A skipped fsync really loses
+data here, whereas SIGKILL alone loses nothing that was written.
 
-Before the load begins, the data directories of all nodes are moved onto file systems in images. Then, under load: all
-victims are stopped (SIGSTOP), so that nothing more is answered; their images are copied; they are killed, and started
-again on the copies. An fsync that a node has skipped really loses data here, while a mere SIGKILL loses nothing that
-was written.
-
-Where no image can be mounted the nodes hold back what is not synced (kvjepsen.held_disk), so that stopping and killing
-them is all there is to do.
+If images cannot be mounted, the nodes buffer unsynced data in memory (kvjepsen.held_disk), and pausing and killing them
+is enough.
 """
 
 import asyncio
@@ -25,7 +23,7 @@ _ALL_SHARE: Final = 0.6
 
 
 class Power(Fault):
-    """All nodes, more often than not: what one has lost the others would give it back."""
+    """Usually hits all nodes, because otherwise the others would restore the data that a victim has lost."""
 
     name = "power"
     title = "power loss: unsynced data is gone, for one node, some, or all"
@@ -56,27 +54,27 @@ class Power(Fault):
 
 
 class _Held:
-    """A node that loses what it has not synced by itself."""
+    """Power control for a node that uses kvjepsen.held_disk, and so loses unsynced data when it is killed."""
 
     def __init__(self, field: Field, name: str) -> None:
         self._field = field
         self._name = name
 
     async def plug_in(self) -> None:
-        """It is."""
+        """Nothing to set up."""
 
     async def cut(self) -> int:
-        """The node is stopped: kill it, and start it on what it has synced. 1, to be counted."""
+        """Kill the paused node and restart it on its synced data. Return 1, the number of nodes restarted."""
         await self._field.blocking(self._field.cluster.kill, self._name)
         await self._field.blocking(self._field.cluster.start, self._name)
         return 1
 
     async def unplug(self) -> None:
-        """Nothing was done to it."""
+        """Nothing to clean up."""
 
 
 class _Socket:
-    """What one victim gets its power from, so to speak."""
+    """Power control for a node whose data directory is on a disk image."""
 
     def __init__(self, field: Field, name: str) -> None:
         self._field = field
@@ -110,7 +108,7 @@ class _Socket:
         self._mounted = False
 
     async def cut(self) -> int:
-        """The node is stopped: take what its disk holds, kill it, and start it on that. 1, to be counted."""
+        """Copy the paused node's image, kill the node, and restart it on the copy. Return 1, the number restarted."""
         before = self._image
         copied = await self._field.blocking(before.copy, self._other)
         await self._field.blocking(self._field.cluster.kill, self._name)
@@ -122,7 +120,7 @@ class _Socket:
         return 1
 
     async def unplug(self) -> None:
-        """Back to a plain directory, with what is on the image now. The node stays stopped."""
+        """Copy the image's contents back to a plain directory. The node stays stopped."""
         await self._field.blocking(self._field.cluster.stop, self._name)
         await self._field.blocking(self._move_out)
 
@@ -142,14 +140,14 @@ class _Socket:
 
 
 def _restore(aside: Path, data: Path) -> None:
-    """The move onto the image did not come to an end."""
+    """Restore the original data directory after an incomplete move onto the image."""
     if data.exists():
         shutil.rmtree(data)
     aside.rename(data)
 
 
 async def _all(works: Iterable[Awaitable[None]]) -> None:
-    """Every one to its end, whatever becomes of the others. Raises what the first of them did."""
-    for end in await asyncio.gather(*works, return_exceptions=True):
-        if isinstance(end, BaseException):
-            raise end
+    """Await all of `works`, even if some fail, then raise the first exception."""
+    for result in await asyncio.gather(*works, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result

@@ -1,6 +1,4 @@
-"""Faults of processes: killed, stopped, restarted in turn, without descriptors, with wrong clocks; and leadership that
-is handed around.
-"""
+"""Process faults: kills, pauses, rolling restarts, descriptor exhaustion, clock errors and leadership transfers."""
 
 import asyncio
 import time
@@ -15,13 +13,13 @@ from kvjepsen.run.observer import Connection
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 
-# SIGKILL: for anybody, for whoever leads, for all at once. They are started again.
+# SIGKILL for a minority, the leader or all nodes, followed by a restart.
 
 _STARTING_S_MAX: Final = 0.6
 
 
 class Kill(Toggle):
-    """A minority."""
+    """Kills a minority."""
 
     name = "kill"
     title = "SIGKILL for a minority of the nodes, started again after a while"
@@ -38,14 +36,14 @@ class Kill(Toggle):
 
 
 class KillLeader(AtLeader, Kill):
-    """Whoever leads."""
+    """Kills the leader."""
 
     name = "kill-leader"
     title = "SIGKILL for the leader, started again after a while"
 
 
 class KillAll(Kill):
-    """The whole cluster: only what is on the disks remains."""
+    """Kills all nodes, so that only the data on disk survives."""
 
     name = "kill-all"
     title = "SIGKILL for every node, all started again"
@@ -55,7 +53,7 @@ class KillAll(Kill):
 
 
 class KillStarting(Kill):
-    """A minority, twice: the second time it reads its log, or a snapshot."""
+    """Kills a minority twice, the second time while it is loading its log or a snapshot."""
 
     name = "kill-starting"
     title = "SIGKILL for a minority of the nodes, and again while they start"
@@ -67,11 +65,11 @@ class KillStarting(Kill):
         await super().stop(field, struck)
 
 
-# SIGSTOP and SIGCONT: a process that stands still, and believes afterwards that no time has passed.
+# SIGSTOP and SIGCONT: the process freezes, and resumes unaware that time has passed.
 
 
 class Pause(Toggle):
-    """A minority."""
+    """Pauses a minority."""
 
     name = "pause"
     title = "SIGSTOP for a minority of the nodes, SIGCONT after a while"
@@ -89,7 +87,7 @@ class Pause(Toggle):
 
 
 class PauseLeader(AtLeader, Pause):
-    """Whoever leads: it wakes up and still thinks so."""
+    """Pauses the leader, which resumes believing that it still leads."""
 
     name = "pause-leader"
     title = "SIGSTOP for the leader, SIGCONT after a while"
@@ -99,7 +97,7 @@ class PauseLeader(AtLeader, Pause):
 
 
 class Rolling(Fault):
-    """It lasts as long as it takes."""
+    """Restarts every node in random order. The fault ends when the last restart does."""
 
     name = "rolling"
     title = "SIGTERM and a new start for every node, one after the other"
@@ -113,16 +111,14 @@ class Rolling(Fault):
             await field.blocking(field.cluster.restart, name, READY_S_MAX)
 
 
-# Leadership is handed from node to node, by request: the only fault that leaves the processes alone.
+# Leadership transfer on request: the only fault that leaves the processes alone.
 
 _TRANSFER_S_MAX: Final = 20.0
 _TRANSFER_ONCE_S_MAX: Final = 3.0
 
 
 class Transfer(Fault):
-    """To any node but the current leader. A transfer that is given up in time, as a busy machine may have it, is
-    requested again.
-    """
+    """Transfers leadership to a random other node. A transfer that times out, as on a busy machine, is retried."""
 
     name = "transfer"
     title = "leadership is handed to another node"
@@ -141,12 +137,11 @@ class Transfer(Fault):
                 try:
                     view = await client.transfer_leader(target)
                     struck.effects.append(f"{view.leader} leads")
-                except (KvError, LocalError) as refused:
-                    field.progress(f"{target} does not lead yet: {refused}")
+                except (KvError, LocalError) as error:
+                    field.progress(f"{target} does not lead yet: {error}")
 
 
-# Wall clocks that jump, or run too fast or too slow. Monotonic time is left alone. By order to
-# `kvjepsen.programs.fault_agent`.
+# Wall clocks that jump or drift, set through `kvjepsen.programs.fault_agent`. Monotonic time is unaffected.
 
 _JUMP_MS: Final = 8_000
 _SET_BY_MS: Final = (660_000, 6 * 3_600_000, 400 * 86_400_000)
@@ -160,7 +155,7 @@ class _Clocks(Toggle):
 
     @abstractmethod
     def wrong(self, field: Field) -> tuple[float, float]:
-        """How far ahead the clock is, in ms, and how fast it runs."""
+        """Return the clock's offset in ms and its rate."""
 
     async def victims(self, field: Field) -> list[str]:
         return await field.leader_or_minority()
@@ -176,7 +171,7 @@ class _Clocks(Toggle):
 
 
 class ClockJump(_Clocks):
-    """Forwards or backwards, and back again."""
+    """Makes clocks jump forwards or backwards, then restores them."""
 
     name = "clock-jump"
     title = "the wall clock of some nodes jumps by up to 8 s, and back"
@@ -186,7 +181,7 @@ class ClockJump(_Clocks):
 
 
 class ClockSet(_Clocks):
-    """As by a bad time server, which one node, several or all of them use."""
+    """Simulates a bad time server that one, several or all nodes use."""
 
     name = "clock-set"
     title = "the wall clock of one, several or all nodes jumps by minutes, hours or a year, and back"
@@ -199,7 +194,7 @@ class ClockSet(_Clocks):
 
 
 class ClockDrift(_Clocks):
-    """Too fast or too slow."""
+    """Makes clocks run too fast or too slow."""
 
     name = "clock-drift"
     title = "the wall clock of some nodes runs up to 25 % too fast or too slow"
@@ -208,7 +203,7 @@ class ClockDrift(_Clocks):
         return 0.0, 1.0 + field.rng.uniform(0.2, 1) * _DRIFT * field.rng.choice((-1, 1))
 
 
-# File descriptors run out at a minority: no new connections, no new files. By order to `kvjepsen.programs.fault_agent`.
+# A minority runs out of file descriptors, so it can open no connections or files. Uses `kvjepsen.programs.fault_agent`.
 
 _LEFT: Final = 2
 _TRIES: Final = 6
@@ -216,7 +211,7 @@ _ANSWER_S_MAX: Final = 0.5
 
 
 class Descriptors(Toggle):
-    """Two more can be opened, and then none."""
+    """Leaves each victim only two free file descriptors."""
 
     name = "descriptors"
     title = "some nodes can open no more files or connections"
@@ -236,7 +231,7 @@ class Descriptors(Toggle):
 
 
 async def _knock(port: int) -> int:
-    """How many of some new connections get no answer."""
+    """Open `_TRIES` new connections, and return how many get no response."""
     opened: list[Connection] = []
     unanswered = 0
     try:

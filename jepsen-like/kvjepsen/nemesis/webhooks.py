@@ -17,15 +17,15 @@ from kvjepsen.programs.receiver import Receiver
 
 _AGENT: Final = f'[agent]\nname = "webhooks"\naddress = "{HOST}"\nlisten = "{HOST}:0"\nevents = true\n'
 _CONFIG: Final = "agent.toml"
-_CAME: Final = "came.jsonl"
+_DELIVERIES: Final = "came.jsonl"
 _ANSWER_S_MAX: Final = 0.3
 
-# After an agent that led was killed nobody sends until its lease is over. So most faults are the receiver's.
+# After the leading agent is killed, nothing is sent until its lease expires. So most faults hit the receiver.
 _AGENT_SHARE: Final = 0.15
 
 
 class Webhook(Fault):
-    """Both are there for the whole of the run; the receiver behind a link."""
+    """Runs an agent and a receiver for the whole run, with the receiver behind a link proxy."""
 
     name = "webhook"
     title = "the receiver of webhooks is killed, stopped or cut off, or the agent that sends to it is killed"
@@ -47,7 +47,7 @@ class Webhook(Fault):
         self._link = Link((HOST, 0), (HOST, self._port))
         await self._link.start()
         self._receiver, self._agent = self._start_receiver(), self._start_agent(field)
-        field.receiver = Receiver(f"http://{HOST}:{self._link.port}", home / _CAME)
+        field.receiver = Receiver(f"http://{HOST}:{self._link.port}", home / _DELIVERIES)
         try:
             yield
         finally:
@@ -56,7 +56,7 @@ class Webhook(Fault):
             await self._link.close()
 
     def _start_receiver(self) -> "subprocess.Popen[bytes]":
-        command = [sys.executable, "-m", receiver.PROGRAM, str(self._port), str(self._home / _CAME)]
+        command = [sys.executable, "-m", receiver.PROGRAM, str(self._port), str(self._home / _DELIVERIES)]
         with (self._home / "receiver.log").open("ab") as log:
             return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
 
@@ -72,12 +72,12 @@ class Webhook(Fault):
             finally:
                 self._agent = self._start_agent(field)
             return
-        way = field.rng.choice(("killed", "stopped", "cut off"))
-        struck = Struck([], f"the receiver is {way}")
+        method = field.rng.choice(("killed", "stopped", "cut off"))
+        struck = Struck([], f"the receiver is {method}")
         try:
-            if way == "killed":
+            if method == "killed":
                 await _kill(self._receiver)
-            elif way == "stopped":
+            elif method == "stopped":
                 self._receiver.send_signal(signal.SIGSTOP)
             else:
                 field.rng.choice((self._link.reset, self._link.stall))()
@@ -87,7 +87,7 @@ class Webhook(Fault):
         finally:
             self._link.heal()
             self._receiver.send_signal(signal.SIGCONT)
-            if way == "killed":
+            if method == "killed":
                 self._receiver = self._start_receiver()
 
     async def _answers(self) -> bool:

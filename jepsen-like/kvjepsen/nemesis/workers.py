@@ -24,12 +24,10 @@ async def _ready(field: Field, name: str) -> bool:
 
 
 class _OfWorkers(Toggle):
-    """Hits all workers of some nodes, even of all: the main processes go on. `orders`: see
-    kvjepsen.programs.fault_agent.
-    """
+    """Hits all workers of one or more nodes, but not their main processes. See kvjepsen.programs.fault_agent."""
 
     orders: ClassVar[tuple[str, ...]]
-    """The one that starts it, and those of which one ends it."""
+    """The command that starts the fault, followed by alternative commands that end it."""
     nodes_min = 1
     needs_workers = True
     held_s = (0.3, 2.5)
@@ -53,7 +51,7 @@ class _OfWorkers(Toggle):
 
 
 class KillWorkers(_OfWorkers):
-    """Their nodes replace them."""
+    """Kills the workers. Their nodes start new ones."""
 
     name = "kill-workers"
     title = "SIGKILL for the workers of some nodes"
@@ -61,7 +59,7 @@ class KillWorkers(_OfWorkers):
 
 
 class PauseWorkers(_OfWorkers):
-    """They wake up with requests of clients waiting, and a state that is behind."""
+    """Pauses the workers. They resume with stale state and client requests waiting."""
 
     name = "pause-workers"
     title = "SIGSTOP for the workers of some nodes, SIGCONT after a while"
@@ -69,7 +67,7 @@ class PauseWorkers(_OfWorkers):
 
 
 class CutWorkers(_OfWorkers):
-    """They run and have clients, but nothing passes their link. Then it works again, or breaks."""
+    """Blocks the link to the main process while the workers keep their clients. The link then heals or breaks."""
 
     name = "cut-workers"
     title = "the workers of some nodes are cut off from their main process"

@@ -1,4 +1,4 @@
-"""Real clusters as the ground of trials: killed by subsets, and failing over time."""
+"""Availability trials on real clusters: failing subsets of nodes, and random failures over time."""
 
 import asyncio
 import base64
@@ -43,7 +43,7 @@ from kvstore.config import SETTINGS
 from kvstore.errors import LocalError
 from kvstore.model.results import ClusterView
 
-# A real cluster as the ground of trials: processes that are killed, paused or isolated, and queried over plain HTTP.
+# Trials on a real cluster: its processes are killed, paused or isolated, and queried over plain HTTP.
 
 _REQUEST_S: Final = 1.0
 _READ_S: Final = 5.0
@@ -51,7 +51,7 @@ _JSON: Final = {"Accept": "application/json"}
 
 
 def election_settings() -> dict[str, str]:
-    """The election timeouts of the nodes as variables for them, so that nothing else decides them: the defaults."""
+    """Return environment variables that pin the nodes' election timeouts to their defaults."""
     return {each.env: str(each.default) for each in SETTINGS if each.name.startswith("election_ms_")}
 
 
@@ -59,7 +59,7 @@ _TOGGLES: Final[dict[Fault, Toggle]] = {"kill": Kill(), "pause": Pause(), "isola
 
 
 class Live:
-    """One cluster. To isolate nodes it needs link proxies, unless it has one node only."""
+    """A real cluster for trials. Isolating nodes needs link proxies, unless the cluster has only one node."""
 
     def __init__(self, cluster: Cluster, fault: Fault, election_ms_max: int) -> None:
         self.cluster = cluster
@@ -68,7 +68,7 @@ class Live:
         self._field = Field(cluster, random.Random(0))
 
     async def carry_out(self, trial: Trial) -> Observation:
-        """Raises LocalError if the cluster is not healthy before it or after it."""
+        """Run one trial. Raises LocalError if the cluster is unhealthy before or after it."""
         return await carry_out(self, trial, self.fault, self.election_ms_max)
 
     @property
@@ -101,7 +101,7 @@ class Live:
             await in_thread(self.cluster.wait_ready, failed, HEALTHY_S_MAX)
 
     def _concerns(self, failed: Sequence[str], fault: Fault) -> bool:
-        """Who is alone already cannot be isolated."""
+        """Whether there is anything to inject. The only node of a cluster cannot be isolated."""
         return bool(failed) and (fault != "isolate" or len(self.names) > 1)
 
     async def revive(self, name: str) -> None:
@@ -116,7 +116,7 @@ class Live:
                 connection = await Connection.open(self.cluster.topology.node(name).http_port)
                 return _judged(await connection.request("PUT", target, value, {"Idempotency-Key": key}))
         except (OSError, EOFError, TimeoutError):
-            # Without a connection nothing was sent; with one, nobody knows.
+            # Without a connection nothing was sent; with one, the outcome is unknown.
             return Attempt("refused", NOBODY_LISTENS) if connection is None else Attempt("unknown", "silent")
         finally:
             if connection is not None:
@@ -160,19 +160,18 @@ def _judged(answer: Answer) -> Attempt:
         return Attempt("unknown", f"status {answer.status}")
 
 
-# Nodes that fail and are repaired over time on one cluster, while clients write at every level all the time.
+# Nodes fail and recover over time in one cluster, while clients write continuously at every level.
 #
-# A level is served at a moment if a write that begins then, offered to one node after the other, is acknowledged within
-# the deadline. Such writes, the probes, begin at fixed times, whatever became of those before. Each is one of three:
+# A level is available at a given time if a write that starts then, and tries one node after another, is acknowledged
+# before its deadline. These writes, the probes, start at fixed times, regardless of earlier ones. A probe is one of:
 #
-#     down     too few nodes for its level from its beginning to its end: it must not be acknowledged
-#     up       enough nodes all the time: if it is not acknowledged, that is failover loss: an election, a node that
-#              boots, connections that are made again
-#     between  the number of nodes passed what the level needs in the middle of it: nothing follows
+#     down     too few nodes were alive for its whole duration: it must not be acknowledged
+#     up       enough nodes were alive throughout: if it is not acknowledged, that is failover loss, caused by an
+#              election, a booting node or reconnection
+#     between  the number of live nodes crossed the level's threshold during the probe: it proves nothing
 #
-# What counts as alive is taken from the orders as they were carried out: a node is down from when it is known to be
-# dead until it is started. In the end all are started, and what was acknowledged is looked for, what was refused as
-# well.
+# A node counts as down from when it is known to be dead until it is started. At the end, all nodes are started, and
+# reads verify that acknowledged writes are present and rejected writes are absent.
 
 FAULT: Final[Fault] = "kill"
 LOSS_S_MAX: Final = 10.0
@@ -180,21 +179,21 @@ _VERIFIED_AT_A_TIME: Final = 8
 
 
 class Probing(NamedTuple):
-    """How often a write begins at each level, when it is too late, and after how long the next node is tried too."""
+    """The interval between probes at each level, their deadline, and the wait before the next node is tried too."""
 
     every_s: float
     deadline_s: float
     patience_s: float
 
 
-# A late answer is a lost one: what a busy machine takes longer for counts as failover loss, at level ONE too, which
-# knows no failover. Virtual time knows no busy machine.
+# A late response counts as lost, so delays on a busy machine count as failover loss, even at level ONE, which has no
+# failover. Virtual time has no such delays.
 REAL: Final = Probing(0.2, 0.25, 0.05)
 SIMULATED: Final = Probing(1.0, 0.1, 0.02)
 
 
 class Mortal(Ground, Protocol):
-    """A cluster whose nodes come back one by one."""
+    """A cluster whose nodes can be restarted individually."""
 
     async def revive(self, name: str) -> None:
         """Start `name`, without waiting until it serves."""
@@ -202,7 +201,7 @@ class Mortal(Ground, Protocol):
 
 
 class Probe(NamedTuple):
-    """One write, and when it began and ended, in seconds since the beginning."""
+    """One write, with its start and end in seconds since the start of the run."""
 
     since_s: float
     until_s: float
@@ -215,7 +214,7 @@ class Probe(NamedTuple):
 
 
 class Lived(NamedTuple):
-    """All that happened. `wrong`: promises that were broken, one line each."""
+    """The record of a run with failures over time. `wrong` has one line per violation."""
 
     lives: Lives
     probing: Probing
@@ -225,7 +224,10 @@ class Lived(NamedTuple):
 
 
 async def live_through(ground: Mortal, lives: Lives, probing: Probing) -> Lived:
-    """Raises LocalError if the cluster is not healthy before, or does not come back in the end."""
+    """Fail and repair nodes as `lives` specifies while probing every level, then verify the writes.
+
+    Raises LocalError if the cluster is unhealthy at the start or does not recover at the end.
+    """
     await healthy(ground)
     loop = asyncio.get_running_loop()
     begun = loop.time()
@@ -233,7 +235,7 @@ async def live_through(ground: Mortal, lives: Lives, probing: Probing) -> Lived:
     probes: dict[str, list[Probe]] = {level: [] for level in LEVELS}
     tasks = [loop.create_task(_change(ground, draw(lives), changes, begun))]
     for place, level in enumerate(LEVELS):
-        # One after the other in the interval, so that they do not queue behind each other.
+        # Stagger the levels within the interval, so that their probes do not queue behind each other.
         first = place / len(LEVELS)
         ats = [probing.every_s * (number + first) for number in range(int(lives.seconds / probing.every_s))]
         tasks.append(loop.create_task(_probe(ground, level, ats, probing, probes[level], begun)))
@@ -287,28 +289,28 @@ async def _probe(
 async def _verify(ground: Mortal, probes: dict[str, list[Probe]]) -> list[str]:
     # Receipts are not queried: they are kept for a bounded number of writes only.
     waiting = [{level: each.written._replace(receipt=None)} for level in LEVELS for each in probes[level]]
-    wrong: list[str] = []
+    violations: list[str] = []
 
     async def some() -> None:
         while waiting:
-            wrong.extend(await verify(ground, waiting.pop()))
+            violations.extend(await verify(ground, waiting.pop()))
 
     await asyncio.gather(*(some() for _ in range(_VERIFIED_AT_A_TIME)))
-    return sorted(wrong)
+    return sorted(violations)
 
 
-# --- What it says -----------------------------------------------------------------------------------------------------
+# --- Results ---
 
 
 def judged(lived: Lived) -> dict[str, Any]:
-    """One element of `over_time` in odds.json. Shares are of time, as far as the probes sampled it.
+    """Return one element of `over_time` in odds.json. Shares are shares of time, as sampled by the probes.
 
-    A level for which there were never enough nodes is `untried`: the run was too short to say anything about it.
+    A level that never had enough nodes is `untried`: the run was too short to test it.
     """
     lives = lived.lives
     levels = {level: _level(lived, level) for level in LEVELS}
     untried = [level for level, found in levels.items() if not found["up"]]
-    wrong = [*lived.wrong, *(line for level, found in levels.items() for line in _wrong(level, found))]
+    violations = [*lived.wrong, *(line for level, found in levels.items() for line in _wrong(level, found))]
     return {
         "n": lives.n,
         "mttf_s": lives.mttf_s,
@@ -320,9 +322,9 @@ def judged(lived: Lived) -> dict[str, Any]:
         "deadline_s": lived.probing.deadline_s,
         "failures": sum(not change.up for change in lived.changes),
         "levels": levels,
-        "wrong": wrong,
+        "wrong": violations,
         "untried": untried,
-        "verdict": "refuted" if wrong else "incomplete" if untried else "confirmed",
+        "verdict": "refuted" if violations else "incomplete" if untried else "confirmed",
     }
 
 
@@ -343,7 +345,7 @@ def _level(lived: Lived, level: str) -> dict[str, Any]:
         "structural": {
             "unavailability": down_s / lives.seconds,
             "outages": began,
-            # As frequency and duration belong together: what an outage that begins costs.
+            # Downtime per outage that began during the run, so that frequency times duration is the downtime.
             "mean_s": down_s / began if began else None,
         },
         "probes": len(probes),
@@ -375,7 +377,7 @@ def _within(probe: Probe, down: Down) -> bool:
 
 
 def _longest_s(up: Sequence[Probe], probes: Sequence[Probe], probe_s: float) -> float:
-    """The longest time for which one probe after the other was lost."""
+    """Return the duration of the longest streak of probes that failed although enough nodes were alive."""
     lost = {probe.since_s for probe in up if not probe.served}
     longest = run = 0
     for probe in probes:
@@ -384,7 +386,7 @@ def _longest_s(up: Sequence[Probe], probes: Sequence[Probe], probe_s: float) -> 
     return longest * probe_s
 
 
-# Benches of real clusters in temporary directories; stopped and deleted at the end, kept with their logs if broken.
+# Real clusters in temporary directories. Each is stopped and deleted afterwards, or kept with its logs if it failed.
 
 LiveBenches = Callable[[int], AbstractAsyncContextManager[Live]]
 
@@ -392,40 +394,43 @@ LiveBenches = Callable[[int], AbstractAsyncContextManager[Live]]
 def live_benches(
     fault: Fault, progress: Callable[[str], None], program: str = PROGRAM, more_env: Mapping[str, str] = NO_ENV
 ) -> LiveBenches:
-    """Opens clusters of so many nodes. `program`: see kvcluster.supervisor.Cluster; `more_env`: for its nodes."""
+    """Return a factory of n-node clusters.
+
+    For `program`, see kvcluster.supervisor.Cluster; `more_env` goes to the nodes.
+    """
     env = {**election_settings(), **more_env}
 
     @asynccontextmanager
     async def bench(n: int) -> AsyncIterator[Live]:
         directory = Path(tempfile.mkdtemp(prefix=f"kv-odds-{n}-"))
-        broken = False
+        error = False
         try:
             cluster = await in_thread(
                 lifecycle.bring_up, directory, n, env=env, proxy=fault == "isolate" and n > 1, program=program
             )
             yield Live(cluster, fault, int(env["KV_ELECTION_MS_MAX"]))
         except LocalError:
-            broken = True
+            error = True
             progress(f"data and logs of the cluster that broke are kept in {directory}")
             raise
         finally:
-            await in_thread(lifecycle.end, directory, keep=broken)
+            await in_thread(lifecycle.end, directory, keep=error)
 
     return bench
 
 
 async def live_over_time(lives: Lives, progress: Callable[[str], None], probing: Probing = REAL) -> Lived | str:
-    """The lives of the nodes of one cluster; in one line, what broke if it did not come back."""
+    """Run failures over time on a real cluster. Return the record, or an error line if the cluster did not recover."""
     try:
         async with live_benches("kill", progress)(lives.n) as ground:
             return await live_through(ground, lives, probing)
-    except LocalError as broken:
-        return f"over time, n{lives.n}: {broken}"
+    except LocalError as error:
+        return f"over time, n{lives.n}: {error}"
 
 
-# How long nobody can write when the leader is killed, measured apart from the trials; see kvjepsen/failover.py.
+# Failover time: how long writes are unavailable after the leader is killed; see kvjepsen/failover.py.
 #
-# The trials leave it out: they wait for the longest election before they write.
+# It is measured separately, because trials wait out the longest election before they write.
 
 WRITERS: Final = 2
 ATTEMPT_S: Final = 0.1
@@ -441,12 +446,12 @@ async def measure(
     try:
         async with benches(n) as bench:
             measured = Failover(bench.cluster, WRITERS, ATTEMPT_S, progress)
-            # Round by round: one that has begun is not broken off in the middle of a restart.
+            # One round at a time, so that the budget never interrupts a restart.
             while len(results.failovers_s) < rounds and time.monotonic() < until:
                 await measured.run(1, 0)
                 results.add_failover(n, measured.gaps_s["kill"][-1])
-    except LocalError as broken:
-        results.add_problem(f"failover of {n} nodes: {broken}")
+    except LocalError as error:
+        results.add_problem(f"failover of {n} nodes: {error}")
 
 
 def summary(gaps_s: Sequence[float]) -> dict[str, Any] | None:

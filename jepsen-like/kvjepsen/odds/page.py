@@ -1,4 +1,4 @@
-"""The page and the pictures of an odds.json."""
+"""Renders odds.json as an HTML page and as SVG plots."""
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
@@ -12,10 +12,10 @@ from kvjepsen.report.markup import Child, Html, join, number, tag
 from kvjepsen.report.results import RunVerdict
 from kvstore.availability import documented_survival, level_availability
 
-# The pictures of the odds: served over the chance that a node is down, for each number of nodes and level. Pure.
+# Plots of availability against the probability that a node is down, for each cluster size and level. Pure.
 #
-# Solid is the exact formula, dashed the documented one, which is about majorities only, and what is between them is
-# shaded. Points are what was observed, with their 95 % intervals where trials were drawn.
+# The exact formula is a solid line. The documented formula, which only covers majorities, is dashed, and the gap
+# between them is shaded. Points are observations, with 95 % confidence intervals for randomly drawn trials.
 
 WIDTH: Final = 300.0
 HEIGHT: Final = 220.0
@@ -25,7 +25,7 @@ _TICKS: Final = (0.0, 0.25, 0.5, 0.75, 1.0)
 _CAP: Final = 3.0
 _COLUMNS: Final = 3
 
-# Of the picture alone and of the page.
+# Shared by the standalone SVG and the page.
 STYLE: Final = """
 .exact { stroke: #1b4f8a; stroke-width: 1.6; fill: none; }
 .documented { stroke: #c2571a; stroke-width: 1.6; stroke-dasharray: 5 3; fill: none; }
@@ -37,7 +37,7 @@ svg text { font: 10px system-ui, sans-serif; fill: #666; } svg .title { font-siz
 
 
 def panel(n: int, level: str, cells: Iterable[dict[str, Any]]) -> Html:
-    """One panel, as an image of its own; `cells` are those of this n and level."""
+    """Render one panel as an SVG element. `cells` must be those for this n and level."""
     return tag(
         "svg", drawing(n, level, cells), viewBox=f"0 0 {number(WIDTH)} {number(HEIGHT)}", role="img",
         aria_label=f"n = {n}, {level}: served over the chance that a node is down",
@@ -45,7 +45,7 @@ def panel(n: int, level: str, cells: Iterable[dict[str, Any]]) -> Html:
 
 
 def picture(document: dict[str, Any]) -> str:
-    """Level QUORUM of an odds.json as an SVG file: all panels, with titles and what the marks mean."""
+    """Render the QUORUM results of odds.json as an SVG file, with titled panels and a legend."""
     cells = [cell for cell in document["cells"] if cell["level"] == "quorum"]
     nodes = sorted({cell["n"] for cell in cells})
     above, below, row = 22.0, 24.0, HEIGHT + 22.0
@@ -96,7 +96,7 @@ def _line(kind: str) -> Html:
 
 
 def drawing(n: int, level: str, cells: Iterable[dict[str, Any]]) -> Html:
-    """What is in a panel of WIDTH and HEIGHT."""
+    """Draw the contents of one panel, WIDTH by HEIGHT."""
     parts: list[Html] = []
     exact = [(p, level_availability(level, n, p)) for p in _STEPS]
     claimed = [(p, documented_survival(n, p)) for p in _STEPS] if level == "quorum" else []
@@ -139,7 +139,7 @@ def _y(value: float) -> float:
     return _TOP + (1 - value) * (HEIGHT - _TOP - _BOTTOM)
 
 
-# The page of an odds.json, in the form of all reports: the verdict, the curves with what was observed, cells, lives,
+# The HTML page for odds.json, in the style of all reports: verdict, plots, table of cells, failures over time, and
 # subsets. Pure.
 
 _SHOWN_AS: Final[dict[str, RunVerdict]] = {"confirmed": "passed", "refuted": "failed", "incomplete": "vacuous"}

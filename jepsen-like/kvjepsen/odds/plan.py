@@ -1,4 +1,4 @@
-"""Which trials are made and what each must show; and nodes that fail and come back by exponential clocks. Pure."""
+"""Plans for availability trials with their expected results, and schedules of random failures. Pure."""
 
 import random
 from collections.abc import Iterable, Iterator, Sequence
@@ -7,13 +7,13 @@ from typing import Final, Literal, NamedTuple
 
 from kvstore.availability import majority
 
-# Which trials are made, and what each must show. Pure.
+# Trials and their expected results. Pure.
 #
-# A trial fails a subset of n nodes, with the leader inside of it or outside, and asks for one write at each level.
-# Every trial has an id that says all about it, so that results of several runs add up and none is made twice.
+# A trial fails a subset of n nodes, with or without the leader, and attempts one write at each level. Its id identifies
+# it completely, so the results of several runs can be combined and no trial runs twice.
 #
-# What must be served depends on how many nodes are alive, not on which, nor on who led: ONE needs one, QUORUM a
-# majority, ALL each of them.
+# The expected result depends only on the number of live nodes, not on which they are or which was leader: ONE needs
+# one, QUORUM a majority, and ALL every node.
 
 Fault = Literal["kill", "pause", "isolate"]
 FAULTS: Final[tuple[Fault, ...]] = ("kill", "pause", "isolate")
@@ -21,7 +21,10 @@ LEVELS: Final = ("one", "quorum", "all")
 
 
 class Trial(NamedTuple):
-    """`failed` are names like those of a cluster, in order. `p` and `number`: of a drawn trial, None and 0 else."""
+    """One trial.
+
+    `failed` has node names in order. `p` and `number` identify a random trial; else they are None and 0.
+    """
 
     n: int
     failed: tuple[str, ...]
@@ -38,7 +41,7 @@ class Trial(NamedTuple):
 
 
 def names(n: int) -> tuple[str, ...]:
-    """The nodes of a cluster of n."""
+    """Return the node names of an n-node cluster."""
     return tuple(f"n{number}" for number in range(1, n + 1))
 
 
@@ -49,12 +52,12 @@ def predicted(level: str, n: int, failures: int) -> bool:
 
 
 def documented(n: int, failures: int) -> bool:
-    """What the documented formula counts as consistent: fewer than a majority have failed."""
+    """Whether the documented formula counts the cluster as consistent: fewer than a majority have failed."""
     return failures < majority(n)
 
 
 def exhaustive(n: int) -> list[Trial]:
-    """Every subset of n nodes, with the leader inside and outside, where it can be: 2 (2^n - 1) trials."""
+    """Return a trial for every subset of n nodes, with the leader inside and outside it: 2 (2^n - 1) trials."""
     every = names(n)
     return [
         Trial(n, failed, inside)
@@ -66,14 +69,14 @@ def exhaustive(n: int) -> list[Trial]:
 
 
 def drawn(n: int, p: float, number: int, seed: int) -> Trial:
-    """A trial in which each node fails with chance p, and each is as likely as the others to lead."""
+    """Return a random trial: each node fails with probability p, and the leader is chosen uniformly."""
     rng = random.Random(f"odds {seed} {n} {p!r} {number}")
     failed = tuple(name for name in names(n) if rng.random() < p)
     return Trial(n, failed, rng.choice(names(n)) in failed, p, number)
 
 
 def plan(nodes: Iterable[int], ps: Sequence[float], trials: int, seed: int, *, every: bool) -> list[Trial]:
-    """What is to be done: all subsets if `every`, then `trials` drawn ones for each p, for each number of nodes."""
+    """Return the trials to run: all subsets if `every`, then `trials` random ones for each p and cluster size."""
     return list(_plan(sorted(set(nodes)), ps, trials, seed, every=every))
 
 
@@ -81,22 +84,22 @@ def _plan(nodes: list[int], ps: Sequence[float], trials: int, seed: int, *, ever
     if every:
         for n in nodes:
             yield from exhaustive(n)
-    # One of each cell after the other: a run that ends early has tried all cells alike.
+    # Interleave the cells, so that a run that ends early has sampled them all equally.
     for number in range(trials):
         for p in ps:
             for n in nodes:
                 yield drawn(n, p, number, seed)
 
 
-# When nodes fail and come back, each by its own exponential clock, and which levels that leaves without nodes. Pure.
+# Schedules in which each node fails and recovers after exponentially distributed times, and their outages. Pure.
 #
-# A schedule begins in the steady state: each node is down at first with chance MTTR / (MTTF + MTTR), and because the
-# clocks have no memory the first wait is like all others. So the shares and frequencies of `kvstore.availability` are
-# the expectations of every schedule, however short.
+# A schedule starts in the steady state: each node is initially down with probability MTTR / (MTTF + MTTR), and since
+# the distribution is memoryless, the first interval is like any other. So the shares and frequencies in
+# `kvstore.availability` are the expected values for every schedule, however short.
 
 
 class Lives(NamedTuple):
-    """n nodes with these mean times to failure and to repair, watched for so many seconds."""
+    """The parameters of a schedule: n nodes, their mean times to failure and to repair, and its duration."""
 
     n: int
     mttf_s: float
@@ -106,12 +109,12 @@ class Lives(NamedTuple):
 
     @property
     def p(self) -> float:
-        """The chance that a node is down."""
+        """The probability that a node is down."""
         return self.mttr_s / (self.mttf_s + self.mttr_s)
 
 
 class Change(NamedTuple):
-    """A node fails, or is repaired, so many seconds after the beginning. Before its first one it is up."""
+    """A node fails or recovers, `at_s` seconds after the start. A node is up until its first change."""
 
     at_s: float
     node: str
@@ -119,14 +122,14 @@ class Change(NamedTuple):
 
 
 class Down(NamedTuple):
-    """An outage: too few nodes were alive from then to then."""
+    """An outage: an interval in which too few nodes were alive."""
 
     since_s: float
     until_s: float
 
 
 def draw(lives: Lives) -> list[Change]:
-    """The schedule, in its order. It depends on `lives` alone, and each node's on none of the others."""
+    """Return the schedule in time order. It depends only on `lives`, and the nodes are independent."""
     changes = []
     for name in names(lives.n):
         rng = random.Random(f"lives {lives.seed} {lives.n} {name}")
@@ -140,7 +143,7 @@ def draw(lives: Lives) -> list[Change]:
 
 
 def outages(changes: Sequence[Change], level: str, n: int, seconds: float) -> list[Down]:
-    """When `changes` leave too few nodes for `level`. What lasts no time is none."""
+    """Return the intervals in which `changes` leave too few nodes for `level`, except those of zero length."""
     found: list[Down] = []
     failed, since_s = 0, None
     for change in changes:

@@ -1,7 +1,7 @@
-"""A simulated cluster as the ground of trials: the real nodes on virtual time, a new cluster for every trial.
+"""Availability trials on simulated clusters: the real node code on virtual time, with a new cluster for each trial.
 
-What happens in a trial depends on its id and the seed alone, in whatever order and in however many processes trials
-are made. Seconds are virtual.
+A trial's result depends only on its id and the seed, not on the order of trials or the number of processes. Seconds are
+virtual.
 """
 
 import asyncio
@@ -54,7 +54,7 @@ class Simulated:
         return self._cluster.names
 
     async def health(self) -> Health:
-        """Seen from outside at no cost, but for what the leader says in the end."""
+        """Inspect the nodes directly, which takes no virtual time, and only then request the leader's view."""
         nodes = [node for name in self.names if (node := self._cluster.node(name)) is not None]
         if len(nodes) < len(self.names) or not self._cluster.linked():
             return Health(None, "not all nodes are connected")
@@ -139,29 +139,29 @@ class Simulated:
 
 
 def simulate(trial: Trial, fault: Fault, seed: int) -> Observation | str:
-    """The trial on a cluster of its own; what broke, in one line, if a rule of the store itself did."""
+    """Run the trial on a new cluster. Return its observation, or an error line if an invariant of the store broke."""
     silence_logs()
     cluster = SimCluster(names(trial.n), seed=f"odds {seed} {fault} {trial.id}")
     try:
         cluster.start_all()
         work = carry_out(Simulated(cluster), trial, fault, int(cluster.settings.election_s_max * 1_000))
         return cluster.run(work, timeout_s=_TRIAL_S_MAX)
-    except (*_BROKEN, LocalError) as broken:
-        return f"{trial.id}: {type(broken).__name__}: {broken}"
+    except (*_BROKEN, LocalError) as error:
+        return f"{trial.id}: {type(error).__name__}: {error}"
     finally:
         cluster.close()
 
 
 def simulate_over_time(lives: Lives, probing: Probing = SIMULATED) -> Lived | str:
-    """The lives of the nodes of one cluster, in virtual time; what broke, in one line, if a rule of the store did."""
+    """Run failures over time in virtual time. Return the record, or an error line if an invariant broke."""
     silence_logs()
     cluster = SimCluster(names(lives.n), seed=f"lives {lives.seed} {lives.n}")
     try:
         cluster.start_all()
-        # Looking for what was acknowledged takes its own time.
+        # Verifying the acknowledged writes takes extra time.
         return cluster.run(live_through(Simulated(cluster), lives, probing), timeout_s=2 * lives.seconds + _TRIAL_S_MAX)
-    except (*_BROKEN, LocalError) as broken:
-        return f"over time, n{lives.n}: {type(broken).__name__}: {broken}"
+    except (*_BROKEN, LocalError) as error:
+        return f"over time, n{lives.n}: {type(error).__name__}: {error}"
     finally:
         cluster.close()
 
@@ -176,7 +176,7 @@ def run(
     budget_s: float,
     each: Callable[[], None] = lambda: None,
 ) -> None:
-    """Make the trials of `plan` that `results` does not have, until `budget_s` real seconds are over."""
+    """Run the trials of `plan` that `results` lacks, for at most `budget_s` real seconds."""
     until = time.monotonic() + budget_s
     for found in simulate_all(unreached(plan, results), fault, seed, jobs=jobs):
         if isinstance(found, str):
@@ -189,7 +189,7 @@ def run(
 
 
 def simulate_all(trials: Sequence[Trial], fault: Fault, seed: int, *, jobs: int = 1) -> Iterator[Observation | str]:
-    """What each of `trials` shows, in no order when `jobs` processes work on them."""
+    """Yield the result of each trial, in arbitrary order if `jobs` is more than 1."""
     rest = iter(trials)
     batches = iter(lambda: list(islice(rest, BATCH_TRIALS)), [])
     one: Callable[[list[Trial]], list[Observation | str]] = partial(_batch, fault=fault, seed=seed)
@@ -199,11 +199,11 @@ def simulate_all(trials: Sequence[Trial], fault: Fault, seed: int, *, jobs: int 
         return
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(jobs, mp_context=context, initializer=end_with_parent) as pool:
-        under_way: set[Future[list[Observation | str]]] = {pool.submit(one, each) for each in islice(batches, 2 * jobs)}
+        pending: set[Future[list[Observation | str]]] = {pool.submit(one, each) for each in islice(batches, 2 * jobs)}
         try:
-            while under_way:
-                done, under_way = wait(under_way, return_when=FIRST_COMPLETED)
-                under_way |= {pool.submit(one, each) for each in islice(batches, len(done))}
+            while pending:
+                done, pending = wait(pending, return_when=FIRST_COMPLETED)
+                pending |= {pool.submit(one, each) for each in islice(batches, len(done))}
                 for future in done:
                     yield from future.result()
         finally:

@@ -1,4 +1,4 @@
-"""Trials: one on any cluster, many within a budget of time, and what each showed."""
+"""Runs availability trials on any cluster, within a time budget, and stores their results."""
 
 import asyncio
 import fcntl
@@ -16,16 +16,16 @@ from kvjepsen.odds.plan import LEVELS, Fault, Trial, predicted
 from kvstore.errors import LocalError
 from kvstore.model.results import ClusterView
 
-# What one trial showed, as it is kept, and the folder in which the results of many runs add up.
+# The result of one trial, and the folder that accumulates the results of many runs.
 #
-#     DIR/trials.jsonl    a header, then one line a trial, in the order in which they ended; {"problem"} for one that
-#                         could not be carried out, {"failover_s", "n"} for a leader that was killed, {"over_time"} for
-#                         nodes that failed and came back by themselves, {"run_s"} for how long a run took
+#     DIR/trials.jsonl    a header, then one line per trial in order of completion. Other lines: {"problem"} for a
+#                         trial that could not be run, {"failover_s", "n"} for a killed leader, {"over_time"} for
+#                         random failures over time, and {"run_s"} for the duration of a run
 #
-# A line is written whole and flushed; what a killed run left of its last line is cut off when the next one begins.
+# Each line is written whole and flushed. If a run is killed mid-line, the next run truncates the partial line.
 
 
-# unknown: it may have taken effect, or may have later. It counts as not served.
+# unknown: the write may have taken effect, now or later. It counts as not served.
 Outcome = Literal["acknowledged", "refused", "unknown"]
 
 FILE: Final = "trials.jsonl"
@@ -34,14 +34,14 @@ _OTHERS: Final = frozenset({"problem", "failover_s", "over_time", "run_s"})
 
 
 class BadFolder(LocalError):
-    """The folder holds results of other parameters, or something else."""
+    """The folder is in use, or holds results for other parameters or in another format."""
 
     exit_code = 2
 
 
 @dataclass(slots=True)
 class Observation:
-    """`outcomes` by level; `wrong`: promises broken besides, one line each; `leader`: who led when the nodes failed."""
+    """A trial's result: `outcomes` by level, other violations (`wrong`), and the `leader` when the nodes failed."""
 
     trial: Trial
     leader: str
@@ -54,11 +54,11 @@ class Observation:
         return self.outcomes[level] == "acknowledged"
 
     def mismatch(self, level: str) -> bool:
-        """Whether that is not what the number of nodes alive says."""
+        """Whether the outcome at `level` differs from the prediction for this number of live nodes."""
         return self.served(level) != predicted(level, self.trial.n, len(self.trial.failed))
 
     def to_json(self) -> dict[str, Any]:
-        """One line of the file."""
+        """Return the observation's line in trials.jsonl."""
         trial = self.trial
         mismatches = [level for level in LEVELS if self.mismatch(level)]
         rest = {name: value for name, value in asdict(self).items() if name != "trial"}
@@ -76,7 +76,7 @@ def observation(line: dict[str, Any]) -> Observation:
 
 @contextmanager
 def alone(folder: Path | None) -> Iterator[None]:
-    """Hold the folder: two runs at a time would make the same trials and count them twice. Raises BadFolder."""
+    """Lock the folder, because concurrent runs would repeat trials and count them twice. Raises BadFolder."""
     if folder is None:
         yield
         return
@@ -96,7 +96,7 @@ class Results:
     """All observations with one seed and one fault. In memory alone if there is no folder."""
 
     def __init__(self, folder: Path | None, *, seed: int, fault: str, simulated: bool) -> None:
-        """Goes on with what `folder` holds. Raises BadFolder."""
+        """Load the results already in `folder`. Raises BadFolder."""
         self.observations: list[Observation] = []
         self.problems: list[str] = []
         self.failovers_s: list[float] = []
@@ -110,31 +110,31 @@ class Results:
 
     @property
     def done(self) -> set[str]:
-        """The ids of the trials that need not be made again."""
+        """The ids of the completed trials."""
         return {each.trial.id for each in self.observations}
 
     def add(self, each: Observation) -> None:
-        """Keep it."""
+        """Store an observation."""
         self.observations.append(each)
         self._append(each.to_json())
 
     def add_problem(self, problem: str) -> None:
-        """Keep what a trial could not be carried out for. The trial may be made again; the problem stays."""
+        """Store why a trial could not be run. The problem is kept even if the trial is repeated."""
         self.problems.append(problem)
         self._append({"problem": problem})
 
     def add_failover(self, n: int, seconds: float) -> None:
-        """Keep how long nobody could write after the leader of n nodes had been killed."""
+        """Store how long writes were unavailable after the leader of n nodes was killed."""
         self.failovers_s.append(seconds)
         self._append({"n": n, "failover_s": round(seconds, 4)})
 
     def add_over_time(self, found: dict[str, Any]) -> None:
-        """Keep what nodes that failed and came back by themselves have shown."""
+        """Store the result of a run with failures over time."""
         self.over_time.append(found)
         self._append({"over_time": found})
 
     def add_run(self, seconds: float) -> None:
-        """Keep how long a run took that has made something."""
+        """Store the duration of a run that produced results."""
         self.runs_s.append(seconds)
         self._append({"run_s": round(seconds, 1)})
 
@@ -145,15 +145,15 @@ class Results:
 
     def _resume(self, path: Path) -> None:
         data = path.read_bytes() if path.exists() else b""
-        whole = data[: data.rfind(b"\n") + 1]
-        if not whole:
+        complete = data[: data.rfind(b"\n") + 1]
+        if not complete:
             path.write_text(json.dumps(self._header) + "\n")
             return
-        if len(whole) < len(data):
+        if len(complete) < len(data):
             with path.open("r+b") as file:
-                file.truncate(len(whole))
+                file.truncate(len(complete))
         try:
-            header, *lines = (json.loads(line) for line in whole.splitlines())
+            header, *lines = (json.loads(line) for line in complete.splitlines())
             if header != self._header:
                 raise BadFolder(f"{path} holds results of {header}, not of {self._header}; give another folder")
             self.problems = [str(line["problem"]) for line in lines if "problem" in line]
@@ -161,23 +161,22 @@ class Results:
             self.runs_s = [float(line["run_s"]) for line in lines if "run_s" in line]
             self.over_time = [dict(line["over_time"]) for line in lines if "over_time" in line]
             self.observations = [observation(line) for line in lines if not line.keys() & _OTHERS]
-        except (KeyError, TypeError, ValueError) as broken:
-            raise BadFolder(f"{path} is not a file of this build: {broken!r}") from broken
+        except (KeyError, TypeError, ValueError) as error:
+            raise BadFolder(f"{path} is not a file of this build: {error!r}") from error
 
 
-# Carrying out a plan of trials: several benches at a time, within a budget of time, going on where a run stopped.
+# Runs a plan of trials on several benches in parallel, within a time budget, resuming where the last run stopped.
 #
-# A bench is what trials are made on: a real cluster or a simulated one. Each worker keeps its bench as long as there
-# are trials for that number of nodes. A bench on which a trial could not be carried out is thrown away; its trial is
-# reported and not counted. What is under way when the budget is used up is given up, and listed with what was not
-# reached.
+# A bench is a real or simulated cluster that trials run on. Each worker keeps its bench while there are trials for that
+# cluster size. If a trial cannot be run, it is reported but not counted, and its bench is discarded. Trials still
+# running when the budget expires are abandoned and listed as not reached.
 
 
 class Bench(Protocol):
-    """Makes trials, one after the other."""
+    """Runs trials one at a time."""
 
     async def carry_out(self, trial: Trial) -> Observation:
-        """Raises LocalError if it cannot be made, or if what was failed does not come back."""
+        """Run one trial. Raises LocalError if it cannot be run, or if the failed nodes do not recover."""
         ...
 
 
@@ -191,7 +190,7 @@ class TrialBroken(LocalError):
 
 
 Benches = Callable[[int], AbstractAsyncContextManager[Bench]]
-"""Opens a bench of so many nodes, and ends all that belongs to it at exit."""
+"""Opens a bench with the given number of nodes, and cleans it up on exit."""
 
 
 async def run(
@@ -203,20 +202,20 @@ async def run(
     budget_s: float,
     each: Callable[[Observation], None] = lambda observation: None,
 ) -> None:
-    """Make the trials of `plan` that `results` does not have, `jobs` at a time."""
+    """Run the trials of `plan` that `results` lacks, `jobs` at a time."""
     work = _Work(plan, results, each)
     until = asyncio.get_running_loop().time() + budget_s
     await asyncio.gather(*(_worker(work, benches, results, until) for _ in range(jobs)))
 
 
 def unreached(plan: Sequence[Trial], results: Results) -> list[Trial]:
-    """What no run has made yet."""
+    """Return the trials of `plan` that no run has completed yet."""
     done = results.done
     return [trial for trial in plan if trial.id not in done]
 
 
 class _Work:
-    """What is left to do, by number of nodes."""
+    """The remaining trials, by cluster size."""
 
     def __init__(self, plan: Sequence[Trial], results: Results, each: Callable[[Observation], None]) -> None:
         self._waiting: dict[int, deque[Trial]] = {}
@@ -229,11 +228,11 @@ class _Work:
                 self._waiting.setdefault(trial.n, deque()).append(trial)
 
     def choose(self) -> int | None:
-        """Where one more worker helps most. To be given back with `leave`."""
+        """Assign a worker to the cluster size where it helps most, and return that size. Release it with `leave`."""
         left = {n: trials for n, trials in self._waiting.items() if trials}
         if not left:
             return None
-        # A trial of many nodes takes longer; a cluster that has few trials left is not worth another bench.
+        # Trials with more nodes take longer, and a size with few trials left is not worth another bench.
         chosen = max(left, key=lambda n: n * len(left[n]) / (1 + self._workers[n]))
         self._workers[chosen] += 1
         return chosen
@@ -258,8 +257,8 @@ async def _worker(work: _Work, benches: Benches, results: Results, until: float)
                 await _use(bench, n, work, until)
         except TimeoutError:
             return
-        except LocalError as broken:
-            results.add_problem(f"{'' if isinstance(broken, TrialBroken) else f'n{n}: '}{broken}")
+        except LocalError as error:
+            results.add_problem(f"{'' if isinstance(error, TrialBroken) else f'n{n}: '}{error}")
             if len(results.problems) - problems_before >= PROBLEMS_MAX:
                 return
         finally:
@@ -271,18 +270,17 @@ async def _use(bench: Bench, n: int, work: _Work, until: float) -> None:
         async with asyncio.timeout_at(until):
             try:
                 observation = await bench.carry_out(trial)
-            except LocalError as broken:
-                raise TrialBroken(f"{trial.id}: {broken}") from broken
+            except LocalError as error:
+                raise TrialBroken(f"{trial.id}: {error}") from error
         work.done(observation)
 
 
-# One write at one level by a client that tries every node, until a deadline.
+# One write at one level, by a client that tries every node until a deadline.
 #
-# The nodes are tried one after the other. One that refuses is passed over at once; one that is silent is passed over
-# after `patience_s`, but its answer still counts if it comes before the deadline. All attempts carry one idempotency
-# key, so that the write takes effect once. After a round of nothing but refusals there is another one, until the
-# deadline, for an election may be under way; but refusals which waiting does not change are believed when two whole
-# rounds were such.
+# The nodes are tried in order. After a rejection the client moves on at once. After `patience_s` without a response it
+# moves on too, but a late response still counts until the deadline. All attempts share one idempotency key, so the
+# write takes effect at most once. A round without success is repeated until the deadline, since an election may be in
+# progress. But the client gives up after two whole rounds of rejections that waiting does not fix.
 
 PATIENCE_S: Final = 0.25
 NOBODY_LISTENS: Final = "nobody_listens"
@@ -292,19 +290,19 @@ _SETTLED_ROUNDS: Final = 2
 
 
 class Attempt(NamedTuple):
-    """How it went at one node. `code` is that of the problem; `receipt` that of a write at ONE."""
+    """The result of a write at one node. `code` is the error code, and `receipt` the receipt of a write at ONE."""
 
     outcome: Outcome
     code: str = ""
     receipt: str | None = None
 
 
-# Node, key, value, level, and how many seconds are left.
+# Arguments: node, key, value, level, and the seconds left.
 Attempting = Callable[[str, str, bytes, str, float], Awaitable[Attempt]]
 
 
 class Written(NamedTuple):
-    """How the write ended, with the key and value that it had."""
+    """A write's key, value and final outcome."""
 
     key: str
     value: bytes
@@ -320,7 +318,7 @@ async def write(
     deadline_s: float,
     patience_s: float = PATIENCE_S,
 ) -> Written:
-    """Write the new key `stem`/`level`, asking the nodes in this order."""
+    """Write the new key `stem`/`level`, trying the nodes in the order of `names`."""
     key = f"{stem}/{level}"
     value = f"{key} written".encode()
     loop = asyncio.get_running_loop()
@@ -346,7 +344,7 @@ async def write(
 
 
 async def _round(begin: Callable[[str], Awaitable[Attempt]], names: Sequence[str], patience_s: float) -> list[Attempt]:
-    """Every node once, until one has acknowledged; that attempt is the last."""
+    """Try each node once, stopping at the first acknowledgement, which is then the last attempt in the list."""
     open_tasks: set[asyncio.Future[Attempt]] = set()
     ended: list[Attempt] = []
     waiting = list(names)
@@ -367,27 +365,27 @@ async def _round(begin: Callable[[str], Awaitable[Attempt]], names: Sequence[str
     return ended
 
 
-# Whether a cluster is whole: its nodes name one leader, reach all voters, and have applied everything. Pure.
+# Cluster health: all nodes agree on one leader, reach all voters, and have applied everything. Pure.
 
 
 class Health(NamedTuple):
-    """Who leads, if everything is well; else None, and what is not."""
+    """The leader if the cluster is healthy; otherwise None, and `why` it is not."""
 
     leader: str | None
     why: str = ""
 
 
 def health(views: Sequence[ClusterView | None]) -> Health:
-    """What nodes say about their cluster, judged together; None stands for one that did not answer."""
-    whole = [view for view in views if view is not None]
-    if len(whole) < len(views) or not whole:
-        return Health(None, f"{len(views) - len(whole)} nodes do not answer")
-    leaders = {(view.leader, view.term) for view in whole}
-    leader = whole[0].leader
+    """Assess health from the nodes' cluster views. None stands for a node that did not respond."""
+    complete = [view for view in views if view is not None]
+    if len(complete) < len(views) or not complete:
+        return Health(None, f"{len(views) - len(complete)} nodes do not answer")
+    leaders = {(view.leader, view.term) for view in complete}
+    leader = complete[0].leader
     if len(leaders) > 1 or leader is None:
         return Health(None, f"the nodes name {sorted(str(name) for name, _ in leaders)} as leaders")
-    floor = max(view.commit_index for view in whole)
-    for view in whole:
+    floor = max(view.commit_index for view in complete)
+    for view in complete:
         for member in view.members:
             if not (member.voter and member.reachable):
                 return Health(None, f"{view.node} does not reach {member.name} as a voter")
@@ -396,18 +394,17 @@ def health(views: Sequence[ClusterView | None]) -> Health:
     return Health(leader)
 
 
-# One trial, on whatever it is made: a real cluster (live.py) or a simulated one (simulated.py).
+# One trial, on a real cluster (clusters.py) or a simulated one (simulated.py).
 #
-# All voters healthy and caught up -> the leader inside or outside of the subset -> the subset fails -> a fixed time to
-# settle -> one write per level -> everything is restored -> what was acknowledged is looked for.
+# The steps: wait until all voters are healthy and caught up, move the leader into or out of the subset, fail the
+# subset, wait a fixed time to settle, write once per level, restore the nodes, and verify the writes.
 #
-# The time to settle depends on the election timeouts alone: the leader notices the loss of its majority within one, an
-# election ends within another, and SETTLE_ELECTIONS leaves half of one more. Whether the writes are served has no part
-# in it.
+# The settling time depends only on the election timeout, not on whether writes succeed. The leader notices that it has
+# lost its majority within one timeout, an election ends within another, and SETTLE_ELECTIONS adds half of a third.
 #
-# The writes at ALL and QUORUM go first, at the same time; that at ONE follows when both have ended. An earlier write at
-# ONE could hold up one at ALL, which waits until every voter has applied its pending ones, and none of the others can
-# hold up a write at ONE, which needs nothing but its node's disk. ALL and QUORUM do not wait for each other.
+# The writes at ALL and QUORUM go first, concurrently, since they do not wait for each other. The write at ONE follows.
+# An earlier write at ONE could delay a write at ALL, which waits until every voter has applied its pending writes. The
+# reverse cannot happen, because a write at ONE needs only its node's disk.
 
 SETTLE_ELECTIONS: Final = 2.5
 HEALTHY_S_MAX: Final = 30.0
@@ -416,11 +413,11 @@ POLL_S: Final = 0.02
 
 
 class Ground(Protocol):
-    """A cluster that can be broken and queried. A call to one node does not raise if the node does not answer."""
+    """A cluster that trials can fail and query. Unless stated otherwise, an unresponsive node raises no exception."""
 
     @property
     def names(self) -> Sequence[str]:
-        """The nodes."""
+        """The names of the nodes."""
         ...
 
     async def health(self) -> Health:
@@ -428,19 +425,19 @@ class Ground(Protocol):
         ...
 
     async def transfer(self, leader: str, to: str) -> None:
-        """Ask `leader` to hand over."""
+        """Ask `leader` to transfer leadership to `to`."""
         ...
 
     async def fail(self, failed: Sequence[str], fault: Fault) -> None:
-        """Let them fail, all at once."""
+        """Inject `fault` on all the nodes in `failed` at once."""
         ...
 
     async def restore(self, failed: Sequence[str], fault: Fault) -> None:
-        """Bring them back. Raises LocalError if they do not come."""
+        """Restore the nodes in `failed`. Raises LocalError if they do not recover."""
         ...
 
     async def attempt(self, name: str, key: str, value: bytes, level: str, left_s: float) -> Attempt:
-        """Ask `name` for a write under the idempotency key `key`."""
+        """Send a write to node `name`, with `key` also as its idempotency key."""
         ...
 
     async def read(self, name: str, key: str) -> bytes | None:
@@ -457,7 +454,7 @@ class NoAnswer(Exception):
 
 
 async def carry_out(ground: Ground, trial: Trial, fault: Fault, election_ms_max: int) -> Observation:
-    """Make the trial. Raises LocalError if the cluster is not healthy before it or after it."""
+    """Run the trial. Raises LocalError if the cluster is unhealthy before or after it."""
     loop = asyncio.get_running_loop()
     begun = loop.time()
     leader = await _place_leader(ground, trial)
@@ -466,9 +463,9 @@ async def carry_out(ground: Ground, trial: Trial, fault: Fault, election_ms_max:
     written = await _write(ground, trial, fault)
     await ground.restore(trial.failed, fault)
     await healthy(ground)
-    wrong = await verify(ground, written)
+    violations = await verify(ground, written)
     outcomes = {level: each.outcome for level, each in written.items()}
-    return Observation(trial, leader, outcomes, wrong, round(loop.time() - begun, 2))
+    return Observation(trial, leader, outcomes, violations, round(loop.time() - begun, 2))
 
 
 def settle_s(election_ms_max: int) -> float:
@@ -477,14 +474,14 @@ def settle_s(election_ms_max: int) -> float:
 
 
 async def healthy(ground: Ground) -> str:
-    """Wait until all nodes name one leader, reach each other, and have applied everything; who leads."""
+    """Wait until all nodes agree on a leader, reach each other, and have applied everything. Return the leader."""
     until = asyncio.get_running_loop().time() + HEALTHY_S_MAX
     while True:
-        leader, why = await ground.health()
+        leader, reason = await ground.health()
         if leader is not None:
             return leader
         if asyncio.get_running_loop().time() >= until:
-            raise NotReady(f"the cluster is not healthy after {HEALTHY_S_MAX:g} s: {why}")
+            raise NotReady(f"the cluster is not healthy after {HEALTHY_S_MAX:g} s: {reason}")
         await asyncio.sleep(POLL_S)
 
 
@@ -499,7 +496,7 @@ async def _place_leader(ground: Ground, trial: Trial) -> str:
 
 
 async def _write(ground: Ground, trial: Trial, fault: Fault) -> dict[str, Written]:
-    # Who is isolated is cut off from clients too.
+    # An isolated node is cut off from clients too.
     reachable = [name for name in ground.names if fault != "isolate" or name not in trial.failed]
     turn = (len(trial.failed) + trial.number) % max(len(reachable), 1)
     order = reachable[turn:] + reachable[:turn]
@@ -512,19 +509,19 @@ async def _write(ground: Ground, trial: Trial, fault: Fault) -> dict[str, Writte
 
 
 async def verify(ground: Ground, written: dict[str, Written]) -> list[str]:
-    """What was acknowledged must be there, what was refused must not; a write at ONE must be committed."""
-    wrong: list[str] = []
+    """Check that acknowledged writes are present, rejected ones absent, and receipts committed. Return violations."""
+    violations: list[str] = []
     for level, each in written.items():
         if each.outcome == "unknown":
             continue
         found = await _read(ground, each.key)
         if each.outcome == "acknowledged" and found != each.value:
-            wrong.append(f"{level}: {each.key} was acknowledged and is {'gone' if found is None else 'altered'}")
+            violations.append(f"{level}: {each.key} was acknowledged and is {'gone' if found is None else 'altered'}")
         if each.outcome == "refused" and found is not None:
-            wrong.append(f"{level}: {each.key} was refused as not applied, and is there")
+            violations.append(f"{level}: {each.key} was refused as not applied, and is there")
         if each.receipt is not None and (state := await _receipt(ground, each.receipt)) != "committed":
-            wrong.append(f"{level}: {each.key} has a receipt that says {state}")
-    return wrong
+            violations.append(f"{level}: {each.key} has a receipt that says {state}")
+    return violations
 
 
 async def _read(ground: Ground, key: str) -> bytes | None:
@@ -533,15 +530,15 @@ async def _read(ground: Ground, key: str) -> bytes | None:
         for name in ground.names:
             try:
                 return await ground.read(name, key)
-            except NoAnswer as why:
-                last_error = why
+            except NoAnswer as error:
+                last_error = error
         if asyncio.get_running_loop().time() >= until:
             raise NotReady(f"{key} cannot be read after {HEALTHY_S_MAX:g} s: {last_error}")
         await asyncio.sleep(POLL_S)
 
 
 async def _receipt(ground: Ground, receipt: str) -> str:
-    """Its state, once it is not pending any more."""
+    """Return the receipt's state once it is no longer pending, or its last state after HEALTHY_S_MAX."""
     until = asyncio.get_running_loop().time() + HEALTHY_S_MAX
     state = "nothing"
     while True:

@@ -1,4 +1,4 @@
-"""What the trials say against both formulas: the verdict, odds.json, and the table for people. Pure."""
+"""Compares the trials with both availability formulas, and builds the verdict, odds.json and the table. Pure."""
 
 import math
 import platform
@@ -18,16 +18,16 @@ from kvstore.availability import (
     post_stratified,
 )
 
-# What the trials say: cells of n, p and level against both formulas, and the verdict. Pure.
+# Compares each cell (n, p, level) with both formulas, and derives the verdict. Pure.
 #
-# Two kinds of evidence. From trials that were drawn with probability p the share that was served is an estimate with a
-# Clopper-Pearson interval. From all subsets, each made once, the post-stratified estimate holds for any p: the subsets
-# with k of n nodes failed weigh C(n,k) p^k (1-p)^(n-k) together. If what is served depends on k alone it has no error.
+# There are two kinds of evidence. Random trials with failure probability p estimate availability with a Clopper-Pearson
+# interval. Exhaustive trials, one per subset, give a post-stratified estimate for any p: the subsets with k of n nodes
+# failed have the total weight C(n,k) p^k (1-p)^(n-k). This estimate is exact if availability depends only on k.
 #
-# The verdict stands on single trials first: what each subset must show is known exactly, and one mismatch refutes. The
-# interval of every cell, corrected so that all of them hold together with FAMILY_CONFIDENCE, must hold the exact value.
-# The documented formula counts a draw, half of an even number failed, as consistent; trials that say otherwise are
-# counted, and where trials were drawn, its p-value is given.
+# The verdict rests on single trials first: each has an exact expected result, and one mismatch refutes the formula.
+# Also, every cell's interval, corrected so that all hold together with FAMILY_CONFIDENCE, must contain the exact value.
+# The documented formula counts a tie (exactly half of the nodes failed) as consistent. Trials that contradict it are
+# counted, and for random trials its p-value is reported.
 
 FAMILY_CONFIDENCE: Final = 0.99
 P_VALUE_MAX: Final = 0.001
@@ -37,7 +37,8 @@ Verdict = Literal["confirmed", "refuted", "incomplete"]
 
 
 class Judged(NamedTuple):
-    """All that is said. `cells` and `subsets` have the shape of odds.json; `notes` are lines for people.
+    """The full result. `cells` and `subsets` have the shape of odds.json, and `notes` are human-readable lines.
+
     `documented_refuted`: the cluster sizes at which trials contradict the documented formula.
     """
 
@@ -55,24 +56,25 @@ def judge(
     problems: Sequence[str],
     over_time: Sequence[dict[str, Any]] = (),
 ) -> Judged:
-    """The verdict over `observations`, reported for each p of `ps` and those drawn with.
+    """Evaluate `observations` for each p in `ps` and each p that a random trial used.
 
-    `unreached`: of the plan; `problems`: of all runs; `over_time`: see `kvjepsen.odds.clusters`.
+    `unreached` are planned trials that were not run, and `problems` the errors of all runs. For `over_time`, see
+    `kvjepsen.odds.clusters`.
     """
     nodes = sorted({each.trial.n for each in observations})
     ps = sorted({*ps, *(each.trial.p for each in observations if each.trial.p is not None)})
     count = max(1, len(nodes) * len(ps) * len(LEVELS))
     cells = [_cell(observations, n, p, level, count) for n in nodes for p in ps for level in LEVELS]
     mismatches = sum(each.mismatch(level) for each in observations for level in LEVELS)
-    wrong = [f"{each.trial.id}: {line}" for each in observations for line in each.wrong]
-    wrong += [f"over time, n={each['n']}: {line}" for each in over_time for line in each["wrong"]]
-    refuted = bool(mismatches or wrong or problems) or any(cell["verdict"] == "refuted" for cell in cells)
+    violations = [f"{each.trial.id}: {line}" for each in observations for line in each.wrong]
+    violations += [f"over time, n={each['n']}: {line}" for each in over_time for line in each["wrong"]]
+    refuted = bool(mismatches or violations or problems) or any(cell["verdict"] == "refuted" for cell in cells)
     short = [each for each in over_time if each["untried"]]
     incomplete = bool(unreached or short) or not (observations or over_time)
     verdict: Verdict = "refuted" if refuted else "incomplete" if incomplete else "confirmed"
     notes = [
         *_mismatch_notes(observations),
-        *wrong,
+        *violations,
         *(each.splitlines()[0] for each in problems),
         *(f"over time, n={each['n']}: never enough nodes for {', '.join(each['untried'])}" for each in short),
         *_draw_notes(observations, nodes, cells),
@@ -130,7 +132,9 @@ def _cell(observations: Sequence[Observation], n: int, p: float, level: str, cel
 
 
 def stratified(every: Sequence[Observation], n: int, p: float, level: str) -> tuple[float | None, Interval, bool]:
-    """Estimate, conservative interval, and whether each number of failures was reached. Strata: nodes failed."""
+    """Return the estimate stratified by number of failed nodes, a conservative interval, and whether all strata had
+    trials.
+    """
     by_count = [[each.served(level) for each in every if len(each.trial.failed) == k] for k in range(n + 1)]
     weights = [math.comb(n, k) * p**k * (1 - p) ** (n - k) for k in range(n + 1)]
     served, trials = [sum(each) for each in by_count], [len(each) for each in by_count]
@@ -171,7 +175,7 @@ def _mismatch_notes(observations: Sequence[Observation]) -> list[str]:
 
 
 def _draw_notes(observations: Sequence[Observation], nodes: Sequence[int], cells: list[dict[str, Any]]) -> list[str]:
-    """What the documented formula gets wrong."""
+    """Return notes on where the trials contradict the documented formula."""
     notes = []
     for n in nodes:
         draws = [each for each in observations if each.trial.n == n and 2 * len(each.trial.failed) == n]
@@ -188,7 +192,7 @@ def _draw_notes(observations: Sequence[Observation], nodes: Sequence[int], cells
     return notes
 
 
-# odds.json, and the table for people. Pure, but for the versions that it names.
+# odds.json and the printed table. Pure, except for looking up package versions.
 
 COLUMNS: Final = ("n", "p", "level", "documented", "exact", "observed", "95 %", "trials", "wrong", "verdict")
 OVER_TIME_COLUMNS: Final = (
@@ -211,7 +215,7 @@ def document(
     failover_s: dict[str, Any] | None,
     over_time: Sequence[dict[str, Any]] = (),
 ) -> dict[str, Any]:
-    """odds.json. `trials` were made by all runs, `unreached` were planned and made by none; `seconds`: of all runs."""
+    """Build odds.json. `trials` and `seconds` are totals over all runs; `unreached` were planned but never run."""
     return {
         "version": 1,
         "command": command,
@@ -233,7 +237,7 @@ def document(
 
 
 def rows(cells: Sequence[dict[str, Any]]) -> list[list[str]]:
-    """The cells, one a line, for COLUMNS."""
+    """Return one table row per cell, matching COLUMNS."""
     return [
         [
             str(cell["n"]),
@@ -252,7 +256,7 @@ def rows(cells: Sequence[dict[str, Any]]) -> list[list[str]]:
 
 
 def over_time_rows(over_time: Sequence[dict[str, Any]]) -> list[list[str]]:
-    """The lives of nodes, a level a line, for OVER_TIME_COLUMNS: what happened, beside what the formulas expect."""
+    """Return one row per run and level, matching OVER_TIME_COLUMNS: observed values next to expected ones."""
     return [
         [
             str(each["n"]),
@@ -273,7 +277,7 @@ def _beside(value: float | None, expected: float, digits: int) -> str:
 
 
 def over_time_line(each: dict[str, Any]) -> str:
-    """What was done, in one line."""
+    """Summarize a run with failures over time in one line."""
     return (
         f"over time, n={each['n']}: {each['failures']} failures in {each['seconds']:g} s, MTTF {each['mttf_s']:g} s, "
         f"MTTR {each['mttr_s']:g} s, {sum(found['probes'] for found in each['levels'].values()):,} writes"
@@ -283,7 +287,7 @@ def over_time_line(each: dict[str, Any]) -> str:
 def summary(
     judged: Judged, trials: int, unreached: Sequence[Trial], seconds: float, failover_s: dict[str, Any] | None = None
 ) -> list[str]:
-    """What is said below the table; the last line is the verdict."""
+    """Return the lines to print below the table. The last is the verdict."""
     lines = list(judged.notes)
     if failover_s is not None:
         median, p99, worst = (f"{failover_s[name]:.2f} s" for name in ("median", "p99", "worst"))

@@ -1,24 +1,23 @@
-"""`kv`, with faults that cannot be brought about from outside: `python -m kvjepsen.programs.fault_agent serve ...` for
-a node.
+"""`kv` with faults that cannot be injected from outside: `python -m kvjepsen.programs.fault_agent serve ...`.
 
-It works as it should until it is given an order: a file `order.json` in the node's working directory, and SIGUSR1. It
-answers by `done.json` with the number of the order.
+The node behaves normally until it receives an order (a command): a file `order.json` in its working directory, followed
+by SIGUSR1. It confirms by writing the order's number to `done.json`.
 
-    {"number": 1, "slow_sync_ms": [50, 200]}    every fdatasync takes so much longer, at random; [0, 0] ends it
-    {"number": 2, "alter": "key"}               one bit of the value held in memory under that key is flipped
-    {"number": 3, "clock": [2500, 1.02]}        the wall clock is so many ms ahead, and runs so much too fast
-    {"number": 4, "full": true}                 the disk has no room: what would need some fails with ENOSPC
-    {"number": 5, "descriptors": 3}             so many more file descriptors may be opened; null: no bound
-    {"number": 6, "entries": [["n2"], 17]}      as a leader it sends entries to these only, none above that index;
-                                                null: no bound; heartbeats go on; null ends it
-    {"number": 7, "data_room": 65536}           stored data may grow by so many bytes; null restores its bound
-    {"number": 8, "workers": "pause"}           for all its workers: kill; pause, resume; cut their links, heal or break
+    {"number": 1, "slow_sync_ms": [50, 200]}    add a random delay in this range to every fdatasync; [0, 0] ends it
+    {"number": 2, "alter": "key"}               flip one bit of this key's value in memory
+    {"number": 3, "clock": [2500, 1.02]}        set the wall clock's offset in ms and its rate
+    {"number": 4, "full": true}                 fail every allocation of disk space with ENOSPC
+    {"number": 5, "descriptors": 3}             allow only this many more file descriptors; null removes the limit
+    {"number": 6, "entries": [["n2"], 17]}      as leader, send entries only to these peers and up to this index
+                                                (null: any index); heartbeats continue; "entries": null ends it
+    {"number": 7, "data_room": 65536}           let stored data grow by this many bytes; null restores the limit
+    {"number": 8, "workers": "pause"}           kill, pause or resume all workers, or cut, heal or break their links
 
-The clock is moved here, where the node reads it, and not by libfaketime: under that (0.9.10) `time.sleep` of Python
-3.11 fails with EINVAL. Monotonic time is left alone.
+The wall clock is patched where the node reads it, because under libfaketime 0.9.10 `time.sleep` of Python 3.11 fails
+with EINVAL. Monotonic time is unaffected.
 
-`order` gives one to a node of a cluster that was started with `program=PROGRAM`. With KV_HELD_DISK in its environment
-the node loses what it has not synced when it ends (kvjepsen.held_disk).
+`order` sends an order to a node of a cluster started with `program=PROGRAM`. If KV_HELD_DISK is set, the node loses its
+unsynced data when it exits (kvjepsen.held_disk).
 """
 
 import errno
@@ -53,7 +52,7 @@ _PLAIN_SEND: Final = Leadership._send_entries
 
 
 def order(cluster: Cluster, name: str, **what: Any) -> None:
-    """Have the node `name` do it; returns when it has. Raises NotReady."""
+    """Send an order to node `name`, and wait for its confirmation. Raises NotReady."""
     home = cluster.topology.home(name)
     number = time.monotonic_ns()
     write_atomically(home / _ORDER, json.dumps({"number": number, **what}))
@@ -68,7 +67,7 @@ def order(cluster: Cluster, name: str, **what: Any) -> None:
 
 
 class _Faults:
-    """What is wrong with this process. `nodes` are all that it has made: one."""
+    """The faults active in this process. `nodes` has the one node that the process has started."""
 
     def __init__(self) -> None:
         self.slow_sync_ms = (0.0, 0.0)
@@ -115,7 +114,7 @@ class _Faults:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def send_entries(self, leadership: Leadership, peer: str, progress: Any, due: bool) -> bool:
-        """In the place of Leadership._send_entries: one message, of what the order lets pass."""
+        """Replaces Leadership._send_entries: send one message with the entries that the current order allows."""
         if self.entries is None:
             return _PLAIN_SEND(leadership, peer, progress, due)
         names, upto = self.entries
@@ -140,7 +139,7 @@ class _Faults:
         node.quota.bytes_max = self._data_bytes_max if room is None else node.machine.data_bytes + room
 
     def _alter(self, key: bytes) -> None:
-        """As a fault of memory would: neither the record's hash nor the digest of the whole knows of it."""
+        """Flip a bit as a memory fault would, without updating the record's hash or the state's digest."""
         records = self.nodes[-1].machine._contents.records
         record = records.get(key)
         assert record is not None, "there is no such key to alter"
@@ -164,21 +163,21 @@ def _hit_worker(worker: Worker, order: str) -> None:
 
 
 def main() -> None:
-    """`kv`, ready to be given orders."""
+    """Install the fault hooks and the SIGUSR1 handler, then run `kv`."""
     held_disk.install_if_wanted()
     faults = _Faults()
 
-    whole_start, plain_sync, plain_allocate = Node.start, OsFile.sync, OsFile.allocate
+    plain_start, plain_sync, plain_allocate = Node.start, OsFile.sync, OsFile.allocate
     plain_free, plain_wall = OsDisk.free_bytes, SystemClock.wall_ms
-    whole_start_pool = Pool.start
+    plain_start_pool = Pool.start
 
     def start_pool(pool: Pool) -> None:
         faults.pools.append(pool)
-        whole_start_pool(pool)
+        plain_start_pool(pool)
 
     def start(node: Node, *arguments: Any) -> None:
         faults.nodes.append(node)
-        whole_start(node, *arguments)
+        plain_start(node, *arguments)
 
     def sync(file: OsFile) -> None:
         faults.sync()

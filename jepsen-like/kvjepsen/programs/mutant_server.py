@@ -1,5 +1,6 @@
-"""`kv` with a bug, and ready to be given orders: `python -m kvjepsen.programs.mutant_server serve ...`, with KV_MUTANT
-naming it.
+"""`kv` with the mutant that KV_MUTANT names: `python -m kvjepsen.programs.mutant_server serve ...`.
+
+It also accepts the orders of kvjepsen.programs.fault_agent.
 """
 
 import os
@@ -18,8 +19,8 @@ _AS_WORKER: Final = "worker"
 
 
 def main() -> None:
-    """One node, or a worker of it, with the bug that the environment names."""
-    held_disk.install_if_wanted()  # first, so that an fsync which the bug skips is this disk's
+    """Run a node, or one of its workers, with the mutant that the environment names."""
+    held_disk.install_if_wanted()  # first, so that a mutant that skips an fsync skips the held disk's sync
     mutants = odds.MUTANTS | {name: mutant for name, (mutant, _) in servers.MUTANTS.items()}
     with mutants[os.environ[VARIABLE]]():
         if sys.argv[1:2] == [_AS_WORKER]:

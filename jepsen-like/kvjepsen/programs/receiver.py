@@ -1,7 +1,7 @@
-"""The receiver of webhooks in a run, a process of its own: `python -m kvjepsen.programs.receiver PORT FILE`.
+"""The webhook receiver of a run, as a separate process: `python -m kvjepsen.programs.receiver PORT FILE`.
 
-It answers a request once a line in FILE says what came: so what it has taken is known, whatever becomes of it. A line
-is [path, id of the event, its fields].
+It appends each event to FILE before responding, so every accepted event is on record even if the process is killed.
+Each line is [path, event id, fields].
 """
 
 import json
@@ -15,13 +15,13 @@ PROGRAM: Final = "kvjepsen.programs.receiver"
 
 
 class Receiver(NamedTuple):
-    """Where events are sent to, and where it says which have come."""
+    """The receiver's URL, and the file in which it logs deliveries."""
 
     url: str
     file: Path
 
     def deliveries(self, path: str) -> list[tuple[str, dict[str, Any]]]:
-        """(id, fields) of everything that was sent to `path`, in the order in which it came."""
+        """Return (id, fields) for every event delivered to `path`, in arrival order."""
         if not self.file.exists():
             return []
         lines = map(json.loads, self.file.read_text().splitlines())
@@ -29,21 +29,21 @@ class Receiver(NamedTuple):
 
 
 def serve(port: int, file: str) -> None:
-    """Takes everything, until it is killed."""
+    """Accept and log all events until the process is killed."""
     notes = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def do_POST(self) -> None:
-            """One event."""
+            """Log one event and acknowledge it."""
             body = self.rfile.read(int(self.headers["Content-Length"]))
             os.write(notes, json.dumps([self.path, self.headers["ce-id"], json.loads(body)]).encode() + b"\n")
             self.send_response(204)
             self.end_headers()
 
         def log_message(self, format: str, *arguments: Any) -> None:
-            """The file has it."""
+            """Suppress the access log; the file already records every request."""
 
     ThreadingHTTPServer(("127.0.0.1", port), Handler).serve_forever()
 

@@ -1,13 +1,12 @@
-"""The published engine behind as much of the HTTP API as the register, set, append and counter workloads need.
+"""Unmodified PySyncObj behind enough of the HTTP API for the register, set, append and counter workloads.
 
-`python -m kvjepsen.programs.stock_server serve ...` takes the place of `kv serve` in a run of the harness (`kv chaos
-run --mutant stock`). PySyncObj is as it comes: its default settings, its journal file on, its own network and threads.
-What is ours is a state machine as its manual shows one, with revisions, conditions and the responses to repeated
-requests, and this HTTP API. Reads at QUORUM and ALL go through the log, so that nothing is blamed on the engine that
-its user has done; reads at ONE are the node's own state. There is no level ALL: it is QUORUM. A write at ONE is
-refused.
+`python -m kvjepsen.programs.stock_server serve ...` replaces `kv serve` in a run (`kv chaos run --mutant stock`).
+PySyncObj runs with its default settings, its journal file enabled, and its own network code and threads. We add only
+this HTTP API and a state machine in the style of its manual, with revisions, conditions and deduplication of requests.
+Reads at QUORUM and ALL go through the log, so that the engine is not blamed for a mistake of its user. Reads at ONE use
+the node's local state. ALL is treated as QUORUM, and writes at ONE are rejected.
 
-For tests only: the engine unpickles whatever its port receives, so this listens on loopback and nowhere else. It must
+For tests only: the engine unpickles anything that its port receives, so it listens on loopback only. This module must
 not import `kvstore.raft.core`, which changes globals of the engine.
 """
 
@@ -42,7 +41,7 @@ _REFUSED: Final = (FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADER)
 
 
 class Peer(TCPNode):
-    """Another node: known by its address, dialed at the port of the proxy that stands before it."""
+    """A peer that is identified by its address, but dialed through the port of its proxy."""
 
     def __init__(self, address: str, dialed: str) -> None:
         super().__init__(address)
@@ -50,16 +49,16 @@ class Peer(TCPNode):
 
     @property
     def port(self) -> int:
-        """Where the engine dials."""
+        """The port that the engine dials."""
         return self._dialed_port
 
 
 class Store(SyncObj):
-    """Keys with revisions. `data`: value, create_revision, mod_revision, version by key."""
+    """The replicated state machine. `data` maps each key to (value, create_revision, mod_revision, version)."""
 
     def __init__(self, me: str, others: list[Peer], journal: Path) -> None:
         super().__init__(TCPNode(me), others, SyncObjConf(journalFile=str(journal)))
-        # What is set after the engine's own attributes is replicated state.
+        # Attributes set after the engine's constructor are replicated state.
         self.data: dict[bytes, tuple[bytes, int, int, int]] = {}
         self.revision = 0
         self.answers: dict[str, tuple[str, int, int]] = {}
@@ -91,18 +90,18 @@ class Store(SyncObj):
 
     @replicated
     def lookup(self, key: bytes, prefix: bool) -> tuple[int, list[tuple[bytes, tuple[bytes, int, int, int]]]]:
-        """The revision, and the record of `key` or of all keys that begin with it, as of its place in the log."""
+        """Read through the log: return the revision, and the record of `key` or of all keys with that prefix."""
         return self.here(key, prefix)
 
     def here(self, key: bytes, prefix: bool) -> tuple[int, list[tuple[bytes, tuple[bytes, int, int, int]]]]:
-        """The same of what this node has applied."""
+        """Like `lookup`, from this node's applied state."""
         if not prefix:
             return self.revision, [(key, self.data[key])] if key in self.data else []
         return self.revision, sorted(item for item in list(self.data.items()) if item[0].startswith(key))
 
 
 class HttpApi:
-    """The HTTP API over a store. `names`: of the nodes, by their addresses."""
+    """The HTTP API over a store. `names` maps peer addresses to node names."""
 
     def __init__(self, store: Store, me: str, names: dict[str, str]) -> None:
         self._store = store
@@ -110,7 +109,7 @@ class HttpApi:
         self._names = names
 
     def app(self) -> web.Application:
-        """Its routes."""
+        """Return the application with its routes."""
         app = web.Application(middlewares=[_problems], client_max_size=2 << 20)
         app.add_routes(
             [
@@ -127,17 +126,17 @@ class HttpApi:
         return app
 
     async def ready(self, _request: web.Request) -> web.Response:
-        """It has a leader."""
+        """Respond with 200 if the node has a leader, or else 503."""
         if self._store.isReady():
             return web.Response(text="ready")
         return web.json_response({"detail": "has no leader yet"}, status=503)
 
     async def session(self, _request: web.Request) -> web.Response:
-        """A number that nobody else has; a session is nothing more here."""
+        """Return a random session number. This server keeps no other session state."""
         return web.json_response({"session": secrets.randbits(52)})
 
     async def cluster(self, _request: web.Request) -> web.Response:
-        """What the node knows of itself; its digest is only reported if nothing was applied meanwhile."""
+        """Return this node's cluster view. The digest is omitted if an entry was applied while computing it."""
         store = self._store
         status, revision, index = store.getStatus(), store.revision, store.raftLastApplied
         digest = hashlib.sha256(repr(sorted(store.data.items())).encode()).hexdigest()[:16]
@@ -187,7 +186,7 @@ class HttpApi:
         return self._store.here(key, prefix)
 
     async def change(self, request: web.Request) -> web.Response:
-        """Put or delete, as a record of the log."""
+        """Put or delete through the log."""
         key, name = _key(request), request.headers.get("KV-Session", request.headers.get("Idempotency-Key"))
         if name is not None and "KV-Session" in request.headers:
             name = name.rpartition("/")[0]  # without the floor
@@ -209,7 +208,7 @@ class HttpApi:
         return web.json_response(result.to_json())
 
     async def _through_the_log(self, request: web.Request, propose: Callable[[Callable[..., None]], None]) -> Any:
-        """What the state machine says; the engine's callback comes from its own thread."""
+        """Propose a command and return the state machine's result. The engine calls back from its own thread."""
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[tuple[Any, int]] = loop.create_future()
 
@@ -261,24 +260,24 @@ def _record(item: tuple[bytes, tuple[bytes, int, int, int]]) -> tuple[bytes, Rec
 
 
 def main() -> int:
-    """One node of the cluster whose directory is above the working directory."""
+    """Run one node of the cluster whose directory is the parent of the working directory."""
     parser = argparse.ArgumentParser(prog=f"python -m {PROGRAM}")
     parser.add_argument("serve", choices=["serve"])
     for option in ("--name", "--data-dir", "--listen", "--listen-peer"):
         parser.add_argument(option, required=True)
-    given, _ = parser.parse_known_args()
-    for address in (given.listen, given.listen_peer):
+    args, _ = parser.parse_known_args()
+    for address in (args.listen, args.listen_peer):
         if address.rpartition(":")[0] != HOST:
             print(f"{address}: the published engine runs what it is sent; it listens on {HOST} only", file=sys.stderr)
             return 2
     topology = Topology.load(Path.cwd().parent)
-    strangers = [node for node in topology.nodes if node.name != given.name]
-    others = [Peer(node.peer, topology.dialed(given.name, node.name)) for node in strangers]
-    data = Path(given.data_dir)
+    peers = [node for node in topology.nodes if node.name != args.name]
+    others = [Peer(node.peer, topology.dialed(args.name, node.name)) for node in peers]
+    data = Path(args.data_dir)
     data.mkdir(parents=True, exist_ok=True)
-    store = Store(given.listen_peer, others, data / "journal.bin")
-    api = HttpApi(store, given.name, {node.peer: node.name for node in topology.nodes})
-    web.run_app(api.app(), host=HOST, port=int(given.listen.rpartition(":")[2]), print=None)
+    store = Store(args.listen_peer, others, data / "journal.bin")
+    api = HttpApi(store, args.name, {node.peer: node.name for node in topology.nodes})
+    web.run_app(api.app(), host=HOST, port=int(args.listen.rpartition(":")[2]), print=None)
     store.destroy()
     return 0
 

@@ -1,6 +1,6 @@
-"""The report of a run: one HTML file that needs no network, for people who have never seen this harness.
+"""The report of a run: one self-contained HTML file, for readers who do not know the harness.
 
-write(directory)    reads results.json and history.jsonl there, writes report.html beside them
+write(directory)    reads results.json and history.jsonl in the directory, and writes report.html there
 """
 
 from pathlib import Path

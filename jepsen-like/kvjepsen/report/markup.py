@@ -1,4 +1,4 @@
-"""HTML and SVG from Python, escaped; and numbers, times and values in words."""
+"""Builds escaped HTML and SVG, and formats numbers, times and values."""
 
 import html
 from collections.abc import Iterable, Sequence
@@ -6,18 +6,18 @@ from typing import Any, Final, TypeAlias
 
 from kvjepsen import limits
 
-# HTML and SVG from Python, escaped: a plain string is text and can be nothing else, only `Html` is markup.
+# Markup: a plain string is always text, and only `Html` is markup.
 #
-# Text from outside, such as keys and values, may be anything. So what is not `Html` is made printable, cut, and
-# escaped, here and nowhere else; a page built with `tag` cannot be broken out of, and stays bounded.
+# Keys and values are untrusted. Everything that is not `Html` is made printable, truncated and escaped, here and
+# nowhere else. A page built with `tag` is therefore safe from injection and bounded in size.
 
 
-# Elements that have no end.
+# Elements that have no closing tag.
 _VOID: Final = frozenset({"br", "meta"})
 
 
 class Html(str):
-    """Markup that is meant as markup."""
+    """Trusted markup, which is not escaped."""
 
     __slots__ = ()
 
@@ -26,30 +26,30 @@ Child: TypeAlias = "str | int | Iterable[Child] | None"
 
 
 def printable(text: str, chars_max: int = limits.REPORT_TEXT_CHARS_MAX) -> str:
-    """Text on one line: what cannot be printed as an escape, the middle cut out of what is too long.
+    """Return `text` on one line, with unprintable characters escaped and the middle cut out if it is too long.
 
-    Escapes of right-to-left marks and the like are part of it: a value cannot make the line around it read differently.
+    Right-to-left marks and the like are escaped too, so a value cannot change how the text around it reads.
     """
     text = _cut(text, chars_max)
     raw = text.encode("utf-8", "surrogateescape") if _from_bytes(text) else text.encode("utf-8", "backslashreplace")
     shown = raw.decode("utf-8", "backslashreplace")
-    # Escapes are longer than what they stand for.
+    # Truncate again, because escaping makes the text longer.
     return _cut("".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in shown), chars_max)
 
 
 def tag(name: str, /, *children: Child, **attributes: str | float | None) -> Html:
-    """An element. Attributes that are None are left out; `class_` is `class`, `data_x` is `data-x`."""
+    """Build an element. Attributes that are None are omitted; `class_` becomes `class`, and `data_x` `data-x`."""
     opened = "".join([name, *(_attribute(key, value) for key, value in attributes.items() if value is not None)])
     return Html(f"<{opened}>" if name in _VOID else f"<{opened}>{join(*children)}</{name}>")
 
 
 def join(*children: Child) -> Html:
-    """Several pieces one after the other, those that are not markup escaped."""
+    """Concatenate the children, escaping those that are not Html."""
     return Html("".join(map(_child, children)))
 
 
 def number(value: float) -> str:
-    """A coordinate: one digit behind the point is a tenth of a pixel."""
+    """Format a coordinate to a tenth of a pixel."""
     return f"{value:.1f}".removesuffix(".0")
 
 
@@ -65,7 +65,7 @@ def _child(child: Child) -> str:
 
 def _attribute(name: str, value: str | float) -> str:
     if isinstance(value, Html):
-        text: str = value  # a path: only numbers and letters, as long as it has to be
+        text: str = value  # an SVG path: only numbers and letters, and must not be truncated
     else:
         text = html.escape(number(value) if isinstance(value, float) else printable(str(value)))
     return f' {name.rstrip("_").replace("_", "-")}="{text}"'
@@ -86,7 +86,7 @@ def _from_bytes(text: str) -> bool:
     return True
 
 
-# Numbers, times and values in words, the same everywhere on the page.
+# Formatting of numbers, times and values, consistent across the page.
 
 _LABEL_CHARS_MAX: Final = 28
 _CELL_CHARS_MAX: Final = 80
@@ -94,39 +94,39 @@ _NAMES_MAX: Final = 20
 
 
 def value(shown: Any) -> str:
-    """A value in a table."""
+    """Format a value for a table cell."""
     return _value(shown, _CELL_CHARS_MAX)
 
 
 def short_value(shown: Any) -> str:
-    """A value in a picture."""
+    """Format a value for a label in a plot."""
     return _value(shown, _LABEL_CHARS_MAX)
 
 
 def key_name(key: str | None) -> str:
-    """A key, or what stands for it in histories of one register."""
+    """Format a key. Single-register histories have no key."""
     return "the register" if key is None else f"key {_value(key, _CELL_CHARS_MAX)}"
 
 
 def count(number: int, one: str, many: str | None = None) -> str:
-    """1 fault, 2 faults."""
+    """Format a count with its noun: 1 fault, 2 faults."""
     return f"{number:,} {one if number == 1 else many or one + 's'}"
 
 
 def seconds(ns: int) -> str:
-    """A moment in the run, 12.3 s; fine enough to tell faults apart."""
+    """Format a time in the run, like 12.3 s, which is precise enough to tell faults apart."""
     return f"{ns / 1e9:.1f} s"
 
 
 def milliseconds(ms: float) -> str:
-    """A duration with three digits that count: 0.12 ms, 4.5 ms, 320 ms, 2.40 s."""
+    """Format a duration with about three significant digits: 0.12 ms, 4.5 ms, 320 ms, 2.40 s."""
     if ms >= 1_000:
         return f"{ms / 1_000:.2f} s"
     return f"{ms:.2f} ms" if ms < 1 else f"{ms:.1f} ms" if ms < 100 else f"{ms:.0f} ms"
 
 
 def figure(number: Any) -> str:
-    """A count of a checker, whatever it is."""
+    """Format a checker's statistic, of any type."""
     if isinstance(number, bool) or number is None:
         return {True: "yes", False: "no", None: "-"}[number]
     if isinstance(number, int):
@@ -135,29 +135,29 @@ def figure(number: Any) -> str:
 
 
 def names(items: Iterable[str]) -> str:
-    """n1, n2, n3; the first of many."""
+    """Format a list like "n1, n2, n3", shortened if it is long."""
     every = [str(item) for item in items]
     more = f" and {len(every) - _NAMES_MAX:,} more" if len(every) > _NAMES_MAX else ""
     return ", ".join(printable(item, _CELL_CHARS_MAX) for item in every[:_NAMES_MAX]) + more
 
 
 def plain(name: str) -> str:
-    """A name of a program as words: max_staleness becomes max staleness."""
+    """Turn an identifier into words: max_staleness becomes max staleness."""
     return name.replace("_", " ")
 
 
 def note(*text: Any) -> Html:
-    """A remark under a picture or table."""
+    """A note below a plot or table."""
     return tag("p", *text, class_="note")
 
 
 def left_out(shown: int, there: int, what: str) -> Html | None:
-    """Says so where not everything is shown."""
+    """Return a note that only `shown` of `there` items are shown, or None if all are."""
     return None if shown >= there else note(f"The first {shown:,} of {there:,} {what}; the files have the others.")
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[Child]], class_: str = "") -> Html:
-    """A table that scrolls by itself where the window is narrow."""
+    """A table that scrolls horizontally in a narrow window."""
     columns = tag("tr", *(tag("th", name, scope="col") for name in head))
     body = [tag("tr", *(tag("td", cell) for cell in row)) for row in rows]
     return tag("div", tag("table", tag("thead", columns), tag("tbody", *body), class_=class_ or None), class_="wide")

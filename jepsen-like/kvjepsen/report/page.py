@@ -1,4 +1,4 @@
-"""The page of a report, in the order in which it is read: verdict, timeline, promises, faults, outcomes, level ONE."""
+"""The report's page, in reading order: verdict, timeline, checks, faults, outcomes, level ONE."""
 
 import base64
 import hashlib
@@ -16,13 +16,13 @@ from kvjepsen.report.markup import Child, Html, join, printable, tag
 from kvjepsen.report.plots import latency_ms
 from kvjepsen.report.results import Check, CheckVerdict, Counts, Found, Injected, Results, Run, RunVerdict
 
-# The head of the page: what came of the run, why, and how large it was. Nothing needs to be known to read it.
+# The header: the verdict, its reasons and the size of the run, for a reader with no background.
 
 _SIGNS: Final[dict[RunVerdict, str]] = {"passed": "✓", "failed": "✗", "vacuous": "∅", "unknown": "?"}
 
 
 def draw_verdict(run: Run) -> Html:
-    """Verdict, reasons, size."""
+    """Render the header: verdict, reasons and size of the run."""
     results = run.results
     return tag(
         "header",
@@ -34,7 +34,7 @@ def draw_verdict(run: Run) -> Html:
 
 
 def banner(verdict: RunVerdict, headline: str, title: str) -> Html:
-    """The first thing that is seen of a page."""
+    """Render the verdict banner at the top of a page."""
     return tag(
         "div",
         tag("span", _SIGNS[verdict], class_="sign", aria_hidden="true"),
@@ -44,7 +44,7 @@ def banner(verdict: RunVerdict, headline: str, title: str) -> Html:
 
 
 def findings(results: Results) -> list[tuple[Check, Found]]:
-    """What is shown one by one: the findings in the order of the checks."""
+    """Return the findings to show in detail, in the order of their checks."""
     every = [(check, found) for check in results.checks if check.verdict == "invalid" for found in check.findings]
     return every[: limits.REPORT_WINDOWS_MAX]
 
@@ -72,8 +72,8 @@ def _reasons(run: Run) -> Iterator[Html]:
         yield tag("p", tag("strong", "Too little: "), reason, class_="reason")
     undecided = [check.name for check in results.checks if check.verdict == "unknown"]
     if undecided:
-        said = f"{markup.names(undecided)}. There was nothing to judge, or judging it took too long."
-        yield tag("p", tag("strong", "Not decided: "), said, class_="reason")
+        message = f"{markup.names(undecided)}. There was nothing to judge, or judging it took too long."
+        yield tag("p", tag("strong", "Not decided: "), message, class_="reason")
     if untested := [*(each.fault for each in results.skipped), *results.not_reached]:
         yield tag("p", tag("strong", "Never injected: "), markup.names(untested), class_="reason")
     if run.unread is not None:
@@ -123,7 +123,7 @@ def _glance(results: Results) -> Html:
     return tag("dl", *(tag("div", tag("dt", name), tag("dd", content)) for name, content in pairs), class_="glance")
 
 
-# What was promised: a row for each check, with the promise in a sentence, the verdict, and how much was looked at.
+# The checks: one row each, with the checked property, the verdict and the checker's counts.
 
 _SHOWN: Final[dict[CheckVerdict, tuple[str, str]]] = {
     "invalid": ("✗", "broken"),
@@ -134,7 +134,7 @@ _COUNTS_MAX: Final = 12
 
 
 def draw_promises(run: Run) -> Html:
-    """The table of checks: broken ones first."""
+    """Render the table of checks, failed ones first."""
     checks = run.results.checks
     if not checks:
         return markup.note("Nothing was checked.")
@@ -166,11 +166,11 @@ def _counts_of_check(check: Check) -> Html:
     return tag("span", " · ".join(figures) or "-", class_="numbers")
 
 
-# What was done to the cluster: the parts of the run, each fault with what was seen of it, and what was left out.
+# The faults: the phases of the run, each fault with its observed effects, and the faults that were skipped.
 
 
 def draw_faults(run: Run) -> Html:
-    """Summary, table of faults, and what could not be injected."""
+    """Render the phases, the injected and skipped faults, and the machine's capabilities."""
     return join(_phases(run), _faults(run), _skipped(run), _capabilities(run))
 
 
@@ -232,11 +232,11 @@ def _capabilities(run: Run) -> Html | None:
     return tag("details", tag("summary", summary), markup.table(["needed for faults", "there", "why not"], rows))
 
 
-# Response statistics: operations by workload and outcome, and how long answers took in each phase.
+# Response statistics: operations by workload and outcome, and latency by phase.
 
 
 def draw_outcomes(run: Run) -> Html:
-    """Two tables."""
+    """Render the tables of outcomes by workload and latency by phase."""
     return join(_by_workload(run), _by_phase(run))
 
 
@@ -273,11 +273,11 @@ def _latencies(operations: Sequence[Operation]) -> list[str]:
     return [markup.milliseconds(float(ms)) for ms in np.percentile(took, (50, 99, 100))]
 
 
-# Level ONE, which promises less: what became of the writes that it acknowledged, and how old its reads were.
+# Level ONE, which has weaker guarantees: the outcomes of its acknowledged writes, and the staleness of its reads.
 
 _CHECKS: Final = ("receipts", "staleness", "levels")
 
-# What the counts of these checks are called by people; other counts keep their own name.
+# Display labels for the counts of these checks. Other counts are shown by name.
 _COUNTS: Final = {
     "reads": "reads at ONE whose age is known",
     "stale": "of them older than the newest acknowledged write",
@@ -336,19 +336,21 @@ def _counts(check: Check) -> Html:
     return join(tag("h3", check.name), markup.table(["what", "figure"], rows, "figures"))
 
 
-# The page, in the order in which it is read: verdict, what broke, what was promised, what was done, what was observed.
-# Without JavaScript nothing is missing but the time under the cursor.
+# The whole page: verdict, findings, timeline, checks, faults, statistics. JavaScript is only needed to show the time
+# under the cursor.
 
 
 def render(run: Run) -> str:
-    """The whole document."""
+    """Render the report as an HTML document."""
     title = f"{run.results.verdict}: {run.results.title or 'kv chaos run'}"
     return document(title, draw_verdict(run), *_sections(run), script=_asset("report.js"))
 
 
 def document(title: str, *content: Child, style: str = "", script: str = "") -> str:
-    """One file that needs nothing else: style and script are in it, and its content security policy allows nothing from
-    outside, nor any script or style but these two. `style` is added to that of all reports.
+    """Render a self-contained HTML document with inline style and script.
+
+    Its content security policy allows only this style and script, and no external resources. `style` is appended to the
+    common style sheet.
     """
     style = _asset("report.css") + style
     policy = f"default-src 'none'; style-src '{_hash(style)}'; script-src '{_hash(script)}'; base-uri 'none'"
@@ -385,8 +387,8 @@ def _sections(run: Run) -> list[Html]:
     ]
     if broken:
         shown = [timeline.draw_timeline(run, check, found, number) for number, (check, found) in enumerate(broken, 1)]
-        there = sum(max(check.broken, len(check.findings)) for check in run.results.checks)
-        sections.insert(0, _section("broken", "What broke", *shown, markup.left_out(len(shown), there, "findings")))
+        total = sum(max(check.broken, len(check.findings)) for check in run.results.checks)
+        sections.insert(0, _section("broken", "What broke", *shown, markup.left_out(len(shown), total, "findings")))
     return sections
 
 
@@ -411,7 +413,7 @@ def _again(run: Run) -> list[Html]:
 
 
 def _whole(command: str) -> Html:
-    """A command in pieces that are not cut: half a command cannot be run."""
+    """Render a command in chunks that are too short to be truncated, so that it stays runnable."""
     size = limits.REPORT_TEXT_CHARS_MAX
     return join(*(command[at : at + size] for at in range(0, len(command), size)))
 

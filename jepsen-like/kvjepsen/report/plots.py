@@ -1,4 +1,4 @@
-"""Pictures over the time of a run: latency and throughput, with the faults shaded behind them."""
+"""Plots of latency and throughput over a run, with the faults shaded in the background."""
 
 import math
 from collections.abc import Callable, Iterable, Sequence
@@ -10,7 +10,7 @@ from kvjepsen.report import markup
 from kvjepsen.report.markup import Html, join, tag
 from kvjepsen.report.results import Injected, Run
 
-# The axes of the pictures: time from left to right, the same for all of them, and values from bottom to top.
+# The axes: time runs from left to right, the same in all plots, and values from bottom to top.
 
 WIDTH: Final = 1080.0
 LEFT: Final = 64.0
@@ -20,23 +20,23 @@ _STEPS_S: Final = (0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1_200,
 
 
 class TimeAxis(NamedTuple):
-    """Nanoseconds of the run's clock to pixels. What lies outside is drawn at the edge."""
+    """Maps nanoseconds on the run's clock to pixels. Times out of range are clamped to the edge."""
 
     start_ns: int
     end_ns: int
 
     @classmethod
     def of(cls, run: Run) -> "TimeAxis":
-        """The whole run."""
+        """Return an axis that spans the whole run."""
         return cls(run.start_ns, run.end_ns)
 
     def x(self, t_ns: int) -> float:
-        """Where a moment is."""
+        """Return the x coordinate of a time."""
         share = (t_ns - self.start_ns) / (self.end_ns - self.start_ns)
         return LEFT + min(1.0, max(0.0, share)) * (RIGHT - LEFT)
 
     def draw(self, top: float, bottom: float) -> Html:
-        """Lines from `top` to `bottom`, and the seconds below them."""
+        """Draw grid lines from `top` to `bottom`, with time labels below."""
         whole_s = (self.end_ns - self.start_ns) / 1e9
         step = next((step for step in _STEPS_S if whole_s / step <= _TICKS_MAX), whole_s / _TICKS_MAX)
         drawn = []
@@ -48,7 +48,7 @@ class TimeAxis(NamedTuple):
 
 
 class Values(NamedTuple):
-    """Values to pixels, `low` at `bottom` and `high` at `top`; logarithmic or not."""
+    """Maps values to pixels, `low` at `bottom` and `high` at `top`, linearly or logarithmically."""
 
     low: float
     high: float
@@ -57,7 +57,7 @@ class Values(NamedTuple):
     logarithmic: bool = False
 
     def y(self, value: float) -> float:
-        """Where a value is; what lies outside is drawn at the edge."""
+        """Return the y coordinate of a value, clamped to the edge."""
         low, high, at = self.low, self.high, value
         if self.logarithmic:
             low, high, at = math.log10(low), math.log10(high), math.log10(max(value, low))
@@ -65,7 +65,7 @@ class Values(NamedTuple):
         return self.bottom - min(1.0, max(0.0, share)) * (self.bottom - self.top)
 
     def draw(self, ticks: list[tuple[float, str]]) -> Html:
-        """A line and a label for each tick."""
+        """Draw a grid line and a label for each tick."""
         drawn = []
         for value, label in ticks:
             y = self.y(value)
@@ -75,7 +75,7 @@ class Values(NamedTuple):
 
 
 def round_up(value: float) -> float:
-    """The next of 1, 2, 5, 10, 20, 50 and so on: a scale that ends on a number that one can read."""
+    """Round up to 1, 2, 5, 10, 20, 50 and so on, so that a scale ends on a round number."""
     if value <= 1:
         return 1.0
     power = 10.0 ** math.floor(math.log10(value))
@@ -83,7 +83,7 @@ def round_up(value: float) -> float:
 
 
 def picture(name: str, height: float, *drawn: Html | None, timed: TimeAxis | None = None) -> Html:
-    """An SVG that is as wide as the page. `timed` lets the cursor tell the time in it."""
+    """Render a full-width SVG. With `timed`, the page shows the time under the cursor."""
     svg = tag(
         "svg",
         *drawn,
@@ -103,7 +103,7 @@ def _clock(at_s: float, step: float) -> str:
     return f"{at_s:.1f} s" if step < 1 else f"{at_s:.0f} s"
 
 
-# The faults in the pictures: shaded behind what happened meanwhile, and named in a strip above the first picture.
+# Faults in the plots: shaded in the background, and named in a strip above the first plot.
 
 _LANES_MAX: Final = 6
 LANE: Final = 18.0
@@ -112,15 +112,15 @@ _NARROWEST: Final = 2.0
 
 
 def shade(run: Run, x: Callable[[int], float], top: float, bottom: float) -> Html:
-    """The times at which at least one fault was there. Overlaps are one, so that nothing grows darker."""
+    """Shade the times when a fault was active. Overlapping faults are merged, so the shade is uniform."""
     path = []
-    for left, right in _united(_extent(run, fault, x) for fault in run.results.faults):
+    for left, right in _merged(_extent(run, fault, x) for fault in run.results.faults):
         path.append(f"M{left:.1f} {top:.1f}H{right:.1f}V{bottom:.1f}H{left:.1f}Z")
     return tag("path", d=Html("".join(path)), class_="shade")
 
 
 def strip(run: Run, x: Callable[[int], float], top: float, faults: Iterable[Injected]) -> tuple[Html, float]:
-    """A bar for each fault, its name in it or beside it, below one another where they overlap; and where that ends."""
+    """Draw a labelled bar for each fault, stacking those that overlap. Return the markup and its bottom y."""
     lanes: list[float] = []
     drawn: list[Html] = []
     hidden = 0
@@ -149,7 +149,7 @@ def strip(run: Run, x: Callable[[int], float], top: float, faults: Iterable[Inje
 
 
 def phases(run: Run, x: Callable[[int], float], top: float) -> Html:
-    """The parts of the run, as a ruler with names."""
+    """Draw the phases of the run as a labelled ruler."""
     drawn = []
     for phase in run.results.phases[: limits.REPORT_ROWS_MAX]:
         left, right = x(phase.from_ns), x(run.end_of(phase))
@@ -165,14 +165,14 @@ def _extent(run: Run, fault: Injected, x: Callable[[int], float]) -> tuple[float
     return left, max(left + _NARROWEST, x(run.end_of(fault)))
 
 
-def _united(extents: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
-    united: list[tuple[float, float]] = []
+def _merged(extents: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
+    merged: list[tuple[float, float]] = []
     for left, right in sorted(extents):
-        if united and left <= united[-1][1] + 0.5:
-            united[-1] = (united[-1][0], max(right, united[-1][1]))
+        if merged and left <= merged[-1][1] + 0.5:
+            merged[-1] = (merged[-1][0], max(right, merged[-1][1]))
         else:
-            united.append((left, right))
-    return united
+            merged.append((left, right))
+    return merged
 
 
 def _label(fault: Injected) -> str:
@@ -191,7 +191,7 @@ def _bar(fault: Injected, label: str, extent: tuple[float, float], y: float, pla
     )
 
 
-# How long each answer took: a mark for each operation, its colour and shape by how it ended, over time.
+# The latency plot: one mark per operation over time, with colour and shape by outcome.
 
 OUTCOMES: Final[dict[Outcome, str]] = {
     "ok": "answered: it took effect",
@@ -208,14 +208,14 @@ _CELL: Final = 1.5
 
 
 class Point(NamedTuple):
-    """An operation in the picture."""
+    """The position of an operation in the plot."""
 
     x: float
     y: float
 
 
 def draw_latency(run: Run) -> Html:
-    """The scatter, with the faults named above it."""
+    """Render the latency scatter plot, with the faults named above it."""
     timed = [(op, latency_ms(op)) for op in run.history.operations]
     known = [(op, took) for op, took in timed if took is not None]
     if not known:
@@ -239,20 +239,20 @@ def draw_latency(run: Run) -> Html:
         phases(run, axis.x, scale.bottom + 22),
         timed=axis,
     )
-    silent = len(timed) - len(known)
+    unanswered = len(timed) - len(known)
     last = sum(op.client == FINAL for op, _ in known)
-    return join(svg, legend(), _remark(shown, len(known), last, silent))
+    return join(svg, legend(), _remark(shown, len(known), last, unanswered))
 
 
 def latency_ms(op: Operation) -> float | None:
-    """From the request to its answer; None if none came."""
+    """Return the time from request to response, or None if there was no response."""
     if op.t_ns is None or op.answered_ns is None:
         return None
     return (op.answered_ns - op.t_ns) / 1e6
 
 
 def legend() -> Html:
-    """What the marks mean. The shapes tell it too, for those who see colours differently."""
+    """Render the legend. Outcomes differ in shape as well as colour, for colour-blind readers."""
     return tag("p", *(_meaning(outcome, meaning) for outcome, meaning in OUTCOMES.items()), class_="legend")
 
 
@@ -268,8 +268,10 @@ def _scale(latencies: Sequence[float], top: float) -> Values:
 
 
 def _thin(marks: dict[Outcome, list[Point]]) -> tuple[dict[Outcome, list[Point]], int]:
-    """At most REPORT_POINTS_MAX marks, and how many. Marks on top of each other become one; if that is not enough,
-    every n-th goes in, and the rare outcomes are thinned last."""
+    """Reduce the marks to at most REPORT_POINTS_MAX, and return them with their number.
+
+    Overlapping marks are merged. If that is not enough, only every n-th is kept, and rare outcomes are thinned last.
+    """
     kept: dict[Outcome, list[Point]] = {}
     room = limits.REPORT_POINTS_MAX
     distinct = {outcome: _distinct(points) for outcome, points in marks.items()}
@@ -278,7 +280,7 @@ def _thin(marks: dict[Outcome, list[Point]]) -> tuple[dict[Outcome, list[Point]]
         step = -(-len(points) // max(1, room // left))
         kept[outcome] = points[:: max(1, step)]
         room -= len(kept[outcome])
-    # The many are drawn first, so that they do not cover the few.
+    # Frequent outcomes are drawn first, so that they do not cover the rare ones.
     return {outcome: kept[outcome] for outcome in OUTCOMES}, sum(map(len, kept.values()))
 
 
@@ -293,13 +295,13 @@ def _marks(outcome: Outcome, points: Sequence[Point]) -> Html:
 
 
 def _remark(shown: int, answered: int, last: int, silent: int) -> Html:
-    them = markup.count(answered, "answered operation") + (
+    operations_text = markup.count(answered, "answered operation") + (
         f" ({last:,} of them the last look at every key)" if last else ""
     )
     drawn = (
-        f"All {them} are drawn."
+        f"All {operations_text} are drawn."
         if shown == answered
-        else f"{shown:,} marks stand for {them}: those that would cover each "
+        else f"{shown:,} marks stand for {operations_text}: those that would cover each "
         "other are one, and of the most frequent outcomes only every n-th is drawn where too many are left. The next "
         "picture has the true shares."
     )
@@ -307,14 +309,14 @@ def _remark(shown: int, answered: int, last: int, silent: int) -> Html:
     return markup.note(drawn, never, " Grey: at least one fault was active.")
 
 
-# How many operations were answered in each second, by how they ended, stacked.
+# The throughput plot: responses per second, stacked by outcome.
 
 _THROUGHPUT_TOP: Final = 10.0
 _BOTTOM: Final = 170.0
 
 
 def draw_throughput(run: Run) -> Html:
-    """The rates, with the faults behind them."""
+    """Render the throughput plot, with the faults shaded behind it."""
     axis = TimeAxis.of(run)
     width_s = _bucket_s((axis.end_ns - axis.start_ns) / 1e9)
     buckets = _count(run, axis, width_s)
@@ -360,6 +362,8 @@ def _layer(
     if list(below) == list(above):
         return None
     edges = [axis.x(axis.start_ns + round(at * width_s * 1e9)) for at in range(len(above) + 1)]
-    there = "".join(f"L{edges[at]:.1f} {scale.y(v):.1f}H{edges[at + 1]:.1f}" for at, v in enumerate(above))
-    back = "".join(f"L{edges[at + 1]:.1f} {scale.y(below[at]):.1f}H{edges[at]:.1f}" for at in range(len(below))[::-1])
-    return tag("path", d=Html(f"M{there[1:]}{back}Z"), class_=f"area {outcome}")
+    upper_edge = "".join(f"L{edges[at]:.1f} {scale.y(v):.1f}H{edges[at + 1]:.1f}" for at, v in enumerate(above))
+    lower_edge = "".join(
+        f"L{edges[at + 1]:.1f} {scale.y(below[at]):.1f}H{edges[at]:.1f}" for at in range(len(below))[::-1]
+    )
+    return tag("path", d=Html(f"M{upper_edge[1:]}{lower_edge}Z"), class_=f"area {outcome}")

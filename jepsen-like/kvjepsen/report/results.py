@@ -1,4 +1,4 @@
-"""What a run leaves behind, and how the report reads it."""
+"""The schema of a run's results, and how the report reads a run's directory."""
 
 from dataclasses import dataclass
 from functools import cached_property
@@ -12,9 +12,9 @@ from kvjepsen.formats import BadHistory, read_history
 from kvjepsen.records import History, Operation
 from kvstore.errors import LocalError
 
-# `results.json`: what a run was, what was done to the cluster, what each check says. Written by the runner.
+# `results.json`, written by the runner: the run's parameters, its faults and the result of each check.
 #
-# Times are nanoseconds of the clock of the history. Fields that a later version adds are passed over.
+# Times are nanoseconds on the history's clock. Unknown fields, such as those of a later version, are ignored.
 
 VERSION: Final = 1
 RESULTS: Final = "results.json"
@@ -24,13 +24,13 @@ CheckVerdict = Literal["valid", "invalid", "unknown"]
 
 
 class BadResults(LocalError):
-    """Results that cannot be read: says which file, and what is wrong with it."""
+    """A results file cannot be read. The message gives the file and the reason."""
 
     exit_code: ClassVar[int] = 7
 
 
 class Capability(msgspec.Struct):
-    """Something that a fault needs of the machine, and why it is not there."""
+    """A capability of the machine that faults need and, if it is unavailable, the reason."""
 
     name: str
     available: bool
@@ -46,7 +46,7 @@ class Phase(msgspec.Struct):
 
 
 class Counts(msgspec.Struct):
-    """How operations ended."""
+    """Counts of operations by outcome."""
 
     ok: int = 0
     fail: int = 0
@@ -54,14 +54,14 @@ class Counts(msgspec.Struct):
 
 
 class Operations(Counts):
-    """The same for the whole run, for each workload, and how many succeeded in each phase."""
+    """Outcome counts for the whole run and by workload, and successes by phase."""
 
     by_workload: dict[str, Counts] = {}
     ok_by_phase: dict[str, int] = {}
 
 
 class Injected(msgspec.Struct):
-    """A fault that was injected, and what was seen of it. `to_ns` is None if it was never taken back."""
+    """An injected fault and its observed effects. `to_ns` is None if it was never healed."""
 
     fault: str
     from_ns: int
@@ -80,7 +80,7 @@ class Skipped(msgspec.Struct):
 
 
 class Found(msgspec.Struct):
-    """One broken promise; `ops` are the numbers (`i`) of the lines of the history that show it."""
+    """One violation. `ops` are the indices (`i`) of the history lines that prove it."""
 
     kind: str
     problem: str
@@ -89,7 +89,7 @@ class Found(msgspec.Struct):
 
 
 class Check(msgspec.Struct):
-    """What one checker says about one workload, or about the whole run (`workload` is None)."""
+    """One checker's result for one workload, or for the whole run if `workload` is None."""
 
     check: str
     verdict: CheckVerdict
@@ -101,7 +101,7 @@ class Check(msgspec.Struct):
 
     @property
     def name(self) -> str:
-        """Workload and check, as they are called everywhere on the page."""
+        """The display name: workload and check."""
         return self.check if self.workload is None else f"{self.workload}: {self.check}"
 
 
@@ -134,13 +134,13 @@ class Results(msgspec.Struct):
 
 
 def read_results(path: Path) -> Results:
-    """The results in a file. Raises BadResults, also when it cannot be read at all."""
+    """Read a results file. Raises BadResults if it is invalid or unreadable."""
     try:
         if path.stat().st_size > limits.RESULTS_BYTES_MAX:
             raise BadResults(f"{path}: more than {limits.RESULTS_BYTES_MAX:,} bytes")
         results = msgspec.json.decode(path.read_bytes(), type=Results)
-    except OSError as failed:
-        raise BadResults(f"{path}: {failed.strerror or failed}") from failed
+    except OSError as error:
+        raise BadResults(f"{path}: {error.strerror or error}") from error
     except (msgspec.DecodeError, UnicodeDecodeError) as wrong:
         raise BadResults(f"{path}: {wrong}") from wrong
     if results.version != VERSION:
@@ -148,14 +148,14 @@ def read_results(path: Path) -> Results:
     return results
 
 
-# A run as the report sees it: results and history read from its directory, and where its time begins and ends.
+# A run as the report sees it: the results and history from its directory, and its time span.
 
 HISTORY: Final = "history.jsonl"
 
 
 @dataclass(frozen=True)
 class Run:
-    """`unread` says why there is no history, if there is none; the report then has what the results tell."""
+    """A run's results and history. If the history cannot be read, `unread` says why, and only the results are shown."""
 
     results: Results
     history: History
@@ -163,21 +163,21 @@ class Run:
 
     @cached_property
     def start_ns(self) -> int:
-        """The moment that is 0 on the page."""
+        """The time shown as 0 on the page."""
         return min(self._moments, default=0)
 
     @cached_property
     def end_ns(self) -> int:
-        """The end of the last thing that happened, at least a millisecond later."""
+        """The time of the last event, and at least a millisecond after `start_ns`."""
         return max([*self._moments, self.start_ns + 1_000_000])
 
     def end_of(self, what: Injected | Phase) -> int:
-        """When it ended; a fault that was never taken back lasts until the end."""
+        """Return when a fault or phase ended. A fault that was never healed lasts until the end of the run."""
         return self.end_ns if what.to_ns is None else max(what.from_ns, what.to_ns)
 
     @cached_property
     def by_line(self) -> dict[int, Operation]:
-        """Operations by the number that names them."""
+        """Operations by the index (`i`) of their invocation."""
         return {op.i: op for op in self.history.operations}
 
     @cached_property
@@ -192,9 +192,9 @@ class Run:
 
 
 def read_run(directory: Path) -> Run:
-    """The run in a directory. Raises BadResults; a history that cannot be read is a note in the report."""
+    """Read the run in a directory. Raises BadResults; an unreadable history only becomes a note in the report."""
     results = read_results(directory / RESULTS)
     try:
         return Run(results, read_history(directory / HISTORY))
-    except BadHistory as unread:
-        return Run(results, History(), str(unread))
+    except BadHistory as error:
+        return Run(results, History(), str(error))

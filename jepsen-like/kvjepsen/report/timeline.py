@@ -1,4 +1,4 @@
-"""Pictures of what happened: the operations around a broken promise, and what the nodes said of themselves."""
+"""Timelines: the operations around a violation, and the self-reported state of the nodes."""
 
 import bisect
 import math
@@ -14,7 +14,7 @@ from kvjepsen.report.markup import Html, join, tag
 from kvjepsen.report.plots import LEFT, RIGHT, TimeAxis, picture
 from kvjepsen.report.results import Check, Found, Run
 
-# Which operations show why a promise is called broken: those that the checker names, and those around them. Pure.
+# Selects the operations to show for a finding: its witness, and the operations around it. Pure.
 
 _AROUND_SHARE: Final = 0.15
 _AROUND_NS_MIN: Final = 5_000_000
@@ -34,12 +34,12 @@ class Window:
 
     @property
     def operations(self) -> list[Operation]:
-        """All that is drawn, in the order of their invocation."""
+        """All operations to draw, in invocation order."""
         return sorted([*self.named, *self.around], key=lambda op: op.i)
 
 
 def window(run: Run, found: Found) -> Window:
-    """The failing window of one finding; empty if the history has nothing of it."""
+    """Return the operations to show for one finding; empty if the history has none of them."""
     numbers = set(found.ops)
     named = [run.by_line[i] for i in sorted(numbers) if i in run.by_line]
     observations = [observation for observation in run.history.observations if observation.i in numbers]
@@ -57,9 +57,9 @@ def window(run: Run, found: Found) -> Window:
 
 
 class Stretched:
-    """Time from left to right by moments: order and overlap are exact, quiet stretches are shortened.
+    """A non-linear time axis: order and overlap are exact, but quiet periods are compressed.
 
-    A witness may be a write of a millisecond and a read a minute later; on a plain scale nothing could be seen of them.
+    A witness may be a one-millisecond write and a read a minute later, which a linear scale would not show.
     """
 
     def __init__(self, moments: Iterable[int], left: float, right: float = RIGHT) -> None:
@@ -71,7 +71,7 @@ class Stretched:
         self._xs = [left + unit * width for width in widths]
 
     def x(self, t_ns: int) -> float:
-        """Where a moment is; between two of those given, in proportion. Outside, the edge."""
+        """Return the x coordinate of a time, interpolating between the given moments and clamping at the edges."""
         at = bisect.bisect_left(self._moments, t_ns)
         if at == 0 or at == len(self._moments):
             return self._xs[min(at, len(self._moments) - 1)]
@@ -80,7 +80,7 @@ class Stretched:
         return self._xs[at - 1] + share * (self._xs[at] - self._xs[at - 1])
 
     def ticks(self, apart: float) -> list[int]:
-        """Some of the moments, at least so many pixels apart."""
+        """Return moments to label, at least `apart` pixels from each other."""
         kept: list[int] = []
         for moment, x in zip(self._moments, self._xs, strict=True):
             if not kept or x - self.x(kept[-1]) >= apart:
@@ -89,7 +89,7 @@ class Stretched:
 
 
 def moments(operations: Iterable[Operation]) -> list[int]:
-    """When operations began and were answered."""
+    """Return the invocation and response times of the operations."""
     return [ns for op in operations for ns in (op.t_ns, op.answered_ns) if ns is not None]
 
 
@@ -106,22 +106,22 @@ def _overlaps(op: Operation, low: int, high: int) -> bool:
 
 
 def _distance(op: Operation, anchors: Sequence[int]) -> int:
-    """How many events lie between its beginning and the nearest event that is named."""
+    """Return the number of events between the operation's invocation and the nearest event of the witness."""
     at = bisect.bisect_left(anchors, op.i)
     return min(abs(op.i - anchor) for anchor in anchors[max(0, at - 1) : at + 1])
 
 
 def _ends(operations: Sequence[Operation], most: int) -> list[Operation]:
-    """The first and the last ones, if there are too many: a witness begins and ends with what matters."""
+    """Keep at most `most` operations, from the start and the end, which are what matters in a witness."""
     if len(operations) <= most:
         return list(operations)
     return [*operations[: most // 2], *operations[len(operations) - most // 2 :]]
 
 
-# The failing window as a picture: for each key a group, for each client a lane, for each operation a bar in time.
+# The timeline of a finding: a group per key, a lane per client, and a bar per operation.
 #
-# What the checker names stands out; the rest is what happened around it. Faults are behind. The same operations are in
-# a table below, for those who want to read rather than look.
+# The witness is highlighted, the surrounding operations are pale, and faults are shaded behind. A table below lists the
+# witness's operations too.
 
 _LEFT: Final = 96.0
 _ROW: Final = 20.0
@@ -132,7 +132,7 @@ _LANES_TOP: Final = 8.0
 
 
 class Placed(NamedTuple):
-    """A bar, its text, and what both take up in their row."""
+    """An operation's bar and label, and the horizontal extent of both."""
 
     op: Operation
     left: float
@@ -144,7 +144,7 @@ class Placed(NamedTuple):
 
 
 def draw_timeline(run: Run, check: Check, found: Found, number: int) -> Html:
-    """One finding: what is wrong, the picture, the table."""
+    """Render one finding: its description, timeline and table."""
     seen = window(run, found)
     parts = [
         tag("h3", f"{number}. {found.problem}"),
@@ -161,7 +161,7 @@ def draw_timeline(run: Run, check: Check, found: Found, number: int) -> Html:
 
 def _picture(run: Run, seen: Window) -> Html:
     all_moments = moments(seen.operations)
-    # Room at both ends: an operation of unknown outcome goes on beyond the last answer.
+    # Leave room at both ends: an operation with unknown outcome extends past the last response.
     low, high = min(all_moments), max(all_moments)
     scale = Stretched([*all_moments, low - 1_000_000, high + 1_000_000], _LEFT)
     faults = [fault for fault in run.results.faults if fault.from_ns <= high and run.end_of(fault) >= low]
@@ -186,7 +186,7 @@ def _picture(run: Run, seen: Window) -> Html:
 
 
 def _clients(operations: Iterable[Operation], named: set[int]) -> list[int | str]:
-    """Clients in the order of their first operation, those with one that is named before the others."""
+    """Return the clients in order of their first operation, those in the witness first."""
     ordered = sorted(operations, key=lambda op: (op.i not in named, op.i))
     return list(dict.fromkeys(op.session for op in ordered))
 
@@ -194,7 +194,7 @@ def _clients(operations: Iterable[Operation], named: set[int]) -> list[int | str
 def _lane(
     client: int | str, operations: Sequence[Operation], scale: Stretched, top: float, named: set[int]
 ) -> tuple[Html, float]:
-    """The operations of one client, in more than one row where their texts would cover each other."""
+    """Draw one client's operations, using extra rows where labels would overlap."""
     rows: list[float] = []
     line = tag("path", d=Html(f"M4 {top:.1f}H{RIGHT:.0f}"), class_="grid")
     drawn = [line, tag("text", _client_name(client), x=_LEFT - 10, y=top + 14, class_="label end")]
@@ -223,7 +223,7 @@ def _bar(placed: Placed, y: float, *, known: bool) -> Html:
     op, middle = placed.op, y + _ROW / 2
     tail = None
     if op.outcome == "info":
-        # Nobody knows when it took effect, if ever: it goes on to the end.
+        # It may take effect at any later time, so its line extends to the right edge.
         line = Html(f"M{placed.right:.1f} {middle:.1f}H{RIGHT:.0f}")
         tail = tag("path", d=line, class_="tail info")
     anchor = placed.left - 4 if placed.before else placed.right + 4
@@ -292,10 +292,10 @@ def _exact(run: Run, moment: int | None) -> str:
     return "never" if moment is None else f"{(moment - run.start_ns) / 1e9:.4f} s"
 
 
-# What the nodes said of themselves, over the time of the run: who led, in which term, which nodes answered.
+# The nodes' self-reported state over the run: the leader, the term, and which nodes responded.
 #
-# Each node is polled, and its status is recorded when it changes: so it holds until its next line.
-# Under each node are the faults that were aimed at it.
+# A node's status is recorded only when it changes, so each observation holds until the node's next one. The faults that
+# hit a node are drawn below it.
 
 STATES: Final = {
     "leader": "leader",
@@ -312,7 +312,7 @@ _TRACK_NARROWEST: Final = 0.5
 
 
 class Segment(NamedTuple):
-    """A time in which one thing was so."""
+    """An interval during which a state held."""
 
     from_ns: int
     to_ns: int
@@ -349,7 +349,7 @@ def draw_tracks(run: Run) -> Html:
 
 
 def _by_node(run: Run, observations: Iterable[Observation]) -> dict[str, list[Segment]]:
-    """The state of each node, those of the results first."""
+    """Return each node's state segments, with the nodes named in the results first."""
     observed: dict[str, list[Observation]] = {node: [] for node in run.results.nodes}
     for observation in observations:
         if "role" in observation.view and observation.t_ns is not None:
@@ -369,7 +369,7 @@ def _state(role: object) -> str:
 
 
 def _leaders(run: Run, observations: Iterable[Observation]) -> list[Segment]:
-    """Of the nodes that say they lead, the one in the highest term."""
+    """Return the leader over time: the node with the highest term among those that report being leader."""
     leading: dict[str, int] = {}
     changes: list[tuple[int, str]] = []
     for observation in observations:
@@ -395,20 +395,20 @@ def _terms(run: Run, observations: Iterable[Observation]) -> list[Segment]:
 
 
 def _spans(changes: Sequence[tuple[int, str]], end_ns: int) -> list[Segment]:
-    """From changes to times; equal neighbours are one, and "" is nothing."""
+    """Convert state changes to segments, merging equal neighbours and dropping the state ""."""
     kept = [change for at, change in enumerate(changes) if at == 0 or changes[at - 1][1] != change[1]]
     ends = [*(began for began, _ in kept), end_ns][1:]
     return [Segment(began, end, state) for (began, state), end in zip(kept, ends, strict=True) if state]
 
 
 def _named_lane(name: str, segments: Sequence[Segment], axis: TimeAxis, top: float, class_: str) -> Html:
-    """Segments with what they stand for written into them, as far as there is room."""
+    """Draw a lane of segments, each labelled with its state if the label fits."""
     drawn = [_lane_name(name, top)]
     last = LEFT - 1
     for segment in segments:
         left, right = axis.x(segment.from_ns), axis.x(segment.to_ns)
         if right - last < _TRACK_NARROWEST:
-            continue  # nobody could see it, and thousands of them would only make the page large
+            continue  # too narrow to see, and thousands of these would bloat the page
         last = right
         drawn.append(
             tag(
@@ -430,7 +430,7 @@ def _inside(text: str, left: float, right: float, y: float) -> Html | None:
 
 
 def _node_lane(node: str, segments: Sequence[Segment], axis: TimeAxis, top: float) -> Html:
-    """One path for each state: most compact, also for an hour of flapping."""
+    """Draw a node's lane as one path per state, which stays small even for an hour of flapping."""
     y = top + _BAR / 2
     paths: dict[str, list[str]] = defaultdict(list)
     last: dict[str, float] = {}

@@ -1,7 +1,7 @@
 """Client access to the cluster of a run (TLS and a token, where required), and securing a run's own cluster.
 
-A sealed cluster speaks TLS on every listener, has auth enabled, and encrypts what it keeps. The harness's own questions
-go by the client certificate of the cluster, whose name is a user there; the load goes by a token.
+A sealed cluster uses TLS on every listener, has auth enabled, and encrypts its data at rest. The harness's own requests
+authenticate with the cluster's client certificate, whose name is a user. The workloads use a token.
 """
 
 import base64
@@ -30,7 +30,7 @@ _KEYS_NAME: Final = "keys"
 
 @dataclass(frozen=True)
 class Access:
-    """What a client is given beside its endpoints. Nothing of it is ever shown."""
+    """A client's TLS settings and credentials. They are never printed."""
 
     tls: Tls | None = None
     token: str | None = field(default=None, repr=False)
@@ -43,12 +43,12 @@ class Access:
         return AsyncClient(endpoints, tls=self.tls, token=self.token, user=self.user, password=self.password, **more)
 
     def redis(self, address: str, *first: Command) -> RedisClient:
-        """See RedisClient: a connection logs in before it says `first`."""
+        """See RedisClient. Each connection authenticates, then sends the commands in `first`."""
         return RedisClient(address, *self._login(), *first, tls=self.tls)
 
     def etcd(self, address: str) -> "EtcdClient":
         """See EtcdClient."""
-        from kvstore.etcd.client import EtcdClient  # what it needs is optional
+        from kvstore.etcd.client import EtcdClient  # its dependencies are optional
 
         return EtcdClient(address, token=self.token, tls=self.tls)
 
@@ -64,7 +64,7 @@ OPEN: Final = Access()
 
 
 class Seal:
-    """The keys of the disks of a cluster in `home`, made anew unless they are there."""
+    """Creates the encryption key file for the cluster in `home`. The file must not exist yet."""
 
     def __init__(self, home: Path) -> None:
         self._file = home.absolute() / _KEYS_NAME  # nodes run in directories of their own
@@ -76,16 +76,16 @@ class Seal:
 
     @property
     def env(self) -> dict[str, str]:
-        """Settings of the nodes."""
+        """The environment variables that the nodes need."""
         return {"KV_ENCRYPTION_KEY_FILE": str(self._file), "KV_TOKEN_SECONDS": str(limits.TOKEN_S_MAX)}
 
     def forget(self) -> None:
-        """Nobody needs the keys any more."""
+        """Delete the key file."""
         self._file.unlink(missing_ok=True)
 
 
 def secure_cluster(cluster: Cluster) -> Access:
-    """Enable auth; how the load gets in from then on. The cluster's own certificate may do everything, too."""
+    """Enable auth and return the workloads' credentials. The cluster's client certificate also gets full access."""
     password = secrets.token_hex(16)
     with Client(cluster.endpoints, tls=cluster.tls) as client:
         client.enable_auth(password)

@@ -15,18 +15,18 @@ from kvcluster.supervisor import Cluster
 
 
 class Need(StrEnum):
-    """What a fault needs. `Capability.why` says why it is not there."""
+    """A capability that a fault needs. `Capability.why` explains why one is unavailable."""
 
-    PROCESSES = "processes"  # the nodes are ours to stop and start
-    LINKS = "links"  # proxies stand between them
-    ORDERS = "orders"  # they run as kvjepsen.programs.fault_agent
+    PROCESSES = "processes"  # the harness can stop and start the nodes
+    LINKS = "links"  # the nodes are connected through link proxies
+    ORDERS = "orders"  # the nodes run as kvjepsen.programs.fault_agent
     MOUNTS = "mounts"  # file systems in images can be mounted
-    UNSYNCED = "unsynced"  # what is not synced can be lost: with an image, or by nodes that hold it back
+    UNSYNCED = "unsynced"  # unsynced data can be lost, using a disk image or kvjepsen.held_disk
     PACKETS = "packets"  # nftables can drop packets
 
 
 class Capability(NamedTuple):
-    """`why` it is not available; empty if it is."""
+    """Whether a Need is available and, if not, `why`."""
 
     name: Need
     available: bool
@@ -34,19 +34,21 @@ class Capability(NamedTuple):
 
 
 def probe(cluster: Cluster | None, *, obeys: bool = True) -> list[Capability]:
-    """What is there for `cluster`, None for one that is not ours to stop and start. `obeys`: as
-    kvjepsen.programs.fault_agent."""
-    strange = "the cluster was not started by this run" if cluster is None else ""
-    no_links = strange or ("" if cluster is not None and cluster.topology.links else "a cluster of one has no links")
-    no_orders = strange or ("" if obeys else "another program than kv takes no orders")
+    """Return the capabilities for `cluster`, which is None if this run did not start the cluster.
+
+    `obeys` says whether the nodes accept the commands of kvjepsen.programs.fault_agent.
+    """
+    external = "the cluster was not started by this run" if cluster is None else ""
+    no_links = external or ("" if cluster is not None and cluster.topology.links else "a cluster of one has no links")
+    no_orders = external or ("" if obeys else "another program than kv takes no orders")
     mounts = no_mounts()
     reasons = {
-        Need.PROCESSES: strange,
+        Need.PROCESSES: external,
         Need.LINKS: no_links,
         Need.ORDERS: no_orders,
-        Need.MOUNTS: strange or (_instead(mounts) if obeys else mounts),
-        Need.UNSYNCED: strange or (mounts and no_orders),
-        Need.PACKETS: strange or no_nft(),
+        Need.MOUNTS: external or (_instead(mounts) if obeys else mounts),
+        Need.UNSYNCED: external or (mounts and no_orders),
+        Need.PACKETS: external or no_nft(),
     }
     return [Capability(need, not why, why) for need, why in reasons.items()]
 
@@ -56,7 +58,7 @@ def _instead(why: str) -> str:
 
 
 def no_mounts() -> str:
-    """Why no image can be mounted here: it is tried."""
+    """Try to mount a disk image. Return why that is impossible, or "" if it works."""
     if os.geteuid() != 0:
         return "mounting needs root"
     if shutil.which("mkfs.ext4") is None:
@@ -67,13 +69,13 @@ def no_mounts() -> str:
             image.make()
             image.mount(Path(directory))
             image.unmount(Path(directory))
-        except MountFailed as failed:
-            return str(failed)
+        except MountFailed as error:
+            return str(error)
     return ""
 
 
 def no_nft() -> str:
-    """Why packets cannot be dropped: it is tried, at a port that nobody uses."""
+    """Try to drop packets on an unused port. Return why that is impossible, or "" if it works."""
     if os.geteuid() != 0:
         return "nftables needs root"
     if shutil.which("nft") is None:
@@ -82,12 +84,12 @@ def no_nft() -> str:
         loss = Loss([9], 1)
         loss.begin()
         loss.end()
-    except PacketsFailed as failed:
-        return str(failed)
+    except PacketsFailed as error:
+        return str(error)
     return ""
 
 
 def missing(capabilities: list[Capability], needs: frozenset[Need]) -> str:
     """Why a fault with these needs cannot be injected; empty if it can."""
-    there = {capability.name: capability for capability in capabilities}
-    return "; ".join(sorted({there[need].why for need in needs if not there[need].available}))
+    by_need = {capability.name: capability for capability in capabilities}
+    return "; ".join(sorted({by_need[need].why for need in needs if not by_need[need].available}))

@@ -1,8 +1,8 @@
-"""What a run has shown: every check of its workloads and of the whole, whether enough was done, and the verdict.
+"""The verdict of a run, from the checks of its workloads, the cluster-wide checks, and how much it exercised.
 
-failed    a promise was broken, or the cluster did not come back
-unknown   a key could not be judged within the bounds
-vacuous   nothing was broken, but too little was done, or a fault had no effect: it shows nothing
+failed    a check found a violation, or the cluster did not recover
+unknown   the check of some key exceeded its bounds
+vacuous   no violation, but too few operations succeeded or a fault had no effect, so the run proves nothing
 passed    everything else
 """
 
@@ -35,7 +35,7 @@ class Phase(NamedTuple):
 
 
 def checks(history: History, workloads: Sequence[type[Workload]]) -> list[tuple[str | None, Check]]:
-    """What each workload promises, and what holds for all of them together (None)."""
+    """Run all checks. Return (workload name, check) pairs, with None as the name for cluster-wide checks."""
     found: list[tuple[str | None, Check]] = []
     for workload in workloads:
         found += [(workload.name, check) for check in workload.checks(_of(history, workload.name))]
@@ -64,7 +64,7 @@ def _of(history: History, name: str) -> History:
 
 
 def verdict(found: Sequence[tuple[str | None, Check]], doubts: Sequence[str], problem: str | None) -> RunVerdict:
-    """The run's, from everything that is known."""
+    """Return the run's verdict from its checks, the reasons that it is vacuous, and any error that ended it."""
     if problem is not None or any(check.result.verdict is Verdict.INVALID for _, check in found):
         return "failed"
     if any(isinstance(check.result, Linear) and check.result.undecided for _, check in found):
@@ -75,7 +75,7 @@ def verdict(found: Sequence[tuple[str | None, Check]], doubts: Sequence[str], pr
 def too_little(
     history: History, phases: Sequence[Phase], injuries: Sequence[Injury], *, faults_wanted: bool, last_write: bool
 ) -> list[str]:
-    """Why the run shows nothing, one reason a line; empty if it does."""
+    """Return the reasons why the run is vacuous; empty if it is not."""
     doubts = []
     for phase, count in ok_by_phase(history, phases).items():
         if count < OK_PER_PHASE_MIN:
@@ -102,7 +102,7 @@ def ok_by_phase(history: History, phases: Sequence[Phase]) -> dict[str, int]:
 
 
 def operations(history: History) -> dict[str, Any]:
-    """How many, by outcome and workload."""
+    """Count the operations by outcome and by workload."""
     by_workload = {name: Counter({"ok": 0, "fail": 0, "info": 0}) for name in WORKLOADS}
     for op in _clients(history):
         name = (op.key or "").partition("/")[0]
@@ -116,7 +116,7 @@ def operations(history: History) -> dict[str, Any]:
 
 
 def check_json(workload: str | None, check: Check) -> dict[str, Any]:
-    """A check as it stands in results.json."""
+    """Return a check's entry in results.json."""
     result = check.result
     numbers = {field.name: getattr(result, field.name) for field in dataclasses.fields(result)}
     return {

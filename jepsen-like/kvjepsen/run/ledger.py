@@ -1,4 +1,4 @@
-"""The durability ledger: what a cluster acknowledged, how it is noted, and how a cluster is held to it."""
+"""The durability ledger: records the writes that a cluster acknowledged, and audits the cluster against them."""
 
 import asyncio
 import functools
@@ -16,19 +16,19 @@ from kvstore.model.results import Record
 
 P = ParamSpec("P")
 
-# The durability ledger: what a cluster acknowledged, and whether a record read later agrees with it. No I/O.
+# The ledger itself: tracks acknowledged writes, and checks records that are read later. No I/O.
 #
-# Each key has at most one write under way at a time, no value is written twice under one key (unless to repeat a write
-# whose outcome is unknown), and the ledger knows of every write before it is sent. Then a key whose newest acknowledged
-# write got revision r must hold, for ever:
+# It assumes that each key has at most one write in flight, that no value is written twice to a key (except to retry a
+# write with unknown outcome), and that every write is registered before it is sent. Then a key whose newest
+# acknowledged write has revision r must always hold:
 #
-# - exactly that value (or absence, for a delete) with mod_revision r, or
-# - the value of a write whose outcome is unknown, with a mod_revision above r. A write that timed out may still take
-#   effect, also after later ones: its forwarded copy may have been under way.
+# - exactly that value (or nothing, for a delete) with mod_revision r, or
+# - the value of a write with unknown outcome, with a mod_revision above r. A write that timed out may still take
+#   effect, even after later writes, because a forwarded copy may have been in flight.
 #
-# A write that the cluster refused as not applied must never be seen, so it is struck off like one that was never made.
-# While the load runs, the answers alone already convict: no two writes share a revision, and the revisions that one key
-# is given rise. So a lost write is found out even if a later one covers it.
+# A write that the cluster rejected as not applied must never be visible, so the ledger forgets it. The responses are
+# checked too: no two writes share a revision, and each key's revisions increase. This detects a lost write even if a
+# later write overwrites it.
 
 Kind = Literal["lost", "stale", "altered", "invented", "repeated revision", "revision went back", "unreadable"]
 
@@ -36,7 +36,7 @@ ABSENT: Final = b""
 
 
 class Finding(NamedTuple):
-    """One broken promise: its `kind`, its `key`, `where` it was seen (a node and a read level), and what was seen."""
+    """One violation: its `kind`, its `key`, `where` it was seen (a node and a read level), and a description."""
 
     kind: Kind
     key: bytes
@@ -46,7 +46,7 @@ class Finding(NamedTuple):
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Attempt:
-    """A write under way: its key and the SHA-256 of its value (ABSENT for a delete)."""
+    """A write in flight: its key and the SHA-256 of its value (ABSENT for a delete)."""
 
     key: bytes
     sha256: bytes
@@ -67,7 +67,10 @@ class _Entry:
 
 
 class Ledger:
-    """Counts and findings may be read at any time; `findings` holds those that the answers alone gave."""
+    """Tracks writes by key.
+
+    `findings` holds the violations in responses alone; it and the counts are always current.
+    """
 
     def __init__(self) -> None:
         self.acknowledged = 0
@@ -78,7 +81,7 @@ class Ledger:
 
     @property
     def unknown(self) -> int:
-        """Writes neither acknowledged nor refused: their outcome is unknown, or they are under way."""
+        """The number of writes that are neither acknowledged nor rejected: in flight, or with unknown outcome."""
         return sum(len(entry.open) for entry in self._entries.values())
 
     def __len__(self) -> int:
@@ -89,13 +92,13 @@ class Ledger:
         return iter(self._entries)
 
     def attempt(self, key: bytes, value: bytes | None) -> Attempt:
-        """Note a write before it is sent; `value` is None for a delete."""
+        """Register a write before it is sent. `value` is None for a delete."""
         attempt = Attempt(key, digest(value))
         self._entries.setdefault(key, _Entry()).open.append(attempt)
         return attempt
 
     def acknowledge(self, attempt: Attempt, revision: int, level: str) -> None:
-        """The write was acknowledged with `revision`."""
+        """Record that the write was acknowledged with `revision`."""
         entry = self._entries[attempt.key]
         entry.open.remove(attempt)
         before, twin = entry.acknowledged, self._revisions.get(revision)
@@ -110,12 +113,12 @@ class Ledger:
             self.findings.append(Finding("revision went back", attempt.key, "answer", detail))
 
     def refuse(self, attempt: Attempt) -> None:
-        """The write was refused and, as the cluster says, not applied."""
+        """Record that the cluster rejected the write as not applied."""
         self._entries[attempt.key].open.remove(attempt)
         self.refused += 1
 
     def judge(self, key: bytes, record: Record | None, where: str) -> Finding | None:
-        """What is wrong with `record` as the present state of `key`; None if nothing is."""
+        """Check `record` as the current state of `key`. Return the violation, or None."""
         entry = self._entries.get(key)
         if entry is None:
             return None if record is None else Finding("invented", key, where, "nobody ever wrote this key")
@@ -146,7 +149,7 @@ def _describe(known: Acknowledged) -> str:
     return f"acknowledged at {known.level.upper()}: {what} at revision {known.revision}"
 
 
-# Holds a ledger against a cluster: every key of it, read through every node, at the given levels.
+# Audits a cluster against a ledger: reads every key through every node at the given levels.
 
 LEVELS: Final[tuple[LevelName, ...]] = ("quorum", "one")
 
@@ -155,14 +158,17 @@ _PAGE_S_MAX: Final = 30.0
 
 
 class Audit(NamedTuple):
-    """`reads` were made (keys times nodes times levels when all is well), and `findings` are what was wrong."""
+    """The number of reads (normally keys times nodes times levels), and the violations found."""
 
     reads: int
     findings: list[Finding]
 
 
 async def audit(ledger: Ledger, nodes: Mapping[str, str], levels: Sequence[LevelName] = LEVELS) -> Audit:
-    """Reads every key of `ledger` by itself. `nodes` maps names to endpoints; no read is passed on to another node."""
+    """Read each key of `ledger` separately.
+
+    `nodes` maps names to endpoints; a read never fails over to another node.
+    """
     findings: list[Finding] = list(ledger.findings)
     reads = 0
     for name, endpoint in nodes.items():
@@ -181,9 +187,9 @@ async def audit(ledger: Ledger, nodes: Mapping[str, str], levels: Sequence[Level
 async def audit_by_range(
     ledger: Ledger, nodes: Mapping[str, str], prefixes: Iterable[bytes], levels: Sequence[LevelName] = LEVELS
 ) -> Audit:
-    """The same by ranges over `prefixes`, which must cover the ledger's keys; it finds invented keys too.
+    """Like `audit`, with range reads over `prefixes`, which must cover the ledger's keys.
 
-    All nodes are read at the same time.
+    This also finds keys that were never written. All nodes are read concurrently.
     """
     covering = list(prefixes)
     parts = await asyncio.gather(*(_read_ranges(ledger, *node, covering, levels) for node in nodes.items()))
@@ -238,11 +244,11 @@ async def _records(client: AsyncClient, prefixes: list[bytes], level: LevelName)
             yield item
 
 
-# The client library with a ledger behind it: every write is noted before it is sent, and then what became of it.
+# A client that registers every write in a ledger before sending it, and records its outcome afterwards.
 
 
 def _recorded(write: Callable[P, Coroutine[Any, Any, WriteResult]]) -> Callable[P, Coroutine[Any, Any, WriteResult]]:
-    """The same method of a RecordingClient. A delete has no value."""
+    """Wrap a write method of AsyncClient so that it updates the ledger. A delete has no value."""
     signature = inspect.signature(write)
 
     @functools.wraps(write)
@@ -266,9 +272,9 @@ def _recorded(write: Callable[P, Coroutine[Any, Any, WriteResult]]) -> Callable[
 
 
 class RecordingClient(AsyncClient):
-    """An AsyncClient whose writes are in `ledger`.
+    """An AsyncClient that records its writes in `ledger`.
 
-    After each acknowledged write `on_acknowledged` gets the moment it was begun, by the monotonic clock.
+    After each acknowledged write, `on_acknowledged` is called with the write's start time on the monotonic clock.
     """
 
     def __init__(
@@ -304,7 +310,7 @@ class RecordingClient(AsyncClient):
         return results
 
     def note(self, attempt: Attempt, result: WriteResult | KvError | LocalError, begun_s: float) -> None:
-        """What became of a write."""
+        """Record the outcome of a write in the ledger."""
         if isinstance(result, WriteResult):
             assert result.revision is not None, "a write at QUORUM or ALL has a revision"
             self.ledger.acknowledge(attempt, result.revision, result.level.value)

@@ -1,4 +1,4 @@
-"""What a run asks nodes about themselves: state, leader, and whether all hold the same."""
+"""Polls nodes for their state, for the leader, and for convergence."""
 
 import asyncio
 import json
@@ -21,18 +21,18 @@ Progress = Callable[[str], None]
 
 
 def say(line: str) -> None:
-    """Progress for people."""
+    """Print a progress line to stderr."""
     print(line, file=sys.stderr, flush=True)
 
 
-# Asks every node again and again what it says of itself, and writes it into the history when it has changed.
+# Polls every node for its state, and records each change in the history.
 
 _PAUSE_S: Final = 0.2
 _ANSWER_S_MAX: Final = 0.5
 
 
 class Observer:
-    """`nodes`: URLs by name. `views` is what each said last of itself."""
+    """`nodes` maps names to URLs. `views` holds each node's latest self-reported state."""
 
     def __init__(self, nodes: Mapping[str, str], recorder: Recorder, access: Access = OPEN) -> None:
         self._nodes = nodes
@@ -42,12 +42,12 @@ class Observer:
 
     @property
     def leader(self) -> str | None:
-        """Who leads, as far as is known: of those who say so the one with the highest term."""
+        """The node with the highest term among those that report being leader, or None."""
         leading = [(view["term"], name) for name, view in self.views.items() if view.get("role") == "leader"]
         return max(leading)[1] if leading else None
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Until `stop` is set. A node that does not answer keeps nobody waiting but its own turn."""
+        """Poll until `stop` is set. Each node has its own task, so an unresponsive node delays no other."""
         async with asyncio.TaskGroup() as group:
             for name, url in self._nodes.items():
                 group.create_task(self._watch(name, url, stop))
@@ -69,7 +69,7 @@ class Observer:
 
 
 def _view_of(answer: dict[str, Any]) -> dict[str, Any]:
-    """What concerns the node itself."""
+    """Extract the responding node's own state from its cluster document."""
     own = own_member(answer)
     if own is None:
         return {"role": None}
@@ -77,7 +77,7 @@ def _view_of(answer: dict[str, Any]) -> dict[str, Any]:
     return view if own["digest"] is None else {**view, "digest": own["digest"]}
 
 
-# Whether all nodes hold the same: equal digests at an equal applied index.
+# Convergence: all nodes have equal digests at the same applied index.
 
 _POLL_S: Final = 0.05
 
@@ -129,7 +129,7 @@ def _note(view: dict[str, Any], seen: dict[int, dict[str, str]]) -> None:
             raise NotConverged(f"digests differ at index {index}: {values}")
 
 
-# Waiting for a leader, by polling over HTTP, since there is no event to wait for.
+# Waiting for a leader, by polling over HTTP.
 
 CHANGE_S_MAX: Final = 15.0
 _LEADER_POLL_S: Final = 0.02
@@ -140,7 +140,7 @@ class NoChange(LocalError):
 
 
 async def next_leader(client: AsyncClient, among: Iterable[str]) -> str:
-    """Who leads as the nodes of `client` say, as soon as it is one of `among`. Raises NoChange."""
+    """Wait until the nodes of `client` report a leader that is in `among`, and return it. Raises NoChange."""
     names = set(among)
     deadline = time.monotonic() + CHANGE_S_MAX
     while True:
@@ -153,13 +153,13 @@ async def next_leader(client: AsyncClient, among: Iterable[str]) -> str:
         await asyncio.sleep(_LEADER_POLL_S)
 
 
-# Plain HTTP/1.1 over one connection, with nothing that tries again behind one's back. For measurements and races.
+# Plain HTTP/1.1 over one connection, with no hidden retries. For measurements and race tests.
 
 _NO_HEADERS: Mapping[str, str] = {}
 
 
 class Answer(NamedTuple):
-    """`headers` have lower-case names."""
+    """An HTTP response. Header names are in lower case."""
 
     status: int
     headers: dict[str, str]
@@ -171,7 +171,7 @@ class Answer(NamedTuple):
 
 
 class Connection:
-    """To one node's HTTP port; one request at a time."""
+    """An HTTP connection to one node, for one request at a time."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -179,13 +179,13 @@ class Connection:
 
     @classmethod
     async def open(cls, port: int) -> "Connection":
-        """Raises OSError."""
+        """Connect to a local port. Raises OSError."""
         return cls(*await asyncio.open_connection(HOST, port))
 
     async def request(
         self, method: str, target: str, body: bytes = b"", headers: Mapping[str, str] = _NO_HEADERS
     ) -> Answer:
-        """Send a request and wait for its answer. Raises OSError or EOFError when the connection ends before."""
+        """Send a request and return its response. Raises OSError or EOFError if the connection closes first."""
         self.send(method, target, body, headers)
         return await self.answer()
 
@@ -196,7 +196,7 @@ class Connection:
         self._writer.write(head.encode() + body)
 
     async def answer(self) -> Answer:
-        """The next answer."""
+        """Read the next response."""
         head = (await self._reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
         headers = {}
         for line in head[1:-2]:
@@ -206,21 +206,21 @@ class Connection:
         return Answer(int(head[0].split()[1]), headers, body)
 
     def close(self) -> None:
-        """End it."""
+        """Close the connection."""
         self._writer.close()
 
 
-# Blocking calls in a thread that are never left behind: a thread cannot be cancelled.
+# Blocking calls in a thread that never outlive their caller.
 #
-# Whoever is cancelled while it waits for one goes on waiting, and is cancelled then. Else what is stopped afterwards, a
-# cluster, would be started again behind one's back by the thread.
+# A thread cannot be cancelled, so a cancelled caller first waits for the call to finish. Otherwise the thread could
+# restart a cluster that the caller's cleanup has just stopped.
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
 async def in_thread(call: Callable[P, T], *arguments: P.args, **named: P.kwargs) -> T:
-    """Like asyncio.to_thread, but the call has ended when this ends, in whatever way."""
+    """Like asyncio.to_thread, but waits for the call to finish even if cancelled."""
     task = asyncio.ensure_future(asyncio.to_thread(call, *arguments, **named))
     try:
         return await asyncio.shield(task)

@@ -1,4 +1,4 @@
-"""What a run is to do: nodes, workloads, faults, time, seed. From options, or from a scenario's file.
+"""The plan of a run: nodes, workloads, faults, duration and seed. It comes from options or a scenario file.
 
 title = "The leader dies again and again"
 nodes = 5
@@ -45,18 +45,21 @@ DEFAULT_FAULTS: Final = (
 
 
 class BadPlan(LocalError):
-    """A scenario or an option that does not make sense."""
+    """A scenario or an option is invalid."""
 
     exit_code = 2
 
 
 class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`rate_hz` operations a second, over all workloads. `expected`: what the verdict has to be, of a mutant say.
+    """The parameters of a run.
 
-    `held_disks`: power is lost by nodes that hold back what is not synced, also where images could be mounted. `doors`:
-    the protocols that clients use by turns; a workload that knows only some of them uses those. `sealed`: every
-    listener uses TLS, auth is enabled, and the nodes encrypt what they keep. `scenario`: the name it was selected by;
-    empty where none was named. `workers`: of each node.
+    - `rate_hz`: operations per second, over all workloads.
+    - `expected`: the required verdict, for example "failed" for a mutant.
+    - `held_disks`: simulate power loss with kvjepsen.held_disk, even if disk images can be mounted.
+    - `doors`: the protocols that clients use, round-robin. A workload uses those that it supports.
+    - `sealed`: every listener uses TLS, auth is enabled, and the nodes encrypt their data at rest.
+    - `scenario`: the name of the selected scenario, or "".
+    - `workers`: worker processes per node.
     """
 
     title: str = ""
@@ -74,7 +77,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     workers: int = 0
 
     def checked(self) -> "Plan":
-        """Itself. Raises BadPlan."""
+        """Validate the plan and return it. Raises BadPlan."""
         kinds = [part for name in self.faults for part in parts(name)]
         every: tuple[tuple[str, Sequence[str], Collection[str]], ...] = (
             ("workload", self.workloads, WORKLOADS),
@@ -93,10 +96,10 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 raise BadPlan(f"{name}: {why}")
         if not self.workloads or not self.doors:
             raise BadPlan(f"name at least one {'protocol' if self.workloads else 'workload'}")
-        mute = [name for name in self.workloads if name not in speaking(self.workloads, self.doors)]
-        if mute:
+        unsupported = [name for name in self.workloads if name not in speaking(self.workloads, self.doors)]
+        if unsupported:
             able = ", ".join(usable(self.doors, sealed=self.sealed))
-            raise BadPlan(f"{', '.join(mute)}: cannot use the protocol {', '.join(self.doors)}; {able} can")
+            raise BadPlan(f"{', '.join(unsupported)}: cannot use the protocol {', '.join(self.doors)}; {able} can")
         if not self.sealed and (unable := [name for name in self.workloads if WORKLOADS[name].needs_auth]):
             raise BadPlan(f"{', '.join(unable)}: needs auth; add --sealed")
         if not 0 <= self.workers <= store_limits.WORKERS_MAX:
@@ -111,44 +114,44 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def name(self) -> str:
-        """The title, or what is done."""
+        """The title, or else a summary of the plan."""
         counts = (self.nodes, "node"), (len(self.workloads), "workload"), (len(self.faults), "kind")
         phrases = [f"{count} {noun}{'' if count == 1 else 's'}" for count, noun in counts]
         faults = f"{phrases[2]} of faults" if self.faults else "no faults"
         return self.title or f"{phrases[0]}, {phrases[1]}, {faults}"
 
     def command(self, endpoints: Sequence[str] = ()) -> str:
-        """What replays it, on a cluster that runs already if its endpoints are given."""
+        """Return the command line that repeats the run, against an existing cluster if `endpoints` are given."""
         faults = ",".join(self.faults) or "none"
         held = " --held-disks" if self.held_disks else ""
         protocols = "" if self.doors == (HTTP,) else f" --protocol {','.join(self.doors)}"
         sealed = " --sealed" if self.sealed else ""
         workers = f" --workers {self.workers}" if self.workers else ""
-        there = f" --endpoints {shlex.quote(','.join(endpoints))}" if endpoints else ""
+        at_endpoints = f" --endpoints {shlex.quote(','.join(endpoints))}" if endpoints else ""
         return (
             f"kv chaos run --nodes {self.nodes} --workload {','.join(self.workloads)} --nemesis {faults} "
             f"--time {self.seconds:g} --seed {self.seed} --rate {self.rate_hz:g}"
-            f"{held}{protocols}{sealed}{workers}{there}"
+            f"{held}{protocols}{sealed}{workers}{at_endpoints}"
         )
 
 
 def scenario_names() -> list[str]:
-    """Those that come with the harness."""
+    """Return the names of the built-in scenarios."""
     return sorted(path.stem for path in SCENARIOS.glob("*.toml"))
 
 
 def scenario_titles() -> dict[str, str]:
-    """The same, each with the sentence that says what happens in it."""
+    """Return the title of each built-in scenario, by name."""
     return {name: read_scenario(name, {}).title for name in scenario_names()}
 
 
 def is_file(name: str) -> bool:
-    """Whether a scenario of this name is a file of somebody's own."""
+    """Whether `name` is the path of a scenario file rather than a built-in scenario."""
     return name.endswith(".toml")
 
 
 def read_scenario(name: str, over: Mapping[str, Any]) -> Plan:
-    """The scenario of that name, or in that file, with some of its values replaced. Raises BadPlan."""
+    """Read a built-in scenario or a scenario file, with the overrides in `over`. Raises BadPlan."""
     own = is_file(name)
     path = Path(name) if own else SCENARIOS / f"{name}.toml"
     try:
@@ -156,8 +159,8 @@ def read_scenario(name: str, over: Mapping[str, Any]) -> Plan:
     except FileNotFoundError:
         known = "" if own else f"; there are {', '.join(scenario_names())}"
         raise BadPlan(f"there is no {'file' if own else 'scenario'} {name!r}{known}") from None
-    except (OSError, ValueError) as broken:
-        raise BadPlan(f"{path} cannot be read: {broken}") from broken
+    except (OSError, ValueError) as error:
+        raise BadPlan(f"{path} cannot be read: {error}") from error
     try:
         return msgspec.convert({**document, **over, "scenario": path.stem}, Plan).checked()
     except msgspec.ValidationError as wrong:

@@ -1,6 +1,4 @@
-"""Runs against real processes: one from load to verdict, many in one folder, and against a cluster that others have
-started.
-"""
+"""Executes runs against real processes: a single run or a suite, on a new cluster or an existing one."""
 
 import asyncio
 import importlib.util
@@ -41,9 +39,9 @@ from kvstore import __version__
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import Forbidden, KvError, LocalError, Unauthenticated
 
-# Before a run is made against a cluster that others have started: whether anybody is there, and what is to be written.
+# Before a run against an existing cluster: check that it responds, and announce which keys will be written.
 #
-# Nothing is written here. A run whose endpoints are all dead would go on to its end, and show nothing.
+# This writes nothing. Without it, a run against dead endpoints would last its full duration and prove nothing.
 
 LAST_KEY: Final = "chaos/last"
 
@@ -62,9 +60,9 @@ class Silent(NamedTuple):
 
 
 async def greet(nodes: Mapping[str, str], access: Access) -> list[Silent]:
-    """Ask every node (URLs by name) what it knows, within CHAOS_ATTACH_S_MAX seconds; those that do not answer.
+    """Probe every node (URLs by name), and return those that do not respond within CHAOS_ATTACH_S_MAX seconds.
 
-    Raises NobodyThere if none does, and Unauthenticated or Forbidden if one that does lets nobody in.
+    Raises NobodyThere if none responds, and Unauthenticated or Forbidden if one rejects the credentials.
     """
 
     async def probe(url: str) -> Silent | None:
@@ -73,8 +71,8 @@ async def greet(nodes: Mapping[str, str], access: Access) -> list[Silent]:
                 await client.cluster_document()
         except (Unauthenticated, Forbidden):
             raise
-        except (KvError, LocalError) as failed:
-            return Silent(url, failed.detail if isinstance(failed, KvError) else str(failed))
+        except (KvError, LocalError) as error:
+            return Silent(url, error.detail if isinstance(error, KvError) else str(error))
         return None
 
     probes = await asyncio.gather(*map(probe, nodes.values()), return_exceptions=True)
@@ -83,19 +81,19 @@ async def greet(nodes: Mapping[str, str], access: Access) -> list[Silent]:
             raise each
     silent = [each for each in probes if isinstance(each, Silent)]
     if len(silent) == len(nodes):
-        raise NobodyThere(_nobody(silent))
+        raise NobodyThere(_no_response_message(silent))
     return silent
 
 
 def announced(plan: Plan, nodes: Mapping[str, str], silent: Sequence[Silent]) -> list[str]:
-    """What is said before the load begins, a line each."""
+    """Return the lines to print before the load starts."""
     prefixes = ", ".join(f"{name}/" for name in plan.workloads)
     there = f"a cluster that runs already, at {len(nodes)} endpoint{'' if len(nodes) == 1 else 's'}"
     lines = [f"{there}: keys that begin with {prefixes} are written to it, and {LAST_KEY}; they stay there"]
     return lines + [f"{each.url} does not answer: {each.why}" for each in silent]
 
 
-def _nobody(silent: Sequence[Silent]) -> str:
+def _no_response_message(silent: Sequence[Silent]) -> str:
     many = len(silent) > 1
     who = f"none of the {len(silent)} endpoints answers" if many else "the endpoint does not answer"
     why = "; ".join(dict.fromkeys(each.why for each in silent))
@@ -105,17 +103,18 @@ def _nobody(silent: Sequence[Silent]) -> str:
     )
 
 
-# A run against real processes: load, faults in the middle, healing, final reads, checks, a folder with all of it.
+# One run: load, faults, healing, final reads and checks. It writes:
 #
-#     OUT/results.json    what was done, seen and judged
-#     OUT/report.html     the same for people
+#     OUT/results.json    the operation counts, faults, checks and verdict
+#     OUT/report.html     the same as a web page
 #     OUT/history.jsonl   every operation, fault and observation (docs/reference/history-format.md)
-#     OUT/cluster/        data and logs of the nodes, deleted after a pass
+#     OUT/cluster/        the nodes' data and logs, deleted after a pass
 #
-# Phases: `before` (12 % of the time, 2 s at least, calm), `faults`, `after` (as long as `before`, healed), `final`.
+# Phases: `before` (no faults; 12 % of the time, at least 2 s), `faults`, `after` (healed; as long as `before`),
+# `final`.
 
 
-# Small logs and snapshots, so that both happen within seconds.
+# Low thresholds, so that snapshots and log compaction happen within seconds.
 SETTINGS: Final = {"KV_SNAPSHOT_LOG_BYTES": str(1 << 18), "KV_LOG_KEEP_BYTES": str(1 << 16)}
 
 _CALM_SHARE: Final = 0.12
@@ -128,7 +127,7 @@ _LAST_WRITE_S_MAX: Final = 20.0
 
 @dataclass
 class Status:
-    """What goes on now, for whoever looks."""
+    """The current state of a run, for progress displays."""
 
     phase: str = "starting"
     elapsed_s: float = 0.0
@@ -139,12 +138,12 @@ class Status:
     faults: int = 0
     leader: str | None = None
     load_s: float = 0.0
-    """How long there will have been load, as far as can be said; nobody knows how long the final reads take."""
+    """The estimated total duration of the load. It excludes the final reads, whose duration is unknown."""
 
 
 @dataclass
 class _Run:
-    """What a run leaves behind."""
+    """The facts collected during a run, for its results."""
 
     started: datetime
     skipped: list[tuple[str, str]]
@@ -165,7 +164,7 @@ class RunResult:
 
 
 class _Way(NamedTuple):
-    """To the nodes: their URLs by name, how one gets in, and what opens their files."""
+    """How to reach the nodes: their URLs by name, the credentials, and the keys that decrypt their files."""
 
     nodes: dict[str, str]
     access: Access
@@ -184,10 +183,12 @@ def run(
     faults_min: int = 0,
     kv: Path | None = None,
 ) -> RunResult:
-    """Start a cluster in `out`, or take the one behind `endpoints`, which must be all its nodes; and do what the plan
-    says. Raises BadPlan, NotReady, OSError; NobodyThere, Unauthenticated or Forbidden if nothing can be done at
-    `endpoints`. `access`: how one gets in there. `mutant`: a bug to build in. `faults_min`: the load goes on until
-    there were so many. `kv`: the executable of another release, which the nodes run.
+    """Execute `plan` on a new cluster in `out`, or on the existing cluster at `endpoints`, which must list all nodes.
+
+    `access` has the credentials for `endpoints`. `mutant` names a bug to inject. The load continues until at least
+    `faults_min` faults were injected. `kv` is the executable of another release for the nodes to run.
+
+    Raises BadPlan, NotReady or OSError; and NobodyThere, Unauthenticated or Forbidden if `endpoints` are unusable.
     """
     if set(plan.doors) & {REDIS, ETCD} and endpoints:
         raise BadPlan("the Redis and etcd protocols need a cluster that the run starts itself")
@@ -208,9 +209,9 @@ def run(
     obeys = program in (fault_agent.PROGRAM, mutant_server.PROGRAM)
     plan = _with_disks(plan.checked()) if obeys else plan.checked()
     if endpoints:
-        there = _nodes(None, endpoints)
-        plan = msgspec.structs.replace(plan, nodes=len(there))
-        for line in announced(plan, there, asyncio.run(greet(there, access))):
+        existing = _nodes(None, endpoints)
+        plan = msgspec.structs.replace(plan, nodes=len(existing))
+        for line in announced(plan, existing, asyncio.run(greet(existing, access))):
             say(line)
     out.mkdir(parents=True, exist_ok=True)
     cluster: Cluster | None = None
@@ -254,27 +255,27 @@ def run(
 
 
 def _lacking(plan: Plan) -> str | None:
-    """What the plan needs and is not installed."""
+    """Return an error message if the plan needs a package that is not installed."""
     if ETCD in plan.doors and importlib.util.find_spec("grpc") is None:
         return "--protocol etcd needs grpcio, which is optional: pip install grpcio"
     return None
 
 
 def _with_disks(plan: Plan) -> Plan:
-    """The plan, with disks that lose power by themselves if it is to go and no image can be mounted."""
+    """Return the plan with `held_disks` set if it includes power loss and no disk image can be mounted."""
     held = Power.name in plan.faults and bool(capabilities.no_mounts())
     return msgspec.structs.replace(plan, held_disks=plan.held_disks or held)
 
 
 def _nodes(cluster: Cluster | None, endpoints: tuple[str, ...]) -> dict[str, str]:
-    """URLs by name; what others have started goes by its address."""
+    """Return the nodes' URLs by name. The nodes of an existing cluster are named by their addresses."""
     if cluster is None:
         return {endpoint.partition("://")[2]: endpoint for endpoint in endpoints}
     return {node.name: node.http for node in cluster.topology.nodes}
 
 
 def _redis_addresses(cluster: Cluster | None) -> dict[str, str]:
-    """HOST:PORT by name, of the nodes that have one."""
+    """The address of each node's Redis listener."""
     nodes = () if cluster is None else cluster.topology.nodes
     return {node.name: node.redis for node in nodes if node.redis is not None}
 
@@ -296,22 +297,22 @@ async def _conduct(
     faults_min: int,
 ) -> RunResult:
     nodes = way.nodes
-    there = capabilities.probe(cluster, obeys=obeys)
-    faults, skipped = _possible(plan, there, len(nodes))
+    probed = capabilities.probe(cluster, obeys=obeys)
+    faults, skipped = _possible(plan, probed, len(nodes))
     for name, why in skipped:
         say(f"skipped: {name}, because {why}")
     begun = time.monotonic()
-    left = _Run(datetime.now(UTC), skipped, there)
+    outcome = _Run(datetime.now(UTC), skipped, probed)
     with (out / HISTORY).open("wb") as sink:
-        await _Conductor(plan, cluster, way, sink, left, watch, say, faults_min).run(faults)
+        await _Conductor(plan, cluster, way, sink, outcome, watch, say, faults_min).run(faults)
     say("checking")
     history = read_history(out / HISTORY)
     found = judge.checks(history, [WORKLOADS[name] for name in plan.workloads])
     doubts = judge.too_little(
-        history, left.phases, left.injuries, faults_wanted=bool(plan.faults), last_write=left.last_write
+        history, outcome.phases, outcome.injuries, faults_wanted=bool(plan.faults), last_write=outcome.last_write
     )
-    verdict = judge.verdict(found, doubts, left.problem)
-    injected = {injury.fault for injury in left.injuries}
+    verdict = judge.verdict(found, doubts, outcome.problem)
+    injected = {injury.fault for injury in outcome.injuries}
     reached = tuple(name for name in faults if injected.issuperset(parts(name)))
     document = {
         "version": 1,
@@ -326,21 +327,21 @@ async def _conduct(
         "workloads": list(plan.workloads),
         "doors": list(plan.doors),
         "sealed": plan.sealed,
-        "started": left.started.isoformat(timespec="seconds").replace("+00:00", "Z"),
+        "started": outcome.started.isoformat(timespec="seconds").replace("+00:00", "Z"),
         "seconds": round(time.monotonic() - begun, 1),
         "expected": plan.expected,
         "capabilities": [
             {"name": str(capability.name), "available": capability.available, "why": capability.why}
-            for capability in there
+            for capability in probed
         ],
-        "phases": [phase._asdict() for phase in left.phases],
-        "operations": {**judge.operations(history), "ok_by_phase": judge.ok_by_phase(history, left.phases)},
-        "faults": [asdict(injury) for injury in left.injuries],
+        "phases": [phase._asdict() for phase in outcome.phases],
+        "operations": {**judge.operations(history), "ok_by_phase": judge.ok_by_phase(history, outcome.phases)},
+        "faults": [asdict(injury) for injury in outcome.injuries],
         "skipped": [{"fault": name, "why": why} for name, why in skipped],
         "not_reached": [name for name in faults if name not in reached],
         "checks": [judge.check_json(workload, check) for workload, check in found],
         "vacuous": doubts,
-        "problem": left.problem,
+        "problem": outcome.problem,
     }
     (out / RESULTS).write_text(json.dumps(document, indent=1) + "\n")
     report.write(out)
@@ -377,7 +378,7 @@ def _impossible(fault: Fault, plan: Plan, there: list[Capability], nodes: int) -
 
 
 class _Conductor:
-    """Who does what when."""
+    """Runs the workloads, the nemesis and the observer through the phases of a run."""
 
     def __init__(
         self,
@@ -421,7 +422,7 @@ class _Conductor:
         async with AsyncExitStack() as stack:
             if faults and self._cluster is not None:
                 field = self._new_field(self._cluster)
-                self._nemesis = Nemesis(field, watch=self._injured, unserved=lambda: self._arena.unserved)
+                self._nemesis = Nemesis(field, watch=self._record_fault, unserved=lambda: self._arena.unserved)
                 self._left.injuries = self._nemesis.injuries
                 self._arena.nodes |= await stack.enter_async_context(self._nemesis.prepared(faults))
                 self._arena.receiver = field.receiver
@@ -461,12 +462,14 @@ class _Conductor:
         await self._phase("before", calm_s, load)
         if self._nemesis is not None:
             enough = asyncio.Event()
-            striking = asyncio.create_task(self._nemesis.run(faults, _CALM_S, enough))
-            await self._phase("faults", self._plan.seconds - 2 * calm_s, [*load, striking])
-            while self._nemesis.done.total() < self._faults_min and not any(task.done() for task in [*load, striking]):
+            nemesis_task = asyncio.create_task(self._nemesis.run(faults, _CALM_S, enough))
+            await self._phase("faults", self._plan.seconds - 2 * calm_s, [*load, nemesis_task])
+            while self._nemesis.done.total() < self._faults_min and not any(
+                task.done() for task in [*load, nemesis_task]
+            ):
                 await asyncio.sleep(_STATUS_S)
             enough.set()
-            await striking
+            await nemesis_task
             last = self._left.phases.pop()
             self._left.phases.append(last._replace(to_ns=time.monotonic_ns()))
         else:
@@ -478,8 +481,10 @@ class _Conductor:
     async def _phase(
         self, name: Literal["before", "faults", "after"], seconds: float, tasks: list["asyncio.Task[None]"]
     ) -> None:
-        """So long, or until one of `tasks` ends, which is an error. A calm phase in which too few operations have
-        succeeded is extended, so that a stall of the machine does not make the run vacuous.
+        """Run a phase for `seconds`, or until one of `tasks` ends, which is an error.
+
+        A phase without faults is extended if too few operations have succeeded, so that a stall of the machine does not
+        make the run vacuous.
         """
         self._status.phase = name
         from_ns = time.monotonic_ns()
@@ -492,11 +497,11 @@ class _Conductor:
         for task in done:
             task.result()
 
-    def _injured(self, injury: Injury) -> None:
-        over = bool(injury.to_ns)
+    def _record_fault(self, injury: Injury) -> None:
+        ended = bool(injury.to_ns)
         what = {"detail": injury.detail, "nodes": injury.nodes, "effects": injury.effects}
-        self._recorder.fault(f"{injury.fault} ends" if over else injury.fault, what, ",".join(injury.nodes))
-        self._status.fault = "" if over else f"{injury.fault} {injury.detail}"
+        self._recorder.fault(f"{injury.fault} ends" if ended else injury.fault, what, ",".join(injury.nodes))
+        self._status.fault = "" if ended else f"{injury.fault} {injury.detail}"
         self._status.faults = len(self._left.injuries)
 
     async def _final(self) -> None:
@@ -518,7 +523,7 @@ class _Conductor:
             status, counts = self._status, self._arena.counts
             status.elapsed_s = time.monotonic() - self._begun
             if status.phase in ("before", "faults"):
-                # Taking back the last fault may take its time; the calm after it is not cut short for that.
+                # Healing the last fault may overrun, and the `after` phase still gets its full time.
                 status.load_s = max(status.load_s, status.elapsed_s + self._calm_s)
             status.ok, status.refused, status.unknown = counts["ok"], counts["refused"], counts["info"]
             status.leader = self._observer.leader
@@ -527,12 +532,12 @@ class _Conductor:
                 await asyncio.wait_for(self._over.wait(), _STATUS_S)
 
 
-# Many runs in one folder: every scenario, as many rounds as wanted, each with seeds of its own.
+# A suite: every scenario for a number of rounds, each round with different seeds. It writes:
 #
 #     OUT/NAME-SEED/      one run, as above
-#     OUT/summary.json    all of them together
+#     OUT/summary.json    totals over all runs
 #
-# A run whose results.json is there is not made again, so what was interrupted goes on where it stopped.
+# A run that already has a results.json is skipped, so an interrupted suite resumes where it stopped.
 
 SUMMARY: Final = "summary.json"
 POWER_LOSSES: Final = ("power",)
@@ -556,7 +561,7 @@ class Summary:
     unexpected: list[str] = field(default_factory=list)
 
     def add(self, name: str, document: dict[str, Any]) -> None:
-        """One more run, by its results.json."""
+        """Add a run, given its results.json."""
         self.runs += 1
         self.seconds += document["seconds"]
         for outcome in ("ok", "fail", "info"):
@@ -573,7 +578,7 @@ class Summary:
             self.unexpected.append(name)
 
     def to_json(self) -> dict[str, Any]:
-        """summary.json."""
+        """Return the contents of summary.json."""
         return {
             "runs": self.runs,
             "seconds": round(self.seconds),
@@ -594,7 +599,7 @@ class Summary:
 
 
 def plans(names: Sequence[str], rounds: int, over: dict[str, Any]) -> Iterator[tuple[str, Plan]]:
-    """Every run with its folder's name; each round has other seeds. Raises BadPlan."""
+    """Yield (folder name, plan) for every run, with different seeds in each round. Raises BadPlan."""
     for turn in range(rounds):
         for name in names:
             plan = read_scenario(name, over)
@@ -610,7 +615,7 @@ def suite(
     watch: Callable[[Status], None] = lambda status: None,
     say: Callable[[str], None] = lambda line: None,
 ) -> Summary:
-    """Make the runs that are not there yet, one after the other; `each` hears of every one, old or new."""
+    """Execute the missing runs in order. `each` is called for every run, including those that already existed."""
     summary = Summary()
     for name, plan in wanted:
         folder = out / name
@@ -620,7 +625,7 @@ def suite(
             say(f"{name} is left out: {lacking}")
             continue
         else:
-            shutil.rmtree(folder, ignore_errors=True)  # what an interrupted run has left
+            shutil.rmtree(folder, ignore_errors=True)  # left over from an interrupted run
             document = run(plan, folder, watch=watch, say=say).document
         summary.add(name, document)
         each(name, document)

@@ -1,7 +1,7 @@
-"""What clients do while the cluster is broken: one workload a file, all of them in `WORKLOADS`.
+"""Workloads: the operations that clients run during faults.
 
-To add one: a class with `work`, which makes one operation and records it, and `checks`, which says what must hold;
-and its name in `kinds.py`.
+One per file, all listed in `WORKLOADS`. To add one, write a class with `work`, which runs and records one operation,
+and `checks`, which checks the history. Then list it in `kinds.py`.
 """
 
 from collections.abc import Iterable, Sequence
@@ -13,7 +13,7 @@ __all__ = ["DOORS", "ETCD", "HTTP", "REDIS", "WORKLOADS", "Arena", "Workload", "
 
 
 def speaking(names: Iterable[str], doors: Sequence[str]) -> tuple[str, ...]:
-    """Those of the workloads that can use at least one of the protocols."""
+    """Return the workloads among `names` that support at least one of the protocols in `doors`."""
     return tuple(name for name in names if set(WORKLOADS[name].speaks) & set(doors))
 
 

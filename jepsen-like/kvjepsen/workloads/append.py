@@ -1,4 +1,4 @@
-"""Lists that only grow: read, then write with one more element on condition that nothing has happened since."""
+"""Append-only lists: read a list, then write it back with one more element if its revision is unchanged."""
 
 import json
 from collections.abc import Iterable
@@ -47,7 +47,7 @@ class Append(Workload):
 
 
 async def _append(worker: Worker, key: bytes, element: int) -> WriteResult:
-    """Again as long as others come between: each attempt that failed has certainly done nothing."""
+    """Append by compare-and-set, retrying on conflict. This is safe because a failed attempt has no effect."""
     for attempt in range(_ATTEMPTS):
         try:
             record = await worker.client.get(key, timeout_s=READ_S_MAX)

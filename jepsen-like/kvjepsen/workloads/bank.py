@@ -35,7 +35,7 @@ class Bank(Workload):
     def __init__(self, arena: Arena, rate_hz: float) -> None:
         super().__init__(arena, rate_hz)
         self._created = False
-        # At which the accounts are known to be there.
+        # Revisions at which the accounts are known to exist.
         self._revisions: deque[int] = deque(maxlen=_REVISIONS_KEPT)
 
     def keys(self) -> Iterable[str]:
@@ -64,15 +64,15 @@ class Bank(Workload):
             read = [await worker.client.get(key, timeout_s=READ_S_MAX) for key in keys]
         except (KvError, LocalError):
             return
-        giver, taker = read
-        if giver is None or taker is None:
+        source, target = read
+        if source is None or target is None:
             return
         amount = worker.rng.randint(1, _AMOUNT_MAX)
-        left = json.loads(giver.value) - amount
+        left = json.loads(source.value) - amount
         if left < 0:
             return
-        compare = [mod_revision(key) == record.mod_revision for key, record in zip(keys, (giver, taker), strict=True)]
-        then = [Put(keys[0], b"%d" % left), Put(keys[1], b"%d" % (json.loads(taker.value) + amount))]
+        compare = [mod_revision(key) == record.mod_revision for key, record in zip(keys, (source, target), strict=True)]
+        then = [Put(keys[0], b"%d" % left), Put(keys[1], b"%d" % (json.loads(target.value) + amount))]
         done = await worker.transact(
             "transfer",
             _BANK,

@@ -1,5 +1,7 @@
-"""Counters. Over HTTP an increment is a put, sent again until its time is over, and the key's version counts. By Redis
-it is an INCR or INCRBY, sent once, and the value counts: each protocol has counters of its own.
+"""Counters, with separate keys for each protocol.
+
+Over HTTP, an increment is a put that is retried until its deadline, and the count is the key's version. Over Redis, it
+is an INCR or INCRBY that is sent once, and the count is the value.
 """
 
 from collections.abc import Iterable

@@ -19,7 +19,7 @@ _POLL_S: Final = 0.2
 
 
 class ExpiringKeys(Workload):
-    """Eight clients that share the keys which have not been seen gone."""
+    """Eight clients that share the keys not yet seen to expire."""
 
     name = "deadline"
     title = "keys live for their time to live, and no longer"

@@ -1,6 +1,6 @@
-"""Workload requests over the etcd protocol: gRPC calls, a connection for each client, and nothing is sent twice.
+"""Workload requests over the etcd protocol (gRPC), with one connection per client and no retries.
 
-Revisions and leases are written into the history as the store counts them, so that both protocols report one order.
+Revisions and leases are recorded in the store's own numbering, so that both protocols report the same order.
 """
 
 import json
@@ -41,7 +41,7 @@ class EtcdRegister:
         self._worker = worker
 
     async def read(self, key: str, level: LevelName, timeout_s: float) -> Seen | None:
-        """At level `one` a serializable read."""
+        """Read the key. Level `one` maps to etcd's serializable read."""
         worker = self._worker
         record = await worker.read(
             key,
@@ -55,7 +55,7 @@ class EtcdRegister:
 
     async def write(self, key: str, value: int, level: LevelName) -> None:
         put = PutRequest(key=key.encode(), value=_encoded(value))
-        # Who wants to know what was there goes another way.
+        # A put that returns the previous value takes a different code path in the server.
         put.prev_kv = self._worker.rng.random() < _PUT_OVER_SHARE
 
         async def send() -> WriteResult:
@@ -74,7 +74,7 @@ class EtcdRegister:
         await self._worker.write("delete", key, None, send, level="quorum")
 
     async def cas(self, key: str, seen: Seen, new: int, level: LevelName) -> None:
-        """On condition that nothing has happened since; a new key on condition that there is none."""
+        """Write `new` if the key's revision is still that of `seen`, or if the key is still absent."""
         revision = seen.revision or 0
         same = Compare(key=key.encode(), target=Compare.MOD, mod_revision=revision and revision + 1)
         put = RequestOp(request_put=PutRequest(key=key.encode(), value=_encoded(new)))
@@ -89,7 +89,7 @@ class EtcdRegister:
 
 
 async def record_of(worker: Worker, key: str, timeout_s: float = READ_S_MAX, *, serializable: bool = False) -> Any:
-    """The record of a key. Raises KvError, LocalError."""
+    """Return the key's record, or None if it is absent. Raises KvError, LocalError."""
     request = RangeRequest(key=key.encode(), serializable=serializable)
     response = await _client(worker).call("Range", request, timeout_s=timeout_s, read=True)
     if not response.kvs:
@@ -99,7 +99,7 @@ async def record_of(worker: Worker, key: str, timeout_s: float = READ_S_MAX, *, 
 
 
 class EtcdLock:
-    """A lock of the service Lock, under a lease that nobody keeps alive."""
+    """A lock from etcd's Lock service, held under a lease that is never renewed."""
 
     def __init__(self, worker: Worker, name: str, ttl_s: float) -> None:
         self._worker = worker
@@ -109,13 +109,13 @@ class EtcdLock:
         self.key = b""
 
     async def acquire(self, wait_s: float) -> None:
-        """Raises KvError, LocalError; DeadlineExceeded when it was not our turn in time."""
+        """Acquire the lock. Raises KvError, LocalError, or DeadlineExceeded after `wait_s`."""
         self._lease = (await _call(self._worker, "LeaseGrant", LeaseGrantRequest(TTL=self._ttl_s))).ID
         request = LockRequest(name=self._name, lease=self._lease)
         self.key = (await _client(self._worker).call("Lock", request, timeout_s=wait_s)).key
 
     async def release(self) -> None:
-        """Its lease ends, and it with that; if nobody hears of it, some time later by itself."""
+        """Release the lock by revoking its lease. If that fails, the lease expires later."""
         if self._lease:
             with suppress(KvError, LocalError):
                 await _call(self._worker, "LeaseRevoke", LeaseRevokeRequest(ID=self._lease))
@@ -129,8 +129,9 @@ class EtcdLock:
 
 
 async def changes(client: "EtcdClient", prefix: bytes, start: int) -> AsyncIterator[list[Change]]:
-    """Every change of keys that begin with `prefix`, from revision `start` on, in whole revisions. Raises Compacted,
-    KvError, LocalError.
+    """Yield the changes under `prefix` from revision `start`, in whole revisions.
+
+    Raises Compacted, KvError, LocalError.
     """
     end = prefix_end(prefix) or b"\0"
     create = WatchCreateRequest(key=prefix, range_end=end, start_revision=start + 1)
@@ -162,5 +163,5 @@ def _encoded(value: int) -> bytes:
 
 
 def _written(revision: int, version: int | None = None) -> WriteResult:
-    """As the store counts."""
+    """Build a WriteResult, converting etcd's revision to the store's numbering."""
     return WriteResult(b"", revision - 1, version, Level.QUORUM, 0, 0, "committed", None)

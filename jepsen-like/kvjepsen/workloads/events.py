@@ -1,5 +1,6 @@
-"""Events: clients publish numbers, and share them as consumers of a group; some leave what they were given. Where there
-is a receiver of webhooks, some streams are sent to it.
+"""Event streams: clients publish numbers and consume them as a group, leaving some unacknowledged.
+
+If the run has a webhook receiver, some streams are delivered to it.
 """
 
 import asyncio
@@ -47,7 +48,7 @@ _ALL_SENT_S_MAX: Final = 120.0
 
 
 class Streams(Workload):
-    """Eight clients on two streams at a time, and on one that is sent."""
+    """Eight clients on two streams at a time, plus one stream that is delivered by webhook."""
 
     name = "events"
     title = "publish events, share them in a group until they are acknowledged, and have them sent"
@@ -111,7 +112,7 @@ class Streams(Workload):
         return key in self._grouped
 
     async def _take(self, worker: Worker, key: str, idle_s: float | None, timeout_s: float) -> list[str] | None:
-        """The ids of what it was given; None if nobody knows."""
+        """Consume events and return their ids, or None if the request did not succeed."""
         taken: list[str] = []
 
         def show(given: list[Event]) -> Any:
@@ -135,7 +136,7 @@ class Streams(Workload):
         )
 
     async def settle(self) -> None:
-        """Consumers take what is left, until there is nothing; and what is to be sent is."""
+        """Drain all streams, wait for webhook delivery to finish, and record what the receiver got."""
         node, left = next(iter(self.arena.nodes)), iter(self._slots.keys)
         until = time.monotonic() + _EMPTIED_S_MAX
         async with self.arena.access.client([self.arena.nodes[node]], timeout_s=FINAL_S_MAX) as client:
@@ -182,7 +183,7 @@ class Streams(Workload):
 
 
 async def _is_sent(client: AsyncClient, key: str) -> bool:
-    """Whether the webhook of a stream has nothing left to do."""
+    """Whether the stream's webhook has delivered every event."""
     with suppress(KvError, LocalError):
         (group,) = (await client.stream(key, timeout_s=FINAL_S_MAX))["groups"]
         return (group["lag"], group["pending"]) == (0, 0)

@@ -44,7 +44,7 @@ class Jobs(Workload):
             self._acknowledged.add(job)
 
     async def _take(self, worker: Worker) -> bool:
-        """Whether the queue was found empty."""
+        """Pop one job. Return whether the queue was empty."""
         popped: list[int | None] = []
 
         def show(reply: Any) -> int | None:
@@ -56,7 +56,7 @@ class Jobs(Workload):
         return popped == [None]
 
     async def final(self) -> None:
-        """Take what is left, and wait for jobs that are still handed out."""
+        """Drain the queue, and wait for jobs that are still handed out."""
         arena, loop = self.arena, asyncio.get_running_loop()
         node = next(iter(arena.nodes))
         async with arena.access.client([arena.nodes[node]]) as client, arena.access.redis(arena.redis[node]) as redis:

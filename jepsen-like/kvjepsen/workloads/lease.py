@@ -22,7 +22,7 @@ _ASK_AGAIN_S: Final = 0.2
 
 @dataclass(frozen=True)
 class _Held:
-    """A key, and the lease that it is under."""
+    """A key and its lease."""
 
     key: str
     lease: int
@@ -89,7 +89,7 @@ class LeasedKeys(Workload):
             del self._held[worker]
 
     async def settle(self) -> None:
-        """Until all leases that were abandoned have ended, or have had more than enough time for it."""
+        """Wait until all abandoned leases have expired, or have had more than enough time to."""
         until = time.monotonic() + _GONE_S_MAX
         async with self.arena.access.client(list(self.arena.nodes.values()), timeout_s=FINAL_S_MAX) as client:
             while (await client.range(prefix=_PREFIX)).count and time.monotonic() < until:

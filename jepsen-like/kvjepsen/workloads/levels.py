@@ -28,8 +28,11 @@ _STALENESS_MS: Final = (500, 2_000)
 
 
 class Levels(Workload):
-    """Eight clients; a key is written at one level, and read at every one. After a write at ONE or ALL another node is
-    read at once, at the opposite level."""
+    """Eight clients.
+
+    Each key is written at one level and read at all levels. A write at ONE or ALL is immediately followed by a read on
+    another node at the opposite level.
+    """
 
     name = "levels"
     title = "reads and writes at ONE, QUORUM and ALL"
@@ -55,8 +58,8 @@ class Levels(Workload):
 
     async def work(self, worker: Worker) -> None:
         rng, client = worker.rng, worker.client
-        wrote = rng.choice(_LEVELS)
-        key = self._slots[wrote].take(rng)
+        write_level = rng.choice(_LEVELS)
+        key = self._slots[write_level].take(rng)
         raw = key.encode()
         if rng.random() < 0.45:
             self._values += 1
@@ -65,12 +68,12 @@ class Levels(Workload):
                 "write",
                 key,
                 self._values,
-                lambda: client.put(raw, data, level=wrote, timeout_s=WRITE_S_MAX),
-                level=wrote,
+                lambda: client.put(raw, data, level=write_level, timeout_s=WRITE_S_MAX),
+                level=write_level,
             )
             self.accepted(worker, result)
-            if result is not None and wrote != "quorum":
-                await self._look_elsewhere(worker, key, "one" if wrote == "all" else "all")
+            if result is not None and write_level != "quorum":
+                await self._read_on_other_nodes(worker, key, "one" if write_level == "all" else "all")
             return
         level = rng.choice(_LEVELS)
         bound = rng.choice(_STALENESS_MS) if level == "one" and rng.random() < 0.3 else None
@@ -82,15 +85,15 @@ class Levels(Workload):
             max_staleness_ms=bound,
         )
 
-    async def _look_elsewhere(self, worker: Worker, key: str, level: LevelName) -> None:
-        """What was written is shown by the opposite level at once: at ONE by each node, which speaks for itself."""
+    async def _read_on_other_nodes(self, worker: Worker, key: str, level: LevelName) -> None:
+        """Read the key on other nodes: on each of them at ONE, which is served locally, or on a random one at ALL."""
         others = [name for name in self.arena.nodes if name != worker.node] or [worker.node]
         raw = key.encode()
 
         async def read_at(node: str) -> None:
-            hand = Worker(self.arena, f"{self.name}-at-{node}", node, self._readers[node], worker.rng)
-            await hand.read(
-                key, lambda: hand.client.get(raw, level=level, timeout_s=READ_S_MAX), self.show, level=level
+            reader = Worker(self.arena, f"{self.name}-at-{node}", node, self._readers[node], worker.rng)
+            await reader.read(
+                key, lambda: reader.client.get(raw, level=level, timeout_s=READ_S_MAX), self.show, level=level
             )
 
         await asyncio.gather(*map(read_at, others if level == "one" else [worker.rng.choice(others)]))

@@ -1,8 +1,8 @@
-"""Locks with fencing: who holds one reads a counter and writes it plus one, in a transaction with the lock's guard.
+"""Locks with fencing: the holder reads a counter and increments it in a transaction with the lock's guard.
 
-Nothing else is compared, so the counter is right only if no two holders write, and if the guard refuses who holds the
-lock no more. Some holders lose theirs, as if they had stood still for too long: the lease is revoked between the read
-and the write, and others get in meanwhile.
+The guard is the only condition, so the counter is correct only if locks are exclusive and the guard rejects a former
+holder. To simulate a long pause, some holders have their lease revoked between the read and the write, which lets other
+clients acquire the lock.
 """
 
 import asyncio
@@ -59,14 +59,14 @@ class Locks(Workload):
         if not worker.served:
             return
         if worker.rng.random() < _ROBBED_SHARE:
-            await self._rob(worker, lock)
-        put = Put(key.encode(), b"%d" % (_stands(found) + 1))
+            await self._revoke_lease(worker, lock)
+        put = Put(key.encode(), b"%d" % (_counter_value(found) + 1))
         await worker.transact(
             "increment", key, 1, lambda: worker.client.txn([lock.guard], [put], timeout_s=WRITE_S_MAX)
         )
 
     async def _by_etcd(self, worker: Worker, key: str) -> None:
-        """The same with the locks of etcd's API, which stand in the same queues."""
+        """Increment the counter under a lock from etcd's API, which shares its queue with the HTTP locks."""
         lock = EtcdLock(worker, f"{key}/turn", _TTL_S)
         try:
             try:
@@ -74,17 +74,17 @@ class Locks(Workload):
             except (KvError, LocalError):
                 worker.arena.counts["locks not got"] += 1
                 return
-            found = await worker.query(key, lambda: record_of(worker, key), _stands, level="quorum")
+            found = await worker.query(key, lambda: record_of(worker, key), _counter_value, level="quorum")
             if worker.served:
                 if worker.rng.random() < _ROBBED_SHARE:
                     await lock.release()
-                value = b"%d" % (_stands(found) + 1)
+                value = b"%d" % (_counter_value(found) + 1)
                 await worker.transact("increment", key, 1, lambda: lock.put(key, value))
         finally:
             await lock.release()
 
-    async def _rob(self, worker: Worker, lock: AsyncLock) -> None:
-        """Its lease ends, and it does not notice for a while."""
+    async def _revoke_lease(self, worker: Worker, lock: AsyncLock) -> None:
+        """Revoke the holder's lease and sleep briefly, as if the holder had been paused."""
         lease = int(lock.key.rpartition(b"/")[2], 16)
         try:
             await worker.client.revoke(lease, timeout_s=WRITE_S_MAX)
@@ -96,7 +96,7 @@ class Locks(Workload):
         return await worker.query(
             key,
             lambda: worker.client.get(key.encode(), level=level, min_revision=floor, timeout_s=READ_S_MAX),
-            _stands,
+            _counter_value,
             level=level,
             revision=floor,
         )
@@ -110,5 +110,5 @@ class Locks(Workload):
         return [check_of("lock", promise, counter.check(history), history)]
 
 
-def _stands(record: Record | None) -> int:
+def _counter_value(record: Record | None) -> int:
     return 0 if record is None else int(record.value)

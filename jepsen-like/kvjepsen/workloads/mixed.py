@@ -1,4 +1,4 @@
-"""Everyday work: imports of many keys at once, overwriting, deleting, and range reads that must be one moment's."""
+"""A mixed workload: bulk imports, overwrites, deletes, and range reads that must show a consistent snapshot."""
 
 import asyncio
 import json
@@ -13,7 +13,7 @@ _SHARDS: Final = 12
 
 
 class Mixed(Workload):
-    """Four clients. Keys lie in shards; a shard is imported, or read, as a whole."""
+    """Four clients. Keys are grouped into shards, and each import or range read covers a whole shard."""
 
     name = "mixed"
     title = "imports, deletes and range reads"
@@ -21,7 +21,7 @@ class Mixed(Workload):
     plain = True
 
     def __init__(self, arena: Arena, rate_hz: float) -> None:
-        super().__init__(arena, rate_hz / 4)  # one turn is several operations
+        super().__init__(arena, rate_hz / 4)  # each call of `work` runs several operations
         self._values = 0
         self._generation = 0
         self._turns = 0
@@ -53,24 +53,24 @@ class Mixed(Workload):
             await self._range(worker, generation, shard)
 
     async def _import(self, worker: Worker, generation: int, shard: int) -> None:
-        """All keys of a shard at once, each by a process of its own."""
+        """Write all keys of a shard concurrently, each as a separate process in the history."""
         keys = self._shard(generation, shard)
 
         async def one(key: str) -> None:
             self._values += 1
             value, raw = self._values, key.encode()
             data = json.dumps(value).encode()
-            hand = Worker(self.arena, worker.name, worker.node, worker.client, worker.rng)
-            await hand.write(
+            writer = Worker(self.arena, worker.name, worker.node, worker.client, worker.rng)
+            await writer.write(
                 "write", key, value, lambda: worker.client.put(raw, data, timeout_s=WRITE_S_MAX), level="quorum"
             )
 
         await asyncio.gather(*(one(key) for key in keys))
 
     async def _range(self, worker: Worker, generation: int, shard: int) -> None:
-        """A range read is a read of every key in it."""
+        """Read a shard with one range request, and record it as a read of each key."""
         prefix = f"{self.name}/{generation}/{shard:02d}/".encode()
-        hands = [
+        readers = [
             (Worker(self.arena, worker.name, worker.node, worker.client, worker.rng), key)
             for key in self._shard(generation, shard)
         ]
@@ -83,7 +83,7 @@ class Mixed(Workload):
 
             await hand.read(key, fetch, self.show, level="quorum")  # type: ignore[arg-type]
 
-        await asyncio.gather(*(one(hand, key) for hand, key in hands))
+        await asyncio.gather(*(one(hand, key) for hand, key in readers))
 
     @staticmethod
     def checks(history: History) -> list[Check]:

@@ -1,8 +1,8 @@
-"""The register and counter workloads over the Redis protocol: real commands, a connection for each client.
+"""The register and counter workloads over the Redis protocol, with real commands and one connection per client.
 
-Nothing is sent twice (kvstore.redis.client), so a history tells what a user would see: an error by its outcome, what
-was sent and not answered as unknown. Levels are chosen as users choose them, on the connection: READONLY for a read at
-ONE, KV.LEVEL for ALL, in one packet with what they are for and with the way back.
+kvstore.redis.client never retries, so the history shows what a user would see: an error is recorded with its outcome,
+and an unanswered request as unknown. The level is set on the connection, as users set it: READONLY for a read at ONE,
+KV.LEVEL for ALL. That command, the request, and the command that resets the level go in one packet.
 """
 
 import json
@@ -15,7 +15,7 @@ from kvstore.client import LevelName
 from kvstore.errors import CannotConnect, KvError, LocalError, NotFound, PreconditionFailed
 from kvstore.redis.client import Answer, Command, RedisClient
 
-# Most give up before the server does; some wait for what it says in the end.
+# Most requests time out before the server does; this share waits for the server's own timeout reply.
 _PATIENT_SHARE: Final = 0.2
 _PATIENT_S: Final = limits.REDIS_COMMAND_S_MAX + 1
 
@@ -27,17 +27,17 @@ _AROUND: Final[dict[str, tuple[tuple[Command, ...], tuple[Command, ...]]]] = {
 
 
 class NothingWritten(CannotConnect):
-    """The connection was lost, or silent, before anything that writes had been sent."""
+    """The connection was lost or timed out before any write command was sent."""
 
 
 class RedisRegister:
-    """A register over the Redis protocol: GET, SET, DEL; SET NX, or WATCH and EXEC, to compare. No revisions."""
+    """A register over the Redis protocol: GET, SET and DEL; cas by SET NX or WATCH and EXEC. It has no revisions."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
 
     async def read(self, key: str, level: LevelName, timeout_s: float) -> Seen | None:
-        """What is there; None if it could not be read."""
+        """Read the key. Return None if the read failed."""
         worker = self._worker
         value = await worker.query(
             key, lambda: _one(worker, (b"GET", key.encode()), level=level, timeout_s=timeout_s), _decoded, level=level
@@ -71,11 +71,11 @@ class RedisRegister:
     async def _exchange(self, raw: bytes, old: int | None, new: int, level: LevelName) -> None:
         worker = self._worker
         try:
-            *_, there = await _all(worker, ((b"WATCH", raw), (b"GET", raw)), level="quorum", timeout_s=READ_S_MAX)
-        except (KvError, LocalError) as failed:
-            _redis(worker).close()  # what is watched by then must not decide about another key
-            raise NothingWritten(str(failed)) from failed
-        if _decoded(there) != old:
+            *_, current = await _all(worker, ((b"WATCH", raw), (b"GET", raw)), level="quorum", timeout_s=READ_S_MAX)
+        except (KvError, LocalError) as error:
+            _redis(worker).close()  # a leftover WATCH must not affect a later transaction on another key
+            raise NothingWritten(str(error)) from error
+        if _decoded(current) != old:
             await _redis(worker).request((b"UNWATCH",), timeout_s=READ_S_MAX)
             raise PreconditionFailed("another value is there")
         *_, done = await _all(worker, ((b"MULTI",), (b"SET", raw, _encoded(new)), (b"EXEC",)), level=level)
@@ -84,14 +84,14 @@ class RedisRegister:
 
 
 async def increment(worker: Worker, key: str, amount: int) -> None:
-    """INCR, or INCRBY for more than one; the answer tells where the counter stands then."""
+    """Send INCR, or INCRBY if `amount` is not 1, and record the new value from the reply."""
     raw = key.encode()
     command = (b"INCR", raw) if amount == 1 else (b"INCRBY", raw, b"%d" % amount)
     await worker.change("increment", key, amount, lambda: _one(worker, command), lambda stands: {"stands": stands})
 
 
 async def count(worker: Worker, key: str, level: LevelName, timeout_s: float = READ_S_MAX) -> None:
-    """GET of a counter."""
+    """Read a counter with GET."""
     await worker.query(
         key,
         lambda: _one(worker, (b"GET", key.encode()), level=level, timeout_s=timeout_s),
@@ -110,7 +110,10 @@ async def _one(
 async def _all(
     worker: Worker, commands: Sequence[Command], *, level: LevelName, timeout_s: float | None = None
 ) -> list[Answer]:
-    """The replies. Raises the first error, KvError or LocalError. Without `timeout_s` it is that of a write."""
+    """Send the commands at `level` and return their replies.
+
+    Raises the first error, a KvError or LocalError. `timeout_s` defaults to the timeout for writes.
+    """
     if timeout_s is None:
         timeout_s = _PATIENT_S if worker.rng.random() < _PATIENT_SHARE else WRITE_S_MAX
     before, after = _AROUND[level]

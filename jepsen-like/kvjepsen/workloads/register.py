@@ -1,4 +1,4 @@
-"""Registers: read, write, compare and set, delete, and create anew; over HTTP, or by Redis. Values are written once."""
+"""Registers: read, write, compare-and-set, delete and recreate, over any protocol. Every written value is unique."""
 
 import json
 from collections.abc import Iterable
@@ -50,21 +50,21 @@ class Register(Workload):
 
     async def work(self, worker: Worker) -> None:
         key, rng = self._slots.take(worker.rng), worker.rng
-        hand = _hand(worker)
+        register = _register_for(worker)
         draw = rng.random()
         level: LevelName = "all" if rng.random() < 0.1 else "quorum"
         if draw < 0.4:
             if (worker.redis or worker.etcd) is not None and rng.random() < _AT_ONE_SHARE:
                 level = "one"
-            await hand.read(key, level, _patience_s(worker))
+            await register.read(key, level, _patience_s(worker))
         elif draw < 0.65:
-            await hand.write(key, self._next(), level)
+            await register.write(key, self._next(), level)
         elif draw < 0.92:
-            seen = await hand.read(key, "quorum", _patience_s(worker))
+            seen = await register.read(key, "quorum", _patience_s(worker))
             if seen is not None:
-                await hand.cas(key, seen, self._next(), level)
+                await register.cas(key, seen, self._next(), level)
         else:
-            await hand.delete(key, level)
+            await register.delete(key, level)
 
     async def final_read_by_redis(self, worker: Worker, key: str, level: LevelName) -> None:
         await RedisRegister(worker).read(key, level, FINAL_S_MAX)
@@ -81,14 +81,14 @@ class Register(Workload):
         return checks
 
 
-def _hand(worker: Worker) -> Hand:
+def _register_for(worker: Worker) -> Hand:
     if worker.etcd is not None:
         return EtcdRegister(worker)
     return HttpRegister(worker) if worker.redis is None else RedisRegister(worker)
 
 
 class HttpRegister:
-    """A register as the client library has it: conditions are on revisions."""
+    """A register over HTTP, using the client library. Its cas compares revisions."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
@@ -118,7 +118,7 @@ class HttpRegister:
         )
 
     async def cas(self, key: str, seen: Seen, new: int, level: LevelName) -> None:
-        """On condition that nothing has happened since; a new key on condition that there is none."""
+        """Write `new` if the key's revision is still that of `seen`, or if the key is still absent."""
         client, raw, data = self._worker.client, key.encode(), json.dumps(new).encode()
         condition = {"if_revision": seen.revision} if seen.revision else {"if_absent": True}
         await self._worker.write(
@@ -132,5 +132,5 @@ class HttpRegister:
 
 
 def _patience_s(worker: Worker) -> float:
-    # Who waits at a leader that stands still, and asks again, asks again after others have written elsewhere.
+    # With varied timeouts, some clients retry at a paused leader after others have written through a new one.
     return worker.rng.uniform(_IMPATIENT_S, READ_S_MAX)

@@ -16,11 +16,11 @@ from kvstore.errors import Forbidden, KvError, LocalError
 
 _TURNS: Final = 10
 _PAUSE_S: Final = 0.1
-"""Every change of a role makes the writes that are in flight take another round."""
+"""Every change of a role forces in-flight writes through another round."""
 
 
 class Roles(Workload):
-    """Four clients. The user's requests travel on another connection than the changes of its role."""
+    """Four clients. A user's requests and the changes to its role use different connections."""
 
     name = "roles"
     title = "no request is served under a role that has been revoked"
@@ -35,7 +35,7 @@ class Roles(Workload):
         return ()
 
     async def work(self, worker: Worker) -> None:
-        """The life of one user, up to a change of its role that fails."""
+        """Create a user, then alternately grant and revoke its role, using it each time. Stop if a change fails."""
         number, admin = next(self._numbers), worker.client
         name, key, password = f"user-{number}", f"roles/{number}", secrets.token_hex(16)
         try:

@@ -1,4 +1,4 @@
-"""Sets: an element is a key of its own below the set's, and a read is a range, all of it at one revision."""
+"""Sets: each element is a key under the set's prefix, and a read is a range request at a single revision."""
 
 import json
 from collections.abc import Iterable

@@ -1,7 +1,7 @@
-"""Watches: clients put and delete keys, one or several at once, while others watch all of it from the start.
+"""Watches: clients put and delete keys, singly or in transactions, while watchers follow from the first revision.
 
-One watcher a node, which knows that node only, and one that knows all. They go on by themselves through every fault. In
-the end each catches up with one last change, and the events it received are written into the history.
+Each node has a watcher that uses only that node, and one more watcher uses all nodes. Watchers resume by themselves
+after every fault. At the end, each catches up to one last change, and its events are recorded in the history.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ _EVENTS_PER_LINE: Final = 1_000
 
 @dataclass
 class _Watcher:
-    """A watcher, its nodes and its events. Everything below `start` is in `received`."""
+    """A watcher, its endpoints and its events. `received` has all events below revision `start`."""
 
     name: str
     endpoints: Sequence[str]
@@ -53,7 +53,7 @@ class _Watcher:
     error: str | None = None
 
     async def follow(self, until: int | None = None) -> None:
-        """For ever, or up to the change at that revision."""
+        """Collect events forever, or up to revision `until`."""
         async with self.access.client(self.endpoints) as client:
             while self.error is None:
                 try:
@@ -63,8 +63,8 @@ class _Watcher:
                     begin = compacted.revision or self.start
                     self.gaps.append((self.start, begin - 1))
                     self.start = begin
-                except (KvError, LocalError) as failed:
-                    self.error = failed.code if isinstance(failed, KvError) else type(failed).__name__
+                except (KvError, LocalError) as error:
+                    self.error = error.code if isinstance(error, KvError) else type(error).__name__
 
     async def _watch(self, client: AsyncClient, until: int | None) -> None:
         watch = client.watch(prefix=_PREFIX, start=self.start, timeout_s=_CATCH_UP_S_MAX)
@@ -76,14 +76,14 @@ class _Watcher:
                     return
         finally:
             watch.close()
-            # A revision that was received in part is delivered again by the next watch, all of it.
+            # Drop a partly received revision: the next watch delivers all of it again.
             self.start = max(self.start, (watch.revision or 0) + 1)
             while self.received and self.received[-1][0] >= self.start:
                 self.received.pop()
 
 
 class _EtcdWatcher(_Watcher):
-    """Over the etcd protocol, on each node in turn: it begins again behind the last revision that it received."""
+    """A watcher over the etcd protocol. It rotates through its nodes, resuming after the last revision received."""
 
     async def follow(self, until: int | None = None) -> None:
         turn = 0
@@ -165,7 +165,7 @@ class Watchers(Workload):
             await worker.write("change", _CHANGES, value, lambda: client.delete(key, timeout_s=timeout_s))
 
     async def settle(self) -> None:
-        """One more change, which every watcher waits for; then record their events."""
+        """Make one last change, wait for every watcher to receive it, and record their events."""
         async with self.arena.access.client(list(self.arena.nodes.values()), timeout_s=FINAL_S_MAX) as client:
             worker = Worker(self.arena, "watch-last", next(iter(self.arena.nodes)), client, random.Random(0))
             await self._change(worker, [_LAST], [], FINAL_S_MAX)

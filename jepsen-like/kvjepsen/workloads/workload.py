@@ -1,7 +1,7 @@
-"""What every workload is made of: clients that are each bound to one node, and a history in which all is recorded.
+"""Base classes for workloads: clients that are each bound to one node, and record their operations in a history.
 
-A client whose operation ends with an unknown outcome goes on as a new process. A request is retried only if the store
-can recognize the duplicate (sessions, idempotency keys), so a history tells what users would see.
+After an operation with unknown outcome, a client continues as a new process. A request is retried only if the store can
+recognize the duplicate (sessions, idempotency keys), so the history shows what users would see.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ _IN_FLIGHT: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One thing that was checked: its name, the promise in one sentence, and what came out."""
+    """One check of a run: its name, the checked property in one sentence (`promise`), and the checker's result."""
 
     name: str
     promise: str
@@ -55,9 +55,10 @@ DOORS: Final = (HTTP, REDIS, ETCD)
 
 
 class Arena:
-    """What all workloads of a run share. `redis`, `etcd`: HOST:PORT of that listener of each node, if any.
-    `doors`: the protocols to use. `access`: how clients get in. `receiver`: of webhooks, if there is one.
-    `unserved` counts operations that were refused or unanswered.
+    """State shared by all workloads of a run.
+
+    `redis` and `etcd` give the HOST:PORT of each node's listener, if any. `doors` lists the protocols to use, `access`
+    has the clients' credentials, and `receiver` is the webhook receiver, if any.
     """
 
     def __init__(
@@ -87,17 +88,20 @@ class Arena:
 
     @property
     def unserved(self) -> int:
-        """Operations that were refused, or whose outcome nobody knows."""
+        """The number of operations that were rejected or have an unknown outcome."""
         return self.counts["refused"] + self.counts["info"]
 
     def new_process(self) -> int:
-        """A number that no process had before."""
+        """Return an unused process number."""
         self._processes += 1
         return self._processes - 1
 
 
 class Worker:
-    """One client of one node, with one operation at a time: over HTTP, or through `redis` or `etcd` if it has that."""
+    """A client of one node that runs one operation at a time and records it.
+
+    It uses HTTP unless `redis` or `etcd` is set. After each operation, `served` says whether the request succeeded.
+    """
 
     def __init__(
         self,
@@ -121,7 +125,7 @@ class Worker:
     async def read(
         self, key: str, send: Callable[[], Awaitable[Record | None]], show: Callable[[Record], Any], **more: Any
     ) -> Record | None:
-        """A read of one key; None also where it failed: see `served`."""
+        """Run and record a read of one key. Return None if the key is absent or the read failed (see `served`)."""
         line = self._invoke("read", key, **more)
         record: Record | None = await self._served(line, send)
         if self.served:
@@ -134,7 +138,7 @@ class Worker:
         return record
 
     async def query(self, key: str, send: Callable[[], Awaitable[Any]], show: Callable[[Any], Any], **more: Any) -> Any:
-        """A read of something that has no revision of its own: a set, a counter."""
+        """Run and record a read whose result has no revision, such as a set or a counter."""
         line = self._invoke("read", key, **more)
         found = await self._served(line, send)
         if self.served:
@@ -144,7 +148,11 @@ class Worker:
     async def write(
         self, f: str, key: str, value: Any, send: Callable[[], Awaitable[WriteResult]], **more: Any
     ) -> WriteResult | None:
-        """A write; None where it failed or nobody knows. One at level ONE is `accepted`, its receipt will tell."""
+        """Run and record a write.
+
+        Return None if it failed or its outcome is unknown. A write at ONE is only accepted: it is recorded as unknown
+        until its receipt is read.
+        """
         self.line = line = self._invoke(f, key, value, **more)
         result: WriteResult | None = await self._served(line, send)
         if result is not None:
@@ -176,7 +184,7 @@ class Worker:
     async def transact(
         self, f: str, key: str, value: Any, send: Callable[[], Awaitable[TxnResult]], **more: Any
     ) -> TxnResult | None:
-        """A transaction that changes something, if its comparisons hold; otherwise it fails as UNMET."""
+        """Run and record a writing transaction. If its comparisons do not hold, it is recorded as failed with UNMET."""
         line = self._invoke(f, key, value, **more)
         done: TxnResult | None = await self._served(line, send)
         if done is None:
@@ -189,14 +197,14 @@ class Worker:
         return done
 
     async def keep_alive(self, key: str, lease: int, until_ns: int, timeout_s: float) -> bool | None:
-        """Keep the lease of `key` alive, until then at least: False if it is gone, None if nobody knows."""
+        """Renew the lease of `key` until at least `until_ns`. Return False if it has expired, None on an error."""
         line = self._invoke("keep", key, until_ns)
         kept = await self._served(line, lambda: self.client.keep_alive([lease], timeout_s=timeout_s))
         if kept is None:
             return None
-        recorder, lives = self.arena.recorder, lease in kept.leases
-        self._count(recorder.ok(line) if lives else recorder.fail(line, GONE))
-        return lives
+        recorder, alive = self.arena.recorder, lease in kept.leases
+        self._count(recorder.ok(line) if alive else recorder.fail(line, GONE))
+        return alive
 
     def _invoke(self, f: str, key: str, value: Any = None, **more: Any) -> Line:
         self.served = False
@@ -221,14 +229,14 @@ class Worker:
 
     async def _unserved(self, line: Line, error: KvError | LocalError) -> None:
         code = error.code if isinstance(error, KvError) else type(error).__name__
-        applied_not = isinstance(error, CannotConnect) or (
+        not_applied = isinstance(error, CannotConnect) or (
             isinstance(error, KvError) and error.outcome == "not_applied"
         )
         recorder = self.arena.recorder
         if isinstance(error, KvError) and error.outcome == "committed":
-            # At level ALL, late: it took effect, and promises no more than a write at QUORUM.
+            # A write at ALL that timed out after committing: it has only the guarantees of a write at QUORUM.
             self._count(recorder.ok(line, error=code))
-        elif line.f == "read" or applied_not:
+        elif line.f == "read" or not_applied:
             recorder.fail(line, code)
             self._count_as("refused")
         else:
@@ -244,8 +252,10 @@ class Worker:
 
 
 class Workload(ABC):
-    """Keys of its own, all below `name/`. `speaks`: the protocols that it can use; `doors`: those that it does use, by
-    turns.
+    """Base class of workloads.
+
+    A workload uses only keys under `name/`. `speaks` lists the protocols that it supports, and `doors` those that its
+    workers use in this run, round-robin.
     """
 
     name: ClassVar[str]
@@ -263,7 +273,7 @@ class Workload(ABC):
         self._receipts: list[tuple[Line, str]] = []
 
     async def run(self) -> None:
-        """Every worker, until `stop` is set; each finishes what it has under way."""
+        """Run all workers until `stop` is set. Each finishes its current operation."""
         async with asyncio.TaskGroup() as group:
             for number in range(self.workers):
                 group.create_task(self._work(number))
@@ -272,7 +282,7 @@ class Workload(ABC):
         names = list(self.arena.nodes)
         node = names[number % len(names)]
         rng = random.Random(f"{self.arena.seed}/{self.name}/{number}")
-        # Shifted once all nodes have had their turn, so that each of them receives requests over each protocol.
+        # The offset shifts after each round of nodes, so that every node receives requests over every protocol.
         protocol = self.doors[(number + number // len(names)) % len(self.doors)]
         async with AsyncExitStack() as stack:
             access = self.arena.access
@@ -285,12 +295,12 @@ class Workload(ABC):
                 await asyncio.sleep(rng.expovariate(1 / self._pause_s))
 
     def accepted(self, worker: Worker, result: WriteResult | None) -> None:
-        """Remember what was only accepted: its receipt is queried at the end."""
+        """Remember the receipt of a write at ONE, so that `settle` can record its outcome."""
         if result is not None and result.receipt is not None:
             self._receipts.append((worker.line, result.receipt))
 
     async def settle(self) -> None:
-        """Once all nodes are up: what became of the writes at level ONE."""
+        """Once all nodes are up, record the outcome of each write at ONE from its receipt."""
         async with self.arena.access.client(list(self.arena.nodes.values()), timeout_s=FINAL_S_MAX) as client:
             for line, receipt in self._receipts:
                 found = await client.wait_receipt(receipt, FINAL_S_MAX)
@@ -305,9 +315,10 @@ class Workload(ABC):
                     self.arena.counts[f"receipts {found.state} {found.reason or ''}".strip()] += 1
 
     async def final(self) -> None:
-        """Reads of all keys, at QUORUM and at ONE on every node, as client `final`.
+        """Read all keys as client `final`: once at QUORUM, and at ONE on every node.
 
-        At QUORUM over HTTP on the first node and, if it is used, by Redis on the last.
+        The QUORUM reads go to the first node over HTTP and, if the workload uses Redis, also to the last node over
+        Redis.
         """
         nodes, keys = list(self.arena.nodes), list(self.keys())
         await self._final_at(nodes[0], "quorum", keys)
@@ -341,7 +352,7 @@ class Workload(ABC):
                 await self.final_read_by_redis(worker, key, level)
 
     async def final_read(self, worker: Worker, key: str, level: LevelName, floor: int | None) -> None:
-        """One read of one key, after everything is healed."""
+        """Read one key after all faults are healed."""
         raw = key.encode()
         await worker.read(
             key,
@@ -352,33 +363,33 @@ class Workload(ABC):
         )
 
     async def final_read_by_redis(self, worker: Worker, key: str, level: LevelName) -> None:
-        """The same over the Redis protocol, by a workload that speaks it."""
+        """Like `final_read`, over the Redis protocol. Workloads that support Redis override it."""
         raise NotImplementedError
 
     def keys_by_redis(self) -> Iterable[str]:
-        """The keys that the Redis protocol shows unchanged."""
+        """Return the keys that can be read back unchanged over the Redis protocol."""
         return self.keys()
 
     def show(self, record: Record) -> Any:
-        """What a record stands for in the history."""
+        """Return the value to store in the history for a record."""
         return json.loads(record.value)
 
     @abstractmethod
     def keys(self) -> Iterable[str]:
-        """All keys that were used."""
+        """Return all keys that the workload has used."""
 
     @abstractmethod
     async def work(self, worker: Worker) -> None:
-        """One operation."""
+        """Run and record one operation."""
 
     @staticmethod
     @abstractmethod
     def checks(history: History) -> list[Check]:
-        """What must hold, of the part of the history that is this workload's."""
+        """Run the workload's checkers on its own part of the history."""
 
 
 class Slots:
-    """A few keys at a time, each replaced by a new one once it has had its operations."""
+    """A fixed number of active keys. Each is replaced by a new key after `ops_per_key` operations."""
 
     def __init__(self, prefix: str, slots: int, ops_per_key: int) -> None:
         self._prefix = prefix
@@ -392,7 +403,7 @@ class Slots:
         return self._keys[-1]
 
     def take(self, rng: random.Random) -> str:
-        """The key of the next operation."""
+        """Pick the key for the next operation."""
         slot = rng.randrange(len(self._open))
         if self._used[slot] >= self._ops_per_key:
             self._used[slot], self._open[slot] = 0, self._new()
@@ -401,24 +412,24 @@ class Slots:
 
     @property
     def keys(self) -> list[str]:
-        """All that there were."""
+        """All keys created so far."""
         return list(self._keys)
 
 
 def check_of(name: str, promise: str, result: Result, history: History) -> Check:
-    """A check, with the keys of the operations that its findings name."""
+    """Build a Check, looking up the keys of the operations in its findings."""
     named = {i for finding in result.findings for i in finding.ops}
     return Check(name, promise, result, {op.i: op.key for op in history.operations if op.i in named})
 
 
-# Linearizability as a check of a run: the result of `kvjepsen.checker` in the form of all others.
+# Linearizability as a check of a run: adapts the result of `kvjepsen.checker` to the common Result type.
 
 PROMISE = "reads and writes at QUORUM and ALL took effect one after the other, each between its request and its answer"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Linear(Result):
-    """`undecided`: keys that could not be judged within the bounds. UNKNOWN without any: there was nothing to judge."""
+    """`undecided`: keys whose check exceeded the bounds. UNKNOWN with no such keys means there was nothing to check."""
 
     keys: int
     ops: int
@@ -426,7 +437,7 @@ class Linear(Result):
 
 
 def linearizable(history: History) -> Check:
-    """Every key. Final reads at ONE speak for their node, and are compared elsewhere."""
+    """Check every key for linearizability. Final reads at ONE are left to the convergence checker."""
     judged = history.select(lambda op: op.client != FINAL or op.level != "one")
     found = checker.check(judged)
     findings: tuple[Finding, ...] = ()
@@ -434,7 +445,7 @@ def linearizable(history: History) -> Check:
         problem = f"no order explains what was answered for key {found.witness.key}"
         findings = (Finding("not linearizable", problem, found.witness.ops),)
     result = Linear(
-        verdict=found.verdict if found.verdict is not Verdict.VALID or _says_something(judged) else Verdict.UNKNOWN,
+        verdict=found.verdict if found.verdict is not Verdict.VALID or _has_required_call(judged) else Verdict.UNKNOWN,
         broken=len(found.failed),
         findings=findings,
         keys=found.keys,
@@ -444,8 +455,8 @@ def linearizable(history: History) -> Check:
     return check_of("linearizable", PROMISE, result, judged)
 
 
-def _says_something(history: History) -> bool:
-    """Whether any answer has to be explained: what was refused, or never answered, any order explains."""
+def _has_required_call(history: History) -> bool:
+    """Whether any call constrains the order. A history of only rejected or unanswered calls is trivially valid."""
     return any(call.required for operations in history.by_key().values() for call in calls_of(operations, MODELS["kv"]))
 
 
@@ -453,21 +464,21 @@ def _says_something(history: History) -> bool:
 
 
 class Seen(NamedTuple):
-    """What a read showed; None for nothing. `revision` is 0 for nothing, and None over a protocol without revisions."""
+    """The result of a read. For an absent key, `value` is None and `revision` 0. Without revisions, it is None."""
 
     value: Any
     revision: int | None = None
 
 
 class Hand(Protocol):
-    """One client's way to registers. Everything is recorded; what failed, too."""
+    """A client's interface to registers. Every operation is recorded, including failures."""
 
     async def read(self, key: str, level: LevelName, timeout_s: float) -> Seen | None:
-        """What is there; None if it could not be read."""
+        """Read the key. Return None if the read failed."""
 
     async def write(self, key: str, value: int, level: LevelName) -> None: ...
 
     async def delete(self, key: str, level: LevelName) -> None: ...
 
     async def cas(self, key: str, seen: Seen, new: int, level: LevelName) -> None:
-        """Write `new` if nothing has happened since `seen` was."""
+        """Write `new` if the key is unchanged since `seen` was read."""
