@@ -148,7 +148,7 @@ def test_what_is_saved_verified_and_restored_by_hand(
         client.consume("orders", "billing", "worker", limit=2)
         client.acknowledge("orders", "billing", [first])
     told = kv.json("snapshot", "save", str(tmp_path / "a"))
-    assert (told["keys"], told["members"]) == (2, ["n1", "n2", "n3"])
+    assert (told["keys"], told["streams"], told["members"]) == (3, 1, ["n1", "n2", "n3"])
     assert kv.json("snapshot", "verify", str(tmp_path / "a")) == told
     assert (tmp_path / "a").stat().st_mode & 0o077 == 0
     lost = kv("put", "after", "y", "--level", "one", "-o", "raw").strip()

@@ -336,13 +336,18 @@ def test_without_a_majority_the_first_word_says_so_and_level_one_goes_on(cluster
     assert last.set("k", 1)
     cluster.kill("n2")
     cluster.kill("n3")
+    disconnects = 0
     for call in (lambda: last.set("k", 2), lambda: last.get("k"), lambda: last.incr("k")):
         words = set()
-        for _ in range(2):
+        for _ in range(3):
             with pytest.raises(redis.RedisError) as refused:
                 call()
-            words.add(str(refused.value).split()[0])
+            if isinstance(refused.value, redis.ConnectionError):
+                disconnects += 1
+            else:
+                words.add(str(refused.value).split()[0])
         assert words <= {"NOQUORUM", "NOLEADER", "UNKNOWNOUTCOME", "TIMEOUT"}
+    assert disconnects <= 1  # a node that is cut off closes its connections once, so that clients look for another
     assert "NOQUORUM" in words
     one = connect(cluster, "n1", single_connection_client=True)
     assert one.execute_command("KV.LEVEL", "one") == b"OK"

@@ -18,7 +18,7 @@ from kvcli.main import COMMANDS
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, free_ports
-from kvstore.client import AsyncClient, Client, Get, Put, txn
+from kvstore.client import AsyncClient, Client, Get, KeyPart, Put, txn
 from kvstore.http.routes import ROUTES, TEMPLATES
 from tests.support.kv_command import Captured, Kv
 
@@ -102,6 +102,7 @@ def test_every_route(steady_cluster: ClusterFactory, tmp_path: Path) -> None:
     assert ask("GET", "/v1/reports/a/report.html", code=404)["code"] == "route_not_found"
     assert b"kv_raft_term" in ask("GET", "/metrics")
     share(ask)
+    all_types(ask)
     guard(ask)
     assert ask("GET", "/") == ask("GET", "/ui")
     assert ask("GET", "/v1/metrics/recent")
@@ -121,6 +122,16 @@ def share(ask: Http) -> None:
     ask("DELETE", "/v1/streams/s/groups?group=g")
     assert [each["stream"] for each in ask("GET", "/v1/streams")["streams"]] == ["s"]
     ask("DELETE", "/v1/streams/s")
+
+
+def all_types(ask: Http) -> None:
+    """Keys of every type."""
+    ask("POST", "/v1/restore", {"parts": [{"key": "t/list", "type": "list", "value": ["x"]}]})
+    assert [each["type"] for each in ask("GET", "/v1/keys?prefix=t/")["keys"]] == ["list"]
+    assert [each["value"] for each in ask("GET", "/v1/dump?prefix=t/")["parts"]] == [["x"]]
+    assert ask("GET", "/v1/usage?prefix=t/")["largest"][0]["key"] == "t/list"
+    ask("DELETE", "/v1/keys?prefix=t/")
+    assert ask("GET", "/v1/keys?prefix=t/")["keys"] == []
 
 
 def guard(ask: Http) -> None:
@@ -164,6 +175,7 @@ def test_every_command(
     run("delete", "a")
     run("import", "-", stdin='{"key":"b","value":"2"}\n')
     assert run("export") == '{"key": "b", "value": "2"}\n'
+    assert run("du", shape=True)["keys"] == 1
     assert run("watch", "b", "--from", "1", "--limit", "1").startswith("4\tput\tb")
     lease = run("lease", "grant", "30").strip()
     assert run("lease", "list").strip() == lease
@@ -228,7 +240,8 @@ class Seen:
 
 
 def offered(kind: type) -> set[str]:
-    return {name for name in dir(kind) if not name.startswith("_")}
+    """Its methods, without the constructors `from_env` and the like, which have tests of their own."""
+    return {name for name in dir(kind) if not name.startswith(("_", "from_"))}
 
 
 def test_every_method_of_the_blocking_client(steady_cluster: ClusterFactory) -> None:
@@ -275,6 +288,12 @@ def test_every_method_of_the_blocking_client(steady_cluster: ClusterFactory) -> 
         assert client.backup(io.BytesIO()) > 500
         assert client.change_setting("leases_max", 5_000) == client.settings()
         assert client.job_queues() == []
+        assert client.restore([KeyPart(b"t/list", "list", [b"x"])]) == [None]
+        assert [each.type for each in client.list_keys("t/")] == ["list"]
+        assert [part.elements for part in client.dump("t/")] == [[b"x"]]
+        assert client.count_keys("t/").collections == len(client.usage("t/").largest) == 1
+        client.delete_keys("t/")
+        assert [*client.list_keys("t/")] == []
         assert "kv_raft_term" in client.metrics()
         assert len(client.cluster().members) == len(client.cluster_document()["members"]) == 3
         client.add_member("n4", f"{HOST}:{free_ports(1)[0]}")
@@ -349,6 +368,12 @@ async def test_every_method_of_the_asynchronous_client(steady_cluster: ClusterFa
         assert await client.backup(io.BytesIO()) > 500
         assert await client.change_setting("leases_max", 5_000) == await client.settings()
         assert await client.job_queues(1) == []
+        assert await client.restore([KeyPart(b"t/list", "list", [b"x"])]) == [None]
+        assert [each.type async for each in client.list_keys("t/")] == ["list"]
+        assert [part.elements async for part in client.dump("t/")] == [[b"x"]]
+        assert (await client.count_keys("t/")).collections == len((await client.usage("t/")).largest) == 1
+        await client.delete_keys("t/")
+        assert [each async for each in client.list_keys("t/")] == []
         assert "kv_raft_term" in await client.metrics()
         assert len((await client.cluster()).members) == len((await client.cluster_document())["members"]) == 3
         await client.add_member("n4", f"{HOST}:{free_ports(1)[0]}")
