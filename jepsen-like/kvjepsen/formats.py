@@ -71,9 +71,9 @@ def _lines(path: Path) -> Iterator[tuple[int, bytes]]:
         raise BadHistory(f"{path}:{number + 1}: the compressed file is damaged or ends early: {error}") from error
     except NotText as error:
         raise BadHistory(f"{path} {error}") from None
-    except OSError as failed:
+    except OSError as error:
         # gzip also raises OSError for a damaged file.
-        raise BadHistory(f"{path}: {failed.strerror or failed}") from failed
+        raise BadHistory(f"{path}: {error.strerror or error}") from error
 
 
 def _plain(file: BinaryIO) -> BinaryIO:

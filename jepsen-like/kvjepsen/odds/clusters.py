@@ -403,18 +403,18 @@ def live_benches(
     @asynccontextmanager
     async def bench(n: int) -> AsyncIterator[Live]:
         directory = Path(tempfile.mkdtemp(prefix=f"kv-odds-{n}-"))
-        error = False
+        keep_logs = False
         try:
             cluster = await in_thread(
                 lifecycle.bring_up, directory, n, env=env, proxy=fault == "isolate" and n > 1, program=program
             )
             yield Live(cluster, fault, int(env["KV_ELECTION_MS_MAX"]))
         except LocalError:
-            error = True
+            keep_logs = True
             progress(f"data and logs of the cluster that broke are kept in {directory}")
             raise
         finally:
-            await in_thread(lifecycle.end, directory, keep=error)
+            await in_thread(lifecycle.end, directory, keep=keep_logs)
 
     return bench
 

@@ -141,8 +141,8 @@ def read_results(path: Path) -> Results:
         results = msgspec.json.decode(path.read_bytes(), type=Results)
     except OSError as error:
         raise BadResults(f"{path}: {error.strerror or error}") from error
-    except (msgspec.DecodeError, UnicodeDecodeError) as wrong:
-        raise BadResults(f"{path}: {wrong}") from wrong
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise BadResults(f"{path}: {error}") from error
     if results.version != VERSION:
         raise BadResults(f"{path}: version {results.version}; this kv reads version {VERSION}")
     return results

@@ -9,8 +9,8 @@ seed = 4
 rate_hz = 200
 expected = "passed"
 
-A fault named `kill+delay` is two that overlap: one on nodes, and one on the network. With `doors = ["http", "redis"]`
-every other client speaks Redis, where its workload can.
+A name like `kill+delay` injects two overlapping faults, one on nodes and one on the network. With
+`doors = ["http", "redis"]`, every second client uses the Redis protocol if its workload supports it.
 """
 
 import shlex
@@ -163,5 +163,5 @@ def read_scenario(name: str, over: Mapping[str, Any]) -> Plan:
         raise BadPlan(f"{path} cannot be read: {error}") from error
     try:
         return msgspec.convert({**document, **over, "scenario": path.stem}, Plan).checked()
-    except msgspec.ValidationError as wrong:
-        raise BadPlan(f"{path}: {wrong}") from wrong
+    except msgspec.ValidationError as error:
+        raise BadPlan(f"{path}: {error}") from error

@@ -76,14 +76,14 @@ class Mixed(Workload):
         ]
         pending = asyncio.ensure_future(worker.client.range(prefix=prefix, timeout_s=READ_S_MAX))
 
-        async def one(hand: Worker, key: str) -> None:
+        async def one(reader: Worker, key: str) -> None:
             async def fetch() -> object:
                 page = await asyncio.shield(pending)
                 return dict(page.records).get(key.encode())
 
-            await hand.read(key, fetch, self.show, level="quorum")  # type: ignore[arg-type]
+            await reader.read(key, fetch, self.show, level="quorum")  # type: ignore[arg-type]
 
-        await asyncio.gather(*(one(hand, key) for hand, key in readers))
+        await asyncio.gather(*(one(reader, key) for reader, key in readers))
 
     @staticmethod
     def checks(history: History) -> list[Check]:
