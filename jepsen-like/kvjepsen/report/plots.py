@@ -219,7 +219,7 @@ def draw_latency(run: Run) -> Html:
     timed = [(op, latency_ms(op)) for op in run.history.operations]
     known = [(op, took) for op, took in timed if took is not None]
     if not known:
-        return markup.note("No operation was answered, so there is no latency to draw_latency.")
+        return markup.note("No operation was answered, so there is no latency to draw.")
     axis = TimeAxis.of(run)
     faults, top = strip(run, axis.x, _LATENCY_TOP, run.results.faults)
     top += 8

@@ -323,7 +323,7 @@ def draw_tracks(run: Run) -> Html:
     """One lane each for the leader and the term, then one for each node."""
     observations = run.history.observations
     if not observations:
-        return markup.note("Nobody watched the nodes in this run, so there is nothing to draw_tracks here.")
+        return markup.note("Nobody watched the nodes in this run, so there is nothing to draw here.")
     axis = TimeAxis.of(run)
     by_node = _by_node(run, observations)
     drawn = [

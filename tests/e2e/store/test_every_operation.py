@@ -129,7 +129,7 @@ def all_types(ask: Http) -> None:
     ask("POST", "/v1/restore", {"parts": [{"key": "t/list", "type": "list", "value": ["x"]}]})
     assert [each["type"] for each in ask("GET", "/v1/keys?prefix=t/")["keys"]] == ["list"]
     assert [each["value"] for each in ask("GET", "/v1/dump?prefix=t/")["parts"]] == [["x"]]
-    assert ask("GET", "/v1/usage?prefix=t/")["largest"][0]["key"] == "t/list"
+    assert ask("GET", "/v1/usage?prefix=t/&largest=1")["largest"][0]["key"] == "t/list"
     ask("DELETE", "/v1/keys?prefix=t/")
     assert ask("GET", "/v1/keys?prefix=t/")["keys"] == []
 
