@@ -26,8 +26,8 @@ from kvstore.storage.disk import OsDisk
 from kvstore.storage.encrypted_file import check_if_sealed
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotStore
+from tests.support.store.backups import busy_machine, write
 from tests.support.store.vaults import vault
-from tests.unit.node.test_new_cluster import busy_machine, write
 
 MEMORY_BYTES_MAX = 24 << 20
 SEGMENT_BYTES = 24 << 10

@@ -9,8 +9,8 @@ from hypothesis.stateful import initialize, rule
 
 from kvstore.errors import StorageFull
 from kvstore.storage.journal import Journal
-from tests.property.test_journal_crash import JournalOnABadDisk, fates, workload
 from tests.support.store.crash_disk import KEPT, LOST, CrashDisk, PowerLoss
+from tests.support.store.journal_crashes import JournalOnABadDisk, fates, workload
 from tests.support.store.journal_model import DIRECTORY, Promise, node_disk
 from tests.support.store.vaults import ring, vault
 

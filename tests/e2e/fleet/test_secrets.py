@@ -18,7 +18,7 @@ from kvjepsen.run import access, runner
 from kvjepsen.run.access import Access
 from kvjepsen.run.plan import Plan
 from kvstore.client import Client
-from tests.e2e.security.test_auth import spellings
+from tests.support.secret_spellings import spellings
 from tests.support.store.vaults import line
 
 pytestmark = pytest.mark.long

@@ -2,13 +2,13 @@
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvstore.client import AsyncClient
 from kvstore.limits import SEGMENT_BYTES, VALUE_BYTES_MAX
+from tests.support.single_node import serve
 from tests.support.steady import eventually
 
 VALUE = b"v" * 1_000
@@ -18,23 +18,6 @@ async def fill(cluster: Cluster, keys: int, value: bytes = VALUE) -> None:
     async with AsyncClient(cluster.topology.endpoints, timeout_s=30) as client:
         for number in range(keys):
             await client.put(b"key%d" % number, value, level="all")
-
-
-def serve(cluster: Cluster, name: str) -> subprocess.CompletedProcess[str]:
-    """Start the node by hand on its directory, as a cluster of its own would: it must not get far enough to listen."""
-    node = cluster.topology.node(name)
-    command = [
-        sys.executable,
-        "-m",
-        "kvcli",
-        "serve",
-        "--name",
-        name,
-        "--data-dir",
-        str(cluster.topology.data_dir(name)),
-    ]
-    command += ["--listen", f"127.0.0.1:{node.http_port}", "--listen-peer", node.peer, "--log-format", "json"]
-    return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
 
 
 def flip(path: Path, offset: int) -> None:

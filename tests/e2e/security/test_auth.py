@@ -1,7 +1,6 @@
 """Users and permissions on a real cluster of three: the command line, the client, every node, a revocation, secrets."""
 
 import asyncio
-import base64
 import json
 import urllib.error
 import urllib.request
@@ -18,15 +17,11 @@ from kvstore.http.routes import ROUTES
 from kvstore.node.recovery.new_cluster import verify
 from kvstore.storage.disk import OsDisk
 from tests.support.kv_command import Captured, Kv
+from tests.support.secret_spellings import spellings
 from tests.support.steady import wait_for
 
 ROOT_PASSWORD = "MARKER-root-password-5f1c"
 APP_PASSWORD = "MARKER-app-password-77aa"
-
-
-def spellings(secret: bytes) -> list[bytes]:
-    """As it might be written down."""
-    return [secret, secret.hex().encode(), base64.b64encode(secret), repr(secret).encode()]
 
 
 def test_a_cluster_is_closed_used_and_opened_again(

@@ -13,8 +13,8 @@ import pytest
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvstore.client import AsyncClient
-from tests.e2e.operations.test_corrupt_data import serve
 from tests.support.kv_command import Captured, Kv
+from tests.support.single_node import serve
 from tests.support.store.vaults import line
 
 MARKER = b"PLANTED-3f9c1e77"

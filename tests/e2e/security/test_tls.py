@@ -24,7 +24,7 @@ from kvstore.client import AsyncClient, Tls
 from kvstore.errors import CannotConnect
 from kvstore.tls import authority
 from kvstore.transport import messages
-from tests.e2e.cli.test_cluster_commands import nodes_with_roles, stop
+from tests.support.cluster_commands import nodes_with_roles, stop
 from tests.support.commands import kv
 from tests.support.joiners import Joiners
 from tests.support.pki import Pki

@@ -22,7 +22,7 @@ from kvstore.redis import RedisServer
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.metrics import Metrics
 from tests.integration.accounts import KEY, RECORD, ROOT_PASSWORD
-from tests.integration.auth.test_auth_http import Guarded, body
+from tests.support.http_auth import Guarded, body
 from tests.support.pages import blocks
 
 

@@ -12,7 +12,6 @@ from kvstore import limits
 from kvstore.auth import passwords, tokens
 from kvstore.auth.tokens import ShortToken
 from kvstore.errors import UpgradeIncomplete
-from kvstore.http import HttpServer
 from kvstore.model import commands
 from kvstore.model.auth import (
     AUTH_ENABLE,
@@ -33,25 +32,12 @@ from kvstore.model.features import OF_USERS
 from kvstore.model.operations import required_level
 from kvstore.model.primitives import prefix_end
 from kvstore.node.context import Alarm
-from kvstore.telemetry.metrics import Metrics
-from tests.integration.accounts import KEY, RECORD, ROOT_PASSWORD, Accounts
-from tests.integration.house import House, Reply
-from tests.integration.http.test_http_bodies import memory_grows_by_at_most
+from tests.integration.accounts import KEY, RECORD, ROOT_PASSWORD
+from tests.integration.house import House
 from tests.integration.permission_table import OPEN_ROUTES
+from tests.support.http_auth import Guarded, body
+from tests.support.request_limits import memory_grows_by_at_most
 from tests.support.steady import eventually
-
-
-class Guarded(Accounts, House):
-    """The HTTP server with auth enabled."""
-
-    def __init__(self) -> None:
-        Accounts.__init__(self)
-        self.metrics = Metrics()
-        self.server = HttpServer(self.store, self.metrics, listen=("127.0.0.1", 0), shutdown_s=2.0, gate=self.gate)
-        self.wires = []
-
-    async def of(self, user: str, method: str, target: str, *lines: str, body: bytes | None = None) -> Reply:
-        return await self.ask(method, target, f"Authorization: Bearer {self.token(user)}", *lines, body=body)
 
 
 @pytest.fixture
@@ -63,10 +49,6 @@ async def house() -> AsyncIterator[Guarded]:
         wire.writer.close()
     await house.server.close()
     house.gate.close()
-
-
-def body(**members: Any) -> bytes:
-    return json.dumps(members).encode()
 
 
 async def test_the_body_of_what_is_forbidden_is_let_go(house: Guarded) -> None:

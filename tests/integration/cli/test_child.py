@@ -13,6 +13,7 @@ import pytest
 
 from kvcli.process.child import run_while_held
 from kvcli.process.terminal import Terminal
+from tests.support.held_lock import Held
 from tests.support.job_shell import Typist
 
 PATIENCE_S = 30.0
@@ -27,20 +28,6 @@ def signals_as_on_a_terminal() -> Iterator[None]:
     yield
     for number, handler in before.items():
         signal.signal(number, handler)
-
-
-class Held:
-    """A lock that has `remaining_seconds`; they pass only while somebody waits for the loss."""
-
-    def __init__(self, remaining_seconds: float = 60.0, *, passing: bool = False) -> None:
-        self.remaining_seconds = remaining_seconds
-        self._passing = passing
-
-    async def wait_lost(self, timeout_s: float | None = None) -> bool:
-        if not self._passing:
-            await asyncio.Event().wait()
-        self.remaining_seconds -= timeout_s or 0
-        return self.remaining_seconds <= 0
 
 
 async def run(*command: str, held: Held | None = None, **environment: str) -> int:
@@ -148,7 +135,7 @@ async def test_the_command_ends_before_somebody_else_can_have_what_is_held() -> 
 RUN = """
 import asyncio, sys
 from kvcli.process.child import run_while_held
-from tests.integration.cli.test_child import Held
+from tests.support.held_lock import Held
 held = Held(float(sys.argv[1]), passing=sys.argv[1] != "60")
 sys.exit(asyncio.run(run_while_held(sys.argv[2:], {}, held, "the lock")))
 """

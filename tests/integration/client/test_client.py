@@ -1,10 +1,9 @@
 """The client over real sockets: against the HTTP door with a store in memory, and against servers that misbehave."""
 
 import asyncio
-import contextlib
 import random
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 
 import pytest
 
@@ -25,10 +24,9 @@ from kvstore.errors import (
 from kvstore.http.server import HttpServer
 from kvstore.telemetry.metrics import Metrics
 from tests.integration.memory_store import MemoryStore
+from tests.support.faulty_servers import cutting, misbehaving, read_request
 
 AWKWARD_KEYS = [b"a//b", b".", b"..", b"a/../b", b"/", b"%2F", b"a b+c", b"?x=1&y#z", b"\xff\xfe\x00", "Tür".encode()]
-
-Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 @pytest.fixture
@@ -51,43 +49,11 @@ async def client(endpoint: str) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-@contextlib.asynccontextmanager
-async def misbehaving(handler: Handler) -> AsyncIterator[str]:
-    """A server on a free port that treats every connection as `handler` does, and cuts what is left at the end."""
-    tasks: set[asyncio.Task[None]] = set()
-
-    async def treat(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        tasks.add(task)
-        try:
-            await handler(reader, writer)
-        finally:
-            writer.close()
-
-    server = await asyncio.start_server(treat, "127.0.0.1", 0)
-    host, port = server.sockets[0].getsockname()[:2]
-    try:
-        yield f"http://{host}:{port}"
-    finally:
-        server.close()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-
 def closed_endpoint() -> str:
     """An address at which nobody listens: bound once, and free again."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return f"http://127.0.0.1:{probe.getsockname()[1]}"
-
-
-async def read_request(reader: asyncio.StreamReader) -> bytes:
-    """Head and body of one request."""
-    head = await reader.readuntil(b"\r\n\r\n")
-    length = next((int(line[15:]) for line in head.lower().split(b"\r\n") if line.startswith(b"content-length:")), 0)
-    return head + await reader.readexactly(length)
 
 
 @pytest.mark.parametrize("key", AWKWARD_KEYS)
@@ -279,36 +245,6 @@ async def test_a_redirect_is_not_followed(endpoint: str, store: MemoryStore) -> 
         with pytest.raises(Exception, match="not from kvstore"):
             await client.put(b"k", b"v")
     assert store.calls == []
-
-
-@contextlib.asynccontextmanager
-async def cutting(endpoint: str, rng: random.Random, share: float) -> AsyncIterator[str]:
-    """A proxy for `endpoint` that cuts some connections: before the request arrives, after it, or within the answer."""
-    host, _, port = endpoint.removeprefix("http://").partition(":")
-
-    async def treat(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        behind_reader, behind = await asyncio.open_connection(host, int(port))
-        try:
-            while True:
-                request = await read_request(reader)
-                fault = rng.choice(["before", "after", "within"]) if rng.random() < share else ""
-                if fault == "before":
-                    return
-                behind.write(request)
-                answer = await read_request(behind_reader)
-                if fault == "after":
-                    return
-                writer.write(answer[: len(answer) // 2] if fault else answer)
-                await writer.drain()
-                if fault:
-                    return
-        except (asyncio.IncompleteReadError, ConnectionError):
-            return
-        finally:
-            behind.close()
-
-    async with misbehaving(treat) as address:
-        yield address
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from tests.integration.client.test_client_blocking import Served, served
 from tests.support.commands import environment
+from tests.support.served_store import Served, served
 
 __all__ = ["served"]
 

@@ -1,7 +1,6 @@
 """Text and JSON, counters, locks that run once, messages, and closing: against a server with a store in memory."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 
@@ -19,21 +18,11 @@ from kvstore.errors import (
     PreconditionFailed,
     StreamNotFound,
 )
-from tests.integration.client.test_client_blocking import Served, served
 from tests.integration.house import House
+from tests.support.connected_clients import connect, kv
+from tests.support.served_store import Served, served
 
-__all__ = ["served"]
-
-
-def connect(house: House, **options) -> AsyncClient:
-    host, port = house.server.address
-    return AsyncClient(f"http://{host}:{port}", timeout_s=60, **options)
-
-
-@pytest.fixture
-async def kv(house: House) -> AsyncIterator[AsyncClient]:
-    async with connect(house) as client:
-        yield client
+__all__ = ["kv", "served"]
 
 
 async def test_text_and_json_are_read_back_and_an_absent_key_gives_the_default(kv: AsyncClient) -> None:

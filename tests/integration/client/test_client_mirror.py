@@ -10,9 +10,9 @@ import pytest
 from kvstore import limits
 from kvstore.client import AsyncClient, Client, Put, txn
 from kvstore.client.http_transport import HttpTransport
-from tests.integration.client.test_client_blocking import Served, served
-from tests.integration.client.test_client_library import connect, kv
 from tests.integration.house import House
+from tests.support.connected_clients import connect, kv
+from tests.support.served_store import Served, served
 
 __all__ = ["kv", "served"]
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.client.test_client_blocking import Served, served
+from tests.support.served_store import Served, served
 
 __all__ = ["served"]
 

@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from kvstore.etcd.methods import METHODS
 from kvstore.etcd.proto import rpc_pb2
 from kvstore.etcd.records import inside, span
-from tests.integration.etcd.test_etcd_grpc import RIGHTS, check_rights
 from tests.integration.etcd_house import EtcdHouse
+from tests.support.etcd_permissions import RIGHTS, check_rights
 from tests.support.programs.etcd import MISSING, PROGRAM, Etcd, Stub, channel
 
 pytestmark = pytest.mark.skipif(PROGRAM is None, reason=MISSING)

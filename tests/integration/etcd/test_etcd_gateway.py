@@ -19,7 +19,7 @@ from kvstore.runtime.early_listener import listen_early
 from kvstore.telemetry.metrics import ROWS
 from tests.integration.etcd_house import EtcdHouse, b64
 from tests.integration.house import Reply, Wire
-from tests.integration.http.test_http_bodies import memory_grows_by_at_most, refuse_all
+from tests.support.request_limits import memory_grows_by_at_most, refuse_all
 from tests.support.steady import eventually
 from tests.support.store.machines import small_machine
 

@@ -13,16 +13,14 @@ from kvstore.errors import DeadlineExceeded, NoLeader
 from kvstore.etcd.history import raise_history_bounds
 from kvstore.etcd.key_calls import KeyCalls
 from kvstore.etcd.proto import health_pb2, lock_pb2, rpc_pb2
-from kvstore.etcd.records import span
 from kvstore.etcd.transactions import Plan
 from kvstore.model.commands import set_setting
 from tests.integration.etcd_house import EtcdHouse, b64
+from tests.support.etcd_permissions import ALL, check_rights, create
 from tests.support.http2 import ASKS, TURNS, Client, data, server, turns
 from tests.support.pki import Pki
 from tests.support.programs.etcd import Stub, channel
 from tests.support.steady import eventually
-
-ALL = {"key": b"\0", "range_end": b"\0"}
 
 
 @pytest.fixture
@@ -37,10 +35,6 @@ async def etcd() -> AsyncIterator[EtcdHouse]:
 async def stub(etcd: EtcdHouse) -> AsyncIterator[Stub]:
     async with channel("{}:{}".format(*etcd.server.address)) as to_door:
         yield Stub(to_door)
-
-
-def create(**asked: Any) -> rpc_pb2.WatchRequest:
-    return rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(**asked))
 
 
 async def test_calls_are_answered(stub: Stub) -> None:
@@ -122,72 +116,6 @@ async def test_who_calls_may_do_what_his_roles_say(etcd: EtcdHouse, stub: Stub) 
             with pytest.raises(grpc.aio.AioRpcError) as refused:
                 await call(message, metadata=who)
             assert (refused.value.code(), refused.value.details()) == (code, f"etcdserver: {why}")
-
-
-READ, WRITE = 0, 1
-RIGHTS = [  # what is granted, a range that somebody asks for, and whether he may
-    ([(READ, "b", "d")], ("b", "d"), True),  # a range that is no prefix
-    ([(READ, "b", "d")], ("bx", "c"), True),
-    ([(READ, "b", "d")], ("c", ""), True),
-    ([(READ, "b", "d")], ("a", "d"), False),
-    ([(READ, "b", "d")], ("b", "dd"), False),
-    ([(READ, "b", "d")], ("b", "\0"), False),
-    ([(READ, "b", "d")], ("d", ""), False),
-    ([(READ, "a", "c"), (READ, "c", "e")], ("b", "d"), True),  # what several grants cover together
-    ([(READ, "a", "c"), (READ, "b", "e")], ("a", "e"), True),
-    ([(READ, "a", "c"), (READ, "cc", "e")], ("b", "d"), False),  # or almost
-    ([(READ, "a", ""), (READ, "c", "")], ("a", "d"), False),
-    ([(READ, "a", "c"), (WRITE, "c", "e")], ("b", "d"), False),
-    ([(READ, "b", "\0")], ("c", "\0"), True),
-    ([(READ, "\0", "\0")], ("\0", "\0"), True),
-]
-
-
-async def check_rights(stub: Stub, rights: Any = RIGHTS) -> None:
-    """Who reads and who watches a range needs the same: that his grants together cover all of it."""
-
-    async def ask(name: str, /, **members: Any) -> Any:
-        return await getattr(stub, name)(getattr(rpc_pb2, f"Auth{name}Request")(**members), metadata=root)
-
-    async def token(user: str) -> tuple[tuple[str, str]]:
-        request = rpc_pb2.AuthenticateRequest(name=user, password="a long password")
-        return (("token", (await stub.Authenticate(request)).token),)
-
-    root: tuple[tuple[str, str], ...] = ()
-    keys = [b"a", b"b", b"bx", b"c", b"d"]
-    await stub.DeleteRange(rpc_pb2.DeleteRangeRequest(**ALL))
-    for key in keys:
-        began = (await stub.put(key)).header.revision - len(keys) + 1
-    for user in ("root", "alice"):
-        await ask("UserAdd", name=user, password="a long password")
-    await ask("RoleAdd", name="root")
-    await ask("UserGrantRole", user="root", role="root")
-    await stub.AuthEnable(rpc_pb2.AuthEnableRequest())
-    root, alice = await token("root"), await token("alice")
-    for granted, (first, last), allowed in rights:
-        await ask("RoleAdd", name="r")
-        for kind, key, end in granted:
-            perm = {"permType": kind, "key": key.encode(), "range_end": end.encode()}
-            await ask("RoleGrantPermission", name="r", perm=perm)
-        await ask("UserGrantRole", user="alice", role="r")
-        asked = {"key": first.encode(), "range_end": last.encode()}
-        start, end_of_all = span(**asked)
-        there = [key for key in keys if start <= key and (end_of_all is None or key < end_of_all)]
-        expected = there if allowed else None
-
-        call = stub.Range(rpc_pb2.RangeRequest(**asked), metadata=alice)
-        refused = await call.code() is grpc.StatusCode.PERMISSION_DENIED
-        read = None if refused else [kv.key for kv in (await call).kvs]
-        watch = stub.Watch(metadata=alice)
-        await watch.write(create(**asked, start_revision=began))
-        if (await watch.read()).canceled:
-            seen = None
-        else:
-            seen = [event.kv.key for event in (await watch.read()).events] if there else []
-        watch.cancel()
-        assert (read, seen) == (expected, expected), (granted, first, last)
-        await ask("RoleDelete", role="r")
-    await stub.AuthDisable(rpc_pb2.AuthDisableRequest(), metadata=root)
 
 
 async def test_a_range_is_read_and_watched_by_whom_the_grants_together_allow_all_of_it(stub: Stub) -> None:

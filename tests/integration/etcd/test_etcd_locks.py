@@ -9,9 +9,9 @@ from kvstore.client import AsyncClient, LockTimeout
 from kvstore.etcd.proto import lock_pb2
 from kvstore.http import HttpServer
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.etcd.test_etcdctl import ETCDCTL, Ctl
 from tests.integration.etcd_house import EtcdHouse
 from tests.support.programs.etcd import Stub, channel
+from tests.support.programs.etcdctl import ETCDCTL, Ctl
 
 
 @pytest.fixture

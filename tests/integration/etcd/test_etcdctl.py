@@ -2,9 +2,7 @@
 
 import asyncio
 import json
-import os
 import re
-import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -12,30 +10,9 @@ import pytest
 
 from tests.integration.etcd_house import EtcdHouse
 from tests.support.pki import Pki
+from tests.support.programs.etcdctl import ETCDCTL, Ctl
 
-ETCDCTL = shutil.which("etcdctl")
 pytestmark = pytest.mark.skipif(ETCDCTL is None, reason="etcdctl is not here: cluster/install-extras.sh")
-
-
-class Ctl:
-    """Runs etcdctl against one door."""
-
-    def __init__(self, endpoint: str) -> None:
-        self._env = {"PATH": os.environ["PATH"], "ETCDCTL_API": "3", "ETCDCTL_ENDPOINTS": endpoint}
-
-    async def begin(self, *args: str) -> asyncio.subprocess.Process:
-        pipe = asyncio.subprocess.PIPE
-        return await asyncio.create_subprocess_exec(
-            str(ETCDCTL), *args, env=self._env, stdin=pipe, stdout=pipe, stderr=pipe
-        )
-
-    async def __call__(self, *args: str, stdin: str = "") -> str:
-        """What it prints. Fails with what it says when it fails."""
-        process = await self.begin(*args)
-        async with asyncio.timeout(10):
-            out, err = await process.communicate(stdin.encode())
-        assert process.returncode == 0, err.decode()
-        return out.decode()
 
 
 @pytest.fixture

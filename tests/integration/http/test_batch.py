@@ -29,9 +29,9 @@ from kvstore.http.server import HttpServer
 from kvstore.model.results import Record
 from kvstore.service.batch import execute_batch
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.client.test_client import cutting, misbehaving, read_request
 from tests.integration.house import House, golden
 from tests.integration.memory_store import MemoryStore
+from tests.support.faulty_servers import cutting, misbehaving, read_request
 
 JSON, MSGPACK = "application/json", "application/msgpack"
 

@@ -1,18 +1,15 @@
 """Bodies on their way in: how they come, how large they may be, how long they may take."""
 
 import asyncio
-import gc
 import os
-import tracemalloc
-from contextlib import contextmanager
 from unittest import mock
 
 import pytest
 
 from kvstore import limits
-from kvstore.errors import NoQuorum, Overloaded
-from kvstore.node.store import NO_ENTRY
+from kvstore.errors import NoQuorum
 from tests.integration.house import CHUNKED, House, exposition
+from tests.support.request_limits import memory_grows_by_at_most, refuse_all
 from tests.support.steady import eventually
 
 
@@ -84,25 +81,6 @@ async def test_room_for_bodies_is_given_back_however_a_request_ends(
     house.store.fail = NoQuorum("lost")
     await house.ask("PUT", "/v1/kv/a", body=b"x" * 300_000)
     assert house.server.budget.used == 0
-
-
-@contextmanager
-def memory_grows_by_at_most(size: int):
-    """With no help from the collector of cycles, which comes after so many objects, however large they are."""
-    gc.collect()
-    gc.disable()
-    tracemalloc.start()
-    try:
-        yield
-        assert tracemalloc.get_traced_memory()[0] <= size
-    finally:
-        tracemalloc.stop()
-        gc.enable()
-
-
-def refuse_all(pending, ops, level, at) -> None:
-    pending.count = len(ops)
-    pending.on_result([Overloaded("full")] * len(ops), 0, NO_ENTRY)
 
 
 async def test_the_body_of_what_was_refused_is_let_go(house: House, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,9 +23,9 @@ from kvstore.model.auth import AUTH_DISABLE, AUTH_ENABLE, KEY_ADD, USER_DELETE, 
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.metrics import Metrics
 from tests.integration.accounts import KEY, RECORD
-from tests.integration.auth.test_auth_http import Guarded
 from tests.integration.house import House
-from tests.unit.server.test_authenticator import Clocks, key_set, made, oct_key
+from tests.support.http_auth import Guarded
+from tests.support.tokens import Clocks, key_set, made, oct_key
 
 RID = b"X-Request-Id: r\r\n"
 PLAIN = [

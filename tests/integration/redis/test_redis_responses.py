@@ -8,8 +8,8 @@ from structlog.testing import capture_logs
 
 from kvstore.errors import DeadlineExceeded, MembersUnreachable, NoQuorum, Overloaded
 from kvstore.model.primitives import Level
-from tests.integration.http.test_http_bodies import memory_grows_by_at_most, refuse_all
 from tests.integration.redis_house import House, error_text, house
+from tests.support.request_limits import memory_grows_by_at_most, refuse_all
 
 __all__ = ["house"]
 

@@ -4,8 +4,7 @@ import asyncio
 import os
 import socket
 import struct
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -13,204 +12,19 @@ import uvloop
 
 from kvstore import limits
 from kvstore.transport import connection, messages
-from kvstore.transport.messages import Append, Call, Message, Peer, ReadRound, TimeoutNow, Transport, TransportEvents
-from kvstore.transport.peers import PeerTransport
-
-CLUSTER = "c1"
-PATIENCE_S = 20.0
+from kvstore.transport.messages import Append, Call, Message, Peer, ReadRound, TimeoutNow, Transport
+from tests.support.store.peers import (
+    PATIENCE_S,
+    Node,
+    RawPeer,
+    on_every_loop,
+    open_sockets,
+    pair,
+    raw_listener,
+    started,
+)
 
 pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
-
-
-def on_every_loop(test: Callable[[], Awaitable[None]]) -> Callable[[Any], None]:
-    """Runs an async test on both loops; whatever it leaves behind fails it: a task, a socket, a loop error."""
-
-    @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
-    def run(new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
-        errors: list[dict[str, Any]] = []
-
-        async def main() -> None:
-            asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
-            before = open_sockets()
-            await asyncio.wait_for(test(), PATIENCE_S)
-            await asyncio.sleep(0)  # a closed transport lets go of its socket in the turn after its last callback
-            assert asyncio.all_tasks() == {asyncio.current_task()}
-            assert open_sockets() <= before
-
-        with asyncio.Runner(loop_factory=new_loop) as runner:
-            runner.run(main())
-        assert errors == []
-
-    run.__name__, run.__doc__ = test.__name__, test.__doc__
-    return run
-
-
-def open_sockets() -> set[str]:
-    """The sockets that this process holds. Those that earlier tests left may be collected at any time."""
-    files = set()
-    for fd in os.listdir("/proc/self/fd"):
-        with suppress(FileNotFoundError):
-            files.add(os.readlink(f"/proc/self/fd/{fd}"))
-    return {file for file in files if file.startswith("socket:")}
-
-
-class Recorder:
-    """A TransportEvents that remembers everything in order, and lets a test wait for it."""
-
-    def __init__(self) -> None:
-        self.seen: list[tuple[Any, ...]] = []
-        self._changed = asyncio.Event()
-        self.on_message: Callable[[str, Message], None] | None = None
-
-    def peer_connected(self, peer: Peer) -> None:
-        self._add("connected", peer.name)
-
-    def peer_disconnected(self, name: str) -> None:
-        self._add("disconnected", name)
-
-    def peer_lost(self, name: str) -> None:
-        self._add("lost", name)
-
-    def peer_refuses_start(self, name: str, _reason: str) -> None:
-        self._add("refuses_start", name)
-
-    def peer_runs_twice(self, name: str, _detail: str) -> None:
-        self._add("runs_twice", name)
-
-    def peer_message(self, name: str, message: Message, more: bool = False) -> None:
-        self._add("message", name, message)
-        if self.on_message is not None:
-            self.on_message(name, message)
-
-    def _add(self, *event: Any) -> None:
-        self.seen.append(event)
-        self._changed.set()
-
-    def count(self, *event: Any) -> int:
-        """How often an event that begins like `event` was seen."""
-        return sum(one[: len(event)] == event for one in self.seen)
-
-    async def until(self, *event: Any, times: int = 1) -> None:
-        """Wait until it was seen `times` times."""
-        while self.count(*event) < times:
-            self._changed.clear()
-            await self._changed.wait()
-
-    def messages(self) -> list[Message]:
-        return [one[2] for one in self.seen if one[0] == "message"]
-
-
-class Node:
-    """A transport with its recorder."""
-
-    def __init__(self, name: str, **settings: Any) -> None:
-        self.events = Recorder()
-        events: TransportEvents = self.events
-        self.transport = PeerTransport(
-            hello=Peer(name, settings.pop("identity", f"id-{name}"), settings.pop("incarnation", 1), f"http://{name}"),
-            cluster_id=settings.pop("cluster_id", CLUSTER),
-            listen=settings.pop("listen", ("127.0.0.1", 0)),
-            peers=settings.pop("peers", {}),
-            events=events,
-            authorise=settings.pop("authorise", lambda peer: None),
-            **settings,
-        )
-
-    @property
-    def address(self) -> tuple[str, int]:
-        assert self.transport.address is not None
-        return self.transport.address
-
-
-@asynccontextmanager
-async def started(*nodes: Node) -> AsyncIterator[None]:
-    try:
-        for node in nodes:
-            await node.transport.start()
-        yield
-    finally:
-        for node in nodes:
-            await node.transport.close()
-
-
-async def pair(a: Node, b: Node) -> None:
-    """Make `a` and `b` peers of each other and wait until both directions stand."""
-    a.transport.add_peer("b", b.address)
-    b.transport.add_peer("a", a.address)
-    await a.events.until("connected", "b")
-    await b.events.until("connected", "a")
-
-
-class RawPeer:
-    """The other end of a connection, written by hand."""
-
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
-        self._decoder = messages.FrameDecoder()
-
-    @classmethod
-    async def dial(cls, address: tuple[str, int]) -> "RawPeer":
-        return cls(*await asyncio.open_connection(*address))
-
-    def say(
-        self, name: str, cluster_id: str = CLUSTER, identity: str | None = None, protocol: int = 1, starts: int = 1
-    ) -> None:
-        hello = messages.Hello(protocol, cluster_id, name, identity or f"id-{name}", starts, f"http://{name}")
-        self.writer.write(messages.encode_greeting(hello))
-
-    async def hear(self) -> messages.Greeting | None:
-        """The next frame as a greeting, or None at the end of the connection."""
-        payload = await self._payload()
-        return None if payload is None else messages.decode_greeting(payload)
-
-    async def hear_message(self) -> Message | None:
-        """The next frame as a message, or None at the end of the connection."""
-        payload = await self._payload()
-        return None if payload is None else messages.decode_message(payload)
-
-    async def _payload(self) -> bytes | None:
-        while (payload := self._decoder.next_payload()) is None:
-            data = await self.rest(1 << 16)
-            if not data:
-                return None
-            self._decoder.feed(data)
-        return payload
-
-    async def rest(self, size: int = -1) -> bytes:
-        """What else arrives until the other side ends the connection, in either way."""
-        try:
-            return await self.reader.read(size)
-        except ConnectionError:
-            return b""
-
-    async def close(self) -> None:
-        self.writer.close()
-        with suppress(ConnectionError):
-            await self.writer.wait_closed()
-
-
-@asynccontextmanager
-async def raw_listener(*, small_buffer: bool = False) -> AsyncIterator[tuple[tuple[str, int], asyncio.Queue[RawPeer]]]:
-    """A port whose connections are queued as RawPeers."""
-    accepted: asyncio.Queue[RawPeer] = asyncio.Queue()
-    everyone: list[RawPeer] = []
-
-    async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        everyone.append(RawPeer(reader, writer))
-        accepted.put_nowait(everyone[-1])
-
-    listener = socket.socket()
-    if small_buffer:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
-    listener.bind(("127.0.0.1", 0))
-    server = await asyncio.start_server(accept, sock=listener, limit=4_096)
-    try:
-        yield listener.getsockname()[:2], accepted
-    finally:
-        server.close()
-        for one in everyone:
-            await one.close()
-        await server.wait_closed()
 
 
 class HeldTimers:

@@ -17,8 +17,8 @@ from kvstore.tls.listener import CertificateReloader
 from kvstore.transport import messages
 from kvstore.transport.connection import PeerTls
 from kvstore.transport.messages import Append, TimeoutNow
-from tests.integration.server.test_transport import CLUSTER, Node, RawPeer, on_every_loop, pair, raw_listener, started
 from tests.support.pki import Pki
+from tests.support.store.peers import CLUSTER, Node, RawPeer, on_every_loop, pair, raw_listener, started
 
 pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
 

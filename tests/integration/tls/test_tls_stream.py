@@ -10,8 +10,8 @@ from tempfile import TemporaryDirectory
 
 from kvstore import limits
 from kvstore.tls.listener import Dialing, TlsCounts, TlsListener
-from tests.integration.server.test_transport import on_every_loop
 from tests.support.pki import Pki
+from tests.support.store.peers import on_every_loop
 
 MUCH = os.urandom(1 << 20) * 12
 

@@ -11,8 +11,8 @@ from kvjepsen.checker import Linearizability, check
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import Recorder
 from tests.support.commands import kv
+from tests.support.golden_output import golden
 from tests.support.harness.histories import history, op
-from tests.unit.cli.test_cli_output import golden
 
 ROOT = Path(__file__).parents[3]
 

@@ -1,9 +1,7 @@
 """What `kv --help` and the help of every command look like; and that docs/reference/cli.md is made of it."""
 
-import io
 import os
 import shlex
-import sys
 from functools import cache
 from pathlib import Path
 
@@ -17,11 +15,10 @@ from kvcli.help.pages import COLUMNS, LINES_MAX, Group
 from kvcli.help.shapes import ELSEWHERE, SHAPES, WITHOUT
 from kvcli.help.usage_errors import did_you_mean, near
 from kvcli.options import Common
+from tests.support.command_tree import TREE, kv
 
 ROOT = Path(__file__).parents[3]
 GOLDEN = ROOT / "tests" / "golden" / "cli"
-
-TREE = {path: command for path, command, _ in reference.walk()}
 
 
 def golden(name: str, text: str) -> None:
@@ -30,19 +27,6 @@ def golden(name: str, text: str) -> None:
     if os.environ.get("KV_GOLDEN") == "write":
         path.write_text(text, encoding="utf-8")
     assert path.read_text(encoding="utf-8") == text
-
-
-def kv(*arguments: str, columns: int = 200) -> tuple[int, str]:
-    """Runs `kv` in this process, on a terminal so wide; its exit code, and what it printed."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("COLUMNS", str(columns))
-        patch.setattr(sys, "stdout", io.TextIOWrapper(io.BytesIO(), encoding="utf-8"))
-        code = main.run(arguments)
-        assert isinstance(sys.stdout, io.TextIOWrapper)
-        sys.stdout.flush()
-        shown = sys.stdout.buffer
-        assert isinstance(shown, io.BytesIO)
-        return code, shown.getvalue().decode()
 
 
 @cache

@@ -4,7 +4,6 @@ import io
 import os
 import subprocess
 import sys
-from pathlib import Path
 from typing import TypeVar
 
 import click
@@ -22,9 +21,7 @@ from kvstore.client import WriteResult
 from kvstore.client.results import LeaseView
 from kvstore.model.primitives import Level
 from tests.support.commands import environment
-
-ROOT = Path(__file__).parents[3]
-GOLDEN = ROOT / "tests" / "golden" / "cli"
+from tests.support.golden_output import ROOT, golden
 
 
 def kv(
@@ -38,14 +35,6 @@ def kv(
         timeout=60,
         check=False,
     )
-
-
-def golden(name: str, text: str) -> None:
-    """Compares with tests/golden/cli/NAME.txt; KV_GOLDEN=write writes it instead."""
-    path = GOLDEN / f"{name}.txt"
-    if os.environ.get("KV_GOLDEN") == "write":
-        path.write_text(text, encoding="utf-8")
-    assert path.read_text(encoding="utf-8") == text
 
 
 class TestHelp:

@@ -17,8 +17,8 @@ from kvcli.help.examples import EXAMPLES
 from kvcli.transfer.exporter import Exporter
 from kvcluster.topology import FILE_NAME, Topology
 from kvstore.client import KeyPart
+from tests.support.command_tree import TREE, kv
 from tests.support.commands import ROOT, environment
-from tests.unit.cli.test_cli_help import TREE, kv
 
 
 @pytest.fixture

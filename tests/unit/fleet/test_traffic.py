@@ -19,7 +19,7 @@ from kvfleet.proxy.backends import with_shares
 from kvfleet.proxy.haproxy_config import Server
 from kvfleet.registry.rows import ServiceInstance
 from kvstore.errors import BadRequest
-from tests.unit.fleet.test_rollout import Fleet
+from tests.support.fleet.rollouts import Fleet
 
 CANARY, BLUE_GREEN = StrategyType.CANARY, StrategyType.BLUE_GREEN
 

@@ -13,9 +13,7 @@ from kvcli import main
 from kvstore.errors import CorruptData, StorageFull
 from kvstore.model.commands import (
     Origin,
-    compact,
     consume,
-    delete,
     encode,
     encode_intents,
     grant,
@@ -23,7 +21,6 @@ from kvstore.model.commands import (
     put,
     stream,
 )
-from kvstore.model.membership import Configuration, Member
 from kvstore.model.primitives import Stamp
 from kvstore.model.streams import (
     CONSUME_IDLE,
@@ -44,32 +41,10 @@ from kvstore.state.contents import REVISIONS_SKIPPED
 from kvstore.state.machine import Compacted, Machine
 from kvstore.storage.backup_files import BackupDisk, Ending
 from kvstore.storage.disk import OsDisk, OsFile
-from kvstore.storage.snapshots import SnapshotStore
-from tests.support.store.machines import apply, apply_intents, intent_put, load
+from tests.support.store.backups import busy_machine, write
+from tests.support.store.machines import apply, intent_put, load
 
 MEMBERS = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
-OLD = Configuration(1, (Member("n1", "127.0.0.1:9", "", True, "old"),))
-
-
-def busy_machine() -> Machine:
-    """Records, a tombstone, a lease with a key, a session, an idempotency key, and a level ONE write of n2."""
-    machine = Machine()
-    for number in range(700):
-        apply(machine, put(b"%04d" % number, b"v%d" % number), at=1_000 + number)
-    apply(machine, delete(b"0003"), grant(5_000), open_session(), at=3_000)
-    apply(machine, put(b"leased", b"x", lease=1), put(b"once", b"y", once=b"name"), at=3_001)
-    apply_intents(machine, Origin("n2", 7, 0, 1), intent_put(b"one", b"z", 3_002), at=3_002)
-    apply(machine, compact(12), at=3_003)
-    return machine
-
-
-def write(machine: Machine, directory: Path) -> str:
-    machine.skip(machine.applied_index + 1, 4)
-    store = SnapshotStore(OsDisk(), str(directory))
-    writer = store.writer(machine.applied_index, machine.applied_term, OLD)
-    for frame in machine.snapshot():
-        writer.add(frame)
-    return writer.commit().path
 
 
 def opened(directory: Path, name: str, members: dict[str, str] = MEMBERS) -> Opened:

@@ -1,7 +1,6 @@
 """Who somebody is: tokens of others, their keys, tries of passwords, certificates, and what is remembered."""
 
 import asyncio
-import base64
 import contextlib
 import json
 import os
@@ -9,7 +8,6 @@ import time
 from pathlib import Path
 from typing import Any
 
-import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
@@ -25,18 +23,10 @@ from kvstore.model import commands
 from kvstore.model.auth import AUTH_ENABLE, USER_ADD, USER_DELETE, USER_PASSWORD
 from kvstore.model.commands import checked
 from tests.integration.memory_store import MemoryStore
+from tests.support.tokens import SECRET, Clocks, b64, key_set, made, oct_key
 
-SECRET = b"MARKER-secret-of-at-least-32-bytes-xx"
 PRIVATE = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
 OTHER = Ed25519PrivateKey.from_private_bytes(bytes(range(1, 33)))
-
-
-def b64(data: bytes) -> str:
-    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
-
-
-def oct_key(kid: str, secret: bytes = SECRET) -> dict[str, Any]:
-    return {"kid": kid, "alg": "HS256", "kty": "oct", "k": b64(secret)}
 
 
 def okp_key(kid: str, key: Ed25519PrivateKey = PRIVATE) -> dict[str, Any]:
@@ -44,17 +34,7 @@ def okp_key(kid: str, key: Ed25519PrivateKey = PRIVATE) -> dict[str, Any]:
     return {"kid": kid, "alg": "EdDSA", "kty": "OKP", "crv": "Ed25519", "x": b64(public)}
 
 
-def key_set(*keys: dict[str, Any]) -> bytes:
-    return json.dumps({"keys": keys}).encode()
-
-
 KEYS = parse(key_set(oct_key("h"), okp_key("e")))
-
-
-def made(key: Any = SECRET, algorithm: str = "HS256", kid: str | None = "h", **claims: Any) -> str:
-    told = {"sub": "app", "aud": "kvstore", "exp": time.time() + 60} | claims
-    told = {name: value for name, value in told.items() if value is not None}
-    return jwt.encode(told, key, algorithm, headers={} if kid is None else {"kid": kid})
 
 
 def unsigned(header: dict[str, Any]) -> str:
@@ -156,19 +136,6 @@ def test_unsupported_keys_beside_a_usable_one_are_ignored() -> None:
         assert set(parse(key_set(rsa, oct_key("h"), oct_key("short", b"MARKER")))) == {"h"}
     assert [each["position"] for each in logs] == [1, 3]
     assert "MARKER" not in repr(logs)
-
-
-class Clocks:
-    """Both clocks, moved by hand."""
-
-    def __init__(self) -> None:
-        self.s = 1_000.0
-
-    def monotonic(self) -> float:
-        return self.s
-
-    def wall_ms(self) -> int:
-        return int((time.time() + self.s - 1_000.0) * 1000)
 
 
 def test_keys_come_and_go_with_their_file(tmp_path: Path) -> None:

@@ -21,9 +21,9 @@ from kvstore.storage.segments import last_by_other_key
 from kvstore.storage.snapshots import SnapshotStore, check_snapshot
 from tests.support.store.crash_disk import KEPT, LOST, CrashDisk
 from tests.support.store.journal_model import DIRECTORY, node_disk
+from tests.support.store.journal_records import RECORDS_AT, record_starts
+from tests.support.store.snapshot_files import FRAMES, pieces, save
 from tests.support.store.vaults import key, ring, vault
-from tests.unit.storage.test_journal_recovery import RECORDS_AT, record_starts
-from tests.unit.storage.test_snapshots import FRAMES, pieces, save
 
 SEGMENT_BYTES = 8192 + 6144
 FIRST = f"{DIRECTORY}/{1:016d}.seg"

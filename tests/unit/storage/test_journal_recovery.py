@@ -1,9 +1,7 @@
 """What a journal believes of its bytes after a crash, a cut and a flipped bit (the rule in journal_format)."""
 
 import itertools
-import struct
 from bisect import bisect_right
-from collections.abc import Iterator
 
 import pytest
 
@@ -13,27 +11,15 @@ from kvstore.storage import journal_format as form
 from kvstore.storage.journal import Journal
 from tests.support.store.crash_disk import KEPT, LOST, SECTOR_BYTES, CrashDisk
 from tests.support.store.journal_model import DIRECTORY, node_disk
+from tests.support.store.journal_records import RECORDS_AT, record_starts
 
 SEGMENT_BYTES = 8192 + 6144
-RECORDS_AT = 8192
 FIRST = f"{DIRECTORY}/{1:016d}.seg"
 SECOND = f"{DIRECTORY}/{2:016d}.seg"
 
 
 def open_journal(disk: CrashDisk) -> Journal:
     return Journal.open(disk, DIRECTORY, segment_bytes=SEGMENT_BYTES)
-
-
-def record_starts(data: bytes) -> Iterator[tuple[int, int]]:
-    """Offset and kind of each record of a segment, by the lengths alone; the last is where they end."""
-    position = RECORDS_AT
-    while position + 9 <= len(data):
-        length, kind = struct.unpack_from("<IB", data, position + 4)
-        if not length:
-            break
-        yield position, kind
-        position += 8 + length
-    yield position, 0
 
 
 def written(groups: list[list[int]]) -> tuple[CrashDisk, Journal]:

@@ -5,35 +5,19 @@ import os
 import queue
 import random
 import threading
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from kvstore import limits
 from kvstore.errors import CorruptData, StorageFull
-from kvstore.model.membership import Configuration, Member
-from kvstore.storage.disk import File, OsDisk
-from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
+from kvstore.storage.disk import OsDisk
+from kvstore.storage.snapshots import SnapshotStore
 from tests.support.store.crash_disk import KEPT, LOST, CrashDisk, Fate, PowerLoss
 from tests.support.store.journal_model import node_disk
+from tests.support.store.snapshot_files import FRAMES, MEMBERS, pieces, save
 
 DIRECTORY = "data/snapshots"
-MEMBERS = Configuration(3, (Member("n1", "a:1", "http://a", True, "id1"),))
-FRAMES = [b"header", b"x" * 5000, random.Random(1).randbytes(3000), b"\0"]
-
-
-def save(store: SnapshotStore, index: int, frames: list[bytes], term: int = 2) -> SnapshotInfo:
-    writer = store.writer(index, term, MEMBERS)
-    for frame in frames:
-        writer.add(frame)
-    return writer.commit()
-
-
-def pieces(file: File, size: int) -> Iterator[tuple[int, bytes]]:
-    for offset in range(0, file.size(), size):
-        yield offset, file.pread(size, offset)
-    file.close()
 
 
 def fates() -> list[Fate]:

@@ -1,0 +1,130 @@
+"""Rollouts against simulated hosts."""
+
+import random
+from dataclasses import dataclass, field
+
+import msgspec
+
+from kvfleet import limits
+from kvfleet.controller.rollout import Host, step
+from kvfleet.deploy.releases import (
+    DeploymentStatus,
+    HostRun,
+    HostStatus,
+    Release,
+    Rollout,
+    Service,
+    ServiceSpec,
+    TaskStatus,
+    in_force,
+)
+
+SUCCESS, FAILED = DeploymentStatus.SUCCESS, DeploymentStatus.FAILED
+
+
+@dataclass
+class Fleet:
+    """Hosts that do what their rows say, each a little later; and a controller that remembers nothing."""
+
+    names: list[str]
+    spec: ServiceSpec
+    seed: int = 0
+    behaviour: dict[int, str] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.chance = random.Random(self.seed)
+        self.runs = {name: HostRun() for name in self.names}
+        self.statuses = {name: HostStatus(services=("*",)) for name in self.names}
+        self.away: dict[str, int] = {}
+        self.releases: dict[int, Release] = {}
+        self.rollout = Rollout()
+        self.now_s = 0
+        self.started: list[str] = []
+        self.bad: set[str] = set()
+        self.full: set[str] = set()
+        self.draining: set[str] = set()
+        self.returning: set[str] = set()
+        self.stuck: set[str] = set()
+        self.least = 0
+
+    def deploy(self, behaviour: str = "", **spec: object) -> None:
+        number = len(self.releases) + 1
+        self.spec = msgspec.structs.replace(self.spec, **spec)
+        self.releases[number] = Release(self.spec, 0)
+        self.behaviour[number] = behaviour
+        held = in_force(self.service, self.rollout)[1] if number > 1 else 0
+        self.service = Service(number, self.spec.replicas, held)
+
+    def ready(self) -> int:
+        return sum(
+            task.ready for name, each in self.statuses.items() for task in each.tasks.values() if name not in self.away
+        )
+
+    def run(self, seconds: int = 400) -> DeploymentStatus:
+        for _ in range(seconds):
+            self.now_s += 1
+            self.control()
+            for name in self.names:
+                if name not in self.away:
+                    self.host(name)
+            assert self.ready() >= self.least
+            if self.settled():
+                break
+        return self.rollout.deployments[-1].status
+
+    def spread(self) -> list[int]:
+        return [len(self.runs[name].tasks) for name in self.names]
+
+    def report(self, number: int, **fields: object) -> None:
+        """Changes the status of every instance of a release."""
+        for name, status in self.statuses.items():
+            changed = {
+                key: msgspec.structs.replace(each, **fields)
+                for key, each in status.tasks.items()
+                if each.release == number
+            }
+            self.statuses[name] = msgspec.structs.replace(status, tasks=status.tasks | changed)
+
+    def settled(self) -> bool:
+        deployment = self.rollout.deployments[-1]
+        done = deployment.release == self.service.release and deployment.status in (SUCCESS, FAILED)
+        return done and self.ready() == (in_force(self.service, self.rollout)[1] if self.rollout.good else 0)
+
+    def control(self) -> None:
+        hosts = {}
+        for name in self.names:
+            silent_s = self.now_s - self.away.get(name, self.now_s)
+            alive = silent_s < limits.FLEET_LEASE_S
+            drain = {"draining": name in self.draining, "returning": name in self.returning}
+            hosts[name] = Host(self.runs[name], self.statuses[name], alive, silent_s >= limits.FLEET_LOST_S, **drain)
+        now_ms = self.now_s * 1000
+        self.rollout, changed = step("shop", self.service, self.rollout, self.releases.__getitem__, hosts, now_ms)
+        self.runs |= changed
+
+    def host(self, name: str) -> None:
+        run, status = self.runs[name], self.statuses[name]
+        prepared, tasks = dict(status.prepared), dict(status.tasks)
+        for key in run.prepare:
+            fails = self.behaviour[int(key.rpartition("/")[2])] == "not installable"
+            if name not in self.stuck:
+                prepared[key] = "no such version\nERROR: none" if fails else "no room" if name in self.full else ""
+        for task_id in [each for each in tasks if each not in run.tasks]:
+            if self.chance.random() < 0.5:
+                del tasks[task_id]
+        for task_id, each in run.tasks.items():
+            behaviour = self.behaviour[each.release]
+            if task_id not in tasks:
+                self.started.append(task_id)
+                tasks[task_id] = TaskStatus(each.service_name, each.release)
+            if self.spec.exact_port and (holder := next(iter(tasks))) != task_id:
+                tasks[task_id] = TaskStatus(each.service_name, each.release, blocked_by=holder)
+            elif task_id not in status.tasks:
+                continue
+            elif behaviour == "crashes" and self.chance.random() < 0.3:
+                tasks[task_id] = msgspec.structs.replace(tasks[task_id], failed=True, problem="exit 3", log=("boom",))
+            elif name in self.bad:  # now and then it is well for a moment
+                crashes, ready = limits.FLEET_CRASHES_MAX, self.chance.random() < 0.2
+                tasks[task_id] = msgspec.structs.replace(tasks[task_id], crashes=crashes, ready=ready, problem="exit 3")
+            elif not behaviour and self.chance.random() < 0.3:
+                tasks[task_id] = msgspec.structs.replace(tasks[task_id], ready=True)
+        self.statuses[name] = msgspec.structs.replace(status, prepared=prepared, tasks=tasks)

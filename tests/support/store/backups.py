@@ -1,0 +1,33 @@
+"""A state machine with varied contents, and its backup."""
+
+from pathlib import Path
+
+from kvstore.model.commands import Origin, compact, delete, grant, open_session, put
+from kvstore.model.membership import Configuration, Member
+from kvstore.state.machine import Machine
+from kvstore.storage.disk import OsDisk
+from kvstore.storage.snapshots import SnapshotStore
+from tests.support.store.machines import apply, apply_intents, intent_put
+
+OLD = Configuration(1, (Member("n1", "127.0.0.1:9", "", True, "old"),))
+
+
+def busy_machine() -> Machine:
+    """Records, a tombstone, a lease with a key, a session, an idempotency key, and a level ONE write of n2."""
+    machine = Machine()
+    for number in range(700):
+        apply(machine, put(b"%04d" % number, b"v%d" % number), at=1_000 + number)
+    apply(machine, delete(b"0003"), grant(5_000), open_session(), at=3_000)
+    apply(machine, put(b"leased", b"x", lease=1), put(b"once", b"y", once=b"name"), at=3_001)
+    apply_intents(machine, Origin("n2", 7, 0, 1), intent_put(b"one", b"z", 3_002), at=3_002)
+    apply(machine, compact(12), at=3_003)
+    return machine
+
+
+def write(machine: Machine, directory: Path) -> str:
+    machine.skip(machine.applied_index + 1, 4)
+    store = SnapshotStore(OsDisk(), str(directory))
+    writer = store.writer(machine.applied_index, machine.applied_term, OLD)
+    for frame in machine.snapshot():
+        writer.add(frame)
+    return writer.commit().path

@@ -1,0 +1,41 @@
+"""Signing keys, JSON Web Tokens and clocks for tests of authentication."""
+
+import base64
+import json
+import time
+from typing import Any
+
+import jwt
+
+SECRET = b"MARKER-secret-of-at-least-32-bytes-xx"
+
+
+def b64(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
+
+
+def oct_key(kid: str, secret: bytes = SECRET) -> dict[str, Any]:
+    return {"kid": kid, "alg": "HS256", "kty": "oct", "k": b64(secret)}
+
+
+def key_set(*keys: dict[str, Any]) -> bytes:
+    return json.dumps({"keys": keys}).encode()
+
+
+def made(key: Any = SECRET, algorithm: str = "HS256", kid: str | None = "h", **claims: Any) -> str:
+    told = {"sub": "app", "aud": "kvstore", "exp": time.time() + 60} | claims
+    told = {name: value for name, value in told.items() if value is not None}
+    return jwt.encode(told, key, algorithm, headers={} if kid is None else {"kid": kid})
+
+
+class Clocks:
+    """Both clocks, moved by hand."""
+
+    def __init__(self) -> None:
+        self.s = 1_000.0
+
+    def monotonic(self) -> float:
+        return self.s
+
+    def wall_ms(self) -> int:
+        return int((time.time() + self.s - 1_000.0) * 1000)
