@@ -5,15 +5,15 @@ from collections.abc import AsyncIterator
 import pytest
 
 from kvstore.http import connection
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 
 
 @pytest.fixture
-async def house(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[House]:
+async def fixture(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[HttpFixture]:
     monkeypatch.setitem(connection._CONNECTION_BOUNDS, "lingering_time", 0.05)
-    house = House()
-    await house.server.start()
-    yield house
-    for wire in house.wires:
+    fixture = HttpFixture()
+    await fixture.server.start()
+    yield fixture
+    for wire in fixture.wires:
         wire.writer.close()
-    await house.server.close()
+    await fixture.server.close()

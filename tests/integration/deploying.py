@@ -24,7 +24,7 @@ from kvfleet.registry.agent import Agent
 from kvfleet.registry.rows import Check
 from kvstore.client import AsyncClient
 from kvstore.state.keyspace import record_of
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 from tests.support.steady import eventually
 
 ME = "root" if os.geteuid() == 0 else ""
@@ -63,15 +63,15 @@ class Host:
         return {task: status.pid for task, (status, _) in self.runner.tasks().items() if status.state != "ended"}
 
 
-def written(house: House) -> bytes:
+def written(fixture: HttpFixture) -> bytes:
     """All values that were ever put, without `TaskStatus.log`: an instance reports its last lines until it is ready."""
-    values = (record_of(after).value for _, _, after, _, _ in house.store.machine.changes(0, 100_000) if after)
+    values = (record_of(after).value for _, _, after, _, _ in fixture.store.machine.changes(0, 100_000) if after)
     return re.sub(rb'"log":\[.*?\]', b"", b"\n".join(values))
 
 
 @pytest.fixture
-async def client(house: House) -> AsyncIterator[AsyncClient]:
-    host, port = house.server.address
+async def client(fixture: HttpFixture) -> AsyncIterator[AsyncClient]:
+    host, port = fixture.server.address
     async with AsyncClient([f"http://{host}:{port}"]) as client:
         yield client
 

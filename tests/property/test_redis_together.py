@@ -62,7 +62,7 @@ def commands_of(keys: st.SearchStrategy[bytes]) -> st.SearchStrategy[list[bytes]
     )
 
 
-class House:
+class Fixture:
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
         self.store = MemoryStore()
@@ -82,13 +82,13 @@ def call_of(command: list[bytes]) -> Call:
     return Call(row.pure, command)
 
 
-async def one_by_one(commands: list[list[bytes]]) -> tuple[House, list[Any]]:
-    house = House()
+async def one_by_one(commands: list[list[bytes]]) -> tuple[Fixture, list[Any]]:
+    fixture = Fixture()
     replies = []
     for command in commands:
-        (reply,) = await house.changes.commit([call_of(command)], Level.QUORUM, {})
+        (reply,) = await fixture.changes.commit([call_of(command)], Level.QUORUM, {})
         replies.append(reply)
-    return house, replies
+    return fixture, replies
 
 
 @settings(max_examples=300, deadline=None)
@@ -112,12 +112,12 @@ def test_a_transaction_does_what_its_commands_do(before: list[list[bytes]], comm
 def test_calls_on_one_key_at_the_same_time_do_what_they_do_one_by_one(commands: list[list[bytes]]) -> None:
     async def check() -> None:
         apart, replies = await one_by_one(commands)
-        house = House()
+        fixture = Fixture()
         calls = [call_of(command) for command in commands]
-        told = await asyncio.gather(*(house.changes.single(b"a", call, Level.QUORUM) for call in calls))
+        told = await asyncio.gather(*(fixture.changes.single(b"a", call, Level.QUORUM) for call in calls))
         assert told == replies
-        assert house.content() == apart.content()
-        assert house.store.revision <= 1
+        assert fixture.content() == apart.content()
+        assert fixture.store.revision <= 1
 
     asyncio.run(check())
 
@@ -126,9 +126,9 @@ def test_calls_on_one_key_at_the_same_time_do_what_they_do_one_by_one(commands: 
 @given(st.lists(commands_of(KEYS), max_size=12))
 def test_times_to_live_leave_no_lease_and_no_deadline_without_a_key(commands: list[list[bytes]]) -> None:
     async def check() -> None:
-        house, _ = await one_by_one(commands)
-        machine = house.store.machine
+        fixture, _ = await one_by_one(commands)
+        machine = fixture.store.machine
         assert not len(machine.leases)
-        assert machine.deadlines.key_count == sum(ttl_ms is not None for _, ttl_ms in house.content().values())
+        assert machine.deadlines.key_count == sum(ttl_ms is not None for _, ttl_ms in fixture.content().values())
 
     asyncio.run(check())

@@ -5,15 +5,15 @@ from collections.abc import AsyncIterator
 import pytest
 
 from kvstore.client import AsyncClient
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 
 
-def connect(house: House, **options) -> AsyncClient:
-    host, port = house.server.address
+def connect(fixture: HttpFixture, **options) -> AsyncClient:
+    host, port = fixture.server.address
     return AsyncClient(f"http://{host}:{port}", timeout_s=60, **options)
 
 
 @pytest.fixture
-async def kv(house: House) -> AsyncIterator[AsyncClient]:
-    async with connect(house) as client:
+async def kv(fixture: HttpFixture) -> AsyncIterator[AsyncClient]:
+    async with connect(fixture) as client:
         yield client

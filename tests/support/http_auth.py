@@ -6,10 +6,10 @@ from typing import Any
 from kvstore.http import HttpServer
 from kvstore.telemetry.metrics import Metrics
 from tests.integration.accounts import Accounts
-from tests.integration.house import House, Reply
+from tests.integration.http_fixture import HttpFixture, Reply
 
 
-class Guarded(Accounts, House):
+class Guarded(Accounts, HttpFixture):
     """The HTTP server with auth enabled."""
 
     def __init__(self) -> None:

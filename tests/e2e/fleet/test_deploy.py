@@ -33,7 +33,7 @@ COMMAND = ["-f", "quick.toml", "--command", "exec python -m shop", "--health", "
 QUICK = "[service.shop]\nstrategy = {min_ready_s = 1}\n"
 
 
-class House:
+class Fixture:
     """A host, its agent, and whoever deploys."""
 
     def __init__(self, directory: Path, endpoints: str) -> None:
@@ -79,18 +79,18 @@ class House:
 
 
 @pytest.fixture
-def house(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[House]:
-    house = House(tmp_path, ",".join(kv_cluster(1).endpoints))
-    yield house
-    house.agent.terminate()  # one that is only just starting would not hear of the next line
-    house.agent.wait()
-    house.kv("agent", "--stop")
+def fixture(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[Fixture]:
+    fixture = Fixture(tmp_path, ",".join(kv_cluster(1).endpoints))
+    yield fixture
+    fixture.agent.terminate()  # one that is only just starting would not hear of the next line
+    fixture.agent.wait()
+    fixture.kv("agent", "--stop")
 
 
-async def loaded(house: House, action: Awaitable[object]) -> Told:
+async def loaded(fixture: Fixture, action: Awaitable[object]) -> Told:
     """What became of each request while `action` ran."""
     done = asyncio.Event()
-    calling = asyncio.create_task(call(f"http://{house.proxy}", done))
+    calling = asyncio.create_task(call(f"http://{fixture.proxy}", done))
     try:
         await action
     finally:
@@ -99,36 +99,36 @@ async def loaded(house: House, action: Awaitable[object]) -> Told:
     return calling.result()
 
 
-async def test_ten_updates_under_load_fail_no_request(house: House) -> None:
+async def test_ten_updates_under_load_fail_no_request(fixture: Fixture) -> None:
     for number in range(11):
-        wheels.shop(house.directory / "wheels", f"1.{number}")
+        wheels.shop(fixture.directory / "wheels", f"1.{number}")
     first = json.loads(
-        await asyncio.to_thread(house.kv, "deploy", "shop==1.0", *COMMAND, "--replicas", "2", "-o", "json")
+        await asyncio.to_thread(fixture.kv, "deploy", "shop==1.0", *COMMAND, "--replicas", "2", "-o", "json")
     )
     assert shape_of(first) == ELSEWHERE["deploy new"]
-    wait_for(lambda: house.kv("service", "resolve", "shop").count("\n") == 2)
+    wait_for(lambda: fixture.kv("service", "resolve", "shop").count("\n") == 2)
 
     async def update() -> None:
         for number in range(1, 11):
-            await asyncio.to_thread(house.kv, "deploy", f"shop==1.{number}")
+            await asyncio.to_thread(fixture.kv, "deploy", f"shop==1.{number}")
 
-    told = await loaded(house, update())
+    told = await loaded(fixture, update())
     assert told.keys() == {("GET", "200"), ("POST", "200")}, told
     assert told["GET", "200"] > 1_000
     print(f"{sum(told.values()):,} requests")
-    wait_for(lambda: [name.rpartition("-")[0] for name in house.tasks()] == ["shop-11"] * 2)
+    wait_for(lambda: [name.rpartition("-")[0] for name in fixture.tasks()] == ["shop-11"] * 2)
 
 
-async def test_releases_that_are_no_good_change_nothing(house: House) -> None:
-    directory = house.directory / "wheels"
+async def test_releases_that_are_no_good_change_nothing(fixture: Fixture) -> None:
+    directory = fixture.directory / "wheels"
     wheels.shop(directory, "1.0")
     wheels.shop(directory, "1.1", before="print('no licence'); sys.exit(3)")
     wheels.shop(directory, "1.2", before="time.sleep(1000)")
     wheels.shop(directory, "1.3", before="time.sleep(3)")
     wheels.shop(directory, "1.4", needs="nowhere-to-be-found")
-    house.kv("deploy", "shop==1.0", *COMMAND)
-    before = house.tasks()
-    (house.directory / "shop.toml").write_text(
+    fixture.kv("deploy", "shop==1.0", *COMMAND)
+    before = fixture.tasks()
+    (fixture.directory / "shop.toml").write_text(
         '[service.shop]\ncommand = "exec python -m shop"\nhealth = "/up"\nroute = "/"\nreplicas = 3\n'
         "strategy = {min_ready_s = 1, deadline_s = 8}\n"
     )
@@ -138,34 +138,36 @@ async def test_releases_that_are_no_good_change_nothing(house: House) -> None:
             ("1.1", "ended with status 3"),
             ("1.2", "not ready within 8 s"),
         ):
-            said = await asyncio.to_thread(house.kv, "deploy", "-f", "shop.toml", "shop==" + version, code=4)
+            said = await asyncio.to_thread(fixture.kv, "deploy", "-f", "shop.toml", "shop==" + version, code=4)
             assert why in said
             assert ("no licence" in said) is (version == "1.1")
             assert ("waits for shop-" in said) or version == "1.1"
-            assert house.tasks().items() >= before.items()
-        await asyncio.to_thread(house.kv, "deploy", "shop==1.4", code=4)
+            assert fixture.tasks().items() >= before.items()
+        await asyncio.to_thread(fixture.kv, "deploy", "shop==1.4", code=4)
         # One that was locked, and is gone when the host wants it.
         wheels.shop(directory, "1.5")
 
-    told = await loaded(house, deploy())
+    told = await loaded(fixture, deploy())
     assert told.keys() == {("GET", "200"), ("POST", "200")}, told
-    wait_for(lambda: house.tasks() == before)
-    house.kv("deploy", "shop==1.3")  # slow, and good
-    assert {name.rpartition("-")[0] for name in house.tasks()} >= {"shop-4"}
+    wait_for(lambda: fixture.tasks() == before)
+    fixture.kv("deploy", "shop==1.3")  # slow, and good
+    assert {name.rpartition("-")[0] for name in fixture.tasks()} >= {"shop-4"}
 
 
-def test_settings_are_changed_compared_and_taken_back(house: House) -> None:
+def test_settings_are_changed_compared_and_taken_back(fixture: Fixture) -> None:
     def told(*arguments: str, code: int = 0) -> Any:
-        document = json.loads(house.kv(*arguments, "-o", "json", code=code))
+        document = json.loads(fixture.kv(*arguments, "-o", "json", code=code))
         shape = ELSEWHERE[" ".join(arguments[:2])].partition(" or ")[0]
         shown = f"{{NAME: {shape_of(next(iter(document.values())))}}}" if "NAME" in shape else shape_of(document)
         assert shown == shape
         return document
 
-    wheels.shop(house.directory / "wheels", "1.0", before="if os.environ.get('LEVEL') == 'bad': sys.exit('bad level')")
-    house.kv("deploy", "shop==1.0", *COMMAND, "--replicas", "1")
+    wheels.shop(
+        fixture.directory / "wheels", "1.0", before="if os.environ.get('LEVEL') == 'bad': sys.exit('bad level')"
+    )
+    fixture.kv("deploy", "shop==1.0", *COMMAND, "--replicas", "1")
     assert told("config", "set", "shop", "LEVEL=info")["status"] == "success"
-    (house.directory / "pem").write_text("a certificate")
+    (fixture.directory / "pem").write_text("a certificate")
     told("config", "set", "shop", "--file", "CERTIFICATE=pem")
     refused = told("config", "set", "shop", "LEVEL=bad", code=4)
     assert (refused["status"], "bad level" in refused["log"]) == ("failed", True)
@@ -175,90 +177,90 @@ def test_settings_are_changed_compared_and_taken_back(house: House) -> None:
     told("config", "rollback", "shop", "1")
     told("config", "unset", "shop", "LEVEL")
     assert told("deploy", "status")["shop"]["good"] == 6
-    assert house.kv("config", "show", "shop") == ""
-    assert json.loads(house.kv("scale", "shop", "0", "-o", "json")) == {"service": "shop", "replicas": 0}
+    assert fixture.kv("config", "show", "shop") == ""
+    assert json.loads(fixture.kv("scale", "shop", "0", "-o", "json")) == {"service": "shop", "replicas": 0}
 
 
-def test_logs_are_read_from_whichever_host(house: House) -> None:
-    (house.directory / "second.toml").write_text(
+def test_logs_are_read_from_whichever_host(fixture: Fixture) -> None:
+    (fixture.directory / "second.toml").write_text(
         '[agent]\nname = "second"\nlisten = "127.0.0.1:0"\naddress = "127.0.0.1"\ndata_dir = "second"\n'
         f'services = ["*"]\nuser = "{"root" if os.geteuid() == 0 else ""}"\n'
     )
-    second = house.start("second.toml")
+    second = fixture.start("second.toml")
     try:
-        wait_for(lambda: "fleet/status/second" in house.kv("get", "fleet/status/", "--prefix"))
+        wait_for(lambda: "fleet/status/second" in fixture.kv("get", "fleet/status/", "--prefix"))
         program = 'echo "I am $SERVICE_ID"; exec sleep 1000'
-        house.kv("deploy", "web", "--command", program, "--replicas", "2")
-        said = house.kv("logs", "web").splitlines()
+        fixture.kv("deploy", "web", "--command", program, "--replicas", "2")
+        said = fixture.kv("logs", "web").splitlines()
         assert said == ["web-1-1 | I am web-1-1", "web-1-2 | I am web-1-2"]
         with socket.socket() as nobody:
             nobody.bind(("127.0.0.1", 0))  # and does not listen
-            here, house.env["KV_AGENT"] = house.env["KV_AGENT"], f"http://127.0.0.1:{nobody.getsockname()[1]}"
-            assert house.kv("logs", "web").splitlines() == said
-            assert house.kv("logs", "web-1-1") == "I am web-1-1\n"
-            house.env["KV_AGENT"] = here
-        assert house.kv("logs", "news", code=1) == ""
+            here, fixture.env["KV_AGENT"] = fixture.env["KV_AGENT"], f"http://127.0.0.1:{nobody.getsockname()[1]}"
+            assert fixture.kv("logs", "web").splitlines() == said
+            assert fixture.kv("logs", "web-1-1") == "I am web-1-1\n"
+            fixture.env["KV_AGENT"] = here
+        assert fixture.kv("logs", "news", code=1) == ""
     finally:
-        house.kv("agent", "--stop", "--config", "second.toml")
+        fixture.kv("agent", "--stop", "--config", "second.toml")
         second.wait()
 
 
-async def test_a_killed_instance_costs_only_what_it_had_begun(house: House) -> None:
-    wheels.shop(house.directory / "wheels", "1.0")
-    house.kv("deploy", "shop==1.0", *COMMAND)
+async def test_a_killed_instance_costs_only_what_it_had_begun(fixture: Fixture) -> None:
+    wheels.shop(fixture.directory / "wheels", "1.0")
+    fixture.kv("deploy", "shop==1.0", *COMMAND)
 
     async def kill() -> None:
         await asyncio.sleep(1)
         for _ in range(3):
-            os.kill(next(iter(house.tasks().values())), signal.SIGKILL)
+            os.kill(next(iter(fixture.tasks().values())), signal.SIGKILL)
             await asyncio.sleep(3)
-        house.agent.kill()  # and the agent: HAProxy goes on
+        fixture.agent.kill()  # and the agent: HAProxy goes on
         await asyncio.sleep(2)
 
-    told = await loaded(house, kill())
+    told = await loaded(fixture, kill())
     assert {kind for kind in told if kind[0] == "GET"} <= {("GET", "200"), ("GET", "cut")}, told
     assert told["GET", "cut"] <= 3 * 2
     lost = sum(count for (method, outcome), count in told.items() if method == "POST" and outcome != "200")
     assert lost <= 3 * 4, told
-    house.agent.wait()
-    house.agent = house.start()
+    fixture.agent.wait()
+    fixture.agent = fixture.start()
 
 
 async def test_an_update_goes_on_whatever_is_killed(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     """The agent, which is the controller, too, every second or so; then the store, which comes back."""
     cluster = kv_cluster(1)
-    house = House(tmp_path, ",".join(cluster.endpoints))
+    fixture = Fixture(tmp_path, ",".join(cluster.endpoints))
     for number in range(3):
         wheels.shop(tmp_path / "wheels", f"1.{number}")
     try:
-        house.kv("deploy", "shop==1.0", *COMMAND)
+        fixture.kv("deploy", "shop==1.0", *COMMAND)
 
         async def updates() -> None:
             chance = random.Random(5)
-            await asyncio.to_thread(house.kv, "deploy", "shop==1.1", "--detach")
+            await asyncio.to_thread(fixture.kv, "deploy", "shop==1.1", "--detach")
             for _ in range(6):
                 await asyncio.sleep(chance.uniform(0.5, 2.5))
-                house.agent.kill()
-                house.agent.wait()
-                house.agent = house.start()
-            await asyncio.to_thread(wait_for, lambda: all(task.startswith("shop-2-") for task in house.tasks()))
-            await asyncio.to_thread(wait_for, lambda: "success" in house.kv("deploy", "status"))
-            await asyncio.to_thread(house.kv, "deploy", "shop==1.2", "--detach")
+                fixture.agent.kill()
+                fixture.agent.wait()
+                fixture.agent = fixture.start()
+            await asyncio.to_thread(wait_for, lambda: all(task.startswith("shop-2-") for task in fixture.tasks()))
+            await asyncio.to_thread(wait_for, lambda: "success" in fixture.kv("deploy", "status"))
+            await asyncio.to_thread(fixture.kv, "deploy", "shop==1.2", "--detach")
             await asyncio.sleep(2)
             await asyncio.to_thread(cluster.kill, "n1")
-            running = house.tasks()
+            running = fixture.tasks()
             await asyncio.sleep(15)
-            assert house.tasks().items() <= running.items()
-            assert len(house.tasks()) >= 3
+            assert fixture.tasks().items() <= running.items()
+            assert len(fixture.tasks()) >= 3
             await asyncio.to_thread(cluster.up)
-            await asyncio.to_thread(wait_for, lambda: len(house.tasks()) == 3 and "shop-3-3" in house.tasks())
+            await asyncio.to_thread(wait_for, lambda: len(fixture.tasks()) == 3 and "shop-3-3" in fixture.tasks())
 
-        told = await loaded(house, updates())
+        told = await loaded(fixture, updates())
         assert told.keys() == {("GET", "200"), ("POST", "200")}, told
         for log in (tmp_path / "kv-agent" / "tasks").glob("shop-*/log"):
             assert "Address already in use" not in log.read_text()  # nothing was started twice
     finally:
-        house.kv("agent", "--stop")
+        fixture.kv("agent", "--stop")
 
 
 def test_the_demo_fails_no_request_and_leaves_nothing(tmp_path: Path) -> None:
@@ -276,35 +278,35 @@ def test_the_demo_fails_no_request_and_leaves_nothing(tmp_path: Path) -> None:
     assert list(tmp_path.glob("kv-demo-*")) == []
 
 
-def test_the_commands_of_a_night_on_call(house: House) -> None:
+def test_the_commands_of_a_night_on_call(fixture: Fixture) -> None:
     def document(*arguments: str, command: str = "") -> Any:
-        printed = json.loads(house.kv(*arguments, "-o", "json"))
+        printed = json.loads(fixture.kv(*arguments, "-o", "json"))
         assert shape_of(printed) == ELSEWHERE[command or " ".join(arguments[:2])]
         return printed
 
-    house.kv("config", "set", "web", "LEVEL=info")
-    wait_for(lambda: "public_key" in house.kv("get", "fleet/status/", "--prefix", "--level", "quorum", code=None))
-    (house.directory / ".env").write_text("LEVEL='very high'\nPASSWORD=hunter2\nPORT=1\n")
-    house.kv("config", "set", "web", "--env-file", ".env")
-    house.env |= {"KEY": "k", "TOKEN": "t"}
-    house.kv("config", "set", "web", "--secret", "KEY", "--secret", "TOKEN")
+    fixture.kv("config", "set", "web", "LEVEL=info")
+    wait_for(lambda: "public_key" in fixture.kv("get", "fleet/status/", "--prefix", "--level", "quorum", code=None))
+    (fixture.directory / ".env").write_text("LEVEL='very high'\nPASSWORD=hunter2\nPORT=1\n")
+    fixture.kv("config", "set", "web", "--env-file", ".env")
+    fixture.env |= {"KEY": "k", "TOKEN": "t"}
+    fixture.kv("config", "set", "web", "--secret", "KEY", "--secret", "TOKEN")
     secrets = [f"# {name} is a secret" for name in ("KEY", "PASSWORD", "TOKEN")]
-    assert house.kv("config", "export", "web").splitlines() == ['LEVEL="very high"', *secrets]
+    assert fixture.kv("config", "export", "web").splitlines() == ['LEVEL="very high"', *secrets]
 
-    (house.directory / "web.toml").write_text(
+    (fixture.directory / "web.toml").write_text(
         '[service.web]\ncommand = "exec python3 -m http.server $PORT"\nhealth = "/web.toml"\nroute = "/"\n'
         "strategy = {min_ready_s = 0}\n"
     )
-    house.kv("deploy", "-f", "web.toml")
-    assert house.kv("run", "web", "--", "sh", "-c", "echo $PASSWORD $KEY $TOKEN; exit 9", code=9) == "hunter2 k t\n"
+    fixture.kv("deploy", "-f", "web.toml")
+    assert fixture.kv("run", "web", "--", "sh", "-c", "echo $PASSWORD $KEY $TOKEN; exit 9", code=9) == "hunter2 k t\n"
     follow = [sys.executable, "-m", "kvcli", "logs", "-f", "-t", "-n", "1000", "web"]
     with socket.socket() as no_agent:
         no_agent.bind(("127.0.0.1", 0))
-        for agent in (house.env["KV_AGENT"], f"http://127.0.0.1:{no_agent.getsockname()[1]}"):
-            path = house.directory / "followed"
+        for agent in (fixture.env["KV_AGENT"], f"http://127.0.0.1:{no_agent.getsockname()[1]}"):
+            path = fixture.directory / "followed"
             with (
                 path.open("w") as file,
-                subprocess.Popen(follow, env=house.env | {"KV_AGENT": agent}, stdout=file) as logs,
+                subprocess.Popen(follow, env=fixture.env | {"KV_AGENT": agent}, stdout=file) as logs,
             ):
                 try:
                     wait_for(lambda: path.read_text())  # noqa: B023
@@ -313,7 +315,7 @@ def test_the_commands_of_a_night_on_call(house: House) -> None:
                 finally:
                     logs.send_signal(signal.SIGINT)
             assert "GET /web.toml" not in path.read_text()
-    assert "GET /web.toml" in house.kv("logs", "web")
+    assert "GET /web.toml" in fixture.kv("logs", "web")
 
     assert document("stop", "web", command="stop")["replicas"] == 0
     assert document("start", "web", command="start")["replicas"] == 1

@@ -45,23 +45,23 @@ class Audited(Guarded):
 
 
 @pytest.fixture
-async def house(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Audited]:
-    house = Audited(tmp_path / "audit.log", getattr(request, "param", AUDIT_KINDS))
-    await house.server.start()
-    await house.redis.start()
-    yield house
-    for wire in house.wires:
+async def fixture(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Audited]:
+    fixture = Audited(tmp_path / "audit.log", getattr(request, "param", AUDIT_KINDS))
+    await fixture.server.start()
+    await fixture.redis.start()
+    yield fixture
+    for wire in fixture.wires:
         wire.writer.close()
-    await house.server.close()
-    await house.redis.close()
-    house.audit.close()
-    house.gate.close()
+    await fixture.server.close()
+    await fixture.redis.close()
+    fixture.audit.close()
+    fixture.gate.close()
 
 
-async def test_an_entry_says_who_what_where_and_what_became_of_it(house: Audited) -> None:
-    assert (await house.of("r-write", "PUT", "/v1/kv/a/9", "X-Request-Id: mine", body=b"MARKER")).status == 200
-    assert (await house.of("r-write", "PUT", "/v1/kv/b%2F9?level=one", body=b"MARKER")).status == 403
-    (allowed, refused) = await house.entries()
+async def test_an_entry_says_who_what_where_and_what_became_of_it(fixture: Audited) -> None:
+    assert (await fixture.of("r-write", "PUT", "/v1/kv/a/9", "X-Request-Id: mine", body=b"MARKER")).status == 200
+    assert (await fixture.of("r-write", "PUT", "/v1/kv/b%2F9?level=one", body=b"MARKER")).status == 403
+    (allowed, refused) = await fixture.entries()
     (shown,) = (json.loads(block.text) for block in blocks("docs/operations/security.md") if block.language == "json")
     assert set(shown) == set(refused)
     assert allowed.pop("time").startswith("20")
@@ -85,18 +85,18 @@ async def test_an_entry_says_who_what_where_and_what_became_of_it(house: Audited
     assert (refused["keys"], refused["revision"]) == (["b/9"], None)
 
 
-async def test_batches_transactions_ranges_logins_and_unknown_callers(house: Audited) -> None:
+async def test_batches_transactions_ranges_logins_and_unknown_callers(fixture: Audited) -> None:
     ops = [{"op": "put", "key": "a/5", "value": "MARKER"}, {"op": "delete", "key": "b/1"}]
-    await house.of("r-write", "POST", "/v1/batch", body=body(ops=ops))
+    await fixture.of("r-write", "POST", "/v1/batch", body=body(ops=ops))
     steps = [{"op": "put", "key": "a/6", "value": "MARKER"}, {"op": "delete_range", "prefix": "a/7"}]
-    await house.of("root", "POST", "/v1/txn", body=body(then=steps))
-    await house.of("root", "DELETE", "/v1/kv?prefix=a/7")
-    await house.ask("POST", "/v1/auth/token", body=body(user="root", password=ROOT_PASSWORD))
-    await house.ask("POST", "/v1/auth/token", body=body(user="root", password="MARKER wrong"))
-    await house.ask("GET", "/v1/kv/a/1", "Authorization: Bearer MARKER")
-    entries = await house.entries()
-    assert "MARKER" not in house.path.read_text()
-    assert ROOT_PASSWORD not in house.path.read_text()
+    await fixture.of("root", "POST", "/v1/txn", body=body(then=steps))
+    await fixture.of("root", "DELETE", "/v1/kv?prefix=a/7")
+    await fixture.ask("POST", "/v1/auth/token", body=body(user="root", password=ROOT_PASSWORD))
+    await fixture.ask("POST", "/v1/auth/token", body=body(user="root", password="MARKER wrong"))
+    await fixture.ask("GET", "/v1/kv/a/1", "Authorization: Bearer MARKER")
+    entries = await fixture.entries()
+    assert "MARKER" not in fixture.path.read_text()
+    assert ROOT_PASSWORD not in fixture.path.read_text()
     batch, txn, range_, login, token, wrong, refused_token, unknown = entries
     assert (batch["keys"], batch["refused"]) == (["a/5", "b/1"], 1)
     assert (txn["keys"], txn["revision"]) == (["a/6", "a/7"], 4)
@@ -106,11 +106,11 @@ async def test_batches_transactions_ranges_logins_and_unknown_callers(house: Aud
     assert (unknown["user"], unknown["code"], unknown["what"]) == (None, "unauthenticated", "GET /v1/kv/{key}")
 
 
-async def test_the_redis_door_tells_too(house: Audited) -> None:
-    reader, writer = await asyncio.open_connection(*house.redis.address)
+async def test_the_redis_door_tells_too(fixture: Audited) -> None:
+    reader, writer = await asyncio.open_connection(*fixture.redis.address)
     asked = [
         ("GET", "a/1"),
-        ("AUTH", house.token("r-write")),
+        ("AUTH", fixture.token("r-write")),
         ("SET", "a/1", "MARKER"),
         ("SET", "b/1", "MARKER"),
         ("MULTI",),
@@ -123,39 +123,41 @@ async def test_the_redis_door_tells_too(house: Audited) -> None:
         while replies.gets() is False:
             replies.feed(await asyncio.wait_for(reader.read(4_096), 5))
     writer.close()
-    told = [(each["what"], each["user"], each["code"], each.get("keys")) for each in await house.entries()]
+    told = [(each["what"], each["user"], each["code"], each.get("keys")) for each in await fixture.entries()]
     assert told == [
         ("GET", None, "NOAUTH", ["a/1"]),
         ("SET", "r-write", None, ["a/1"]),
         ("SET", "r-write", "NOPERM", ["b/1"]),
         ("SET", "r-write", None, ["a/2"]),
     ]
-    assert "MARKER" not in house.path.read_text()
+    assert "MARKER" not in fixture.path.read_text()
 
 
-@pytest.mark.parametrize("house", [AUDIT_DEFAULT, ()], indirect=True, ids=["default", "nothing"])
-async def test_only_what_was_asked_for_is_written(house: Audited) -> None:
-    await house.of("root", "GET", "/v1/kv/a/1")
-    await house.of("root", "PUT", "/v1/kv/a/1", body=b"x")
-    await house.of("root", "GET", "/v1/auth/users")
-    await house.of("r-write", "GET", "/v1/kv/a/1")
-    await house.of("root", "GET", "/livez")
-    told = [(each["what"], each["status"]) for each in await house.entries()]
+@pytest.mark.parametrize("fixture", [AUDIT_DEFAULT, ()], indirect=True, ids=["default", "nothing"])
+async def test_only_what_was_asked_for_is_written(fixture: Audited) -> None:
+    await fixture.of("root", "GET", "/v1/kv/a/1")
+    await fixture.of("root", "PUT", "/v1/kv/a/1", body=b"x")
+    await fixture.of("root", "GET", "/v1/auth/users")
+    await fixture.of("r-write", "GET", "/v1/kv/a/1")
+    await fixture.of("root", "GET", "/livez")
+    told = [(each["what"], each["status"]) for each in await fixture.entries()]
     assert told == (
-        [("PUT /v1/kv/{key}", 200), ("GET /v1/auth/users", 200), ("GET /v1/kv/{key}", 403)] if house.audit.kinds else []
+        [("PUT /v1/kv/{key}", 200), ("GET /v1/auth/users", 200), ("GET /v1/kv/{key}", 403)]
+        if fixture.audit.kinds
+        else []
     )
 
 
 async def test_without_auth_it_tells_what_was_done_by_nobody(tmp_path: Path) -> None:
-    house = Audited(tmp_path / "audit.log", AUDIT_DEFAULT)
-    await house.server.start()
-    await house.of("root", "POST", "/v1/auth/disable")
-    await house.ask("PUT", "/v1/kv/a/1", body=b"x")
-    last = (await house.entries())[-1]
+    fixture = Audited(tmp_path / "audit.log", AUDIT_DEFAULT)
+    await fixture.server.start()
+    await fixture.of("root", "POST", "/v1/auth/disable")
+    await fixture.ask("PUT", "/v1/kv/a/1", body=b"x")
+    last = (await fixture.entries())[-1]
     assert (last["user"], last["what"], last["outcome"]) == (None, "PUT /v1/kv/{key}", "committed")
-    for wire in house.wires:
+    for wire in fixture.wires:
         wire.writer.close()
-    await house.server.close()
+    await fixture.server.close()
 
 
 def test_every_route_has_a_kind_or_is_of_no_interest() -> None:

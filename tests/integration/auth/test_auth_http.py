@@ -33,7 +33,7 @@ from kvstore.model.operations import required_level
 from kvstore.model.primitives import prefix_end
 from kvstore.node.context import Alarm
 from tests.integration.accounts import KEY, RECORD, ROOT_PASSWORD
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 from tests.integration.permission_table import OPEN_ROUTES
 from tests.support.http_auth import Guarded, body
 from tests.support.request_limits import memory_grows_by_at_most
@@ -41,27 +41,27 @@ from tests.support.steady import eventually
 
 
 @pytest.fixture
-async def house() -> AsyncIterator[Guarded]:
-    house = Guarded()
-    await house.server.start()
-    yield house
-    for wire in house.wires:
+async def fixture() -> AsyncIterator[Guarded]:
+    fixture = Guarded()
+    await fixture.server.start()
+    yield fixture
+    for wire in fixture.wires:
         wire.writer.close()
-    await house.server.close()
-    house.gate.close()
+    await fixture.server.close()
+    fixture.gate.close()
 
 
-async def test_the_body_of_what_is_forbidden_is_let_go(house: Guarded) -> None:
-    wire, token, largest = await house.wire(), house.token("r-read"), bytes(limits.VALUE_BYTES_MAX)
+async def test_the_body_of_what_is_forbidden_is_let_go(fixture: Guarded) -> None:
+    wire, token, largest = await fixture.wire(), fixture.token("r-read"), bytes(limits.VALUE_BYTES_MAX)
     with memory_grows_by_at_most(4 * len(largest)):
         for _ in range(20):
             refused = await wire.ask("PUT", "/v1/kv/a/1", f"Authorization: Bearer {token}", body=largest)
             assert refused.status == 403
 
 
-async def test_a_refusal_is_the_same_whether_the_key_is_there_or_not(house: Guarded) -> None:
-    there = await house.of("r-read", "GET", "/v1/kv/b/1")
-    absent = await house.of("r-read", "GET", "/v1/kv/b/2")
+async def test_a_refusal_is_the_same_whether_the_key_is_there_or_not(fixture: Guarded) -> None:
+    there = await fixture.of("r-read", "GET", "/v1/kv/b/1")
+    absent = await fixture.of("r-read", "GET", "/v1/kv/b/2")
     assert (
         there.json["detail"].replace("b/1", "b/2") == absent.json["detail"] == ("read is not allowed on the key 'b/2'")
     )
@@ -70,41 +70,41 @@ async def test_a_refusal_is_the_same_whether_the_key_is_there_or_not(house: Guar
     }
 
 
-async def test_a_batch_is_judged_operation_by_operation(house: Guarded) -> None:
+async def test_a_batch_is_judged_operation_by_operation(fixture: Guarded) -> None:
     ops = [
         {"op": "put", "key": "a/5", "value": "x"},
         {"op": "put", "key": "b/5", "value": "x"},
         {"op": "get", "key": "a/1"},
         {"op": "delete", "key": "a/1"},
     ]
-    results = (await house.of("r-write", "POST", "/v1/batch", body=body(ops=ops))).json["results"]
+    results = (await fixture.of("r-write", "POST", "/v1/batch", body=body(ops=ops))).json["results"]
     assert results[0]["outcome"] == "committed"
     assert [(each["code"], each["outcome"]) for each in results[1:]] == [
         ("forbidden", "not_applied"),
         ("forbidden", None),
         ("forbidden", "not_applied"),
     ]
-    assert set(house.store.records) == {b"a/1", b"a/5", b"b/1"}
+    assert set(fixture.store.records) == {b"a/1", b"a/5", b"b/1"}
 
 
-async def test_a_password_is_exchanged_for_a_token_and_a_new_one_makes_it_void(house: Guarded) -> None:
+async def test_a_password_is_exchanged_for_a_token_and_a_new_one_makes_it_void(fixture: Guarded) -> None:
     login = body(user="root", password=ROOT_PASSWORD)
-    wrong = await house.ask("POST", "/v1/auth/token", body=body(user="root", password="wrong wrong"))
-    nobody = await house.ask("POST", "/v1/auth/token", body=body(user="who?", password="wrong wrong"))
+    wrong = await fixture.ask("POST", "/v1/auth/token", body=body(user="root", password="wrong wrong"))
+    nobody = await fixture.ask("POST", "/v1/auth/token", body=body(user="who?", password="wrong wrong"))
     assert wrong.status == nobody.status == 401
     assert wrong.json["detail"] == nobody.json["detail"]
-    told = (await house.ask("POST", "/v1/auth/token", body=login)).json
+    told = (await fixture.ask("POST", "/v1/auth/token", body=login)).json
     assert (told["user"], told["expires_seconds"]) == ("root", 900)
     line = f"Authorization: Bearer {told['token']}"
-    assert (await house.ask("GET", "/v1/kv/b/1", line)).body == b"theirs"
-    changed = await house.ask("PUT", f"/v1/auth/users/{ROOT}/password", line, body=body(password="another one"))
+    assert (await fixture.ask("GET", "/v1/kv/b/1", line)).body == b"theirs"
+    changed = await fixture.ask("PUT", f"/v1/auth/users/{ROOT}/password", line, body=body(password="another one"))
     assert changed.status == 200
-    assert (await house.ask("GET", "/v1/kv/b/1", line)).status == 401
-    assert (await house.ask("POST", "/v1/auth/token", body=body(user="root", password="another one"))).status == 200
+    assert (await fixture.ask("GET", "/v1/kv/b/1", line)).status == 401
+    assert (await fixture.ask("POST", "/v1/auth/token", body=body(user="root", password="another one"))).status == 200
 
 
 async def test_a_password_is_not_checked_any_more_when_its_time_is_over(
-    house: Guarded, monkeypatch: pytest.MonkeyPatch
+    fixture: Guarded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     busy, checked = threading.Event(), []
 
@@ -114,29 +114,29 @@ async def test_a_password_is_not_checked_any_more_when_its_time_is_over(
 
     monkeypatch.setattr(passwords, "is_of", is_of)
     begun = [
-        asyncio.create_task(house.gate.login("root", f"worker {number}", f"10.0.0.{number}", 10))
+        asyncio.create_task(fixture.gate.login("root", f"worker {number}", f"10.0.0.{number}", 10))
         for number in range(limits.PASSWORD_WORKERS_MAX)
     ]
     await eventually(lambda: len(checked) == len(begun))
     late = body(user="root", password="too late")
-    answer = await house.ask("POST", "/v1/auth/token?timeout_ms=50", body=late)
+    answer = await fixture.ask("POST", "/v1/auth/token?timeout_ms=50", body=late)
     assert (answer.status, answer.json["code"]) == (429, "overloaded")
     busy.set()
     await asyncio.gather(*begun)
     assert "too late" not in checked
 
 
-async def test_whoever_tries_passwords_is_slowed_down(house: Guarded) -> None:
+async def test_whoever_tries_passwords_is_slowed_down(fixture: Guarded) -> None:
     wrong = body(user="root", password="wrong wrong")
-    answers = [await house.ask("POST", "/v1/auth/token", body=wrong) for _ in range(6)]
+    answers = [await fixture.ask("POST", "/v1/auth/token", body=wrong) for _ in range(6)]
     assert [each.status for each in answers] == [401] * 5 + [429]
     assert answers[-1].json["code"] == "too_many_tries"
     assert int(answers[-1].headers["Retry-After"]) >= 1
 
 
-async def test_who_has_a_password_may_change_it_and_no_other(house: Guarded) -> None:
+async def test_who_has_a_password_may_change_it_and_no_other(fixture: Guarded) -> None:
     async def change(user: str, of: str, password: str | None) -> int:
-        return (await house.of(user, "PUT", f"/v1/auth/users/{of}/password", body=body(password=password))).status
+        return (await fixture.of(user, "PUT", f"/v1/auth/users/{of}/password", body=body(password=password))).status
 
     # Who is known by a certificate or by tokens of others alone has none: it would outlive them.
     assert await change("nobody", "nobody", "long enough") == 403
@@ -148,14 +148,14 @@ async def test_who_has_a_password_may_change_it_and_no_other(house: Guarded) -> 
     assert await change("nobody", "nobody", "long enough") == 403
 
 
-async def test_no_password_is_hashed_for_who_may_not_set_it(house: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_password_is_hashed_for_who_may_not_set_it(fixture: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
     hashed: list[str] = []
 
     async def record_of(password: str) -> bytes:
         hashed.append(password)
         return RECORD
 
-    monkeypatch.setattr(house.gate.passwords, "record_of", record_of)
+    monkeypatch.setattr(fixture.gate.passwords, "record_of", record_of)
     new = body(password="long enough")
     for method, target, data in (
         ("PUT", f"/v1/auth/users/{ROOT}/password", new),
@@ -163,26 +163,26 @@ async def test_no_password_is_hashed_for_who_may_not_set_it(house: Guarded, monk
         ("POST", "/v1/auth/users", body(name="other", password="long enough")),
         ("POST", "/v1/auth/enable", new),
     ):
-        assert (await house.of("nobody", method, target, body=data)).status == 403, target
+        assert (await fixture.of("nobody", method, target, body=data)).status == 403, target
     assert not hashed
-    house.change(USER_PASSWORD, "nobody", RECORD)
-    told = [(await house.of("nobody", "PUT", "/v1/auth/users/nobody/password", body=new)).status for _ in range(6)]
+    fixture.change(USER_PASSWORD, "nobody", RECORD)
+    told = [(await fixture.of("nobody", "PUT", "/v1/auth/users/nobody/password", body=new)).status for _ in range(6)]
     assert told == [200] * limits.LOGIN_TRIES_MAX + [429]
     assert len(hashed) == limits.LOGIN_TRIES_MAX
 
 
-async def test_what_is_made_of_values_is_told_to_who_may_read_them_all(house: Guarded) -> None:
-    house.store.alarms = [Alarm("divergence", "n1", "they differ under the key b'b/1'")._asdict()]
+async def test_what_is_made_of_values_is_told_to_who_may_read_them_all(fixture: Guarded) -> None:
+    fixture.store.alarms = [Alarm("divergence", "n1", "they differ under the key b'b/1'")._asdict()]
     told = {}
     for user in ("nobody", "r-read", "r-admin", ROOT):
-        view = (await house.of(user, "GET", "/v1/cluster")).json
+        view = (await fixture.of(user, "GET", "/v1/cluster")).json
         told[user] = (view["members"][0]["digest"] is not None, "b/1" in view["alarms"][0]["detail"])
     assert told == {"nobody": (False,) * 2, "r-read": (False,) * 2, "r-admin": (True,) * 2, ROOT: (True,) * 2}
-    house.change(ROLE_GRANT, "read", READ, b"", None)
-    assert (await house.of("r-read", "GET", "/v1/cluster")).json["members"][0]["digest"]
+    fixture.change(ROLE_GRANT, "read", READ, b"", None)
+    assert (await fixture.of("r-read", "GET", "/v1/cluster")).json["members"][0]["digest"]
 
 
-async def test_a_refusal_does_not_tell_when_others_write(house: Guarded) -> None:
+async def test_a_refusal_does_not_tell_when_others_write(fixture: Guarded) -> None:
     for method, target, data in (
         ("GET", "/v1/kv/b/1", None),
         ("PUT", "/v1/kv/b/1", b"x"),
@@ -190,36 +190,42 @@ async def test_a_refusal_does_not_tell_when_others_write(house: Guarded) -> None
         ("GET", "/v1/kv?prefix=", None),
         ("POST", "/v1/txn", body(then=[{"op": "delete", "key": "b/1"}])),
     ):
-        for got in (await house.of("r-read", method, target, body=data), await house.ask(method, target, body=data)):
+        for got in (
+            await fixture.of("r-read", method, target, body=data),
+            await fixture.ask(method, target, body=data),
+        ):
             assert got.status in (401, 403)
             assert not {"KV-Stamp", "KV-Revision", "KV-Applied-Index", "ETag"} & set(got.headers), target
     for target in ("/v1/kv/b/1?level=none", "/v1/settings", "/v1/auth"):
-        assert "KV-Stamp" not in (await house.of("nobody", "GET", target)).headers, target
-        assert "KV-Stamp" in (await house.of("r-read", "GET", target)).headers, target
+        assert "KV-Stamp" not in (await fixture.of("nobody", "GET", target)).headers, target
+        assert "KV-Stamp" in (await fixture.of("r-read", "GET", target)).headers, target
 
 
-async def put_once(house: Guarded, user: str, value: bytes, *lines: str, target: str = "/v1/kv/a/9") -> tuple[int, Any]:
-    got = await house.of(user, "PUT", target, *lines, body=value)
+async def put_once(
+    fixture: Guarded, user: str, value: bytes, *lines: str, target: str = "/v1/kv/a/9"
+) -> tuple[int, Any]:
+    got = await fixture.of(user, "PUT", target, *lines, body=value)
     return got.status, got.json.get("revision") or got.json.get("receipt") or got.json["code"]
 
 
-async def test_names_of_writes_belong_to_their_user(house: Guarded) -> None:
+async def test_names_of_writes_belong_to_their_user(fixture: Guarded) -> None:
     line = "Idempotency-Key: order-66"
-    house.change(USER_GRANT, "nobody", "write")
-    first = await put_once(house, "r-write", b"mine", line)
-    other = await put_once(house, "nobody", b"theirs", line)
+    fixture.change(USER_GRANT, "nobody", "write")
+    first = await put_once(fixture, "r-write", b"mine", line)
+    other = await put_once(fixture, "nobody", b"theirs", line)
     assert (first[0], other[0], other[1]) == (200, 200, first[1] + 1)
-    assert await put_once(house, "r-write", b"mine", line) == first
-    assert await put_once(house, "nobody", b"theirs", line) == other
-    assert await put_once(house, "nobody", b"mine", line) == (409, "idempotency_conflict")
+    assert await put_once(fixture, "r-write", b"mine", line) == first
+    assert await put_once(fixture, "nobody", b"theirs", line) == other
+    assert await put_once(fixture, "nobody", b"mine", line) == (409, "idempotency_conflict")
     # The same at level ONE, in batches, transactions, deletes of ranges, and for leases.
     one = "/v1/kv/a/9?level=one"
     told = [
-        await put_once(house, user, user.encode(), "Idempotency-Key: one", target=one) for user in ("r-write", "nobody")
+        await put_once(fixture, user, user.encode(), "Idempotency-Key: one", target=one)
+        for user in ("r-write", "nobody")
     ]
     assert [status for status, _ in told] == [202, 202]
     assert told[0][1] != told[1][1]
-    house.change(ROLE_GRANT, "write", DELETE | LEASE, b"a/", prefix_end(b"a/"))
+    fixture.change(ROLE_GRANT, "write", DELETE | LEASE, b"a/", prefix_end(b"a/"))
     for target, method, datas in (
         (
             "/v1/batch",
@@ -231,129 +237,129 @@ async def test_names_of_writes_belong_to_their_user(house: Guarded) -> None:
     ):
         lines = [] if target == "/v1/batch" else [f"Idempotency-Key: {target}"]
         for user, data in zip(("r-write", "nobody"), datas, strict=True):
-            told = [await house.of(user, method, target, *lines, body=data) for _ in range(2)]
+            told = [await fixture.of(user, method, target, *lines, body=data) for _ in range(2)]
             assert told[0].status in (200, 201), (target, told)
             assert told[0].body == told[1].body
             assert b"idempotency" not in told[0].body
 
 
-async def test_a_backup_that_must_not_be_read_any_more_is_closed(house: Guarded) -> None:
+async def test_a_backup_that_must_not_be_read_any_more_is_closed(fixture: Guarded) -> None:
     """A node reads a few at a time: one that stays open would take the place of another for ever."""
-    house.store.gate = asyncio.Event()
-    asked = asyncio.ensure_future(house.of("r-admin", "GET", "/v1/snapshot"))
-    await eventually(lambda: ("backup",) in [call[:1] for call in house.store.calls])
-    house.change(USER_REVOKE, "r-admin", "admin")
-    house.store.gate.set()
+    fixture.store.gate = asyncio.Event()
+    asked = asyncio.ensure_future(fixture.of("r-admin", "GET", "/v1/snapshot"))
+    await eventually(lambda: ("backup",) in [call[:1] for call in fixture.store.calls])
+    fixture.change(USER_REVOKE, "r-admin", "admin")
+    fixture.store.gate.set()
     assert (await asked).status == 403
-    assert [backup.open for backup in house.store.backups] == [False]
+    assert [backup.open for backup in fixture.store.backups] == [False]
 
 
-async def test_a_fault_while_it_is_found_out_whose_session_it_is_is_told(house: Guarded, monkeypatch: Any) -> None:
+async def test_a_fault_while_it_is_found_out_whose_session_it_is_is_told(fixture: Guarded, monkeypatch: Any) -> None:
     async def broken(*_: Any, **__: Any) -> str:
         raise ZeroDivisionError("a fault")
 
-    monkeypatch.setattr(house.store, "view", broken)
+    monkeypatch.setattr(fixture.store, "view", broken)
     async with asyncio.timeout(5):
-        assert await put_once(house, "r-write", b"v", "KV-Session: 77/1/1") == (500, "internal")
+        assert await put_once(fixture, "r-write", b"v", "KV-Session: 77/1/1") == (500, "internal")
 
 
-async def test_sessions_belong_to_their_user(house: Guarded) -> None:
-    house.change(USER_GRANT, "nobody", "write")
-    session = (await house.of("r-write", "POST", "/v1/sessions")).json["session"]
-    first = await put_once(house, "r-write", b"v", f"KV-Session: {session}/1/1")
+async def test_sessions_belong_to_their_user(fixture: Guarded) -> None:
+    fixture.change(USER_GRANT, "nobody", "write")
+    session = (await fixture.of("r-write", "POST", "/v1/sessions")).json["session"]
+    first = await put_once(fixture, "r-write", b"v", f"KV-Session: {session}/1/1")
     assert first[0] == 200
     # Whoever raised the floor, or took a sequence, would take writes from its user.
-    assert await put_once(house, "nobody", b"v", f"KV-Session: {session}/9/9") == (403, "forbidden")
+    assert await put_once(fixture, "nobody", b"v", f"KV-Session: {session}/9/9") == (403, "forbidden")
     ops = body(ops=[{"op": "put", "key": "a/8", "value": "x", "sequence": 2}], session=session, floor=2)
-    assert (await house.of("nobody", "POST", "/v1/batch", body=ops)).status == 403
-    assert (await house.of("nobody", "DELETE", f"/v1/sessions/{session}")).status == 403
-    assert await put_once(house, "r-write", b"v", f"KV-Session: {session}/1/1") == first
-    assert (await house.of("r-write", "DELETE", f"/v1/sessions/{session}")).status == 200
-    assert await put_once(house, "r-write", b"v", f"KV-Session: {session}/2/1") == (409, "idempotency_expired")
-    session = (await house.of("r-write", "POST", "/v1/sessions")).json["session"]
-    assert (await house.of("r-admin", "DELETE", f"/v1/sessions/{session}")).status == 200
+    assert (await fixture.of("nobody", "POST", "/v1/batch", body=ops)).status == 403
+    assert (await fixture.of("nobody", "DELETE", f"/v1/sessions/{session}")).status == 403
+    assert await put_once(fixture, "r-write", b"v", f"KV-Session: {session}/1/1") == first
+    assert (await fixture.of("r-write", "DELETE", f"/v1/sessions/{session}")).status == 200
+    assert await put_once(fixture, "r-write", b"v", f"KV-Session: {session}/2/1") == (409, "idempotency_expired")
+    session = (await fixture.of("r-write", "POST", "/v1/sessions")).json["session"]
+    assert (await fixture.of("r-admin", "DELETE", f"/v1/sessions/{session}")).status == 200
 
 
 async def test_until_every_member_knows_whose_names_are_they_are_shared(
-    house: Guarded, monkeypatch: pytest.MonkeyPatch
+    fixture: Guarded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And what was named so, or before auth was enabled, stays known."""
     older = {"older": True}
-    judged = house.store._judged
+    judged = fixture.store._judged
 
     def refusing(op: Any) -> Any:
         if older["older"] and required_level(op) >= OF_USERS:
             raise UpgradeIncomplete("n2 must be upgraded")
         return judged(op)
 
-    monkeypatch.setattr(house.store, "_judged", refusing)
+    monkeypatch.setattr(fixture.store, "_judged", refusing)
     named, batch = (
         "Idempotency-Key: before",
         body(ops=[{"op": "put", "key": "a/8", "value": "x", "idempotency_key": "b"}]),
     )
-    session = (await house.of("r-write", "POST", "/v1/sessions")).json["session"]
+    session = (await fixture.of("r-write", "POST", "/v1/sessions")).json["session"]
     written = [
-        (await put_once(house, "r-write", b"v", named)),
-        (await put_once(house, "r-write", b"v", f"KV-Session: {session}/1/1")),
-        (await house.of("r-write", "POST", "/v1/batch", body=batch)).body,
+        (await put_once(fixture, "r-write", b"v", named)),
+        (await put_once(fixture, "r-write", b"v", f"KV-Session: {session}/1/1")),
+        (await fixture.of("r-write", "POST", "/v1/batch", body=batch)).body,
     ]
     older["older"] = False
     assert written == [
-        (await put_once(house, "r-write", b"v", named)),
-        (await put_once(house, "r-write", b"v", f"KV-Session: {session}/1/1")),
-        (await house.of("r-write", "POST", "/v1/batch", body=batch)).body,
+        (await put_once(fixture, "r-write", b"v", named)),
+        (await put_once(fixture, "r-write", b"v", f"KV-Session: {session}/1/1")),
+        (await fixture.of("r-write", "POST", "/v1/batch", body=batch)).body,
     ]
     assert written[0][0] == written[1][0] == 200
 
 
-async def test_a_token_that_is_not_good_is_refused(house: Guarded) -> None:
-    good = house.token("r-read")
+async def test_a_token_that_is_not_good_is_refused(fixture: Guarded) -> None:
+    good = fixture.token("r-read")
     kind, payload, mac = good.split(".")
     for text in (
         "Basic cm9vdDpyb290",
         "Bearer",
         f"Bearer {kind}.{payload}.{mac[:-2]}",
         f"Bearer {kind}.{mac}.{payload}",
-        f"Bearer {house.token('r-read', lasts_s=-1)}",
-        f"Bearer {tokens.sign(ShortToken('root', house.store.auth.users['root'].since, 1e12), [(1, KEY)])}",
-        f"Bearer {tokens.sign(ShortToken('root', 0, 1e12), house.store.auth.keys)}",
+        f"Bearer {fixture.token('r-read', lasts_s=-1)}",
+        f"Bearer {tokens.sign(ShortToken('root', fixture.store.auth.users['root'].since, 1e12), [(1, KEY)])}",
+        f"Bearer {tokens.sign(ShortToken('root', 0, 1e12), fixture.store.auth.keys)}",
     ):
-        assert (await house.ask("GET", "/v1/kv/a/1", f"Authorization: {text}")).status == 401, text
-    assert (await house.ask("GET", "/v1/kv/a/1", f"authorization: bearer {good}")).status == 200
+        assert (await fixture.ask("GET", "/v1/kv/a/1", f"Authorization: {text}")).status == 401, text
+    assert (await fixture.ask("GET", "/v1/kv/a/1", f"authorization: bearer {good}")).status == 200
 
 
-async def test_what_was_signed_with_a_forgotten_key_is_void(house: Guarded) -> None:
-    line = f"Authorization: Bearer {house.token('root')}"
-    assert (await house.ask("POST", "/v1/auth/keys", line, body=body())).status == 200
-    assert (await house.ask("GET", "/v1/kv/a/1", line)).status == 200
-    assert (await house.ask("POST", "/v1/auth/keys", line, body=body(forget=True))).status == 200
-    assert (await house.ask("GET", "/v1/kv/a/1", line)).status == 401
+async def test_what_was_signed_with_a_forgotten_key_is_void(fixture: Guarded) -> None:
+    line = f"Authorization: Bearer {fixture.token('root')}"
+    assert (await fixture.ask("POST", "/v1/auth/keys", line, body=body())).status == 200
+    assert (await fixture.ask("GET", "/v1/kv/a/1", line)).status == 200
+    assert (await fixture.ask("POST", "/v1/auth/keys", line, body=body(forget=True))).status == 200
+    assert (await fixture.ask("GET", "/v1/kv/a/1", line)).status == 401
 
 
-async def test_a_watch_ends_when_its_user_may_not_watch_any_more(house: Guarded) -> None:
-    wire = await house.wire()
-    line = f"Authorization: Bearer {house.token('r-watch')}"
+async def test_a_watch_ends_when_its_user_may_not_watch_any_more(fixture: Guarded) -> None:
+    wire = await fixture.wire()
+    line = f"Authorization: Bearer {fixture.token('r-watch')}"
     await wire.send(f"GET /v1/watch?prefix=a/ HTTP/1.1\r\nHost: x\r\n{line}\r\n\r\n".encode())
     await wire.reader.readuntil(b"\n\n")
-    assert (await house.of("r-write", "PUT", "/v1/kv/a/7", body=b"seen")).status == 200
+    assert (await fixture.of("r-write", "PUT", "/v1/kv/a/7", body=b"seen")).status == 200
     await wire.reader.readuntil(b"event: put")
-    house.change(USER_REVOKE, "r-watch", "watch")
-    assert (await house.of("r-write", "PUT", "/v1/kv/a/8", body=b"unseen")).status == 200
+    fixture.change(USER_REVOKE, "r-watch", "watch")
+    assert (await fixture.of("r-write", "PUT", "/v1/kv/a/8", body=b"unseen")).status == 200
     rest = await asyncio.wait_for(wire.reader.readuntil(b"0\r\n\r\n"), 3)
     assert b"event: closed" in rest
     assert b"a/8" not in rest
-    assert (await house.of("r-watch", "GET", "/v1/watch?prefix=a/")).status == 403
+    assert (await fixture.of("r-watch", "GET", "/v1/watch?prefix=a/")).status == 403
 
 
-async def test_a_watch_ends_when_the_key_of_its_token_is_forgotten(house: Guarded) -> None:
-    wire = await house.wire()
-    line = f"Authorization: Bearer {house.token('r-watch')}"
+async def test_a_watch_ends_when_the_key_of_its_token_is_forgotten(fixture: Guarded) -> None:
+    wire = await fixture.wire()
+    line = f"Authorization: Bearer {fixture.token('r-watch')}"
     await wire.send(f"GET /v1/watch?prefix=a/ HTTP/1.1\r\nHost: x\r\n{line}\r\n\r\n".encode())
     await wire.reader.readuntil(b"\n\n")
-    house.change(KEY_ADD, bytes(range(32)), 0)  # what the key before it has signed stays good
-    assert (await house.of("r-write", "PUT", "/v1/kv/a/7", body=b"seen")).status == 200
+    fixture.change(KEY_ADD, bytes(range(32)), 0)  # what the key before it has signed stays good
+    assert (await fixture.of("r-write", "PUT", "/v1/kv/a/7", body=b"seen")).status == 200
     await wire.reader.readuntil(b"event: put")
-    house.change(KEY_ADD, bytes(range(1, 33)), 1)
+    fixture.change(KEY_ADD, bytes(range(1, 33)), 1)
     rest = await asyncio.wait_for(wire.reader.readuntil(b"0\r\n\r\n"), 3)
     assert b"event: closed" in rest
 
@@ -363,114 +369,114 @@ async def test_a_watch_ends_when_the_key_of_its_token_is_forgotten(house: Guarde
     [((USER_REVOKE, "r-lease", "lease"), b'"forbidden"'), ((KEY_ADD, bytes(range(32)), 1), b'"unauthenticated"')],
 )
 async def test_a_stream_of_keepalives_ends_at_once_though_no_line_comes(
-    house: Guarded, change: tuple[Any, ...], told: bytes
+    fixture: Guarded, change: tuple[Any, ...], told: bytes
 ) -> None:
-    wire = await house.wire()
-    head = f"Authorization: Bearer {house.token('r-lease')}\r\nContent-Type: application/x-ndjson\r\n"
+    wire = await fixture.wire()
+    head = f"Authorization: Bearer {fixture.token('r-lease')}\r\nContent-Type: application/x-ndjson\r\n"
     await wire.send(
         f"POST /v1/leases/keepalive HTTP/1.1\r\nHost: x\r\n{head}Transfer-Encoding: chunked\r\n\r\n".encode()
     )
     await wire.send(b'b\r\n{"ids":[1]}\r\n1\r\n\n\r\n')
     await wire.reader.readuntil(b'"gone":[1]}')
-    house.change(USER_GRANT, "r-lease", "read")  # whoever still may goes on
+    fixture.change(USER_GRANT, "r-lease", "read")  # whoever still may goes on
     await wire.send(b'b\r\n{"ids":[2]}\r\n1\r\n\n\r\n')
     await wire.reader.readuntil(b'"gone":[2]}')
-    house.change(*change)
+    fixture.change(*change)
     assert told in await asyncio.wait_for(wire.reader.readuntil(b"0\r\n\r\n"), 3)
 
 
 async def test_a_stream_of_keepalives_ends_when_its_token_has_expired(
-    house: Guarded, monkeypatch: pytest.MonkeyPatch
+    fixture: Guarded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.01)
-    wire = await house.wire()
-    head = f"Authorization: Bearer {house.token('r-lease')}\r\nContent-Type: application/x-ndjson\r\n"
+    wire = await fixture.wire()
+    head = f"Authorization: Bearer {fixture.token('r-lease')}\r\nContent-Type: application/x-ndjson\r\n"
     await wire.send(
         f"POST /v1/leases/keepalive HTTP/1.1\r\nHost: x\r\n{head}Transfer-Encoding: chunked\r\n\r\n".encode()
     )
     await wire.reader.readuntil(b"\r\n\r\n")
-    monkeypatch.setattr(house.gate, "now_s", lambda: 1e12)
+    monkeypatch.setattr(fixture.gate, "now_s", lambda: 1e12)
     assert b"has expired" in await asyncio.wait_for(wire.reader.readuntil(b"0\r\n\r\n"), 3)
 
 
-async def test_a_stream_of_keepalives_ends_with_the_right_to_it(house: Guarded) -> None:
-    lease = (await house.of("r-lease", "POST", "/v1/leases", body=body(ttl_seconds=30))).json["id"]
-    wire = await house.wire()
-    head = f"Authorization: Bearer {house.token('r-lease')}\r\nContent-Type: application/x-ndjson\r\n"
+async def test_a_stream_of_keepalives_ends_with_the_right_to_it(fixture: Guarded) -> None:
+    lease = (await fixture.of("r-lease", "POST", "/v1/leases", body=body(ttl_seconds=30))).json["id"]
+    wire = await fixture.wire()
+    head = f"Authorization: Bearer {fixture.token('r-lease')}\r\nContent-Type: application/x-ndjson\r\n"
     await wire.send(
         f"POST /v1/leases/keepalive HTTP/1.1\r\nHost: x\r\n{head}Transfer-Encoding: chunked\r\n\r\n".encode()
     )
     line = json.dumps({"ids": [lease]}).encode() + b"\n"
     await wire.send(b"%x\r\n%b\r\n" % (len(line), line))
     await wire.reader.readuntil(b'"gone":[]')
-    house.change(USER_REVOKE, "r-lease", "lease")
+    fixture.change(USER_REVOKE, "r-lease", "lease")
     await wire.send(b"%x\r\n%b\r\n" % (len(line), line))
     rest = await asyncio.wait_for(wire.reader.readuntil(b"0\r\n\r\n"), 3)
     assert b'"forbidden"' in rest
 
 
 async def test_a_lease_shows_only_keys_that_may_be_read_and_ends_only_with_those_that_may_be_deleted(
-    house: Guarded,
+    fixture: Guarded,
 ) -> None:
-    house.change(ROLE_ADD, "leaser")
-    house.change(ROLE_GRANT, "leaser", LEASE | READ | WRITE | DELETE, b"a/", b"a0")
-    house.change(USER_ADD, "leaser", b"")
-    house.change(USER_GRANT, "leaser", "leaser")
-    lease = (await house.of("leaser", "POST", "/v1/leases", body=body(ttl_seconds=30))).json["id"]
-    assert (await house.of("leaser", "PUT", f"/v1/kv/a/3?lease={lease}", body=b"x")).status == 200
-    assert (await house.of("root", "PUT", f"/v1/kv/b/3?lease={lease}", body=b"x")).status == 200
-    assert [each["key"] for each in (await house.of("leaser", "GET", f"/v1/leases/{lease}")).json["keys"]] == ["a/3"]
-    refused = await house.of("leaser", "DELETE", f"/v1/leases/{lease}")
+    fixture.change(ROLE_ADD, "leaser")
+    fixture.change(ROLE_GRANT, "leaser", LEASE | READ | WRITE | DELETE, b"a/", b"a0")
+    fixture.change(USER_ADD, "leaser", b"")
+    fixture.change(USER_GRANT, "leaser", "leaser")
+    lease = (await fixture.of("leaser", "POST", "/v1/leases", body=body(ttl_seconds=30))).json["id"]
+    assert (await fixture.of("leaser", "PUT", f"/v1/kv/a/3?lease={lease}", body=b"x")).status == 200
+    assert (await fixture.of("root", "PUT", f"/v1/kv/b/3?lease={lease}", body=b"x")).status == 200
+    assert [each["key"] for each in (await fixture.of("leaser", "GET", f"/v1/leases/{lease}")).json["keys"]] == ["a/3"]
+    refused = await fixture.of("leaser", "DELETE", f"/v1/leases/{lease}")
     assert refused.status == 403
     assert "b/3" not in refused.json["detail"]
-    assert (await house.of("root", "DELETE", f"/v1/leases/{lease}")).json["deleted"] == 2
+    assert (await fixture.of("root", "DELETE", f"/v1/leases/{lease}")).json["deleted"] == 2
 
 
-async def test_a_write_that_was_checked_before_a_revocation_is_checked_again(house: Guarded) -> None:
+async def test_a_write_that_was_checked_before_a_revocation_is_checked_again(fixture: Guarded) -> None:
     """The revocation comes between the check at the door and the log."""
-    house.store.gate = asyncio.Event()
-    writing = asyncio.create_task(house.of("r-write", "PUT", "/v1/kv/a/late", body=b"x"))
-    await house.store.entered.wait()
-    house.change(USER_REVOKE, "r-write", "write")
-    house.store.gate.set()
+    fixture.store.gate = asyncio.Event()
+    writing = asyncio.create_task(fixture.of("r-write", "PUT", "/v1/kv/a/late", body=b"x"))
+    await fixture.store.entered.wait()
+    fixture.change(USER_REVOKE, "r-write", "write")
+    fixture.store.gate.set()
     got = await writing
     assert (got.status, got.json["outcome"]) == (403, "not_applied")
-    assert b"a/late" not in house.store.records
+    assert b"a/late" not in fixture.store.records
 
 
-async def test_a_write_that_still_is_allowed_survives_another_change(house: Guarded) -> None:
-    house.store.gate = asyncio.Event()
-    writing = asyncio.create_task(house.of("r-write", "PUT", "/v1/kv/a/late", body=b"x"))
-    await house.store.entered.wait()
-    house.change(USER_REVOKE, "r-read", "read")
-    house.store.gate.set()
+async def test_a_write_that_still_is_allowed_survives_another_change(fixture: Guarded) -> None:
+    fixture.store.gate = asyncio.Event()
+    writing = asyncio.create_task(fixture.of("r-write", "PUT", "/v1/kv/a/late", body=b"x"))
+    await fixture.store.entered.wait()
+    fixture.change(USER_REVOKE, "r-read", "read")
+    fixture.store.gate.set()
     assert (await writing).status == 200
-    assert house.store.records[b"a/late"].version == 1
+    assert fixture.store.records[b"a/late"].version == 1
 
 
-async def test_a_read_that_was_checked_before_a_revocation_tells_nothing(house: Guarded) -> None:
-    house.store.gate = asyncio.Event()
-    reading = asyncio.create_task(house.of("r-read", "GET", "/v1/kv/a/1"))
-    await house.store.entered.wait()
-    house.change(USER_REVOKE, "r-read", "read")
-    house.store.gate.set()
+async def test_a_read_that_was_checked_before_a_revocation_tells_nothing(fixture: Guarded) -> None:
+    fixture.store.gate = asyncio.Event()
+    reading = asyncio.create_task(fixture.of("r-read", "GET", "/v1/kv/a/1"))
+    await fixture.store.entered.wait()
+    fixture.change(USER_REVOKE, "r-read", "read")
+    fixture.store.gate.set()
     assert (await reading).status == 403
 
 
 async def test_a_write_of_nobody_that_meets_the_enabling_is_not_applied() -> None:
-    house = House()
-    await house.server.start()
-    house.store.gate = asyncio.Event()
-    writing = asyncio.create_task(house.ask("PUT", "/v1/kv/a", body=b"x"))
-    await house.store.entered.wait()
-    assert house.store._apply(commands.auth(AUTH_ENABLE, KEY, RECORD)).status == 0
-    house.store.gate.set()
+    fixture = HttpFixture()
+    await fixture.server.start()
+    fixture.store.gate = asyncio.Event()
+    writing = asyncio.create_task(fixture.ask("PUT", "/v1/kv/a", body=b"x"))
+    await fixture.store.entered.wait()
+    assert fixture.store._apply(commands.auth(AUTH_ENABLE, KEY, RECORD)).status == 0
+    fixture.store.gate.set()
     got = await writing
     assert (got.status, got.json["code"], got.json["retry_safe"]) == (503, "auth_changed", True)
-    assert not house.store.records
-    for wire in house.wires:
+    assert not fixture.store.records
+    for wire in fixture.wires:
         wire.writer.close()
-    await house.server.close()
+    await fixture.server.close()
 
 
 async def test_what_nobody_asked_before_the_enabling_is_not_told_behind_it() -> None:
@@ -483,78 +489,80 @@ async def test_what_nobody_asked_before_the_enabling_is_not_told_behind_it() -> 
         ("POST", "/v1/batch", body(ops=[{"op": "get", "key": "a"}])),
     ]
     for method, target, data in asked:
-        house = House()
-        await house.server.start()
-        house.store._apply(commands.put(b"a", b"MARKER"))
-        house.store.backup_bytes = b"MARKER" * 1_000
-        house.store.gate = asyncio.Event()
-        reading = asyncio.create_task(house.ask(method, target, body=data))
-        await house.store.entered.wait()
-        assert house.store._apply(commands.auth(AUTH_ENABLE, KEY, RECORD)).status == 0
-        house.store.gate.set()
+        fixture = HttpFixture()
+        await fixture.server.start()
+        fixture.store._apply(commands.put(b"a", b"MARKER"))
+        fixture.store.backup_bytes = b"MARKER" * 1_000
+        fixture.store.gate = asyncio.Event()
+        reading = asyncio.create_task(fixture.ask(method, target, body=data))
+        await fixture.store.entered.wait()
+        assert fixture.store._apply(commands.auth(AUTH_ENABLE, KEY, RECORD)).status == 0
+        fixture.store.gate.set()
         got = await reading
         assert (got.status, got.json["code"]) == (503, "auth_changed"), target
         assert got.json["outcome"] == (None if method == "GET" else "unknown")
         assert b"MARKER" not in got.body
-        assert not [backup for backup in house.store.backups if backup.open]
-        for wire in house.wires:
+        assert not [backup for backup in fixture.store.backups if backup.open]
+        for wire in fixture.wires:
             wire.writer.close()
-        await house.server.close()
+        await fixture.server.close()
 
 
 async def test_streams_that_nobody_opened_end_with_the_enabling() -> None:
-    house = House()
-    await house.server.start()
-    wire = await house.wire()
+    fixture = HttpFixture()
+    await fixture.server.start()
+    wire = await fixture.wire()
     await wire.send(b"GET /v1/watch?prefix= HTTP/1.1\r\nHost: x\r\n\r\n")
     await wire.reader.readuntil(b"\n\n")
-    assert house.store._apply(commands.auth(AUTH_ENABLE, KEY, RECORD)).status == 0
-    op = commands.checked(commands.put(b"secret", b"x"), house.store.auth.revision)
-    assert house.store._apply(op).status == 0
+    assert fixture.store._apply(commands.auth(AUTH_ENABLE, KEY, RECORD)).status == 0
+    op = commands.checked(commands.put(b"secret", b"x"), fixture.store.auth.revision)
+    assert fixture.store._apply(op).status == 0
     assert b"secret" not in await asyncio.wait_for(wire.reader.read(), 8)
     wire.writer.close()
-    await house.server.close()
+    await fixture.server.close()
 
 
 async def test_it_is_enabled_with_roots_password_and_disabled_by_who_may_admin() -> None:
-    house = House()
-    await house.server.start()
-    assert (await house.ask("POST", "/v1/auth/enable", body=b"{}")).json["code"] == "auth_refused"
-    assert (await house.ask("POST", "/v1/auth/token", body=body(user="a", password="b"))).status == 409
-    assert (await house.ask("GET", "/v1/auth")).json == {
+    fixture = HttpFixture()
+    await fixture.server.start()
+    assert (await fixture.ask("POST", "/v1/auth/enable", body=b"{}")).json["code"] == "auth_refused"
+    assert (await fixture.ask("POST", "/v1/auth/token", body=body(user="a", password="b"))).status == 409
+    assert (await fixture.ask("GET", "/v1/auth")).json == {
         "enabled": False,
         "auth_revision": 0,
         "user": None,
         "roles": [],
     }
-    assert (await house.ask("POST", "/v1/auth/enable", body=body(password="short"))).status == 400
-    assert (await house.ask("POST", "/v1/auth/enable", body=body(password=ROOT_PASSWORD))).status == 200
-    assert (await house.ask("GET", "/v1/kv/a")).status == 401
+    assert (await fixture.ask("POST", "/v1/auth/enable", body=body(password="short"))).status == 400
+    assert (await fixture.ask("POST", "/v1/auth/enable", body=body(password=ROOT_PASSWORD))).status == 200
+    assert (await fixture.ask("GET", "/v1/kv/a")).status == 401
     for path in sorted(OPEN_ROUTES - {"/v1/auth/token"}):
-        assert (await house.ask("GET", path.replace("{file}", "app.js"))).status == 200
+        assert (await fixture.ask("GET", path.replace("{file}", "app.js"))).status == 200
     login = body(user="root", password=ROOT_PASSWORD)
-    line = "Authorization: Bearer " + (await house.ask("POST", "/v1/auth/token", body=login)).json["token"]
-    assert (await house.ask("GET", "/v1/auth", line)).json["user"] == "root"
-    assert (await house.ask("DELETE", "/v1/auth/users/root", line)).json["code"] == "auth_refused"
-    assert (await house.ask("POST", "/v1/auth/disable", line)).status == 200
-    assert (await house.ask("GET", "/v1/kv/a")).status == 404
-    for wire in house.wires:
+    line = "Authorization: Bearer " + (await fixture.ask("POST", "/v1/auth/token", body=login)).json["token"]
+    assert (await fixture.ask("GET", "/v1/auth", line)).json["user"] == "root"
+    assert (await fixture.ask("DELETE", "/v1/auth/users/root", line)).json["code"] == "auth_refused"
+    assert (await fixture.ask("POST", "/v1/auth/disable", line)).status == 200
+    assert (await fixture.ask("GET", "/v1/kv/a")).status == 404
+    for wire in fixture.wires:
         wire.writer.close()
-    await house.server.close()
+    await fixture.server.close()
 
 
-async def test_metrics_may_be_closed_too(house: Guarded) -> None:
-    assert (await house.ask("GET", "/metrics")).status == 200
-    house.gate.metrics_private = True
-    assert (await house.ask("GET", "/metrics")).status == 401
-    assert (await house.of("nobody", "GET", "/metrics")).status == 200
+async def test_metrics_may_be_closed_too(fixture: Guarded) -> None:
+    assert (await fixture.ask("GET", "/metrics")).status == 200
+    fixture.gate.metrics_private = True
+    assert (await fixture.ask("GET", "/metrics")).status == 401
+    assert (await fixture.of("nobody", "GET", "/metrics")).status == 200
 
 
-async def test_a_lease_that_is_revoked_again_under_its_name_gets_the_first_answer(house: Guarded) -> None:
-    lease = (await house.of("root", "POST", "/v1/leases", body=body(ttl_seconds=30))).json["id"]
-    await house.of("root", "PUT", f"/v1/kv/a/leased?lease={lease}", body=b"x")
-    first, again = [await house.of("root", "DELETE", f"/v1/leases/{lease}", "Idempotency-Key: once") for _ in range(2)]
+async def test_a_lease_that_is_revoked_again_under_its_name_gets_the_first_answer(fixture: Guarded) -> None:
+    lease = (await fixture.of("root", "POST", "/v1/leases", body=body(ttl_seconds=30))).json["id"]
+    await fixture.of("root", "PUT", f"/v1/kv/a/leased?lease={lease}", body=b"x")
+    first, again = [
+        await fixture.of("root", "DELETE", f"/v1/leases/{lease}", "Idempotency-Key: once") for _ in range(2)
+    ]
     assert (first.status, first.json) == (200, {"id": lease, "deleted": 1})
     assert (again.status, again.json) == (200, first.json)
     for name in ((), ("Idempotency-Key: another",)):
-        assert (await house.of("root", "DELETE", f"/v1/leases/{lease}", *name)).json["code"] == "lease_not_found"
+        assert (await fixture.of("root", "DELETE", f"/v1/leases/{lease}", *name)).json["code"] == "lease_not_found"

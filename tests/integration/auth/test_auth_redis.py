@@ -43,7 +43,7 @@ def plain(reply: Any) -> Any:
     return reply.decode() if isinstance(reply, bytes) else str(reply) if isinstance(reply, Exception) else reply
 
 
-class House(Accounts):
+class Fixture(Accounts):
     def __init__(self) -> None:
         super().__init__()
         self.server = RedisServer(
@@ -60,23 +60,23 @@ class House(Accounts):
 
 
 @pytest.fixture
-async def house() -> AsyncIterator[House]:
-    house = House()
-    await house.server.start()
-    yield house
-    for line in house.lines:
+async def fixture() -> AsyncIterator[Fixture]:
+    fixture = Fixture()
+    await fixture.server.start()
+    yield fixture
+    for line in fixture.lines:
         line.writer.close()
-    await house.server.close()
-    house.gate.close()
+    await fixture.server.close()
+    fixture.gate.close()
 
 
-async def test_auth_by_password_by_token_and_in_hello(house: House) -> None:
-    line = await house.line()
+async def test_auth_by_password_by_token_and_in_hello(fixture: Fixture) -> None:
+    line = await fixture.line()
     assert str(await line.ask("GET", "a/1")).startswith("NOAUTH")
     assert str(await line.ask("NOSUCH")).startswith("NOAUTH")
     assert str(await line.ask("AUTH", "root", "wrong wrong")).startswith("WRONGPASS")
     assert str(await line.ask("AUTH", "no token")).startswith("WRONGPASS")
-    assert str(await line.ask("AUTH", "r-write", house.token("root"))).startswith("WRONGPASS")
+    assert str(await line.ask("AUTH", "r-write", fixture.token("root"))).startswith("WRONGPASS")
     assert str(await line.ask("HELLO", "3")).startswith("NOAUTH")
     assert await line.ask("AUTH", "root", ROOT_PASSWORD) == "OK"
     assert await line.ask("GET", "b/1") == "theirs"
@@ -85,136 +85,138 @@ async def test_auth_by_password_by_token_and_in_hello(house: House) -> None:
     told = await line.ask("HELLO", "2", "AUTH", "root", ROOT_PASSWORD, "SETNAME", "me")
     assert told[:2] == ["server", "kvstore"]
     assert await line.ask("GET", "b/1") == "theirs"
-    assert await (await house.line()).ask("AUTH", "r-read", house.token("r-read")) == "OK"
+    assert await (await fixture.line()).ask("AUTH", "r-read", fixture.token("r-read")) == "OK"
 
 
-async def test_a_token_is_accepted_as_the_password_of_default(house: House) -> None:
-    line = await house.line()
+async def test_a_token_is_accepted_as_the_password_of_default(fixture: Fixture) -> None:
+    line = await fixture.line()
     assert str(await line.ask("HELLO", "2", "AUTH", "default", "no token")).startswith("WRONGPASS")
-    await line.ask("HELLO", "2", "AUTH", "default", house.token("r-read"))
+    await line.ask("HELLO", "2", "AUTH", "default", fixture.token("r-read"))
     assert " user=r-read " in await line.ask("CLIENT", "INFO")
     await line.ask("SUBSCRIBE", "+switch-master")
     assert await line.ask("PING") == ["pong", ""]
 
 
-async def test_a_login_from_before_auth_is_enabled_stays_valid(house: House) -> None:
-    house.change(AUTH_DISABLE)
-    known, anonymous = await house.line(), await house.line()
+async def test_a_login_from_before_auth_is_enabled_stays_valid(fixture: Fixture) -> None:
+    fixture.change(AUTH_DISABLE)
+    known, anonymous = await fixture.line(), await fixture.line()
     assert await known.ask("AUTH", "root", ROOT_PASSWORD) == "OK"
     assert str(await anonymous.ask("AUTH", "root", "wrong wrong")).startswith("WRONGPASS")
     assert await anonymous.ask("AUTH", "default", "anything") == "OK"
-    house.change(AUTH_ENABLE, b"k" * 32, b"")
+    fixture.change(AUTH_ENABLE, b"k" * 32, b"")
     assert await known.ask("GET", "b/1") == "theirs"
     assert str(await anonymous.ask("GET", "b/1")).startswith("NOAUTH")
 
 
-async def test_only_the_first_login_with_a_password_is_hashed(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_the_first_login_with_a_password_is_hashed(
+    fixture: Fixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     hashed, is_of = [], passwords.is_of
     monkeypatch.setattr(passwords, "is_of", lambda record, text: hashed.append(text) or is_of(record, text))
-    line = await house.line()
+    line = await fixture.line()
     replies = [await line.ask("AUTH", "root", text) for text in (ROOT_PASSWORD, "wrong wrong") * 2]
     assert [reply[:9] for reply in replies] == ["OK", "WRONGPASS"] * 2
     assert hashed == [ROOT_PASSWORD, "wrong wrong", "wrong wrong"]
     assert (await line.ask("AUTH", "r-read", ROOT_PASSWORD)).startswith("WRONGPASS")
 
 
-async def test_passwords_are_not_tried_for_ever(house: House) -> None:
-    line = await house.line()
+async def test_passwords_are_not_tried_for_ever(fixture: Fixture) -> None:
+    line = await fixture.line()
     said = [str(await line.ask("AUTH", "root", "wrong wrong"))[:5] for _ in range(6)]
     assert said == ["WRONG"] * 5 + ["OVERL"]
 
 
-async def test_a_pipeline_is_cut_where_a_right_ends(house: House) -> None:
-    line = await house.line("r-write")
+async def test_a_pipeline_is_cut_where_a_right_ends(fixture: Fixture) -> None:
+    line = await fixture.line("r-write")
     for key in ("a/1", "b/1", "a/3"):
         line.writer.write(hiredis.pack_command(("SET", key, "x")))
     replies = [str(await line.reply())[:6] for _ in range(3)]
     assert replies == ["OK", "NOPERM", "OK"]
-    reading = await house.line("r-read")
+    reading = await fixture.line("r-read")
     for key in ("a/1", "b/1", "a/3"):
         reading.writer.write(hiredis.pack_command(("GET", key)))
     assert [str(await reading.reply())[:6] for _ in range(3)] == ["x", "NOPERM", "x"]
 
 
-async def test_a_transaction_with_what_is_not_allowed_is_discarded(house: House) -> None:
-    line = await house.line("r-write")
+async def test_a_transaction_with_what_is_not_allowed_is_discarded(fixture: Fixture) -> None:
+    line = await fixture.line("r-write")
     assert await line.ask("MULTI") == "OK"
     assert await line.ask("SET", "a/2", "x") == "QUEUED"
     assert str(await line.ask("SET", "b/2", "x")).startswith("NOPERM")
     assert str(await line.ask("EXEC")).startswith("EXECABORT")
-    assert b"a/2" not in house.store.records
+    assert b"a/2" not in fixture.store.records
 
 
-async def test_what_was_queued_is_checked_again_when_it_is_carried_out(house: House) -> None:
-    line = await house.line("r-write")
+async def test_what_was_queued_is_checked_again_when_it_is_carried_out(fixture: Fixture) -> None:
+    line = await fixture.line("r-write")
     await line.ask("MULTI")
     await line.ask("SET", "a/2", "x")
-    house.change(USER_REVOKE, "r-write", "write")
+    fixture.change(USER_REVOKE, "r-write", "write")
     (reply,) = await line.ask("EXEC")
     assert str(reply).startswith("NOPERM")
-    assert b"a/2" not in house.store.records
+    assert b"a/2" not in fixture.store.records
 
 
 @pytest.mark.parametrize(
     "asked", [["SET", "a/2", "x"], ["DEL", "a/1"], ["SET", "a/2", "x", "NX"], ["SETEX", "a/2", "9", "x"]]
 )
-async def test_a_write_that_meets_a_revocation_is_not_applied(house: House, asked: list[str]) -> None:
-    house.change(ROLE_GRANT, "write", VERBS["delete"], b"a/", prefix_end(b"a/"))
-    line = await house.line("r-write")
-    before = house.store.records
-    house.store.gate = asyncio.Event()
+async def test_a_write_that_meets_a_revocation_is_not_applied(fixture: Fixture, asked: list[str]) -> None:
+    fixture.change(ROLE_GRANT, "write", VERBS["delete"], b"a/", prefix_end(b"a/"))
+    line = await fixture.line("r-write")
+    before = fixture.store.records
+    fixture.store.gate = asyncio.Event()
     writing = asyncio.create_task(line.ask(*asked))
-    await house.store.entered.wait()
-    house.store.entered.clear()
+    await fixture.store.entered.wait()
+    fixture.store.entered.clear()
     # The operation is on its way with the auth revision at which it was checked.
-    house.change(USER_REVOKE, "r-write", "write")
-    house.store.gate.set()
+    fixture.change(USER_REVOKE, "r-write", "write")
+    fixture.store.gate.set()
     assert str(await writing).startswith(("NOPERM", "AUTHCHANGED"))
-    assert house.store.records == before
+    assert fixture.store.records == before
 
 
-async def test_a_read_that_meets_a_revocation_tells_nothing(house: House) -> None:
+async def test_a_read_that_meets_a_revocation_tells_nothing(fixture: Fixture) -> None:
     for asked in (["GET", "a/1"], ["MGET", "a/1"], ["EXISTS", "a/1"], ["KEYS", "a/*"]):
-        if "read" not in house.store.auth.users["r-read"].roles:
-            house.change(USER_GRANT, "r-read", "read")
-        line = await house.line("r-read")
-        house.store.gate = asyncio.Event()
-        house.store.entered.clear()
+        if "read" not in fixture.store.auth.users["r-read"].roles:
+            fixture.change(USER_GRANT, "r-read", "read")
+        line = await fixture.line("r-read")
+        fixture.store.gate = asyncio.Event()
+        fixture.store.entered.clear()
         reading = asyncio.create_task(line.ask(*asked))
-        await house.store.entered.wait()
-        house.change(USER_REVOKE, "r-read", "read")
-        house.store.gate.set()
+        await fixture.store.entered.wait()
+        fixture.change(USER_REVOKE, "r-read", "read")
+        fixture.store.gate.set()
         assert str(await reading).startswith("NOPERM"), asked
-        house.store.gate = None
+        fixture.store.gate = None
 
 
-async def test_a_subscription_ends_with_the_right_to_it(house: House) -> None:
-    line = await house.line("r-watch")
+async def test_a_subscription_ends_with_the_right_to_it(fixture: Fixture) -> None:
+    line = await fixture.line("r-watch")
     assert (await line.ask("SUBSCRIBE", "__keyspace@0__:a/1"))[0] == "subscribe"
-    house.change(USER_REVOKE, "r-watch", "watch")
+    fixture.change(USER_REVOKE, "r-watch", "watch")
     assert str(await line.reply()).startswith("NOPERM")
     assert await line.reply() is None
 
 
-async def test_what_a_forgotten_key_has_signed_is_void_on_open_connections(house: House) -> None:
-    line, listener, by_password = await house.line("root"), await house.line("r-watch"), await house.line()
+async def test_what_a_forgotten_key_has_signed_is_void_on_open_connections(fixture: Fixture) -> None:
+    line, listener, by_password = await fixture.line("root"), await fixture.line("r-watch"), await fixture.line()
     assert await by_password.ask("AUTH", "root", ROOT_PASSWORD) == "OK"
     assert (await listener.ask("SUBSCRIBE", "__keyspace@0__:a/1"))[0] == "subscribe"
-    house.change(KEY_ADD, bytes(range(32)), 0)  # what the key before it has signed stays good
+    fixture.change(KEY_ADD, bytes(range(32)), 0)  # what the key before it has signed stays good
     assert await line.ask("GET", "a/1") == "1"
-    house.change(KEY_ADD, bytes(range(1, 33)), 1)
+    fixture.change(KEY_ADD, bytes(range(1, 33)), 1)
     assert str(await listener.reply()).startswith("NOAUTH the key that signed the token has been removed")
     assert await listener.reply() is None
     for asked in (["GET", "a/1"], ["SET", "a/1", "x"], ["KEYS", "a/*"], ["INCR", "a/1"], ["PING"]):
         assert str(await line.ask(*asked)).startswith("NOAUTH"), asked
-    assert house.store.records[b"a/1"].value == b"1"
+    assert fixture.store.records[b"a/1"].value == b"1"
     assert await by_password.ask("GET", "a/1") == "1"
-    assert await line.ask("AUTH", house.token("root")) == "OK"
+    assert await line.ask("AUTH", fixture.token("root")) == "OK"
     assert await line.ask("GET", "a/1") == "1"
 
 
-async def test_times_to_live_work_while_auth_is_enabled(house: House) -> None:
-    line = await house.line("root")
+async def test_times_to_live_work_while_auth_is_enabled(fixture: Fixture) -> None:
+    line = await fixture.line("root")
     assert await line.ask("SETEX", "a/t", "100", "x") == "OK"
     assert await line.ask("SET", "a/t", "y") == "OK"
     assert await line.ask("EXPIRE", "a/t", "100") == 1
@@ -222,29 +224,29 @@ async def test_times_to_live_work_while_auth_is_enabled(house: House) -> None:
     assert await line.ask("INCR", "a/n") == 1
 
 
-async def test_a_popped_element_is_released_while_auth_is_enabled(house: House) -> None:
-    line = await house.line("root")
+async def test_a_popped_element_is_released_while_auth_is_enabled(fixture: Fixture) -> None:
+    line = await fixture.line("root")
     assert [await line.ask("RPUSH", "a/q", "job"), await line.ask("BLPOP", "a/q", "0")] == [1, ["a/q", "job"]]
-    house.change(USER_ADD, "meanwhile", b"")
+    fixture.change(USER_ADD, "meanwhile", b"")
     await line.ask("PING")
-    await eventually(lambda: not house.store.machine.collections.handouts)
+    await eventually(lambda: not fixture.store.machine.collections.handouts)
     assert await line.ask("LLEN", "a/q") == 0
 
 
-async def test_a_blocked_client_that_loses_its_permission_gets_nothing(house: House) -> None:
-    house.change(USER_GRANT, "r-read", "write")
-    worker, root = await house.line("r-read"), await house.line("root")
+async def test_a_blocked_client_that_loses_its_permission_gets_nothing(fixture: Fixture) -> None:
+    fixture.change(USER_GRANT, "r-read", "write")
+    worker, root = await fixture.line("r-read"), await fixture.line("root")
     popped = asyncio.create_task(worker.ask("BLPOP", "a/q", "0"))
-    await eventually(lambda: house.server._services.waiters.blocked)
-    house.change(USER_REVOKE, "r-read", "write")
+    await eventually(lambda: fixture.server._services.waiters.blocked)
+    fixture.change(USER_REVOKE, "r-read", "write")
     await root.ask("RPUSH", "a/q", "job")
     assert (await popped).startswith("NOPERM")
     assert await root.ask("LLEN", "a/q") == 1
 
 
-async def test_each_command_of_a_script_needs_its_permission(house: House) -> None:
+async def test_each_command_of_a_script_needs_its_permission(fixture: Fixture) -> None:
     pytest.importorskip("lupa")
-    line = await house.line("r-read")
+    line = await fixture.line("r-read")
     assert await line.ask("EVAL", "return redis.call('get', 'a/1')", "0") == "1"
     for call in ("'get', 'b/1'", "'keys', '*'", "'rpush', 'a/q', 1", "'publish', 'a/c', 1"):
         assert (await line.ask("EVAL", f"return redis.call({call})", "0")).startswith("NOPERM"), call

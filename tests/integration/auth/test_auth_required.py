@@ -11,7 +11,7 @@ from kvstore.client import AsyncClient
 from kvstore.config import ConfigError, load
 from kvstore.errors import Unauthenticated
 from kvstore.server import Server
-from tests.integration.house import Wire
+from tests.integration.http_fixture import Wire
 from tests.support.steady import PATIENCE_S, STEADY, eventually
 
 PASSWORD = "correct horse"

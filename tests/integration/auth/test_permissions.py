@@ -25,8 +25,8 @@ from kvstore.redis.access import BY_ITSELF
 from kvstore.redis.commands import COMMANDS
 from kvstore.telemetry.metrics import Metrics
 from tests.integration.accounts import Accounts
-from tests.integration.etcd_house import Alone
-from tests.integration.house import Wire
+from tests.integration.etcd_fixture import Alone
+from tests.integration.http_fixture import Wire
 from tests.integration.permission_table import OPEN_ROUTES, OPERATIONS, Etcd, Http, Operation, Redis
 from tests.support.programs.etcd import channel
 

@@ -10,22 +10,22 @@ from kvcluster.topology import HOST, free_ports
 from kvstore.errors import BadRequest, CannotConnect, DeadlineExceeded, KvError, LocalError, NoQuorum, TooLarge
 from kvstore.etcd.client import EtcdClient
 from kvstore.etcd.proto.rpc_pb2 import PutRequest, RangeRequest
-from tests.integration.etcd_house import EtcdHouse
+from tests.integration.etcd_fixture import EtcdFixture
 
 
 @pytest.fixture
-async def etcd() -> AsyncIterator[EtcdHouse]:
-    house = EtcdHouse()
-    await house.server.start()
-    yield house
-    await house.server.close()
+async def etcd() -> AsyncIterator[EtcdFixture]:
+    fixture = EtcdFixture()
+    await fixture.server.start()
+    yield fixture
+    await fixture.server.close()
 
 
-def door(etcd: EtcdHouse) -> str:
+def door(etcd: EtcdFixture) -> str:
     return "{}:{}".format(*etcd.server.address)
 
 
-async def test_operations_are_calls(etcd: EtcdHouse) -> None:
+async def test_operations_are_calls(etcd: EtcdFixture) -> None:
     plan = Plan("put", (), protocol="etcd", etcd_endpoints=(door(etcd),), clients=2, timeout_s=0.5)
     async with open_callers(plan) as (first, second):
         await first.put(b"a", b"1")
@@ -37,7 +37,7 @@ async def test_operations_are_calls(etcd: EtcdHouse) -> None:
     assert {key: record.value for key, record in etcd.store.records.items()} == {b"a": b"1", b"b": b"2"}
 
 
-async def test_errors_say_whether_the_call_took_effect(etcd: EtcdHouse) -> None:
+async def test_errors_say_whether_the_call_took_effect(etcd: EtcdFixture) -> None:
     async def ask(client: EtcdClient, request: PutRequest) -> tuple[type[Exception], str | None]:
         with pytest.raises((KvError, LocalError)) as raised:
             await client.call("Put", request, timeout_s=1)

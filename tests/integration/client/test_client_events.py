@@ -8,20 +8,20 @@ import pytest
 
 from kvstore.client import AsyncClient, Client, Event, txn
 from kvstore.errors import EventIdLow, EventNotPending, GroupExists, StreamFull, StreamNotFound
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 
 
 @pytest.fixture
-async def house() -> AsyncIterator[House]:
-    house = House()
-    await house.server.start()
-    yield house
-    await house.server.close()
+async def fixture() -> AsyncIterator[HttpFixture]:
+    fixture = HttpFixture()
+    await fixture.server.start()
+    yield fixture
+    await fixture.server.close()
 
 
 @pytest.fixture
-async def client(house: House) -> AsyncIterator[AsyncClient]:
-    host, port = house.server.address
+async def client(fixture: HttpFixture) -> AsyncIterator[AsyncClient]:
+    host, port = fixture.server.address
     async with AsyncClient(f"http://{host}:{port}") as client:
         yield client
 
@@ -102,9 +102,9 @@ async def test_an_event_is_worked_on_exactly_once_in_a_transaction(client: Async
     assert values(await client.events("s")) == ["1", "2"]
 
 
-async def test_the_blocking_client_has_the_same(house: House) -> None:
+async def test_the_blocking_client_has_the_same(fixture: HttpFixture) -> None:
     def work() -> list[str]:
-        host, port = house.server.address
+        host, port = fixture.server.address
         with Client(f"http://{host}:{port}") as client:
             client.publish("s", {"n": "1"})
             return [next(iter(client.follow("s", after="0"))).text("n")]

@@ -18,7 +18,7 @@ from kvstore.errors import (
     PreconditionFailed,
     StreamNotFound,
 )
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 from tests.support.connected_clients import connect, kv
 from tests.support.served_store import Served, served
 
@@ -41,8 +41,8 @@ async def test_text_and_json_are_read_back_and_an_absent_key_gives_the_default(k
 
 
 @pytest.mark.parametrize("batching", [False, True])
-async def test_a_failed_condition_names_the_key(house: House, batching: bool) -> None:
-    async with connect(house, batching=batching) as kv:
+async def test_a_failed_condition_names_the_key(fixture: HttpFixture, batching: bool) -> None:
+    async with connect(fixture, batching=batching) as kv:
         revision = (await kv.put("greeting", "hello")).revision
         for call, kind, fact in (
             (kv.put("greeting", "x", if_absent=True), PreconditionFailed, f"already exists (revision {revision})"),
@@ -99,9 +99,11 @@ class LosingResponses(HttpTransport):
 
 
 @pytest.mark.parametrize("ttl", [None, 60])
-async def test_each_increment_counts_once_under_contention_and_lost_responses(house: House, ttl: int | None) -> None:
+async def test_each_increment_counts_once_under_contention_and_lost_responses(
+    fixture: HttpFixture, ttl: int | None
+) -> None:
     async def count() -> list[int]:
-        async with connect(house, transport=LosingResponses()) as kv:
+        async with connect(fixture, transport=LosingResponses()) as kv:
             values = [
                 value for _ in range(2) for value in await asyncio.gather(*(kv.increment("n", ttl=ttl) for _ in "ab"))
             ]
@@ -110,7 +112,7 @@ async def test_each_increment_counts_once_under_contention_and_lost_responses(ho
 
     counted = await asyncio.gather(*(count() for _ in range(3)))
     assert sorted(value for values in counted for value in values) == list(range(1, 13))
-    assert house.store.records[b"n"].value == b"12"
+    assert fixture.store.records[b"n"].value == b"12"
 
 
 async def test_concurrent_increments_of_one_client_are_one_write(kv: AsyncClient) -> None:
@@ -129,18 +131,18 @@ async def test_a_counter_keeps_the_lifetime_of_its_first_increment(kv: AsyncClie
     assert await kv.increment("n", ttl=60) == 1
 
 
-async def test_an_increment_that_cannot_be_made_changes_nothing(kv: AsyncClient, house: House) -> None:
+async def test_an_increment_that_cannot_be_made_changes_nothing(kv: AsyncClient, fixture: HttpFixture) -> None:
     await kv.put("text", "blue")
     with pytest.raises(ValueError, match="The value of 'text' is not an integer. Nothing was changed."):
         await kv.increment("text")
     await kv.put("big", str(2**63 - 2))
     results = await asyncio.gather(kv.increment("big", 2), kv.increment("big"), return_exceptions=True)
     assert (type(results[0]), results[1]) == (OverflowError, 2**63 - 1)
-    house.store.fail = NoQuorum("no majority", read=True)
+    fixture.store.fail = NoQuorum("no majority", read=True)
     with pytest.raises(NoQuorum) as raised:
         await kv.increment("n")
     assert raised.value.outcome == "not_applied"
-    house.store.fail = None
+    fixture.store.fail = None
     assert await kv.increment("n") == 1
 
 
@@ -186,8 +188,8 @@ async def test_a_run_that_lost_its_lock_is_not_recorded(kv: AsyncClient) -> None
 # -- closing
 
 
-async def test_closing_ends_the_loops_of_other_tasks(house: House) -> None:
-    kv = connect(house)
+async def test_closing_ends_the_loops_of_other_tasks(fixture: HttpFixture) -> None:
+    kv = connect(fixture)
     await kv.put("k", "v")
     await kv.publish("s", {"n": "1"})
     loops = [kv.watch("k", start=1), kv.follow("s", after="0"), kv.elect("e").observe()]
@@ -199,15 +201,15 @@ async def test_closing_ends_the_loops_of_other_tasks(house: House) -> None:
     assert await asyncio.wait_for(waiting, 60) == ["ended"] * 3
 
 
-async def test_closing_fails_an_increment_in_progress(house: House) -> None:
-    kv = connect(house)
-    house.store.gate = asyncio.Event()
+async def test_closing_fails_an_increment_in_progress(fixture: HttpFixture) -> None:
+    kv = connect(fixture)
+    fixture.store.gate = asyncio.Event()
     waiting = asyncio.ensure_future(kv.increment("n"))
-    await house.store.entered.wait()
+    await fixture.store.entered.wait()
     await kv.close()
     with pytest.raises(ConnectionLost):
         await waiting
-    house.store.gate.set()
+    fixture.store.gate.set()
 
 
 def test_closing_ends_the_loops_of_other_threads(served: Served) -> None:

@@ -10,7 +10,7 @@ import pytest
 from kvstore import limits
 from kvstore.client import AsyncClient, Client, Put, txn
 from kvstore.client.http_transport import HttpTransport
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 from tests.support.connected_clients import connect, kv
 from tests.support.served_store import Served, served
 
@@ -52,9 +52,9 @@ class HeldWatches(HttpTransport):
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-async def test_a_late_watch_neither_misses_a_change_nor_goes_back(house: House, compacted: bool) -> None:
+async def test_a_late_watch_neither_misses_a_change_nor_goes_back(fixture: HttpFixture, compacted: bool) -> None:
     transport = HeldWatches()
-    async with connect(house, transport=transport) as kv:
+    async with connect(fixture, transport=transport) as kv:
         await kv.put("c/gone", "0")
         mirror = await kv.mirror("c/")
         seen = asyncio.Queue()

@@ -14,7 +14,7 @@ from kvstore.client.retry import Pacing
 from kvstore.client.txn import Put
 from kvstore.errors import LeaseLost
 from kvstore.util.clock import SystemClock
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 from tests.integration.memory_store import MS
 
 PATIENCE_S = 20.0
@@ -23,8 +23,8 @@ Taking = Callable[..., object]
 
 
 @pytest.fixture
-def endpoint(house: House) -> str:
-    host, port = house.server.address
+def endpoint(fixture: HttpFixture) -> str:
+    host, port = fixture.server.address
     return f"http://{host}:{port}"
 
 
@@ -49,7 +49,7 @@ KINDS = pytest.mark.parametrize("kind", [lock, election])
 
 @KINDS
 async def test_what_is_free_is_taken_without_waiting_and_what_is_not_says_who_has_it(
-    client: AsyncClient, kind: Callable, house: House
+    client: AsyncClient, kind: Callable, fixture: HttpFixture
 ) -> None:
     held, take = kind(client)
     await take(wait_s=0)
@@ -118,7 +118,9 @@ async def test_one_object_is_used_again_and_waits_for_whom_it_is_shared_with(
     assert await client.leases() == []
 
 
-async def test_threads_share_a_lock_as_they_share_one_of_the_standard_library(house: House, endpoint: str) -> None:
+async def test_threads_share_a_lock_as_they_share_one_of_the_standard_library(
+    fixture: HttpFixture, endpoint: str
+) -> None:
     def count() -> int:
         with Client([endpoint], timeout_s=PATIENCE_S) as client, ThreadPoolExecutor(4) as pool:
             shared, together, counter = client.lock("l"), threading.Barrier(4), [0]

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from kvstore.etcd.methods import METHODS
 from kvstore.etcd.proto import rpc_pb2
 from kvstore.etcd.records import inside, span
-from tests.integration.etcd_house import EtcdHouse
+from tests.integration.etcd_fixture import EtcdFixture
 from tests.support.etcd_permissions import RIGHTS, check_rights
 from tests.support.programs.etcd import MISSING, PROGRAM, Etcd, Stub, channel
 
@@ -295,14 +295,14 @@ def pair(runner: asyncio.Runner, tmp_path_factory: pytest.TempPathFactory) -> It
     async def side(address: str) -> Side:
         return Side(Stub(channel(address)))
 
-    house = EtcdHouse()
-    runner.run(house.server.start())
+    fixture = EtcdFixture()
+    runner.run(fixture.server.start())
     with Etcd(tmp_path_factory.mktemp("etcd")) as real:
-        theirs, ours = (runner.run(side(at)) for at in (real.address, "{}:{}".format(*house.server.address)))
+        theirs, ours = (runner.run(side(at)) for at in (real.address, "{}:{}".format(*fixture.server.address)))
         yield Pair(theirs, ours)
         for each in (theirs, ours):
             runner.run(each.stub.channel.close())
-    runner.run(house.server.close())
+    runner.run(fixture.server.close())
 
 
 def compare(runner: asyncio.Runner, pair: Pair, sequences: st.SearchStrategy[Any], count: int) -> None:

@@ -17,8 +17,8 @@ from kvstore.model import commands
 from kvstore.model.primitives import Level
 from kvstore.runtime.early_listener import listen_early
 from kvstore.telemetry.metrics import ROWS
-from tests.integration.etcd_house import EtcdHouse, b64
-from tests.integration.house import Reply, Wire
+from tests.integration.etcd_fixture import EtcdFixture, b64
+from tests.integration.http_fixture import Reply, Wire
 from tests.support.request_limits import memory_grows_by_at_most, refuse_all
 from tests.support.steady import eventually
 from tests.support.store.machines import small_machine
@@ -27,20 +27,20 @@ ALL = {"key": "AA==", "range_end": "AA=="}
 
 
 @pytest.fixture
-async def etcd() -> AsyncIterator[EtcdHouse]:
-    house = EtcdHouse()
-    await house.server.start()
-    yield house
-    for wire in house.wires:
+async def etcd() -> AsyncIterator[EtcdFixture]:
+    fixture = EtcdFixture()
+    await fixture.server.start()
+    yield fixture
+    for wire in fixture.wires:
         wire.writer.close()
-    await house.server.close()
+    await fixture.server.close()
 
 
-async def put(etcd: EtcdHouse, key: str, value: str = "v", **more: Any) -> Any:
+async def put(etcd: EtcdFixture, key: str, value: str = "v", **more: Any) -> Any:
     return await etcd.post("kv/put", key=b64(key), value=b64(value), **more)
 
 
-async def begun(etcd: EtcdHouse, **asked: Any) -> Wire:
+async def begun(etcd: EtcdFixture, **asked: Any) -> Wire:
     """A connection on which a watch was created."""
     wire = await etcd.wire()
     body = json.dumps({"create_request": asked}).encode()
@@ -59,7 +59,7 @@ async def told(wire: Wire) -> Any:
 # -- the form of answers
 
 
-async def test_answers_are_those_of_etcd(etcd: EtcdHouse) -> None:
+async def test_answers_are_those_of_etcd(etcd: EtcdFixture) -> None:
     header = {"cluster_id": "1571697264543347383", "member_id": "13936761326271140605", "raft_term": "7"}
     assert await etcd.post("kv/range", key=b64("a")) == {"header": header | {"revision": "1"}}  # an empty etcd is at 1
     assert await put(etcd, "a") == {"header": header | {"revision": "2"}}
@@ -80,7 +80,7 @@ async def test_answers_are_those_of_etcd(etcd: EtcdHouse) -> None:
     ],
 )
 async def test_both_spellings_numbers_of_enums_and_unknown_members_are_taken(
-    etcd: EtcdHouse, members: dict[str, Any]
+    etcd: EtcdFixture, members: dict[str, Any]
 ) -> None:
     await put(etcd, "a")
     await put(etcd, "b")
@@ -106,7 +106,7 @@ async def test_both_spellings_numbers_of_enums_and_unknown_members_are_taken(
     ],
 )
 async def test_every_error_is_an_object(
-    etcd: EtcdHouse, method: str, path: str, body: bytes | None, status: int, code: int
+    etcd: EtcdFixture, method: str, path: str, body: bytes | None, status: int, code: int
 ) -> None:
     """A client that reads a number in place of an object (Patroni) gives up its leadership."""
     reply = await etcd.ask(method, path, body=body)
@@ -114,7 +114,7 @@ async def test_every_error_is_an_object(
     assert reply.json["error"] == reply.json["message"] != ""
 
 
-async def test_what_fails_within_the_server_is_an_object_too(etcd: EtcdHouse) -> None:
+async def test_what_fails_within_the_server_is_an_object_too(etcd: EtcdFixture) -> None:
     etcd.store.fail = ZeroDivisionError("a fault")
     reply = await etcd.ask("POST", "/v3/kv/put", body=b'{"key":"YQ=="}')
     assert (reply.status, reply.json["code"]) == (500, 13)
@@ -131,7 +131,7 @@ async def test_what_fails_within_the_server_is_an_object_too(etcd: EtcdHouse) ->
     ],
 )
 async def test_where_no_majority_is_clients_go_to_the_next_node(
-    etcd: EtcdHouse, error: Exception, status: int, text: str, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdFixture, error: Exception, status: int, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.limits.TIMEOUT_MS_DEFAULT", 100)
     etcd.store.fail = error
@@ -139,7 +139,7 @@ async def test_where_no_majority_is_clients_go_to_the_next_node(
     assert (reply.status, reply.json["code"], reply.json["error"]) == (status, 14, text)
 
 
-async def test_a_connection_is_used_again_and_a_head_that_is_no_http_ends_it(etcd: EtcdHouse) -> None:
+async def test_a_connection_is_used_again_and_a_head_that_is_no_http_ends_it(etcd: EtcdFixture) -> None:
     wire = await etcd.wire()
     for _ in range(2):
         assert (await wire.ask("POST", "/v3/kv/range", body=b'{"key":"YQ=="}')).status == 200
@@ -149,7 +149,7 @@ async def test_a_connection_is_used_again_and_a_head_that_is_no_http_ends_it(etc
     assert await wire.closed()
 
 
-async def test_pages_of_other_sites_are_refused(etcd: EtcdHouse) -> None:
+async def test_pages_of_other_sites_are_refused(etcd: EtcdFixture) -> None:
     body = b'{"key":"YQ=="}'
     reply = await etcd.ask("POST", "/v3/kv/put", "Sec-Fetch-Site: cross-site", "Origin: http://evil", body=body)
     assert (reply.status, reply.json["code"]) == (403, 7)
@@ -157,7 +157,7 @@ async def test_pages_of_other_sites_are_refused(etcd: EtcdHouse) -> None:
     assert etcd.store.revision == 0
 
 
-async def test_metrics_have_the_names_that_dashboards_of_etcd_query(etcd: EtcdHouse) -> None:
+async def test_metrics_have_the_names_that_dashboards_of_etcd_query(etcd: EtcdFixture) -> None:
     assert all(name in ROWS or f"{name}_total" in ROWS for name in ALIASES)
     etcd.metrics.watch("kv_raft_has_leader", lambda: 1)
     etcd.metrics.watch("kv_raft_leader_changes_total", lambda: 3)
@@ -177,7 +177,7 @@ async def test_metrics_have_the_names_that_dashboards_of_etcd_query(etcd: EtcdHo
     } <= set(lines)
 
 
-async def test_private_metrics_are_for_users(etcd: EtcdHouse) -> None:
+async def test_private_metrics_are_for_users(etcd: EtcdFixture) -> None:
     await etcd.post("auth/user/add", name="root", password="a long password")
     await etcd.post("auth/enable")
     assert (await etcd.ask("GET", "/metrics")).status == 200
@@ -187,14 +187,14 @@ async def test_private_metrics_are_for_users(etcd: EtcdHouse) -> None:
     assert (await etcd.ask("GET", "/metrics", f"Authorization: {token}")).status == 200
 
 
-async def test_granting_to_the_role_root_changes_nothing(etcd: EtcdHouse) -> None:
+async def test_granting_to_the_role_root_changes_nothing(etcd: EtcdFixture) -> None:
     await etcd.post("auth/role/add", name="root")
     before = await etcd.post("auth/role/get", role="root"), await etcd.post("auth/status")
     assert "error" not in await etcd.post("auth/role/grant", name="root", perm={"permType": 0, "key": b64("a")})
     assert (await etcd.post("auth/role/get", role="root"), await etcd.post("auth/status")) == before
 
 
-async def test_peers_of_a_node_with_tls_are_listed_with_https(etcd: EtcdHouse) -> None:
+async def test_peers_of_a_node_with_tls_are_listed_with_https(etcd: EtcdFixture) -> None:
     etcd.server.services.members.url = "https://n1:2379"
     members = (await etcd.post("cluster/member/list"))["members"]
     assert [member["peerURLs"] for member in members] == [[f"https://n{number}:7071"] for number in (1, 2, 3)]
@@ -206,16 +206,16 @@ async def test_a_client_that_connects_while_the_node_starts_is_served() -> None:
     assert listen_early(*listening.getsockname()) is None  # the server reports that the address is in use
     reader, writer = await asyncio.open_connection(*listening.getsockname())
     writer.write(b"GET /version HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-    house = EtcdHouse()
-    await house.server.start(listening)
+    fixture = EtcdFixture()
+    await fixture.server.start(listening)
     try:
         assert b"etcdserver" in await asyncio.wait_for(reader.read(), 60)
     finally:
         writer.close()
-        await house.server.close()
+        await fixture.server.close()
 
 
-async def test_version_and_health(etcd: EtcdHouse) -> None:
+async def test_version_and_health(etcd: EtcdFixture) -> None:
     version = (await etcd.ask("GET", "/version")).json
     assert tuple(map(int, version["etcdserver"].split("."))) >= (3, 5, 13)
     assert version["etcdcluster"] == "3.5.0"
@@ -228,7 +228,7 @@ async def test_version_and_health(etcd: EtcdHouse) -> None:
 # -- keys
 
 
-async def test_an_earlier_revision_a_later_one_and_one_that_is_compacted(etcd: EtcdHouse) -> None:
+async def test_an_earlier_revision_a_later_one_and_one_that_is_compacted(etcd: EtcdFixture) -> None:
     for value in "123":
         await put(etcd, "a", value)
     read = await etcd.post("kv/range", key=b64("a"), revision=3)
@@ -244,7 +244,7 @@ async def test_an_earlier_revision_a_later_one_and_one_that_is_compacted(etcd: E
     assert (await etcd.post("kv/compaction", revision="9"))["error"].endswith("is a future revision")
 
 
-async def test_ranges_are_sorted_filtered_limited_and_counted(etcd: EtcdHouse) -> None:
+async def test_ranges_are_sorted_filtered_limited_and_counted(etcd: EtcdFixture) -> None:
     for key, value in (("c", "1"), ("a", "3"), ("b", "2"), ("a", "4")):
         await put(etcd, key, value)
 
@@ -265,7 +265,7 @@ async def test_ranges_are_sorted_filtered_limited_and_counted(etcd: EtcdHouse) -
     assert "count" not in empty
 
 
-async def test_a_put_tells_what_was_there_and_keeps_what_it_is_told_to(etcd: EtcdHouse) -> None:
+async def test_a_put_tells_what_was_there_and_keeps_what_it_is_told_to(etcd: EtcdFixture) -> None:
     lease = (await etcd.post("lease/grant", TTL=60))["ID"]
     assert "prev_kv" not in await put(etcd, "a", "1", lease=lease, prev_kv=True)
     assert (await put(etcd, "a", "2", ignore_lease=True, prev_kv=True))["prev_kv"]["value"] == b64("1")
@@ -278,7 +278,7 @@ async def test_a_put_tells_what_was_there_and_keeps_what_it_is_told_to(etcd: Etc
     assert (await put(etcd, "a", "3", ignore_value=True))["error"] == "etcdserver: value is provided"
 
 
-async def test_a_delete_tells_how_many_there_were(etcd: EtcdHouse) -> None:
+async def test_a_delete_tells_how_many_there_were(etcd: EtcdFixture) -> None:
     for key in ("a", "b", "c"):
         await put(etcd, key)
     gone = await etcd.post("kv/deleterange", key=b64("a"), range_end=b64("c"), prev_kv=True)
@@ -288,7 +288,7 @@ async def test_a_delete_tells_how_many_there_were(etcd: EtcdHouse) -> None:
     assert await etcd.post("kv/deleterange", key=b64("a")) == {"header": gone["header"]}
 
 
-async def test_what_is_too_large_is_refused_by_the_text_for_it(etcd: EtcdHouse) -> None:
+async def test_what_is_too_large_is_refused_by_the_text_for_it(etcd: EtcdFixture) -> None:
     too_large = "etcdserver: request is too large"
     assert (await put(etcd, "k" * 4097))["error"] == too_large
     assert (await put(etcd, "k", "v" * ((3 << 19) + 1)))["error"] == too_large
@@ -300,7 +300,7 @@ async def test_what_is_too_large_is_refused_by_the_text_for_it(etcd: EtcdHouse) 
 # -- leases
 
 
-async def test_a_lease_has_sixteen_digits_and_a_lost_one_is_no_error(etcd: EtcdHouse) -> None:
+async def test_a_lease_has_sixteen_digits_and_a_lost_one_is_no_error(etcd: EtcdFixture) -> None:
     granted = await etcd.post("lease/grant", TTL=1)
     assert (f"{int(granted['ID']):x}", granted["TTL"]) == ("1000000000000001", "2")
     await put(etcd, "a", lease=granted["ID"])
@@ -323,7 +323,7 @@ async def test_a_lease_has_sixteen_digits_and_a_lost_one_is_no_error(etcd: EtcdH
 # -- watches
 
 
-async def test_a_watch_tells_changes_from_a_revision_on_and_what_was_before(etcd: EtcdHouse) -> None:
+async def test_a_watch_tells_changes_from_a_revision_on_and_what_was_before(etcd: EtcdFixture) -> None:
     await put(etcd, "a", "1")
     await put(etcd, "b", "1")
     await put(etcd, "a", "2")
@@ -339,7 +339,7 @@ async def test_a_watch_tells_changes_from_a_revision_on_and_what_was_before(etcd
     assert (deleted["type"], deleted["prev_kv"]["value"]) == ("DELETE", b64("2"))
 
 
-async def test_a_watch_of_a_range_leaves_out_what_is_beside_it(etcd: EtcdHouse) -> None:
+async def test_a_watch_of_a_range_leaves_out_what_is_beside_it(etcd: EtcdFixture) -> None:
     wire = await begun(etcd, key=b64("ab"), range_end=b64("ad"), filters=["NODELETE"])
     for key in ("aa", "ab", "ad", "ac"):
         await put(etcd, key)
@@ -354,7 +354,7 @@ async def test_a_watch_of_a_range_leaves_out_what_is_beside_it(etcd: EtcdHouse) 
     assert keys == [b64("ab"), b64("ac"), b64("end")]
 
 
-async def test_a_serializable_read_takes_no_majority(etcd: EtcdHouse) -> None:
+async def test_a_serializable_read_takes_no_majority(etcd: EtcdFixture) -> None:
     await put(etcd, "a")
     await put(etcd, "a", "2")
     etcd.store.calls.clear()
@@ -364,7 +364,7 @@ async def test_a_serializable_read_takes_no_majority(etcd: EtcdHouse) -> None:
     assert [(call[0], call[2]) for call in etcd.store.calls] == [("get", Level.ONE)] * 2
 
 
-async def test_to_begin_a_watch_takes_no_majority(etcd: EtcdHouse) -> None:
+async def test_to_begin_a_watch_takes_no_majority(etcd: EtcdFixture) -> None:
     await put(etcd, "a")
     wire = await begun(etcd, key=b64("a"))
     calls = [call[0] for call in etcd.store.calls]
@@ -374,7 +374,7 @@ async def test_to_begin_a_watch_takes_no_majority(etcd: EtcdHouse) -> None:
     assert (await told(wire))["events"][0]["kv"]["value"] == b64("2")
 
 
-async def test_a_watch_can_begin_at_the_revision_that_a_compaction_names(etcd: EtcdHouse) -> None:
+async def test_a_watch_can_begin_at_the_revision_that_a_compaction_names(etcd: EtcdFixture) -> None:
     for key in ("a", "b", "a", "b"):
         await put(etcd, key)
     await etcd.post("kv/compaction", revision=4)
@@ -386,7 +386,7 @@ async def test_a_watch_can_begin_at_the_revision_that_a_compaction_names(etcd: E
     assert [event["kv"]["mod_revision"] for event in (await told(wire))["events"]] == ["5"]
 
 
-async def test_who_reads_slowly_is_told_everything_all_the_same(etcd: EtcdHouse, monkeypatch: Any) -> None:
+async def test_who_reads_slowly_is_told_everything_all_the_same(etcd: EtcdFixture, monkeypatch: Any) -> None:
     monkeypatch.setattr("kvstore.limits.WATCH_QUEUE_CHANGES_MAX", 2)
     wire = await begun(etcd, **ALL)
     for number in range(20):  # at once: the reader has no turn in between, so its queue fills
@@ -397,7 +397,7 @@ async def test_who_reads_slowly_is_told_everything_all_the_same(etcd: EtcdHouse,
     assert seen == list(range(2, 22))
 
 
-async def test_who_reads_slowly_misses_no_delete_that_is_compacted(etcd: EtcdHouse, monkeypatch: Any) -> None:
+async def test_who_reads_slowly_misses_no_delete_that_is_compacted(etcd: EtcdFixture, monkeypatch: Any) -> None:
     monkeypatch.setattr("kvstore.limits.WATCH_QUEUE_CHANGES_MAX", 2)
     await put(etcd, "a")
     wire = await begun(etcd, **ALL)
@@ -414,7 +414,7 @@ async def test_who_reads_slowly_misses_no_delete_that_is_compacted(etcd: EtcdHou
 
 
 async def test_a_watch_from_the_revision_that_was_compacted_last_tells_all_that_it_has_changed(
-    etcd: EtcdHouse,
+    etcd: EtcdFixture,
 ) -> None:
     """So does etcd since 3.4.36 and 3.5.18. Who was cut off right before it has not heard of the compaction."""
     for key in "abcd":
@@ -438,7 +438,7 @@ async def test_a_watch_from_the_revision_that_was_compacted_last_tells_all_that_
     assert [event["kv"]["value"] for event in (await told(wire))["events"]] == [b64("again")]
 
 
-async def test_a_watch_from_there_ends_if_it_is_not_known_what_was_deleted(etcd: EtcdHouse) -> None:
+async def test_a_watch_from_there_ends_if_it_is_not_known_what_was_deleted(etcd: EtcdFixture) -> None:
     etcd.store.machine = small_machine(tombstones_max=1)
     for key in "ab":
         await put(etcd, key)
@@ -451,7 +451,7 @@ async def test_a_watch_from_there_ends_if_it_is_not_known_what_was_deleted(etcd:
     assert (await told(wire))["events"][0]["kv"]["key"] == b64("c")
 
 
-async def test_a_watch_ends_with_its_client_and_with_an_error_when_the_node_stops(etcd: EtcdHouse) -> None:
+async def test_a_watch_ends_with_its_client_and_with_an_error_when_the_node_stops(etcd: EtcdFixture) -> None:
     wire = await begun(etcd, key=b64("a"))
     watches = etcd.store.watches
     assert watches is not None
@@ -465,7 +465,9 @@ async def test_a_watch_ends_with_its_client_and_with_an_error_when_the_node_stop
     assert (error["grpc_code"], error["message"]) == (14, "etcdserver: server stopped")
 
 
-async def test_no_watch_outlives_a_client_who_has_not_read_that_it_has_ended(etcd: EtcdHouse, monkeypatch: Any) -> None:
+async def test_no_watch_outlives_a_client_who_has_not_read_that_it_has_ended(
+    etcd: EtcdFixture, monkeypatch: Any
+) -> None:
     monkeypatch.setattr("kvstore.limits.ETCD_WATCH_RESPONSES_MAX", 1)
     for _ in range(3):
         await put(etcd, "a")
@@ -479,7 +481,7 @@ async def test_no_watch_outlives_a_client_who_has_not_read_that_it_has_ended(etc
     await eventually(lambda: asyncio.all_tasks() <= before)
 
 
-async def test_who_waits_for_the_first_leader_of_an_election_is_let_go(etcd: EtcdHouse) -> None:
+async def test_who_waits_for_the_first_leader_of_an_election_is_let_go(etcd: EtcdFixture) -> None:
     wire, body = await etcd.wire(), json.dumps({"name": b64("nobody")}).encode()
     await wire.send(
         b"POST /v3/election/observe HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
@@ -492,7 +494,7 @@ async def test_who_waits_for_the_first_leader_of_an_election_is_let_go(etcd: Etc
 # -- members
 
 
-async def test_the_members_keep_their_addresses_while_they_are_away(etcd: EtcdHouse) -> None:
+async def test_the_members_keep_their_addresses_while_they_are_away(etcd: EtcdFixture) -> None:
     own = f"http://127.0.0.1:{etcd.server.address[1]}"
     for _ in range(2):
         members = (await etcd.post("cluster/member/list"))["members"]
@@ -503,7 +505,7 @@ async def test_the_members_keep_their_addresses_while_they_are_away(etcd: EtcdHo
     assert (status["leader"], status["raftTerm"], status["dbSize"]) == (members[0]["ID"], "7", "4096")
 
 
-async def test_calls_are_counted_by_name_and_code(etcd: EtcdHouse) -> None:
+async def test_calls_are_counted_by_name_and_code(etcd: EtcdFixture) -> None:
     await put(etcd, "a")
     await put(etcd, "")
     lines = etcd.metrics.exposition("")[0].decode().splitlines()
@@ -511,7 +513,7 @@ async def test_calls_are_counted_by_name_and_code(etcd: EtcdHouse) -> None:
     assert 'kv_etcd_requests_total{code="INVALID_ARGUMENT",method="Put"} 1.0' in lines
 
 
-async def test_what_was_refused_is_let_go(etcd: EtcdHouse, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_what_was_refused_is_let_go(etcd: EtcdFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(etcd.store, "submit", refuse_all)
     value = b64(bytes(500_000))
     with memory_grows_by_at_most(4 * len(value)):
@@ -521,7 +523,7 @@ async def test_what_was_refused_is_let_go(etcd: EtcdHouse, monkeypatch: pytest.M
 
 
 async def test_pages_of_a_range_are_charged_until_sent_and_refused_beyond_the_budget(
-    etcd: EtcdHouse, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)
     for number in range(10):

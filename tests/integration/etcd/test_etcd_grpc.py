@@ -15,7 +15,7 @@ from kvstore.etcd.key_calls import KeyCalls
 from kvstore.etcd.proto import health_pb2, lock_pb2, rpc_pb2
 from kvstore.etcd.transactions import Plan
 from kvstore.model.commands import set_setting
-from tests.integration.etcd_house import EtcdHouse, b64
+from tests.integration.etcd_fixture import EtcdFixture, b64
 from tests.support.etcd_permissions import ALL, check_rights, create
 from tests.support.http2 import ASKS, TURNS, Client, data, server, turns
 from tests.support.pki import Pki
@@ -24,15 +24,15 @@ from tests.support.steady import eventually
 
 
 @pytest.fixture
-async def etcd() -> AsyncIterator[EtcdHouse]:
-    house = EtcdHouse()
-    await house.server.start()
-    yield house
-    await house.server.close()
+async def etcd() -> AsyncIterator[EtcdFixture]:
+    fixture = EtcdFixture()
+    await fixture.server.start()
+    yield fixture
+    await fixture.server.close()
 
 
 @pytest.fixture
-async def stub(etcd: EtcdHouse) -> AsyncIterator[Stub]:
+async def stub(etcd: EtcdFixture) -> AsyncIterator[Stub]:
     async with channel("{}:{}".format(*etcd.server.address)) as to_door:
         yield Stub(to_door)
 
@@ -55,7 +55,7 @@ async def test_errors_have_the_code_and_text_that_clients_look_for(stub: Stub) -
     assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-async def test_calls_for_one_key_are_those_of_the_gateway(etcd: EtcdHouse, stub: Stub) -> None:
+async def test_calls_for_one_key_are_those_of_the_gateway(etcd: EtcdFixture, stub: Stub) -> None:
     """Whether they take the short way, by what they ask for, or the long one."""
     lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=30))).ID
     for key in (b"a", b"\xff" * 200):
@@ -72,7 +72,7 @@ async def test_calls_for_one_key_are_those_of_the_gateway(etcd: EtcdHouse, stub:
     assert 'kv_etcd_requests_total{code="OK",method="Range"} 10.0' in etcd.metrics.exposition("")[0].decode()
 
 
-async def test_calls_for_one_key_fail_as_those_of_the_gateway(etcd: EtcdHouse, stub: Stub) -> None:
+async def test_calls_for_one_key_fail_as_those_of_the_gateway(etcd: EtcdFixture, stub: Stub) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await stub.put(b"a", lease=77)
     assert refused.value.code() is grpc.StatusCode.NOT_FOUND
@@ -88,7 +88,7 @@ async def test_calls_for_one_key_fail_as_those_of_the_gateway(etcd: EtcdHouse, s
     assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_who_calls_may_do_what_his_roles_say(etcd: EtcdHouse, stub: Stub) -> None:
+async def test_who_calls_may_do_what_his_roles_say(etcd: EtcdFixture, stub: Stub) -> None:
     await stub.put(b"mine/a")
     for path, members in (
         ("user/add", {"name": "root", "password": "a long password"}),
@@ -122,7 +122,7 @@ async def test_a_range_is_read_and_watched_by_whom_the_grants_together_allow_all
     await check_rights(stub)
 
 
-async def test_what_was_asked_before_auth_was_enabled_is_not_told(etcd: EtcdHouse, stub: Stub) -> None:
+async def test_what_was_asked_before_auth_was_enabled_is_not_told(etcd: EtcdFixture, stub: Stub) -> None:
     """This node may have been behind: who asks may not be allowed to know."""
     await stub.put(b"a")
     etcd.store.gate, before = asyncio.Event(), len(etcd.store.calls)
@@ -138,13 +138,13 @@ async def test_what_was_asked_before_auth_was_enabled_is_not_told(etcd: EtcdHous
     assert refused.value.details() == "etcdserver: user name is empty"
 
 
-async def test_health_is_that_of_the_node(etcd: EtcdHouse, stub: Stub) -> None:
+async def test_health_is_that_of_the_node(etcd: EtcdFixture, stub: Stub) -> None:
     assert (await stub.Check(health_pb2.HealthCheckRequest())).status == health_pb2.HealthCheckResponse.SERVING
     etcd.store.not_ready = "no leader"
     assert (await stub.Check(health_pb2.HealthCheckRequest())).status == health_pb2.HealthCheckResponse.NOT_SERVING
 
 
-async def test_an_election_is_waited_for_and_nothing_is_done_twice(etcd: EtcdHouse, stub: Stub) -> None:
+async def test_an_election_is_waited_for_and_nothing_is_done_twice(etcd: EtcdFixture, stub: Stub) -> None:
     """As etcd does: its clients give up after many quick refusals."""
     etcd.store.fail = NoLeader("an election")
     calls = [
@@ -167,7 +167,7 @@ async def test_an_election_is_waited_for_and_nothing_is_done_twice(etcd: EtcdHou
 
 
 async def test_who_wants_a_leader_waits_for_an_election(
-    etcd: EtcdHouse, stub: Stub, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Clients that watch so (etcdctl, Kubernetes) end with the first "no leader"."""
     wanted = (("hasleader", "true"),)
@@ -188,7 +188,7 @@ async def test_who_wants_a_leader_waits_for_an_election(
         assert error.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_a_call_that_has_to_wait_has_no_more_time_than_before(etcd: EtcdHouse, stub: Stub) -> None:
+async def test_a_call_that_has_to_wait_has_no_more_time_than_before(etcd: EtcdFixture, stub: Stub) -> None:
     etcd.store.fail, etcd.store.gate = NoLeader("an election"), asyncio.Event()
 
     def times(kind: str) -> list[Any]:
@@ -209,7 +209,7 @@ async def test_a_call_that_has_to_wait_has_no_more_time_than_before(etcd: EtcdHo
         asked.cancel()
 
 
-async def test_nobody_goes_on_to_wait_for_a_leader_whose_client_has_gone(etcd: EtcdHouse, stub: Stub) -> None:
+async def test_nobody_goes_on_to_wait_for_a_leader_whose_client_has_gone(etcd: EtcdFixture, stub: Stub) -> None:
     """Or a client that tries again and again while there is none leaves one waiting each time."""
     etcd.store.fail = NoLeader("an election")
     for name, request in (("Put", rpc_pb2.PutRequest(key=b"a")), ("Range", rpc_pb2.RangeRequest(**ALL))):
@@ -224,7 +224,7 @@ async def test_nobody_goes_on_to_wait_for_a_leader_whose_client_has_gone(etcd: E
 
 
 @pytest.mark.parametrize("name", ["Put", "Range"])
-async def test_a_call_without_a_whole_message_fails_alone(etcd: EtcdHouse, name: str) -> None:
+async def test_a_call_without_a_whole_message_fails_alone(etcd: EtcdFixture, name: str) -> None:
     client = Client(server(etcd.server._grpc.serve, KeyCalls(etcd.server.services).begin))
     asks = dict(ASKS) | {":path": f"/etcdserverpb.KV/{name}", "content-type": "application/grpc"}
     for stream, body in ((1, b""), (3, b"\0\0")):
@@ -241,7 +241,7 @@ async def test_values_larger_than_a_window_go_both_ways(stub: Stub) -> None:
 
 
 async def test_an_answer_in_parts_is_the_one_that_is_made_whole(
-    etcd: EtcdHouse, stub: Stub, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What does not fit into a page of the store is not put together in memory."""
     for key in (b"a", b"b", b"c", b"d", b"e", b"f", b"g"):
@@ -272,7 +272,7 @@ async def test_an_answer_in_parts_is_the_one_that_is_made_whole(
 
 
 async def test_a_range_is_not_read_to_its_end_for_a_client_who_has_gone(
-    etcd: EtcdHouse, stub: Stub, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)
     for number in range(20):
@@ -289,7 +289,7 @@ async def test_a_range_is_not_read_to_its_end_for_a_client_who_has_gone(
 
 
 async def test_an_answer_that_is_too_large_is_refused_in_the_words_of_grpc(
-    etcd: EtcdHouse, stub: Stub, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_BYTES_MAX", 2_500)
@@ -312,7 +312,7 @@ async def test_an_answer_that_is_too_large_is_refused_in_the_words_of_grpc(
 
 
 async def test_large_values_are_sent_without_being_held(
-    etcd: EtcdHouse, stub: Stub, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_BYTES_MAX", 2_500)
@@ -368,15 +368,15 @@ async def test_compare_and_swap_responds_as_any_transaction_does(monkeypatch: py
     ]
 
     async def responses() -> tuple[list[Any], int]:
-        house, found = EtcdHouse(), []
-        await house.server.start()
-        async with channel("{}:{}".format(*house.server.address)) as connection:
+        fixture, found = EtcdFixture(), []
+        await fixture.server.start()
+        async with channel("{}:{}".format(*fixture.server.address)) as connection:
             for request in requests:
                 try:
                     found.append(await Stub(connection).Txn(request))
                 except grpc.aio.AioRpcError as error:
                     found.append(error.details())
-        await house.server.close()
+        await fixture.server.close()
         return found, len(plans)
 
     plans: list[Plan] = []
@@ -387,7 +387,7 @@ async def test_compare_and_swap_responds_as_any_transaction_does(monkeypatch: py
     assert (await responses())[0] == fast
 
 
-async def test_compare_and_swap_needs_the_permission_to_read(etcd: EtcdHouse, stub: Stub) -> None:
+async def test_compare_and_swap_needs_the_permission_to_read(etcd: EtcdFixture, stub: Stub) -> None:
     for path, members in (
         ("user/add", {"name": "root", "password": "a long password"}),
         ("user/add", {"name": "alice", "password": "a long password"}),
@@ -404,7 +404,7 @@ async def test_compare_and_swap_needs_the_permission_to_read(etcd: EtcdHouse, st
     await stub.Put(rpc_pb2.PutRequest(key=b"k"), metadata=token)
 
 
-async def test_history_outlasts_its_default_bounds_unless_they_were_set(etcd: EtcdHouse, stub: Stub) -> None:
+async def test_history_outlasts_its_default_bounds_unless_they_were_set(etcd: EtcdFixture, stub: Stub) -> None:
     await etcd.store.write(set_setting("history_revisions_max", 500), timeout_s=5.0)
     await raise_history_bounds(etcd.store, 400 << 20)
     settings = etcd.store.machine.settings
@@ -448,7 +448,7 @@ async def test_leases_are_kept_by_a_stream(stub: Stub) -> None:
 
 
 @pytest.mark.parametrize("ends", ["deadline", "cancelled", "cancelled in an election"])
-async def test_who_waits_for_a_lock_no_longer_gives_up_his_place(etcd: EtcdHouse, stub: Stub, ends: str) -> None:
+async def test_who_waits_for_a_lock_no_longer_gives_up_his_place(etcd: EtcdFixture, stub: Stub, ends: str) -> None:
     held = await stub.Lock(lock_pb2.LockRequest(name=b"name"))
     waiting = stub.Lock(lock_pb2.LockRequest(name=b"name"), timeout=0.2 if ends == "deadline" else None)
     while (await stub.range(**ALL)).count < 2:
@@ -469,7 +469,7 @@ async def test_who_waits_for_a_lock_no_longer_gives_up_his_place(etcd: EtcdHouse
 
 
 async def test_who_asks_again_for_the_lock_that_he_holds_does_not_lose_it_by_giving_up(
-    etcd: EtcdHouse, stub: Stub
+    etcd: EtcdFixture, stub: Stub
 ) -> None:
     lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=60))).ID
     request = lock_pb2.LockRequest(name=b"name", lease=lease)
@@ -486,7 +486,7 @@ async def test_who_asks_again_for_the_lock_that_he_holds_does_not_lose_it_by_giv
     assert [kv.key for kv in (await stub.range(**ALL)).kvs] == [held.key]
 
 
-async def test_streams_end_with_an_error_by_which_clients_go_on_elsewhere(etcd: EtcdHouse, stub: Stub) -> None:
+async def test_streams_end_with_an_error_by_which_clients_go_on_elsewhere(etcd: EtcdFixture, stub: Stub) -> None:
     watch, keeping = stub.Watch(), stub.LeaseKeepAlive()
     await watch.write(create(key=b"a"))
     await watch.read()
@@ -500,7 +500,7 @@ async def test_streams_end_with_an_error_by_which_clients_go_on_elsewhere(etcd: 
         assert stopped.value.details() == "etcdserver: server stopped"
 
 
-async def test_what_no_client_waits_for_is_let_go(etcd: EtcdHouse, stub: Stub) -> None:
+async def test_what_no_client_waits_for_is_let_go(etcd: EtcdFixture, stub: Stub) -> None:
     streams = [stub.Watch() for _ in range(20)]
     for stream in streams:
         await stream.write(create(key=b"a"))
@@ -514,7 +514,7 @@ async def test_what_no_client_waits_for_is_let_go(etcd: EtcdHouse, stub: Stub) -
 
 async def test_by_tls_with_a_certificate(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "pki")
-    etcd = EtcdHouse(tls=pki.keeper("n1"))
+    etcd = EtcdFixture(tls=pki.keeper("n1"))
     await etcd.server.start()
     cert, key = pki.client("alice")
     credentials = grpc.ssl_channel_credentials(pki.ca.read_bytes(), key.read_bytes(), cert.read_bytes())
@@ -524,7 +524,7 @@ async def test_by_tls_with_a_certificate(tmp_path: Path) -> None:
     await etcd.server.close()
 
 
-async def test_a_stream_of_thousands_of_messages_leaves_others_their_turn(etcd: EtcdHouse) -> None:
+async def test_a_stream_of_thousands_of_messages_leaves_others_their_turn(etcd: EtcdFixture) -> None:
     """Empty ones have five bytes, and each of them is answered by nothing."""
     client = Client(server(etcd.server._grpc.serve))
     asks = dict(ASKS) | {":path": "/etcdserverpb.Watch/Watch", "content-type": "application/grpc"}

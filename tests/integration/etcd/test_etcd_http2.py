@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.etcd.proto.rpc_pb2 import PutRequest, RangeRequest
-from tests.integration.etcd_house import EtcdHouse, b64
+from tests.integration.etcd_fixture import EtcdFixture, b64
 from tests.support.pki import Pki
 
 needs_nghttp = pytest.mark.skipif(
@@ -19,11 +19,11 @@ needs_nghttp = pytest.mark.skipif(
 
 
 @pytest.fixture
-async def etcd() -> AsyncIterator[EtcdHouse]:
-    house = EtcdHouse()
-    await house.server.start()
-    yield house
-    await house.server.close()
+async def etcd() -> AsyncIterator[EtcdFixture]:
+    fixture = EtcdFixture()
+    await fixture.server.start()
+    yield fixture
+    await fixture.server.close()
 
 
 async def run(*command: str | Path) -> str:
@@ -37,7 +37,7 @@ async def run(*command: str | Path) -> str:
     return out.decode()
 
 
-async def test_curl_has_the_gateway_by_http2(etcd: EtcdHouse) -> None:
+async def test_curl_has_the_gateway_by_http2(etcd: EtcdFixture) -> None:
     ask = ("curl", "-sS", "--http2-prior-knowledge", "-w", "\n%{http_version} %{http_code}")
     put = await run(*ask, f"{etcd.server.url}/v3/kv/put", "-d", json.dumps({"key": b64("a"), "value": b64("1")}))
     assert (json.loads(put.splitlines()[0])["header"]["revision"], put.splitlines()[1]) == ("2", "2 200")
@@ -49,7 +49,7 @@ async def test_curl_has_the_gateway_by_http2(etcd: EtcdHouse) -> None:
     assert page.endswith("2 403")
 
 
-async def test_a_watch_by_http2_goes_on_until_its_client_goes(etcd: EtcdHouse) -> None:
+async def test_a_watch_by_http2_goes_on_until_its_client_goes(etcd: EtcdFixture) -> None:
     asked = json.dumps({"create_request": {"key": b64("a"), "start_revision": 1}})
     curl = await asyncio.create_subprocess_exec(
         *("curl", "-sSN", "--http2-prior-knowledge", f"{etcd.server.url}/v3/watch", "-d", asked),
@@ -65,7 +65,7 @@ async def test_a_watch_by_http2_goes_on_until_its_client_goes(etcd: EtcdHouse) -
 
 async def test_tls_agrees_on_http2_and_takes_http1(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "pki")
-    etcd = EtcdHouse(tls=pki.keeper("n1"))
+    etcd = EtcdFixture(tls=pki.keeper("n1"))
     await etcd.server.start()
     host, port = etcd.server.address
     for option, version in (("--http2", "2"), ("--http1.1", "1.1")):
@@ -84,7 +84,7 @@ async def test_tls_agrees_on_http2_and_takes_http1(tmp_path: Path) -> None:
 
 
 @needs_nghttp
-async def test_nghttp_sends_padding_long_headers_and_large_bodies(etcd: EtcdHouse, tmp_path: Path) -> None:
+async def test_nghttp_sends_padding_long_headers_and_large_bodies(etcd: EtcdFixture, tmp_path: Path) -> None:
     body = tmp_path / "body"
     body.write_text(json.dumps({"key": b64("a"), "value": b64(bytes(600_000))}))
     url = f"{etcd.server.url}/v3/kv/put"
@@ -96,7 +96,7 @@ async def test_nghttp_sends_padding_long_headers_and_large_bodies(etcd: EtcdHous
 
 @needs_nghttp
 @pytest.mark.parametrize("message", [RangeRequest(key=b"a"), PutRequest(key=b"a", value=bytes(20_000))])
-async def test_h2load_calls_grpc(etcd: EtcdHouse, tmp_path: Path, message: RangeRequest | PutRequest) -> None:
+async def test_h2load_calls_grpc(etcd: EtcdFixture, tmp_path: Path, message: RangeRequest | PutRequest) -> None:
     data = message.SerializeToString()
     (tmp_path / "body").write_bytes(b"\0" + len(data).to_bytes(4, "big") + data)
     name = type(message).__name__.removesuffix("Request")

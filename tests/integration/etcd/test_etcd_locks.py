@@ -9,7 +9,7 @@ from kvstore.client import AsyncClient, LockTimeout
 from kvstore.etcd.proto import lock_pb2
 from kvstore.http import HttpServer
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.etcd_house import EtcdHouse
+from tests.integration.etcd_fixture import EtcdFixture
 from tests.support.programs.etcd import Stub, channel
 from tests.support.programs.etcdctl import ETCDCTL, Ctl
 
@@ -17,14 +17,14 @@ from tests.support.programs.etcdctl import ETCDCTL, Ctl
 @pytest.fixture
 async def doors() -> AsyncIterator[tuple[AsyncClient, str]]:
     """A client of the HTTP door, and the address of the etcd door, of one store."""
-    house = EtcdHouse()
-    http = HttpServer(house.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=1.0)
-    await house.server.start()
+    fixture = EtcdFixture()
+    http = HttpServer(fixture.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=1.0)
+    await fixture.server.start()
     await http.start()
     async with AsyncClient("http://{}:{}".format(*http.address)) as client:
-        yield client, "{}:{}".format(*house.server.address)
+        yield client, "{}:{}".format(*fixture.server.address)
     await http.close()
-    await house.server.close()
+    await fixture.server.close()
 
 
 async def taken(client: AsyncClient) -> bool:

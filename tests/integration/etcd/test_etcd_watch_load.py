@@ -10,7 +10,7 @@ from kvstore import limits
 from kvstore.etcd import events
 from kvstore.etcd.proto.rpc_pb2 import WatchCreateRequest, WatchProgressRequest, WatchRequest
 from kvstore.model import commands
-from tests.integration.etcd_house import EtcdHouse
+from tests.integration.etcd_fixture import EtcdFixture
 from tests.support.programs.etcd import Stub
 from tests.support.steady import eventually
 from tests.support.turns import TurnMeter
@@ -20,7 +20,7 @@ VALUE = bytes(256 << 10)
 
 @pytest.fixture
 async def etcd():
-    fixture = EtcdHouse()
+    fixture = EtcdFixture()
     await fixture.server.start()
     yield fixture
     await fixture.server.close()

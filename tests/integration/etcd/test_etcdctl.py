@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.etcd_house import EtcdHouse
+from tests.integration.etcd_fixture import EtcdFixture
 from tests.support.pki import Pki
 from tests.support.programs.etcdctl import ETCDCTL, Ctl
 
@@ -16,15 +16,15 @@ pytestmark = pytest.mark.skipif(ETCDCTL is None, reason="etcdctl is not here: cl
 
 
 @pytest.fixture
-async def etcd() -> AsyncIterator[EtcdHouse]:
-    house = EtcdHouse()
-    await house.server.start()
-    yield house
-    await house.server.close()
+async def etcd() -> AsyncIterator[EtcdFixture]:
+    fixture = EtcdFixture()
+    await fixture.server.start()
+    yield fixture
+    await fixture.server.close()
 
 
 @pytest.fixture
-def ctl(etcd: EtcdHouse) -> Ctl:
+def ctl(etcd: EtcdFixture) -> Ctl:
     return Ctl("{}:{}".format(*etcd.server.address))
 
 
@@ -107,7 +107,7 @@ async def test_members_and_their_state(ctl: Ctl) -> None:
 
 async def test_by_tls_with_a_certificate(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "pki")
-    etcd = EtcdHouse(tls=pki.keeper("n1", client_auth="required"))
+    etcd = EtcdFixture(tls=pki.keeper("n1", client_auth="required"))
     await etcd.server.start()
     cert, key = pki.client("alice")
     ctl = Ctl(f"https://127.0.0.1:{etcd.server.address[1]}")
@@ -117,7 +117,7 @@ async def test_by_tls_with_a_certificate(tmp_path: Path) -> None:
     await etcd.server.close()
 
 
-async def test_a_backup(etcd: EtcdHouse, ctl: Ctl, tmp_path: Path) -> None:
+async def test_a_backup(etcd: EtcdFixture, ctl: Ctl, tmp_path: Path) -> None:
     etcd.store.backup_bytes = bytes(range(256)) * 1_000
     await ctl("snapshot", "save", str(tmp_path / "backup"))
     assert (tmp_path / "backup").read_bytes().startswith(etcd.store.backup_bytes)

@@ -24,7 +24,7 @@ from kvfleet.process.program import Program
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
 from tests.integration.deploying import ME, NEVER_HEALTHY, SLEEPER, client, hosts, outcome
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 from tests.support.steady import eventually
 
 __all__ = ["client", "hosts"]
@@ -45,10 +45,10 @@ async def run(client: AsyncClient, name: str, script: str) -> tuple[int, bytes]:
 
 
 async def test_the_services_of_an_application_share_code_and_secrets_and_change_together(
-    client: AsyncClient, hosts: Callable, house: House, tmp_path: Path
+    client: AsyncClient, hosts: Callable, fixture: HttpFixture, tmp_path: Path
 ) -> None:
     web, back = await hosts("web", ("shop",)), await hosts("back", ("worker",))
-    await eventually(lambda: {b"fleet/status/web", b"fleet/status/back"} <= house.store.records.keys())
+    await eventually(lambda: {b"fleet/status/web", b"fleet/status/back"} <= fixture.store.records.keys())
     deployments, migrations = Deployments(client), tmp_path / "migrations"
     await deployments.configure("shop", {"PASSWORD": Value("hunter2", encrypted=True)})
     spec = replace(
@@ -82,7 +82,7 @@ async def test_the_services_of_an_application_share_code_and_secrets_and_change_
 
 
 async def test_a_command_runs_in_the_release_that_serves(
-    client: AsyncClient, hosts: Callable, house: House, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    client: AsyncClient, hosts: Callable, fixture: HttpFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "FLEET_LOG_ASKED_BYTES_MAX", 1_000)
     one, deployments = await hosts("one"), Deployments(client)
@@ -100,7 +100,7 @@ async def test_a_command_runs_in_the_release_that_serves(
     interrupted.cancel()
     await asyncio.gather(interrupted, return_exceptions=True)
     await eventually(lambda: (tmp_path / "ended").exists() and not [*(tmp_path / "one" / "jobs").iterdir()])
-    assert not [key for key in house.store.records if key.startswith(b"fleet/job/")]
+    assert not [key for key in fixture.store.records if key.startswith(b"fleet/job/")]
 
     scheduled = ScheduledRuns(client, "one", lambda: "a", ("*",), tmp_path, ME, one.assignments.task_in_release)
     await scheduled.begin()
@@ -108,12 +108,12 @@ async def test_a_command_runs_in_the_release_that_serves(
     program = Program(command=f"echo $(cat version) $COLOR $SCHEDULE > {tmp_path}/seen")
     await schedules_of(client).put("tidy", Schedule(cron="0 0 1 1 *", program=program, service="shop"))
     await runs_of(client).put("tidy", Run(due_ms=1, state=RunState.DUE))
-    await eventually(lambda: b"done" in house.store.records[runs_of(client).key("tidy")].value)
+    await eventually(lambda: b"done" in fixture.store.records[runs_of(client).key("tidy")].value)
     assert (tmp_path / "seen").read_text() == "v1 blue tidy\n"
 
 
 async def test_bundles_are_removed_with_their_releases(
-    client: AsyncClient, house: House, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    client: AsyncClient, fixture: HttpFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "FLEET_BUNDLES_KEPT", 2)
     monkeypatch.setattr(bundles, "_PART_BYTES", 50)
@@ -131,7 +131,7 @@ async def test_bundles_are_removed_with_their_releases(
         else:
             assert await bundles.download(client, "shop", code.bundle) == code.archive
     await deployments.remove("shop")
-    assert not [key for key in house.store.records if key.startswith(b"fleet/bundle/")]
+    assert not [key for key in fixture.store.records if key.startswith(b"fleet/bundle/")]
 
 
 async def test_an_application_stays_whole(client: AsyncClient) -> None:

@@ -62,7 +62,7 @@ from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, MembershipRefused, NotFound, PreconditionFailed, Unavailable
 from kvstore.telemetry.metrics import AGENT_ROWS
 from tests.integration.deploying import ME, NEVER_HEALTHY, SLEEPER, Host, client, hosts, known, outcome, written
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 from tests.support.fleet import wheels
 from tests.support.steady import eventually
 
@@ -121,7 +121,9 @@ def _fields(spec: ServiceSpec) -> dict[str, object]:
     return {name: getattr(spec, name) for name in spec.__struct_fields__}
 
 
-async def test_an_agent_deploys_for_others_only_as_they_may(client: AsyncClient, hosts: Callable, house: House) -> None:
+async def test_an_agent_deploys_for_others_only_as_they_may(
+    client: AsyncClient, hosts: Callable, fixture: HttpFixture
+) -> None:
     host = await hosts("one")
     endpoint = client.endpoints[0]
     application = Api(host.agent).application
@@ -140,7 +142,7 @@ async def test_an_agent_deploys_for_others_only_as_they_may(client: AsyncClient,
         spec = {"command": "exec sleep 1000", "strategy": {"min_ready_s": 0}}
         assert await agent.ask("POST", "/v1/deployments/shop", spec) == {"service": "shop", "release": 1}
         await eventually(lambda: len(host.pids()) == 1)
-        await eventually(lambda: house.store.records[b"fleet/rollout/shop"].value.count(b"success") == 1)
+        await eventually(lambda: fixture.store.records[b"fleet/rollout/shop"].value.count(b"success") == 1)
         assert (await agent.ask("GET", "/v1/deployments"))["deployments"]["shop"]["status"] == "success"
         assert await agent.ask("PUT", "/v1/deployments/shop/replicas", {"replicas": 2})
         await eventually(lambda: len(host.pids()) == 2)
@@ -160,7 +162,7 @@ async def test_an_agent_deploys_for_others_only_as_they_may(client: AsyncClient,
         await statuses_of(client).put("gone", HostStatus(("*",)))
         assert await agent.ask("DELETE", "/v1/hosts/gone") == {"host": "gone", "instances": []}
         assert await agent.ask("DELETE", "/v1/deployments/shop") == {"service": "shop"}
-        await eventually(lambda: not host.pids() and b"fleet/rollout/shop" not in house.store.records)
+        await eventually(lambda: not host.pids() and b"fleet/rollout/shop" not in fixture.store.records)
         with pytest.raises(BadRequest, match="unknown field"):
             await agent.ask("POST", "/v1/deployments/shop", {"comand": "x"})
         with pytest.raises(NotFound):
@@ -272,12 +274,12 @@ async def test_a_setting_changes_the_newest_release_also_while_it_comes_out(clie
 
 
 async def test_settings_reach_the_hosts_of_a_service_and_secrets_nobody_else(
-    client: AsyncClient, hosts: Callable, tmp_path: Path, house: House
+    client: AsyncClient, hosts: Callable, tmp_path: Path, fixture: HttpFixture
 ) -> None:
     one = await hosts("one", ("shop",))
     outsider = await hosts("outsider", ("news",))
     deployments = Deployments(client)
-    await eventually(lambda: b"fleet/status/one" in house.store.records)
+    await eventually(lambda: b"fleet/status/one" in fixture.store.records)
     assert await deployments.configure("shop", {"COLOR": Value("blue")}) == (1, 0)
     spec = msgspec.structs.replace(SLEEPER, command=SHOWS, env={"CERTIFICATE": "/dev/null"})
     assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
@@ -302,7 +304,7 @@ async def test_settings_reach_the_hosts_of_a_service_and_secrets_nobody_else(
     assert await outcome(deployments, "shop", bad) is DeploymentStatus.FAILED
     assert "***" in (await deployments.history("shop"))[-1].log
     await outsider.stack.aclose()  # so that its temporary files do not vanish while they are read
-    stored = b"".join(record.value for record in house.store.records.values())
+    stored = b"".join(record.value for record in fixture.store.records.values())
     kept = b"".join(path.read_bytes() for path in (tmp_path / "outsider").rglob("*") if path.is_file())
     kept += b"".join(
         (tmp_path / name / file).read_bytes() for name in ("one", "other") for file in ("run.json", "agent.json")
@@ -400,7 +402,7 @@ async def test_a_host_with_a_key_that_is_none_keeps_no_secret_from_the_others(
 
 
 async def test_a_service_that_is_removed_leaves_nothing_and_can_be_deployed_anew(
-    client: AsyncClient, hosts: Callable, house: House
+    client: AsyncClient, hosts: Callable, fixture: HttpFixture
 ) -> None:
     one, other = await hosts("one"), await hosts("other")
     await known(one, other)
@@ -416,10 +418,10 @@ async def test_a_service_that_is_removed_leaves_nothing_and_can_be_deployed_anew
     async with asyncio.timeout(60):
         await deployments.ended("shop")
     assert {task_id[:6] for task_id in one.pids() | other.pids()} == {"news-1"}
-    assert [key for key in house.store.records if b"shop" in key] == []
+    assert [key for key in fixture.store.records if b"shop" in key] == []
     memories = [host.assignments._file.path for host in (one, other)]
     memories += [path.with_name("service_keys.json") for path in memories]
-    await eventually(lambda: not any(b"shop" in record.value for record in house.store.records.values()))
+    await eventually(lambda: not any(b"shop" in record.value for record in fixture.store.records.values()))
     await eventually(lambda: not any("shop" in path.read_text() for path in memories))
     with pytest.raises(NotFound, match="no service 'shop' is deployed"):
         await deployments.remove("shop")
@@ -500,7 +502,7 @@ async def test_a_controller_without_a_store_says_each_thing_once(
 
 
 async def test_a_host_that_is_removed_is_in_no_list_and_what_it_ran_is_elsewhere(
-    client: AsyncClient, hosts: Callable, house: House, monkeypatch: pytest.MonkeyPatch
+    client: AsyncClient, hosts: Callable, fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fleet_limits, "FLEET_LOST_S", 0.5)
     one, other = await hosts("one"), await hosts("other")
@@ -518,8 +520,8 @@ async def test_a_host_that_is_removed_is_in_no_list_and_what_it_ran_is_elsewhere
     await eventually(lambda: one.agent.registry.silent == ["other"])
     assert [each.id for each in await remove_host(client, "other")] == [left]
     await eventually(lambda: not one.agent.registry.silent and len(one.pids()) == 2)
-    await eventually(lambda: house.store.records[b"fleet/run/other"].value == b"{}")
-    assert sorted(key for key in house.store.records if key.endswith(b"/other")) == [b"fleet/run/other"]
+    await eventually(lambda: fixture.store.records[b"fleet/run/other"].value == b"{}")
+    assert sorted(key for key in fixture.store.records if key.endswith(b"/other")) == [b"fleet/run/other"]
     with pytest.raises(NotFound, match="no host 'other' is known"):
         await remove_host(client, "other")
 
@@ -568,7 +570,7 @@ async def test_who_waits_for_a_release_hears_that_a_newer_one_was_quicker(client
 
 
 async def test_logs_are_read_from_other_hosts_and_by_nobody_else(
-    client: AsyncClient, hosts: Callable, house: House
+    client: AsyncClient, hosts: Callable, fixture: HttpFixture
 ) -> None:
     one, other = await hosts("one"), await hosts("other")
     await known(one, other)
@@ -580,8 +582,8 @@ async def test_logs_are_read_from_other_hosts_and_by_nobody_else(
         await host.printed(task_id, f"from {task_id}".encode())
     response = await read_logs(client, "shop", 2, but="one", within_s=60)
     assert response == {"other": {theirs: ["1000", f"from {theirs}"]}}
-    assert b'"said"' in written(house)
-    assert b"from shop-" not in written(house)
+    assert b'"said"' in written(fixture)
+    assert b"from shop-" not in written(fixture)
     assert await read_logs(client, "news", 2) == {}
     found = await read_logs(client, "shop", 1, within_s=60)
     assert found == {"one": {mine: [f"from {mine}"]}, "other": {theirs: [f"from {theirs}"]}}

@@ -16,7 +16,7 @@ from kvfleet.registry.rows import Check, HealthState, ServiceInstance, edit_inst
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Forbidden, KvError, NotFound, RouteNotFound, StreamFull, UpgradeIncomplete
 from tests.integration.deploying import connected
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 from tests.support.steady import eventually
 
 QUICK = Check(tcp=True, interval_s=0.1, timeout_s=60.0, rise=1, fall=2)
@@ -27,8 +27,8 @@ def instance(name: str, port: int, **more: object) -> ServiceInstance:
 
 
 @pytest.fixture
-async def client(house: House) -> AsyncIterator[AsyncClient]:
-    host, port = house.server.address
+async def client(fixture: HttpFixture) -> AsyncIterator[AsyncClient]:
+    host, port = fixture.server.address
     async with AsyncClient([f"http://{host}:{port}"]) as client:
         yield client
 

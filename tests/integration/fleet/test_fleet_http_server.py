@@ -9,7 +9,7 @@ from aiohttp import web
 
 from kvfleet.agent.http_server import HttpServer
 from kvstore import limits
-from tests.integration.house import Wire
+from tests.integration.http_fixture import Wire
 from tests.support.steady import eventually
 
 LONG_S = 600.0

@@ -16,7 +16,7 @@ from kvfleet.deploy.scaling import Scaled, ScalingPolicy
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
 from tests.integration.deploying import SLEEPER, client, hosts, known, outcome, written
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 from tests.support.steady import eventually
 
 __all__ = ["client", "hosts"]
@@ -93,7 +93,7 @@ async def test_a_restart_skips_no_release_command_or_trial_that_is_due(
 
 
 async def test_logs_are_followed_while_an_instance_leaves_a_drained_host(
-    client: AsyncClient, hosts: Callable, house: House
+    client: AsyncClient, hosts: Callable, fixture: HttpFixture
 ) -> None:
     one, deployments = await hosts("one"), Deployments(client)
     await deployments.deploy("shop", replace(SLEEPER, command="echo from $SERVICE_ID; exec sleep 1000"))
@@ -112,5 +112,5 @@ async def test_logs_are_followed_while_an_instance_leaves_a_drained_host(
                 break
             await drains.drain(client, "one")
     assert lines == [("one", "from shop-1-1"), ("other", "from shop-1-2")]
-    assert b"from shop-" not in written(house)
+    assert b"from shop-" not in written(fixture)
     await eventually(lambda: not one.pids() and len(other.pids()) == 1)

@@ -32,7 +32,7 @@ from kvfleet.process.program import Program
 from kvfleet.registry.rows import Host, Roles, hosts_of
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 from tests.support.steady import eventually
 
 USER = "root" if os.geteuid() == 0 else ""
@@ -104,20 +104,20 @@ class Clock:
 
 
 @pytest.fixture
-async def house() -> AsyncIterator[House]:
+async def fixture() -> AsyncIterator[HttpFixture]:
     """A store whose clock is right."""
-    house = House()
-    house.store.let_pass(START_MS - house.store.machine.last_stamp.ms)
-    await house.server.start()
-    yield house
-    await house.server.close()
+    fixture = HttpFixture()
+    fixture.store.let_pass(START_MS - fixture.store.machine.last_stamp.ms)
+    await fixture.server.start()
+    yield fixture
+    await fixture.server.close()
 
 
 @pytest.fixture
-async def client(house: House, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
+async def client(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
     monkeypatch.setattr(scheduled_runs, "_RETRY_S", 0.05)
     monkeypatch.setattr(scheduled_runs, "_POLL_S", 0.01)
-    host, port = house.server.address
+    host, port = fixture.server.address
     async with AsyncClient(f"http://{host}:{port}") as client:
         yield client
 
@@ -213,7 +213,7 @@ async def test_a_run_whose_host_died_is_reported_and_repeated_only_where_that_is
     assert (entry.row.state, entry.row.attempt) == ((RunState.DUE, 2) if retry else (RunState.LOST, 1))
 
 
-async def test_a_host_whose_clock_is_ahead_keeps_nothing_back(house: House, client: AsyncClient) -> None:
+async def test_a_host_whose_clock_is_ahead_keeps_nothing_back(fixture: HttpFixture, client: AsyncClient) -> None:
     clock = Clock()
     await schedules_of(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=clock.now_ms))
     works = Schedules(client, "h1", clock)
@@ -274,13 +274,15 @@ async def due_at(client: AsyncClient, due_ms: int) -> bool:
     return entry is not None and entry.row.due_ms == due_ms
 
 
-async def test_a_command_that_no_host_begins_is_not_begun_hours_later(house: House, client: AsyncClient) -> None:
+async def test_a_command_that_no_host_begins_is_not_begun_hours_later(
+    fixture: HttpFixture, client: AsyncClient
+) -> None:
     clock = Clock()
     schedule = Schedule(cron="0 0 1 1 *", program=Program(command="true"), since_ms=clock.now_ms)
     await schedules_of(client).put("backup", schedule)
     await runs_of(client).put("backup", Run(clock.now_ms, changed_at_ms=clock.now_ms))
     clock.now_ms += 3_601_000
-    house.store.let_pass(3_601_000)
+    fixture.store.let_pass(3_601_000)
     works = Schedules(client, "h1", clock)
     await works.begin()
     await eventually(lambda: client.events(SCHEDULES))

@@ -16,7 +16,7 @@ from kvfleet.events.webhooks import Networks, Sender, Webhook, Webhooks, checked
 from kvstore import limits
 from kvstore.client import AsyncClient, Event
 from kvstore.errors import BadRequest, LeaseLost
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 from tests.support.steady import eventually
 from tests.support.store.machines import with_settings
 
@@ -71,18 +71,18 @@ async def receiver() -> AsyncIterator[Receiver]:
 
 
 @pytest.fixture
-async def house() -> AsyncIterator[House]:
-    house = House()
-    await house.server.start()
-    yield house
-    await house.server.close()
+async def fixture() -> AsyncIterator[HttpFixture]:
+    fixture = HttpFixture()
+    await fixture.server.start()
+    yield fixture
+    await fixture.server.close()
 
 
 @pytest.fixture
-async def client(house: House, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
+async def client(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
     monkeypatch.setattr(fleet_limits, "WEBHOOK_PAUSE_S_MIN", 0.01)
     monkeypatch.setattr(webhooks, "_WAIT_S", 0.1)
-    host, port = house.server.address
+    host, port = fixture.server.address
     async with AsyncClient(f"http://{host}:{port}") as client:
         await client.add_group("orders", group_of("billing"), after="0")
         yield client
@@ -131,7 +131,7 @@ async def test_what_is_not_taken_is_sent_again_with_its_id_before_what_follows(
 
 
 async def test_what_is_never_taken_becomes_a_dead_letter_and_can_be_given_again(
-    house: House, client: AsyncClient, receiver: Receiver
+    fixture: HttpFixture, client: AsyncClient, receiver: Receiver
 ) -> None:
     receiver.answers = [400, 400, 200]
     first, second = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
@@ -147,7 +147,7 @@ async def test_what_is_never_taken_becomes_a_dead_letter_and_can_be_given_again(
     assert (bounds["events"], bounds["discard"]) == (10_000, True)
     await acknowledged(client)
     await client.consume("orders", group_of("billing"), "replay", ids=[first])
-    house.store.let_pass(10)
+    fixture.store.let_pass(10)
     await eventually(lambda: len(receiver.got) == 4)
     await works.end()
     assert receiver.ids[3] == first
@@ -175,11 +175,11 @@ def test_a_secret_that_could_sign_nothing_is_refused() -> None:
 
 
 async def test_who_goes_on_after_another_begins_with_what_that_left(
-    house: House, client: AsyncClient, receiver: Receiver
+    fixture: HttpFixture, client: AsyncClient, receiver: Receiver
 ) -> None:
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(3)]
     await client.consume("orders", group_of("billing"), "dead-host", limit=2)
-    house.store.let_pass(10)
+    fixture.store.let_pass(10)
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
     works = Webhooks(client, "h2")
     await works.begin()
@@ -189,12 +189,12 @@ async def test_who_goes_on_after_another_begins_with_what_that_left(
 
 
 async def test_what_another_one_left_comes_before_all_that_follows_however_much_it_is(
-    house: House, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+    fixture: HttpFixture, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(webhooks, "_AT_ONCE", 2)
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(5)]
     await client.consume("orders", group_of("billing"), "dead-host", limit=5)
-    house.store.let_pass(10)
+    fixture.store.let_pass(10)
     ids.append(await client.publish("orders", {"n": "5"}))
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
     works = Webhooks(client, "h2")
@@ -225,7 +225,7 @@ async def test_events_of_an_answer_that_was_lost_come_before_all_that_follow(
 
 
 async def test_events_that_are_asked_for_again_come_while_others_keep_coming(
-    house: House, client: AsyncClient, receiver: Receiver
+    fixture: HttpFixture, client: AsyncClient, receiver: Receiver
 ) -> None:
     async def publish() -> None:
         while True:
@@ -239,27 +239,27 @@ async def test_events_that_are_asked_for_again_come_while_others_keep_coming(
     await acknowledged(client)
     publishing = asyncio.create_task(publish())
     await client.consume("orders", group_of("billing"), "replay", ids=[first])
-    house.store.let_pass(10)
+    fixture.store.let_pass(10)
     await eventually(lambda: receiver.ids.count(first) == 2)
     publishing.cancel()
     await works.end()
 
 
 async def test_a_letter_without_room_is_kept_and_the_receiver_left_alone(
-    house: House, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+    fixture: HttpFixture, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(webhooks, "_BEGIN_AGAIN_S", 0.02)
     receiver.answers = [400]
     await client.publish("orders", {"data": "x" * 1_000})
-    house.store.machine = with_settings(house.store.machine, streams_bytes_max=1_100)
-    host, port = house.server.address
+    fixture.store.machine = with_settings(fixture.store.machine, streams_bytes_max=1_100)
+    host, port = fixture.server.address
     async with AsyncClient(f"http://{host}:{port}", timeout_s=0.2) as impatient:
         await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=1))
         works = Webhooks(impatient, "h1")
         await works.begin()
         await eventually(lambda: "no room for its dead letter" in works.problem)
         await asyncio.sleep(0.5)
-        house.store.machine = with_settings(house.store.machine, streams_bytes_max=1 << 20)
+        fixture.store.machine = with_settings(fixture.store.machine, streams_bytes_max=1 << 20)
         async with asyncio.timeout(10):
             while not await client.events("orders.dead"):
                 await asyncio.sleep(0.01)
@@ -435,13 +435,13 @@ async def test_retry_after_of_the_last_attempt_delays_the_next_event(
     assert requests_before_pause == [1]
 
 
-async def test_content_type_decides_that_a_cloud_event_is_structured(client: AsyncClient, house: House) -> None:
+async def test_content_type_decides_that_a_cloud_event_is_structured(client: AsyncClient, fixture: HttpFixture) -> None:
     attributes = {"specversion": "1.0", "id": "1", "source": "shop", "type": "ordered"}
     headers = [
         "Content-Type: application/cloudevents+json",
         *(f"ce-{name}: {value}" for name, value in attributes.items()),
     ]
     body = json.dumps(attributes | {"data": {"n": 1}}).encode()
-    assert (await house.ask("POST", "/v1/streams/orders", *headers, body=body)).status == 201
+    assert (await fixture.ask("POST", "/v1/streams/orders", *headers, body=body)).status == 201
     (event,) = await client.consume("orders", group_of("billing"), "test")
     assert json.loads(event.fields["data"]) == {"n": 1}

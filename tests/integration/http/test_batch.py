@@ -29,22 +29,22 @@ from kvstore.http.server import HttpServer
 from kvstore.model.results import Record
 from kvstore.service.batch import execute_batch
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.house import House, golden
+from tests.integration.http_fixture import HttpFixture, golden
 from tests.integration.memory_store import MemoryStore
 from tests.support.faulty_servers import cutting, misbehaving, read_request
 
 JSON, MSGPACK = "application/json", "application/msgpack"
 
 
-async def ask(house: House, ops: list[dict[str, Any]], target: str = "/v1/batch", **members: Any) -> Any:
+async def ask(fixture: HttpFixture, ops: list[dict[str, Any]], target: str = "/v1/batch", **members: Any) -> Any:
     """The results of a batch in JSON."""
-    reply = await house.ask("POST", target, body=json.dumps({"ops": ops, **members}).encode())
+    reply = await fixture.ask("POST", target, body=json.dumps({"ops": ops, **members}).encode())
     assert reply.status == 200, reply.json
     return reply.json["results"]
 
 
 class TestDoor:
-    async def test_every_operation_has_the_answer_that_it_has_alone(self, house: House) -> None:
+    async def test_every_operation_has_the_answer_that_it_has_alone(self, fixture: HttpFixture) -> None:
         ops = [
             {"op": "put", "key": "a", "value": "1", "if_absent": True},
             {"op": "put", "key": "a", "value": "2", "if_absent": True},
@@ -56,10 +56,10 @@ class TestDoor:
             {"op": "delete", "key": "absent"},
         ]
         body = json.dumps({"ops": ops}).encode()
-        await house.ask("PUT", "/v1/kv/before", body=b"0")  # a read need not see the writes of its own batch
-        reply = await house.ask("POST", "/v1/batch", "X-Request-Id: r1", body=body)
+        await fixture.ask("PUT", "/v1/kv/before", body=b"0")  # a read need not see the writes of its own batch
+        reply = await fixture.ask("POST", "/v1/batch", "X-Request-Id: r1", body=body)
         golden("batch", reply)
-        other = House()
+        other = HttpFixture()
         await other.server.start()
         await other.ask("PUT", "/v1/kv/before", body=b"0")
         alone = [
@@ -78,41 +78,41 @@ class TestDoor:
             wire.writer.close()
         await other.server.close()
 
-    async def test_msgpack_in_and_out(self, house: House) -> None:
+    async def test_msgpack_in_and_out(self, fixture: HttpFixture) -> None:
         body = msgspec.msgpack.encode(
             {"ops": [{"op": "put", "key": b"\xff", "value": b"\x00"}, {"op": "get", "key_base64": "/w=="}]}
         )
-        reply = await house.ask("POST", "/v1/batch", f"Content-Type: {MSGPACK}", f"Accept: {MSGPACK}", body=body)
+        reply = await fixture.ask("POST", "/v1/batch", f"Content-Type: {MSGPACK}", f"Accept: {MSGPACK}", body=body)
         written, read = msgspec.msgpack.decode(reply.body)["results"]
         assert (reply.status, reply.headers["Content-Type"]) == (200, MSGPACK)
         assert (written["key_base64"], written["revision"]) == ("/w==", 1)
         assert (read["value_base64"], read["mod_revision"]) == ("AA==", 1)
 
-    async def test_the_level_of_the_query_is_that_of_operations_without_one(self, house: House) -> None:
+    async def test_the_level_of_the_query_is_that_of_operations_without_one(self, fixture: HttpFixture) -> None:
         ops = [{"op": "put", "key": "a", "value": ""}, {"op": "put", "key": "b", "value": "", "level": "all"}]
-        told = await ask(house, ops, "/v1/batch?level=one&timeout_ms=900")
+        told = await ask(fixture, ops, "/v1/batch?level=one&timeout_ms=900")
         assert [(each["level"], each["outcome"]) for each in told] == [("one", "pending"), ("all", "committed")]
-        assert [0 < call[-1] <= 0.9 for call in house.store.calls] == [True, True]
+        assert [0 < call[-1] <= 0.9 for call in fixture.store.calls] == [True, True]
 
-    async def test_writes_of_a_session_and_under_keys_are_carried_out_once(self, house: House) -> None:
-        session = (await house.ask("POST", "/v1/sessions")).json["session"]
+    async def test_writes_of_a_session_and_under_keys_are_carried_out_once(self, fixture: HttpFixture) -> None:
+        session = (await fixture.ask("POST", "/v1/sessions")).json["session"]
         ops = [
             {"op": "put", "key": "s", "value": "1", "sequence": 1},
             {"op": "put", "key": "s", "value": "2", "sequence": 2},
             {"op": "put", "key": "k", "value": "1", "idempotency_key": "mine"},
         ]
-        first = await ask(house, ops, session=session, floor=1)
-        assert await ask(house, ops, session=session, floor=1) == first
-        assert house.store.revision == 3
+        first = await ask(fixture, ops, session=session, floor=1)
+        assert await ask(fixture, ops, session=session, floor=1) == first
+        assert fixture.store.revision == 3
         ops[2]["value"] = "other"
         ops[1]["sequence"] = 3
-        told = await ask(house, ops, session=session, floor=3)
+        told = await ask(fixture, ops, session=session, floor=3)
         # The first sequence is below the floor; such a floor is refused as what it is, a mistake.
         assert [each.get("code") for each in told] == ["bad_request", None, "idempotency_conflict"]
-        late = await ask(house, [{"op": "put", "key": "s", "value": "2", "sequence": 2}], session=session, floor=2)
+        late = await ask(fixture, [{"op": "put", "key": "s", "value": "2", "sequence": 2}], session=session, floor=2)
         assert (late[0]["code"], late[0]["outcome"]) == ("idempotency_expired", "unknown")
 
-    async def test_what_is_wrong_with_one_operation_is_its_own_problem(self, house: House) -> None:
+    async def test_what_is_wrong_with_one_operation_is_its_own_problem(self, fixture: HttpFixture) -> None:
         ops = [
             {"op": "put", "key": "", "value": "x"},
             {"op": "get", "key": ""},
@@ -126,7 +126,7 @@ class TestDoor:
             {"op": "put", "key": "k", "value": "x", "idempotency_key": ""},
             {"op": "put", "key": "good", "value": "x"},
         ]
-        told = await ask(house, ops)
+        told = await ask(fixture, ops)
         assert [(each.get("status"), each.get("outcome")) for each in told] == [
             (400, "not_applied"),
             (400, None),
@@ -135,7 +135,7 @@ class TestDoor:
             *[(400, "not_applied")] * 6,
             (None, "committed"),
         ]
-        assert set(house.store.records) == {b"good"}
+        assert set(fixture.store.records) == {b"good"}
 
     @pytest.mark.parametrize(
         ("body", "content_type"),
@@ -161,31 +161,33 @@ class TestDoor:
             (b'{"ops": []}', "text/plain"),
         ],
     )
-    async def test_what_is_no_batch_is_refused_whole(self, house: House, body: bytes, content_type: str) -> None:
-        reply = await house.ask("POST", "/v1/batch", f"Content-Type: {content_type}", body=body)
+    async def test_what_is_no_batch_is_refused_whole(
+        self, fixture: HttpFixture, body: bytes, content_type: str
+    ) -> None:
+        reply = await fixture.ask("POST", "/v1/batch", f"Content-Type: {content_type}", body=body)
         assert (reply.status, reply.json["code"], reply.json["outcome"]) == (400, "bad_request", "not_applied")
-        assert house.store.calls == []
+        assert fixture.store.calls == []
 
     @pytest.mark.parametrize("header", ["Idempotency-Key: x", "KV-Session: 1/1/1"])
-    async def test_a_name_for_the_whole_is_refused(self, house: House, header: str) -> None:
-        reply = await house.ask("POST", "/v1/batch", header, body=b'{"ops":[]}')
+    async def test_a_name_for_the_whole_is_refused(self, fixture: HttpFixture, header: str) -> None:
+        reply = await fixture.ask("POST", "/v1/batch", header, body=b'{"ops":[]}')
         assert reply.status == 400
 
-    async def test_bytes_in_msgpack_that_are_no_text_are_that_operations_problem(self, house: House) -> None:
+    async def test_bytes_in_msgpack_that_are_no_text_are_that_operations_problem(self, fixture: HttpFixture) -> None:
         ops = [{"op": "put", "key": 7, "value": b"x"}, {"op": "put", "key": b"k", "value": [1]}]
         ops.append({"op": "put", "key_base64": "?", "value": b"x"})
         body = msgspec.msgpack.encode({"ops": ops})
-        reply = await house.ask("POST", "/v1/batch", f"Content-Type: {MSGPACK}", body=body)
+        reply = await fixture.ask("POST", "/v1/batch", f"Content-Type: {MSGPACK}", body=body)
         assert [each["status"] for each in reply.json["results"]] == [400, 400, 400]
 
-    async def test_the_bounds(self, house: House) -> None:
+    async def test_the_bounds(self, fixture: HttpFixture) -> None:
         most = limits.BATCH_OPS_MAX
-        assert len(await ask(house, [{"op": "get", "key": "k"}] * most)) == most
+        assert len(await ask(fixture, [{"op": "get", "key": "k"}] * most)) == most
         body = json.dumps({"ops": [{"op": "get", "key": "k"}] * (most + 1)}).encode()
-        assert (await house.ask("POST", "/v1/batch", body=body)).status == 400
-        reply = await house.ask("POST", "/v1/batch", f"Content-Length: {limits.BATCH_BODY_BYTES_MAX + 1}")
+        assert (await fixture.ask("POST", "/v1/batch", body=body)).status == 400
+        reply = await fixture.ask("POST", "/v1/batch", f"Content-Length: {limits.BATCH_BODY_BYTES_MAX + 1}")
         assert (reply.status, reply.json["outcome"]) == (413, "not_applied")
-        assert await ask(house, []) == []
+        assert await ask(fixture, []) == []
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from kvstore.http import HttpServer
 from kvstore.http.cross_origin import CrossOrigin
 from kvstore.http.routes import ROUTES
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 
 ROUTE = {f"{route.method} {route.path}": route for route in ROUTES}
 READ, WRITE, PAGE = ROUTE["GET /v1/kv/{key}"], ROUTE["PUT /v1/kv/{key}"], ROUTE["GET /ui"]
@@ -115,7 +115,7 @@ def test_names_and_origins_that_are_allowed() -> None:
 
 
 @pytest.mark.parametrize("way", ["", "Expect: nothing"], ids=["plain", "aiohttp"])
-async def test_what_a_page_of_another_site_sends_is_not_carried_out(house: House, way: str) -> None:
+async def test_what_a_page_of_another_site_sends_is_not_carried_out(fixture: HttpFixture, way: str) -> None:
     lines = (f"Origin: {EVIL}", *([way] if way else ()))
     for method, target, sent in (
         ("POST", "/v1/txn", b'{"then":[{"op":"put","key":"a","value":"1"}]}'),
@@ -125,13 +125,13 @@ async def test_what_a_page_of_another_site_sends_is_not_carried_out(house: House
         ("PUT", "/v1/kv/a", b"1"),
         ("DELETE", "/v1/kv?prefix=", b""),
     ):
-        refused = await house.ask(method, target, *lines, "Content-Type: text/plain", body=sent)
+        refused = await fixture.ask(method, target, *lines, "Content-Type: text/plain", body=sent)
         assert (refused.status, refused.json["code"], refused.json["outcome"]) == (403, "forbidden", "not_applied")
         assert f"--allowed-origins {EVIL}" in refused.json["detail"]
-    assert house.store.calls == []
-    assert not house.store.records
-    own = "{}:{}".format(*house.server.address)
-    wire = await house.wire()
+    assert fixture.store.calls == []
+    assert not fixture.store.records
+    own = "{}:{}".format(*fixture.server.address)
+    wire = await fixture.wire()
     head = f"PUT /v1/kv/a HTTP/1.1\r\nHost: {own}\r\nOrigin: http://{own}\r\nContent-Length: 1\r\n\r\n"
     await wire.send(head.encode() + b"1")
     assert (await wire.reply()).status == 200
@@ -139,21 +139,21 @@ async def test_what_a_page_of_another_site_sends_is_not_carried_out(house: House
 
 async def test_a_page_that_is_allowed_may_read_its_answers() -> None:
     dash = "https://dash.example"
-    house = House()
-    house.server = HttpServer(house.store, Metrics(), listen=("127.0.0.1", 0), allowed_origins=(dash,))
-    await house.server.start()
+    fixture = HttpFixture()
+    fixture.server = HttpServer(fixture.store, Metrics(), listen=("127.0.0.1", 0), allowed_origins=(dash,))
+    await fixture.server.start()
     try:
         asks = "Access-Control-Request-Method: PUT\r\nAccess-Control-Request-Headers: authorization,if-match"
-        may = await house.ask("OPTIONS", "/v1/kv/a", f"Origin: {dash}", asks)
+        may = await fixture.ask("OPTIONS", "/v1/kv/a", f"Origin: {dash}", asks)
         assert may.status == 200
         assert may.headers["Access-Control-Allow-Origin"] == dash
         assert "PUT" in may.headers["Access-Control-Allow-Methods"]
         assert may.headers["Access-Control-Allow-Headers"] == "authorization,if-match"
-        put = await house.ask("PUT", "/v1/kv/a", f"Origin: {dash}", "Sec-Fetch-Site: cross-site", body=b"1")
+        put = await fixture.ask("PUT", "/v1/kv/a", f"Origin: {dash}", "Sec-Fetch-Site: cross-site", body=b"1")
         assert (put.status, put.headers["Access-Control-Allow-Origin"], put.headers["Vary"]) == (200, dash, "Origin")
         for origin in (EVIL, "null"):
-            other = await house.ask("OPTIONS", "/v1/kv/a", f"Origin: {origin}", asks)
+            other = await fixture.ask("OPTIONS", "/v1/kv/a", f"Origin: {origin}", asks)
             assert other.status == 405
             assert "Access-Control-Allow-Origin" not in other.headers
     finally:
-        await house.server.close()
+        await fixture.server.close()

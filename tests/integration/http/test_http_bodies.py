@@ -8,50 +8,50 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import NoQuorum
-from tests.integration.house import CHUNKED, House, exposition
+from tests.integration.http_fixture import CHUNKED, HttpFixture, exposition
 from tests.support.request_limits import memory_grows_by_at_most, refuse_all
 from tests.support.steady import eventually
 
 
-async def test_the_largest_value_fits_and_one_byte_more_does_not(house: House) -> None:
+async def test_the_largest_value_fits_and_one_byte_more_does_not(fixture: HttpFixture) -> None:
     largest = os.urandom(limits.VALUE_BYTES_MAX)
-    wire = await house.wire()
+    wire = await fixture.wire()
     assert (await wire.ask("PUT", "/v1/kv/a", body=largest)).status == 200
     assert (await wire.ask("GET", "/v1/kv/a")).body == largest
     assert (await wire.ask("PUT", "/v1/kv/empty", body=b"")).status == 200
     assert (await wire.ask("GET", "/v1/kv/empty")).body == b""
-    over = await house.ask("PUT", "/v1/kv/b", body=largest + b"x")
+    over = await fixture.ask("PUT", "/v1/kv/b", body=largest + b"x")
     assert (over.status, over.json["code"], over.json["outcome"]) == (413, "too_large", "not_applied")
-    assert b"b" not in house.store.records
+    assert b"b" not in fixture.store.records
 
 
-async def test_a_declared_length_above_the_bound_is_refused_before_the_body(house: House) -> None:
-    wire = await house.wire()
+async def test_a_declared_length_above_the_bound_is_refused_before_the_body(fixture: HttpFixture) -> None:
+    wire = await fixture.wire()
     await wire.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1048577\r\nExpect: 100-continue\r\n\r\n")
     reply = await wire.reply()
     assert (reply.status, reply.headers["Connection"]) == (413, "close")
 
 
-async def test_a_client_that_waits_for_100_continue_gets_it(house: House) -> None:
-    wire = await house.wire()
+async def test_a_client_that_waits_for_100_continue_gets_it(fixture: HttpFixture) -> None:
+    wire = await fixture.wire()
     await wire.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\nExpect: 100-continue\r\n\r\n")
     assert await wire.reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
     await wire.send(b"abc")
     assert (await wire.reply()).status == 200
-    assert house.store.records[b"a"].value == b"abc"
+    assert fixture.store.records[b"a"].value == b"abc"
 
 
 async def test_bodies_that_take_too_much_room_together_are_refused_before_they_are_read(
-    house: House, monkeypatch: pytest.MonkeyPatch
+    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "BUFFER_SMALL_BYTES", 0)
     monkeypatch.setattr(limits, "BUFFER_STALLED_S", 3_600.0)
-    house.store.budget.bytes_max = 2_000
-    slow = await house.wire()
+    fixture.store.budget.bytes_max = 2_000
+    slow = await fixture.wire()
     await slow.send(b"PUT /v1/kv/slow HTTP/1.1\r\nHost: x\r\nContent-Length: 600\r\n\r\n" + b"x" * 100)
-    await eventually(lambda: house.server.budget.used == 600)
+    await eventually(lambda: fixture.server.budget.used == 600)
     for head in (b"Content-Length: 600\r\n\r\n" + b"y", b"Transfer-Encoding: chunked\r\n\r\n192\r\n" + b"y" * 0x192):
-        wire = await house.wire()
+        wire = await fixture.wire()
         await wire.send(b"PUT /v1/kv/b HTTP/1.1\r\nHost: x\r\n" + head)
         refused = await wire.reply()
         assert (refused.status, refused.json["code"], refused.json["outcome"]) == (429, "overloaded", "not_applied")
@@ -59,151 +59,151 @@ async def test_bodies_that_take_too_much_room_together_are_refused_before_they_a
         assert int(refused.headers["Retry-After"]) >= 1
         assert await wire.closed()
     # What is small enough still comes through, and all room is given back.
-    assert (await house.ask("PUT", "/v1/kv/small", body=b"z" * 300)).status == 200
+    assert (await fixture.ask("PUT", "/v1/kv/small", body=b"z" * 300)).status == 200
     await slow.send(b"x" * 500)
     assert (await slow.reply()).status == 200
-    assert house.server.budget.used == 0
-    assert sorted(house.store.records) == [b"slow", b"small"]
+    assert fixture.server.budget.used == 0
+    assert sorted(fixture.store.records) == [b"slow", b"small"]
 
 
 async def test_room_for_bodies_is_given_back_however_a_request_ends(
-    house: House, monkeypatch: pytest.MonkeyPatch
+    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_READ_S_MAX", 0.05)
     begun = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 600\r\n\r\nx"
-    stops, leaves = await house.wire(), await house.wire()
+    stops, leaves = await fixture.wire(), await fixture.wire()
     await stops.send(begun)
     await leaves.send(begun)
-    await eventually(lambda: house.server.budget.used == 1_200)
+    await eventually(lambda: fixture.server.budget.used == 1_200)
     leaves.writer.transport.abort()
     assert (await stops.reply()).status == 400
-    await eventually(lambda: house.server.budget.used == 0)
-    house.store.fail = NoQuorum("lost")
-    await house.ask("PUT", "/v1/kv/a", body=b"x" * 300_000)
-    assert house.server.budget.used == 0
+    await eventually(lambda: fixture.server.budget.used == 0)
+    fixture.store.fail = NoQuorum("lost")
+    await fixture.ask("PUT", "/v1/kv/a", body=b"x" * 300_000)
+    assert fixture.server.budget.used == 0
 
 
-async def test_the_body_of_what_was_refused_is_let_go(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(house.store, "submit", refuse_all)
-    wire, largest = await house.wire(), bytes(limits.VALUE_BYTES_MAX)
+async def test_the_body_of_what_was_refused_is_let_go(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fixture.store, "submit", refuse_all)
+    wire, largest = await fixture.wire(), bytes(limits.VALUE_BYTES_MAX)
     with memory_grows_by_at_most(4 * len(largest)):
         for _ in range(20):
             assert (await wire.ask("PUT", "/v1/kv/a", body=largest)).status == 429
 
 
-async def test_a_chunked_body_is_taken_whole(house: House) -> None:
-    wire = await house.wire()
+async def test_a_chunked_body_is_taken_whole(fixture: HttpFixture) -> None:
+    wire = await fixture.wire()
     await wire.send(CHUNKED + b"3\r\nabc\r\n")
     await wire.send(b"2\r\nde\r\n0\r\n\r\n")
     assert (await wire.reply()).status == 200
-    assert house.store.records[b"a"].value == b"abcde"
+    assert fixture.store.records[b"a"].value == b"abcde"
 
 
-async def test_a_chunked_body_above_the_bound_is_refused(house: House) -> None:
-    wire = await house.wire()
+async def test_a_chunked_body_above_the_bound_is_refused(fixture: HttpFixture) -> None:
+    wire = await fixture.wire()
     await wire.send(CHUNKED + b"100001\r\n" + b"x" * 0x100001 + b"\r\n")
     reply = await wire.reply()
     assert (reply.status, reply.json["code"]) == (413, "too_large")
-    assert house.store.calls == []
+    assert fixture.store.calls == []
 
 
 @pytest.mark.parametrize(
     "begun", [CHUNKED + b"5\r\nab", b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nab"]
 )
 async def test_a_body_that_stops_midway_is_refused_after_a_bound(
-    house: House, monkeypatch: pytest.MonkeyPatch, begun: bytes
+    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch, begun: bytes
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_READ_S_MAX", 0.05)
-    wire = await house.wire()
+    wire = await fixture.wire()
     await wire.send(begun)
     reply = await wire.reply()
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (400, "bad_request", "not_applied")
     assert await wire.closed()
-    assert house.store.calls == []
+    assert fixture.store.calls == []
 
 
-async def test_a_body_cut_off_by_its_client_is_never_applied(house: House) -> None:
+async def test_a_body_cut_off_by_its_client_is_never_applied(fixture: HttpFixture) -> None:
     for begun in (CHUNKED + b"5\r\nab", b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nab"):
-        wire = await house.wire()
+        wire = await fixture.wire()
         await wire.send(begun)
         wire.writer.close()
-    await eventually(lambda: '_total{method="PUT",route="/v1/kv/{key}",status="400"} 2.0' in exposition(house))
-    assert house.store.calls == []
+    await eventually(lambda: '_total{method="PUT",route="/v1/kv/{key}",status="400"} 2.0' in exposition(fixture))
+    assert fixture.store.calls == []
 
 
-async def test_a_malformed_chunk_is_never_applied(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_malformed_chunk_is_never_applied(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_READ_S_MAX", 0.05)
-    wire = await house.wire()
+    wire = await fixture.wire()
     await wire.send(CHUNKED + b"3\r\nabc\r\nzz\r\nGET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
     assert (await wire.reply()).status == 400
     assert await wire.closed()
-    assert house.store.calls == []
+    assert fixture.store.calls == []
 
 
-async def test_a_compressed_body_is_stored_as_it_came(house: House) -> None:
-    await house.ask("PUT", "/v1/kv/a", "Content-Encoding: gzip", body=b"not gzip at all")
-    assert house.store.records[b"a"].value == b"not gzip at all"
+async def test_a_compressed_body_is_stored_as_it_came(fixture: HttpFixture) -> None:
+    await fixture.ask("PUT", "/v1/kv/a", "Content-Encoding: gzip", body=b"not gzip at all")
+    assert fixture.store.records[b"a"].value == b"not gzip at all"
 
 
-async def test_the_time_of_a_request_runs_from_its_head_also_while_its_body_comes(house: House) -> None:
-    wire = await house.wire()
+async def test_the_time_of_a_request_runs_from_its_head_also_while_its_body_comes(fixture: HttpFixture) -> None:
+    wire = await fixture.wire()
     await wire.send(b"PUT /v1/kv/late?timeout_ms=50 HTTP/1.1\r\nHost: x\r\nContent-Length: 600\r\n\r\n" + b"x" * 100)
     reply = await wire.reply()
     assert reply.status == 429
     assert reply.headers["Retry-After"] == "1"
     told = reply.json
     assert (told["code"], told["outcome"], told["retry_safe"]) == ("overloaded", "not_applied", True)
-    assert house.store.records == {}
+    assert fixture.store.records == {}
 
 
-async def test_stalled_upload_gives_way_to_another_and_gets_the_reason(house: House) -> None:
-    budget, now = house.store.budget, [0.0]
+async def test_stalled_upload_gives_way_to_another_and_gets_the_reason(fixture: HttpFixture) -> None:
+    budget, now = fixture.store.budget, [0.0]
     budget.bytes_max, budget.clock = 3 << 20, lambda: now[0]
-    stalled = await house.wire()
+    stalled = await fixture.wire()
     await stalled.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000\r\n\r\n")
     await eventually(lambda: budget.used)
     now[0] += limits.BUFFER_STALLED_S + 1
-    assert (await house.ask("PUT", "/v1/kv/b", body=bytes(1_000_000))).status == 200
+    assert (await fixture.ask("PUT", "/v1/kv/b", body=bytes(1_000_000))).status == 200
     refused = await stalled.reply()
     assert (refused.status, refused.json["retry_safe"]) == (429, True)
     assert "buffer_bytes_max" in refused.json["detail"]
 
 
-async def test_unread_response_is_charged_and_large_reads_are_refused_until_it_is_evicted(house: House) -> None:
-    await house.ask("PUT", "/v1/kv/a", body=bytes(1_000_000))
-    await house.ask("PUT", "/v1/kv/small", body=b"v")
-    budget, now = house.store.budget, [0.0]
+async def test_unread_response_is_charged_and_large_reads_are_refused_until_it_is_evicted(fixture: HttpFixture) -> None:
+    await fixture.ask("PUT", "/v1/kv/a", body=bytes(1_000_000))
+    await fixture.ask("PUT", "/v1/kv/small", body=b"v")
+    budget, now = fixture.store.budget, [0.0]
     budget.bytes_max, budget.clock = 3 << 20, lambda: now[0]
-    unread = await house.wire()
+    unread = await fixture.wire()
     await unread.send(b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n" * 100)
 
     async def refused() -> bool:
-        return (await house.ask("GET", "/v1/kv/a")).status == 429
+        return (await fixture.ask("GET", "/v1/kv/a")).status == 429
 
     await eventually(refused)
-    assert (await house.ask("GET", "/v1/kv/small")).status == 200
+    assert (await fixture.ask("GET", "/v1/kv/small")).status == 200
 
     def evicted() -> bool:
         now[0] += limits.BUFFER_STALLED_S + 1
         return budget.admits(1_000_000) and budget.evictions["responses"]
 
     await eventually(evicted)
-    assert (await house.ask("GET", "/v1/kv/a")).status == 200
+    assert (await fixture.ask("GET", "/v1/kv/a")).status == 200
 
 
 @pytest.mark.parametrize("accept", ["application/json", "application/x-ndjson"])
 async def test_large_range_waits_for_room_and_is_refused_only_after_a_while(
-    house: House, monkeypatch: pytest.MonkeyPatch, accept: str
+    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch, accept: str
 ) -> None:
-    await house.ask("PUT", "/v1/kv/a", body=b"x" * 100_000)
-    budget = house.store.budget
+    await fixture.ask("PUT", "/v1/kv/a", body=b"x" * 100_000)
+    budget = fixture.store.budget
     with budget.account("requests") as other:
         other.add(budget.bytes_max // 2)
         monkeypatch.setattr(limits, "BUFFER_WAIT_S_MAX", 0.0)
-        assert (await house.ask("GET", "/v1/kv?prefix=a", f"Accept: {accept}")).status == 429
+        assert (await fixture.ask("GET", "/v1/kv?prefix=a", f"Accept: {accept}")).status == 429
         monkeypatch.setattr(limits, "BUFFER_WAIT_S_MAX", 3_600.0)
         with mock.patch.object(budget, "wait_for_room", wraps=budget.wait_for_room) as waiting:
-            reading = asyncio.create_task(house.ask("GET", "/v1/kv?prefix=a", f"Accept: {accept}"))
+            reading = asyncio.create_task(fixture.ask("GET", "/v1/kv?prefix=a", f"Accept: {accept}"))
             await eventually(lambda: waiting.called)
     assert (await reading).status == 200
     await eventually(lambda: budget.used == 0)

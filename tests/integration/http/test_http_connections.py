@@ -7,7 +7,7 @@ import pytest
 from kvstore import limits
 from kvstore.http import HttpServer, connection
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.house import CHUNKED, House
+from tests.integration.http_fixture import CHUNKED, HttpFixture
 from tests.support.steady import eventually
 
 
@@ -22,32 +22,32 @@ from tests.support.steady import eventually
         b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
     ],
 )
-async def test_garbage_is_answered_and_ends_the_connection(house: House, garbage: bytes) -> None:
-    wire = await house.wire()
+async def test_garbage_is_answered_and_ends_the_connection(fixture: HttpFixture, garbage: bytes) -> None:
+    wire = await fixture.wire()
     await wire.send(garbage)
     reply = await wire.reply()
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
     assert await wire.closed()
-    assert (await house.ask("GET", "/livez")).status == 200
+    assert (await fixture.ask("GET", "/livez")).status == 200
 
 
-async def test_a_connection_too_many_is_told_so(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_connection_too_many_is_told_so(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", 2)
-    first, second = await house.wire(), await house.wire()
+    first, second = await fixture.wire(), await fixture.wire()
     for wire in (first, second):
         assert (await wire.ask("GET", "/livez")).status == 200
-    third = await house.wire()
+    third = await fixture.wire()
     refused = await third.ask("PUT", "/v1/kv/a", body=b"x" * 100_000)
     assert (refused.status, refused.json["code"], refused.json["outcome"]) == (429, "overloaded", "not_applied")
     assert (refused.headers["Connection"], refused.headers["Retry-After"]) == ("close", "1")
     assert refused.json["request_id"] == refused.headers["X-Request-Id"]
     assert await third.closed()
-    assert house.store.calls == []
+    assert fixture.store.calls == []
     assert (await first.ask("GET", "/livez")).status == 200
     second.writer.close()
-    listener = house.server.listener
+    listener = fixture.server.listener
     await eventually(lambda: listener.connections == 1)
-    assert (await house.ask("PUT", "/v1/kv/a", body=b"v")).status == 200
+    assert (await fixture.ask("PUT", "/v1/kv/a", body=b"v")).status == 200
 
 
 @pytest.mark.parametrize(
@@ -59,20 +59,20 @@ async def test_a_connection_too_many_is_told_so(house: House, monkeypatch: pytes
     ],
     ids=["a header too long", "too many headers", "a name too long"],
 )
-async def test_a_head_beyond_its_bounds_is_refused(house: House, head: bytes) -> None:
-    wire = await house.wire()
+async def test_a_head_beyond_its_bounds_is_refused(fixture: HttpFixture, head: bytes) -> None:
+    wire = await fixture.wire()
     await wire.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n" + head + b"\r\nContent-Length: 1\r\n\r\nx")
     reply = await wire.reply()
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
     assert await wire.closed()
-    assert house.store.calls == []
+    assert fixture.store.calls == []
 
 
 async def test_a_head_that_comes_byte_by_byte_has_its_time_and_no_more(
-    house: House, monkeypatch: pytest.MonkeyPatch
+    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(connection._CONNECTION_BOUNDS, "keepalive_timeout", 0.3)
-    wire = await house.wire()
+    wire = await fixture.wire()
 
     async def dribble() -> None:
         for byte in b"GET /livez HTTP/1.1\r\nX: " + b"x" * 1_000:
@@ -85,23 +85,23 @@ async def test_a_head_that_comes_byte_by_byte_has_its_time_and_no_more(
     assert asyncio.get_running_loop().time() - begun < 5
     dribbling.cancel()
     await asyncio.gather(dribbling, return_exceptions=True)
-    assert (await house.ask("GET", "/livez")).status == 200
+    assert (await fixture.ask("GET", "/livez")).status == 200
 
 
-async def test_one_address_does_not_take_all_connections(house: House) -> None:
+async def test_one_address_does_not_take_all_connections(fixture: HttpFixture) -> None:
     """From wherever it comes: 127.0.0.2 is another address."""
-    listener = house.server.listener
+    listener = fixture.server.listener
     listener.per_address = 2
-    first, second = await house.wire(), await house.wire()
+    first, second = await fixture.wire(), await fixture.wire()
     # aiohttp takes it over: it still counts.
     await second.send(CHUNKED + b"1\r\nx\r\n0\r\n\r\n")
     assert (await second.reply()).status == 200
-    third = await house.wire()
+    third = await fixture.wire()
     refused = await third.ask("GET", "/livez")
     assert (refused.status, refused.json["code"]) == (429, "overloaded")
     assert "2 connections of this address" in refused.json["detail"]
     assert await third.closed()
-    reader, writer = await asyncio.open_connection(*house.server.address, local_addr=("127.0.0.2", 0))
+    reader, writer = await asyncio.open_connection(*fixture.server.address, local_addr=("127.0.0.2", 0))
     writer.write(b"GET /livez HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
     assert (await asyncio.wait_for(reader.read(), 10)).startswith(b"HTTP/1.1 200 ")
     writer.close()
@@ -109,20 +109,20 @@ async def test_one_address_does_not_take_all_connections(house: House) -> None:
     second.writer.close()
     await eventually(lambda: listener.connections == 0)
     assert len(listener._of_address) == 0
-    assert (await house.ask("GET", "/livez")).status == 200
+    assert (await fixture.ask("GET", "/livez")).status == 200
 
 
 async def test_refused_connections_are_bounded_too_and_end_by_themselves(
-    house: House, monkeypatch: pytest.MonkeyPatch
+    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", 0)
     monkeypatch.setattr(limits, "HTTP_REFUSALS_MAX", 1)
     monkeypatch.setattr(limits, "HTTP_REFUSAL_S_MAX", 0.05)
-    lingering = await house.wire()
+    lingering = await fixture.wire()
     assert (await lingering.reply()).status == 429
-    listener = house.server.listener
+    listener = fixture.server.listener
     assert len(listener._rejected) == 1
-    beyond = await house.wire()
+    beyond = await fixture.wire()
     assert (await beyond.reply()).status == 429
     assert await beyond.closed()
     assert len(listener._rejected) <= 1
@@ -130,15 +130,15 @@ async def test_refused_connections_are_bounded_too_and_end_by_themselves(
     await eventually(lambda: not listener._rejected)
 
 
-async def test_requests_sent_ahead_are_answered_in_order(house: House) -> None:
-    wire = await house.wire()
+async def test_requests_sent_ahead_are_answered_in_order(fixture: HttpFixture) -> None:
+    wire = await fixture.wire()
     put = "PUT /v1/kv/k{0} HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nX-Request-Id: r{0}\r\n\r\n{0}"
     await wire.send("".join(put.format(i % 10) for i in range(100)).encode())
     assert [(await wire.reply()).headers["X-Request-Id"] for _ in range(100)] == [f"r{i % 10}" for i in range(100)]
 
 
-async def test_an_old_client_may_keep_its_connection(house: House) -> None:
-    wire = await house.wire()
+async def test_an_old_client_may_keep_its_connection(fixture: HttpFixture) -> None:
+    wire = await fixture.wire()
     for _ in range(2):
         await wire.send(b"GET /livez HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
         assert (await wire.reply()).headers["Connection"] == "keep-alive"
@@ -148,31 +148,31 @@ async def test_an_old_client_may_keep_its_connection(house: House) -> None:
 
 
 @pytest.mark.parametrize("header", ["", "Expect: nothing\r\n"], ids=["plain", "aiohttp"])
-async def test_a_write_goes_on_when_its_client_goes_away(house: House, header: str) -> None:
-    house.store.gate = asyncio.Event()
-    wire = await house.wire()
+async def test_a_write_goes_on_when_its_client_goes_away(fixture: HttpFixture, header: str) -> None:
+    fixture.store.gate = asyncio.Event()
+    wire = await fixture.wire()
     await wire.send(f"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n{header}Content-Length: 1\r\n\r\nv".encode())
-    await house.store.entered.wait()
+    await fixture.store.entered.wait()
     wire.writer.transport.abort()
-    listener = house.server.listener
+    listener = fixture.server.listener
     await eventually(lambda: not listener.connections)
-    assert b"a" not in house.store.records
-    house.store.gate.set()
-    await eventually(lambda: b"a" in house.store.records)
+    assert b"a" not in fixture.store.records
+    fixture.store.gate.set()
+    await eventually(lambda: b"a" in fixture.store.records)
 
 
-async def test_closing_lets_a_request_finish_and_takes_no_new_ones(house: House) -> None:
-    house.store.gate = asyncio.Event()
-    busy, idle = await house.wire(), await house.wire()
+async def test_closing_lets_a_request_finish_and_takes_no_new_ones(fixture: HttpFixture) -> None:
+    fixture.store.gate = asyncio.Event()
+    busy, idle = await fixture.wire(), await fixture.wire()
     assert (await idle.ask("GET", "/livez")).status == 200
     await busy.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nv")
-    await house.store.entered.wait()
-    address = house.server.address
-    closing = asyncio.create_task(house.server.close())
+    await fixture.store.entered.wait()
+    address = fixture.server.address
+    closing = asyncio.create_task(fixture.server.close())
     assert await idle.closed()
     with pytest.raises(OSError, match="Connect"):
         await asyncio.open_connection(*address)
-    house.store.gate.set()
+    fixture.store.gate.set()
     reply = await busy.reply()
     assert (reply.status, reply.headers["Connection"]) == (200, "close")
     assert await busy.closed()
@@ -180,20 +180,20 @@ async def test_closing_lets_a_request_finish_and_takes_no_new_ones(house: House)
 
 
 async def test_closing_does_not_wait_for_ever() -> None:
-    house = House()
-    house.server = HttpServer(house.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=0.05)
-    await house.server.start()
-    house.store.gate = asyncio.Event()
-    wire = await house.wire()
+    fixture = HttpFixture()
+    fixture.server = HttpServer(fixture.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=0.05)
+    await fixture.server.start()
+    fixture.store.gate = asyncio.Event()
+    wire = await fixture.wire()
     await wire.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nv")
-    await house.store.entered.wait()
-    await asyncio.wait_for(house.server.close(), 5)
+    await fixture.store.entered.wait()
+    await asyncio.wait_for(fixture.server.close(), 5)
     assert await wire.closed()
     wire.writer.close()
 
 
-async def test_the_address_is_taken_only_once(house: House) -> None:
-    second = HttpServer(house.store, Metrics(), listen=house.server.address)
+async def test_the_address_is_taken_only_once(fixture: HttpFixture) -> None:
+    second = HttpServer(fixture.store, Metrics(), listen=fixture.server.address)
     with pytest.raises(OSError, match="in use"):
         await second.start()
     with pytest.raises(RuntimeError):

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 
 TXN = b"""{
   "compare": [{"key": "a", "target": "value", "to": "old"}, {"key": "b", "target": "exists", "to": false}],
@@ -14,28 +14,28 @@ TXN = b"""{
 }"""
 
 
-async def test_a_transaction_takes_one_list_or_the_other(house: House) -> None:
-    await house.ask("PUT", "/v1/kv/a", body=b"old")
-    first = (await house.ask("POST", "/v1/txn", body=TXN)).json
+async def test_a_transaction_takes_one_list_or_the_other(fixture: HttpFixture) -> None:
+    await fixture.ask("PUT", "/v1/kv/a", body=b"old")
+    first = (await fixture.ask("POST", "/v1/txn", body=TXN)).json
     assert (first["succeeded"], first["revision"], first["outcome"]) == (True, 2, "committed")
     got, put, inner = first["results"]
     assert (put, got["record"]["value_base64"]) == ({"op": "put", "version": 2}, "b2xk")
     assert inner == {"op": "txn", "succeeded": False, "results": [{"op": "put", "version": 1}]}
-    second = (await house.ask("POST", "/v1/txn", body=TXN)).json
+    second = (await fixture.ask("POST", "/v1/txn", body=TXN)).json
     assert (second["succeeded"], second["revision"]) == (False, 2)
     ranged, deleted = second["results"]
     assert (ranged["count"], ranged["more"], [each["key"] for each in ranged["records"]]) == (2, True, ["a"])
     assert deleted == {"op": "delete_range", "deleted": 0}
-    assert house.store.records[b"c"].value == b"\xff"
+    assert fixture.store.records[b"c"].value == b"\xff"
 
 
-async def test_a_transaction_in_msgpack_is_the_same(house: House) -> None:
+async def test_a_transaction_in_msgpack_is_the_same(fixture: HttpFixture) -> None:
     body = msgspec.msgpack.encode(
         {"then": [{"op": "put", "key": b"\xff", "value": b"\x00"}, {"op": "get", "key": "k"}]}
     )
-    reply = await house.ask("POST", "/v1/txn", "Content-Type: application/msgpack", body=body)
+    reply = await fixture.ask("POST", "/v1/txn", "Content-Type: application/msgpack", body=body)
     assert reply.json["results"] == [{"op": "put", "version": 1}, {"op": "get", "record": None}]
-    assert house.store.records[b"\xff"].value == b"\x00"
+    assert fixture.store.records[b"\xff"].value == b"\x00"
 
 
 @pytest.mark.parametrize(
@@ -66,19 +66,21 @@ async def test_a_transaction_in_msgpack_is_the_same(house: House) -> None:
         b'{"then": [' + b",".join(b'{"op": "get", "key": "%d"}' % number for number in range(129)) + b"]}",
     ],
 )
-async def test_a_transaction_that_cannot_be_one_is_refused_whole(house: House, body: bytes) -> None:
-    reply = await house.ask("POST", "/v1/txn", body=body)
+async def test_a_transaction_that_cannot_be_one_is_refused_whole(fixture: HttpFixture, body: bytes) -> None:
+    reply = await fixture.ask("POST", "/v1/txn", body=body)
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (400, "bad_request", "not_applied")
-    assert house.store.calls == []
+    assert fixture.store.calls == []
 
 
-async def test_a_refused_compaction_says_whether_the_revision_is_past_or_future(house: House) -> None:
+async def test_a_refused_compaction_says_whether_the_revision_is_past_or_future(fixture: HttpFixture) -> None:
     async def compact(revision: int) -> str | None:
         body = b'{"revision": %d}' % revision
-        return (await house.ask("POST", "/v1/compact", "Content-Type: application/json", body=body)).json.get("detail")
+        return (await fixture.ask("POST", "/v1/compact", "Content-Type: application/json", body=body)).json.get(
+            "detail"
+        )
 
     for _ in range(2):
-        await house.ask("PUT", "/v1/kv/a", body=b"v")
+        await fixture.ask("PUT", "/v1/kv/a", body=b"v")
     assert await compact(2) is None
     assert await compact(2) == "the history is already compacted up to revision 2"
     assert await compact(3) == "revision 3 has not been reached yet"

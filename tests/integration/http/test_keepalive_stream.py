@@ -8,7 +8,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import NoLeader
-from tests.integration.house import House, Wire
+from tests.integration.http_fixture import HttpFixture, Wire
 
 HEAD = (
     b"POST /v1/leases/keepalive HTTP/1.1\r\nHost: x\r\n"
@@ -16,8 +16,8 @@ HEAD = (
 )
 
 
-async def begun(house: House) -> Wire:
-    wire = await house.wire()
+async def begun(fixture: HttpFixture) -> Wire:
+    wire = await fixture.wire()
     await wire.send(HEAD)
     head = await asyncio.wait_for(wire.reader.readuntil(b"\r\n\r\n"), 10)
     assert head.startswith(b"HTTP/1.1 200 ")
@@ -36,10 +36,10 @@ async def told(wire: Wire) -> Any:
     return json.loads(line) if size else None
 
 
-async def test_each_line_is_answered_as_it_comes(house: House) -> None:
+async def test_each_line_is_answered_as_it_comes(fixture: HttpFixture) -> None:
     for _ in range(2):
-        await house.ask("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
-    wire = await begun(house)
+        await fixture.ask("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
+    wire = await begun(fixture)
     await say(wire, b'{"ids": [1, 9]}\n')
     assert await told(wire) == {"leases": [{"id": 1, "ttl_seconds": 30.0}], "gone": [9]}
     await say(wire, b'\n{"ids": [2]}\n{"id')  # a line and a half
@@ -50,14 +50,14 @@ async def test_each_line_is_answered_as_it_comes(house: House) -> None:
     assert await told(wire) is None
 
 
-async def test_after_a_failure_the_next_line_may_fare_better(house: House) -> None:
-    await house.ask("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
-    wire = await begun(house)
-    house.store.fail = NoLeader("nobody leads")
+async def test_after_a_failure_the_next_line_may_fare_better(fixture: HttpFixture) -> None:
+    await fixture.ask("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
+    wire = await begun(fixture)
+    fixture.store.fail = NoLeader("nobody leads")
     await say(wire, b'{"ids": [1]}\n')
     problem = await told(wire)
     assert (problem["code"], problem["outcome"]) == ("no_leader", "not_applied")
-    house.store.fail = None
+    fixture.store.fail = None
     await say(wire, b'{"ids": [1]}\n')
     assert (await told(wire))["gone"] == []
 
@@ -66,45 +66,45 @@ async def test_after_a_failure_the_next_line_may_fare_better(house: House) -> No
     "line",
     [b"no json\n", b'{"ids": [0]}\n', b'{"ids": ["1"]}\n', b"\xff\n", b"[" * 100_000 + b"\n", b'{"other": []}\n'],
 )
-async def test_what_is_no_line_ends_the_stream_with_its_problem(house: House, line: bytes) -> None:
-    wire = await begun(house)
+async def test_what_is_no_line_ends_the_stream_with_its_problem(fixture: HttpFixture, line: bytes) -> None:
+    wire = await begun(fixture)
     await say(wire, line)
     assert (await told(wire))["code"] == "bad_request"
     assert await told(wire) is None
 
 
-async def test_a_line_above_the_bound_ends_the_stream(house: House) -> None:
-    wire = await begun(house)
+async def test_a_line_above_the_bound_ends_the_stream(fixture: HttpFixture) -> None:
+    wire = await begun(fixture)
     try:
         for _ in range(limits.LEASES_BODY_BYTES_MAX // (64 << 10) + 2):
             await say(wire, b"1" * (64 << 10))
     except ConnectionError:
         pass
     assert "longer than" in (await told(wire))["detail"]
-    assert house.server.budget.used == 0
+    assert fixture.server.budget.used == 0
 
 
-async def test_silence_ends_the_stream(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silence_ends_the_stream(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "KEEPALIVE_SILENCE_S_MAX", 0.05)
-    wire = await begun(house)
+    wire = await begun(fixture)
     assert "no line arrived" in (await told(wire))["detail"]
     assert await told(wire) is None
 
 
-async def test_a_server_that_stops_ends_the_stream_at_once(house: House) -> None:
-    await house.ask("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
-    wire = await begun(house)
+async def test_a_server_that_stops_ends_the_stream_at_once(fixture: HttpFixture) -> None:
+    await fixture.ask("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
+    wire = await begun(fixture)
     await say(wire, b'{"ids": [1]}\n')
     assert await told(wire) is not None
-    closing = asyncio.create_task(house.server.close())
+    closing = asyncio.create_task(fixture.server.close())
     assert await told(wire) is None  # a whole end, and not a connection that was cut
     await closing
 
 
-async def test_a_client_that_breaks_off_leaves_nothing_open(house: House) -> None:
-    wire = await begun(house)
+async def test_a_client_that_breaks_off_leaves_nothing_open(fixture: HttpFixture) -> None:
+    wire = await begun(fixture)
     await say(wire, b'{"ids": [')
     wire.writer.transport.abort()
     async with asyncio.timeout(10):
-        while house.server.listener.connections or house.server.budget.used:
+        while fixture.server.listener.connections or fixture.server.budget.used:
             await asyncio.sleep(0)

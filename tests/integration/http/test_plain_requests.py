@@ -23,7 +23,7 @@ from kvstore.model.auth import AUTH_DISABLE, AUTH_ENABLE, KEY_ADD, USER_DELETE, 
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.metrics import Metrics
 from tests.integration.accounts import KEY, RECORD
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 from tests.support.http_auth import Guarded
 from tests.support.tokens import Clocks, key_set, made, oct_key
 
@@ -115,14 +115,14 @@ async def answers(said: list[list[bytes]], *, aiohttp: bool) -> list[object]:
     """What each request got, without what is different each time. Those of one list are sent at once, and answered
     before the next are sent.
     """
-    house = House()
-    await house.server.start()
+    fixture = HttpFixture()
+    await fixture.server.start()
     found: list[object] = []
     try:
-        wire = await house.wire()
+        wire = await fixture.wire()
         if aiohttp:  # a request that has not come whole
             await wire.send(said[0][0][:1])
-            connections = house.server._connections
+            connections = fixture.server._connections
             assert connections is not None
             async with asyncio.timeout(10):
                 while not connections._aiohttp.connections:
@@ -140,9 +140,9 @@ async def answers(said: list[list[bytes]], *, aiohttp: bool) -> list[object]:
                 break
         found.append(await wire.closed())
         wire.writer.close()
-        assert house.server.budget.used == 0
+        assert fixture.server.budget.used == 0
     finally:
-        await house.server.close()
+        await fixture.server.close()
     return found
 
 
@@ -213,24 +213,24 @@ class Known(Guarded):
         self.clocks.s += 1
 
 
-def enable_again(house: Known) -> None:
-    house.change(AUTH_DISABLE)
-    house.change(AUTH_ENABLE, KEY, RECORD)
+def enable_again(fixture: Known) -> None:
+    fixture.change(AUTH_DISABLE)
+    fixture.change(AUTH_ENABLE, KEY, RECORD)
 
 
 PASSING = ("time", "request_id")
 # What happens between two requests, and what those behind it get, with a token of ours and one of others: the first one
 # asks for what is no key.
 BETWEEN: dict[str, tuple[Callable[[Known], Any], list[int], list[int]]] = {
-    "nothing": (lambda house: None, [400, 200, 200], [400, 200, 200]),
-    "it expires": (lambda house: setattr(house.clocks, "s", 1_070.0), [401, 401, 401], [400, 200, 200]),
-    "a new password": (lambda house: house.change(USER_PASSWORD, "r-read", b"x"), [401, 401, 401], [400, 200, 200]),
-    "the user goes": (lambda house: house.change(USER_DELETE, "r-read"), [401, 401, 401], [401, 401, 401]),
-    "a right goes": (lambda house: house.change(USER_REVOKE, "r-read", "read"), [400, 403, 403], [400, 403, 403]),
-    "our key goes": (lambda house: house.change(KEY_ADD, bytes(32), 1), [401, 401, 401], [400, 200, 200]),
-    "their key goes": (lambda house: house.new_keys("other"), [400, 200, 200], [401, 401, 401]),
-    "another key comes": (lambda house: house.new_keys("h", "other"), [400, 200, 200], [401, 200, 200]),
-    "auth is disabled": (lambda house: house.change(AUTH_DISABLE), [400, 200, 200], [400, 200, 200]),
+    "nothing": (lambda fixture: None, [400, 200, 200], [400, 200, 200]),
+    "it expires": (lambda fixture: setattr(fixture.clocks, "s", 1_070.0), [401, 401, 401], [400, 200, 200]),
+    "a new password": (lambda fixture: fixture.change(USER_PASSWORD, "r-read", b"x"), [401, 401, 401], [400, 200, 200]),
+    "the user goes": (lambda fixture: fixture.change(USER_DELETE, "r-read"), [401, 401, 401], [401, 401, 401]),
+    "a right goes": (lambda fixture: fixture.change(USER_REVOKE, "r-read", "read"), [400, 403, 403], [400, 403, 403]),
+    "our key goes": (lambda fixture: fixture.change(KEY_ADD, bytes(32), 1), [401, 401, 401], [400, 200, 200]),
+    "their key goes": (lambda fixture: fixture.new_keys("other"), [400, 200, 200], [401, 401, 401]),
+    "another key comes": (lambda fixture: fixture.new_keys("h", "other"), [400, 200, 200], [401, 200, 200]),
+    "auth is disabled": (lambda fixture: fixture.change(AUTH_DISABLE), [400, 200, 200], [400, 200, 200]),
     "auth is enabled again": (enable_again, [401, 401, 401], [400, 200, 200]),
 }
 
@@ -240,81 +240,81 @@ async def test_a_token_that_was_good_is_judged_the_same_on_both_ways(between: st
     happens, *expected = BETWEEN[between]
     found: list[object] = []
     for way in ("plain", "aiohttp"):
-        house = Known(tmp_path / way)
-        await house.server.start()
+        fixture = Known(tmp_path / way)
+        await fixture.server.start()
         try:
-            wires = [await house.wire(), await house.wire()]
+            wires = [await fixture.wire(), await fixture.wire()]
             if way == "aiohttp":
                 for wire in wires:
                     await wire.ask("GET", "/livez", "Expect: more")
-            lines = [f"Authorization: Bearer {token}" for token in (house.token("r-read"), made(sub="r-read"))]
+            lines = [f"Authorization: Bearer {token}" for token in (fixture.token("r-read"), made(sub="r-read"))]
             for line in lines:
                 assert (await wires[0].ask("GET", "/v1/kv/a/1", line)).status == 200
-            happens(house)
+            happens(fixture)
             for line, statuses in zip(lines, expected, strict=True):
                 asked = zip((*wires, wires[0]), ("%zz", "a/1", "a/1"), strict=True)
                 replies = [await wire.ask("GET", f"/v1/kv/{key}", line) for wire, key in asked]
                 assert [each.status for each in replies] == statuses
                 found.append([(sorted(each.headers), each.status > 200 and each.json["detail"]) for each in replies])
         finally:
-            for wire in house.wires:
+            for wire in fixture.wires:
                 wire.writer.close()
-            await house.server.close()
-            house.gate.close()
-            await asyncio.to_thread(house.audit.close)
-        entries = [json.loads(line) for line in house.log.read_text().splitlines()]
+            await fixture.server.close()
+            fixture.gate.close()
+            await asyncio.to_thread(fixture.audit.close)
+        entries = [json.loads(line) for line in fixture.log.read_text().splitlines()]
         found.append([{name: told for name, told in each.items() if name not in PASSING} for each in entries])
-        found.append(house.gate.denied_total)
+        found.append(fixture.gate.denied_total)
     assert found[: len(found) // 2] == found[len(found) // 2 :]
 
 
-def plain(house: House) -> int:
-    assert house.server._connections is not None
-    return len(house.server._connections._plain)
+def plain(fixture: HttpFixture) -> int:
+    assert fixture.server._connections is not None
+    return len(fixture.server._connections._plain)
 
 
-async def test_plain_requests_stay_and_others_are_handed_over_for_good(house: House) -> None:
-    wire = await house.wire()
+async def test_plain_requests_stay_and_others_are_handed_over_for_good(fixture: HttpFixture) -> None:
+    wire = await fixture.wire()
     for _ in range(3):
         assert (await wire.ask("PUT", "/v1/kv/a", body=b"v")).status == 200
         assert (await wire.ask("GET", "/v1/kv/a")).body == b"v"
-    assert plain(house) == 1
+    assert plain(fixture) == 1
     assert (await wire.ask("GET", "/livez")).status == 200
     assert (
         await wire.ask("GET", "/v1/kv?prefix=", "Accept: application/x-ndjson")
     ).body == b'{"key":"a","value":"v"}\n'
-    assert plain(house) == 1
+    assert plain(fixture) == 1
     assert (await wire.ask("GET", "/livez", "Expect: more")).status == 200
-    assert plain(house) == 0
+    assert plain(fixture) == 0
     assert (await wire.ask("GET", "/v1/kv/a")).body == b"v"
-    assert house.server.listener.connections == 1
+    assert fixture.server.listener.connections == 1
 
 
-async def test_a_binary_cloud_event_is_taken_from_a_plain_request(house: House) -> None:
+async def test_a_binary_cloud_event_is_taken_from_a_plain_request(fixture: HttpFixture) -> None:
     attributes = ("ce-specversion: 1.0", "CE-Id: 1", "ce-source: shop", "ce-type: ordered")
-    assert (await house.ask("POST", "/v1/streams/orders", *attributes, body=b"data")).status == 201
-    assert plain(house) == 1
+    assert (await fixture.ask("POST", "/v1/streams/orders", *attributes, body=b"data")).status == 201
+    assert plain(fixture) == 1
 
 
-async def test_a_value_that_comes_in_pieces_is_taken_whole(house: House) -> None:
-    wire = await house.wire()
+async def test_a_value_that_comes_in_pieces_is_taken_whole(fixture: HttpFixture) -> None:
+    wire = await fixture.wire()
     await wire.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 6\r\n\r\nabc")
     async with asyncio.timeout(10):
-        while plain(house):
+        while plain(fixture):
             await asyncio.sleep(0)
     await wire.send(b"def")
     assert (await wire.reply()).status == 200
-    assert house.store.records[b"a"].value == b"abcdef"
+    assert fixture.store.records[b"a"].value == b"abcdef"
 
 
-async def test_who_sends_ahead_without_end_is_not_read_on(house: House) -> None:
-    house.store.gate = asyncio.Event()
-    wire = await house.wire()
+async def test_who_sends_ahead_without_end_is_not_read_on(fixture: HttpFixture) -> None:
+    fixture.store.gate = asyncio.Event()
+    wire = await fixture.wire()
     request = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\n" + b"v" * 1000
     await wire.send(request)
-    await house.store.entered.wait()
-    assert house.server._connections is not None
-    (connection,) = house.server._connections._plain
+    await fixture.store.entered.wait()
+    assert fixture.server._connections is not None
+    (connection,) = fixture.server._connections._plain
     ahead, stuck = 0, False
     while not stuck:
         assert ahead < 20_000
@@ -324,29 +324,29 @@ async def test_who_sends_ahead_without_end_is_not_read_on(house: House) -> None:
         except TimeoutError:
             stuck = True
     assert len(connection._unread) < limits.HTTP_READ_BUFFER_BYTES + (512 << 10)
-    house.store.gate.set()
+    fixture.store.gate.set()
     for _ in range(ahead + 1):  # the last one lies in the buffer on this side
         assert (await wire.reply()).status == 200
 
 
-async def test_who_does_not_read_answers_is_dropped(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_who_does_not_read_answers_is_dropped(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_WRITE_S_MAX", 0.05)
     value = b"v" * limits.VALUE_BYTES_MAX
-    assert (await house.ask("PUT", "/v1/kv/a", body=value)).status == 200
-    wire = await house.wire()
+    assert (await fixture.ask("PUT", "/v1/kv/a", body=value)).status == 200
+    wire = await fixture.wire()
     await wire.send(b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n" * 40)
     async with asyncio.timeout(10):
-        while plain(house):
+        while plain(fixture):
             await asyncio.sleep(0.01)
 
 
-async def test_a_silent_connection_is_closed(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
-    wire, other = await house.wire(), await house.wire()
+async def test_a_silent_connection_is_closed(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    wire, other = await fixture.wire(), await fixture.wire()
     assert (await wire.ask("PUT", "/v1/kv/a", body=b"v")).status == 200
-    assert house.server._connections is not None
-    house.server._connections._sweep()
+    assert fixture.server._connections is not None
+    fixture.server._connections._sweep()
     assert (await wire.ask("GET", "/v1/kv/a")).body == b"v"
     monkeypatch.setattr(limits, "HTTP_IDLE_S_MAX", -1.0)
-    house.server._connections._sweep()
+    fixture.server._connections._sweep()
     assert await wire.closed()
     assert await other.closed()

@@ -10,13 +10,13 @@ from redis.lock import Lock
 
 from kvstore.model import commands
 from kvstore.redis import lua
-from tests.integration.redis_house import House, error_text, house
+from tests.integration.redis_fixture import RedisFixture, error_text, fixture
 
-__all__ = ["house"]
+__all__ = ["fixture"]
 
 
-async def test_a_lock_of_redis_py(house: House) -> None:
-    host, port = house.server.address
+async def test_a_lock_of_redis_py(fixture: RedisFixture) -> None:
+    host, port = fixture.server.address
     async with redis.asyncio.Redis(host=host, port=port) as client, redis.asyncio.Redis(host=host, port=port) as other:
         async with client.lock("l", timeout=30) as lock:
             assert await client.ttl("l") == 30
@@ -27,7 +27,7 @@ async def test_a_lock_of_redis_py(house: House) -> None:
             assert await client.ttl("l") == 20
             assert await lock.reacquire()
             assert await client.ttl("l") == 30
-        assert house.value(b"l") is None
+        assert fixture.value(b"l") is None
         lost = client.lock("l", timeout=30)
         assert await lost.acquire()
         await other.set("l", lost.local.token)
@@ -37,25 +37,25 @@ async def test_a_lock_of_redis_py(house: House) -> None:
         for call in (partial(lost.extend, 30), lost.reacquire, lost.release):
             with pytest.raises(redis.exceptions.LockNotOwnedError):
                 await call()
-        assert house.value(b"l") == b"theirs"
+        assert fixture.value(b"l") == b"theirs"
 
 
-def blocking(house: House) -> None:
-    host, port = house.server.address
+def blocking(fixture: RedisFixture) -> None:
+    host, port = fixture.server.address
     with redis.Redis(host=host, port=port) as client, client.lock("l", timeout=30) as lock:
         assert lock.owned()
         assert lock.extend(30)
 
 
-async def test_a_lock_of_the_blocking_redis_py(house: House) -> None:
-    await asyncio.to_thread(blocking, house)
-    assert house.value(b"l") is None
+async def test_a_lock_of_the_blocking_redis_py(fixture: RedisFixture) -> None:
+    await asyncio.to_thread(blocking, fixture)
+    assert fixture.value(b"l") is None
 
 
-async def test_a_lock_that_is_lost_while_it_is_released_is_left_alone(house: House) -> None:
-    wire = await house.wire()
+async def test_a_lock_that_is_lost_while_it_is_released_is_left_alone(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     await wire.ask("SET", "l", "mine")
-    store, judged = house.store, house.store._judged
+    store, judged = fixture.store, fixture.store._judged
 
     def interfere(op: commands.Op) -> Any:
         store._judged = judged  # type: ignore[method-assign]
@@ -64,7 +64,7 @@ async def test_a_lock_that_is_lost_while_it_is_released_is_left_alone(house: Hou
 
     store._judged = interfere  # type: ignore[method-assign]
     assert await wire.ask("EVAL", Lock.LUA_RELEASE_SCRIPT, 1, "l", "mine") == 0
-    assert house.value(b"l") == b"theirs"
+    assert fixture.value(b"l") == b"theirs"
 
 
 # The scripts of node-redlock 5 and 4.2: to take locks, to make them last longer, to give them back.
@@ -83,11 +83,11 @@ REDLOCK = [
 
 
 @pytest.mark.parametrize(("acquire", "extend", "release"), REDLOCK)
-async def test_the_scripts_of_node_redlock(house: House, acquire: str, extend: str, release: str) -> None:
-    wire = await house.wire()
-    before = house.store.revision
+async def test_the_scripts_of_node_redlock(fixture: RedisFixture, acquire: str, extend: str, release: str) -> None:
+    wire = await fixture.wire()
+    before = fixture.store.revision
     assert await wire.ask("EVALSHA", acquire, 2, "a", "b", "mine", 30_000) == 2
-    assert house.store.revision == before + 1
+    assert fixture.store.revision == before + 1
     assert [await wire.ask("TTL", "a"), await wire.ask("TTL", "b")] == [30, 30]
     assert await wire.ask("EVALSHA", acquire.upper(), 2, "b", "c", "theirs", 30_000) == 0
     assert await wire.ask("EXISTS", "c") == 0
@@ -96,11 +96,11 @@ async def test_the_scripts_of_node_redlock(house: House, acquire: str, extend: s
     assert await wire.ask("EVALSHA", extend, 2, "a", "b", "theirs", 90_000) == 0
     assert await wire.ask("SET", "b", "theirs") == b"OK"
     assert await wire.ask("EVALSHA", release, 2, "a", "b", "mine") == 1
-    assert [house.value(b"a"), house.value(b"b")] == [None, b"theirs"]
+    assert [fixture.value(b"a"), fixture.value(b"b")] == [None, b"theirs"]
 
 
-async def test_the_scripts_of_older_node_redlock(house: House) -> None:
-    wire = await house.wire()
+async def test_the_scripts_of_older_node_redlock(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     acquire = "862f31bf38e9b63ce28d6e9e5143551bb34ef981"
     assert await wire.ask("EVALSHA", acquire, 1, "a", "mine", 30_000) == b"OK"
     assert await wire.ask("EVALSHA", acquire, 1, "a", "theirs", 30_000) is None
@@ -110,9 +110,9 @@ async def test_the_scripts_of_older_node_redlock(house: House) -> None:
     assert [await wire.ask("EVALSHA", release, 1, "a", whose) for whose in ("theirs", "mine")] == [0, 1]
 
 
-async def test_without_lua_other_scripts_are_refused(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_without_lua_other_scripts_are_refused(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lua, "is_installed", lambda: False)
-    wire = await house.wire()
+    wire = await fixture.wire()
     mine = "return redis.call('flushall')"
     assert "pip install lupa" in error_text(await wire.ask("EVAL", mine, 0))
     assert "pip install lupa" in error_text(await wire.ask("SCRIPT", "LOAD", mine))

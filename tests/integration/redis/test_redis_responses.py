@@ -8,28 +8,28 @@ from structlog.testing import capture_logs
 
 from kvstore.errors import DeadlineExceeded, MembersUnreachable, NoQuorum, Overloaded
 from kvstore.model.primitives import Level
-from tests.integration.redis_house import House, error_text, house
+from tests.integration.redis_fixture import RedisFixture, error_text, fixture
 from tests.support.request_limits import memory_grows_by_at_most, refuse_all
 
-__all__ = ["house"]
+__all__ = ["fixture"]
 
 
 # -- forms that clients rely on
 
 
-async def test_what_a_browser_posts_is_not_carried_out(house: House) -> None:
+async def test_what_a_browser_posts_is_not_carried_out(fixture: RedisFixture) -> None:
     for head in (b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\n", b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n"):
         for body in (b"SET k stolen\r\n", b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$6\r\nstolen\r\n"):
-            wire = await house.wire()
+            wire = await fixture.wire()
             wire.writer.write(head)
             wire.writer.write(body)
             rest = await asyncio.wait_for(wire.reader.read(), 10)
             assert rest.endswith(b"-ERR this port speaks the Redis protocol, not HTTP\r\n")
-    assert house.value(b"k") is None
+    assert fixture.value(b"k") is None
 
 
-async def test_options_said_twice(house: House) -> None:
-    wire = await house.wire()
+async def test_options_said_twice(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     assert await wire.ask("SET", "k", "v", "EX", 10, "EX", 20) == b"OK"
     assert await wire.ask("TTL", "k") == 20
     assert await wire.ask("SET", "k", "v", "KEEPTTL", "KEEPTTL") == b"OK"
@@ -38,8 +38,8 @@ async def test_options_said_twice(house: House) -> None:
         assert error_text(await wire.ask("SET", "k", "v", *more)) == "ERR syntax error"
 
 
-async def test_times_to_live_that_are_over_or_out_of_range(house: House) -> None:
-    wire = await house.wire()
+async def test_times_to_live_that_are_over_or_out_of_range(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     await wire.ask("SET", "k", "v")
     lowest = -(1 << 63) + 1
     assert error_text(await wire.ask("EXPIRE", "k", lowest)) == "ERR invalid expire time in 'expire' command"
@@ -48,8 +48,8 @@ async def test_times_to_live_that_are_over_or_out_of_range(house: House) -> None
     assert await wire.ask("EXISTS", "k") == 0
 
 
-async def test_too_many_arguments_in_a_transaction(house: House) -> None:
-    wire = await house.wire()
+async def test_too_many_arguments_in_a_transaction(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     await wire.ask("MULTI")
     assert await wire.ask("PING", "a", "b") == b"QUEUED"
     (refused,) = await wire.ask("EXEC")
@@ -58,11 +58,11 @@ async def test_too_many_arguments_in_a_transaction(house: House) -> None:
     await wire.ask("SET", "k", 1)
     assert "because of: wrong number of arguments for 'exec' command" in error_text(await wire.ask("EXEC", "x"))
     assert error_text(await wire.ask("EXEC")) == "ERR EXEC without MULTI"
-    assert house.value(b"k") is None
+    assert fixture.value(b"k") is None
 
 
-async def test_what_is_told_of_the_commands(house: House) -> None:
-    wire = await house.wire()
+async def test_what_is_told_of_the_commands(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     assert await wire.ask("COMMAND", "LIST", "FILTERBY", "PATTERN", "GETD*") == [b"getdel"]
     assert await wire.ask("COMMAND", "LIST", "FILTERBY", "MODULE", "json") == []
     reading = await wire.ask("COMMAND", "LIST", "filterby", "aclcat", "read")
@@ -75,8 +75,8 @@ async def test_what_is_told_of_the_commands(house: House) -> None:
     assert "no key" in error_text(await wire.ask("COMMAND", "GETKEYS", "PING", "a"))
 
 
-async def test_one_version_and_texts_for_people(house: House) -> None:
-    wire = await house.wire()
+async def test_one_version_and_texts_for_people(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     hello = await wire.ask("HELLO")
     version = hello[hello.index(b"version") + 1]
     assert b"redis_version:" + version + b"\r\n" in await wire.ask("INFO", "server")
@@ -93,8 +93,8 @@ async def test_one_version_and_texts_for_people(house: House) -> None:
 # -- levels
 
 
-async def test_level_one(house: House) -> None:
-    wire, other = await house.wire(), await house.wire()
+async def test_level_one(fixture: RedisFixture) -> None:
+    wire, other = await fixture.wire(), await fixture.wire()
     await wire.ask("SET", "k", "old")
     assert await wire.ask("KV.LEVEL") == [b"quorum", b"quorum"]
     assert await wire.ask("KV.LEVEL", "one") == b"OK"
@@ -104,7 +104,7 @@ async def test_level_one(house: House) -> None:
     receipt = await wire.ask("KV.RECEIPT")
     assert (await wire.ask("KV.RECEIPT", receipt))[3] == b"pending"
     assert await wire.ask("WAIT", 1, 20) == 0
-    house.store.hand_over()
+    fixture.store.hand_over()
     assert (await wire.ask("KV.RECEIPT", receipt))[3] == b"committed"
     assert await wire.ask("WAIT", 1, 0) == 1
     assert await other.ask("GET", "k") == b"new"
@@ -125,27 +125,27 @@ async def test_level_one(house: House) -> None:
     assert error_text(await wire.ask("KV.LEVEL", "two")).startswith("ERR ")
 
 
-async def test_readonly_reads_at_level_one_and_writes_as_before(house: House) -> None:
-    wire = await house.wire()
+async def test_readonly_reads_at_level_one_and_writes_as_before(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     assert await wire.ask("READONLY") == b"OK"
     assert await wire.ask("KV.LEVEL") == [b"quorum", b"one"]
     await wire.ask("SET", "k", 1)
-    house.store.calls.clear()
+    fixture.store.calls.clear()
     assert await wire.ask("GET", "k") == b"1"
-    assert house.store.calls == [("freshen", Level.ONE)]
+    assert fixture.store.calls == [("freshen", Level.ONE)]
     await wire.ask("READWRITE")
-    house.store.calls.clear()
+    fixture.store.calls.clear()
     assert await wire.ask("GET", "k") == b"1"
-    assert house.store.calls == [("freshen", Level.QUORUM)]
+    assert fixture.store.calls == [("freshen", Level.QUORUM)]
 
 
-async def test_level_all_asks_every_voter(house: House) -> None:
-    wire = await house.wire()
+async def test_level_all_asks_every_voter(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     await wire.ask("KV.LEVEL", "all")
     await wire.ask("SET", "k", 1)
-    assert house.store.calls[-1][:3] == ("put", b"k", Level.ALL)
+    assert fixture.store.calls[-1][:3] == ("put", b"k", Level.ALL)
     assert await wire.ask("MGET", "k", "l") == [b"1", None]
-    assert [call[:3] for call in house.store.calls[-2:]] == [("get", b"k", Level.ALL), ("get", b"l", Level.ALL)]
+    assert [call[:3] for call in fixture.store.calls[-2:]] == [("get", b"k", Level.ALL), ("get", b"l", Level.ALL)]
     assert await wire.ask("INCR", "k") == 2
     assert "level one or quorum" in error_text(await wire.ask("KEYS", "*"))
 
@@ -166,10 +166,10 @@ async def test_level_all_asks_every_voter(house: House) -> None:
     ],
 )
 async def test_what_the_store_says_has_a_stable_first_word(
-    house: House, failed: Exception, write: str | None, read: str | None
+    fixture: RedisFixture, failed: Exception, write: str | None, read: str | None
 ) -> None:
-    wire = await house.wire()
-    house.store.fail = failed
+    wire = await fixture.wire()
+    fixture.store.fail = failed
     with capture_logs():
         if write is not None:
             for words in (("SET", "k", 1), ("MSET", "k", 1), ("DEL", "k")):
@@ -177,21 +177,21 @@ async def test_what_the_store_says_has_a_stable_first_word(
         if read is not None:
             for words in (("GET", "k"), ("MGET", "k"), ("WATCH", "k")):
                 assert error_text(await wire.ask(*words)).split()[0] == read
-    house.store.fail = None
+    fixture.store.fail = None
     assert await wire.ask("SET", "k", 1) == b"OK"
 
 
 @pytest.mark.parametrize("command", ["SET", "MSET", "APPEND"])
-async def test_what_was_refused_is_let_go(house: House, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
-    monkeypatch.setattr(house.store, "submit", refuse_all)
-    wire, value = await house.wire(), bytes(500_000)
+async def test_what_was_refused_is_let_go(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+    monkeypatch.setattr(fixture.store, "submit", refuse_all)
+    wire, value = await fixture.wire(), bytes(500_000)
     with memory_grows_by_at_most(4 * len(value)):
         for _ in range(20):
             assert error_text(await wire.ask(command, "k", value)).startswith("OVERLOADED")
 
 
-async def test_commands_of_redis_that_are_not_here_say_so_by_name(house: House) -> None:
-    wire = await house.wire()
+async def test_commands_of_redis_that_are_not_here_say_so_by_name(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     assert error_text(await wire.ask("geopos", "a")) == "ERR GEOPOS is not supported: there are no geospatial indexes"
     assert error_text(await wire.ask("CONFIG", "SET", "a", "b")).startswith("ERR CONFIG SET is not supported")
     assert error_text(await wire.ask("CLIENT", "KILL", "a")) == "ERR CLIENT KILL is not supported"

@@ -6,16 +6,16 @@ import pytest
 import redis.asyncio
 
 from kvstore import limits
-from tests.integration.redis_house import House, error_text, house
+from tests.integration.redis_fixture import RedisFixture, error_text, fixture
 
-__all__ = ["house"]
+__all__ = ["fixture"]
 
 
 # -- the order of a connection
 
 
-async def test_replies_come_in_the_order_of_the_commands(house: House) -> None:
-    wire = await house.wire()
+async def test_replies_come_in_the_order_of_the_commands(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     for number in range(300):
         wire.send("SET", "k", number)
         wire.send("GET", "k")
@@ -26,18 +26,18 @@ async def test_replies_come_in_the_order_of_the_commands(house: House) -> None:
         assert [await wire.reply() for _ in expected] == expected
 
 
-async def test_sets_that_stand_together_are_applied_in_their_order(house: House) -> None:
-    wire = await house.wire()
+async def test_sets_that_stand_together_are_applied_in_their_order(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     for number in range(1_000):
         wire.send("SET", f"k{number % 7}", number)
     assert [await wire.reply() for _ in range(1_000)] == [b"OK"] * 1_000
-    assert {house.value(b"k%d" % place) for place in range(7)} == {b"%d" % number for number in range(993, 1_000)}
+    assert {fixture.value(b"k%d" % place) for place in range(7)} == {b"%d" % number for number in range(993, 1_000)}
 
 
-async def test_a_flood_of_one_client_leaves_others_their_turn(house: House) -> None:
-    flood, other = await house.wire(), await house.wire()
+async def test_a_flood_of_one_client_leaves_others_their_turn(fixture: RedisFixture) -> None:
+    flood, other = await fixture.wire(), await fixture.wire()
     number = await flood.ask("CLIENT", "ID")
-    (connection,) = [each for each in house.server._connections if each.session.id == number]
+    (connection,) = [each for each in fixture.server._connections if each.session.id == number]
     count = 10 * limits.REDIS_RUN_COMMANDS_MAX
     connection.data_received(b"*1\r\n$4\r\nPING\r\n" * count)
     assert not connection.idle
@@ -47,8 +47,8 @@ async def test_a_flood_of_one_client_leaves_others_their_turn(house: House) -> N
     assert connection.idle
 
 
-async def test_one_failed_command_does_not_stop_the_next(house: House) -> None:
-    wire = await house.wire()
+async def test_one_failed_command_does_not_stop_the_next(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     wire.send("SET", "", "x")
     wire.send("SET", "k" * (limits.KEY_BYTES_MAX + 1), "x")
     wire.send("NONSENSE", "a")
@@ -82,8 +82,8 @@ async def test_one_failed_command_does_not_stop_the_next(house: House) -> None:
         b"*1\r\n$99999999999\r\n",
     ],
 )
-async def test_bad_bytes_end_the_connection_and_nothing_else(house: House, data: bytes) -> None:
-    wire, other = await house.wire(), await house.wire()
+async def test_bad_bytes_end_the_connection_and_nothing_else(fixture: RedisFixture, data: bytes) -> None:
+    wire, other = await fixture.wire(), await fixture.wire()
     wire.writer.write(data)
     found = await wire.reply()
     if found == b"PONG":
@@ -93,8 +93,8 @@ async def test_bad_bytes_end_the_connection_and_nothing_else(house: House, data:
     assert await other.ask("PING") == b"PONG"
 
 
-async def test_a_value_that_is_too_large_is_refused_and_the_connection_goes_on(house: House) -> None:
-    wire = await house.wire()
+async def test_a_value_that_is_too_large_is_refused_and_the_connection_goes_on(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     large = b"x" * (limits.VALUE_BYTES_MAX + 1)
     assert await wire.ask("SET", "k", large[1:]) == b"OK"
     assert await wire.ask("GET", "k") == large[1:]
@@ -109,8 +109,8 @@ async def test_a_value_that_is_too_large_is_refused_and_the_connection_goes_on(h
     assert await wire.ask("DBSIZE") == 1
 
 
-async def test_commands_may_arrive_byte_by_byte_and_as_lines(house: House) -> None:
-    wire = await house.wire()
+async def test_commands_may_arrive_byte_by_byte_and_as_lines(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     for byte in b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$5\r\n*1\r\nx\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n":
         wire.writer.write(bytes((byte,)))
         await wire.writer.drain()
@@ -122,55 +122,55 @@ async def test_commands_may_arrive_byte_by_byte_and_as_lines(house: House) -> No
     assert [await wire.reply() for _ in range(4)] == [b"OK", b"two words", b"A\n", b"PONG"]
 
 
-async def test_a_value_that_looks_like_the_protocol(house: House) -> None:
-    wire = await house.wire()
+async def test_a_value_that_looks_like_the_protocol(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     strange = b"*1000000000\r\n>99999\r\n$5\r\n"
     wire.send("SET", "k", strange)
     wire.send("GET", "k")
     assert [await wire.reply(), await wire.reply()] == [b"OK", strange]
 
 
-async def test_what_is_no_array_is_a_line(house: House) -> None:
-    wire = await house.wire()
+async def test_what_is_no_array_is_a_line(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     wire.writer.write(b"*1\r\n$4\r\nPING\r\n>1000000000\r\n")
     assert await wire.reply() == b"PONG"
     assert error_text(await wire.reply()).startswith("ERR unknown command '>1000000000'")
 
 
-async def test_who_sends_much_and_reads_nothing_is_not_read_any_more(house: House) -> None:
-    wire = await house.wire()
+async def test_who_sends_much_and_reads_nothing_is_not_read_any_more(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     await wire.ask("SET", "k", b"x" * 100_000)
     command = b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n"
     count = 20_000
     wire.writer.write(command * count)
     await asyncio.sleep(0.2)
-    assert house.server._services is not None
-    assert house.store.budget.used < 4 * limits.REDIS_PIPELINE_BYTES_MAX
+    assert fixture.server._services is not None
+    assert fixture.store.budget.used < 4 * limits.REDIS_PIPELINE_BYTES_MAX
     for _ in range(50):
         assert len(await wire.reply()) == 100_000
 
 
 @pytest.mark.parametrize("last", [(), ("QUIT",)])
 async def test_who_does_not_read_is_cut_off(
-    house: House, monkeypatch: pytest.MonkeyPatch, last: tuple[str, ...]
+    fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch, last: tuple[str, ...]
 ) -> None:
     monkeypatch.setattr(limits, "REDIS_WRITE_S_MAX", 0.2)
-    wire, other = await house.wire(), await house.wire()
+    wire, other = await fixture.wire(), await fixture.wire()
     await wire.ask("SET", "k", b"x" * limits.VALUE_BYTES_MAX)
     wire.writer.transport.pause_reading()  # type: ignore[attr-defined]
     for _ in range(60):
         wire.send("GET", "k")
     if last:
         wire.send(*last)
-    while len(house.server.sessions()) > 1:
+    while len(fixture.server.sessions()) > 1:
         await other.ask("PING")
         await asyncio.sleep(0.01)
-    assert house.server._services is not None
-    assert house.store.budget.used == 0
+    assert fixture.server._services is not None
+    assert fixture.store.budget.used == 0
 
 
-async def test_a_client_that_hangs_up_is_answered_first(house: House) -> None:
-    wire = await house.wire()
+async def test_a_client_that_hangs_up_is_answered_first(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     wire.send("SET", "k", 1)
     wire.send("GET", "k")
     wire.writer.write_eof()
@@ -178,34 +178,34 @@ async def test_a_client_that_hangs_up_is_answered_first(house: House) -> None:
     assert await wire.closed()
 
 
-async def test_too_many_connections(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_too_many_connections(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REDIS_CONNECTIONS_MAX", 2)
-    wires = [await house.wire() for _ in range(3)]
+    wires = [await fixture.wire() for _ in range(3)]
     assert await wires[0].ask("PING") == b"PONG"
     assert await wires[1].ask("PING") == b"PONG"
     assert error_text(await wires[2].reply()).startswith("OVERLOADED ")
     assert await wires[2].closed()
 
 
-async def test_one_address_does_not_take_all_connections(house: House) -> None:
-    house.server.listener.per_address = 2
-    wires = [await house.wire() for _ in range(3)]
+async def test_one_address_does_not_take_all_connections(fixture: RedisFixture) -> None:
+    fixture.server.listener.per_address = 2
+    wires = [await fixture.wire() for _ in range(3)]
     assert await wires[0].ask("PING") == b"PONG"
     assert error_text(await wires[2].reply()).startswith("OVERLOADED 2 connections of this address")
     assert await wires[2].closed()
     wires[0].writer.close()
     wires[1].writer.close()
     async with asyncio.timeout(10):
-        while house.server.listener.connections:
+        while fixture.server.listener.connections:
             await asyncio.sleep(0.01)
-    assert await (await house.wire()).ask("PING") == b"PONG"
+    assert await (await fixture.wire()).ask("PING") == b"PONG"
 
 
 # -- the connection
 
 
-async def test_protocol_three(house: House) -> None:
-    wire = await house.wire()
+async def test_protocol_three(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     hello = await wire.ask("HELLO", 3, "SETNAME", "me")
     assert (hello[b"server"], hello[b"proto"], hello[b"role"]) == (b"kvstore", 3, b"master")
     assert await wire.ask("CLIENT", "GETNAME") == b"me"
@@ -222,8 +222,8 @@ async def test_protocol_three(house: House) -> None:
     assert await wire.reader.readexactly(5) == b"$-1\r\n"
 
 
-async def test_what_a_client_says_of_itself(house: House) -> None:
-    wire = await house.wire()
+async def test_what_a_client_says_of_itself(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     assert await wire.ask("CLIENT", "SETINFO", "LIB-NAME", "redis-py") == b"OK"
     assert await wire.ask("CLIENT", "SETNAME", "a b") is not None
     assert await wire.ask("CLIENT", "NO-EVICT", "on") == b"OK"
@@ -236,8 +236,8 @@ async def test_what_a_client_says_of_itself(house: House) -> None:
     assert await wire.closed()
 
 
-async def test_info_and_metrics_tell_what_is_true(house: House) -> None:
-    wire = await house.wire()
+async def test_info_and_metrics_tell_what_is_true(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     await wire.ask("SET", "k", 1)
     await wire.ask("GET", "k")
     await wire.ask("NONSENSE")
@@ -246,7 +246,7 @@ async def test_info_and_metrics_tell_what_is_true(house: House) -> None:
     assert "kv_leader:n1\r\n" in text
     assert "connected_clients:1\r\n" in text
     assert (await wire.ask("INFO", "keyspace")).decode() == "# Keyspace\r\ndb0:keys=1,expires=0\r\n"
-    shown = house.metrics.exposition("")[0].decode()
+    shown = fixture.metrics.exposition("")[0].decode()
     assert 'kv_redis_commands_total{command="SET",outcome="ok"} 1.0' in shown
     assert 'kv_redis_commands_total{command="other",outcome="ERR"} 1.0' in shown
     assert 'kv_redis_wait_seconds_count{kind="write",level="quorum"} 1.0' in shown
@@ -256,22 +256,22 @@ async def test_info_and_metrics_tell_what_is_true(house: House) -> None:
 # -- the end
 
 
-async def test_monitoring_commands_report_true_values(house: House) -> None:
-    host, port = house.server.address
+async def test_monitoring_commands_report_true_values(fixture: RedisFixture) -> None:
+    host, port = fixture.server.address
     async with redis.asyncio.Redis(host=host, port=port, db=2, client_name="web") as client:
         await client.set("k", "v" * 1_000)
         with pytest.raises(redis.ResponseError):
             await client.incr("k")
         info, own = await client.info(), await client.client_info()
-        assert await client.config_get("maxmemory") == {"maxmemory": str(house.store.data_bytes_max)}
-    assert (info["used_memory"], info["maxmemory"]) == (house.store.machine.data_bytes, house.store.data_bytes_max)
+        assert await client.config_get("maxmemory") == {"maxmemory": str(fixture.store.data_bytes_max)}
+    assert (info["used_memory"], info["maxmemory"]) == (fixture.store.machine.data_bytes, fixture.store.data_bytes_max)
     assert (info["errorstat_ERR"], info["db2"]["keys"], info["loading"]) == ({"count": 1}, 1, 0)
     assert [own[name] for name in ("name", "db", "laddr", "flags", "omem")] == ["web", 2, f"{host}:{port}", "N", 0]
     assert own["tot-mem"] == own["qbuf"] > 0
 
 
-async def test_an_ordinary_client_library(house: House) -> None:
-    host, port = house.server.address
+async def test_an_ordinary_client_library(fixture: RedisFixture) -> None:
+    host, port = fixture.server.address
     for protocol in (2, 3):
         async with redis.asyncio.Redis(host=host, port=port, protocol=protocol) as client:
             assert await client.set("k", "v", ex=100, nx=True) is True

@@ -8,34 +8,34 @@ import pytest
 from kvstore import limits
 from kvstore.errors import DeadlineExceeded
 from kvstore.model import commands
-from tests.integration.redis_house import House, error_text, house
+from tests.integration.redis_fixture import RedisFixture, error_text, fixture
 
-__all__ = ["house"]
+__all__ = ["fixture"]
 
 
 # -- strings
 
 
-async def test_a_value_is_set_read_and_overwritten(house: House) -> None:
-    wire = await house.wire()
+async def test_a_value_is_set_read_and_overwritten(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     assert await wire.ask("SET", "k", b"\x00\xff\r\n") == b"OK"
     assert await wire.ask("GET", "k") == b"\x00\xff\r\n"
     assert await wire.ask("get", "absent") is None
     assert await wire.ask("Set", "k", "") == b"OK"
     assert await wire.ask("gEt", "k") == b""
     assert await wire.ask("STRLEN", "k") == 0
-    assert house.value(b"k") == b""
+    assert fixture.value(b"k") == b""
 
 
-async def test_conditions_of_set(house: House) -> None:
-    wire = await house.wire()
+async def test_conditions_of_set(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     assert await wire.ask("SET", "k", 1, "XX") is None
     assert await wire.ask("SET", "k", 1, "NX") == b"OK"
     assert await wire.ask("SET", "k", 2, "NX") is None
     assert await wire.ask("SET", "k", 3, "xx", "get") == b"1"
     assert await wire.ask("SET", "k", 4, "NX", "GET") == b"3"
     assert await wire.ask("SET", "new", 5, "GET") is None
-    assert (house.value(b"k"), house.value(b"new")) == (b"3", b"5")
+    assert (fixture.value(b"k"), fixture.value(b"new")) == (b"3", b"5")
     assert error_text(await wire.ask("SET", "k", 1, "NX", "XX")) == "ERR syntax error"
     assert error_text(await wire.ask("SET", "k", 1, "EX")) == "ERR syntax error"
     assert error_text(await wire.ask("SET", "k", 1, "EX", 1, "KEEPTTL")) == "ERR syntax error"
@@ -44,22 +44,22 @@ async def test_conditions_of_set(house: House) -> None:
     assert "IFEQ of SET is not supported" in error_text(await wire.ask("SET", "k", 1, "IFEQ", 1))
 
 
-async def test_the_older_ways_to_set(house: House) -> None:
-    wire = await house.wire()
+async def test_the_older_ways_to_set(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     assert [await wire.ask("SETNX", "k", 1), await wire.ask("SETNX", "k", 2)] == [1, 0]
     assert await wire.ask("GETSET", "k", 3) == b"1"
     assert await wire.ask("GETDEL", "k") == b"3"
     assert await wire.ask("GETDEL", "k") is None
     assert await wire.ask("APPEND", "k", "ab") == 2
     assert await wire.ask("APPEND", "k", "cd") == 4
-    assert house.value(b"k") == b"abcd"
+    assert fixture.value(b"k") == b"abcd"
 
 
-async def test_many_keys_at_one_revision(house: House) -> None:
-    wire = await house.wire()
-    before = house.store.revision
+async def test_many_keys_at_one_revision(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
+    before = fixture.store.revision
     assert await wire.ask("MSET", "a", 1, "b", 2, "a", 3) == b"OK"
-    assert house.store.revision == before + 1
+    assert fixture.store.revision == before + 1
     assert await wire.ask("MGET", "a", "b", "c") == [b"3", b"2", None]
     assert await wire.ask("MSETNX", "b", 9, "c", 9) == 0
     assert await wire.ask("MSETNX", "c", 4, "d", 5) == 1
@@ -71,8 +71,8 @@ async def test_many_keys_at_one_revision(house: House) -> None:
     assert "wrong number of arguments" in error_text(await wire.ask("MSET", "a", 1, "b"))
 
 
-async def test_numbers_are_those_of_redis(house: House) -> None:
-    wire = await house.wire()
+async def test_numbers_are_those_of_redis(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     assert [await wire.ask("INCR", "n"), await wire.ask("INCRBY", "n", 41)] == [1, 42]
     assert [await wire.ask("DECR", "n"), await wire.ask("DECRBY", "n", -9)] == [41, 50]
     top = (1 << 63) - 1
@@ -85,25 +85,25 @@ async def test_numbers_are_those_of_redis(house: House) -> None:
     assert error_text(await wire.ask("DECRBY", "n", -(1 << 63))) == "ERR decrement would overflow"
 
 
-async def test_calls_on_one_key_that_wait_together_are_written_together(house: House) -> None:
-    wires = [await house.wire() for _ in range(20)]
-    house.store.gate = asyncio.Event()
+async def test_calls_on_one_key_that_wait_together_are_written_together(fixture: RedisFixture) -> None:
+    wires = [await fixture.wire() for _ in range(20)]
+    fixture.store.gate = asyncio.Event()
     first = asyncio.create_task(wires[0].ask("INCR", "n"))
-    await house.store.entered.wait()
+    await fixture.store.entered.wait()
     rest = [asyncio.create_task(wire.ask("INCR", "n")) for wire in wires[1:]]
-    other = await house.wire()
+    other = await fixture.wire()
     await other.ask("PING")  # what was sent before has arrived
-    before = house.store.revision
-    house.store.gate.set()
+    before = fixture.store.revision
+    fixture.store.gate.set()
     assert sorted(await asyncio.gather(first, *rest)) == list(range(1, 21))
-    assert house.value(b"n") == b"20"
-    assert house.store.revision <= before + 3
+    assert fixture.value(b"n") == b"20"
+    assert fixture.store.revision <= before + 3
 
 
-async def test_a_lost_comparison_is_tried_again_and_an_unknown_outcome_is_not(house: House) -> None:
-    wire = await house.wire()
+async def test_a_lost_comparison_is_tried_again_and_an_unknown_outcome_is_not(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     await wire.ask("SET", "n", 1)
-    store, judged = house.store, house.store._judged
+    store, judged = fixture.store, fixture.store._judged
 
     def interfere(op: commands.Op) -> Any:
         store._judged = judged  # type: ignore[method-assign]
@@ -126,13 +126,13 @@ async def test_a_lost_comparison_is_tried_again_and_an_unknown_outcome_is_not(ho
 # -- times to live
 
 
-async def test_time_to_live_is_a_deadline_in_milliseconds(house: House) -> None:
-    wire = await house.wire()
+async def test_time_to_live_is_a_deadline_in_milliseconds(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     assert await wire.ask("SET", "k", "v", "EX", 100) == b"OK"
     assert await wire.ask("TTL", "k") == 100
     assert await wire.ask("PTTL", "k") == 100_000
-    assert not len(house.store.machine.leases)
-    house.store.now_ms += 1_234
+    assert not len(fixture.store.machine.leases)
+    fixture.store.now_ms += 1_234
     assert await wire.ask("SET", "k", "w", "KEEPTTL") == b"OK"
     assert await wire.ask("APPEND", "k", "x") == 2
     assert await wire.ask("PTTL", "k") == 98_766
@@ -149,8 +149,8 @@ async def test_time_to_live_is_a_deadline_in_milliseconds(house: House) -> None:
     assert await wire.ask("EXPIRE", "k", 10) == 0
 
 
-async def test_options_of_expire(house: House) -> None:
-    wire = await house.wire()
+async def test_options_of_expire(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     await wire.ask("SET", "k", "v")
     assert await wire.ask("EXPIRE", "k", 10, "XX") == 0
     assert await wire.ask("EXPIRE", "k", 10, "NX") == 1
@@ -168,9 +168,9 @@ async def test_options_of_expire(house: House) -> None:
     assert error_text(await wire.ask("EXPIRE", "k", 1 << 60)) == "ERR invalid expire time in 'expire' command"
 
 
-async def test_time_to_live_is_a_lease_while_a_member_is_older(house: House) -> None:
-    house.store.has_older_member = True
-    leases, wire = house.store.machine.leases, await house.wire()
+async def test_time_to_live_is_a_lease_while_a_member_is_older(fixture: RedisFixture) -> None:
+    fixture.store.has_older_member = True
+    leases, wire = fixture.store.machine.leases, await fixture.wire()
     for number in range(5):
         await wire.ask("SET", "k", number, "PX", 20)
     assert await wire.ask("PTTL", "k") == limits.LEASE_TTL_MS_MIN
@@ -180,18 +180,18 @@ async def test_time_to_live_is_a_lease_while_a_member_is_older(house: House) -> 
             break
         await wire.ask("PING")
     assert [leases.keys(lease) for lease in leases] == [[b"k"]]
-    assert house.value(b"k") == b"4"
+    assert fixture.value(b"k") == b"4"
     await wire.ask("RPUSH", "list", "x")
     assert await wire.ask("PEXPIRE", "list", 20, "LT") == 1
     assert await wire.ask("PTTL", "list") == limits.LEASE_TTL_MS_MIN
 
 
-async def test_transaction_reads_the_deadlines_that_its_steps_have_moved(house: House) -> None:
-    wire = await house.wire()
+async def test_transaction_reads_the_deadlines_that_its_steps_have_moved(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     await wire.ask("SET", "string", "v", "PX", 5_000)
     await wire.ask("RPUSH", "list", "x")
     await wire.ask("PEXPIRE", "list", 7_000)
-    house.store.now_ms += 1_000
+    fixture.store.now_ms += 1_000
     await wire.ask("MULTI")
     for command in (
         "RENAME string s",
@@ -207,22 +207,22 @@ async def test_transaction_reads_the_deadlines_that_its_steps_have_moved(house: 
     assert await wire.ask("EXEC") == [b"OK", b"OK", 4_000, 6_000, 1, 30, 1, -1]
 
 
-async def test_a_lease_of_somebody_else_is_told_and_left_alone(house: House) -> None:
-    lease = house.store._apply(commands.grant(60_000)).revision
-    house.store._apply(commands.put(b"k", b"v", None, None, lease))
-    wire = await house.wire()
+async def test_a_lease_of_somebody_else_is_told_and_left_alone(fixture: RedisFixture) -> None:
+    lease = fixture.store._apply(commands.grant(60_000)).revision
+    fixture.store._apply(commands.put(b"k", b"v", None, None, lease))
+    wire = await fixture.wire()
     assert await wire.ask("TTL", "k") == 60
     assert await wire.ask("EXPIRE", "k", 5) == 1
     await wire.ask("SET", "k", "w")
     await wire.ask("PING")
-    assert lease in house.store.machine.leases
+    assert lease in fixture.store.machine.leases
 
 
 # -- walking over keys
 
 
-async def test_scan_sees_every_key_once_from_any_connection(house: House) -> None:
-    wires = [await house.wire(), await house.wire()]
+async def test_scan_sees_every_key_once_from_any_connection(fixture: RedisFixture) -> None:
+    wires = [await fixture.wire(), await fixture.wire()]
     names = {b"key:%d" % number for number in range(57)}
     for name in names | {b"other"}:
         await wires[0].ask("SET", name, 1)
@@ -246,13 +246,13 @@ async def test_scan_sees_every_key_once_from_any_connection(house: House) -> Non
 
 @pytest.mark.parametrize("asked", [("KEYS", "*[ab]*"), ("SCAN", 0, "MATCH", "*[ab]*", "COUNT", 2_000)])
 async def test_others_are_served_while_many_keys_are_matched(
-    house: House, monkeypatch: pytest.MonkeyPatch, asked: tuple[Any, ...]
+    fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch, asked: tuple[Any, ...]
 ) -> None:
     for number in range(2_000):
-        house.store._apply(commands.put(b"a%d" % number, b""))
+        fixture.store._apply(commands.put(b"a%d" % number, b""))
     monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 1)
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 4)
-    wire, other = await house.wire(), await house.wire()
+    wire, other = await fixture.wire(), await fixture.wire()
     matching = asyncio.create_task(wire.ask(*asked))
     await other.ask("SET", "k", 1)
     assert await other.ask("GET", "k") == b"1"
@@ -261,11 +261,11 @@ async def test_others_are_served_while_many_keys_are_matched(
     assert len(found[1] if asked[0] == "SCAN" else found) == 2_000
 
 
-async def test_matching_has_an_end(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_matching_has_an_end(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(100):
-        house.store._apply(commands.put(b"a%d" % number, b""))
+        fixture.store._apply(commands.put(b"a%d" % number, b""))
     monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 1)
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.0)
-    wire = await house.wire()
+    wire = await fixture.wire()
     assert error_text(await wire.ask("KEYS", "*[ab]*")).startswith("TIMEOUT ")
     assert error_text(await wire.ask("CONFIG", "GET", *["[a-z]" * 100] * 20)).startswith("TOOLARGE ")

@@ -4,13 +4,13 @@ from hiredis import ReplyError
 
 from kvstore import limits
 from kvstore.model import commands
-from tests.integration.redis_house import House, error_text, house
+from tests.integration.redis_fixture import RedisFixture, error_text, fixture
 
-__all__ = ["house"]
+__all__ = ["fixture"]
 
 
-async def test_changes_of_a_key_are_told(house: House) -> None:
-    wire, other = await house.wire(), await house.wire()
+async def test_changes_of_a_key_are_told(fixture: RedisFixture) -> None:
+    wire, other = await fixture.wire(), await fixture.wire()
     assert await wire.ask("SUBSCRIBE", "__keyspace@0__:k", "__keyevent@0__:del") == [
         b"subscribe",
         b"__keyspace@0__:k",
@@ -33,8 +33,8 @@ async def test_changes_of_a_key_are_told(house: House) -> None:
     assert await wire.ask("GET", "l") == b"1"
 
 
-async def test_patterns_and_pushes(house: House) -> None:
-    wire, other = await house.wire(), await house.wire()
+async def test_patterns_and_pushes(fixture: RedisFixture) -> None:
+    wire, other = await fixture.wire(), await fixture.wire()
     await wire.ask("HELLO", 3)
     assert await wire.ask("PSUBSCRIBE", "__keyspace@0__:user:*", "__key*__:*") == [
         b"psubscribe",
@@ -58,8 +58,8 @@ async def test_patterns_and_pushes(house: House) -> None:
     assert (await wire.ask("PUNSUBSCRIBE"))[0] == b"punsubscribe"
 
 
-async def test_nobody_listens_to_what_nobody_tells(house: House) -> None:
-    wire = await house.wire()
+async def test_nobody_listens_to_what_nobody_tells(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     assert "is not a keyspace channel" in error_text(
         await wire.ask("SUBSCRIBE", "__keyspace@0__:k", "__keyevent@0__:expired")
     )
@@ -69,16 +69,16 @@ async def test_nobody_listens_to_what_nobody_tells(house: House) -> None:
     assert await wire.ask("GET", "k") is None
 
 
-async def test_subscriber_that_falls_behind_the_history_gets_lagged(house: House) -> None:
-    wire, other = await house.wire(), await house.wire()
+async def test_subscriber_that_falls_behind_the_history_gets_lagged(fixture: RedisFixture) -> None:
+    wire, other = await fixture.wire(), await fixture.wire()
     await wire.ask("SUBSCRIBE", "__keyspace@0__:k")
-    (session,) = [each for each in house.server.sessions() if each.subscriptions]
-    (connection,) = [each for each in house.server._connections if each.session is session]
+    (session,) = [each for each in fixture.server.sessions() if each.subscriptions]
+    (connection,) = [each for each in fixture.server._connections if each.session is session]
     connection.pause_writing()
     for number in range(limits.WATCH_QUEUE_CHANGES_MAX + 200):
         other.send("SET", "k", number)
         await other.reply()
-    house.store._apply(commands.compact(house.store.revision))
+    fixture.store._apply(commands.compact(fixture.store.revision))
     connection.resume_writing()
     while not isinstance(found := await wire.reply(), ReplyError):
         assert found == [b"message", b"__keyspace@0__:k", b"set"]
@@ -86,12 +86,12 @@ async def test_subscriber_that_falls_behind_the_history_gets_lagged(house: House
     assert await wire.closed()
 
 
-async def test_subscriptions_end_with_their_connection(house: House) -> None:
-    wire = await house.wire()
+async def test_subscriptions_end_with_their_connection(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     await wire.ask("SUBSCRIBE", "__keyspace@0__:k")
-    assert house.store.watches is not None
-    assert len(house.store.watches) == 1
+    assert fixture.store.watches is not None
+    assert len(fixture.store.watches) == 1
     wire.writer.close()
-    other = await house.wire()
-    while len(house.store.watches):
+    other = await fixture.wire()
+    while len(fixture.store.watches):
         await other.ask("PING")

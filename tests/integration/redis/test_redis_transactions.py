@@ -8,15 +8,15 @@ from kvstore import limits
 from kvstore.errors import UpgradeIncomplete
 from kvstore.model import commands, steps
 from kvstore.model.operations import required_level
-from tests.integration.redis_house import House, error_text, house
+from tests.integration.redis_fixture import RedisFixture, error_text, fixture
 
-__all__ = ["house"]
+__all__ = ["fixture"]
 
 
-async def test_what_is_queued_is_applied_at_one_revision(house: House) -> None:
-    wire = await house.wire()
+async def test_what_is_queued_is_applied_at_one_revision(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
     await wire.ask("SET", "n", 5)
-    before = house.store.revision
+    before = fixture.store.revision
     assert await wire.ask("MULTI") == b"OK"
     for words in (
         ("SET", "a", 1),
@@ -36,19 +36,19 @@ async def test_what_is_queued_is_applied_at_one_revision(house: House) -> None:
     *found, failed, _ = await wire.ask("EXEC")
     assert found == [b"OK", 6, b"6", 2, 11, 1, 0, [b"11", None], 1, b"OK"]
     assert error_text(failed) == "ERR value is not an integer or out of range"
-    assert house.store.revision == before + 1
-    assert (house.value(b"a"), house.value(b"n"), house.value(b"text")) == (b"11", None, b"x")
+    assert fixture.store.revision == before + 1
+    assert (fixture.value(b"a"), fixture.value(b"n"), fixture.value(b"text")) == (b"11", None, b"x")
     assert await wire.ask("TTL", "text") == 10
 
 
-async def test_watched_keys(house: House) -> None:
-    wire, other = await house.wire(), await house.wire()
+async def test_watched_keys(fixture: RedisFixture) -> None:
+    wire, other = await fixture.wire(), await fixture.wire()
     assert await wire.ask("WATCH", "k", "l") == b"OK"
     await other.ask("SET", "l", 1)
     await wire.ask("MULTI")
     await wire.ask("SET", "k", 2)
     assert await wire.ask("EXEC") is None
-    assert house.value(b"k") is None
+    assert fixture.value(b"k") is None
     await wire.ask("WATCH", "k")
     await other.ask("SET", "k", 1)
     assert await wire.ask("UNWATCH") == b"OK"
@@ -62,15 +62,15 @@ async def test_watched_keys(house: House) -> None:
     assert await wire.ask("EXEC") is None
 
 
-async def test_a_watched_key_that_came_and_went_has_changed(house: House) -> None:
-    wire, other = await house.wire(), await house.wire()
+async def test_a_watched_key_that_came_and_went_has_changed(fixture: RedisFixture) -> None:
+    wire, other = await fixture.wire(), await fixture.wire()
     await wire.ask("WATCH", "k")
     await other.ask("SET", "k", 1)
     await other.ask("DEL", "k")
     await wire.ask("MULTI")
     await wire.ask("SET", "l", 1)
     assert await wire.ask("EXEC") is None
-    assert house.value(b"l") is None
+    assert fixture.value(b"l") is None
     await wire.ask("WATCH", "k")
     await other.ask("SET", "other", 1)
     await wire.ask("MULTI")
@@ -79,12 +79,12 @@ async def test_a_watched_key_that_came_and_went_has_changed(house: House) -> Non
 
 
 @pytest.mark.parametrize("upgraded", [True, False])
-async def test_a_watched_key_comes_and_goes_before_this_node_hears_of_it(house: House, upgraded: bool) -> None:
-    wire = await house.wire()
+async def test_a_watched_key_comes_and_goes_before_this_node_hears_of_it(fixture: RedisFixture, upgraded: bool) -> None:
+    wire = await fixture.wire()
     await wire.ask("WATCH", "k")
     await wire.ask("MULTI")
     await wire.ask("SET", "l", 1)
-    store, judged = house.store, house.store._judged
+    store, judged = fixture.store, fixture.store._judged
 
     def interfere(op: commands.Op) -> Any:
         store._judged = judged  # type: ignore[method-assign]
@@ -96,30 +96,30 @@ async def test_a_watched_key_comes_and_goes_before_this_node_hears_of_it(house: 
 
     store._judged = interfere  # type: ignore[method-assign]
     assert await wire.ask("EXEC") is None
-    assert house.value(b"l") is None
+    assert fixture.value(b"l") is None
 
 
-async def test_watched_keys_while_members_are_older(house: House) -> None:
-    wire = await house.wire()
-    judged = house.store._judged
+async def test_watched_keys_while_members_are_older(fixture: RedisFixture) -> None:
+    wire = await fixture.wire()
+    judged = fixture.store._judged
 
     def older(op: commands.Op) -> Any:
         if required_level(op) > 3:
             raise UpgradeIncomplete("n2 must be upgraded")
         return judged(op)
 
-    house.store._judged = older  # type: ignore[method-assign]
+    fixture.store._judged = older  # type: ignore[method-assign]
     await wire.ask("WATCH", "k")
     await wire.ask("MULTI")
     await wire.ask("SET", "k", 1)
     assert await wire.ask("EXEC") == [b"OK"]
 
 
-async def test_refusals_of_transactions(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_refusals_of_transactions(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REDIS_QUEUED_COMMANDS_MAX", 8)
     monkeypatch.setattr(steps, "RUN_STEPS_MAX", 7)
     monkeypatch.setattr(limits, "TXN_OPS_MAX", 7)
-    wire = await house.wire()
+    wire = await fixture.wire()
     assert error_text(await wire.ask("EXEC")) == "ERR EXEC without MULTI"
     assert error_text(await wire.ask("DISCARD")) == "ERR DISCARD without MULTI"
     await wire.ask("MULTI")
@@ -127,7 +127,7 @@ async def test_refusals_of_transactions(house: House, monkeypatch: pytest.Monkey
     assert error_text(await wire.ask("WATCH", "k")) == "ERR WATCH inside MULTI is not allowed"
     await wire.ask("SET", "k", 1)
     assert await wire.ask("DISCARD") == b"OK"
-    assert house.value(b"k") is None
+    assert fixture.value(b"k") is None
     for words in (("GET",), ("NONSENSE",), ("SCAN", 0), ("GEOPOS", "a"), ("WAIT", 1, 1)):
         await wire.ask("MULTI")
         await wire.ask("SET", "k", 1)
@@ -142,6 +142,6 @@ async def test_refusals_of_transactions(house: House, monkeypatch: pytest.Monkey
     for number in range(limits.REDIS_QUEUED_COMMANDS_MAX):
         await wire.ask("INCR", number)
     assert error_text(await wire.ask("EXEC")).startswith("TOOLARGE ")
-    assert house.value(b"1") is None
+    assert fixture.value(b"1") is None
     assert await wire.ask("MULTI") == b"OK"
     assert await wire.ask("EXEC") == []

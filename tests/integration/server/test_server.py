@@ -13,7 +13,7 @@ from kvstore.http import HttpServer
 from kvstore.redis import RedisServer
 from kvstore.server import Server
 from kvstore.transport.peers import PeerTransport
-from tests.integration.house import Wire
+from tests.integration.http_fixture import Wire
 from tests.support.steady import eventually
 
 

@@ -10,7 +10,7 @@ import pytest
 from kvstore import limits
 from kvstore.etcd.proto.rpc_pb2 import RangeRequest, RequestOp, TxnRequest
 from kvstore.model import commands
-from tests.integration.etcd_house import EtcdHouse
+from tests.integration.etcd_fixture import EtcdFixture
 from tests.support.programs.etcd import Stub, channel
 from tests.support.turns import TurnMeter
 
@@ -32,7 +32,7 @@ def small_budget(monkeypatch):
 
 @pytest.fixture
 async def etcd():
-    fixture = EtcdHouse()
+    fixture = EtcdFixture()
     await fixture.server.start()
     fill(fixture.store)
     async with channel("{}:{}".format(*fixture.server.address)) as connection:
@@ -63,16 +63,16 @@ async def sliced(request, *, atomic=0):
         ("application/x-ndjson", lambda body: map(json.loads, body.splitlines())),
     ],
 )
-async def test_http_range(house, accept, records_of):
-    fill(house.store)
-    reply = await sliced(lambda: house.ask("GET", "/v1/kv?prefix=k", f"Accept: {accept}"), atomic=len(KEYS))
+async def test_http_range(fixture, accept, records_of):
+    fill(fixture.store)
+    reply = await sliced(lambda: fixture.ask("GET", "/v1/kv?prefix=k", f"Accept: {accept}"), atomic=len(KEYS))
     assert [record["key"].encode() for record in records_of(reply.body)] == KEYS
 
 
-async def test_http_transaction(house):
-    fill(house.store)
+async def test_http_transaction(fixture):
+    fill(fixture.store)
     body = json.dumps({"then": [{"op": "range", "prefix": "k", "limit": len(KEYS)}]}).encode()
-    reply = await sliced(lambda: house.ask("POST", "/v1/txn", "Content-Type: application/json", body=body))
+    reply = await sliced(lambda: fixture.ask("POST", "/v1/txn", "Content-Type: application/json", body=body))
     assert [record["key"].encode() for record in reply.json["results"][0]["records"]] == KEYS
 
 

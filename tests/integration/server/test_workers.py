@@ -19,7 +19,7 @@ from kvstore.config import load
 from kvstore.server import Server
 from kvstore.telemetry.metrics import ROWS
 from kvstore.workers import pool, process
-from tests.integration.house import Wire
+from tests.integration.http_fixture import Wire
 from tests.support.steady import eventually
 
 

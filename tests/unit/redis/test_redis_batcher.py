@@ -44,7 +44,7 @@ class Node:
         pending.on_result([OpResult(APPLIED, 7, 7), *results], 1, Entry(1, 2, 2))
 
 
-def house() -> tuple[Node, Batcher]:
+def fixture() -> tuple[Node, Batcher]:
     node = Node()
     layer = SimpleNamespace(node=node, authenticator=SimpleNamespace(enabled=False), slow=SlowRequests())
     return node, Batcher(layer, asyncio.get_running_loop(), RedisMeter(Metrics()))  # type: ignore[arg-type]
@@ -55,7 +55,7 @@ def puts(*keys: bytes) -> list[Op]:
 
 
 async def test_each_is_told_what_became_of_its_own() -> None:
-    _, shared = house()
+    _, shared = fixture()
     ops = [*puts(b"a", b"refused", b"c"), commands.delete(b"absent")]
     first, refused, third, absent = await shared.written(Level.QUORUM, ops)
     assert [first, third] == [OpResult(APPLIED, 0, 1), OpResult(APPLIED, 2, 1)]
@@ -64,7 +64,7 @@ async def test_each_is_told_what_became_of_its_own() -> None:
 
 
 async def test_nobody_is_answered_before_it_has_asked() -> None:
-    _, shared = house()
+    _, shared = fixture()
     told: list[object] = []
     shared.fresh(Level.ONE, told.append)
     shared.write(Level.ONE, puts(b"a"), told.append)
@@ -74,7 +74,7 @@ async def test_nobody_is_answered_before_it_has_asked() -> None:
 
 
 async def test_a_fault_is_an_unknown_outcome_of_writes_and_none_of_reads() -> None:
-    node, shared = house()
+    node, shared = fixture()
     node.fails = RuntimeError("a fault")
     with capture_logs():
         (fate,) = await shared.written(Level.QUORUM, puts(b"a"))
@@ -86,7 +86,7 @@ async def test_a_fault_is_an_unknown_outcome_of_writes_and_none_of_reads() -> No
 
 
 async def test_a_fault_of_one_connection_does_not_keep_the_others_waiting() -> None:
-    _, shared = house()
+    _, shared = fixture()
 
     def fault(_: object) -> None:
         raise RuntimeError("a fault")

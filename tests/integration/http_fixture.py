@@ -65,7 +65,7 @@ class Wire:
             return True
 
 
-class House:
+class HttpFixture:
     def __init__(self) -> None:
         self.store = MemoryStore()
         self.metrics = Metrics()
@@ -94,5 +94,5 @@ def golden(name: str, reply: Reply) -> None:
     assert list(seen["body"]) == list(expected["body"])
 
 
-def exposition(house: House) -> str:
-    return house.metrics.exposition("")[0].decode()
+def exposition(fixture: HttpFixture) -> str:
+    return fixture.metrics.exposition("")[0].decode()

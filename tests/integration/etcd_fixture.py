@@ -11,7 +11,7 @@ from kvstore.raft.interfaces import Status
 from kvstore.telemetry.metrics import Metrics
 from kvstore.tls.listener import CertificateReloader
 from kvstore.transport.messages import Peer
-from tests.integration.house import House
+from tests.integration.http_fixture import HttpFixture
 
 
 class Alone:
@@ -34,7 +34,7 @@ class Alone:
         return self.connected.get(name)
 
 
-class EtcdHouse(House):
+class EtcdFixture(HttpFixture):
     """Answers are those of the JSON gateway."""
 
     server: EtcdServer

@@ -41,7 +41,7 @@ class Wire:
         return await asyncio.wait_for(self.reader.read(1), 10) == b""
 
 
-class House:
+class RedisFixture:
     def __init__(self) -> None:
         self.store = MemoryStore()
         self.metrics = Metrics()
@@ -59,13 +59,13 @@ class House:
 
 
 @pytest.fixture
-async def house() -> AsyncIterator[House]:
-    house = House()
-    await house.server.start()
-    yield house
-    for wire in house.wires:
+async def fixture() -> AsyncIterator[RedisFixture]:
+    fixture = RedisFixture()
+    await fixture.server.start()
+    yield fixture
+    for wire in fixture.wires:
         wire.writer.close()
-    await house.server.close()
+    await fixture.server.close()
 
 
 def error_text(found: object) -> str:
