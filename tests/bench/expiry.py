@@ -52,6 +52,7 @@ def main(keys=500_000, due=100_000):
             cluster.up()
             old = topology.node(cluster.wait_leader())
             _fill(Redis.from_url(f"redis://{old.redis}/1"), "session", keys, ex=3_600)
+            old = topology.node(cluster.wait_leader())  # it may have changed under the load
             term, began_s = _metric(old, "kv_raft_term"), time.monotonic()
             cluster.kill(old.name)
             leader = topology.node(wait_for(lambda: (name := cluster.leader()) != old.name and name))
