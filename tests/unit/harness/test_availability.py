@@ -1,4 +1,4 @@
-"""The maths of the odds against exact fractions and published values."""
+"""The availability formulas, checked against exact fractions and published values."""
 
 import math
 from fractions import Fraction
@@ -61,7 +61,7 @@ class TestSurvival:
 
     @pytest.mark.parametrize("n", range(1, 8))
     @pytest.mark.parametrize("p", CHANCES)
-    def test_documented_and_raft_count_the_subsets(self, n: int, p: float) -> None:
+    def test_formulas_match_enumeration_of_subsets(self, n: int, p: float) -> None:
         exact = Fraction(p)
         majority_fails = chance_that(lambda up: 2 * up.count(False) > n, n, exact)
         majority_lives = chance_that(lambda up: 2 * up.count(True) > n, n, exact)
@@ -72,15 +72,15 @@ class TestSurvival:
 
     @pytest.mark.parametrize("n", [10, 51, 71, 100, 101])
     @pytest.mark.parametrize("p", [p for p in CHANCES if p != 1e-300])
-    def test_large_clusters_are_as_exact(self, n: int, p: float) -> None:
+    def test_formulas_stay_exact_for_large_clusters(self, n: int, p: float) -> None:
         chances = failures(n, Fraction(p))
         assert documented_failure(n, p) == close(sum(chances[n // 2 + 1 :], Fraction(0)))
         assert raft_failure(n, p) == close(sum(chances[(n + 1) // 2 :], Fraction(0)))
         assert raft_survival(n, p) == close(sum(chances[: (n + 1) // 2], Fraction(0)))
         assert overstatement(n, p) == close(chances[n // 2] if n % 2 == 0 else Fraction(0))
 
-    def test_nothing_underflows_on_the_way(self) -> None:
-        """1e-9 to the power of 36 is no double; times the choices it is one."""
+    def test_tiny_probabilities_do_not_underflow(self) -> None:
+        """1e-9 ** 36 underflows a double, but its product with the binomial coefficient does not."""
         exact = sum(failures(71, Fraction(1e-9))[36:], Fraction(0))
         assert 1e-305 < raft_failure(71, 1e-9) == close(exact)
         assert raft_failure(ODDS_NODES_MAX, 0.5) == pytest.approx(0.5, rel=1e-12)
@@ -88,13 +88,13 @@ class TestSurvival:
     @pytest.mark.parametrize("level", LEVELS)
     @pytest.mark.parametrize("client", Client)
     @pytest.mark.parametrize("n", range(1, 7))
-    def test_levels_count_the_subsets(self, level: str, client: Client, n: int) -> None:
+    def test_level_availability_matches_enumeration_of_subsets(self, level: str, client: Client, n: int) -> None:
         for p in CHANCES:
             exact = chance_that(is_served(level, client is Client.PINNED), n, Fraction(p))
             assert level_availability(level, n, p, client) == close(exact), p
             assert level_unavailability(level, n, p, client) == close(1 - exact), p
 
-    def test_the_levels_of_the_store_are_those_of_the_odds(self) -> None:
+    def test_formulas_accept_the_stores_level_enum(self) -> None:
         assert [level_availability(level, 3, 0.5) for level in Level] == [0.875, 0.5, 0.125]
 
     @pytest.mark.parametrize("n", [1, 2, 3, 4, 101])
@@ -105,7 +105,7 @@ class TestSurvival:
                 assert (level_availability(level, n, 1, client), level_unavailability(level, n, 1, client)) == (0, 1)
         assert (documented_survival(n, 0), documented_survival(n, 1)) == (1, 0)
 
-    def test_one_node_is_every_level_and_both_formulas(self) -> None:
+    def test_all_levels_and_formulas_agree_for_one_node(self) -> None:
         for p in CHANCES:
             assert {level_availability(level, 1, p, client) for level in LEVELS for client in Client} == {1 - p}
             assert documented_survival(1, p) == raft_survival(1, p) == 1 - p
@@ -123,7 +123,7 @@ class TestSurvival:
             assert several.ravel() == within_rounding(expected)
 
     @pytest.mark.parametrize("p", [-0.1, 1.1, math.nan, math.inf, np.array([0.5, math.nan])])
-    def test_what_is_no_probability_is_refused(self, p: float) -> None:
+    def test_invalid_probability_is_rejected(self, p: float) -> None:
         for client in Client:
             with pytest.raises(ValueError, match="probability"):
                 level_availability("quorum", 3, p, client)
@@ -131,12 +131,12 @@ class TestSurvival:
             documented_survival(3, p)
 
     @pytest.mark.parametrize("n", [0, -1, ODDS_NODES_MAX + 1])
-    def test_what_is_no_cluster_is_refused(self, n: int) -> None:
+    def test_invalid_cluster_size_is_rejected(self, n: int) -> None:
         for function in (documented_survival, documented_failure, raft_survival, raft_failure, overstatement):
             with pytest.raises(ValueError, match="nodes"):
                 function(n, 0.1)
 
-    def test_what_is_no_level_is_refused(self) -> None:
+    def test_unknown_level_is_rejected(self) -> None:
         with pytest.raises(ValueError, match="'two' is not one, quorum or all"):
             level_availability("two", 3, 0.1)
 
@@ -147,21 +147,21 @@ class TestSurvival:
 class TestTime:
     def test_uptime_ratio(self) -> None:
         assert (uptime_ratio(0, 10), uptime_ratio(9, 10), uptime_ratio(10, 10)) == (0, 0.9, 1)
-        for wrong in ((-1, 10), (11, 10), (0, 0), (1, math.inf), (math.nan, 1)):
+        for invalid in ((-1, 10), (11, 10), (0, 0), (1, math.inf), (math.nan, 1)):
             with pytest.raises(ValueError, match="uptime"):
-                uptime_ratio(*wrong)
+                uptime_ratio(*invalid)
 
     def test_steady_state(self) -> None:
         assert steady_state_availability(99, 1) == 0.99
-        for wrong in ((0, 1), (1, 0), (-1, 1), (math.inf, 1), (1, math.nan)):
+        for invalid in ((0, 1), (1, 0), (-1, 1), (math.inf, 1), (1, math.nan)):
             with pytest.raises(ValueError, match="must be above 0"):
-                steady_state_availability(*wrong)
+                steady_state_availability(*invalid)
 
     @pytest.mark.parametrize("level", LEVELS)
     @pytest.mark.parametrize("client", Client)
     @pytest.mark.parametrize("n", [1, 2, 3, 4, 5])
-    def test_outages_are_the_passages_from_up_to_down(self, level: str, client: Client, n: int) -> None:
-        """In the chain over all subsets: each node that is up and whose failure ends the service, at its rate."""
+    def test_outage_rate_matches_markov_chain(self, level: str, client: Client, n: int) -> None:
+        """The reference sums, over all subsets, the failure rate of each live node whose failure ends the service."""
         mttf, mttr = Fraction(50), Fraction(3)
         served = is_served(level, client is Client.PINNED)
         per_second, down = Fraction(0), Fraction(0)
@@ -211,7 +211,7 @@ class TestPercentiles:
         for q in (0, 50, 100):
             assert documented_percentile([7.0], q) == nearest_rank_percentile([7.0], q) == 7
 
-    def test_the_sample_stays_as_it_is(self) -> None:
+    def test_sample_is_not_modified(self) -> None:
         sample = np.array([3.0, 1.0, 2.0])
         documented_percentile(sample, 50)
         assert sample.tolist() == [3, 1, 2]
@@ -259,21 +259,21 @@ class TestIntervals:
             assert high == 1
 
     @pytest.mark.parametrize("trials", [1, 10, 1_000, 1_000_000])
-    def test_no_failure_at_all_has_a_closed_form(self, trials: int) -> None:
+    def test_all_or_no_successes_match_closed_form(self, trials: int) -> None:
         low, high = clopper_pearson(trials, trials)
         assert (low, high) == (pytest.approx(0.025 ** (1 / trials), rel=1e-9), 1)
         low, high = clopper_pearson(0, trials)
         assert (low, high) == (0, pytest.approx(-math.expm1(math.log(0.025) / trials), rel=1e-8))
 
     @pytest.mark.parametrize("interval", [clopper_pearson, wilson])
-    def test_no_trials_say_nothing(self, interval: object) -> None:
+    def test_zero_trials_give_the_whole_unit_interval(self, interval: object) -> None:
         assert interval(0, 0) == Interval(0, 1)  # type: ignore[operator]
 
     @pytest.mark.parametrize("interval", [clopper_pearson, wilson])
     def test_errors(self, interval: object) -> None:
-        for wrong in ((-1, 5), (6, 5), (0, -1)):
+        for invalid in ((-1, 5), (6, 5), (0, -1)):
             with pytest.raises(ValueError, match="successes of"):
-                interval(*wrong)  # type: ignore[operator]
+                interval(*invalid)  # type: ignore[operator]
         for confidence in (0, 1, -1, math.nan):
             with pytest.raises(ValueError, match="confidence"):
                 interval(1, 5, confidence)  # type: ignore[operator]
@@ -292,12 +292,12 @@ class TestIntervals:
             assert binomial_p_value(successes, trials, p) == close(min(Fraction(1), 2 * min(most, least)), rel=1e-11)
 
     def test_the_documented_formula_is_rejected_by_few_trials(self) -> None:
-        """n = 4, p = 0.1: with 200 trials that go as Raft goes."""
+        """n = 4, p = 0.1, and 200 trials that succeed at Raft's rate."""
         successes = round(200 * raft_survival(4, 0.1))
         assert binomial_p_value(successes, 200, documented_survival(4, 0.1)) < 0.001
         assert binomial_p_value(successes, 200, raft_survival(4, 0.1)) > 0.5
 
-    def test_a_p_value_of_what_cannot_be(self) -> None:
+    def test_impossible_outcome_has_p_value_zero(self) -> None:
         assert binomial_p_value(4, 5, 1.0) == 0
         assert binomial_p_value(1, 5, 0.0) == 0
         with pytest.raises(ValueError, match="probability"):
@@ -353,7 +353,7 @@ class TestStrata:
             assert found.standard_error == 0
             assert found.interval.low < raft_survival(4, p) < found.interval.high
 
-    def test_what_no_trial_reached_counts_as_anything(self) -> None:
+    def test_unsampled_stratum_widens_the_interval(self) -> None:
         found = post_stratified([0.5, 0.3, 0.2], [100_000, 0, 0], [100_000, 100_000, 0])
         assert found.estimate == pytest.approx(0.5 / 0.8)
         assert found.unreached == 0.2

@@ -1,4 +1,4 @@
-"""Plans of runs, and the scenarios that come with the harness."""
+"""Chaos run plans and the bundled scenarios."""
 
 import shlex
 import sys
@@ -19,7 +19,7 @@ from kvjepsen.run.runner import Status, _possible, plans, run
 from kvjepsen.workloads import WORKLOADS
 
 
-def test_there_are_twenty_scenarios_and_each_makes_sense() -> None:
+def test_bundled_scenarios_are_valid_and_distinct() -> None:
     names = scenario_names()
     assert len(names) >= 20
     read = [read_scenario(name, {}) for name in names]
@@ -57,7 +57,7 @@ def test_together_the_scenarios_use_every_fault_and_every_workload() -> None:
         ({"rate_hz": 0.0}, "0 operations a second"),
     ],
 )
-def test_what_makes_no_sense_is_refused(values: dict, said: str) -> None:
+def test_invalid_plan_is_rejected(values: dict, said: str) -> None:
     with pytest.raises(BadPlan, match=said):
         Plan(**values).checked()
 
@@ -73,14 +73,14 @@ def test_a_scenario_that_cannot_be_used_says_why(tmp_path: Path, text: str, said
         read_scenario(str(path), {})
 
 
-def test_a_scenario_of_one_s_own_can_be_replaced_in_parts(tmp_path: Path) -> None:
+def test_options_override_a_scenario_file(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     path.write_text('title = "Mine"\nnodes = 3\nfaults = ["kill"]\n')
     plan = read_scenario(str(path), {"nodes": 4, "seed": 9})
     assert (plan.title, plan.nodes, plan.faults, plan.seed) == ("Mine", 4, ("kill",), 9)
 
 
-def test_an_unknown_scenario_names_those_that_there_are() -> None:
+def test_unknown_scenario_error_lists_known_ones() -> None:
     with pytest.raises(BadPlan, match="leader-dies"):
         read_scenario("no-such", {})
     with pytest.raises(BadPlan, match=r"there is no file 'no-such.toml'$"):
@@ -88,18 +88,18 @@ def test_an_unknown_scenario_names_those_that_there_are() -> None:
 
 
 @pytest.mark.parametrize("command", [("run", "--scenario"), ("suite",)])
-def test_a_slip_in_a_scenario_s_name_is_told_the_nearest_and_how_to_list_them(
+def test_scenario_typo_suggests_nearest_name_and_help(
     command: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert main.run(["chaos", *command, "leeder-dies"]) == 2
-    said = capsys.readouterr().err
-    assert "scenario 'leeder-dies'. Did you mean 'leader-dies'? 'kv chaos run --scenario help' lists them" in said
-    assert "split" not in said
+    stderr = capsys.readouterr().err
+    assert "scenario 'leeder-dies'. Did you mean 'leader-dies'? 'kv chaos run --scenario help' lists them" in stderr
+    assert "split" not in stderr
     assert not list(tmp_path.iterdir())
 
 
-def test_a_plan_knows_the_scenario_that_was_named_and_none_otherwise(tmp_path: Path) -> None:
+def test_plan_records_its_scenario_name(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     path.write_text("nodes = 3\n")
     assert read_scenario("split", {}).scenario == "split"
@@ -115,11 +115,11 @@ def test_a_plan_knows_the_scenario_that_was_named_and_none_otherwise(tmp_path: P
         (("kill", "delay"), "3 nodes, 1 workload, 2 kinds of faults"),
     ],
 )
-def test_a_plan_without_a_title_is_named_by_what_is_done(faults: tuple[str, ...], name: str) -> None:
+def test_untitled_plan_is_named_after_its_contents(faults: tuple[str, ...], name: str) -> None:
     assert Plan(nodes=3, workloads=("set",), faults=faults).name == name
 
 
-def test_every_scenario_is_listed_on_a_line_with_its_sentence(capsys: pytest.CaptureFixture[str]) -> None:
+def test_scenario_help_lists_one_title_per_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run(["chaos", "run", "--scenario", "help"]) == 0
     lines = capsys.readouterr().out.splitlines()
     at = lines[0].index("description")
@@ -145,7 +145,7 @@ def test_the_command_of_a_plan_makes_the_same_plan() -> None:
     )
 
 
-def test_the_command_of_a_plan_names_its_doors() -> None:
+def test_plan_command_includes_protocols() -> None:
     plan = Plan(workloads=("set", "register"), doors=("http", "redis"))
     with click.Context(run_chaos, info_name="run") as above:
         given = run_chaos.make_context("run", plan.command().split()[3:], parent=above).params
@@ -153,7 +153,7 @@ def test_the_command_of_a_plan_names_its_doors() -> None:
     assert "--protocol" not in Plan().command()
 
 
-def test_the_command_of_a_plan_names_the_endpoints_of_a_cluster_of_others() -> None:
+def test_plan_command_includes_external_endpoints() -> None:
     endpoints = ("http://[::1]:1", "http://b:2")
     words = shlex.split(Plan().command(endpoints))
     assert words[-2:] == ["--endpoints", "http://[::1]:1,http://b:2"]
@@ -175,7 +175,7 @@ OVER_HTTP = tuple(name for name in WORKLOADS if name not in ("jobs", "deadline",
         ({"mutant": "watch-ignored"}, ("register",), ("redis",)),
     ],
 )
-def test_where_no_workload_is_named_those_run_that_know_the_door(
+def test_default_workloads_depend_on_protocols(
     options: dict, workloads: tuple[str, ...], doors: tuple[str, ...]
 ) -> None:
     mutant = options.pop("mutant", None)
@@ -184,12 +184,12 @@ def test_where_no_workload_is_named_those_run_that_know_the_door(
     assert (plan.workloads, plan.doors) == (workloads, doors)
 
 
-def test_all_workloads_of_a_scenario_are_those_that_know_its_doors() -> None:
+def test_all_workloads_means_those_supporting_the_scenarios_protocols() -> None:
     assert _plan("redis-door", {"workloads": "all"}).workloads == ("register", "counter", "jobs", "deadline")
     assert _plan("split", {"workloads": "all"}).workloads == OVER_HTTP
 
 
-def test_some_scenarios_use_one_door_alone_and_some_several() -> None:
+def test_scenarios_cover_single_and_mixed_protocols() -> None:
     doors = {read_scenario(name, {}).doors for name in scenario_names()}
     assert doors == {("http",), ("redis",), ("http", "redis"), ("http", "etcd"), ("http", "redis", "etcd")}
 
@@ -202,13 +202,13 @@ def test_some_scenarios_use_one_door_alone_and_some_several() -> None:
     ],
 )
 @pytest.mark.parametrize("door", ["redis", "etcd"])
-def test_what_has_no_such_door_is_not_asked_through_it(given: dict, said: str, door: str, tmp_path: Path) -> None:
+def test_protocol_unsupported_by_target_is_rejected(given: dict, said: str, door: str, tmp_path: Path) -> None:
     with pytest.raises(BadPlan, match=said):
         run(Plan(workloads=("register",), doors=(door,)), tmp_path / "out", **given)
     assert not (tmp_path / "out").exists()
 
 
-def test_nothing_is_injected_into_a_cluster_of_others_and_nothing_is_passed_over_in_silence() -> None:
+def test_external_cluster_skips_every_fault_with_a_reason() -> None:
     possible, skipped = _possible(Plan(workloads=("register",), faults=tuple(FAULTS)), probe(None), 5)
     assert possible == []
     assert {name for name, _ in skipped} == set(FAULTS)
@@ -232,7 +232,7 @@ LISTED = {
 
 
 @pytest.mark.parametrize(("command", "option"), LISTED)
-def test_help_lists_what_there_is_and_fits_the_terminal(
+def test_help_lists_choices_and_fits_the_terminal(
     command: str, option: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
@@ -243,13 +243,13 @@ def test_help_lists_what_there_is_and_fits_the_terminal(
     assert main.run(["chaos", command, option, "help"]) == 0
     shown = capsys.readouterr().out.splitlines()
     assert max(map(len, shown)) <= 80
-    # The same words, of which those of a name stand below each other.
+    # The same words, with each description wrapped within its own column.
     assert " ".join(shown).split() == " ".join(piped).split()
     behind = piped[0].index(piped[0].split()[1])
     assert tuple(line[:behind].strip() for line in shown[1:] if line[0] != " ") == LISTED[command, option]
 
 
-def test_a_folder_that_holds_something_is_not_written_over(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_non_empty_output_folder_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "something").write_text("kept")
     assert main.run(["chaos", "run", "--out", str(tmp_path)]) == 2
     assert "not empty" in capsys.readouterr().err
@@ -264,6 +264,8 @@ def test_a_folder_that_holds_something_is_not_written_over(tmp_path: Path, capsy
         ("final", 63.0, "final         63 s  "),
     ],
 )
-def test_progress_says_of_how_much(phase: str, elapsed_s: float, said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_progress_shows_elapsed_and_total_time(
+    phase: str, elapsed_s: float, said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     StatusLine().show(Status(phase=phase, elapsed_s=elapsed_s, load_s=60.0))
     assert capsys.readouterr().err.startswith(f"kv: {said}0 ok")

@@ -1,4 +1,4 @@
-"""The bank's checker: totals, accounts below zero, and what the transfers make of each account in the end."""
+"""The bank checker: totals, negative balances, and final balances that match the transfers."""
 
 from typing import Any
 
@@ -34,27 +34,27 @@ def test_transfers_keep_the_total_and_make_the_balances() -> None:
 
 @pytest.mark.parametrize("level", ["quorum", "one"])
 @pytest.mark.parametrize("how", ["whole", "past", "pages"])
-def test_no_read_shows_another_total(level: str, how: str) -> None:
+def test_read_with_wrong_total_is_found(level: str, how: str) -> None:
     read = op("read", {"a": 7, "b": 10}, (4, 5), level=level)
     read.value = how
     assert kinds(OPENED, transfer(3, (2, 3)), read) == {"wrong total"}
 
 
-def test_a_read_shows_all_accounts_or_none_before_there_were_any() -> None:
+def test_read_shows_all_accounts_once_they_are_created() -> None:
     assert kinds(OPENED, op("read", {"a": 10}, (2, 3))) == {"accounts"}
     assert kinds(OPENED, op("read", {}, (2, 3))) == {"missing"}
     assert kinds(OPENED, op("read", {}, (2, 3), level="one")) == set()
     assert kinds(op("create", {"a": 10, "b": 10}, (0, 3)), op("read", {}, (1, 2))) == set()
 
 
-def test_no_account_is_below_zero() -> None:
+def test_negative_balance_is_found() -> None:
     assert kinds(OPENED, transfer(12, (2, 3)), op("read", {"a": -2, "b": 22}, (4, 5))) == {"below zero"}
 
 
 @pytest.mark.parametrize("shown", [final(10, 10), final(4, 16), final(8, 12)])
-def test_a_transfer_that_is_lost_twice_or_half_made_shows_in_the_end(shown: Operation) -> None:
+def test_lost_duplicated_or_partial_transfer_gives_wrong_balance(shown: Operation) -> None:
     assert kinds(OPENED, transfer(3, (2, 3)), shown) == {"wrong balance"}
 
 
-def test_nothing_read_is_nothing_shown() -> None:
+def test_history_without_reads_is_unknown() -> None:
     assert bank.check(history(OPENED, transfer(3, (2, 3)))).verdict is Verdict.UNKNOWN

@@ -1,4 +1,4 @@
-"""The checker of events: nothing is lost, moved or given in vain."""
+"""The events checker: no event is lost, reordered, or redelivered after its acknowledgement."""
 
 import pytest
 
@@ -35,7 +35,7 @@ def kinds(*operations: Operation) -> set[str]:
 ALL = read(("5-0", 1), ("5-1", 2))
 
 
-def test_events_are_given_until_they_are_acknowledged() -> None:
+def test_redelivery_before_acknowledgement_is_valid() -> None:
     operations = (
         FIRST,
         SECOND,
@@ -69,22 +69,26 @@ def test_events_are_given_until_they_are_acknowledged() -> None:
         ("unexpected", (FIRST, came(("5-0", 1), ("5-1", 2)))),
     ],
 )
-def test_what_is_broken_is_told(kind: str, operations: tuple[Operation, ...]) -> None:
+def test_each_violation_is_reported(kind: str, operations: tuple[Operation, ...]) -> None:
     assert kinds(*operations) == {kind}
 
 
 @pytest.mark.parametrize(
     "operations",
     [
-        (op("publish", 1, (0, None)), read()),  # nobody knows of it
+        (op("publish", 1, (0, None)), read()),  # the outcome of the publish is unknown
         (op("publish", 1, (0, None)), read(("5-0", 1))),
-        (op("publish", 1, (0, 9), shown="5-0"), op("publish", 2, (2, 3), shown="4-9")),  # at the same time
-        (FIRST, take(10)),  # others may have asked in vain before it was there
+        (op("publish", 1, (0, 9), shown="5-0"), op("publish", 2, (2, 3), shown="4-9")),  # concurrent publishes
+        (FIRST, take(10)),  # an empty take before the final phase proves nothing
         (FIRST, take(10, ("5-0", 1, 1)), op("acknowledge", ["5-0"], (12, None)), take(14, ("5-0", 1, 2))),
         (FIRST, take(10, ("5-0", 1, 1)), op("acknowledge", ["5-0"], (12, None)), take(80, client=FINAL)),
-        (FIRST, SECOND, take(10, ("5-1", 2, 1)), take(12, ("5-0", 1, 2))),  # the first answer was lost
-        (FIRST, SECOND, came(("5-0", 1), ("5-1", 2), ("5-0", 1), ("5-1", 2))),  # another agent begins again
+        (FIRST, SECOND, take(10, ("5-1", 2, 1)), take(12, ("5-0", 1, 2))),  # the first response was lost
+        (
+            FIRST,
+            SECOND,
+            came(("5-0", 1), ("5-1", 2), ("5-0", 1), ("5-1", 2)),
+        ),  # another agent starts from the beginning
     ],
 )
-def test_nothing_else_was_promised(operations: tuple[Operation, ...]) -> None:
+def test_permitted_histories_have_no_findings(operations: tuple[Operation, ...]) -> None:
     assert kinds(*operations) == set()

@@ -1,4 +1,4 @@
-"""The checker of the workload `jobs` finds each broken promise, and nothing else."""
+"""The checker of the `jobs` workload reports every violation and nothing else."""
 
 import io
 
@@ -12,7 +12,11 @@ from tests.support.programs.job_libraries import Event, Fault, unexplained_repet
 
 
 def judged(events):
-    """`+1`, `?1`, `-1`: job 1 is enqueued, perhaps, or refused. `1`: it is taken. `!`: a fault. `.`: the end."""
+    """Check a history written as tokens.
+
+    `+1`, `?1`, `-1`: enqueuing job 1 succeeds, has an unknown outcome, or fails. `1`: job 1 is taken. `!`: a fault.
+    `.`: the final take finds the queue empty.
+    """
     sink = io.BytesIO()
     recorder = Recorder(sink)
     for process, event in enumerate(events.split()):
@@ -37,17 +41,17 @@ def judged(events):
         ("-1 1 2 .", ["unexpected", "unexpected"]),
     ],
 )
-def test_what_is_found(events, kinds):
+def test_lost_repeated_and_unexpected_jobs_are_found(events, kinds):
     result = judged(events)
     assert [finding.kind for finding in result.findings] == kinds
     assert result.verdict is (Verdict.INVALID if kinds else Verdict.VALID)
 
 
-def test_nothing_is_claimed_unless_the_queue_was_drained():
+def test_verdict_is_unknown_unless_queue_was_drained():
     assert judged("+1 +2 1").verdict is Verdict.UNKNOWN
 
 
-def test_a_repetition_of_a_library_needs_a_fault_while_the_job_was_under_way():
+def test_repeated_job_needs_a_fault_while_in_flight():
     events = [Event(10, "sent", 1, 0), Event(11, "ran", 1, 0), Event(40, "ran", 1, 0)]
     assert unexplained_repetitions(events[:2], []) == []
     assert unexplained_repetitions(events, [Fault("kill", 12, 15)]) == []

@@ -1,4 +1,4 @@
-"""What the simulator says of a read at level ONE: which pending writes it may show, and which it must."""
+"""The simulator's check of reads at level ONE: which pending writes a read may show, and which it must."""
 
 import pytest
 
@@ -13,12 +13,12 @@ MINE = 1_000
 
 
 def entry(index: int, node: str, *ops: Op) -> tuple[bytes, int, int]:
-    """The first intents of a node in the log."""
+    """A log entry that holds a node's first intents."""
     return b"\0" + encode_intents(list(ops), Stamp(MINE, 0, "n3", 0), Origin(node, 1, 0, 1, MINE)), index, 1
 
 
 def write(history: History, kind: str, at_s: float, *nodes: str, receipt: str | None) -> Answered:
-    """One at level ONE that these nodes were sent; the first one acknowledged it, if there is a receipt."""
+    """Record a write at level ONE sent to `nodes`. If there is a receipt, the first node acknowledged it."""
     answered = history.begin(kind, KEY, b"mine" if kind == "put" else b"", nodes[0], "one", at_s)
     answered.sent = [(node, at_s) for node in nodes]
     if receipt is not None:
@@ -36,7 +36,7 @@ PUT = intent_put(KEY, b"mine", 10)
 WITHOUT = "without a write of its own node"
 
 
-def test_a_pending_write_that_is_not_shown_is_missed() -> None:
+def test_read_missing_own_nodes_pending_write_is_a_violation() -> None:
     history = History()
     write(history, "put", 1.0, "n1", receipt="n1.1.1")
     read(history, None, 3.0, 3.0, 0, 1)
@@ -44,7 +44,7 @@ def test_a_pending_write_that_is_not_shown_is_missed() -> None:
         history.check([entry(2, "n1", PUT)], frozenset())
 
 
-def test_the_copy_of_a_deletion_that_another_node_acknowledged_may_lie_over_it() -> None:
+def test_pending_copy_of_a_delete_may_hide_the_write() -> None:
     history = History()
     write(history, "put", 1.0, "n1", receipt="n1.1.1")
     write(history, "delete", 2.0, "n2", "n1", receipt="n2.1.1")
@@ -53,8 +53,8 @@ def test_the_copy_of_a_deletion_that_another_node_acknowledged_may_lie_over_it()
     history.check(log, frozenset())
 
 
-def test_but_not_once_the_state_that_was_read_had_the_other_copy() -> None:
-    """The copy here changes nothing any more, so what it lay over is next."""
+def test_delete_already_applied_elsewhere_cannot_hide_the_write() -> None:
+    """The local copy of the delete is now a no-op, so the pending put beneath it must be visible."""
     history = History()
     write(history, "put", 1.0, "n1", receipt="n1.1.1")
     write(history, "delete", 2.0, "n2", "n1", receipt="n2.1.1")
@@ -65,7 +65,7 @@ def test_but_not_once_the_state_that_was_read_had_the_other_copy() -> None:
 
 
 @pytest.mark.parametrize(("at_s", "holds"), [(0.5, False), (2.5, True), (3.5, False)])
-def test_a_deletion_counts_if_it_came_after_the_write_and_before_the_answer(at_s: float, holds: bool) -> None:
+def test_delete_counts_only_between_write_and_read_response(at_s: float, holds: bool) -> None:
     history = History()
     deleted_first = at_s < 1.0
     if deleted_first:
@@ -83,8 +83,8 @@ def test_a_deletion_counts_if_it_came_after_the_write_and_before_the_answer(at_s
 
 
 @pytest.mark.parametrize("copied", [True, False])
-def test_a_write_that_another_nodes_copy_has_made_already_lies_over_nothing(copied: bool) -> None:
-    """Although its own copy comes later in the log, and with a stamp above what was read."""
+def test_write_applied_through_another_nodes_copy_need_not_show(copied: bool) -> None:
+    """This holds although the local copy comes later in the log, with a stamp above that of the value read."""
     history = History()
     write(history, "put", 1.0, "n1", "n2", receipt="n1.1.1")
     read(history, Record(b"other", 1, 2, 2, 0, Stamp(20, 0, "n3", 1)), 3.0, 3.0, 2, 3)

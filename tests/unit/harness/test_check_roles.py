@@ -20,9 +20,7 @@ from kvjepsen.records import Recorder
         ("grant forbidden revoke forbidden", "unknown"),
     ],
 )
-def test_only_a_request_that_is_served_after_a_revocation_is_a_finding(
-    steps: str, verdict: str, tmp_path: Path
-) -> None:
+def test_only_a_request_served_after_revocation_is_a_violation(steps: str, verdict: str, tmp_path: Path) -> None:
     recorder = Recorder(sink := io.BytesIO())
     for process, step in enumerate(steps.split()):
         if step in ("served", "forbidden"):

@@ -1,4 +1,4 @@
-"""When nodes count as holding the same: equal digests at one index that covers everything committed."""
+"""Replicas have converged when their digests are equal at one index that covers everything committed."""
 
 from pathlib import Path
 from typing import Any
@@ -10,13 +10,13 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import NodeSpec, Topology
 from kvjepsen.run.observer import NotConverged, converge
 
-# What each node answers, one answer after the other, the last one for ever: its commit index, and digests by member.
+# Each node's responses in order, the last repeated forever: its commit index, and digests by member.
 Told = dict[str, list[tuple[int, dict[str, tuple[int, str]]]]]
 
 
 @pytest.fixture
 def told(monkeypatch: pytest.MonkeyPatch) -> Told:
-    """To be filled in by the test."""
+    """The scripted responses, which the test fills in."""
     answers: Told = {}
 
     def view(node: NodeSpec) -> dict[str, Any] | None:
@@ -43,7 +43,7 @@ async def test_equal_digests_at_one_index_are_agreement(cluster: Cluster, told: 
     assert await converge(cluster, 1) == (7, "aa")
 
 
-async def test_it_waits_for_a_node_that_lags(cluster: Cluster, told: Told) -> None:
+async def test_converge_waits_for_a_lagging_node(cluster: Cluster, told: Told) -> None:
     told["n1"] = [(7, {"n1": (7, "aa")})]
     told["n2"] = [(5, {"n2": (5, "bb")}), (6, {"n2": (6, "cc")}), (7, {"n2": (7, "aa")})]
     assert await converge(cluster, 5) == (7, "aa")
@@ -62,13 +62,13 @@ async def test_two_digests_of_one_node_for_one_index_are_a_failure(cluster: Clus
         await converge(cluster, 60)
 
 
-async def test_agreement_below_what_is_committed_is_not_enough(cluster: Cluster, told: Told) -> None:
+async def test_agreement_below_commit_index_is_not_enough(cluster: Cluster, told: Told) -> None:
     told["n1"] = [(9, {"n1": (7, "aa"), "n2": (7, "aa")})]
     with pytest.raises(NotConverged, match="at or above index 9"):
         await converge(cluster, 0.1)
 
 
-async def test_a_node_that_says_nothing_is_not_in_agreement(cluster: Cluster, told: Told) -> None:
+async def test_silent_node_prevents_convergence(cluster: Cluster, told: Told) -> None:
     told["n1"] = [(7, {"n1": (7, "aa")})]
     with pytest.raises(NotConverged, match="no common digest"):
         await converge(cluster, 0.1)

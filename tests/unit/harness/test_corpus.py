@@ -1,4 +1,4 @@
-"""Histories that others recorded, with verdicts that others gave: ours have to be the same."""
+"""Third-party histories with published verdicts, which our checker must reproduce."""
 
 from pathlib import Path
 
@@ -27,14 +27,14 @@ def test_every_file_has_a_verdict() -> None:
 
 
 @pytest.mark.parametrize("name", VERDICTS)
-def test_the_verdict(name: str) -> None:
+def test_verdict_matches_published_one(name: str) -> None:
     history, model = load(name)
     assert WORDS[check(history, model).verdict] == VERDICTS[name]
 
 
 @pytest.mark.parametrize("name", [name for name in VERDICTS if name.startswith("jepsen-etcd")])
-def test_the_verdict_does_not_hang_on_what_failed_comparisons_saw(name: str) -> None:
-    """Others take a failed cas as not having happened; these verdicts are the same both ways."""
+def test_verdict_does_not_depend_on_failed_cas_observations(name: str) -> None:
+    """Other checkers treat a failed cas as not having happened. These verdicts are the same either way."""
     history, model = load(name)
     for op in history.operations:
         op.error = None
@@ -42,8 +42,8 @@ def test_the_verdict_does_not_hang_on_what_failed_comparisons_saw(name: str) -> 
 
 
 @pytest.mark.parametrize("name", VERDICTS)
-def test_a_window_fails_by_itself(name: str) -> None:
-    """Alone, with all other writes of unknown outcome, it is not linearizable either."""
+def test_witness_alone_is_not_linearizable(name: str) -> None:
+    """The witness still fails when the outcome of every other write is made unknown."""
     history, model = load(name)
     found = check(history, model).witness
     if found is None:
@@ -62,7 +62,7 @@ def test_a_window_fails_by_itself(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["jepsen-etcd/etcd_002.log", "jepsen-etcd/etcd_006.log", "kv/c10-bad.txt"])
-def test_the_command_says_the_same(name: str) -> None:
+def test_check_command_gives_the_same_verdict(name: str) -> None:
     form = "jepsen" if name.startswith("jepsen-etcd") else "porcupine-kv"
     done = kv("chaos", "check", str(CORPUS / name), "--format", form)
     assert done.stdout == f"{VERDICTS[name]}\n"

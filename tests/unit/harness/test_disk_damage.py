@@ -1,4 +1,4 @@
-"""What the nemeses of damaged disks do to a directory: a torn tail is cut and costs nothing, a flipped bit is found."""
+"""The disk-damage nemeses: recovery truncates a torn tail without loss, and detects a flipped bit."""
 
 import random
 from pathlib import Path
@@ -50,7 +50,7 @@ def test_a_torn_group_is_cut_and_nothing_below_it_is_lost(tmp_path: Path, seed: 
 
 @pytest.mark.parametrize("keys", [NO_KEYS, vault(1)], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("seed", range(6))
-def test_a_flipped_bit_in_the_journal_is_never_passed_over(tmp_path: Path, seed: int, keys: Vault) -> None:
+def test_flipped_bit_in_journal_is_always_detected(tmp_path: Path, seed: int, keys: Vault) -> None:
     directory = killed(tmp_path, keys)
     mark = newest_segment(directory, keys).mark
     _, offset = flip_somewhere(tmp_path, random.Random(seed), keys)
@@ -59,7 +59,7 @@ def test_a_flipped_bit_in_the_journal_is_never_passed_over(tmp_path: Path, seed:
         Journal.open(OsDisk(), str(directory), vault=keys)
 
 
-def test_the_newest_segment_tells_where_the_log_stands(tmp_path: Path) -> None:
+def test_newest_segment_reports_the_log_position(tmp_path: Path) -> None:
     segment = newest_segment(killed(tmp_path))
     assert segment.last_term == 3
     assert segment.mark < segment.end < segment.size

@@ -1,4 +1,4 @@
-"""A disk that holds back what is not synced: what is seen, and what a killed process leaves behind."""
+"""A disk that buffers unsynced writes: what readers see, and what survives when the process is killed."""
 
 import os
 import random
@@ -24,14 +24,14 @@ PLAIN = {
 
 
 def another_process() -> None:
-    """Nothing is held back: what the process before had not synced is gone."""
+    """Simulate a new process: remove the buffering, which loses all unsynced data."""
     for (owner, name), plain in PLAIN.items():
         setattr(owner, name, plain)
 
 
 @pytest.fixture
 def held(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """This process holds back for the length of one test. What is in the kernel's memory is there: nobody waits."""
+    """Buffer unsynced writes for one test. Real syncs are skipped, as the page cache counts as durable here."""
     monkeypatch.setattr(os, "fdatasync", lambda fd: None)
     monkeypatch.setattr(os, "fsync", lambda fd: None)
     held_disk.install()
@@ -40,7 +40,7 @@ def held(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def left_in(directory: Path) -> dict[str, bytes]:
-    """What a process that is killed now leaves behind."""
+    """The files that would survive if the process were killed now."""
     return {path.name: path.read_bytes() for path in directory.iterdir() if not path.name.startswith(".held-")}
 
 
@@ -55,8 +55,8 @@ def seen(disk: OsDisk | SimDisk, directory: str) -> dict[str, bytes]:
 
 @pytest.mark.usefixtures("held")
 @pytest.mark.parametrize("seed", range(15))
-def test_it_shows_and_loses_what_the_simulated_disk_does(tmp_path: Path, seed: int) -> None:
-    """Random work on both; all that can be seen is the same, and so is what is left when nothing unsynced survives."""
+def test_held_disk_matches_simulated_disk(tmp_path: Path, seed: int) -> None:
+    """After each random operation both disks show the same files, and keep the same ones in a crash."""
     rng = random.Random(seed)
     disk, model = OsDisk(), SimDisk()
     real, simulated = str(tmp_path), "data"
@@ -69,7 +69,7 @@ def test_it_shows_and_loses_what_the_simulated_disk_does(tmp_path: Path, seed: i
 
 
 def work(rng: random.Random, disk: OsDisk, real: str, model: SimDisk, simulated: str) -> None:
-    """One operation on both."""
+    """Apply one random operation to both disks."""
     sides = [(disk, real), (model, simulated)]
     there = disk.list(real)
     name, other = rng.choice(NAMES), rng.choice(NAMES)
@@ -100,7 +100,7 @@ def work(rng: random.Random, disk: OsDisk, real: str, model: SimDisk, simulated:
 
 
 @pytest.mark.usefixtures("held")
-def test_a_journal_that_is_killed_holds_what_it_had_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_killed_journal_keeps_only_synced_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = Journal.open(OsDisk(), str(tmp_path / "journal"))
     journal.set_term(1, "n1")
     first = journal.entries[-1][1] + 1

@@ -1,4 +1,4 @@
-"""The verdict of a run: failed before unknown before vacuous, and a pass only if enough was done."""
+"""A run's verdict: failed outranks unknown, which outranks vacuous. A pass needs enough activity."""
 
 import io
 
@@ -38,7 +38,7 @@ def too_little(found: History, injuries: list[Injury], *, last_write: bool = Tru
     return judge.too_little(found, PHASES, injuries, faults_wanted=True, last_write=last_write)
 
 
-def test_a_run_that_did_enough_has_nothing_to_be_doubted() -> None:
+def test_run_with_enough_activity_is_not_vacuous() -> None:
     assert too_little(enough(), [injury("election")]) == []
 
 
@@ -46,7 +46,7 @@ def test_operations_count_for_the_phase_in_which_they_ended() -> None:
     assert judge.ok_by_phase(enough(), PHASES) == dict.fromkeys(("before", "faults", "after"), OK_PER_PHASE_MIN)
 
 
-def test_final_reads_are_no_operations_of_clients() -> None:
+def test_final_reads_are_not_counted_as_client_operations() -> None:
     assert judge.operations(history([1, 2], client=FINAL))["ok"] == 0
 
 
@@ -59,7 +59,7 @@ def test_final_reads_are_no_operations_of_clients() -> None:
         (lambda: too_little(enough(), [injury("election")], last_write=False), "no write succeeded"),
     ],
 )
-def test_what_makes_a_run_vacuous(doubted, said: str) -> None:
+def test_too_little_activity_makes_a_run_vacuous(doubted, said: str) -> None:
     (doubt,) = doubted()
     assert said in doubt
 
@@ -80,13 +80,13 @@ def test_the_verdict_takes_the_worst_first() -> None:
     assert judge.verdict([good], ["doubt"], "it did not come back") == "failed"
     assert judge.verdict([good, open_], ["doubt"], None) == "unknown"
     assert judge.verdict([good], ["doubt"], None) == "vacuous"
-    # A checker that had nothing to judge is no reason for doubt: staleness without reads that asked for a bound.
+    # A checker with nothing to check does not spoil the verdict: here, staleness without bounded reads.
     assert judge.verdict([good, check(Verdict.UNKNOWN)], [], None) == "passed"
     assert judge.verdict([good, keys(undecided=0)], ["doubt"], None) == "vacuous"
 
 
 def nothing_succeeded() -> History:
-    """Every node is down: writes end unknown or refused, reads are refused, and no node says anything."""
+    """A history with every node down: writes end unknown or refused, reads are refused, no node reports."""
     sink = io.BytesIO()
     recorder = Recorder(sink)
     for workload in WORKLOADS:
@@ -103,15 +103,15 @@ def nothing_succeeded() -> History:
     return lines_of(sink)
 
 
-def test_where_nothing_succeeded_no_check_says_that_its_promise_held() -> None:
+def test_no_check_passes_when_no_operation_succeeded() -> None:
     found = judge.checks(nothing_succeeded(), list(WORKLOADS.values()))
-    told = {(workload, check.name): judge.check_json(workload, check)["verdict"] for workload, check in found}
-    assert {("register", "linearizable"), ("mixed", "linearizable"), (None, "agreement")} <= set(told)
-    assert set(told.values()) == {"unknown"}
+    verdicts = {(workload, check.name): judge.check_json(workload, check)["verdict"] for workload, check in found}
+    assert {("register", "linearizable"), ("mixed", "linearizable"), (None, "agreement")} <= set(verdicts)
+    assert set(verdicts.values()) == {"unknown"}
     assert judge.verdict(found, too_little(nothing_succeeded(), []), None) == "vacuous"
 
 
-def test_one_answer_is_enough_to_be_judged() -> None:
+def test_one_successful_operation_is_enough_for_a_verdict() -> None:
     sink = io.BytesIO()
     recorder = Recorder(sink)
     recorder.ok(recorder.invoke(1, "read", key="register/0", client="c", level="quorum"), value=None)
@@ -128,14 +128,14 @@ def test_a_lost_write_is_found_and_named_with_its_key() -> None:
     )
     recorder.ok(recorder.invoke(2, "read", key="register/3", client=FINAL, level="quorum", node="n1"), value=None)
     found = judge.checks(lines_of(sink), [WORKLOADS["register"]])
-    wrong = {check.name: judge.check_json(workload, check) for workload, check in found}
+    reports = {check.name: judge.check_json(workload, check) for workload, check in found}
     for name in ("linearizable", "durability"):
-        assert wrong[name]["verdict"] == "invalid"
-        assert wrong[name]["findings"][0]["key"] == "register/3"
+        assert reports[name]["verdict"] == "invalid"
+        assert reports[name]["findings"][0]["key"] == "register/3"
     assert judge.verdict(found, [], None) == "failed"
 
 
-def test_a_finding_is_written_with_everything_that_shows_it() -> None:
+def test_finding_is_serialized_with_key_and_operations() -> None:
     result = Result(verdict=Verdict.INVALID, broken=2, findings=(Finding("lost", "gone", (4, 7)),))
     assert judge.check_json("set", Check("set", "stays", result, {7: "set/1"})) == {
         "workload": "set",

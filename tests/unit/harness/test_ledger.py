@@ -1,4 +1,4 @@
-"""What the durability ledger calls a broken promise, and what it does not."""
+"""Which observations the durability ledger reports as violations."""
 
 import pytest
 
@@ -35,7 +35,7 @@ def test_an_absent_key_is_lost(ledger: Ledger) -> None:
     assert kind(ledger, None) == "lost"
 
 
-def test_the_value_before_is_stale(ledger: Ledger) -> None:
+def test_previous_value_is_stale(ledger: Ledger) -> None:
     assert kind(ledger, record(b"old", 5)) == "stale"
 
 
@@ -44,7 +44,7 @@ def test_anything_else_is_altered(ledger: Ledger, seen: Record) -> None:
     assert kind(ledger, seen) == "altered"
 
 
-def test_a_write_of_unknown_outcome_may_show_later_but_only_above_the_acknowledged_one(ledger: Ledger) -> None:
+def test_unknown_write_may_appear_only_at_a_higher_revision(ledger: Ledger) -> None:
     ledger.attempt(KEY, b"perhaps")
     assert kind(ledger, record(b"perhaps", 8)) is None
     assert kind(ledger, record(b"new", 7)) is None
@@ -80,7 +80,7 @@ def test_a_put_repeated_after_an_unknown_outcome_may_have_been_applied_twice() -
     assert kind(ledger, record(b"value", 4)) is None
 
 
-def test_a_key_never_acknowledged_may_be_absent_or_hold_what_was_tried() -> None:
+def test_unacknowledged_key_may_be_absent_or_hold_attempted_value() -> None:
     ledger = Ledger()
     ledger.attempt(KEY, b"tried")
     assert kind(ledger, None) is None
@@ -88,17 +88,17 @@ def test_a_key_never_acknowledged_may_be_absent_or_hold_what_was_tried() -> None
     assert kind(ledger, record(b"never tried", 3)) == "altered"
 
 
-def test_a_key_that_nobody_wrote_is_invented(ledger: Ledger) -> None:
+def test_unwritten_key_is_invented(ledger: Ledger) -> None:
     assert kind(ledger, record(b"x", 9), key=b"stranger") == "invented"
     assert kind(ledger, None, key=b"stranger") is None
 
 
-def test_two_writes_with_one_revision_are_found_from_the_answers_alone(ledger: Ledger) -> None:
+def test_duplicate_revision_is_found_without_reads(ledger: Ledger) -> None:
     ledger.acknowledge(ledger.attempt(b"other", b"x"), 7, "quorum")
     assert [finding.kind for finding in ledger.findings] == ["repeated revision"]
 
 
-def test_a_revision_that_goes_back_is_found_from_the_answers_alone(ledger: Ledger) -> None:
+def test_decreasing_revision_is_found_without_reads(ledger: Ledger) -> None:
     ledger.acknowledge(ledger.attempt(KEY, b"x"), 6, "quorum")
     assert [finding.kind for finding in ledger.findings] == ["revision went back"]
 

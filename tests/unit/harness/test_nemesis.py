@@ -1,4 +1,4 @@
-"""The shapes of partitions, and what is taken for an effect of a fault."""
+"""The shapes of network partitions, and how a fault's effects are detected."""
 
 import random
 from types import SimpleNamespace
@@ -16,7 +16,7 @@ from kvjepsen.run.capabilities import Capability, Need
 
 
 class Field:
-    """As much of a field as a partition needs."""
+    """A stub with the parts of the real `Field` that partitions use."""
 
     def __init__(self, nodes: int, seed: int) -> None:
         self.names = [f"n{number}" for number in range(1, nodes + 1)]
@@ -38,7 +38,7 @@ async def cut(fault: Any, nodes: int, seed: int) -> tuple[Field, list[str], set[
 
 
 def reached(field: Field, pairs: set[tuple[str, str]], name: str) -> set[str]:
-    """Whom `name` can talk with, itself included."""
+    """The nodes that `name` can exchange messages with, itself included."""
     return {other for other in field.names if (name, other) not in pairs and (other, name) not in pairs}
 
 
@@ -52,14 +52,14 @@ class TestPartitions:
         assert all(reached(field, pairs, name) == set(few) for name in few)
         assert all(reached(field, pairs, name) == many for name in many)
 
-    async def test_a_bridge_reaches_both_halves_and_nobody_else_does(self, nodes: int, seed: int) -> None:
+    async def test_only_the_bridge_reaches_both_halves(self, nodes: int, seed: int) -> None:
         field, (bridge,), pairs = await cut(Bridge(), nodes, seed)
         assert reached(field, pairs, bridge) == set(field.names)
         sides = {frozenset(reached(field, pairs, name) - {bridge}) for name in field.names if name != bridge}
         assert len(sides) == 2
         assert not frozenset.intersection(*sides)
 
-    async def test_who_is_isolated_reaches_nobody(self, nodes: int, seed: int) -> None:
+    async def test_isolated_node_reaches_no_other(self, nodes: int, seed: int) -> None:
         field, (victim,), pairs = await cut(Isolate(), nodes, seed)
         assert reached(field, pairs, victim) == {victim}
         assert (await cut(IsolateLeader(), nodes, seed))[1] == ["n2"]
@@ -72,7 +72,7 @@ class TestPartitions:
         assert not any((target, source) in pairs for source, target in pairs)
         assert all(victim in pair for pair in pairs)
 
-    async def test_of_who_stands_still_one_way_cuts_what_it_would_hear(self, nodes: int, seed: int) -> None:
+    async def test_one_way_cuts_inbound_links_of_a_paused_node(self, nodes: int, seed: int) -> None:
         field = Field(nodes, seed)
         field.cluster.state = lambda name: "paused" if name == "n1" else "running"
         pairs, _ = OneWay().cut(field, ["n1"])
@@ -81,14 +81,14 @@ class TestPartitions:
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("nodes", [4, 5, 6, 7])
-async def test_in_a_ring_everybody_reaches_a_majority_and_each_another_one(nodes: int, seed: int) -> None:
+async def test_ring_gives_each_node_a_different_majority(nodes: int, seed: int) -> None:
     field, _, pairs = await cut(Ring(), nodes, seed)
     views = {frozenset(reached(field, pairs, name)) for name in field.names}
     assert len(views) == nodes
     assert all(nodes // 2 < len(view) < nodes for view in views)
 
 
-def test_every_fault_has_a_name_of_its_own_and_says_what_it_does() -> None:
+def test_every_fault_has_a_unique_name_and_title() -> None:
     assert all(name == fault.name and fault.title for name, fault in FAULTS.items())
     assert len({fault.title for fault in FAULTS.values()}) == len(FAULTS) >= 14
 
@@ -120,13 +120,13 @@ def test_each_sign_is_an_effect(changed: dict, said: str) -> None:
     assert _seen(signs(), signs(**changed)) == [said]
 
 
-def test_where_nothing_changed_nothing_was_seen() -> None:
+def test_unchanged_signs_report_no_effect() -> None:
     assert _seen(signs(), signs()) == []
     assert _seen(signs(), signs(leader=None)) == []
 
 
-async def test_a_busy_node_is_asked_for_its_metrics_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else a fault that is seen by them would seem to have had no effect."""
+async def test_metrics_request_to_a_busy_node_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a fault that is detected through metrics would seem to have had no effect."""
     answers = [None, None, 0.0, 7.0]
     monkeypatch.setattr("kvcluster.probe.metric", lambda node, sample: answers.pop(0))
     there = SimpleNamespace(topology=SimpleNamespace(node=lambda name: name))
@@ -134,20 +134,20 @@ async def test_a_busy_node_is_asked_for_its_metrics_again(monkeypatch: pytest.Mo
     assert [await field.metric("n1", "x"), await field.metric("n1", "x")] == [0.0, 7.0]
 
 
-def test_what_cannot_be_injected_says_why() -> None:
+def test_missing_capability_gives_its_reason() -> None:
     there = [Capability(Need.PROCESSES, True, ""), Capability(Need.LINKS, False, "a cluster of one has no links")]
     assert capabilities.missing(there, frozenset({Need.PROCESSES})) == ""
     assert capabilities.missing(there, frozenset({Need.PROCESSES, Need.LINKS})) == "a cluster of one has no links"
 
 
-def test_a_cluster_that_is_not_ours_is_left_alone() -> None:
-    """Also by `transfer`, which asks for it over HTTP: what a fault did is seen by looking at the processes."""
+def test_external_cluster_allows_no_faults() -> None:
+    """Not even `transfer`, which needs only HTTP: a fault's effect is detected by inspecting the processes."""
     there = capabilities.probe(None)
     assert [name for name, fault in FAULTS.items() if not capabilities.missing(there, fault.needs)] == []
 
 
 class Topology:
-    """As much of a cluster as a choice of victims needs."""
+    """A stub with the parts of a cluster that choosing victims uses."""
 
     def __init__(self, nodes: int) -> None:
         self.topology = self
@@ -168,13 +168,13 @@ def test_two_faults_at_once_hit_no_more_than_a_minority(nodes: int, seed: int) -
     assert len({*first, field.any()}) <= few
 
 
-def test_what_can_overlap_is_a_fault_of_nodes_and_one_of_the_network() -> None:
+def test_only_a_node_fault_and_a_network_fault_overlap() -> None:
     assert [cannot_overlap(name) for name in ("kill", "kill+delay", "pause-leader+halves")] == ["", "", ""]
     for name in ("delay+kill", "kill+pause", "delay+stall", "power+delay", "kill+delay+pause", "kill+transfer"):
         assert "two at once are one of kill" in cannot_overlap(name)
 
 
-def test_of_two_faults_each_is_known_by_what_only_it_brings_about() -> None:
+def test_overlapping_faults_are_detected_by_their_own_signs() -> None:
     after = signs(term=5, leader="n2", pids={"n1": 10, "n2": 12}, resets=8, held_bytes=150, unserved=9)
     assert _seen(signs(), after, Sign.NODES) == ["another process: n2"]
     assert _seen(signs(), after, Sign.LINKS) == ["3 connections reset", "50 bytes held up"]

@@ -1,4 +1,4 @@
-"""Who inflicts faults: each gets the time in which its effect can be seen. Without a cluster."""
+"""The nemesis driver holds each fault long enough for its effect to be observed. No cluster is started."""
 
 import asyncio
 import random
@@ -16,7 +16,7 @@ from kvjepsen.nemesis.fault import Sign, Struck
 
 
 class _Delayed:
-    """A fault that holds bytes up for as long as it is there."""
+    """A fault that delays traffic while it is active."""
 
     name, title, sign, held_s = "delay", "it takes longer", Sign.LINKS, (0.2, 0.2)
 
@@ -30,7 +30,7 @@ class _Delayed:
         self.lasted_s = time.monotonic() - began
 
 
-async def test_a_fault_that_begins_when_all_is_over_lasts_until_it_can_be_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fault_starting_after_the_end_lasts_until_observable(monkeypatch: pytest.MonkeyPatch) -> None:
     fault = _Delayed()
     monkeypatch.setattr(driver, "FAULTS", {"delay": fault})
 

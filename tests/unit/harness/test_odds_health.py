@@ -1,4 +1,4 @@
-"""When a cluster counts as whole, before and after a trial."""
+"""When a cluster counts as healthy, before and after a trial."""
 
 from typing import Any
 
@@ -9,20 +9,20 @@ from kvstore.model.results import ClusterView, MemberView
 
 
 def member(name: str, **more: Any) -> MemberView:
-    whole: dict[str, Any] = {
+    healthy: dict[str, Any] = {
         "name": name, "role": "leader" if name == "n1" else "follower", "voter": True, "reachable": True,
         "http": "", "peer": "", "match_index": 7, "applied_index": 7, "intents_pending": 0, "digest": None,
     }  # fmt: skip
-    return MemberView(**{**whole, **more})
+    return MemberView(**{**healthy, **more})
 
 
 def view(node: str, *, leader: str | None = "n1", term: int = 2, **second: Any) -> ClusterView:
-    """What `node` says of two members; `second`: what is different with n2."""
+    """The view that `node` has of two members. `second` overrides fields of n2."""
     members = [member("n1"), member("n2", **second)]
     return ClusterView("c", node, leader, term, 7, 5, members, [])
 
 
-def test_two_nodes_that_agree_are_whole() -> None:
+def test_two_agreeing_nodes_are_healthy() -> None:
     assert health([view("n1"), view("n2")]) == Health("n1")
 
 
@@ -41,5 +41,5 @@ def test_two_nodes_that_agree_are_whole() -> None:
         ([view("n1", intents_pending=1)], "n2 has not caught up"),
     ],
 )
-def test_what_is_missing_is_named(views: list[ClusterView | None], why: str) -> None:
+def test_unhealthy_cluster_gives_the_reason(views: list[ClusterView | None], why: str) -> None:
     assert health(views) == Health(None, why)

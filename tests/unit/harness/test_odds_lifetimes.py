@@ -1,4 +1,4 @@
-"""Nodes that fail and come back by themselves: schedules, outages, and what the writes say about them."""
+"""Nodes that fail and recover at random: schedules, outages, and the verdict drawn from probe writes."""
 
 import asyncio
 from collections.abc import Sequence
@@ -27,7 +27,7 @@ class TestSchedule:
         together = [Change(0.0, "n1", False), Change(0.0, "n2", False), Change(0.0, "n2", True)]
         assert outages(together, "quorum", 3, 100.0) == []
 
-    def test_it_depends_on_seed_and_node_alone(self) -> None:
+    def test_schedule_depends_only_on_seed_and_node(self) -> None:
         assert draw(LIVES) == draw(LIVES) != draw(LIVES._replace(seed=2))
         longer = draw(LIVES._replace(seconds=200.0))
         assert [change for change in longer if change.at_s < 100.0] == draw(LIVES)
@@ -39,8 +39,8 @@ class TestSchedule:
 
     @pytest.mark.parametrize("n", [3, 4])
     @pytest.mark.parametrize("level", LEVELS)
-    def test_in_the_long_run_it_is_what_the_formulas_say(self, level: str, n: int) -> None:
-        """From its first moment on: many short schedules show it as one long one does."""
+    def test_long_run_outages_match_the_formulas(self, level: str, n: int) -> None:
+        """The schedule is stationary from the start, so many short ones behave like one long one."""
         expected = availability.outages(level, n, 20.0, 10.0)
         downs = [outages(draw(Lives(n, 20.0, 10.0, 30.0, seed)), level, n, 30.0) for seed in range(4_000)]
         down_s = sum(each.until_s - each.since_s for one in downs for each in one)
@@ -60,7 +60,7 @@ def lived(quorum: Sequence[Probe]) -> Lived:
 
 
 class TestWhatItSays:
-    def test_each_write_is_counted_where_it_belongs(self) -> None:
+    def test_probes_are_classified_as_up_down_or_between(self) -> None:
         probes = [(10, True), (19.8, False), (21, False), (24.8, True), (26, False), (27, False), (28, True)]
         found = judged(lived([probe(*each) for each in probes]))
         quorum = found["levels"]["quorum"]
@@ -76,12 +76,12 @@ class TestWhatItSays:
         assert found["wrong"] == ["quorum: 1 writes were acknowledged while too few nodes were alive"]
         assert judge([], [], [], [], [found]).verdict == "refuted"
 
-    def test_so_does_a_level_that_does_not_come_back(self) -> None:
+    def test_level_that_does_not_recover_refutes(self) -> None:
         count = int(LOSS_S_MAX) + 1
         assert judged(lived([probe(40 + each, served=False) for each in range(count - 1)]))["wrong"] == []
         assert "not served for 11.0 s on end" in judged(lived([probe(40 + x, False) for x in range(count)]))["wrong"][0]
 
-    def test_a_level_for_which_there_were_never_enough_nodes_is_not_confirmed(self) -> None:
+    def test_level_that_never_had_enough_nodes_is_incomplete(self) -> None:
         found = judged(lived([probe(21, served=False)]))
         assert (found["wrong"], found["untried"], found["verdict"]) == ([], ["quorum"], "incomplete")
         told = judge([], [], [], [], [found])
@@ -92,7 +92,7 @@ class TestWhatItSays:
 
 
 class Immediate:
-    """A store that serves a level from the moment on at which enough nodes are alive; `too_many` of them more count."""
+    """A store that serves a level as soon as enough nodes are alive. It counts `too_many` dead nodes as alive."""
 
     names = ("n1", "n2", "n3")
 
@@ -138,7 +138,7 @@ def through(ground: Mortal, lives: Lives) -> Lived:
 
 
 class TestLivingThrough:
-    def test_a_store_that_needs_no_time_has_no_failover_loss(self) -> None:
+    def test_instant_failover_has_no_loss(self) -> None:
         lives = LIVES._replace(seconds=1000.0)
         found = judged(through(Immediate(), lives))
         assert found["wrong"] == []
@@ -148,11 +148,11 @@ class TestLivingThrough:
             assert (told["probes"], told["failover_loss"]) == (2000, 0)
             assert told["not_served"] == pytest.approx(told["structural"]["unavailability"], abs=0.02)
 
-    def test_one_that_counts_a_dead_node_is_found(self) -> None:
+    def test_store_counting_a_dead_node_is_found(self) -> None:
         found = judged(through(Immediate(too_many=1), LIVES._replace(seconds=1000.0)))
         assert [line.split(":")[0] for line in found["wrong"]] == ["quorum", "all"]
 
-    def test_one_that_forgets_is_found(self) -> None:
+    def test_store_losing_writes_is_found(self) -> None:
         class Forgetful(Immediate):
             async def read(self, name: str, key: str) -> bytes | None:
                 await asyncio.sleep(0)
@@ -160,7 +160,7 @@ class TestLivingThrough:
 
         assert "was acknowledged and is gone" in judged(through(Forgetful(), LIVES))["wrong"][0]
 
-    def test_what_breaks_under_way_is_told_and_ends_it(self) -> None:
+    def test_failed_restart_raises_and_ends_the_run(self) -> None:
         class Stuck(Immediate):
             async def revive(self, name: str) -> None:
                 raise LocalError(f"{name} does not start")

@@ -1,4 +1,4 @@
-"""The pure parts of `kv chaos odds`: plan, results, one write at many nodes, verdict, page."""
+"""The pure parts of `kv chaos odds`: plan, results, a write tried at several nodes, verdict and report."""
 
 import asyncio
 import json
@@ -31,7 +31,7 @@ from kvstore.errors import LocalError
 
 
 def as_it_must(trial: Trial) -> Observation:
-    """What a store that is right shows."""
+    """The observation that a correct store gives."""
     served = {level: predicted(level, trial.n, len(trial.failed)) for level in LEVELS}
     outcomes: dict[str, Outcome] = {level: "acknowledged" if each else "refused" for level, each in served.items()}
     return Observation(trial, "n1", outcomes)
@@ -43,7 +43,7 @@ def judged(observations: list[Observation], ps: list[float], **more: Any) -> Jud
 
 class TestPlan:
     @pytest.mark.parametrize("n", range(1, 6))
-    def test_every_subset_is_there_with_the_leader_where_it_can_be(self, n: int) -> None:
+    def test_exhaustive_plan_covers_every_subset_and_leader_placement(self, n: int) -> None:
         trials = exhaustive(n)
         assert len({trial.id for trial in trials}) == len(trials) == 2 * (2**n - 1)
         assert {trial.failed for trial in trials if trial.leader_failed} == {t.failed for t in trials if t.failed}
@@ -70,7 +70,7 @@ class TestPlan:
             assert total(serves) == pytest.approx(level_availability(level, n, 0.3), abs=1e-12)
         assert total([documented(n, k) for k in range(n + 1)]) == pytest.approx(documented_survival(n, 0.3), abs=1e-12)
 
-    def test_what_is_drawn_depends_on_the_seed_and_its_own_number_alone(self) -> None:
+    def test_random_trial_depends_only_on_seed_and_number(self) -> None:
         assert drawn(5, 0.3, 17, 1) == drawn(5, 0.3, 17, 1) != drawn(5, 0.3, 17, 2)
         short, long = plan([3], [0.1], 5, 1, every=False), plan([3, 4], [0.1, 0.5], 9, 1, every=True)
         assert set(short) <= set(long)
@@ -93,7 +93,7 @@ class TestResults:
         with alone(tmp_path / "new"):
             pass
 
-    def test_what_is_no_trial_is_kept_as_well(self, tmp_path: Path) -> None:
+    def test_lifetime_results_and_run_durations_are_persisted(self, tmp_path: Path) -> None:
         first = Results(tmp_path, seed=1, fault="kill", simulated=False)
         first.add(as_it_must(exhaustive(3)[0]))
         first.add_over_time({"n": 3, "wrong": []})
@@ -103,7 +103,7 @@ class TestResults:
         assert (again.over_time, again.runs_s) == ([{"n": 3, "wrong": []}], [12.3, 2.0])
         assert len(again.observations) == 1
 
-    def test_a_run_goes_on_where_the_last_one_stopped(self, tmp_path: Path) -> None:
+    def test_run_resumes_where_the_last_one_stopped(self, tmp_path: Path) -> None:
         trials = exhaustive(3)
         first = Results(tmp_path, seed=1, fault="kill", simulated=False)
         for trial in trials[:5]:
@@ -145,13 +145,13 @@ class TestResults:
 
 
 class TestWrite:
-    """One write at three nodes, each of which answers as its script says."""
+    """One write tried at up to three nodes with scripted responses."""
 
     async def write(self, script: dict[str, list[Attempt | None]], deadline_s: float = 1.0) -> tuple[str, list[str]]:
-        asked: list[str] = []
+        contacted: list[str] = []
 
         async def attempt(name: str, key: str, value: bytes, level: str, left_s: float) -> Attempt:
-            asked.append(name)
+            contacted.append(name)
             answer = script[name].pop(0) if len(script[name]) > 1 else script[name][0]
             if answer is None:
                 await asyncio.sleep(left_s)
@@ -159,17 +159,17 @@ class TestWrite:
             return answer
 
         written = await write(attempt, list(script), "quorum", "stem", deadline_s)
-        return written.outcome, asked
+        return written.outcome, contacted
 
-    async def test_the_first_acknowledgement_ends_it(self) -> None:
+    async def test_first_acknowledgement_ends_the_write(self) -> None:
         yes, no = Attempt("acknowledged"), Attempt("refused", "no_quorum")
         assert await self.write({"n1": [no], "n2": [yes], "n3": [no]}) == ("acknowledged", ["n1", "n2"])
 
-    async def test_a_silent_node_is_passed_over(self) -> None:
-        outcome, asked = await self.write({"n1": [None], "n2": [Attempt("acknowledged")]})
-        assert (outcome, asked) == ("acknowledged", ["n1", "n2"])
+    async def test_silent_node_is_skipped(self) -> None:
+        outcome, contacted = await self.write({"n1": [None], "n2": [Attempt("acknowledged")]})
+        assert (outcome, contacted) == ("acknowledged", ["n1", "n2"])
 
-    async def test_settled_refusals_are_believed_the_second_time(self) -> None:
+    async def test_definite_refusals_are_final_after_two_rounds(self) -> None:
         script: dict[str, list[Attempt | None]] = {
             "n1": [Attempt("refused", "no_quorum")],
             "n2": [Attempt("refused", NOBODY_LISTENS)],
@@ -178,15 +178,15 @@ class TestWrite:
 
     async def test_an_election_is_waited_for(self) -> None:
         no, yes = Attempt("refused", "no_leader"), Attempt("acknowledged")
-        outcome, asked = await self.write({"n1": [no, no, no, yes], "n2": [no]})
+        outcome, contacted = await self.write({"n1": [no, no, no, yes], "n2": [no]})
         assert outcome == "acknowledged"
-        assert len(asked) == 7
+        assert len(contacted) == 7
 
-    async def test_what_may_have_taken_effect_is_unknown_for_good(self) -> None:
+    async def test_unknown_outcome_survives_later_refusals(self) -> None:
         lost, no = Attempt("unknown", "silent"), Attempt("refused", "no_quorum")
         assert (await self.write({"n1": [lost, no, no], "n2": [no]}))[0] == "unknown"
 
-    async def test_where_nobody_can_be_asked_it_is_refused(self) -> None:
+    async def test_write_without_nodes_is_refused(self) -> None:
         assert await self.write({}) == ("refused", [])
 
 
@@ -217,7 +217,7 @@ class TestRunning:
         await run(wanted, results, lambda n: _Bench(set()), jobs=jobs, budget_s=30)
         assert sorted(each.trial.id for each in results.observations) == sorted(trial.id for trial in wanted)
 
-    async def test_a_trial_that_breaks_its_cluster_is_told_and_not_counted(self) -> None:
+    async def test_trial_that_breaks_its_cluster_is_reported_not_counted(self) -> None:
         wanted = exhaustive(3)
         results = Results(None, seed=1, fault="kill", simulated=False)
         broken = wanted[4].id
@@ -225,7 +225,7 @@ class TestRunning:
         assert unreached(wanted, results) == [wanted[4]]
         assert results.problems == [f"{broken}: it does not come back"]
 
-    async def test_what_the_budget_does_not_reach_is_left(self) -> None:
+    async def test_trials_beyond_the_time_budget_stay_unreached(self) -> None:
         wanted = exhaustive(4)
         results = Results(None, seed=1, fault="kill", simulated=False)
         bench = _Bench(set(), slow_s=0.02)
@@ -236,7 +236,7 @@ class TestRunning:
 
 
 class TestVerdict:
-    def test_a_store_that_is_right_is_confirmed_and_the_documented_formula_contradicted(self) -> None:
+    def test_correct_store_confirms_exact_and_refutes_documented_formula(self) -> None:
         found = judged([as_it_must(trial) for n in (3, 4) for trial in exhaustive(n)], [0.1, 0.5])
         assert found.verdict == "confirmed"
         assert {cell["verdict"] for cell in found.cells} == {"confirmed"}
@@ -260,7 +260,7 @@ class TestVerdict:
         observations[0].wrong.append("quorum: gone")
         assert judged(observations, [0.1]).verdict == "refuted"
 
-    def test_a_problem_refutes_and_what_was_not_reached_confirms_nothing(self) -> None:
+    def test_problem_refutes_and_unreached_trials_give_incomplete(self) -> None:
         observations = [as_it_must(trial) for trial in exhaustive(3)]
         assert judged(observations, [0.1], problems=["n3: it broke\nlog"]).verdict == "refuted"
         assert judged(observations[:-1], [0.1], unreached=[observations[-1].trial]).verdict == "incomplete"
@@ -273,12 +273,12 @@ class TestVerdict:
         assert quorum["p_value_documented"] < 0.001 < quorum["p_value_exact"]
         assert quorum["ci95"][0] < quorum["exact"] < quorum["ci95"][1]
 
-    def test_a_share_that_cannot_be_exact_refutes_although_no_trial_does(self) -> None:
-        """As when what is drawn is not drawn with the chance that it is said to have."""
+    def test_improbable_success_rate_refutes_without_any_mismatch(self) -> None:
+        """This happens when failures are drawn with a probability other than the stated one."""
         observations = [as_it_must(trial._replace(p=0.1)) for trial in plan([3], [0.5], 200, 1, every=False)]
         assert judged(observations, [0.1]).verdict == "refuted"
 
-    def test_strata_weigh_as_their_chances(self) -> None:
+    def test_strata_are_weighted_by_probability(self) -> None:
         observations = [as_it_must(trial) for trial in exhaustive(4)]
         estimate, interval, complete = stratified(observations, 4, 0.1, "quorum")
         assert estimate == pytest.approx(0.9477, abs=1e-12)
@@ -301,7 +301,7 @@ class TestReport:
         assert set(shown["subsets"][0]) == {"n", "failed", "leader_failed", "level", "predicted", "observed"}
         assert all(len(line) == len(rows(found.cells)[0]) for line in rows(found.cells))
 
-    def test_the_page_is_whole_and_loads_nothing(self) -> None:
+    def test_page_is_complete_and_self_contained(self) -> None:
         found = judged([as_it_must(trial) for trial in exhaustive(4)], [0.3])
         shown = document(
             found, command="kv chaos odds --out '<x>'", seed=1, fault="kill", simulated=False, trials=14, unreached=[],
@@ -325,7 +325,7 @@ class TestReport:
         assert drawing.count('class="interval"') == 4
         assert drawing.count('class="gap"') == 1
 
-    def test_what_was_not_reached_is_named(self) -> None:
+    def test_summary_names_unreached_trials(self) -> None:
         trials = exhaustive(4)
         found = judged([as_it_must(trials[0])], [0.3], unreached=trials[1:])
         lines = summary(found, 1, trials[1:], 2.0)
@@ -333,7 +333,7 @@ class TestReport:
         assert trials[1].id in lines[-2]
         assert "and 9 more" in lines[-2]
 
-    def test_failover_times_are_told_apart(self) -> None:
+    def test_failover_times_are_reported_separately(self) -> None:
         found = judged([as_it_must(trial) for trial in exhaustive(3)], [0.3])
         gaps = clusters.summary([0.5, 0.4, 0.9])
         assert gaps == {"rounds": 3, "median": 0.5, "p99": 0.9, "worst": 0.9}

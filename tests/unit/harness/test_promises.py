@@ -1,4 +1,4 @@
-"""The checkers of the other promises: what each calls broken, what it does not, and when it has nothing to say."""
+"""The checkers other than linearizability: which histories each finds invalid, valid or unknown."""
 
 from typing import Any
 
@@ -46,8 +46,8 @@ class TestDurability:
             (final(1, (6, 7), revision=5, key="stranger"), "invented"),
         ],
     )
-    def test_final_reads(self, read: Operation, kind: str | None) -> None:
-        """Written at once, the newest by revision counts, whichever was answered last."""
+    def test_final_read_is_compared_with_newest_write(self, read: Operation, kind: str | None) -> None:
+        """Of concurrent writes, the highest revision wins, regardless of the order of the responses."""
         result = durability.check(history(*self.WRITES, read))
         assert kinds(result) == ([] if kind is None else [kind])
         assert result.verdict is (VALID if kind is None else INVALID)
@@ -55,7 +55,7 @@ class TestDurability:
         if kind not in (None, "invented"):
             assert result.witness == (0, 6)
 
-    def test_what_was_refused_must_not_be_there(self) -> None:
+    def test_refused_write_must_not_be_visible(self) -> None:
         refused = op("write", 9, (4, 5), fail="no_quorum")
         result = durability.check(history(*self.WRITES[:2], refused, final(9, (6, 7), revision=6)))
         assert (kinds(result), result.refused) == (["altered"], 1)
@@ -71,7 +71,7 @@ class TestDurability:
         writes = (op("write", 1, (0, 1), revision=5), op("write", 1, (2, 3), key="y", revision=5))
         assert kinds(durability.check(history(*writes))) == ["repeated revision"]
 
-    def test_without_revisions_or_final_reads_it_says_nothing(self) -> None:
+    def test_unknown_without_revisions_or_final_reads(self) -> None:
         assert durability.check(history(*self.WRITES)).verdict is UNKNOWN
         result = durability.check(history(op("write", 1, (0, 1)), final(None, (2, 3))))
         assert (result.verdict, result.unjudged) == (UNKNOWN, 1)
@@ -97,7 +97,7 @@ class TestSessions:
     def test_a_session_outlives_its_processes(self) -> None:
         assert self.check(op("read", 1, (4, 5), revision=5, client="a", process=99)) == ["read your writes"]
 
-    def test_what_another_key_implies(self) -> None:
+    def test_revision_seen_on_another_key_binds_the_session(self) -> None:
         known = op("read", 1, (4, 5), key="y", revision=9, client="b")
         assert self.check(known, op("read", 1, (6, 7), revision=5, client="b")) == ["monotonic reads"]
 
@@ -109,7 +109,7 @@ class TestSessions:
         assert self.check(read, op("write", 3, (6, 7), key="y", revision=3, client="b")) == ["writes follow reads"]
         assert self.check(read, op("write", 3, (6, 7), key="y", revision=7, client="b")) == []
 
-    def test_reads_at_one_promise_what_they_asked_for(self) -> None:
+    def test_read_at_one_guarantees_only_its_minimum_revision(self) -> None:
         def old(asked: int | None) -> Operation:
             return op("read", 1, (4, 5), revision=5, client="a", level="one", asked_revision=asked)
 
@@ -117,13 +117,13 @@ class TestSessions:
         assert self.check(old(5)) == []
         assert self.check(old(6)) == ["minimal revision"]
 
-    def test_operations_of_a_session_that_overlap_promise_nothing(self) -> None:
+    def test_overlapping_operations_of_a_session_are_unordered(self) -> None:
         assert (
             self.check(op("read", 2, (4, 7), revision=6, client="b"), op("read", 1, (5, 6), revision=5, client="b"))
             == []
         )
 
-    def test_a_delete_of_unknown_outcome_may_be_what_is_shown(self) -> None:
+    def test_unknown_delete_may_explain_an_absent_key(self) -> None:
         assert self.check(op("delete", None, (4, None)), op("read", None, (5, 6), client="a")) == []
 
     def test_counts(self) -> None:
@@ -146,7 +146,7 @@ class TestLevels:
         late = op("write", 3, (5, 6), revision=9, level="all")
         assert levels.check(history(self.ALL[0], early, late)).verdict is VALID
 
-    def test_a_write_of_this_node_that_is_not_in_effect_yet_may_cover_it(self) -> None:
+    def test_pending_local_write_may_hide_a_write_at_all(self) -> None:
         assert levels.check(history(*self.ALL, op("read", 9, (4, 5), level="one"))).verdict is VALID
 
     def test_written_at_one_read_at_all(self) -> None:
@@ -161,7 +161,7 @@ class TestLevels:
         superseded = op("write", 1, (0, 9), fail="superseded", level="one", answered=1)
         assert levels.check(history(superseded, op("read", None, (2, 3), level="all"))).verdict is UNKNOWN
 
-    def test_other_levels_are_not_its_business(self) -> None:
+    def test_other_levels_are_ignored(self) -> None:
         quorum = op("write", 1, (0, 1), revision=5, level="quorum")
         assert levels.check(history(quorum, op("read", None, (2, 3), level="one"))).verdict is UNKNOWN
 
@@ -176,15 +176,15 @@ class TestStaleness:
     def check(self, *reads: Operation, writes: tuple[Operation, ...] = WRITES) -> staleness.Staleness:
         return staleness.check(history(*writes, *reads))
 
-    def test_the_age_is_counted_from_the_first_newer_answer(self) -> None:
+    def test_staleness_counts_from_first_newer_acknowledgement(self) -> None:
         result = self.check(op("read", 1, (40, 41), revision=5, level="one"))
         assert (result.reads, result.stale, result.worst_ms, result.verdict) == (1, 1, 30.0, UNKNOWN)
 
-    def test_what_was_not_acknowledged_yet_does_not_age(self) -> None:
+    def test_unacknowledged_write_does_not_make_a_read_stale(self) -> None:
         assert self.check(op("read", 1, (4, 5), revision=5, level="one")).stale == 0
         assert self.check(op("read", 3, (40, 41), revision=7, level="one")).stale == 0
 
-    def test_a_bound_that_was_asked_for(self) -> None:
+    def test_requested_staleness_bound_is_enforced(self) -> None:
         def bounded(limit_ms: int) -> Operation:
             return op("read", 1, (40, 41), revision=5, level="one", max_staleness_ms=limit_ms)
 
@@ -192,7 +192,7 @@ class TestStaleness:
         result = self.check(bounded(29))
         assert (kinds(result), result.witness, result.bounded) == (["too stale"], (2, 40), 1)
 
-    def test_an_absent_key(self) -> None:
+    def test_staleness_of_an_absent_key_accounts_for_deletes(self) -> None:
         absent = op("read", None, (40, 41), level="one", max_staleness_ms=10)
         assert self.check(absent).worst_ms == 39.0
         assert self.check(absent, writes=(*self.WRITES, op("delete", None, (20, 21), revision=8))).worst_ms == 0
@@ -200,7 +200,7 @@ class TestStaleness:
         newer = (*self.WRITES, op("delete", None, (20, 21), revision=8), op("write", 4, (22, 23), revision=9))
         assert self.check(absent, writes=newer).worst_ms == 17.0
 
-    def test_other_reads_are_not_its_business(self) -> None:
+    def test_other_reads_are_ignored(self) -> None:
         assert self.check(op("read", 1, (40, 41), revision=5), op("read", 9, (42, 43), level="one")).reads == 0
 
     def test_quantiles(self) -> None:
@@ -222,7 +222,7 @@ class TestReplicas:
         assert (result.verdict, result.keys, result.nodes, result.missing) == (VALID, 1, 3, 0)
 
     @pytest.mark.parametrize("other", [(6, 7), (5, 8), (None, None)])
-    def test_one_shows_something_else(self, other: tuple[Any, int | None]) -> None:
+    def test_differing_replica_is_a_divergence(self, other: tuple[Any, int | None]) -> None:
         result = self.check(("n1", 5, 7), ("n2", *other), ("n3", 5, 7))
         assert (kinds(result), result.witness) == (["divergence"], (0, 2))
         assert "n2" in result.findings[0].problem
@@ -230,14 +230,14 @@ class TestReplicas:
     def test_the_last_read_of_a_node_counts(self) -> None:
         assert self.check(("n1", 5, 7), ("n2", 4, 6), ("n2", 5, 7)).verdict is VALID
 
-    def test_one_node_proves_nothing_nor_do_keys_that_were_not_read_everywhere(self) -> None:
+    def test_unknown_with_one_node_or_partly_read_keys(self) -> None:
         assert self.check(("n1", 5, 7)).verdict is UNKNOWN
         lonely = final(1, (20, 21), node="n1", revision=1, level="one", key="lonely")
         both = [final(5, (2 * n, 2 * n + 1), node=f"n{n}", revision=7, level="one") for n in range(2)]
         result = replicas.check(history(*both, lonely))
         assert (result.verdict, result.missing) == (UNKNOWN, 1)
 
-    def test_a_read_at_quorum_does_not_speak_for_its_node(self) -> None:
+    def test_quorum_read_does_not_represent_its_replica(self) -> None:
         reads = [final(5, (2 * n, 2 * n + 1), node=f"n{n}", revision=7, level="quorum") for n in range(3)]
         assert replicas.check(history(*reads)).verdict is UNKNOWN
 
@@ -265,7 +265,7 @@ class TestSetFull:
         result = self.check(op("read", [2], (10, 11)), op("read", [1, 2], (12, 13)))
         assert (kinds(result), result.stale, result.stable) == (["stale"], 1, 2)
 
-    def test_known_from_a_read_on(self) -> None:
+    def test_element_once_read_must_stay_visible(self) -> None:
         result = self.check(
             op("read", [1, 2, 3], (10, 11)), op("read", [1, 2], (12, 13)), op("read", [1, 2, 3], (14, 15))
         )
@@ -284,7 +284,7 @@ class TestSetFull:
     def test_duplicated(self) -> None:
         assert kinds(self.check(op("read", [1, 2, 2], (10, 11)))) == ["duplicated"]
 
-    def test_an_add_during_the_read_is_in_it_or_not(self) -> None:
+    def test_concurrent_add_may_or_may_not_be_visible(self) -> None:
         for shown in ([1, 2], [1, 2, 5]):
             assert self.check(op("read", shown, (10, 13)), op("add", 5, (11, 12))).verdict is VALID
 
@@ -299,7 +299,7 @@ class TestCounter:
         return kinds(counter.check(history(*self.ADDS, *reads), **options))
 
     @pytest.mark.parametrize(("shown", "right"), [(None, False), (0, False), (1, True), (6, True), (7, False)])
-    def test_bounds_while_it_runs(self, shown: int | None, right: bool) -> None:
+    def test_concurrent_read_must_be_within_bounds(self, shown: int | None, right: bool) -> None:
         assert (self.check(op("read", shown, (4, 5))) == []) is right
 
     @pytest.mark.parametrize(("shown", "right"), [(5, False), (6, True), (7, False), (8, True), (9, False)])
@@ -322,32 +322,32 @@ class TestCounter:
     @pytest.mark.parametrize(
         ("stands", "wrong"), [(0, ["too low"]), (2, ["too low"]), (3, []), (8, []), (9, ["too high"]), (None, [])]
     )
-    def test_what_an_increment_was_told_has_itself_in_it(self, stands: int | None, wrong: list[str]) -> None:
-        told = op("increment", 2, (3, 4), shown={"stands": stands})
-        adds = (op("increment", 1, (0, 1)), op("increment", 5, (2, 9)), told)
+    def test_increment_result_includes_the_increment_itself(self, stands: int | None, wrong: list[str]) -> None:
+        increments = op("increment", 2, (3, 4), shown={"stands": stands})
+        adds = (op("increment", 1, (0, 1)), op("increment", 5, (2, 9)), increments)
         assert kinds(counter.check(history(*adds))) == wrong
 
-    def test_two_increments_are_not_told_the_same(self) -> None:
-        told = [op("increment", 1, at, shown={"stands": 2}) for at in ((0, 5), (1, 6))]
-        assert kinds(counter.check(history(*told))) == ["told twice"]
-        # Where a counter also falls it may be; and a door that repeats increments promises nothing.
-        fallen = [*told, op("increment", -1, (2, 7))]
+    def test_two_increments_cannot_return_the_same_value(self) -> None:
+        increments = [op("increment", 1, at, shown={"stands": 2}) for at in ((0, 5), (1, 6))]
+        assert kinds(counter.check(history(*increments))) == ["told twice"]
+        # Allowed if the counter also decreases, or if the protocol may repeat increments.
+        fallen = [*increments, op("increment", -1, (2, 7))]
         assert kinds(counter.check(history(*fallen))) == []
-        assert kinds(counter.check(history(*told), exactly_once=False)) == []
+        assert kinds(counter.check(history(*increments), exactly_once=False)) == []
 
-    def test_other_keys_and_sums_too_wide_to_try(self) -> None:
+    def test_other_keys_and_huge_sums_are_tolerated(self) -> None:
         wide = (op("increment", 1 << 21, (0, None)), op("write", 5, (1, 2), key="y"), op("read", 5, (3, 4), key="y"))
         result = counter.check(history(*wide, final(77, (6, 7))))
         assert (result.verdict, result.reads) == (VALID, 1)
 
-    def test_reads_at_one_are_not_judged_and_nothing_is_unknown(self) -> None:
+    def test_reads_at_one_are_ignored_and_no_reads_give_unknown(self) -> None:
         assert self.check(op("read", 99, (4, 5), level="one")) == []
         result = counter.check(history(*self.ADDS))
         assert (result.verdict, result.acknowledged, result.unknown, result.reads) == (UNKNOWN, 6, 2, 0)
 
 
 class TestWritten:
-    """Reads at ONE show what somebody has asked for."""
+    """A read at ONE shows only values that a client has tried to write."""
 
     WRITES = (
         op("write", "a", (0, 1)),
@@ -367,10 +367,10 @@ class TestWritten:
             ("late", ["never asked for"]),
         ],
     )
-    def test_a_value(self, shown: str | None, wrong: list[str]) -> None:
+    def test_value_must_come_from_an_earlier_unrefused_write(self, shown: str | None, wrong: list[str]) -> None:
         assert kinds(written.check(history(*self.WRITES, op("read", shown, (7, 8), level="one")))) == wrong
 
-    def test_of_another_key_is_not_one_of_this(self) -> None:
+    def test_value_written_to_another_key_is_invalid(self) -> None:
         assert kinds(written.check(history(*self.WRITES, op("read", "a", (7, 8), key="y", level="one")))) == [
             "never asked for"
         ]
@@ -406,19 +406,19 @@ class TestAppends:
             (["b", "a", "c"], "order"),
         ],
     )
-    def test_what_one_read_can_show(self, shown: list[str] | None, kind: str) -> None:
+    def test_single_read_reveals_each_anomaly(self, shown: list[str] | None, kind: str) -> None:
         assert kind in self.check(op("read", shown, (9, 10)))
 
-    def test_two_orders(self) -> None:
+    def test_reads_with_conflicting_orders_are_invalid(self) -> None:
         reads = (op("read", ["a", "c", "b"], (9, 10)), op("read", ["a", "b", "c", "d"], (11, 12)))
         assert "order" in self.check(*reads)
 
-    def test_a_shorter_read_after_a_longer_one(self) -> None:
+    def test_shorter_read_after_longer_one_is_stale(self) -> None:
         longer = op("read", ["a", "b", "c", "d"], (9, 10))
         assert self.check(longer, op("read", ["a", "b", "c"], (11, 12))) == ["stale"]
         assert self.check(longer, op("read", ["a", "b", "c"], (11, 12), level="one")) == []
 
-    def test_shown_before_it_was_asked_for(self) -> None:
+    def test_element_read_before_its_append_is_invalid(self) -> None:
         early = op("read", ["z"], (0, 1), key="y")
         assert kinds(appends.check(history(early, op("append", "z", (2, 3), key="y")))) == ["too early"]
 
@@ -430,7 +430,7 @@ class TestAppends:
         with pytest.raises(ValueError, match="append the same element"):
             appends.check(history(op("append", 1, (0, 1)), op("append", 1, (2, 3)), op("read", [1], (4, 5))))
 
-    def test_nothing_read(self) -> None:
+    def test_history_without_reads_is_unknown(self) -> None:
         assert appends.check(history(*self.ADDS)).verdict is UNKNOWN
 
 
@@ -458,7 +458,7 @@ class TestAgreement:
         result = agreement.check([self.seen(0, "n1", term=2), self.seen(1, "n2", term=1), self.seen(2, "n1", term=1)])
         assert (kinds(result), result.witness) == (["term went back"], (0, 2))
 
-    def test_a_node_whose_disk_was_taken_away_begins_anew_and_nobody_else(self) -> None:
+    def test_only_a_wiped_node_may_reset_its_term(self) -> None:
         views = [self.seen(0, "n1", term=2), self.seen(1, "n2", term=2), self.seen(2, "n1", wiped=True)]
         assert agreement.check([*views, self.seen(3, "n1", term=0), self.seen(4, "n1", term=2)]).verdict is VALID
         assert kinds(agreement.check([*views, self.seen(3, "n2", term=0)])) == ["term went back"]
@@ -472,13 +472,13 @@ class TestAgreement:
         assert kinds(agreement.check(views)) == ["divergence"]
 
     @pytest.mark.parametrize("view", [None, {"role": None}, {"role": "follower", "term": 3}])
-    def test_nothing_seen_that_could_be_compared(self, view: dict[str, Any] | None) -> None:
+    def test_unknown_without_comparable_observations(self, view: dict[str, Any] | None) -> None:
         views = [] if view is None else [self.seen(at, f"n{at}", **view) for at in range(3)]
         assert agreement.check(views).verdict is UNKNOWN
 
 
 class TestVerdicts:
-    def test_the_worst_counts(self) -> None:
+    def test_worst_verdict_wins(self) -> None:
         assert worst([VALID, UNKNOWN, INVALID]) is INVALID
         assert worst([VALID, UNKNOWN]) is UNKNOWN
         assert worst([VALID]) is VALID

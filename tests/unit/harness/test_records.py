@@ -1,4 +1,4 @@
-"""Histories as lines: what is paired with what, what is refused, and that what was recorded is read again."""
+"""History files: pairing invocations with completions, rejecting bad input, and round trips."""
 
 import gzip
 import io
@@ -54,12 +54,12 @@ def read(tmp_path: Path, data: bytes, form: str = "jsonl", name: str = "h") -> H
 
 
 class TestRecorder:
-    def test_a_line_has_the_fields_of_the_design_in_their_order(self) -> None:
+    def test_line_has_the_documented_fields_in_order(self) -> None:
         data = recorded(lambda recorder: recorder.ok(recorder.invoke(1, "write", key="x", value=5), revision=7))
         for line in data.splitlines():
             assert list(msgspec.json.decode(line)) == FIELDS
 
-    def test_what_is_recorded_is_read_again(self, tmp_path: Path) -> None:
+    def test_recorded_history_round_trips(self, tmp_path: Path) -> None:
         def fill(recorder: Recorder) -> None:
             write = recorder.invoke(1, "cas", key="x", value=[4, 5], client="c1", node="n1", level="all", revision=3)
             recorder.fault("kill", {"signal": 9}, "n2")
@@ -116,11 +116,11 @@ class TestRecorder:
 
 
 class TestPairing:
-    def test_an_operation_without_an_answer_is_open_for_ever(self, tmp_path: Path) -> None:
+    def test_operation_without_completion_stays_open(self, tmp_path: Path) -> None:
         found = read(tmp_path, recorded(lambda recorder: recorder.invoke(1, "write", value=1)))
         assert (found.operations[0].outcome, found.operations[0].ended) == ("info", NEVER)
 
-    def test_info_is_open_for_ever_and_its_process_may_go_on(self, tmp_path: Path) -> None:
+    def test_info_stays_open_and_its_process_may_continue(self, tmp_path: Path) -> None:
         def fill(recorder: Recorder) -> None:
             recorder.info(recorder.invoke(1, "write", value=1), "timeout")
             recorder.ok(recorder.invoke(1, "write", value=2))
@@ -153,7 +153,7 @@ class TestPairing:
         data = recorded(lambda recorder: recorder.ok(recorder.invoke(1, "write", value=1, level="one")))
         assert (read(tmp_path, data).operations[0].outcome) == "info"
 
-    def test_reads_of_the_final_client(self, tmp_path: Path) -> None:
+    def test_final_reads_are_the_final_clients_successful_reads(self, tmp_path: Path) -> None:
         def fill(recorder: Recorder) -> None:
             recorder.ok(recorder.invoke(1, "read", client="c1"), value=1)
             recorder.ok(recorder.invoke(2, "read", client="final", node="n1"), value=2)
@@ -192,12 +192,12 @@ class TestBadFiles:
             (line() + b"\xff\n", 2, "JSON is malformed"),
         ],
     )
-    def test_the_line_and_what_is_wrong_are_told(self, tmp_path: Path, data: bytes, where: int, problem: str) -> None:
-        with pytest.raises(BadHistory) as failed:
+    def test_error_names_the_line_and_the_problem(self, tmp_path: Path, data: bytes, where: int, problem: str) -> None:
+        with pytest.raises(BadHistory) as raised:
             read(tmp_path, data)
-        assert str(failed.value).startswith(f"{tmp_path / 'h'}:{where}: ")
-        assert problem in str(failed.value)
-        assert failed.value.exit_code == 7
+        assert str(raised.value).startswith(f"{tmp_path / 'h'}:{where}: ")
+        assert problem in str(raised.value)
+        assert raised.value.exit_code == 7
 
     def test_a_line_without_end_is_not_read_into_memory(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(limits, "HISTORY_LINE_BYTES_MAX", 1_000)
@@ -205,11 +205,11 @@ class TestBadFiles:
             read(tmp_path, line() + b"x" * 5_000)
 
     @pytest.mark.parametrize("data", [b"", b"\n\n", line(process="nemesis", type="info", f="kill")])
-    def test_nothing_to_check_is_not_a_history(self, tmp_path: Path, data: bytes) -> None:
+    def test_file_without_operations_is_rejected(self, tmp_path: Path, data: bytes) -> None:
         with pytest.raises(BadHistory, match="no operation in it"):
             read(tmp_path, data)
 
-    def test_a_file_that_is_not_there(self, tmp_path: Path) -> None:
+    def test_missing_file_or_directory_is_rejected(self, tmp_path: Path) -> None:
         with pytest.raises(BadHistory, match="No such file"):
             read_history(tmp_path / "nothing")
         with pytest.raises(BadHistory, match="directory"):
@@ -241,8 +241,8 @@ INFO  jepsen.util - 0\t:fail\t:read\t:timed-out
 
     def test_jepsen(self, tmp_path: Path) -> None:
         found = read(tmp_path, self.JEPSEN, "jepsen")
-        told = [(op.i, op.process, op.f, op.value, op.outcome, op.shown, op.error) for op in found.operations]
-        assert told == [
+        parsed = [(op.i, op.process, op.f, op.value, op.outcome, op.shown, op.error) for op in found.operations]
+        assert parsed == [
             (1, 0, "read", None, "ok", None, None),
             (3, 1, "cas", [3, -1], "fail", [3, -1], "precondition_failed"),
             (7, 2, "write", 4, "info", None, "timed-out"),
@@ -284,11 +284,11 @@ INFO  jepsen.util - 0\t:fail\t:read\t:timed-out
             ("porcupine-kv", b'{:process 0, :type (invoke), :f :get, :key "0"}\n', "cannot read the map"),
         ],
     )
-    def test_what_cannot_be_read_is_told(self, tmp_path: Path, form: str, data: bytes, problem: str) -> None:
-        with pytest.raises(BadHistory) as failed:
+    def test_unparsable_line_is_reported(self, tmp_path: Path, form: str, data: bytes, problem: str) -> None:
+        with pytest.raises(BadHistory) as raised:
             read(tmp_path, data, form)
-        assert str(failed.value).startswith(f"{tmp_path / 'h'}:1: ")
-        assert problem in str(failed.value)
+        assert str(raised.value).startswith(f"{tmp_path / 'h'}:1: ")
+        assert problem in str(raised.value)
 
     def test_every_format_is_offered(self) -> None:
         from kvcli.commands import chaos

@@ -1,4 +1,4 @@
-"""The report of a run: what is on the page, in which order, and that nothing recorded can break out of it."""
+"""A run's HTML report: its contents, their order, and the escaping of recorded text."""
 
 import json
 import re
@@ -24,7 +24,7 @@ HOSTILE = '</script></style></svg><img src="https://evil.example/x" onerror=aler
 
 
 class Page(HTMLParser):
-    """What a browser would find: elements, attributes, and the text outside of script and style."""
+    """A parsed page: its elements, attributes, and text outside of script and style."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
@@ -95,7 +95,7 @@ def test_the_verdict_comes_first(tmp_path: Path, kind: str, says: str) -> None:
     assert f"--seed {7}" in page.text
 
 
-def test_every_fault_and_check_and_what_was_skipped_is_named(tmp_path: Path) -> None:
+def test_report_names_every_fault_check_and_skip(tmp_path: Path) -> None:
     _, page = made(tmp_path)
     results = json.loads((tmp_path / "results.json").read_text(encoding="utf-8"))
     for check in results["checks"]:
@@ -108,13 +108,13 @@ def test_every_fault_and_check_and_what_was_skipped_is_named(tmp_path: Path) -> 
     assert results["command"] in page.text
 
 
-def test_a_fault_without_an_effect_is_called_that(tmp_path: Path) -> None:
+def test_fault_without_effect_is_marked(tmp_path: Path) -> None:
     _, page = made(tmp_path, "vacuous")
     assert page.text.count("19.0 s nothing was seen of it") == 1
     assert "0 operations succeeded while faults were active" in page.text
 
 
-def test_the_operations_that_show_it_are_in_picture_and_table(stale: Path) -> None:
+def test_witness_operations_appear_in_picture_and_table(stale: Path) -> None:
     results = json.loads((stale / "results.json").read_text(encoding="utf-8"))
     (found,) = results["checks"][0]["findings"]
     by_line = {op.i: op for op in read_history(stale / "history.jsonl").operations}
@@ -130,7 +130,7 @@ def test_the_operations_that_show_it_are_in_picture_and_table(stale: Path) -> No
 
 
 @pytest.mark.parametrize("kind", ["passing", "stale"])
-def test_it_needs_nothing_from_outside(tmp_path: Path, kind: str) -> None:
+def test_page_loads_no_external_resources(tmp_path: Path, kind: str) -> None:
     text, page = made(tmp_path, kind)
     assert not re.search(r"https?://|url\(|@import", text)
     assert {key for _, key, _ in page.attributes} & {"src", "style", "onclick", "onload", "srcset"} == set()
@@ -144,7 +144,7 @@ def test_it_needs_nothing_from_outside(tmp_path: Path, kind: str) -> None:
 
 
 def hostile_run(directory: Path, many: int = 1, evil: str = HOSTILE) -> Path:
-    """Every text of results and history is hostile, `many` of each."""
+    """Write a run in which every string of results and history is `evil`, with `many` of each item."""
     directory.mkdir(exist_ok=True)
     bytes_key = b"\xff".decode("utf-8", "surrogateescape") + evil
     clock = iter(range(START, START + 10**12, 10**6))
@@ -187,7 +187,7 @@ def hostile_run(directory: Path, many: int = 1, evil: str = HOSTILE) -> Path:
     return directory
 
 
-def test_nothing_that_was_recorded_breaks_out(tmp_path: Path) -> None:
+def test_recorded_text_is_escaped(tmp_path: Path) -> None:
     write_run(tmp_path, "stale")
     usual = Page(report.write(tmp_path).read_text(encoding="utf-8"))
     text = report.write(hostile_run(tmp_path / "hostile")).read_text(encoding="utf-8")
@@ -214,7 +214,7 @@ def test_the_page_is_bounded_whatever_was_recorded(tmp_path: Path, evil: str) ->
     assert 200_000 < size <= limits.REPORT_BYTES_MAX
 
 
-def test_marks_are_thinned_and_that_is_said(tmp_path: Path) -> None:
+def test_marks_are_thinned_with_a_note(tmp_path: Path) -> None:
     many = [Point(float(at % 997), float(at // 997) * 2) for at in range(100_000)]
     kept, shown = _thin({"ok": many, "fail": many[:40], "info": []})
     assert shown == sum(map(len, kept.values())) <= limits.REPORT_POINTS_MAX
@@ -226,7 +226,7 @@ def test_marks_are_thinned_and_that_is_said(tmp_path: Path) -> None:
     assert int(found[1].replace(",", "")) < int(found[2].replace(",", ""))
 
 
-def test_what_is_drawn_beyond_what_clients_asked_is_named(tmp_path: Path) -> None:
+def test_caption_counts_final_reads_separately(tmp_path: Path) -> None:
     _, page = made(tmp_path)
     answered = [op for op in read_run(tmp_path).history.operations if op.answered_ns is not None]
     last = sum(op.client == FINAL for op in answered)
@@ -235,7 +235,7 @@ def test_what_is_drawn_beyond_what_clients_asked_is_named(tmp_path: Path) -> Non
 
 
 class TestWindow:
-    def test_it_has_the_named_and_the_nearest_of_the_same_key(self, stale: Path) -> None:
+    def test_window_has_witness_and_nearby_operations_of_its_key(self, stale: Path) -> None:
         run = read_run(stale)
         (found,) = run.results.checks[0].findings
         seen = window(run, found)
@@ -246,11 +246,11 @@ class TestWindow:
         assert len(every.operations) == limits.REPORT_WINDOW_OPS_MAX
         assert every.hidden == len(run.history.operations) - limits.REPORT_WINDOW_OPS_MAX
 
-    def test_what_nodes_said_can_be_what_shows_it(self, stale: Path) -> None:
+    def test_observations_can_be_the_witness(self, stale: Path) -> None:
         run = read_run(stale)
-        told = run.history.observations[3]
-        seen = window(run, Found("two leaders", "n1 and n2", None, [told.i]))
-        assert (seen.operations, list(seen.observations)) == ([], [told])
+        observed = run.history.observations[3]
+        seen = window(run, Found("two leaders", "n1 and n2", None, [observed.i]))
+        assert (seen.operations, list(seen.observations)) == ([], [observed])
 
     def test_order_is_kept_where_time_is_stretched(self) -> None:
         moments = [0, 1_000, 2_000, 60_000_000_000, 60_000_001_000]
@@ -275,24 +275,22 @@ def test_results_without_a_history_have_a_page_too(tmp_path: Path, history: byte
     assert "Without history:" in page.text
 
 
-def test_a_node_that_was_never_heard_of_has_an_empty_lane(tmp_path: Path) -> None:
+def test_unobserved_node_has_an_empty_lane(tmp_path: Path) -> None:
     write_run(tmp_path)
     change(tmp_path, nodes=["n1", "n9"])
     assert ">n9</text>" in report.write(tmp_path).read_text(encoding="utf-8")
 
 
-def test_what_a_node_said_holds_until_its_next_line() -> None:
+def test_node_state_holds_until_its_next_observation() -> None:
     """The observer writes a line only when something has changed."""
-    told = [Observation(at, at * 10**9, "n1", {"role": role}) for at, role in enumerate(("follower", None, None))]
-    told.append(Observation(60, 60 * 10**9, "n1", {"role": "leader"}))
-    segments = [(each.from_ns // 10**9, each.to_ns // 10**9, each.state) for each in _states(told, 90 * 10**9)]
+    observed = [Observation(at, at * 10**9, "n1", {"role": role}) for at, role in enumerate(("follower", None, None))]
+    observed.append(Observation(60, 60 * 10**9, "n1", {"role": "leader"}))
+    segments = [(each.from_ns // 10**9, each.to_ns // 10**9, each.state) for each in _states(observed, 90 * 10**9)]
     assert segments == [(0, 1, "follower"), (1, 60, "down"), (60, 90, "leader")]
 
 
 @pytest.mark.parametrize(("scenario", "what"), [("split", "scenario"), (None, "run")])
-def test_an_unexpected_verdict_is_called_that_and_a_scenario_only_where_one_was_named(
-    scenario: str | None, what: str, tmp_path: Path
-) -> None:
+def test_unexpected_verdict_mentions_scenario_only_if_named(scenario: str | None, what: str, tmp_path: Path) -> None:
     write_run(tmp_path)
     change(tmp_path, expected="failed", scenario=scenario)
     text = report.write(tmp_path).read_text().replace("</strong>", "")
@@ -309,7 +307,7 @@ def test_an_unexpected_verdict_is_called_that_and_a_scenario_only_where_one_was_
         ('{"version":1,"verdict":"perfect","operations":{}}', "perfect"),
     ],
 )
-def test_results_that_cannot_be_read(tmp_path: Path, text: str | None, says: str) -> None:
+def test_unreadable_results_are_rejected(tmp_path: Path, text: str | None, says: str) -> None:
     if text is not None:
         (tmp_path / "results.json").write_text(text, encoding="utf-8")
     with pytest.raises(BadResults, match=says) as raised:
@@ -318,12 +316,12 @@ def test_results_that_cannot_be_read(tmp_path: Path, text: str | None, says: str
     assert not (tmp_path / "report.html").exists()
 
 
-def test_the_least_that_results_can_be(tmp_path: Path) -> None:
+def test_minimal_results_give_a_page(tmp_path: Path) -> None:
     (tmp_path / "results.json").write_text('{"version":1,"verdict":"unknown","operations":{}}', encoding="utf-8")
     assert "Nothing was checked." in Page(report.write(tmp_path).read_text(encoding="utf-8")).text
 
 
-def test_the_command_makes_the_page_and_says_where(stale: Path) -> None:
+def test_report_command_writes_page_and_prints_path(stale: Path) -> None:
     (stale / "report.html").unlink(missing_ok=True)
     done = kv("chaos", "report", str(stale))
     assert (done.returncode, done.stdout, done.stderr) == (0, f"{stale / 'report.html'}\n", "")
@@ -336,7 +334,7 @@ def test_the_command_makes_the_page_and_says_where(stale: Path) -> None:
 
 
 class TestMarkup:
-    def test_only_markup_is_markup(self) -> None:
+    def test_plain_strings_are_escaped_and_html_is_not(self) -> None:
         assert tag("p", "<b>", tag("b", "&"), None, 1234, class_='"x"') == (
             '<p class="&quot;x&quot;">&lt;b&gt;<b>&amp;</b>1,234</p>'
         )

@@ -1,4 +1,4 @@
-"""The checker that reads revisions: each of its rules, and when it leaves the answer to the search."""
+"""The revision-based checker: each of its rules, and when it defers to the search."""
 
 import pytest
 
@@ -62,14 +62,16 @@ def test_a_sound_key() -> None:
         ),
     ],
 )
-def test_what_is_wrong(others: list[Operation], problem: str, ops: tuple[int, ...]) -> None:
-    verdict, told, shown = judged(FIRST, *others)
+def test_each_violation_is_reported_with_its_operations(
+    others: list[Operation], problem: str, ops: tuple[int, ...]
+) -> None:
+    verdict, message, shown = judged(FIRST, *others)
     assert verdict is INVALID
-    assert problem in told
+    assert problem in message
     assert shown == ops
 
 
-def test_a_place_before_one_that_ended_earlier() -> None:
+def test_revision_order_against_real_time_is_invalid() -> None:
     verdict, problem, ops = judged(op("write", 1, (0, 1), revision=5), op("write", 2, (2, 3), revision=4))
     assert (verdict, problem, ops) == (INVALID, "revision 5 was given before a lower one was requested", (0, 2))
 
@@ -83,7 +85,7 @@ def test_a_write_of_unknown_outcome_accounts_for_a_revision_once() -> None:
     assert judged(FIRST, op("read", 9, (2, 3), revision=6), op("write", 9, (4, None)))[0] is INVALID
 
 
-def test_one_that_nobody_saw_may_explain_a_jump_of_the_version() -> None:
+def test_unobserved_write_may_explain_a_version_jump() -> None:
     jump = op("write", 2, (4, 5), revision=7, version=3)
     assert judged(FIRST, jump)[0] is INVALID
     assert judged(FIRST, op("write", 9, (2, None)), jump)[0] is VALID
@@ -91,7 +93,7 @@ def test_one_that_nobody_saw_may_explain_a_jump_of_the_version() -> None:
     assert judged(FIRST, op("delete", None, (2, None)), op("write", 2, (4, 5), revision=7, version=1))[0] is VALID
 
 
-def test_where_one_that_nobody_saw_may_be_the_reason_the_search_has_to_say() -> None:
+def test_possible_unobserved_write_defers_to_the_search() -> None:
     lost = op("write", 9, (2, None))
     assert judged(FIRST, lost, op("cas", [9, 2], (4, 5), revision=7))[0] is UNKNOWN
     assert judged(FIRST, op("delete", None, (2, None)), op("read", None, (4, 5)))[0] is UNKNOWN
@@ -103,11 +105,11 @@ def test_where_one_that_nobody_saw_may_be_the_reason_the_search_has_to_say() -> 
     [op("write", 2, (2, 3)), op("read", 1, (2, 3)), op("append", "a", (2, 3), revision=6)],
     ids=["write", "read", "append"],
 )
-def test_without_revisions_it_says_nothing(untold: Operation) -> None:
+def test_verdict_is_unknown_without_revisions(untold: Operation) -> None:
     assert judged(FIRST, untold)[0] is UNKNOWN
 
 
-def test_looks_between_the_same_places_keep_their_own_order() -> None:
+def test_reads_between_the_same_writes_keep_real_time_order() -> None:
     around = (
         FIRST,
         op("delete", None, (2, 11), revision=6),
@@ -129,7 +131,7 @@ class TestWholeStore:
         )
         assert [(finding.kind, finding.ops) for finding in result.findings] == [("revision went back", (0, 2))]
 
-    def test_a_read_counts_as_knowledge_too(self) -> None:
+    def test_revision_seen_by_a_read_bounds_later_writes(self) -> None:
         lost, seen = op("write", 1, (0, None), key="a"), op("read", 1, (1, 2), key="a", revision=7)
         result = check(history(lost, seen, op("write", 1, (3, 4), key="b", revision=7)))
         assert result.findings[0].kind == "revision went back"
@@ -140,7 +142,7 @@ class TestWholeStore:
         )
         assert result.findings[0].kind == "repeated revision"
 
-    def test_a_read_that_is_stale_only_in_the_light_of_another_key(self) -> None:
+    def test_stale_read_is_found_through_another_key(self) -> None:
         a = op("write", 1, (0, 9), key="a", revision=5)
         b = op("write", 1, (1, 2), key="b", revision=6)
         hidden = op("read", None, (3, 4), key="a")

@@ -1,4 +1,4 @@
-"""The published engine behind the API: what its state machine does, and where its process may listen."""
+"""The published engine behind the API: its state machine, and the addresses it may listen on."""
 
 import subprocess
 import sys
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-# The engine must not be loaded beside the adapter, which changes it: all of it happens in a process of its own.
+# The adapter patches the engine, so the unpatched engine is tested in a separate process.
 MACHINE = """
 import sys
 from kvjepsen.programs.stock_server import Store
@@ -32,7 +32,7 @@ def test_its_state_machine_has_revisions_conditions_and_deletions() -> None:
 
 
 @pytest.mark.parametrize("option", ["--listen", "--listen-peer"])
-def test_it_listens_on_loopback_only_as_it_runs_what_it_is_sent(option: str, tmp_path: Path) -> None:
+def test_server_listens_only_on_loopback_because_input_is_executed(option: str, tmp_path: Path) -> None:
     addresses = {"--listen": "127.0.0.1:1", "--listen-peer": "127.0.0.1:2", option: "0.0.0.0:3"}
     command = [
         sys.executable,
