@@ -27,7 +27,7 @@ from kvstore.util.atomic_file import write_atomically
 PLAN_FILE: Final = "cluster.json"
 
 _PROMETHEUS: Final = """\
-# Written by kv cluster. To use a Prometheus that you have already, copy this folder next to its configuration, and add
+# Written by kv cluster. To use a Prometheus that you have already, copy kvstore-* next to its configuration, and add
 # the job and the rule file to that. Paths are relative to the configuration file.
 global:
   scrape_interval: 15s
