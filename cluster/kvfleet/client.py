@@ -1,4 +1,4 @@
-"""`Fleet`: services for Python programs, through the agent of their host.
+"""`Fleet`: service registration and discovery for Python programs, through the agent of their host.
 
 ```python
 async with Fleet() as fleet, fleet.register("shop", port=8000, http="/up"):
@@ -6,10 +6,10 @@ async with Fleet() as fleet, fleet.register("shop", port=8000, http="/up"):
         print(instance.host, instance.port)
 ```
 
-1. It receives every service once when it begins, and each change from then on. Without the agent it goes on with what
-   it knows, and `age_s` says how old that is.
-2. A registration is repeated until the agent takes it, and again after each loss of the agent: a service that starts
-   before its agent, or outlives its disk, is found all the same.
+1. It receives every service once at the start, and each change from then on. Without the agent it answers from what
+   it last received, and `age_s` says how old that is.
+2. A registration is repeated until the agent accepts it, and again after each loss of the agent: a service that starts
+   before its agent, or outlives the agent's disk, can still be discovered.
 """
 
 import asyncio
@@ -38,7 +38,7 @@ _SILENCE_S_MAX: Final = 15.0
 
 
 class NoAgent(LocalError):
-    """No agent answers where one should be."""
+    """No agent responds at the configured address."""
 
     exit_code = 3
 
@@ -54,48 +54,48 @@ class FoundInstance(ServiceInstance, frozen=True):
 
 
 class AgentClient(Calls):
-    """The HTTP API of an agent (`kvfleet.agent.api`), with the retries and errors of the store's client. `agent`: its
-    address, by default KV_AGENT or http://127.0.0.1:8490. `token`: of the user who deploys through it.
+    """A client for an agent's HTTP API (`kvfleet.agent.api`), with the retries and errors of the store's client.
+    `agent`: its address, by default KV_AGENT or http://127.0.0.1:8490. `token`: the token of the user who deploys.
     """
 
     _default_port = 8490
 
     def __init__(self, agent: str | None = None, *, timeout_s: float = 5.0, token: str | None = None) -> None:
-        where = agent or os.environ.get(_AGENT) or DEFAULT_AGENT
-        super().__init__(where, timeout_s=timeout_s, sessions=False, stamps=False, token=token)
+        address = agent or os.environ.get(_AGENT) or DEFAULT_AGENT
+        super().__init__(address, timeout_s=timeout_s, sessions=False, stamps=False, token=token)
 
     async def request(self, method: str, path: str, body: Any = None, parameters: dict[str, Any] | None = None) -> Any:
-        """The decoded response. Raises KvError for a refusal, NoAgent."""
+        """Send a request, and return the decoded response. Raises KvError if it is refused, NoAgent."""
         headers = JSON if body is None else {**JSON, "Content-Type": "application/json"}
         content = None if body is None else msgspec.json.encode(body)
-        wanted = query((parameters or {}).items())
-        write = method != "GET"  # each of them may be repeated without harm
-        message = Request(method, path, wanted, headers, content, write=write, timed=False, named=True)
+        query_string = query((parameters or {}).items())
+        write = method != "GET"  # all of these writes are idempotent
+        message = Request(method, path, query_string, headers, content, write=write, timed=False, named=True)
         try:
             return msgspec.json.decode((await self._send(message, None)).body)
-        except CannotConnect as failed:
-            raise NoAgent(f"no agent answers: {failed}; {_REMEDY}") from None
+        except CannotConnect as error:
+            raise NoAgent(f"no agent answers: {error}; {_REMEDY}") from None
         except msgspec.DecodeError as wrong:
             raise InternalError(f"{self.endpoints[0]} is not an agent: {wrong}", read=not write) from None
 
     ask = request  # its name up to 0.6
 
     async def register(self, instance_id: str, registration: Any) -> ServiceInstance:
-        """Registers an instance, in place of one with this id; as it is then."""
+        """Register an instance, replacing any with this id, and return it as registered."""
         return msgspec.convert(await self.request("PUT", _instance(instance_id), registration), ServiceInstance)
 
     async def deregister(self, instance_id: str) -> None:
-        """Raises NotFound."""
+        """Remove an instance from the registry. Raises NotFound."""
         await self.request("DELETE", _instance(instance_id))
 
     async def maintain(self, instance_id: str, reason: str) -> ServiceInstance:
-        """No requests for it, for `reason`; "" ends that. Raises NotFound."""
+        """Put an instance in maintenance, where it gets no requests; an empty `reason` ends that. Raises NotFound."""
         path = f"{_instance(instance_id)}/maintenance"
         document = await (self.request("PUT", path, {"reason": reason}) if reason else self.request("DELETE", path))
         return msgspec.convert(document, ServiceInstance)
 
     async def beat(self, instance_id: str, problem: str | None = None) -> None:
-        """A heartbeat, or what is wrong. Raises NotFound, BadRequest."""
+        """Send a heartbeat, or report a `problem`. Raises NotFound, BadRequest."""
         await self.request("POST", f"{_instance(instance_id)}/heartbeat", {"problem": problem})
 
     async def service(self, name: str) -> list[FoundInstance]:
@@ -104,7 +104,7 @@ class AgentClient(Calls):
         return msgspec.convert(document["instances"], list[FoundInstance])
 
     async def watch(self) -> Stream:
-        """The stream of all services. Raises AttemptFailed, KvError."""
+        """Open the event stream of all services. Raises AttemptFailed, KvError."""
         request = Request("GET", "/v1/watch", "", {"Accept": "text/event-stream"}, None, write=False, timed=False)
         stream = await self._transport.open(self.endpoints[0], request, begin_s=self._timeout_s, idle_s=_SILENCE_S_MAX)
         if stream.status != 200:
@@ -132,7 +132,7 @@ class Fleet:
         self._following: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        """Raises NoAgent if none responds in time."""
+        """Load all services from the agent. Raises NoAgent if it does not respond in time."""
         self._following = asyncio.create_task(self._follow())
         try:
             async with asyncio.timeout(self._timeout_s):
@@ -150,7 +150,7 @@ class Fleet:
             await asyncio.gather(self._following, return_exceptions=True)
         await self.agent.close()
 
-    # -- others
+    # -- discovery
 
     def services(self) -> list[str]:
         """The names of all services that have an instance."""
@@ -161,15 +161,15 @@ class Fleet:
         return list(self._services.get(service, ()))
 
     def healthy(self, service: str, *, tag: str | None = None) -> list[FoundInstance]:
-        """Those that should get requests."""
+        """The instances that should get requests, optionally only those with `tag`."""
         return [each for each in self._services.get(service, ()) if each.usable and (tag is None or tag in each.tags)]
 
     def age_s(self) -> float:
-        """How old what it says may be."""
+        """The maximum staleness of the local copy of the registry, in seconds."""
         return asyncio.get_running_loop().time() - self._current_at
 
     async def wait_change(self) -> None:
-        """Returns with the next change of any service."""
+        """Wait for the next change of any service."""
         await self._changed.wait()
 
     async def _follow(self) -> None:
@@ -184,7 +184,9 @@ class Fleet:
                 await asyncio.sleep(_RETRY_S)
 
     async def _read(self, stream: Stream) -> None:
-        """A stream begins with every service: one that it has not sent before its first progress event is removed."""
+        """Apply a stream's events. It starts with every service, so any not sent before the first progress event is
+        removed.
+        """
         parser, named = Parser(), set[str]()
         while chunk := await stream.read():
             for event in parser.feed(chunk):
@@ -207,7 +209,7 @@ class Fleet:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    # -- this program
+    # -- registration
 
     @asynccontextmanager
     async def register(
@@ -225,8 +227,8 @@ class Fleet:
         weight: int = 1,
         metadata: dict[str, str] | None = None,
     ) -> AsyncIterator[str]:
-        """An instance of `service` while the block runs, by its id: checked by a GET of `http`, by a connection with
-        `tcp`, or by a `beat` of it every `ttl_s`. Raises KvError for what cannot be registered.
+        """Register an instance of `service` while the block runs, and yield its id. It is checked by a GET of `http`,
+        by a connection with `tcp`, or by a call of `beat` every `ttl_s`. Raises KvError if it cannot be registered.
         """
         name = instance_id or f"{service}-{port}"
         registration = {
@@ -239,21 +241,21 @@ class Fleet:
             "check": Check(http=http, tcp=tcp, ttl_s=ttl_s, interval_s=interval_s),
         }
         await self.agent.register(name, registration)
-        staying = asyncio.create_task(self._keep_registered(name, registration))
+        renewal = asyncio.create_task(self._keep_registered(name, registration))
         try:
             yield name
         finally:
-            staying.cancel()
-            await asyncio.gather(staying, return_exceptions=True)
-            with suppress(NoAgent, NotFound):  # its checks will find that it is gone; or it is deregistered already
+            renewal.cancel()
+            await asyncio.gather(renewal, return_exceptions=True)
+            with suppress(NoAgent, NotFound):  # either its health check will fail, or it is already deregistered
                 await self.agent.deregister(name)
 
     async def beat(self, instance_id: str, problem: str | None = None) -> None:
-        """A heartbeat, or what is wrong."""
+        """Send a heartbeat, or report a `problem`."""
         await self.agent.beat(instance_id, problem)
 
     async def _keep_registered(self, name: str, registration: Any) -> None:
-        """Rule 2. The agent takes a repetition for what it is."""
+        """Repeat the registration periodically, in case the agent has lost it. A repetition changes nothing."""
         while True:
             await asyncio.sleep(limits.FLEET_LEASE_S)
             with suppress(KvError, LocalError):

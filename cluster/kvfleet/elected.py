@@ -1,4 +1,4 @@
-"""What one agent of the fleet does for all: elected among those that may, and replaced by another if it is gone."""
+"""The base class for a duty that one elected agent performs for the fleet. If it fails, another takes over."""
 
 import asyncio
 import random
@@ -18,12 +18,12 @@ from kvstore.errors import KvError, LocalError
 log = structlog.get_logger("kvfleet")
 
 _AGAIN_S: Final = 1.0, 2.0
-_CANDIDATE_ID: Final = re.compile(r"(?<=/)[0-9a-f]{16}\b")  # another one in each attempt
+_CANDIDATE_ID: Final = re.compile(r"(?<=/)[0-9a-f]{16}\b")  # differs in each attempt
 _WELL_S: Final = 60.0
 
 
 class Elected(ABC):
-    """A candidate between `begin` and `end`."""
+    """A candidate in an election, between `begin` and `end`."""
 
     def __init__(
         self,
@@ -33,8 +33,8 @@ class Elected(ABC):
         *caches: Cache[Any],
         again_s: tuple[float, float] = _AGAIN_S,
     ) -> None:
-        """`host`: this one. `caches` are kept while it leads. `again_s`: after a failure it waits for so long, at least
-        and at most.
+        """`host`: this host's name. `caches` are kept current while it leads. `again_s`: the minimum and maximum pause
+        before it retries after a failure.
         """
         self.leads = False
         self.problem = ""
@@ -51,20 +51,20 @@ class Elected(ABC):
         self._task: asyncio.Task[None] | None = None
 
     async def begin(self) -> None:
-        """Stands for election, whether the store can be reached or not."""
+        """Stand for election, whether or not the store is reachable."""
         for cache in self._caches:
             cache.on_change(lambda _: self._changed.set())
         self._task = asyncio.create_task(self._run())
 
     async def end(self) -> None:
-        """Lets another one lead. Harmless when repeated."""
+        """Withdraw from the election, so that another agent can lead. Idempotent."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self) -> None:
         while True:
-            # A candidate that still waits for its turn after a while has overcome its last problem.
+            # A candidate that has waited for leadership this long without an error has recovered from its last problem.
             recovery = asyncio.get_running_loop().call_later(limits.FLEET_LEASE_S, self._forget_problem)
             try:
                 async with (
@@ -77,8 +77,8 @@ class Elected(ABC):
                         await stack.enter_async_context(cache)
                     self.leads = True
                     await self._lead(election)
-            except (KvError, LocalError) as failed:
-                self.problem = _CANDIDATE_ID.sub("", str(failed))
+            except (KvError, LocalError) as error:
+                self.problem = _CANDIDATE_ID.sub("", str(error))
                 if self._is_new_problem():
                     self._fail(self.problem)
             except Exception as fault:
@@ -99,12 +99,12 @@ class Elected(ABC):
         if now - self._failed_s >= _WELL_S:
             self._logged.clear()
         self._failed_s = now
-        known = self.problem in self._logged
+        logged = self.problem in self._logged
         self._logged.add(self.problem)
-        return not known
+        return not logged
 
     async def _change(self, within_s: float) -> bool:
-        """Waits until `_changed` is set, or for that time; whether it is."""
+        """Wait up to `within_s` for `_changed`; return whether it is set."""
         with suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 await self._changed.wait()
@@ -112,7 +112,7 @@ class Elected(ABC):
 
     @abstractmethod
     async def _lead(self, election: AsyncElection) -> None:
-        """Does the work, until the election is lost."""
+        """Do the leader's work until leadership is lost."""
 
     @abstractmethod
     def _fail(self, problem: str) -> None:

@@ -4,6 +4,6 @@ from kvstore.errors import LocalError
 
 
 class WrongSettings(LocalError):
-    """The file or a flag cannot be used; says which and why."""
+    """The configuration file or a flag is invalid; the message says which and why."""
 
     exit_code = 2

@@ -24,7 +24,7 @@ FLEET_SHUTDOWN_S_MAX: Final = 1.0
 # Scaling.
 FLEET_LOAD_SAMPLE_S: Final = 5.0
 FLEET_LOAD_WINDOW_S: Final = 30.0
-FLEET_SCALE_STEP_S_MAX: Final = 120.0  # the next step upwards waits no longer for the instances of the last
+FLEET_SCALE_STEP_S_MAX: Final = 120.0  # the longest wait for the last step's instances before scaling up again
 FLEET_SCALE_DOWN_S: Final = 300.0
 
 # HAProxy and its routes.
@@ -45,7 +45,7 @@ FLEET_CALLERS_MAX: Final = 200
 FLEET_FIREWALL_CHECK_S: Final = 4.0
 FLEET_ROUTE_ERRORS_MAX: Final = 1_000_000
 
-# What an agent starts: bounds of one program, and how the agent looks after it.
+# Supervised programs: the limits of one program, and how the agent supervises it.
 FLEET_MEMORY_MIB_MAX: Final = 1 << 20
 FLEET_OPEN_FILES_MAX: Final = 1 << 20
 FLEET_STOP_S_MAX: Final = 3_600
@@ -56,8 +56,8 @@ FLEET_LOOK_S: Final = 0.5
 FLEET_DRAIN_S_MIN: Final = 1.0
 FLEET_ENDED_KEPT_MAX: Final = 20
 
-# Deployments: how long one may take, how many are remembered (a release that is kept keeps its settings), and how long
-# a host is silent before others take over what it runs; its lease has ended long before.
+# Deployments: how long one may take, how many are retained (a retained release keeps its settings), and how long a host
+# may be silent before others take over its instances; its lease has expired long before.
 FLEET_DEADLINE_S_MAX: Final = 86_400
 FLEET_DEPLOYMENTS_KEPT: Final = 20
 FLEET_LOST_S: Final = 30.0
@@ -69,13 +69,13 @@ FLEET_CRASHES_S: Final = 600.0  # after running for so long, a program's crash c
 FLEET_PROBATION_S: Final = 120.0  # crashes so soon after a deployment was complete still roll it back
 FLEET_PREPARE_FAILURES_MAX: Final = 3  # hosts that try to prepare a release before it counts as broken
 FLEET_PORTS_TRIED_MAX: Final = 1_000
-FLEET_RETURN_S: Final = 600.0  # for so long instances move back to a host that was drained
+FLEET_RETURN_S: Final = 600.0  # how long after a drain ends instances move back to the host
 FLEET_EXTRA_PORTS_MAX: Final = 8
 FLEET_APP_SERVICES_MAX: Final = 20  # each has two steps in the transaction of a deployment
 FLEET_BUNDLE_BYTES_MAX: Final = 32 << 20
 FLEET_BUNDLE_UNPACKED_BYTES_MAX: Final = 256 << 20
-FLEET_BUNDLES_KEPT: Final = 5  # of each service, beside that of the release that serves
-FLEET_JOBS_MAX: Final = 8  # commands that run once, on one host at a time
+FLEET_BUNDLES_KEPT: Final = 5  # per service, in addition to the serving release's bundle
+FLEET_JOBS_MAX: Final = 8  # concurrent one-off commands on one host
 FLEET_JOB_OUTPUT_BYTES_MAX: Final = 16 << 20
 FLEET_JOB_LINES_TOLD: Final = 30
 FLEET_INSTALL_S_MAX: Final = 900.0
@@ -96,8 +96,8 @@ WEBHOOK_TRIES_MAX: Final = 1_000
 WEBHOOK_PAUSE_S_MIN: Final = 1.0
 WEBHOOK_PAUSE_S_MAX: Final = 600.0
 
-# Schedules: how late a due time may be begun, how far a host's clock may be ahead, after how long the run of a silent
-# host is lost, and how often one is repeated.
+# Schedules: how late a run may start, how far a host's clock may be ahead, after how long a run on a silent host is
+# lost, and how often a run is retried.
 SCHEDULE_LATE_S_MAX: Final = 3_600.0
 SCHEDULE_AHEAD_S_MAX: Final = 300.0
 SCHEDULE_LOST_S: Final = 30.0

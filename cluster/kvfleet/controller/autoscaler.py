@@ -13,11 +13,11 @@ from kvstore.client import txn
 
 
 class Autoscaler:
-    """For one term of a controller."""
+    """The autoscaling state for one term of a controller."""
 
     def __init__(self) -> None:
         self.figures: dict[str, Mapping[str, Figure]] = {}
-        """The load of each service that is scaled."""
+        """The load metrics of each autoscaled service."""
         self._histories: dict[str, DemandHistory] = {}
 
     def step(
@@ -31,8 +31,8 @@ class Autoscaler:
         *,
         frozen: bool,
     ) -> Rollout:
-        """The rollout with the number of instances as it should be now. `spec`: of the release that serves. `frozen`:
-        so many hosts are silent that the number stays.
+        """Return the rollout with the number of instances that is needed now. `spec`: the serving release's spec.
+        `frozen`: so many hosts are silent that the number must not change.
         """
         if (policy := scaling_policy(service, rollout, spec)) is None:
             self.forget(name)
@@ -46,24 +46,24 @@ class Autoscaler:
         if rollout.good and not frozen:
             silent_proxy = any(host.status.proxy is not None and not host.alive for host in hosts.values())
             blind = policy.response_time_threshold_ms and (RESPONSE not in figures or silent_proxy)
-            seen = Observation(
+            observation = Observation(
                 figures,
                 measured=sum(each.instances for each in loads),
                 serving=_serving(name, rollout, hosts),
                 requests_per_s=sum(each.requests_per_s for each in loads),
                 may_shrink=_is_settled(service, rollout) and not blind,
             )
-            scaled = decide(policy, scaled, seen, self._histories.setdefault(name, DemandHistory()), now_ms)
+            scaled = decide(policy, scaled, observation, self._histories.setdefault(name, DemandHistory()), now_ms)
         return msgspec.structs.replace(rollout, scaled=scaled)
 
     def forget(self, name: str) -> None:
-        """The service is removed, or no longer scaled."""
+        """Drop the state of a service that was removed, or is no longer autoscaled."""
         self.figures.pop(name, None)
         self._histories.pop(name, None)
 
 
 def _serving(name: str, rollout: Rollout, hosts: Mapping[str, Host]) -> int:
-    """The instances that were ready at their host's last report. One that never starts takes no load."""
+    """How many instances were ready at their host's last report. One that never starts takes no load."""
     traffic = rollout.traffic or Traffic(0)
     return sum(
         task.service_name == name and task.ready and task_id in host.run.tasks and not traffic.is_idle(task.release)

@@ -1,7 +1,7 @@
-"""The controller: one agent of the fleet, elected, that carries deployments through (`kvfleet.controller.rollout`).
+"""The controller: the one elected agent of the fleet that drives deployments (`kvfleet.controller.rollout`).
 
-Everything that it knows is in the store, and each of its writes holds only while it leads and nothing has changed since
-it read it. So one that dies, or has stood still, is replaced at any point, and what it would still write is refused.
+All its state is in the store, and each write succeeds only if it still leads and the rows that it read are unchanged.
+So a controller that dies or pauses can be replaced at any point, and its late writes are rejected.
 """
 
 import asyncio
@@ -47,22 +47,22 @@ from kvstore.errors import NotFound
 log = structlog.get_logger("kvfleet")
 
 _RETRY_S: Final = 5.0
-# Each is compared and written, beside the election, the service, the rollout (compared and written) and two events.
+# Each host takes a comparison and a write. The other 6 operations: election, service, rollout (two) and two events.
 _HOSTS_AT_ONCE: Final = (store_limits.TXN_OPS_MAX - 6) // 2
 
 
 class Instances(NamedTuple):
-    """Of a service: how many should run, and how many are ready."""
+    """How many instances of a service should run, and how many are ready."""
 
     wanted: int
     ready: int
 
 
 class Controller(Elected):
-    """Carries deployments through, whenever this host leads."""
+    """Drives deployments whenever this host is the leader."""
 
     def __init__(self, client: AsyncClient, name: str, registry: Registry) -> None:
-        """`name`: of its host. `registry`: who is alive."""
+        """`name`: this host's name. `registry`: shows which hosts are alive."""
         self._registry = registry
         self._writer = EventWriter(client, DEPLOYMENTS)
         self._services: Cache[Service] = services_of(client).cache()
@@ -70,7 +70,8 @@ class Controller(Elected):
         self._runs: Cache[HostRun] = runs_of(client).cache()
         self._statuses: Cache[HostStatus] = statuses_of(client).cache()
         self._drains: Cache[Drain] = drains_of(client).cache()
-        self._releases: dict[tuple[int, str], Release] = {}  # a service that is removed and made anew has others
+        # keyed by the service's creation revision too: a re-created service reuses release numbers
+        self._releases: dict[tuple[int, str], Release] = {}
         self._silent_since: dict[str, float] = {}
         self.autoscaler = Autoscaler()
         self.stuck: dict[str, str] = {}
@@ -79,7 +80,7 @@ class Controller(Elected):
         super().__init__(client, CONTROLLER, name, *caches, again_s=(_RETRY_S, _RETRY_S))
 
     def newest(self) -> dict[str, DeploymentStatus]:
-        """What has become of the newest release of each service, while this host leads."""
+        """The status of each service's newest deployment; empty unless this host leads."""
         rollouts = self._rollouts.items() if self.leads else ()
         return {
             name: each.row.deployments[-1].status
@@ -88,12 +89,12 @@ class Controller(Elected):
         }
 
     def maximums(self) -> dict[str, int]:
-        """The maximum of each scaled service, while this host leads."""
+        """The `max_replicas` of each autoscaled service; empty unless this host leads."""
         rows = {name: serving_row(each.row, self._rollout(name)) for name, each in self._services.items() if self.leads}
         return {name: each.max_replicas for name, each in rows.items() if each.max_replicas}
 
     def instances(self) -> dict[str, Instances]:
-        """Those of each service that was ever complete, while this host leads."""
+        """The instance counts of each service that has a complete release; empty unless this host leads."""
         ready = Counter(
             task.service_name
             for name, entry in self._statuses.items()
@@ -117,7 +118,7 @@ class Controller(Elected):
         log.info("leads deployments")
         self._silent_since.clear()
         self.autoscaler = Autoscaler()
-        self._releases.clear()  # a store that was put back may have others under the same numbers
+        self._releases.clear()  # a restored store may have different releases under the same numbers
         while not election.lost:
             self._changed.clear()
             self._note_silent()
@@ -126,10 +127,10 @@ class Controller(Elected):
                 try:
                     await self._step(name, election)
                     self.stuck.pop(name, None)
-                except (NotFound, NotARow) as wrong:  # its release is deleted or damaged; the others continue
-                    if self.stuck.get(name) != str(wrong):
-                        log.warning("cannot deploy", service=name, problem=f"{wrong}; deploy it anew")
-                    self.stuck[name] = str(wrong)
+                except (NotFound, NotARow) as error:  # its release is deleted or damaged; the others continue
+                    if self.stuck.get(name) != str(error):
+                        log.warning("cannot deploy", service=name, problem=f"{error}; deploy it anew")
+                    self.stuck[name] = str(error)
             deployed = {*self._services, *self._services.unreadable}
             for name in sorted({*self._rollouts, *self._rollouts.unreadable} - deployed):
                 await self._remove(name, election)
@@ -146,18 +147,18 @@ class Controller(Elected):
         self.stuck = {name: problem for name, problem in self.stuck.items() if name in self._services}
 
     def _note_silent(self) -> None:
-        """Since when each host has been silent, as far as this controller knows: a new one is patient again. One that
-        was removed is silent until it says again what it may run.
+        """Record since when each host has been silent; a new controller starts counting from zero. A removed host
+        counts as silent until it publishes a status again.
         """
         now = asyncio.get_running_loop().time()
-        known = {*self._statuses, *self._runs}
-        silent = known - (self._registry.hosts.keys() & self._statuses.keys())
+        stored = {*self._statuses, *self._runs}
+        silent = stored - (self._registry.hosts.keys() & self._statuses.keys())
         self._silent_since = {name: self._silent_since.get(name, now) for name in silent}
 
     def _hosts(self) -> dict[str, Host]:
         """Every host that has a status, and those that were removed while they had something to run."""
         hosts = {name: self._host_state(name) for name in sorted({*self._statuses, *self._runs})}
-        if self._registry.widespread:  # then something else is wrong, and nothing is moved
+        if self._registry.widespread:  # the outage is wider than these hosts, so nothing is moved
             hosts = {name: replace(host, lost=host.lost and host.removed) for name, host in hosts.items()}
         return {
             name: host
@@ -179,8 +180,8 @@ class Controller(Elected):
         )
 
     async def _adopt(self, election: AsyncElection) -> None:
-        """After a restore from a backup, hosts follow rows that the store has lost. What they run becomes their row, so
-        that the next change does not take them back to the time of the backup.
+        """After a restore from a backup, hosts follow assignments that the store has lost. Write what they run back as
+        their assignments, so that the next change does not revert them to the backup's state.
         """
         runs = {
             name: HostRun({key: Assigned(task.service_name, task.release) for key, task in entry.row.tasks.items()})
@@ -195,32 +196,34 @@ class Controller(Elected):
     async def _step(self, name: str, election: AsyncElection) -> None:
         entry = self._services.get(name)
         if entry is None:
-            return  # removed while others had their turn
-        service, born = entry.row, entry.created_revision
-        known = self._rollouts.get(name)
-        rollout = Rollout() if known is None else known.row
+            return  # removed while other services were being processed
+        service, created_revision = entry.row, entry.created_revision
+        stored = self._rollouts.get(name)
+        rollout = Rollout() if stored is None else stored.row
         now_ms = wall_ms()
         for number in sorted(releases_needed(service, rollout, now_ms)):
-            await self._fetch(born, release_key(name, number))
+            await self._fetch(created_revision, release_key(name, number))
         hosts = self._hosts()
 
         def release_of(number: int) -> Release:
-            return self._releases[born, release_key(name, number)]
+            return self._releases[created_revision, release_key(name, number)]
 
         serving, frozen = release_of(rollout.good or service.release).spec, self._registry.widespread
-        now = self.autoscaler.step(name, service, rollout, serving, hosts, now_ms, frozen=frozen)
-        now, runs = step(name, service, now, release_of, hosts, now_ms, self._peers(name, release_of(service.release)))
-        if now == rollout and not runs:
+        updated = self.autoscaler.step(name, service, rollout, serving, hosts, now_ms, frozen=frozen)
+        updated, runs = step(
+            name, service, updated, release_of, hosts, now_ms, self._peers(name, release_of(service.release))
+        )
+        if updated == rollout and not runs:
             return
         rollouts = rollouts_of(self._client)
         compare = [
-            services_of(self._client).unchanged(entry),  # nothing is begun for one that was removed
-            txn.mod_revision(rollouts.key(name)) == (0 if known is None else known.revision),
+            services_of(self._client).unchanged(entry),  # start nothing for a service that has been removed
+            txn.mod_revision(rollouts.key(name)) == (0 if stored is None else stored.revision),
         ]
-        steps: list[txn.Step] = [] if now == rollout else [rollouts.step(name, now)]
-        events = [*_events(name, rollout, now), *scaling_events(name, service, rollout, now)]
+        steps: list[txn.Step] = [] if updated == rollout else [rollouts.step(name, updated)]
+        events = [*_events(name, rollout, updated), *scaling_events(name, service, rollout, updated)]
         if await self._write(election, compare, steps, runs, events):
-            self._log(name, rollout, now)
+            self._log(name, rollout, updated)
 
     def _peers(self, name: str, release: Release) -> dict[str, Deployment | None]:
         """The other services of its application, except those that were removed or have a newer release."""
@@ -232,9 +235,9 @@ class Controller(Elected):
         return peers
 
     async def _remove(self, name: str, election: AsyncElection) -> None:
-        """For a removed service: ends its instances, and then deletes its last row."""
+        """Stop the instances of a removed service, then delete its last row."""
         self.autoscaler.forget(name)
-        # However many are silent: nothing is moved, and of a single service none runs there after that time.
+        # Ignore a widespread outage here: nothing is moved, and a lost host has already stopped any `single` instance.
         done, runs = remove(name, {host: self._host_state(host) for host in sorted({*self._statuses, *self._runs})})
         if not done and not runs:
             return
@@ -261,11 +264,11 @@ class Controller(Elected):
                 txn.mod_revision(table.key(host)) == (self._runs[host].revision if host in self._runs else 0)
             )
             steps.append(table.step(host, run))
-        done = await self._writer.write(compare, steps, events)
-        if not done.succeeded:
-            election.check()  # it was only too early: a change is on its way to the caches
+        result = await self._writer.write(compare, steps, events)
+        if not result.succeeded:
+            election.check()  # if still the leader, the caches were merely behind and will catch up
             return False
-        while max(cache.revision for cache in (self._rollouts, self._runs)) < done.revision and not election.lost:
+        while max(cache.revision for cache in (self._rollouts, self._runs)) < result.revision and not election.lost:
             self._changed.clear()
             if not await self._change(limits.FLEET_CONTROL_S):
                 return True
@@ -273,7 +276,7 @@ class Controller(Elected):
         return True
 
     async def _fetch(self, born: int, key: str) -> None:
-        """`born`: the revision at which its service was made."""
+        """Load a release into the cache. `born`: the revision that created its service."""
         if (born, key) not in self._releases:
             entry = await releases_of(self._client).get(key)
             if entry is None:
@@ -288,9 +291,9 @@ class Controller(Elected):
 
 def _events(name: str, before: Rollout, now: Rollout) -> list[txn.Append]:
     """An event for each status that a deployment has reached in this step."""
-    known, events = {each.release: each.status for each in before.deployments}, []
+    stored, events = {each.release: each.status for each in before.deployments}, []
     for each in now.deployments:
-        if (previous := known.get(each.release)) is each.status:
+        if (previous := stored.get(each.release)) is each.status:
             continue
         statuses = [each.status]
         # A rollback that has nothing to replace, as that of a canary, ends in the step in which it begins.

@@ -1,26 +1,27 @@
 """The rollout of a service from one release to the next, one step at a time.
 
-Pure: `step` receives the rows of the store and returns them as they should be. Its caller can be replaced between any
-two steps, because all state is in the rows.
+`step` is a pure function from the current rows of the store to the desired ones. All state is in the rows, so its
+caller can be replaced between any two steps.
 
-1. Every host that will run a release prepares it first. A host that cannot is skipped, and the others carry its share.
+1. Every host that will run a release prepares it first. A host that cannot is skipped, and the others take its share.
    If none can, the deployment fails before anything has changed.
-2. An old instance ends only when the wanted number is ready without it (`max_unavailable` fewer). Ready means that its
-   agent, and for a service with a route every HAProxy, finds it healthy. So an instance that never gets ready costs
-   none that is. Nor does an instance on a silent host count: it may still respond, but that is unknown. The exception
-   is an old instance that holds the only port that its successor can use; these are replaced one at a time.
-3. A failed instance, repeated crashes or the deadline fail the deployment: the last complete release is completed
-   again, by the same rules. That is reported within another deadline, and continues afterwards if it has to. Repeated
-   crashes count until `FLEET_PROBATION_S` after the deployment was complete.
-4. The instances of a lost host are replaced elsewhere, and end when it returns. Where only one instance may run, its
-   host has ended it by then (`kvfleet.process.shim`, rule 5).
+2. An old instance is stopped only when the desired number (less `max_unavailable`) is ready without it. Ready means
+   that its agent, and for a service with a route every HAProxy, finds it healthy. So an instance that never becomes
+   ready displaces no ready one. An instance on a silent host does not count as ready: it may still respond, but that is
+   unknown. The exception is an old instance that holds the only port that its successor can use; these are replaced one
+   at a time.
+3. A failed instance, repeated crashes or the deadline fail the deployment: the last complete release is restored, by
+   the same rules. The outcome is reported within a second deadline, and the rollback continues afterwards if necessary.
+   Repeated crashes count until `FLEET_PROBATION_S` after the deployment was complete.
+4. The instances of a lost host are replaced elsewhere, and are stopped when it returns. If only one instance may run,
+   the lost host has already stopped it (`kvfleet.process.shim`, rule 5).
 5. An instance that crashes repeatedly while others of its release are stable is replaced on another host, by rule 2.
-   Until the next deployment no host is tried twice, so a release that fails everywhere finally stays where it is.
-6. While hosts run a release that is newer than any in the store, which was restored from a backup, nothing changes
-   until the next deployment.
-7. A canary or blue-green release is first on trial beside the old one (`kvfleet.controller.trials`).
-8. The release command runs on one host, after preparation and before any instance starts; never beside that of an
-   earlier release. If its host is lost the deployment fails, because the command may have run.
+   Until the next deployment no host is tried twice, so a release that fails everywhere eventually stops moving.
+6. If the store was restored from a backup, and hosts run a release newer than any in it, nothing changes until the next
+   deployment.
+7. A canary or blue-green release first runs on trial alongside the old one (`kvfleet.controller.trials`).
+8. The release command runs on one host, after preparation and before any instance starts, and never concurrently with
+   that of an earlier release. If its host is lost the deployment fails, because the command may have run.
 9. The instances of a draining host are replaced on others, by rule 2. When it returns to service, instances move to it
    from hosts that have at least two more (`kvfleet.deploy.drains`).
 
@@ -63,8 +64,9 @@ _ACTIVE: Final = (DeploymentStatus.PENDING, DeploymentStatus.IN_PROGRESS)
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """A host as the controller sees it. `alive`: its agent is; `lost`: it has been silent for so long that others take
-    over. `heard`: it has received its current `run`. `draining`, `returning`: see rule 9.
+    """A host as the controller sees it. `alive`: its agent is alive. `lost`: it has been silent for so long that other
+    hosts take over. `heard`: it has received its current `run`. `draining`: its instances should move away.
+    `returning`: its drain ended recently, so instances should move back.
     """
 
     run: HostRun
@@ -77,12 +79,12 @@ class Host:
 
     @property
     def removed(self) -> bool:
-        """Whether no status allows it any service: it was removed from the fleet, or runs only HAProxy."""
+        """Whether it may run no service at all: it was removed from the fleet, or runs only HAProxy."""
         return not self.status.services
 
 
 class Task(NamedTuple):
-    """An instance that is assigned to a host. `ready`: it is, and its host is alive."""
+    """An instance that is assigned to a host. `ready`: it is reported ready, and its host is alive."""
 
     task_id: str
     host: str
@@ -102,7 +104,7 @@ class Task(NamedTuple):
 
 
 class Goal(NamedTuple):
-    """A number of instances of one release; release 0 is none at all. `held`: the number that serves meanwhile."""
+    """A target number of instances of one release (0: no release). `held`: the number that serves meanwhile."""
 
     release: int
     replicas: int
@@ -153,20 +155,22 @@ class _Plan:
         self.runs[task.host] = msgspec.structs.replace(self.run(task.host), tasks=tasks)
 
     def end_lost(self, *, removed: bool = False) -> None:
-        """A host that returns must not continue what others have taken over. `removed`: only on removed hosts."""
+        """Unassign the instances of lost hosts, so that a returning host does not keep running what others have taken
+        over. `removed`: only those of removed hosts.
+        """
         for host_name, host in self.hosts.items():
             if host.lost and (host.removed or not removed):
                 self.clear(host_name)
 
     def clear(self, host: str) -> None:
-        """Ends every instance of the service on a host."""
+        """Unassign every instance of the service from a host."""
         tasks = self.run(host).tasks
         kept = {task_id: each for task_id, each in tasks.items() if each.service_name != self.name}
         if kept != tasks:
             self.runs[host] = msgspec.structs.replace(self.run(host), tasks=kept)
 
     def prepare(self, chosen: Iterable[str], key: str) -> None:
-        """Has only the `chosen` hosts prepare a release of the service, and only `key`."""
+        """Make the `chosen` hosts prepare the release `key`, and cancel the service's other preparations."""
         chosen = set(chosen)
         for host in self.hosts:
             run = self.run(host)
@@ -176,7 +180,7 @@ class _Plan:
                 self.runs[host] = msgspec.structs.replace(run, prepare=prepare)
 
     def assign_job(self, chosen: str, key: str) -> None:
-        """Has only the `chosen` host, or none for "", run a release command of the service, and only that of `key`."""
+        """Assign the release command of `key` to the host `chosen` ("": none), and unassign the service's others."""
         for host in self.hosts:
             run = self.run(host)
             others = tuple(each for each in run.jobs if each.rpartition("/")[0] != self.name)
@@ -199,14 +203,14 @@ def step(
     now_ms: int,
     peers: applications.Peers | None = None,
 ) -> tuple[Rollout, dict[str, HostRun]]:
-    """The rollout as it should be now, and the rows of those hosts that change."""
+    """Return the updated rollout, and the new rows of the hosts whose assignments change."""
     plan, release = _Plan(name, hosts, peers=peers or {}), release_of(service.release)
     routed = {number for number in releases_needed(service, rollout, now_ms) if release_of(number).spec.route}
     tasks = _tasks(name, hosts, routed)
     if not rollout.deployments or rollout.deployments[-1].release != service.release:
         rollout = _begin(rollout, service.release, release, now_ms)
         rollout = trials.begin(service, rollout, release, rollout.good in routed, {task.release for task in tasks})
-    elif any(task.release > service.release for task in tasks):  # rule 6
+    elif any(task.release > service.release for task in tasks):  # the store was restored from a backup: change nothing
         return rollout, {}
     if rollout.latest.status in _ACTIVE:
         rollout = _skip_hosts(rollout, release, plan, now_ms)
@@ -214,7 +218,7 @@ def step(
         plan.skipped = rollout.latest.skipped if target == service.release else {}
         rollout = _give_up(rollout, target, release_of(target), tasks, plan)
     if (failure := _failure(service, rollout, release, tasks, plan, now_ms)) is not None:
-        rollout, plan.skipped = _become(trials.abort(rollout), DeploymentStatus.ROLLBACK, now_ms, *failure), {}
+        rollout, plan.skipped = _with_status(trials.abort(rollout), DeploymentStatus.ROLLBACK, now_ms, *failure), {}
         if rollout.good == service.release:  # the caller has not loaded the previous release; the next step has it
             return msgspec.structs.replace(rollout, good=rollout.previous, previous=0), {}
     if rollout.latest.status is DeploymentStatus.PENDING:
@@ -235,8 +239,8 @@ def step(
 
 
 def remove(name: str, hosts: Mapping[str, Host]) -> tuple[bool, dict[str, HostRun]]:
-    """Whether all instances of a removed service have ended, and the rows of hosts that still name it, without it. A
-    lost host ends its instances when it returns.
+    """One step of removing a service. Returns whether all its instances have ended, and the new rows of the hosts that
+    still name it. A lost host stops its instances when it returns.
     """
     plan = _Plan(name, hosts)
     plan.prepare((), "")
@@ -256,13 +260,15 @@ def remove(name: str, hosts: Mapping[str, Host]) -> tuple[bool, dict[str, HostRu
 
 def _begin(rollout: Rollout, number: int, release: Release, now_ms: int) -> Rollout:
     if rollout.deployments and rollout.latest.status in _ACTIVE:
-        rollout = _become(rollout, DeploymentStatus.FAILED, now_ms, f"release {number} came before it was complete")
+        rollout = _with_status(
+            rollout, DeploymentStatus.FAILED, now_ms, f"release {number} came before it was complete"
+        )
     begun = Deployment.of(number, release, DeploymentStatus.PENDING, now_ms)
     kept = rollout.deployments[-limits.FLEET_DEPLOYMENTS_KEPT + 1 :]
     return msgspec.structs.replace(rollout, deployments=(*kept, begun), given_up={}, previous=0)
 
 
-def _become(
+def _with_status(
     rollout: Rollout, status: DeploymentStatus, now_ms: int, reason: str = "", log: tuple[str, ...] = ()
 ) -> Rollout:
     """The rollout with its newest deployment in another state."""
@@ -270,25 +276,26 @@ def _become(
 
 
 def _update(rollout: Rollout, **fields: Any) -> Rollout:
-    """The rollout with other `fields` in its newest deployment."""
+    """The rollout with `fields` replaced in its newest deployment."""
     changed = msgspec.structs.replace(rollout.latest, **fields)
     return msgspec.structs.replace(rollout, deployments=(*rollout.deployments[:-1], changed))
 
 
 def _conclude(rollout: Rollout, release: Release, complete: bool, plan: _Plan, now_ms: int) -> Rollout:
-    """Ends the newest deployment, if its goals are `complete` or its rollback is overdue."""
+    """Finish the newest deployment if its goals are `complete`, or its rollback is overdue."""
     latest = rollout.latest
     if latest.status is DeploymentStatus.IN_PROGRESS:
-        if not complete and latest.stage is Stage.COMPLETE:  # scaled up, say, while it waited: a new deadline begins
+        # e.g. scaled up while waiting for peers: restart the deadline
+        if not complete and latest.stage is Stage.COMPLETE:
             return _update(rollout, stage=Stage.PREPARED, updated_at_ms=now_ms)
         if not complete or not applications.all_complete(plan.peers):
             return _update(rollout, stage=Stage.COMPLETE if complete else Stage.PREPARED) if plan.peers else rollout
         rollout = msgspec.structs.replace(rollout, good=latest.release, previous=rollout.good)
-        return _become(rollout, DeploymentStatus.SUCCESS, now_ms, trials.remark(rollout))
+        return _with_status(rollout, DeploymentStatus.SUCCESS, now_ms, trials.remark(rollout))
     overdue = now_ms - latest.updated_at_ms >= 1000 * release.spec.strategy.deadline_s
     if latest.status is DeploymentStatus.ROLLBACK and (complete or overdue):
         reason = latest.reason if complete else f"{latest.reason}; nor is release {rollout.good} complete again"
-        return _become(rollout, DeploymentStatus.FAILED, now_ms, reason, latest.log)
+        return _with_status(rollout, DeploymentStatus.FAILED, now_ms, reason, latest.log)
     return rollout
 
 
@@ -300,7 +307,9 @@ def _on_probation(service: Service, rollout: Rollout, now_ms: int) -> bool:
 
 
 def _goals(service: Service, rollout: Rollout, release: Release) -> list[Goal]:
-    """What should run now, the newest release first. The last one replaces all others."""
+    """The goals that apply now, the newest release first. The last goal replaces the instances of all
+    other releases.
+    """
     serving, held = in_force(service, rollout)
     if rollout.on_trial:
         return [Goal(service.release, trials.replicas(service, rollout, release), 0), Goal(serving, held, held)]
@@ -318,7 +327,7 @@ def _proxies(plan: _Plan) -> trials.Proxies:
 
 
 def _end_excluded(service: Service, rollout: Rollout, tasks: list[Task], plan: _Plan) -> list[Task]:
-    """Ends the instances that get no requests any more, if enough others are ready; the remaining ones."""
+    """Stop the instances of excluded releases if enough others are ready; return the remaining instances."""
     excluded = () if rollout.traffic is None else rollout.traffic.excluded
     kept = [task for task in tasks if task.release not in excluded]
     if sum(task.ready for task in kept) < in_force(service, rollout)[1]:
@@ -330,7 +339,7 @@ def _end_excluded(service: Service, rollout: Rollout, tasks: list[Task], plan: _
 
 
 def _tasks(name: str, hosts: Mapping[str, Host], routed: set[int]) -> list[Task]:
-    """The instances of the service, except on lost hosts. Those of the `routed` releases need HAProxy's consent."""
+    """The service's instances, except on lost hosts. Those of `routed` releases are ready only if HAProxy agrees."""
     proxies = {host_name: host.status.proxy for host_name, host in hosts.items() if host.alive}
     tasks = []
     for host_name, host in sorted(hosts.items()):
@@ -349,7 +358,7 @@ def _tasks(name: str, hosts: Mapping[str, Host], routed: set[int]) -> list[Task]
 
 
 def _skip_hosts(rollout: Rollout, release: Release, plan: _Plan, now_ms: int) -> Rollout:
-    """Rule 1: records the hosts that cannot prepare the release, or need half the deadline when another is done."""
+    """Record the hosts that cannot prepare the release, or exceed half the deadline while another host is done."""
     latest, key = rollout.latest, release_key(plan.name, rollout.latest.release)
     results = {name: host.status.prepared.get(key) for name, host in sorted(plan.hosts.items()) if host.alive}
     skipped = {name: problem.partition("\n")[0] for name, problem in results.items() if problem}
@@ -362,7 +371,7 @@ def _skip_hosts(rollout: Rollout, release: Release, plan: _Plan, now_ms: int) ->
 
 
 def _advance_pending(rollout: Rollout, release: Release, replicas: int, plan: _Plan, now_ms: int) -> Rollout:
-    """Rules 1 and 8: the deployment is in progress once both are done."""
+    """Move a pending deployment to IN_PROGRESS once its hosts are prepared and the release command has succeeded."""
     latest, key = rollout.latest, release_key(plan.name, rollout.latest.release)
     has_job = bool(release.spec.release) and not release.repeated and release.owner(plan.name) == plan.name
     if not _prepare(latest.release, release, max(replicas, has_job), plan):
@@ -378,11 +387,11 @@ def _advance_pending(rollout: Rollout, release: Release, replicas: int, plan: _P
         return _update(rollout, job_host=_choose(release, 1, plan, ())[0], updated_at_ms=now_ms)
     if has_job and _job(latest.job_host, key, plan).code != 0:
         return rollout
-    return _become(rollout, DeploymentStatus.IN_PROGRESS, now_ms)
+    return _with_status(rollout, DeploymentStatus.IN_PROGRESS, now_ms)
 
 
 def _job(host: str, key: str, plan: _Plan) -> JobStatus:
-    """The release command of `key` on `host`."""
+    """The status of the release command of `key` on `host`."""
     job = plan.hosts[host].status.jobs.get(key, JobStatus()) if host in plan.hosts else JobStatus()
     if not job.ended and (host not in plan.hosts or plan.hosts[host].lost):
         return JobStatus(problem="may or may not have run: the host is lost")
@@ -390,7 +399,7 @@ def _job(host: str, key: str, plan: _Plan) -> JobStatus:
 
 
 def _prepare(number: int, release: Release, replicas: int, plan: _Plan) -> bool:
-    """Has the hosts that will run the release prepare it; True when all of them have."""
+    """Make the hosts that will run the release prepare it; True when all of them have."""
     chosen, key = _choose(release, replicas, plan, ()), release_key(plan.name, number)
     if len(plan.skipped) < limits.FLEET_PREPARE_FAILURES_MAX or any(
         host.status.prepared.get(key) == "" for host in plan.hosts.values()
@@ -405,7 +414,9 @@ def _prepare(number: int, release: Release, replicas: int, plan: _Plan) -> bool:
 def _failure(
     service: Service, rollout: Rollout, release: Release, tasks: list[Task], plan: _Plan, now_ms: int
 ) -> Failure | None:
-    """Rule 3."""
+    """Why the newest deployment has failed, if it has: its trial, a peer, its release command, preparation, a failed or
+    crashing instance, or the deadline.
+    """
     latest = rollout.latest
     new = [task for task in tasks if task.release == service.release and task.task_id not in plan.given_up]
     undecided = latest.status in _ACTIVE or _on_probation(service, rollout, now_ms)
@@ -449,7 +460,7 @@ def _waits_for_peers(latest: Deployment, release: Release, plan: _Plan) -> bool:
 
 
 def _failed_job(latest: Deployment, release: Release, plan: _Plan, now_ms: int) -> Failure | None:
-    """Rule 8."""
+    """A failure if the release command has failed, has missed the deadline, or ran on a host that is now lost."""
     if latest.status is not DeploymentStatus.PENDING or not latest.job_host:
         return None
     job = _job(latest.job_host, release_key(plan.name, latest.release), plan)
@@ -465,7 +476,7 @@ def _failure_of(task: Task) -> Failure:
 
 
 def _unprepared(key: str, release: Release, plan: _Plan) -> Failure | None:
-    """A release that no host is left to prepare, or that several could not prepare before any could."""
+    """A failure if no host is left to prepare the release, or several have failed to and none has succeeded."""
     if not plan.skipped:
         return None
     results = {name: plan.hosts[name].status.prepared.get(key) for name in plan.eligible(release)}
@@ -481,7 +492,7 @@ def _unprepared(key: str, release: Release, plan: _Plan) -> Failure | None:
 
 
 def _crash_loop(tasks: Sequence[Task]) -> Failure | None:
-    """A release whose instances keep crashing, and of which none is stable."""
+    """A failure if the release's instances keep crashing, and none of them is stable."""
     down = [task for task in tasks if task.status.crashes and not task.status.ready]
     crashes = sum(task.status.crashes for task in tasks)
     if not down or crashes < limits.FLEET_CRASHES_MAX or any(task.stable for task in tasks):
@@ -502,7 +513,9 @@ def _may_be_its_host(task: Task, tasks: Sequence[Task]) -> bool:
 
 
 def _give_up(rollout: Rollout, target: int, release: Release, tasks: list[Task], plan: _Plan) -> Rollout:
-    """Rule 5. Whether the only instance of a service is stable elsewhere is unknown until that was tried."""
+    """Mark crashing instances for replacement on another host, if the release is stable elsewhere and an untried host
+    exists. The only instance of a complete release is moved too: only trying shows whether it is stable elsewhere.
+    """
     given_up = dict(rollout.given_up)
     current = [task for task in tasks if task.release == target and task.task_id not in given_up]
     eligible = {*plan.eligible(release)} - plan.skipped.keys()
@@ -519,9 +532,9 @@ def _give_up(rollout: Rollout, target: int, release: Release, tasks: list[Task],
 
 
 def _choose(release: Release, count: int, plan: _Plan, tasks: Iterable[Task]) -> list[str]:
-    """The hosts of `count` new instances, beside `tasks` of the same release. Preferred are hosts that are not
-    draining, then where none was given up, with the fewest of the release, with its fixed port free, and with the
-    fewest of other services.
+    """Choose hosts for `count` new instances, given the existing `tasks` of that release. Hosts are preferred in this
+    order: not draining, no instance given up there, fewest instances of the release, its fixed port free, fewest
+    instances of other services.
     """
     eligible = plan.eligible(release)
     own = dict.fromkeys([host for host in eligible if host not in plan.skipped] or eligible, 0)
@@ -543,7 +556,7 @@ def _choose(release: Release, count: int, plan: _Plan, tasks: Iterable[Task]) ->
 
 
 def _most_crowded_first(candidates: Iterable[Task], tasks: Iterable[Task]) -> list[Task]:
-    """The order in which `candidates` end so that the rest of `tasks` stays spread: unready ones first."""
+    """The order in which to stop `candidates` so that the rest of `tasks` stays evenly spread; unready ones first."""
     counts, left, ordered = Counter(task.host for task in tasks), [*candidates], []
     while left:
         task = min(left, key=lambda each: (each.ready, each.silent, -counts[each.host], each.host, each.task_id))
@@ -564,7 +577,7 @@ def _converge_all(goals: list[Goal], release_of: Callable[[int], Release], tasks
 
 
 def _converge(goal: Goal, release_of: Callable[[int], Release], tasks: list[Task], plan: _Plan) -> bool:
-    """Rule 2: replaces `tasks` by the instances of `goal`. True if there is nothing left to do."""
+    """Take one step in replacing `tasks` by the instances of `goal`, keeping enough ready. True if it is reached."""
     target, replicas, held = goal
     if not target:  # no release of this service was ever complete
         for task in tasks:
@@ -599,7 +612,7 @@ def _converge(goal: Goal, release_of: Callable[[int], Release], tasks: list[Task
 
 
 def _displaced(target: int, release: Release, tasks: list[Task], plan: _Plan) -> list[str]:
-    """Rule 9: the ids of the instances that should move to another host."""
+    """The ids of the instances that should move: off a draining host, or from a crowded host to a returning one."""
     usable = [host for host in plan.eligible(release) if host not in plan.skipped and not plan.hosts[host].draining]
     if usable and (drained := [task.task_id for task in tasks if plan.hosts[task.host].draining]):
         return drained
@@ -613,7 +626,7 @@ def _displaced(target: int, release: Release, tasks: list[Task], plan: _Plan) ->
 
 
 def _dispensable(old: list[Task], surplus: list[Task], tasks: list[Task], least: int) -> list[Task]:
-    """Those of `old` and `surplus` that can end now, with `least` of `tasks` staying ready."""
+    """The instances in `old` and `surplus` that can be stopped now while `least` of `tasks` stay ready."""
     leaving = [*_most_crowded_first(old, tasks), *surplus]
     starting = sum(not task.ready for task in tasks if task not in leaving)
     unready = sorted((task for task in old if not task.status.ready), key=lambda task: not task.status.crashing)
@@ -626,7 +639,7 @@ def _dispensable(old: list[Task], surplus: list[Task], tasks: list[Task], least:
 
 
 def _port_holders(old: list[Task], new: list[Task]) -> list[Task]:
-    """The exception of rule 2: one old instance, once every new one is either ready or waiting for such a port."""
+    """At most one old instance to stop for its port, once every new one is either ready or waiting for such a port."""
     holders = {(task.host, task.task_id): task for task in old}
     waiting = [holders.get((task.host, task.status.blocked_by)) for task in new if not task.ready]
     return [] if None in waiting else [task for task in waiting[:1] if task is not None]

@@ -1,4 +1,4 @@
-"""Canary and blue-green in the controller: a new release is on trial beside the old one, which stays whole. Pure.
+"""Canary and blue-green trials: a new release runs alongside the old one, which keeps all its instances. No I/O.
 
     phase       canary                                  blue_green
     starting    `share` of the instances start, and     as many instances as the old release has start,
@@ -6,8 +6,8 @@
     watching    the same, for `watch_s`                 they get all requests, for `watch_s`
     replacing   a rolling update                        the old instances end
 
-1. The verdict of any HAProxy fails the deployment.
-2. While an agent beside HAProxy is silent the watch stands still, for `deadline_s` at most.
+1. If any HAProxy rejects the candidate, the deployment fails.
+2. While the agent of a HAProxy host is silent the watch period is paused, for `deadline_s` at most.
 3. A candidate that fails or is superseded during its trial gets no more requests.
 """
 
@@ -23,14 +23,14 @@ from kvfleet.deploy.traffic import Phase, Traffic
 
 
 class Proxies(NamedTuple):
-    """The reports of HAProxy's hosts on one service, and those of the hosts that are silent."""
+    """The trial reports of the HAProxy hosts for one service, and the names of the HAProxy hosts that are silent."""
 
     trials: Mapping[str, Trial]
     silent: Sequence[str]
 
 
 def begin(service: Service, rollout: Rollout, release: Release, routed: bool, running: Collection[int]) -> Rollout:
-    """The shares for a new deployment. `routed`: there is a complete release with a route to compare it with."""
+    """Set the traffic shares for a new deployment. `routed`: a complete release with a route exists to compare with."""
     last, strategy = abort(rollout).traffic, release.spec.strategy
     excluded = () if last is None else tuple(each for each in last.excluded if each in running)
     if not strategy.has_trial or not routed or service.promoted == service.release or not wanted(service, rollout):
@@ -41,7 +41,9 @@ def begin(service: Service, rollout: Rollout, release: Release, routed: bool, ru
 
 
 def abort(rollout: Rollout) -> Rollout:
-    """Rule 3. After its trial a candidate keeps its requests until it is replaced: the old release is not whole."""
+    """Send no more requests to a candidate that is on trial. After its trial a candidate keeps its requests until it is
+    replaced, because the old release no longer has all its instances.
+    """
     if (traffic := rollout.traffic) is None:
         return rollout
     excluded = (*traffic.excluded, traffic.candidate) if traffic.on_trial else traffic.excluded
@@ -56,7 +58,7 @@ def replicas(service: Service, rollout: Rollout, release: Release) -> int:
 
 
 def advance(service: Service, rollout: Rollout, release: Release, ready: int, proxies: Proxies, now_ms: int) -> Rollout:
-    """The next phase, if it is due. `ready`: instances of the candidate."""
+    """Move the trial to its next phase, if that is due. `ready`: the number of the candidate's ready instances."""
     if (traffic := rollout.traffic) is None or not traffic.on_trial:
         return rollout
     canary = release.spec.strategy.strategy_type is StrategyType.CANARY
@@ -80,7 +82,7 @@ def advance(service: Service, rollout: Rollout, release: Release, ready: int, pr
 
 
 def failure(rollout: Rollout, release: Release, proxies: Proxies, now_ms: int) -> str:
-    """Rules 1 and 2; "" if the trial has not failed."""
+    """Why the trial has failed: a HAProxy rejected it, or its host was silent for `deadline_s`. Otherwise ""."""
     if (traffic := rollout.traffic) is None:
         return ""
     for host, trial in proxies.trials.items():
@@ -95,13 +97,13 @@ def failure(rollout: Rollout, release: Release, proxies: Proxies, now_ms: int) -
 
 
 def watched_ms(rollout: Rollout, now_ms: int) -> int:
-    """The time of the watch so far, which does not count towards the deadline."""
+    """The time spent in the watch period so far, which does not count towards the deadline."""
     if (traffic := rollout.traffic) is None or traffic.phase is Phase.STARTING:
         return 0
     return now_ms - traffic.since_ms if traffic.on_trial else traffic.watch_ms
 
 
 def remark(rollout: Rollout) -> str:
-    """For a deployment that is complete."""
+    """A note for a complete deployment whose candidate got no requests during its trial; otherwise ""."""
     unobserved = rollout.traffic is not None and rollout.traffic.unobserved
     return "it got no requests while it was watched" if unobserved else ""

@@ -47,7 +47,7 @@ class Job:
         self._log = directory / f"{name.replace('/', '_')}.log"
 
     async def start(self, run: Run, task: Task) -> None:
-        """Raises OSError."""
+        """Record the run, and start its command. Raises OSError."""
         self._record.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in (self._record, self._log):
             path.unlink(missing_ok=True)  # a daemon that the last run left behind may still hold them
@@ -127,13 +127,13 @@ class ScheduledRuns:
         self._task: asyncio.Task[None] | None = None
 
     async def begin(self) -> None:
-        """Waits for runs, whether the store can be reached or not."""
+        """Start watching for runs, whether or not the store is reachable."""
         for cache in (self._schedules, self._runs):
             cache.on_change(lambda _: self._changed.set())
         self._task = asyncio.create_task(self._run())
 
     async def end(self) -> None:
-        """Starts nothing any more. Commands that run go on. Harmless when repeated."""
+        """Stop starting runs; running commands continue. Idempotent."""
         tasks = [*self._running.values(), *([self._task] if self._task is not None else [])]
         for task in tasks:
             task.cancel()
@@ -152,10 +152,10 @@ class ScheduledRuns:
                         with suppress(TimeoutError):  # this host may have got the release that a due run needs
                             async with asyncio.timeout(_RETRY_S):
                                 await self._changed.wait()
-            except (KvError, LocalError, OSError) as failed:
-                if self.problem != str(failed):
-                    log.warning("runs no schedules", problem=str(failed))
-                self.problem = str(failed)
+            except (KvError, LocalError, OSError) as error:
+                if self.problem != str(error):
+                    log.warning("runs no schedules", problem=str(error))
+                self.problem = str(error)
             except Exception:
                 log.exception("fault")
             await asyncio.sleep(random.uniform(_RETRY_S / 2, _RETRY_S))
@@ -176,20 +176,21 @@ class ScheduledRuns:
             claim = msgspec.structs.replace(
                 run, state=RunState.RUNNING, host=self._host, agent=self._agent(), changed_at_ms=wall_ms()
             )
-            done = await self._client.txn([table.unchanged(entry)], [table.step(name, claim)])  # S4
-            if done.succeeded:
-                claimed = entry._replace(row=claim, revision=done.revision)
+            # claim the run, so that only one host starts it
+            result = await self._client.txn([table.unchanged(entry)], [table.step(name, claim)])
+            if result.succeeded:
+                claimed = entry._replace(row=claim, revision=result.revision)
                 self._running[name] = asyncio.create_task(self._supervise(name, claimed, schedule.row))
 
     async def _supervise(self, name: str, entry: Entry[Run] | None, schedule: Schedule | None) -> None:
-        """Starts the command of `schedule`, if given, waits for its end, and reports that as the end of `entry`."""
+        """Start the command of `schedule`, if given, wait for it to exit, and report the outcome in `entry`'s row."""
         files, failure = Job(self._directory, name), ""
         try:
             if entry is not None and schedule is not None:
                 try:
                     await files.start(entry.row, self._task_of(name, schedule, entry.row))
-                except (BadRequest, OSError) as wrong:
-                    failure = f"cannot be started: {wrong}"
+                except (BadRequest, OSError) as error:
+                    failure = f"cannot be started: {error}"
             while files.is_running():
                 await asyncio.sleep(_POLL_S)
             if entry is not None:

@@ -1,18 +1,18 @@
-"""Schedules: at each due time an event is published, or a command run on one host.
+"""Schedules: at each due time an event is published, or a command is run on one host.
 
-S1. One agent at a time keeps the time, elected among those that are configured to. What it does at a due time is
-    one transaction, which holds only while it leads and only if that time is later than the last one that was dealt
-    with. So each due time is begun at most once, whichever agent leads and whatever clocks do.
-S2. A due time is a moment, not a reading of a clock: one that a change of daylight saving skips comes right after it,
-    and one that it repeats comes once, as cron has it.
-S3. Of due times that passed without a leader only the last one is begun, if it is not older than SCHEDULE_LATE_S_MAX.
-    A run that no host has begun by then is lost.
-    One that comes while the run before it goes on is left out.
-S4. A command is begun by the host that writes its name under the run, of those whose own configuration allows that. It
-    is begun at most once: a host that dies in between has begun it or not, which cannot be known.
-S5. A run whose host is silent for SCHEDULE_LOST_S, or does not know of it any more, is lost: that is an event
-    of the stream `schedules`, as every end is. It is begun again only as often as `retry` says.
-S6. By S1 what a clock that is ahead has begun too early keeps back all that is due until then. So a host whose clock is
+S1. One agent at a time is the scheduler, elected among those configured for it. It handles a due time in one
+    transaction, which succeeds only while it leads and only if that time is later than the last one handled. So each
+    due time starts at most once, regardless of leader changes and clock jumps.
+S2. A due time is an instant, not a wall-clock reading. As in cron, a time that a daylight saving change skips is due
+    right after the change, and a time that it repeats is due once.
+S3. Of the due times that passed without a leader only the last is started, unless it is older than
+    SCHEDULE_LATE_S_MAX. A run that no host has started by then is lost. A due time that comes while the previous run is
+    still in progress is skipped.
+S4. A command is started by the host that claims the run by writing its name into it; only hosts whose configuration
+    allows the schedule do so. It starts at most once: if the host dies after its claim, whether it started is unknown.
+S5. A run is lost if its host is silent for SCHEDULE_LOST_S, or no longer knows of it. Like every outcome, that is
+    published in the stream `schedules`. The run is retried at most `retry` times.
+S6. By S1, a run that a fast clock starts too early blocks every run that is due before it. So a host whose clock is
     ahead of the store's by more than SCHEDULE_AHEAD_S_MAX starts no schedules.
 """
 
@@ -44,8 +44,8 @@ log = structlog.get_logger("kvfleet")
 ELECTION: Final = "fleet/schedules"
 RUNS: Final = "fleet/scheduled/"
 _WRITE_S_MAX: Final = 2.0
-# What is wrong with one schedule, or the row of its last run.
-_OWN_PROBLEMS: Final = (BadRequest, Forbidden, StreamFull, TooLarge, UpgradeIncomplete, ValueError, OverflowError)
+# Errors that concern only one schedule, or the row of its last run.
+_SCHEDULE_ERRORS: Final = (BadRequest, Forbidden, StreamFull, TooLarge, UpgradeIncomplete, ValueError, OverflowError)
 _FIELDS: Final = 5
 _MACROS: Final = {
     "@yearly": "0 0 1 1 *",
@@ -61,8 +61,8 @@ _LATE_MS_MAX: Final = int(limits.SCHEDULE_LATE_S_MAX * 1_000)
 
 
 class Schedule(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """When, as cron has it, in `timezone`; and what: an event with `fields` in `stream`, or a program. `retry`: how
-    often a run that was lost or has failed is begun again. `service`: the program runs in its release.
+    """A cron expression in `timezone`, and its action: an event with `fields` in `stream`, or a program. `retry`: how
+    often a lost or failed run is retried. `service`: the program runs in this service's release.
     """
 
     cron: str
@@ -76,7 +76,7 @@ class Schedule(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 
 class RunState(StrEnum):
-    """Of the last run."""
+    """The state of a schedule's last run."""
 
     DUE = "due"
     RUNNING = "running"
@@ -86,7 +86,7 @@ class RunState(StrEnum):
 
 
 class Run(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The last run of a schedule. `due_ms`: the due time that it is of; `attempt`: 1 for the first."""
+    """The last run of a schedule. `due_ms`: its due time. `attempt`: 1 for the first."""
 
     due_ms: int
     state: RunState = RunState.DUE
@@ -98,7 +98,7 @@ class Run(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def ended(self) -> bool:
-        """Whether nothing of it is still to come."""
+        """Whether the run is in a final state."""
         return self.state in (RunState.DONE, RunState.FAILED, RunState.LOST)
 
 
@@ -108,12 +108,12 @@ def schedules_of(client: AsyncClient) -> Table[Schedule]:
 
 
 def runs_of(client: AsyncClient) -> Table[Run]:
-    """The last run of each."""
+    """The last run of each schedule, by name."""
     return Table(client, RUNS, Run)
 
 
 def checked(schedule: Schedule) -> Schedule:
-    """`schedule`, with five fields in place of a macro such as @daily. Raises BadRequest for one that can never be due,
+    """Validate a schedule, and expand a macro such as @daily to five fields. Raises BadRequest if it can never be due,
     or has nothing to do.
     """
     schedule = msgspec.structs.replace(schedule, cron=_MACROS.get(schedule.cron.strip().lower(), schedule.cron))
@@ -125,7 +125,7 @@ def checked(schedule: Schedule) -> Schedule:
         raise BadRequest("a schedule in the release of a service needs a command, and runs as that service's user")
     if not 0 <= schedule.retry <= limits.SCHEDULE_RETRY_MAX:
         raise BadRequest(f"retry is 0 to {limits.SCHEDULE_RETRY_MAX}")
-    if len(schedule.cron.split()) != _FIELDS:  # the library knows seconds, too, which 0.3.0 has let in
+    if len(schedule.cron.split()) != _FIELDS:  # the library also supports a seconds field, which 0.3.0 accepted
         raise BadRequest(
             f"{schedule.cron[:64]!r} is not a cron schedule: give {_FIELDS} fields, or @hourly, @daily, ..."
         )
@@ -134,7 +134,7 @@ def checked(schedule: Schedule) -> Schedule:
 
 
 def why_not_run(name: str, schedule: Schedule, hosts: Iterable[Host]) -> str:
-    """Why none of the agents that are alive runs a schedule; "" if one does, or is too old to publish its roles."""
+    """Why no live agent runs a schedule; "" if one does, or is too old to publish its roles."""
     roles = [host.roles for host in hosts]
     if None in roles:
         return ""
@@ -154,32 +154,32 @@ def _zone(name: str) -> tzinfo:
 
 
 def due_after(schedule: Schedule, ms: int) -> int:
-    """The first due time after a moment, in milliseconds since 1970. Raises BadRequest if there is none."""
+    """The first due time after `ms`, in milliseconds since 1970. Raises BadRequest if there is none."""
     try:
         at = datetime.fromtimestamp(ms / 1_000, _zone(schedule.timezone))
     except (ValueError, OverflowError, OSError):
         raise BadRequest(f"{ms} ms since 1970 is no time") from None
     try:
         for due in CronSim(schedule.cron, at):
-            found = round(due.timestamp() * 1_000)
-            if found > ms:  # where clocks are set back it can name the same moment again
-                return found
-    except CronSimError as wrong:
-        raise BadRequest(f"{schedule.cron[:64]!r} is not a cron schedule: {wrong}") from None
+            due_ms = round(due.timestamp() * 1_000)
+            if due_ms > ms:  # when clocks are set back, the library can return the same instant again
+                return due_ms
+    except CronSimError as error:
+        raise BadRequest(f"{schedule.cron[:64]!r} is not a cron schedule: {error}") from None
     raise BadRequest(f"{schedule.cron[:64]!r} is never due")
 
 
 def last_due(schedule: Schedule, after_ms: int, now_ms: int) -> int | None:
-    """The last due time after one moment and up to another; None if there is none, or it is too long ago (S3)."""
+    """The last due time after `after_ms` and up to `now_ms`; None if there is none within SCHEDULE_LATE_S_MAX."""
     begin = max(after_ms, now_ms - _LATE_MS_MAX)
-    found = None
+    due_ms = None
     while (due := due_after(schedule, begin)) <= now_ms:
-        found = begin = due
-    return found
+        due_ms = begin = due
+    return due_ms
 
 
 class Schedules(Elected):
-    """Starts what is due, whenever this host leads."""
+    """Starts the runs that are due, whenever this host is the leader."""
 
     def __init__(self, client: AsyncClient, host: str, now_ms: Callable[[], int] = wall_ms) -> None:
         self._writer = EventWriter(client, SCHEDULES)
@@ -189,7 +189,7 @@ class Schedules(Elected):
         self._hosts: Cache[Host] = hosts_of(client).cache()
         self._silent: dict[str, float] = {}
         self._problems: dict[str, str] = {}
-        # When each is due next, as it was worked out for a schedule and a time: that takes a while where it is seldom.
+        # Each schedule's next due time, cached by (schedule, start time): computing it is slow for rare schedules.
         self._next: dict[str, tuple[tuple[Schedule, int], int]] = {}
         super().__init__(client, ELECTION, host, self._schedules, self._runs, self._hosts)
 
@@ -200,41 +200,41 @@ class Schedules(Elected):
         log.info("leads schedules")
         self._silent.clear()
         self._problems.clear()
-        checked_s = 0.0
+        checked_offset_s = 0.0
         while not election.lost:
             self._changed.clear()
             now_ms = self._now_ms()
-            # It changes only if the clock is set, or the machine stood still.
-            began_s = now_ms / 1_000 - asyncio.get_running_loop().time()
-            if abs(began_s - checked_s) > _JUMP_S:
+            # This offset changes only if the wall clock is set, or the machine was suspended.
+            offset_s = now_ms / 1_000 - asyncio.get_running_loop().time()
+            if abs(offset_s - checked_offset_s) > _JUMP_S:
                 await self._check_clock(election, now_ms)
-                checked_s = began_s
+                checked_offset_s = offset_s
             for name in self._problems.keys() - self._schedules.keys():
                 self._set_problem(name, "")
             for name in self._next.keys() - self._schedules.keys():
                 del self._next[name]
             rows = [(name, entry.row) for name, entry in self._schedules.items()]
-            # All at the same time: a store that takes no event of one is retried for a while.
+            # Step all schedules concurrently: a write that the store does not accept is retried for a while.
             steps = (self._try_step(name, row, election, now_ms) for name, row in rows)
             next_ms = now_ms + 1_000
-            for found in await asyncio.gather(*steps, return_exceptions=True):
-                if isinstance(found, BaseException):
-                    raise found
-                next_ms = min(next_ms, found)
+            for result in await asyncio.gather(*steps, return_exceptions=True):
+                if isinstance(result, BaseException):
+                    raise result
+                next_ms = min(next_ms, result)
             await self._change(max(next_ms - self._now_ms(), 1) / 1_000)
 
     async def _try_step(self, name: str, schedule: Schedule, election: AsyncElection, now_ms: int) -> int:
-        """The time of its next step."""
+        """Step one schedule, recording any problem of its own; return the time of its next step."""
         try:
             next_ms = await self._step(name, schedule, election, now_ms)
             self._set_problem(name, "")
             return next_ms
-        except _OWN_PROBLEMS as wrong:  # the others go on
-            self._set_problem(name, str(wrong))
+        except _SCHEDULE_ERRORS as error:  # the other schedules continue
+            self._set_problem(name, str(error))
             return now_ms + 1_000
 
     def _set_problem(self, name: str, problem: str) -> None:
-        """Why nothing comes of a schedule, once; "" if all is well."""
+        """Record why a schedule does not run, and log it once; "" clears the problem."""
         if self._problems.get(name, "") == problem:
             return
         if problem:
@@ -245,7 +245,7 @@ class Schedules(Elected):
         self.problem = "; ".join(f"schedule {each}: {why}" for each, why in [*self._problems.items()][:3])
 
     async def _check_clock(self, election: AsyncElection, now_ms: int) -> None:
-        """S6. Raises LocalError."""
+        """Raises LocalError if this host's clock is more than SCHEDULE_AHEAD_S_MAX ahead of the store's."""
         await election.proclaim(self._host)
         candidate = await self._client.get(election.key)
         ahead_s = 0.0 if candidate is None else (now_ms - candidate.stamp.ms) / 1_000
@@ -253,23 +253,23 @@ class Schedules(Elected):
             raise LocalError(f"the clock of this host is {ahead_s:,.0f} s ahead of the store's")
 
     async def _step(self, name: str, schedule: Schedule, election: AsyncElection, now_ms: int) -> int:
-        """Does what is to be done for a schedule now; the time of its next step."""
-        known = self._runs.get(name)
-        if known is not None and known.row.state is RunState.RUNNING:
-            if lost := self._lost(known.row):
-                await self._write(name, known, ended(known.row, RunState.LOST, lost, now_ms), election)
+        """Declare a schedule's run lost, retry it or start a new one, as needed; return the time of its next step."""
+        last = self._runs.get(name)
+        if last is not None and last.row.state is RunState.RUNNING:
+            if lost := self._lost(last.row):
+                await self._write(name, last, ended(last.row, RunState.LOST, lost, now_ms), election)
             return now_ms + 1_000
-        if known is not None and known.row.state is RunState.DUE and now_ms - known.row.changed_at_ms > _LATE_MS_MAX:
-            await self._write(name, known, ended(known.row, RunState.LOST, "no host has begun it", now_ms), election)
+        if last is not None and last.row.state is RunState.DUE and now_ms - last.row.changed_at_ms > _LATE_MS_MAX:
+            await self._write(name, last, ended(last.row, RunState.LOST, "no host has begun it", now_ms), election)
             return now_ms + 1
-        if known is not None and _again(schedule, known.row):
-            run = Run(known.row.due_ms, attempt=known.row.attempt + 1, changed_at_ms=now_ms)
-            await self._write(name, known, run, election)
+        if last is not None and _again(schedule, last.row):
+            run = Run(last.row.due_ms, attempt=last.row.attempt + 1, changed_at_ms=now_ms)
+            await self._write(name, last, run, election)
             return now_ms + 1_000
         after_ms = schedule.since_ms
-        if known is not None:
-            # S3: what was due while a command ran is left out.
-            after_ms = max(after_ms, known.row.due_ms, known.row.changed_at_ms if known.row.agent else 0)
+        if last is not None:
+            # Skip the due times that passed while a command was running.
+            after_ms = max(after_ms, last.row.due_ms, last.row.changed_at_ms if last.row.agent else 0)
         key = schedule, after_ms
         if (seen := self._next.get(name)) is not None and seen[0] == key and now_ms < seen[1]:
             return seen[1]
@@ -279,14 +279,14 @@ class Schedules(Elected):
             self._next[name] = key, next_ms
             return next_ms
         run, before = Run(due_ms, changed_at_ms=now_ms), None
-        if known is not None and known.row.state is RunState.DUE:
-            before = ended(known.row, RunState.LOST, "no host has begun it before the next one was due", now_ms)
+        if last is not None and last.row.state is RunState.DUE:
+            before = ended(last.row, RunState.LOST, "no host has begun it before the next one was due", now_ms)
         steps: list[txn.Step] = []
         if schedule.stream:
             run = msgspec.structs.replace(run, state=RunState.DONE, host=self._host)
             due = datetime.fromtimestamp(due_ms / 1_000, UTC).isoformat()
             steps.append(txn.Append(schedule.stream, {"schedule": name, "due": due, **schedule.fields}))
-        await self._write(name, known, run, election, *steps, lost=before)
+        await self._write(name, last, run, election, *steps, lost=before)
         return now_ms + 1
 
     def _lost(self, run: Run) -> str:
@@ -308,30 +308,32 @@ class Schedules(Elected):
         *steps: txn.Step,
         lost: Run | None = None,
     ) -> None:
-        """S1. The cache shows the result. `lost`: the run that this one takes the place of."""
+        """Write a run if this host still leads and the row is unchanged, and wait until the cache has it. `lost`: the
+        run that this one replaces.
+        """
         table = runs_of(self._client)
         unchanged = txn.mod_revision(table.key(name)) == (0 if known is None else known.revision)
         events = [event_of(name, each) for each in (lost, run if run.ended and not steps else None) if each is not None]
-        done = await self._writer.write(
+        result = await self._writer.write(
             [election.guard, unchanged], [table.step(name, run), *steps], events, _WRITE_S_MAX
         )
-        if not done.succeeded:
+        if not result.succeeded:
             election.check()
             return
         log.info("schedule", schedule=name, due_ms=run.due_ms, state=run.state, attempt=run.attempt)
-        while self._runs.revision < done.revision and not election.lost:
+        while self._runs.revision < result.revision and not election.lost:
             await asyncio.sleep(0.01)
 
 
 def _again(schedule: Schedule, run: Run) -> bool:
-    """S5."""
+    """Whether a lost or failed command has retries left."""
     return (
         run.state in (RunState.LOST, RunState.FAILED) and schedule.program is not None and run.attempt <= schedule.retry
     )
 
 
 def ended(run: Run, state: RunState, reason: str, now_ms: int) -> Run:
-    """`run`, with its end."""
+    """A copy of `run` in the final state `state`."""
     return msgspec.structs.replace(run, state=state, reason=reason[:500], changed_at_ms=now_ms)
 
 

@@ -1,14 +1,14 @@
 """Webhooks: the events of a stream, sent to a URL as CloudEvents over HTTP.
 
-W1. A webhook is a group of its stream, so what it was not sent yet the stream keeps. One agent at a time sends, elected
-    among those that are configured to.
-W2. Events are sent in their order, the next one when the one before it was taken (2xx). What is sent again has the same
-    id: a receiver that remembers ids works on each event once.
-W3. After a failure it is sent again, later each time. When that has been tried as often as the webhook says, it becomes
-    a dead letter: an event of the stream STREAM.dead, appended in the transaction that acknowledges it.
-W4. Acknowledgements hold only while the agent leads. So a leader that was paused loses no event.
-W5. Who may add a webhook makes this host connect to addresses that only it may reach. So redirects are not followed,
-    bodies are not read, and the address that a name has is checked when the connection is made (`Networks`).
+W1. A webhook is a consumer group of its stream, so the stream retains its undelivered events. One agent at a time
+    sends, elected among those configured for it.
+W2. Events are sent in order, each after the previous one was accepted (2xx). A redelivered event has the same id, so a
+    receiver that remembers ids processes each event once.
+W3. A failed delivery is retried with growing pauses. After the webhook's number of `tries` the event becomes a dead
+    letter: an event of the stream STREAM.dead, appended in the transaction that acknowledges it.
+W4. Acknowledgements succeed only while the agent leads. So a leader that was paused loses no event.
+W5. A user who may add a webhook can make this host connect to addresses that only it can reach. So redirects are not
+    followed, response bodies are not read, and the resolved address is checked at connection time (`Networks`).
 W6. After the status 410 (Gone) nothing more is sent until the webhook is added again (CloudEvents webhooks, 2.2). Its
     events stay in the stream.
 """
@@ -66,9 +66,9 @@ _BEGIN_AGAIN_S: Final = 2.0
 
 
 class Webhook(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Where the events of `stream` go. `structured`: everything in one JSON object, else attributes in headers.
-    `secret`: signs each request, as Standard Webhooks says (https://www.standardwebhooks.com). As it is stored, it is
-    base64 behind "whsec_", or else text; `set_webhook` adds the prefix to base64 without it.
+    """A URL that receives the events of `stream`. `structured`: send the whole event as one JSON object, instead of its
+    attributes in headers. `secret`: signs each request, as in Standard Webhooks (https://www.standardwebhooks.com). It
+    is stored as "whsec_" followed by base64, or else as text; `set_webhook` adds the prefix to bare base64.
     """
 
     stream: str
@@ -84,7 +84,7 @@ class Webhook(msgspec.Struct, frozen=True, omit_defaults=True):
         return bool(self.secret) and not self.secret.startswith(_BASE64_PREFIX)
 
     def __repr__(self) -> str:
-        """Without the secret, wherever it is shown."""
+        """Omit the secret, so that it is never printed."""
         return f"Webhook({self.stream!r}, {self.url!r})"
 
 
@@ -94,16 +94,16 @@ def webhooks_of(client: AsyncClient) -> Table[Webhook]:
 
 
 def group_of(name: str) -> str:
-    """The group of a webhook on its stream."""
+    """The name of a webhook's consumer group on its stream."""
     return f"webhook/{name}"
 
 
 def checked(webhook: Webhook) -> Webhook:
-    """`webhook`. Raises BadRequest for one that cannot be served."""
+    """Validate and return a webhook. Raises BadRequest."""
     try:
         parts = urlsplit(webhook.url)
         good = parts.scheme in ("http", "https") and parts.hostname and "@" not in parts.netloc and parts.port != 0
-    except ValueError:  # a port or an IPv6 address that is none
+    except ValueError:  # an invalid port or IPv6 address
         good = False
     if not good:
         raise BadRequest("the URL of a webhook is http:// or https://, and holds no password")
@@ -121,8 +121,8 @@ def checked(webhook: Webhook) -> Webhook:
 
 
 async def set_webhook(client: AsyncClient, name: str, webhook: Webhook, after: str | datetime | None = None) -> Webhook:
-    """Adds or changes a webhook; the row as it is stored. It begins behind `after`; without that with the next event,
-    or goes on where it is. Without a secret, or with the same one, it signs as before.
+    """Add or change a webhook, and return the stored row. Delivery starts after `after`; without that, a new webhook
+    starts with the next event and an existing one keeps its position. An empty or unchanged secret keeps the old one.
     """
     webhooks, before = webhooks_of(client), await webhooks_of(client).get(name)
     try:
@@ -154,7 +154,7 @@ class Gone(Exception):
 
 
 class Refused(Exception):
-    """An event was not taken. `after_s`: when the receiver wants it again, if it says so."""
+    """The receiver did not accept an event. `after_s`: the delay that it asked for before a retry, if any."""
 
     def __init__(self, why: str, after_s: float = 0.0) -> None:
         super().__init__(why)
@@ -162,32 +162,32 @@ class Refused(Exception):
 
 
 class Networks:
-    """Where events may be sent to (W5): into these networks, as 10.0.0.0/8; without any, everywhere but to link-local
-    addresses, at which clouds set_problem a machine its secrets.
+    """The networks that events may be sent to, such as 10.0.0.0/8. Without any, all addresses are allowed except
+    multicast, unspecified and link-local ones; clouds serve a machine's secrets at link-local addresses.
     """
 
     def __init__(self, networks: Sequence[str] = ()) -> None:
-        """Raises ValueError for what is no network."""
+        """Raises ValueError for an invalid network."""
         self._networks = [ipaddress.ip_network(each) for each in networks]
 
     def has(self, address: str) -> bool:
         """Whether events may be sent to this address."""
-        found = ipaddress.ip_address(address.partition("%")[0])
-        found = getattr(found, "ipv4_mapped", None) or found
+        ip = ipaddress.ip_address(address.partition("%")[0])
+        ip = getattr(ip, "ipv4_mapped", None) or ip
         if self._networks:
-            return any(found in network for network in self._networks)
-        return not (found.is_link_local or found.is_multicast or found.is_unspecified)
+            return any(ip in network for network in self._networks)
+        return not (ip.is_link_local or ip.is_multicast or ip.is_unspecified)
 
     def socket_to(self, address: tuple[Any, ...]) -> socket.socket:
         """A socket for an address as `getaddrinfo` returns it. Raises OSError."""
-        family, kind, protocol, _, place = address
-        if not self.has(place[0]):
-            raise PermissionError(f"this host sends no events to {place[0]}")
+        family, kind, protocol, _, sockaddr = address
+        if not self.has(sockaddr[0]):
+            raise PermissionError(f"this host sends no events to {sockaddr[0]}")
         return socket.socket(family, kind, protocol)
 
 
 class Webhooks(Elected):
-    """Sends, whenever this host leads."""
+    """Delivers the events of all webhooks, whenever this host is the leader."""
 
     def __init__(self, client: AsyncClient, host: str, networks: Networks | None = None) -> None:
         self.problems: dict[str, str] = {}
@@ -229,19 +229,19 @@ class Webhooks(Elected):
 
     def _usable(self) -> dict[str, Entry[Webhook]]:
         """The webhooks, without invalid ones."""
-        found = {}
+        usable = {}
         for name in self.problems.keys() - self._webhooks.keys():
             self._set_problem(name, "")
         for name, entry in self._webhooks.items():
             try:
                 checked(entry.row)
-                found[name] = entry
-            except BadRequest as wrong:
-                self._set_problem(name, str(wrong))
-        return found
+                usable[name] = entry
+            except BadRequest as error:
+                self._set_problem(name, str(error))
+        return usable
 
     def _set_problem(self, name: str, problem: str) -> None:
-        """Why events of a webhook do not arrive; "" if they do."""
+        """Record why the events of a webhook do not arrive; "" clears the problem."""
         if self.problems.get(name, "") == problem:
             return
         if problem:
@@ -256,7 +256,7 @@ class Webhooks(Elected):
 
 
 def _session(networks: Networks) -> aiohttp.ClientSession:
-    """Without a bound on connections, of which each webhook has one: receivers that hang would keep back the others."""
+    """A session without a connection limit. Each webhook has one; with a limit, hung receivers would block the rest."""
     return aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0, socket_factory=networks.socket_to),
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=limits.WEBHOOK_CONNECT_S_MAX),
@@ -278,7 +278,7 @@ class Sender:
         host: str,
         set_problem: Callable[[str, str], None],
     ) -> None:
-        """`set_problem`: is given the name, and why events do not arrive."""
+        """`set_problem` is called with the webhook's name, and why its events do not arrive."""
         self._client = client
         self._session = session
         self._election = election
@@ -290,7 +290,7 @@ class Sender:
         self._bounded = False
 
     async def run(self) -> None:
-        """Until it is cancelled, or W6."""
+        """Send events until cancelled, or until the receiver responds with 410 (Gone)."""
         faults = 0
         while True:
             try:
@@ -301,8 +301,8 @@ class Sender:
                     "the receiver responded with 410 (Gone); add the webhook again to resume, or remove it"
                 )
                 return
-            except (KvError, LocalError) as failed:
-                self._set_problem(str(failed))
+            except (KvError, LocalError) as error:
+                self._set_problem(str(error))
                 await asyncio.sleep(random.uniform(_BEGIN_AGAIN_S / 2, _BEGIN_AGAIN_S))
             except Exception as fault:
                 log.exception("fault", webhook=self._name)
@@ -311,8 +311,8 @@ class Sender:
                 await asyncio.sleep(pause_s(faults))
 
     async def _next(self) -> list[Event]:
-        """What is to be sent next, in its order: nothing that is pending is older. What a previous leader left comes
-        first, and what this one was given by an answer that was lost.
+        """The next events to send, in order; no pending event is older. Events left pending by a previous leader, or by
+        a lost response to this one, come first.
         """
         stream = self._webhook.stream
         consume = partial(self._client.consume, stream, self._group, self._host, limit=_AT_ONCE, idle_s=0.0)
@@ -324,29 +324,29 @@ class Sender:
         return sorted(events, key=lambda event: parse_id(event.id))
 
     async def _send(self, events: list[Event]) -> None:
-        """Sends them in their order."""
-        taken: list[str] = []
+        """Send `events` in order, retrying each until it is accepted or becomes a dead letter."""
+        accepted: list[str] = []
         for event in events:
             deliveries = event.deliveries
             while True:
-                # W4: the current leader may have sent it already, and later ones.
+                # Stop if deposed: the new leader may already have sent this event, and later ones.
                 self._election.check()
                 try:
                     await self._post(event)
                     self._set_problem("")
-                    taken.append(event.id)
+                    accepted.append(event.id)
                     break
                 except Gone:
-                    await self._acknowledge(taken)
+                    await self._acknowledge(accepted)
                     raise
-                except Refused as refused:
-                    await self._acknowledge(taken)
-                    taken = []
-                    self._set_problem(f"{event.id}: {refused}")
-                    log.info("event not taken", webhook=self._name, id=event.id, tries=deliveries, why=str(refused))
-                    requested_s = min(refused.after_s, limits.WEBHOOK_PAUSE_S_MAX)
+                except Refused as error:
+                    await self._acknowledge(accepted)
+                    accepted = []
+                    self._set_problem(f"{event.id}: {error}")
+                    log.info("event not taken", webhook=self._name, id=event.id, tries=deliveries, why=str(error))
+                    requested_s = min(error.after_s, limits.WEBHOOK_PAUSE_S_MAX)
                     if deliveries >= self._webhook.tries:
-                        await self._bury(event, str(refused), deliveries)
+                        await self._bury(event, str(error), deliveries)
                         await asyncio.sleep(requested_s)  # Retry-After applies to the next event too
                         break
                     await asyncio.sleep(max(pause_s(deliveries), requested_s))
@@ -356,75 +356,75 @@ class Sender:
                     if not claimed:
                         break  # it was deleted meanwhile
                     deliveries = claimed[0].deliveries
-        await self._acknowledge(taken)
+        await self._acknowledge(accepted)
 
     async def _acknowledge(self, ids: list[str]) -> None:
-        """W4."""
+        """Acknowledge events, provided that this agent still leads."""
         if ids:
             await self._step([txn.Acknowledge(self._webhook.stream, self._group, ids)])
 
     async def _bury(self, event: Event, why: str, tries: int) -> None:
-        """W3."""
+        """Append a dead letter for an event, and acknowledge the event in the same transaction."""
         if not self._bounded:
-            with suppress(Forbidden, StreamFull):  # then the letter reports it
+            with suppress(Forbidden, StreamFull):  # appending the dead letter then reports the error
                 await ensure_bounded(self._client, self._webhook.stream + DEAD)
             self._bounded = True
-        about = {"deadid": event.id, "deadgroup": self._group, "deadreason": why[:500], "deadtries": str(tries)}
-        done = txn.Acknowledge(self._webhook.stream, self._group, [event.id])
-        letter: dict[str, str | bytes] = {**event.fields, **about}
+        details = {"deadid": event.id, "deadgroup": self._group, "deadreason": why[:500], "deadtries": str(tries)}
+        acknowledge = txn.Acknowledge(self._webhook.stream, self._group, [event.id])
+        letter: dict[str, str | bytes] = {**event.fields, **details}
         while True:
             self._election.check()
             try:
-                await self._step([txn.Append(self._webhook.stream + DEAD, letter), done])
+                await self._step([txn.Append(self._webhook.stream + DEAD, letter), acknowledge])
                 break
-            except TooLarge:  # the event has no room for more; it is in its stream, and the letter has its id
-                letter = {**about}
-            except StreamFull as full:  # the receiver is left alone meanwhile
-                self._set_problem(f"{event.id}: no room for its dead letter: {full}")
+            except TooLarge:  # omit the event's fields: it is still in its stream, and the letter has its id
+                letter = {**details}
+            except StreamFull as error:  # nothing is sent to the receiver meanwhile
+                self._set_problem(f"{event.id}: no room for its dead letter: {error}")
                 await asyncio.sleep(_BEGIN_AGAIN_S)
         log.warning("dead letter", webhook=self._name, id=event.id, why=why)
 
     async def _step(self, steps: list[txn.Step]) -> None:
         try:
-            done = await self._client.txn([self._election.guard], steps)
+            result = await self._client.txn([self._election.guard], steps)
         except EventNotPending:
-            return  # an answer was lost, and it was done before
-        if not done.succeeded:
+            return  # already applied by an attempt whose response was lost
+        if not result.succeeded:
             self._election.check()
 
     async def _post(self, event: Event) -> None:
         webhook = self._webhook
-        made = of_event(event.fields, event.id, webhook.stream)
-        headers, body = to_structured(made) if webhook.structured else to_binary(made)
+        cloud_event = of_event(event.fields, event.id, webhook.stream)
+        headers, body = to_structured(cloud_event) if webhook.structured else to_binary(cloud_event)
         if webhook.secret:
-            headers |= signed(webhook.secret, made.attributes["id"], body, int(time.time()))
+            headers |= signed(webhook.secret, cloud_event.attributes["id"], body, int(time.time()))
         try:
             async with asyncio.timeout(webhook.timeout_s):
-                answer = await self._session.post(webhook.url, data=body, headers=headers, allow_redirects=False)
-                answer.release()
+                response = await self._session.post(webhook.url, data=body, headers=headers, allow_redirects=False)
+                response.release()
         except TimeoutError:
             raise Refused(f"no answer within {webhook.timeout_s:g} s") from None
-        except aiohttp.ClientConnectorError as failed:
-            raise Refused(f"cannot be reached: {failed.os_error.strerror or failed.os_error}") from None
-        except (aiohttp.ClientError, OSError, ValueError) as failed:
-            # Not its text: that can hold the URL, and so what only the receiver is to know.
-            raise Refused(f"invalid response: {type(failed).__name__}") from None
-        if answer.status == HTTPStatus.GONE:
+        except aiohttp.ClientConnectorError as error:
+            raise Refused(f"cannot be reached: {error.os_error.strerror or error.os_error}") from None
+        except (aiohttp.ClientError, OSError, ValueError) as error:
+            # Omit the error's text: it can contain the URL, which may hold the receiver's secrets.
+            raise Refused(f"invalid response: {type(error).__name__}") from None
+        if response.status == HTTPStatus.GONE:
             raise Gone
-        if not 200 <= answer.status < 300:
+        if not 200 <= response.status < 300:
             raise Refused(
-                f"answered {answer.status}", retry_after_s(answer.headers.get("Retry-After", ""), time.time())
+                f"answered {response.status}", retry_after_s(response.headers.get("Retry-After", ""), time.time())
             )
 
 
 def pause_s(deliveries: int) -> float:
-    """How long to wait after so many deliveries that failed: doubled each time, with jitter, up to a bound."""
+    """The pause after this many failed deliveries: exponential backoff with jitter, up to a limit."""
     longest = min(limits.WEBHOOK_PAUSE_S_MIN * 2.0 ** min(deliveries - 1, 30), limits.WEBHOOK_PAUSE_S_MAX)
     return random.uniform(longest / 2, longest)
 
 
 def signed(secret: str, event_id: str, body: bytes, now_s: int) -> dict[str, str]:
-    """The headers that show who has sent `body`, and when."""
+    """The Standard Webhooks signature headers, which prove who has sent `body`, and when."""
     key = secret.removeprefix(_BASE64_PREFIX)
     raw = base64.b64decode(key) if key != secret else secret.encode()
     digest = hmac.digest(raw, f"{event_id}.{now_s}.".encode() + body, hashlib.sha256)

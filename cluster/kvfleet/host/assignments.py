@@ -1,11 +1,11 @@
-"""A host's part in deployments: it follows its row of the store, passes prepared releases to the runner, and reports.
+"""A host's part in deployments: it watches its assignments, passes prepared releases to the runner, and reports.
 
-1. A host runs only services that its own file allows, and only for a store that authenticates writers, unless all of
-   the store is on this machine.
-2. Its assignments are kept on the disk, so that an agent that starts without the store continues. A row that is missing
-   or older than these comes from a restored backup, and ends nothing.
+1. A host runs only services that its own file allows, and only for a store that authenticates writers, unless the whole
+   store is on this machine.
+2. Its assignments are saved on disk, so that an agent can start without the store. A row that is missing or older than
+   the saved one comes from a restored backup, and stops nothing.
 3. It may run an instance of a `single` service only until another host could take it over, counted from the last
-   keepalive that the store has confirmed; after a pause, only once it has read its row again.
+   keepalive that the store has confirmed. After a pause it must first read its row again.
 """
 
 import asyncio
@@ -57,7 +57,7 @@ log = structlog.get_logger("kvfleet")
 _FORBIDDEN_RETRY_S: Final = 30.0
 _SINGLE_MARGIN_S: Final = 2.0
 _HAND_ON_S: Final = 5.0
-_OF_RELEASE: Final = re.compile(r".+-\d+-\d+")
+_DEPLOYED_ID: Final = re.compile(r".+-\d+-\d+")
 _TAKEN: Final = "the host's own file has an instance with this id; deploy it again, and it gets another one"
 _RESTORED: Final = "the store is older than what this host runs, as after a restore; see 'kv deploy status'"
 
@@ -107,7 +107,7 @@ class Assignments:
         # The prefix also matches hosts whose names begin with this one's; their rows are ignored.
         self._row: Cache[HostRun] = Table(client, RUNS + agent.name, HostRun).cache()
         self._followed = self._applied = self._restored = False
-        self._lease = 0  # the one under which the row was last read
+        self._lease = 0  # the lease under which the row was last read
         self._handed_at = 0.0
         self._published: tuple[int, HostStatus] | None = None
         self._local: dict[str, Assignment] = {}
@@ -117,8 +117,8 @@ class Assignments:
         self._running: asyncio.Task[None] | None = None
 
     async def begin(self, local: Mapping[str, Assignment]) -> None:
-        """Continues from the disk. `local`: the instances of the host's own file. Raises WrongSettings if a deployed
-        instance has the id of one of them.
+        """Resume from the state on disk. `local`: the instances in the host's own file. Raises WrongSettings if a
+        deployed instance has the id of one of them.
         """
         self._local = dict(local)
         if self._status.services:
@@ -139,7 +139,7 @@ class Assignments:
         self._running = asyncio.create_task(self._run())
 
     async def end(self) -> None:
-        """Harmless when repeated."""
+        """Stop following the store; the processes keep running. Idempotent."""
         if self._running is not None:
             self._running.cancel()
             await asyncio.gather(self._running, return_exceptions=True)
@@ -151,11 +151,11 @@ class Assignments:
         await self._one_offs.end()
 
     async def check_store(self) -> None:
-        """Rule 1. Raises LocalError."""
+        """Raises LocalError unless the store authenticates writers, or runs entirely on this machine."""
         await check_store(self._client)
 
     def task_in_release(self, service: str, command: str | Sequence[str]) -> Task | None:
-        """`command` as it runs in the release of a service that serves from this host; None if there is none. Raises
+        """A task that runs `command` in this host's serving release of a service; None if it has none. Raises
         BadRequest, OSError.
         """
         keys = [
@@ -187,11 +187,11 @@ class Assignments:
                     await self._awake.wait()
 
     async def _attempt(self, work: Callable[[], Coroutine[Any, Any, None]]) -> str:
-        """Does `work`; the reason if it fails."""
+        """Run `work`; return the reason if it fails, else ""."""
         try:
             await work()
-        except (KvError, LocalError, OSError) as failed:
-            return str(failed) or type(failed).__name__
+        except (KvError, LocalError, OSError) as error:
+            return str(error) or type(error).__name__
         except Exception as fault:
             problem = f"a fault of the agent: {type(fault).__name__}"
             if problem != self.problem:
@@ -217,7 +217,7 @@ class Assignments:
         if not lease or self._agent.name_conflict:
             return  # the row may be that of another agent with this name
         if lease != self._lease or (_revision(entry) < state.revision and not self._restored):
-            entry = await runs_of(self._client).get(self._agent.name)  # rule 3: the cache may be behind
+            entry = await runs_of(self._client).get(self._agent.name)  # read from the store: the cache may be behind
             if _revision(entry) < state.revision:
                 self._restored, self._published = True, None  # the status in the store is as old as the row
         if entry is not None and entry.revision >= state.revision + self._applied:
@@ -225,7 +225,7 @@ class Assignments:
         self._lease = lease
 
     async def _accept(self, entry: Entry[HostRun]) -> None:
-        """Makes a row this host's assignments."""
+        """Adopt a row as this host's assignments."""
         state, row = self._file.state, entry.row
         await self._fetch({*row.prepare, *row.jobs, *(each.key for each in row.tasks.values())})
         # An id is the name of a directory on this host.
@@ -242,17 +242,17 @@ class Assignments:
             await self._file.save()
 
     async def _fetch(self, keys: set[str]) -> None:
-        """Reads the releases under `keys`, unless they are unchanged: a service that was removed and is deployed anew
-        has others under the same numbers.
+        """Fetch the releases under `keys`, unless they are unchanged: a service that was removed and deployed again has
+        different releases under the same numbers.
         """
         table, state = releases_of(self._client), self._file.state
         stale, known = sorted(keys - state.releases.keys()), sorted(keys & state.releases.keys())
-        for some in (
+        for batch in (
             known[at : at + store_limits.TXN_OPS_MAX] for at in range(0, len(known), store_limits.TXN_OPS_MAX)
         ):
-            unchanged = [txn.mod_revision(table.key(key)) == state.revisions.get(key, 0) for key in some]
+            unchanged = [txn.mod_revision(table.key(key)) == state.revisions.get(key, 0) for key in batch]
             if not (await self._client.txn(unchanged)).succeeded:
-                stale += some
+                stale += batch
         for key in stale:
             entry = None
             with suppress(NotARow):
@@ -284,7 +284,9 @@ class Assignments:
             await self._file.save()
 
     def _allowed_until(self) -> float:
-        """Rule 3."""
+        """The time, on CLOCK_BOOTTIME, until which `single` instances may run: just before another host could take
+        over. 0 until the row has been read under the current lease.
+        """
         current = self._lease and self._lease == self._agent.lease
         return self._agent.alive_until_boot_s + limits.FLEET_LOST_S - _SINGLE_MARGIN_S if current else 0.0
 
@@ -299,8 +301,8 @@ class Assignments:
                 continue
             try:
                 wanted[task_id] = self._assignment(task_id, each)
-            except OSError as failed:  # its files cannot be written; if it runs already, it continues unchanged
-                unwritten[task_id] = str(failed)
+            except OSError as error:  # its files cannot be written; if it runs already, it continues unchanged
+                unwritten[task_id] = str(error)
                 if task_id in self._passed:
                     wanted[task_id] = self._passed[task_id]
         self._passed, self._unwritten = wanted, unwritten
@@ -336,14 +338,14 @@ class Assignments:
         if published == self._published or not self._agent.lease or not (status.services or self.reporters):
             return
         table = statuses_of(self._client)
-        mine = txn.lease(hosts_of(self._client).key(self._agent.name)) == self._agent.lease
+        holds_lease = txn.lease(hosts_of(self._client).key(self._agent.name)) == self._agent.lease
         try:
-            if (await self._client.txn([mine], [table.step(self._agent.name, status)])).succeeded:
+            if (await self._client.txn([holds_lease], [table.step(self._agent.name, status)])).succeeded:
                 self._published = published
         except Forbidden:
             if (
                 not status.services
-            ):  # before 0.7 a host with only HAProxy needed no such right: keep the audit log quiet
+            ):  # before 0.7 a HAProxy-only host did not need this permission: avoid flooding the audit log
                 await asyncio.sleep(_FORBIDDEN_RETRY_S)
             raise
 
@@ -364,7 +366,7 @@ class Assignments:
             self._status,
             prepared=dict(self._preparer.results),
             tasks=tasks,
-            taken=tuple(sorted(each for each in others if _OF_RELEASE.fullmatch(each))),
+            taken=tuple(sorted(each for each in others if _DEPLOYED_ID.fullmatch(each))),
             said=self._logs.answer(known, home) | self._followers.batches(known, home),
             heard=state.revision,
             jobs=self._one_offs.statuses(),

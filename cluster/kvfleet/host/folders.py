@@ -23,7 +23,7 @@ class Folders:
         self._directory = directory.absolute()
 
     def home(self, owner: str, release: Release, user: User | None) -> Path:
-        """Where the bundle of a release of the service or application `owner` is, or will be."""
+        """The folder for the bundle of a release of the service or application `owner`. It may not exist yet."""
         identity = (owner, release.created_at_ms, release.bundle, release.config, None if user is None else user.uid)
         return self._directory / hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
 
@@ -33,14 +33,16 @@ class Folders:
         return (home / _READY).exists()
 
     def unpack(self, home: Path, archive: bytes, user: User | None) -> None:
-        """Replaces what an earlier attempt has left. Raises CannotInstall, OSError."""
+        """Unpack `archive` into `home`, replacing the leftovers of any earlier attempt. Raises
+        CannotInstall, OSError.
+        """
         shutil.rmtree(home, ignore_errors=True)
         self._directory.mkdir(parents=True, exist_ok=True)
         bundles.unpack(archive, home, user)
 
     @staticmethod
     def complete(home: Path) -> None:
-        """Raises OSError."""
+        """Mark a folder as unpacked and built. Raises OSError."""
         (home / _READY).touch()
 
     def remove_unused(self, used: Container[Path]) -> None:

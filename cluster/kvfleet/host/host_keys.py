@@ -1,8 +1,8 @@
-"""The keys that a host has: its own, and those of the services that it may run, each sealed for it.
+"""A host's keys: its own, and those of the services that it may run, each sealed for this host.
 
-A service's key comes from its row, or, for a host that did not exist when it was made, from the row of another host
-that has it, once a release names this one as a reader. Only what opens, and belongs to the key that the
-service has now, is taken.
+A service's key comes from the service's row. A host that joined after the key was created gets it from the row of
+another host that has it, once a release lists the new host as a reader. A key is accepted only if it decrypts, and
+matches the service's current public key.
 """
 
 from collections.abc import Container, Mapping
@@ -26,7 +26,7 @@ class HostKeys:
     """The keys in one directory."""
 
     def __init__(self, client: AsyncClient, name: str, directory: Path) -> None:
-        """`name`: of this host."""
+        """`name`: this host's name."""
         self._client = client
         self._name = name
         self._directory = directory
@@ -40,7 +40,7 @@ class HostKeys:
         self._seen: dict[str, tuple[int, int]] = {}
 
     def begin(self) -> str:
-        """Its public key, "" where the library is missing."""
+        """Load the keys from disk. Returns the host's public key, or "" if `cryptography` is not installed."""
         self._directory.mkdir(parents=True, exist_ok=True)
         self._own = load_or_make(str(self._directory / _KEY))
         try:
@@ -52,7 +52,7 @@ class HostKeys:
         return "" if self._own is None else self._own.public
 
     async def follow(self) -> None:
-        """From now on it knows which keys there are. Raises KvError."""
+        """Start watching the services and their keys. Raises KvError."""
         if self._followed or self._own is None:
             return
         await self._services.begin()
@@ -64,17 +64,17 @@ class HostKeys:
         self._followed = True
 
     async def end(self) -> None:
-        """Harmless when repeated."""
+        """Stop watching. Idempotent."""
         await self._services.end()
         await self._rows.end()
 
     @property
     def held(self) -> tuple[str, ...]:
-        """The public parts of the services' keys that are here."""
+        """The public parts of the service keys that this host has."""
         return tuple(sorted(key.public for key in self._keys.values()))
 
     async def find(self, service: str) -> bool:
-        """Looks for the key that a service has now; whether it is here. Raises CannotOpen without the library."""
+        """Fetch a service's current key; return whether this host has it. Raises CannotOpen without the library."""
         if self._own is None:
             raise CannotOpen(MISSING)
         self._take_own()
@@ -90,7 +90,7 @@ class HostKeys:
         return False
 
     def forget_removed(self, needed: Container[str]) -> None:
-        """The keys of services that were removed go, but for those that are `needed` here."""
+        """Delete the keys of removed services, except those still `needed` on this host."""
         if not self._followed:
             return
         existing = {*self._services, *self._services.unreadable, *self._rows, *self._rows.unreadable}
@@ -101,11 +101,11 @@ class HostKeys:
             self._save()
 
     def open(self, service: str, configuration: Configuration) -> dict[str, str]:
-        """All settings in clear. Raises CannotOpen."""
+        """All settings in plaintext. Raises CannotOpen."""
         return opened(service, configuration, self._key(service) if has_secrets(configuration) else None)
 
     async def hand_on(self) -> Mapping[str, dict[str, str]]:
-        """The keys of services, sealed for those hosts that a release has named since they were made."""
+        """Each service key, sealed for the hosts that a release has listed as readers since the key was created."""
         self._take_own()
         for service, key in [*self._keys.items()]:  # `find` may add one meanwhile
             wanted, row = self._services.get(service), self._rows.get(service)
@@ -122,7 +122,7 @@ class HostKeys:
         return {service: boxes for service, boxes in self._handed.items() if boxes}
 
     def _take_own(self) -> None:
-        """The keys that were sealed for this host when they were made: it may have to hand them on."""
+        """Load the keys that were sealed for this host at their creation: it may have to pass them to others."""
         before = dict(self._boxes)
         for service, entry in self._rows.items():
             if service not in self._keys or self._keys[service].public != entry.row.public:
@@ -131,13 +131,13 @@ class HostKeys:
             self._save()
 
     def _take(self, service: str, box: str | None, public: str | None = None) -> bool:
-        """Keeps the key in a box, if that is for this host, and the one that belongs to `public`."""
+        """Keep the key in `box` if it is sealed for this host and matches `public`; return whether it was kept."""
         if box is None or self._own is None:
             return False
         try:
             key = PrivateKey(self._own.open(box, service))
         except (CannotOpen, ValueError):
-            return False  # sealed for the one that had this host's name before
+            return False  # sealed for an earlier host with this name
         if public not in (None, key.public):
             return False
         self._boxes[service], self._keys[service] = box, key

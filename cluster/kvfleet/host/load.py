@@ -33,14 +33,14 @@ _REQUESTS_MIN: Final = 20  # HAProxy's mean spans 1,024 requests: after fewer ne
 
 
 class Usage(NamedTuple):
-    """Of a process and its descendants: CPU time since their start, and memory."""
+    """The CPU time used so far, and the memory, of a process and its descendants."""
 
     cpu_s: float
     memory_mib: float
 
 
 def read_usage(pid: int, with_memory: bool) -> Usage:
-    """From /proc. Children that have ended count through their parents; shared memory counts once."""
+    """Read usage from /proc. Exited children count through their parents; shared memory counts once."""
     ticks = 0
     for each in shim.descendants(pid):
         with suppress(OSError, ValueError):  # it has just ended
@@ -66,7 +66,7 @@ class LoadMeter:
         requests: RequestCounts | None,
         usage: Callable[[int, bool], Usage] = read_usage,
     ) -> None:
-        """`requests`: those of this host's HAProxy, if it has one."""
+        """`requests`: the request counts of this host's HAProxy, if it has one."""
         self._runner = runner
         self._deployed = deployed
         self._requests = requests
@@ -80,11 +80,11 @@ class LoadMeter:
         return msgspec.structs.replace(status, load=self._loads)
 
     async def begin(self) -> None:
-        """Instances are unknown until a whole window has been measured."""
+        """Start sampling. An instance is not reported until a whole window has been measured."""
         self._task = asyncio.create_task(self._run())
 
     async def end(self) -> None:
-        """Harmless when repeated."""
+        """Stop sampling. Idempotent."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -93,13 +93,13 @@ class LoadMeter:
         while True:
             try:
                 self.measure(asyncio.get_running_loop().time())
-            except OSError as failed:  # no figures are better than old ones
-                log.warning("cannot measure the load", problem=str(failed))
+            except OSError as error:  # better to report nothing than stale metrics
+                log.warning("cannot measure the load", problem=str(error))
                 self._loads = {}
             await asyncio.sleep(limits.FLEET_LOAD_SAMPLE_S)
 
     def measure(self, now_s: float) -> None:
-        """Takes one sample of everything."""
+        """Sample every autoscaled service once, and update the reported loads."""
         scaled = {
             name: (policy, spec.memory_mib)
             for name, each in self._deployed.services.items()

@@ -15,7 +15,7 @@ _FILE: Final = "run.json"
 
 
 class OneOff(msgspec.Struct, frozen=True):
-    """A command that was started once, in the release with this key and time of creation."""
+    """A one-off command that has been started, with the key and creation time of its release."""
 
     release: str
     created_at_ms: int
@@ -36,7 +36,7 @@ class State(msgspec.Struct):
 
     @property
     def assigned(self) -> set[str]:
-        """The releases of which an instance should run."""
+        """The releases that have an instance assigned to this host."""
         return {each.key for each in self.run.tasks.values()}
 
     @property
@@ -57,7 +57,7 @@ class State(msgspec.Struct):
         return self.configurations.get(self.config_key(key))
 
     def prune(self) -> None:
-        """Keeps only what belongs to releases that run, end or are being prepared."""
+        """Drop everything that belongs to no running, stopping or preparing release."""
         used = {
             *self.needed,
             *(each.key for each in self.ending.values()),
@@ -79,23 +79,23 @@ class StateFile:
         self._saving = asyncio.Lock()
 
     def load(self) -> None:
-        """Raises LocalError if the file is damaged."""
+        """Load the state from disk, if the file exists. Raises LocalError if it is damaged."""
         try:
             self.state = msgspec.json.decode(self.path.read_bytes(), type=State)
         except FileNotFoundError:
             pass
-        except msgspec.DecodeError as wrong:
-            raise LocalError(f"{self.path} cannot be read: {wrong}. Move it away to begin anew") from None
+        except msgspec.DecodeError as error:
+            raise LocalError(f"{self.path} cannot be read: {error}. Move it away to begin anew") from None
 
     async def save(self) -> None:
-        """Raises OSError."""
+        """Write the state to disk atomically. Raises OSError."""
         async with self._saving:  # in order, so that the last write has everything
             self.dirty = True
             text = msgspec.json.encode(self.state).decode()
             write = asyncio.create_task(asyncio.to_thread(write_atomically, self.path, text, mode=0o600))
             try:
                 await asyncio.shield(write)
-            except asyncio.CancelledError:  # the thread goes on, and could overwrite a later state
+            except asyncio.CancelledError:  # wait for the thread, which could otherwise overwrite a later state
                 await asyncio.gather(write, return_exceptions=True)
                 raise
             self.dirty = False

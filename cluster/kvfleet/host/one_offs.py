@@ -3,7 +3,7 @@
 
 1. A command is recorded in the host's state before it is started, so that no agent starts it a second time.
 2. It has a shim of its own, and outlives the agent.
-3. A release command ends at its deployment's deadline, and not before: half a migration is worse than a late one.
+3. A release command is stopped at its deployment's deadline, not before: half a migration is worse than a late one.
 """
 
 import time
@@ -47,24 +47,25 @@ class OneOffs:
         self._parts: dict[str, tuple[int, int, str]] = {}  # offset, length and box of the output that is reported
 
     async def follow(self) -> None:
-        """Raises KvError."""
+        """Start watching for job requests. Raises KvError."""
         if not self._followed:
             await self._requests.begin()
             self._followed = True
 
     async def end(self) -> None:
-        """Commands go on. Harmless when repeated."""
+        """Stop watching; running commands continue. Idempotent."""
         await self._requests.end()
 
     async def update(self) -> None:
-        """Starts what is requested, and removes what no longer is. Raises OSError."""
+        """Start the requested commands, and remove those that are no longer requested. Raises OSError."""
         if not self._followed:
             return
         state, requests = self._file.state, self._own_requests()
         wanted = {*state.run.jobs, *requests}
         self._refused = {key: problem for key, problem in self._refused.items() if key in wanted}
         for key, job in [*state.jobs.items()]:
-            replaced = job.created_at_ms != state.releases[job.release].created_at_ms  # removed, and deployed anew
+            # the service was removed and deployed again
+            replaced = job.created_at_ms != state.releases[job.release].created_at_ms
             if key not in wanted or replaced:
                 await self._remove(key, job)
         for key in state.run.jobs:
@@ -80,7 +81,7 @@ class OneOffs:
                 await self._start(key, release, requests[key].command)
 
     def _own_requests(self) -> dict[str, JobRequest]:
-        """An id is no number, so that a request is never taken for a release command."""
+        """The requests for this host. Their ids must not be numbers, so that none is mistaken for a release command."""
         return {
             key: entry.row
             for key, entry in self._requests.items()
@@ -88,20 +89,20 @@ class OneOffs:
         }
 
     async def _start(self, key: str, release_name: str, command: str | Sequence[str]) -> None:
-        """Rule 1."""
+        """Record a command on disk, then start it, so that no agent can start it a second time."""
         release = self._file.state.releases[release_name]
         job = self._file.state.jobs[key] = OneOff(release_name, release.created_at_ms)
         try:
             await self._file.save()
             task = self._preparer.task(release_name, command)
             task = msgspec.structs.replace(task, once=True, log_bytes_max=limits.FLEET_LOG_MIB_MAX << 20, log_files=2)
-            if key == release_name:  # rule 3
+            if key == release_name:  # a release command: stop it at the deployment's deadline
                 until_s = time.clock_gettime(time.CLOCK_BOOTTIME) + release.spec.strategy.deadline_s + task.stop_s
                 self._supervisor.allow_until(_task_id(key, job), until_s)
                 task = msgspec.structs.replace(task, lease=True)
             self._supervisor.start(_task_id(key, job), task)
-        except (BadRequest, OSError) as failed:
-            self._refused[key] = shortened(f"was not started: {failed}")
+        except (BadRequest, OSError) as error:
+            self._refused[key] = shortened(f"was not started: {error}")
 
     async def _remove(self, key: str, job: OneOff) -> None:
         task_id = _task_id(key, job)
@@ -109,7 +110,7 @@ class OneOffs:
             if key != job.release:
                 self._supervisor.request_end(task_id)
             return
-        await self._supervisor.end(task_id)  # what a killed shim has left
+        await self._supervisor.end(task_id)  # kill any processes that a killed shim has left behind
         if self._supervisor.forget(task_id):
             del self._file.state.jobs[key]
             self._parts.pop(key, None)
@@ -117,7 +118,7 @@ class OneOffs:
             await self._file.save()
 
     def statuses(self) -> dict[str, JobStatus]:
-        """For the host's status."""
+        """The status of each job, for `HostStatus.jobs`."""
         statuses, requests = {}, self._own_requests()
         for key, job in self._file.state.jobs.items():
             process, home = self._supervisor.status(_task_id(key, job)), self._supervisor.home(_task_id(key, job))
@@ -140,11 +141,12 @@ class OneOffs:
         with suppress(FileNotFoundError), (home / LOG).open("rb") as file:
             file.seek(offset)
             data = file.read(limits.FLEET_LOG_ASKED_BYTES_MAX)
-        if self._parts.get(key, ())[:2] != (offset, len(data)):  # a box is different each time, and would be written
+        # reuse the box: sealing again gives different bytes, which would cause a write
+        if self._parts.get(key, ())[:2] != (offset, len(data)):
             try:
                 box = seal(request.public_key, data, output_context(key, offset)) if data else ""
-            except (ValueError, CannotOpen) as failed:
-                return JobStatus(problem=shortened(f"cannot send its output: {failed}"), offset=offset)
+            except (ValueError, CannotOpen) as error:
+                return JobStatus(problem=shortened(f"cannot send its output: {error}"), offset=offset)
             self._parts[key] = offset, len(data), box
         result = result if len(data) < limits.FLEET_LOG_ASKED_BYTES_MAX else JobStatus()
         return msgspec.structs.replace(result, offset=offset, output=self._parts[key][2])

@@ -75,18 +75,18 @@ class Preparer:
             try:
                 if self._is_complete(key):
                     self.results[key] = ""
-            except (KvError, LocalError) as failed:  # `update` tries again, and reports it
-                log.warning("cannot prepare", release=key, problem=str(failed))
+            except (KvError, LocalError) as error:  # `update` tries again, and reports it
+                log.warning("cannot prepare", release=key, problem=str(error))
 
     async def close(self) -> None:
-        """Cancels what is under way."""
+        """Cancel the preparations in progress."""
         tasks = [*self._running.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def update(self) -> None:
-        """Begins what the state needs, retries what has failed for an assigned release, and forgets the rest."""
+        """Start preparing the needed releases, retry assigned ones that have failed, and forget the rest."""
         state, now = self._file.state, asyncio.get_running_loop().time()
         needed = state.needed
         for key in sorted(needed - self.results.keys() - self._running.keys()):
@@ -99,7 +99,7 @@ class Preparer:
         self._logged = {key: problem for key, problem in self._logged.items() if key in state.releases}
 
     def discard(self, key: str) -> None:
-        """Forgets a release, because another one has its number now."""
+        """Forget a release, because a different release now has its number."""
         if (running := self._running.pop(key, None)) is not None:
             running.cancel()
         self.results.pop(key, None)
@@ -125,22 +125,22 @@ class Preparer:
         return msgspec.structs.replace(_program_of(release), env=release.spec.env | variables, directory=directory)
 
     def task(self, key: str, command: str | Sequence[str]) -> Task:
-        """Another command than its own, as it runs in a release. Raises BadRequest, OSError."""
+        """A task that runs `command` in a release, in place of the release's own. Raises BadRequest, OSError."""
         words = command if isinstance(command, str) else tuple(command)
         program = msgspec.structs.replace(self.program(key, _job_files(key)), command=words, memory_mib=0)
         return task_of(program, {"SERVICE_NAME": key.rpartition("/")[0]}, user=self._user, path=self.commands(key))
 
     def commands(self, key: str) -> Path | None:
-        """The directory with the commands of its environment, if it has one."""
+        """The `bin` directory of a release's environment, if it has one."""
         environment = self._environment(key)
         return None if environment is None else self._environments.home(environment) / "bin"
 
     async def remove_files(self, task_id: str) -> None:
-        """Removes what `program` has written."""
+        """Remove the settings files that `program` has written for a task."""
         await asyncio.to_thread(shutil.rmtree, self._files / task_id, ignore_errors=True)
 
     async def remove_unused(self) -> None:
-        """Removes the files of the releases that have left the state."""
+        """Remove the files of the releases that are no longer in the host's state."""
         releases = {*self._file.state.releases}
         if releases != self._present and not self._folders.turn.locked():
             for key in self._present - releases:
@@ -156,22 +156,22 @@ class Preparer:
             return shortened(line)
         settings, configuration = self._settings.get(key), state.configuration(key)
         if settings is None or configuration is None:
-            return _REDACTED  # an agent that has just started does not open the secrets of a release that ends
+            return _REDACTED  # a restarted agent does not decrypt the secrets of a release that is stopping
         names = [name for name, value in configuration.values.items() if value.encrypted]
         secrets = {each for name in names for each in settings[name].splitlines()}
         secrets = {each for each in secrets if len(each.strip()) >= limits.FLEET_MASKED_CHARS_MIN}
-        for secret in sorted(secrets, key=len, reverse=True):  # one may begin with another
+        for secret in sorted(secrets, key=len, reverse=True):  # longest first: one secret may be a prefix of another
             line = line.replace(secret, _REDACTED)
         return shortened(line)
 
-    # -- the work
+    # -- preparation
 
     async def _prepare(self, key: str) -> None:
         problem = ""
         try:
             await self._install(key)
-        except (KvError, LocalError, OSError) as failed:
-            lines = (str(failed) or type(failed).__name__).splitlines()
+        except (KvError, LocalError, OSError) as error:
+            lines = (str(error) or type(error).__name__).splitlines()
             problem = "\n".join(self.redact(key, line) if key in self._settings else shortened(line) for line in lines)
             if self._logged.get(key) != problem:
                 log.warning("cannot prepare", release=key, problem=problem.partition("\n")[0])
@@ -223,7 +223,7 @@ class Preparer:
         return self._folders.home(state.owner(key), release, user_of(release.spec, self._user))
 
     def _checked(self, key: str) -> Release:
-        """The release. Raises BadRequest if this host may not run it."""
+        """Validate and return a release. Raises BadRequest if this host may not run it."""
         name, release = key.rpartition("/")[0], self._file.state.releases[key]
         if refusal := self._refusal(name, release):
             raise BadRequest(f"this host {refusal}")
@@ -270,16 +270,16 @@ class Preparer:
 
 
 async def _build(task: Task) -> None:
-    """Raises CannotInstall."""
+    """Run a release's build command. Raises CannotInstall."""
     command = ["/bin/sh", "-c", 'cd "$0" && exec "$@"', task.directory, *task.command]  # as its user, not as root
     try:
         await installers.run(command, "/", user=task.user, env=task.env, inherit=False)
-    except CannotInstall as failed:
-        raise CannotInstall(f"the build command has failed: {failed}") from None
+    except CannotInstall as error:
+        raise CannotInstall(f"the build command has failed: {error}") from None
 
 
 def _job_files(key: str) -> str:
-    """In place of an instance's id, for the commands that run once in a release."""
+    """The name used in place of an instance id for the settings files of a release's one-off commands."""
     return f"{key.replace('/', '-')}-job"
 
 

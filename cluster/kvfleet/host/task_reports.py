@@ -25,18 +25,19 @@ class TaskReports:
         self._file = file
         self._preparer = preparer
         self._runner = runner
-        self._forgiven: dict[str, int] = {}  # for an instance that was ready once: the exits that count no more
-        self._logs: dict[str, tuple[float, int, tuple[str, ...]]] = {}  # read when, and after how many exits
+        # for each instance that has been ready: how many exits no longer count as crashes
+        self._forgiven: dict[str, int] = {}
+        self._logs: dict[str, tuple[float, int, tuple[str, ...]]] = {}  # time of reading, exits by then, lines
 
     def forget(self, task_id: str) -> None:
-        """For an instance that has ended."""
+        """Drop the state of an instance that has ended."""
         self._forgiven.pop(task_id, None)
         self._logs.pop(task_id, None)
 
     def status(
         self, task_id: str, assigned: Assigned, process: Status | None, instance: ServiceInstance | None, problem: str
     ) -> TaskStatus:
-        """`problem`: why it could not be passed to the runner."""
+        """The status of one instance. `problem`: why it could not be passed to the runner."""
         status, refusal = TaskStatus(assigned.service_name, assigned.release), self._preparer.results.get(assigned.key)
         if refusal is None and task_id in self._file.state.run.tasks:
             return msgspec.structs.replace(status, problem="is being prepared")
@@ -50,7 +51,7 @@ class TaskReports:
 
     def _started(self, task_id: str, assigned: Assigned, process: Status, instance: ServiceInstance) -> TaskStatus:
         min_ready_s = self._file.state.releases[assigned.key].spec.strategy.min_ready_s
-        # Both: after a crash the check's last result is that of the process before.
+        # The later of both times: after a crash, the check's last result is about the previous process.
         healthy_ms = wall_ms() - max(instance.health_status.since_ms, process.since_ms)
         ready = process.state == "running" and instance.healthy and healthy_ms >= 1000 * min_ready_s
         steady = wall_ms() - process.since_ms >= 1000 * limits.FLEET_CRASHES_S
@@ -75,7 +76,9 @@ class TaskReports:
         )
 
     def _last_lines(self, task_id: str, key: str, exits: int) -> tuple[str, ...]:
-        """Read after each exit, and now and then before the instance is first ready: every change is a write."""
+        """An instance's last log lines. Each change is a write to the store, so they are reread only after an exit, and
+        periodically until the instance is first ready.
+        """
         now = asyncio.get_running_loop().time()
         read_at, read_after, lines = self._logs.get(task_id, (-_LOG_EVERY_S, 0, ()))
         if exits != read_after or (task_id not in self._forgiven and now >= read_at + _LOG_EVERY_S):

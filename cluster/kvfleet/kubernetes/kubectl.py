@@ -1,4 +1,4 @@
-"""`kubectl` as a subprocess. Which cluster it talks to, and as whom, is its own configuration."""
+"""Runs `kubectl` as a subprocess. The cluster and the credentials come from its own configuration."""
 
 import json
 import subprocess
@@ -35,7 +35,7 @@ class Kubectl(NamedTuple):
         command = ["kubectl", *options, *arguments, *(("--filename=-",) if objects else ())]
         document = json.dumps(as_list(objects)) if objects else ""
         try:
-            done = subprocess.run(
+            result = subprocess.run(
                 command,
                 input=document,
                 capture_output=True,
@@ -48,10 +48,10 @@ class Kubectl(NamedTuple):
             raise KubectlFailed("'kubectl' is not installed, or not on the PATH") from None
         except subprocess.TimeoutExpired:
             raise KubectlFailed(f"'kubectl {arguments[0]}' did not finish within {timeout_s:g} s") from None
-        if done.returncode:
-            lines = done.stderr.strip().splitlines()[-limits.FLEET_LOG_LINES_TOLD :]
+        if result.returncode:
+            lines = result.stderr.strip().splitlines()[-limits.FLEET_LOG_LINES_TOLD :]
             raise KubectlFailed(f"'kubectl {arguments[0]}' failed: " + "\n".join(lines))
-        return done.stdout
+        return result.stdout
 
     def get(self, *arguments: str, objects: Sequence[Object] = ()) -> list[Object]:
         """The existing objects among those that are named."""
@@ -60,6 +60,6 @@ class Kubectl(NamedTuple):
         return list(document.get("items", [document]))
 
     def apply(self, objects: Sequence[Object], *, dry_run: bool = False) -> None:
-        """Server-side apply. It takes back fields that others have changed since, as `kubectl scale` does."""
+        """Server-side apply. It overwrites fields that others have changed since, for example with `kubectl scale`."""
         options = ["--server-side", f"--field-manager={MANAGER}", "--force-conflicts"]
         self.run("apply", *options, *(("--dry-run=server",) if dry_run else ()), objects=objects)

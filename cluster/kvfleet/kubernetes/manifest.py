@@ -170,7 +170,7 @@ def _deployment(name: str, spec: ServiceSpec, pod: Object) -> Object:
 
 
 def _pod(name: str, workload: Workload, settings: Object | None, requirements: Object | None) -> Object:
-    """Within the Pod Security Standard "restricted"."""
+    """The pod spec. It conforms to the Pod Security Standard "restricted"."""
     spec = workload.spec
     sources = [{"configMapRef": {"name": settings["metadata"]["name"]}}] if settings else []
     sources += [{"secretRef": {"name": workload.secret}}] if workload.secret else []
@@ -300,13 +300,13 @@ def _percent(share: float) -> int:
 
 
 def _scaling(spec: ServiceSpec) -> ScalingPolicy | None:
-    """The policy, if it changes the number of replicas."""
+    """The scaling policy if it is in effect; None if it is missing, has no range or is a dry run."""
     policy = spec.scaling
     return policy if policy is not None and policy.max_replicas and not policy.dry_run else None
 
 
 def _callers(spec: ServiceSpec) -> tuple[str, ...] | None:
-    """The callers, if all others are refused."""
+    """The allowed callers; None if requests from anyone are accepted."""
     return None if spec.callers_dry_run else spec.callers
 
 

@@ -41,7 +41,7 @@ class Release(NamedTuple):
 
 
 class Releases:
-    """Those of the service `name`. Every method may raise KubectlFailed."""
+    """The releases of the service `name`. Every method may raise KubectlFailed."""
 
     def __init__(self, kubectl: Kubectl, name: str) -> None:
         self._kubectl = kubectl
@@ -77,8 +77,8 @@ class Releases:
         return self._release(history, earlier.workload, [])
 
     def wait(self, release: Release) -> Release:
-        """`release` with its outcome. If it fails, the last complete release is applied again and awaited; without one
-        its pods are removed.
+        """Wait for the rollout, and return `release` with its outcome. If it fails, the last complete release is
+        applied again and awaited; if there is none, the failed release's pods are removed.
         """
         reason = self._await_rollout(release.workload)
         history = self.history()
@@ -93,7 +93,7 @@ class Releases:
         return self._conclude(release, reason)
 
     def remove(self, *, wait: bool) -> None:
-        """Deletes every object of the service, and can wait until its pods have ended. Raises NotFound."""
+        """Delete every object of the service; with `wait`, wait until its pods have ended. Raises NotFound."""
         if not self._kubectl.get(_KINDS, self._selector):
             raise NotFound(f"{self._name!r} is not deployed in this namespace")
         timeout_s = limits.FLEET_STOP_S_MAX if wait else limits.FLEET_KUBECTL_S_MAX
@@ -102,7 +102,7 @@ class Releases:
         )
 
     def _settled_history(self) -> list[Release]:
-        """The history, in which a release that nobody has waited for counts as complete if it is by now."""
+        """The history, after marking the newest release complete if it has rolled out without being waited for."""
         history = self.history()
         if history and history[-1].status is DeploymentStatus.IN_PROGRESS and self._is_rolled_out(history[-1].workload):
             history[-1] = self._conclude(history[-1], "")
