@@ -1,8 +1,8 @@
 """Which links a partition cuts: groups of nodes to directed pairs. No I/O.
 
 n1,n2|n3        n3 is cut off from n1 and n2, in both directions
-n1|n2|n3        everybody is alone
-n1,n2|n4,n5     n3 stands in no group: it reaches everybody, and is the bridge between the two halves
+n1|n2|n3        every node is isolated
+n1,n2|n4,n5     n3 is in no group: it reaches every node, and is the bridge between the two halves
 """
 
 import json
@@ -56,7 +56,7 @@ def cut_pairs(groups: Sequence[Sequence[str]], *, one_way: bool = False) -> list
 #     partition(cluster.topology, "n1|n2,n3")
 #     heal(cluster.topology)
 #
-# A fault adds to those that are there; `heal` ends all. Clients are not concerned: they talk to the nodes directly.
+# Faults accumulate; `heal` ends all of them. Clients are not affected: they talk to the nodes directly.
 
 _ANSWER_S_MAX: Final = 10.0
 
@@ -136,21 +136,21 @@ def _order(
     if not topology.links:
         raise NoProxies(f"the cluster in {topology.directory} has no link proxies; start a new one with --proxy")
     try:
-        answer = _command(topology, {"do": what, "links": pairs, **more})
-    except (OSError, ValueError) as failed:
-        raise NoProxies(f"the link proxies of {topology.directory} do not answer: {failed}") from failed
-    if "error" in answer:
-        raise NoProxies(f"the link proxies of {topology.directory} refuse: {answer['error']}")
-    links: list[dict[str, Any]] = answer["links"]
+        response = _command(topology, {"do": what, "links": pairs, **more})
+    except (OSError, ValueError) as error:
+        raise NoProxies(f"the link proxies of {topology.directory} do not answer: {error}") from error
+    if "error" in response:
+        raise NoProxies(f"the link proxies of {topology.directory} refuse: {response['error']}")
+    links: list[dict[str, Any]] = response["links"]
     return links
 
 
 def _command(topology: Topology, order: dict[str, Any]) -> dict[str, Any]:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as asking:
-        asking.settimeout(_ANSWER_S_MAX)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
+        connection.settimeout(_ANSWER_S_MAX)
         with socket_path(topology.home(PROXIES)) as path:
-            asking.connect(path)
-        asking.sendall(json.dumps(order).encode() + b"\n")
-        with asking.makefile("rb") as answers:
-            answer: dict[str, Any] = json.loads(answers.readline())
-            return answer
+            connection.connect(path)
+        connection.sendall(json.dumps(order).encode() + b"\n")
+        with connection.makefile("rb") as responses:
+            response: dict[str, Any] = json.loads(responses.readline())
+            return response

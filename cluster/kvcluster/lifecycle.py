@@ -40,11 +40,11 @@ def bring_up(
         )
         try:
             cluster.up(timeout_s)
-        except NodeEnded as ended:
-            stolen = _stolen_port(cluster, ended.name) if created else None
+        except NodeEnded as error:
+            stolen = _stolen_port(cluster, error.name) if created else None
             if stolen is None:
                 raise
-            progress(f"port {stolen} was taken before {ended.name} could listen on it; trying others")
+            progress(f"port {stolen} was taken before {error.name} could listen on it; trying others")
             _remove(cluster)
         else:
             return cluster
@@ -100,10 +100,10 @@ def _open_or_create(
                     f"{directory} holds a cluster without link proxies; they cannot be added later"
                 )
             first = cluster.topology.nodes[0]
-            for wanted, port, of in ((redis, first.redis, "Redis"), (etcd, first.etcd, "etcd")):
+            for wanted, port, protocol in ((redis, first.redis, "Redis"), (etcd, first.etcd, "etcd")):
                 if wanted and port is None:
                     raise BadClusterDirectory(
-                        f"{directory} holds a cluster without {of} listeners; they cannot be added later"
+                        f"{directory} holds a cluster without {protocol} listeners; they cannot be added later"
                     )
             if tls and cluster.topology.tls is None:
                 raise BadClusterDirectory(f"{directory} holds a cluster without TLS; it cannot be added later")

@@ -43,18 +43,20 @@ class Image:
         _do("mkfs.ext4", "-q", "-F", "-m", "0", str(self.path))
 
     def mount(self, at: Path) -> None:
-        """Raises MountFailed."""
+        """Mount the image on the directory `at`. Raises MountFailed."""
         _do("mount", "-o", _OPTIONS, str(self.path), str(at))
 
     def unmount(self, at: Path) -> None:
-        """The kernel closes the files of a killed process a little after its end. Raises MountFailed."""
+        """Unmount, retrying while busy: a killed process's files are closed shortly after its exit.
+        Raises MountFailed.
+        """
         deadline = time.monotonic() + _BUSY_S_MAX
         while True:
             try:
                 _do("umount", str(at))
                 return
-            except MountFailed as failed:
-                if "busy" not in str(failed) or time.monotonic() >= deadline:
+            except MountFailed as error:
+                if "busy" not in str(error) or time.monotonic() >= deadline:
                     raise
                 time.sleep(_POLL_S)
 
@@ -80,9 +82,9 @@ def copy_tree(source: Path, target: Path) -> None:
 
 
 def _do(*command: str) -> None:
-    ended = subprocess.run(command, capture_output=True, text=True)
-    if ended.returncode != 0:
-        raise MountFailed(f"{command[0]}: {ended.stderr.strip() or f'status {ended.returncode}'}")
+    result = subprocess.run(command, capture_output=True, text=True)
+    if result.returncode != 0:
+        raise MountFailed(f"{command[0]}: {result.stderr.strip() or f'status {result.returncode}'}")
 
 
 # Packet loss: nftables drops packets to and from given ports on the loopback interface.
@@ -104,7 +106,7 @@ class Loss:
         self._drop = f"{chance}counter drop"
 
     def begin(self) -> None:
-        """Raises PacketsFailed."""
+        """Start dropping packets. Raises PacketsFailed."""
         table = self._table
         rules = [f"add table inet {table}", f"add chain inet {table} out {{ type filter hook output priority 0; }}"]
         rules += [
@@ -114,14 +116,14 @@ class Loss:
         _nft("-f", "-", rules="\n".join(rules) + "\n")
 
     def end(self) -> int:
-        """The number of dropped packets, from the rules' counters. Raises PacketsFailed."""
-        shown = _nft("list", "table", "inet", self._table).split()
+        """Stop dropping packets, and return how many were dropped, from the rules' counters. Raises PacketsFailed."""
+        words = _nft("list", "table", "inet", self._table).split()
         _nft("delete", "table", "inet", self._table)
-        return sum(int(shown[at + 1]) for at, word in enumerate(shown[:-1]) if word == "packets")
+        return sum(int(words[at + 1]) for at, word in enumerate(words[:-1]) if word == "packets")
 
 
 def _nft(*words: str, rules: str = "") -> str:
-    ended = subprocess.run(["nft", *words], input=rules, capture_output=True, text=True)
-    if ended.returncode != 0:
-        raise PacketsFailed(f"nft says: {ended.stderr.strip()}")
-    return ended.stdout
+    result = subprocess.run(["nft", *words], input=rules, capture_output=True, text=True)
+    if result.returncode != 0:
+        raise PacketsFailed(f"nft says: {result.stderr.strip()}")
+    return result.stdout

@@ -65,8 +65,8 @@ def _get(node: NodeSpec, path: str) -> tuple[int, bytes]:
             context = Tls(str(node.tls.ca), *map(str, node.tls.client)).context()
             connection = http.client.HTTPSConnection(HOST, node.http_port, timeout=PROBE_S, context=context)
         connection.request("GET", path)
-        answer = connection.getresponse()
-        return answer.status, answer.read()
+        response = connection.getresponse()
+        return response.status, response.read()
     except (OSError, http.client.HTTPException, LocalError) as error:
         return 0, (str(error) or type(error).__name__).encode()
     finally:

@@ -81,13 +81,13 @@ def wait_dead(process: Process, timeout_s: float) -> bool:
 
 
 def _has_pidfds() -> bool:
-    """conda-forge builds its Python without them, and some containers forbid the system call."""
+    """Whether pidfds work. conda-forge builds its Python without them, and some containers forbid the system call."""
     if not hasattr(os, "pidfd_open") or not hasattr(signal, "pidfd_send_signal"):
         return False
     try:
         os.close(os.pidfd_open(os.getpid()))
-    except OSError as failed:
-        return failed.errno not in (errno.ENOSYS, errno.EPERM)
+    except OSError as error:
+        return error.errno not in (errno.ENOSYS, errno.EPERM)
     return True
 
 

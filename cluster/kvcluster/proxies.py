@@ -1,21 +1,20 @@
 """One directed link between two nodes: a TCP proxy that one of them dials to reach the other's peer port.
 
-A node sends to a peer only on the connection that it dialed itself, so what is done to the link from A to B is done to
-what A says to B, and not to what B says to A. A link is in one of three states:
+A node sends to a peer only on the connection that it dialed itself, so a fault on the link from A to B affects A's
+messages to B, and not B's messages to A. A link is in one of three states:
 
-    open      bytes pass, each `delay_s` after it came
-    stalled   connections stay up and new ones are accepted, but nothing passes, the end of a connection neither. What
-              has come is released when the link is healed: late, in order, and also on connections that have ended
-              since. Above LINK_BUFFER_BYTES_MAX for each connection and direction nothing more is read
+    open      bytes are forwarded, each `delay_s` after it arrived
+    stalled   connections stay up and new ones are accepted, but nothing is forwarded, not even a close. Held data is
+              released when the link is healed: late, in order, and even on connections that have since been closed.
+              Reading stops at LINK_BUFFER_BYTES_MAX for each connection and direction
     reset     connections are reset, new ones at once
 
-Delay and stall count for both directions of a connection: the handshake's answer waits too. A throttled link has a
-bandwidth that its connections share by turns.
+Delay and stall apply to both directions of a connection, so the handshake's response waits too. A throttled link has a
+bandwidth that its connections share in turns.
 
-A link may also cut its connections by itself, each after so many bytes, wherever in a message that is (`cut_after`).
-
-It counts what it does: `cuts_total` connections cut by themselves, `resets_total` reset by order, `held_bytes_total`
-that came while it was stalled or were delayed.
+A link may also cut each connection after a number of bytes, even in the middle of a message (`cut_after`). Its
+counters: `cuts_total`, connections cut in this way; `resets_total`, connections reset on command; `held_bytes_total`,
+bytes that were stalled or delayed.
 """
 
 import argparse
@@ -39,7 +38,7 @@ from kvstore.errors import LocalError
 State = Literal["open", "stalled", "reset"]
 Address = tuple[str, int]
 
-_LINGER_NOT: Final = struct.pack("ii", 1, 0)
+_NO_LINGER: Final = struct.pack("ii", 1, 0)
 
 
 class Link:
@@ -68,7 +67,7 @@ class Link:
 
     @property
     def port(self) -> int:
-        """The listening address, once started."""
+        """The listening port, once started."""
         assert self._server is not None
         return int(self._server.sockets[0].getsockname()[1])
 
@@ -95,7 +94,7 @@ class Link:
         self.delay_s = seconds
 
     def reserve(self, size: int, now: float) -> float:
-        """Take the next turn on a throttled link. Returns when `size` bytes have passed it."""
+        """Take the next turn on a throttled link. Returns the time at which `size` bytes will have passed it."""
         self._free_at = max(self._free_at, now - limits.LINK_BURST_S_MAX) + size / self.bytes_per_s
         return self._free_at
 
@@ -211,7 +210,7 @@ class _End(asyncio.Protocol):
         if self._transport is not None and not self.over:
             with suppress(OSError):
                 sock = self._transport.get_extra_info("socket")
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_NOT)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
             self._transport.abort()
 
 
@@ -293,13 +292,13 @@ class _Flow:
 
 # The process of a cluster's link proxies: `python -m kvcluster.proxies --dir DIR`, run by the supervisor.
 #
-# It takes orders on a unix socket in the cluster's directory, one JSON document a line, and answers each with one:
+# It accepts commands on a unix socket in the cluster's directory. Requests and responses are one line of JSON each:
 #
 #     {"do": "stall" | "reset" | "heal" | "delay", "links": [["n1", "n3"], ...] | null, "ms": 20}
 #     {"do": "throttle", "links": null, "mbit": 100}
 #     {"do": "show"}
 #
-# null means every link, "ms" belongs to "delay". The answer is {"links": [...]} with every link as it is now, or
+# null means every link, "ms" belongs to "delay". The response is {"links": [...]} with the state of every link, or
 # {"error": "..."}: then nothing was done.
 
 _LINE_BYTES_MAX: Final = 1 << 20
@@ -377,10 +376,10 @@ class Proxies:
         try:
             while line := await reader.readline():
                 try:
-                    answer = self.obey(json.loads(line))
-                except ValueError as wrong:
-                    answer = {"error": str(wrong)}
-                writer.write(json.dumps(answer).encode() + b"\n")
+                    response = self.obey(json.loads(line))
+                except ValueError as error:
+                    response = {"error": str(error)}
+                writer.write(json.dumps(response).encode() + b"\n")
                 await writer.drain()
         except (ValueError, ConnectionError):
             pass  # the line is too long, or the client has disconnected
@@ -414,9 +413,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     directory: Path = parser.parse_args(arguments).dir
     try:
         asyncio.run(run(directory))
-    except (OSError, LocalError) as failed:
-        print(f"the link proxies cannot start: {failed}", file=sys.stderr)
-        return failed.exit_code if isinstance(failed, LocalError) else _EXIT_CANNOT_LISTEN
+    except (OSError, LocalError) as error:
+        print(f"the link proxies cannot start: {error}", file=sys.stderr)
+        return error.exit_code if isinstance(error, LocalError) else _EXIT_CANNOT_LISTEN
     return 0
 
 

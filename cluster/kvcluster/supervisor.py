@@ -68,7 +68,8 @@ class PortTaken(NodeEnded):
 
 
 class Cluster:
-    """The processes of one cluster directory. Calls block: use a thread from asyncio. `progress` gets lines for people.
+    """The processes of one cluster directory. Calls block: use a thread from asyncio. `progress` receives status lines
+    for the user.
 
     Safe to use from several threads, one node each.
     """
@@ -143,17 +144,17 @@ class Cluster:
         With link proxies also `links`: those that have a fault, or null if the proxies do not respond.
         """
         views = self.views()
-        answer = self._describe(views)
-        for node in answer["nodes"]:
+        description = self._describe(views)
+        for node in description["nodes"]:
             member = probe.own_member(views.get(node["name"]))
             node["state"] = self.condition(node["name"])
             node["role"] = None if member is None else member["role"]
         if self.topology.links:
             try:
-                answer["links"] = faults.faulty_links(self.topology)
+                description["links"] = faults.faulty_links(self.topology)
             except faults.NoProxies:
-                answer["links"] = None
-        return answer
+                description["links"] = None
+        return description
 
     def leader(self) -> str | None:
         """The leader according to the running node with the highest term."""
@@ -343,7 +344,9 @@ class Cluster:
         self._progress(f"started {name}, pid {child.pid}")
 
     def _wait_for_ports(self, name: str) -> None:
-        """The kernel closes the sockets of a killed process a little after its end (with io_uring, 10 to 30 ms)."""
+        """Wait until a node's ports are free. The kernel closes the sockets of a killed process a little after it exits
+        (with io_uring, 10 to 30 ms).
+        """
         deadline = time.monotonic() + _PORT_S_MAX
         for port in self.topology.ports(name):
             while not port_is_free(port):
@@ -354,16 +357,23 @@ class Cluster:
     def _command(self, name: str) -> list[str]:
         if name == PROXIES:
             return [sys.executable, "-m", "kvcluster.proxies", "--dir", str(self.topology.directory)]
-        me = self.topology.node(name)
+        spec = self.topology.node(name)
         command = [*self._kv(), "serve", "--name", name]
-        command += ["--data-dir", str(self.topology.data_dir(name)), "--listen", me.listen, "--listen-peer", me.peer]
-        if me.redis is not None:
-            command += ["--listen-redis", me.redis]
-        if me.etcd is not None:
-            command += ["--listen-etcd", me.etcd]
-        if me.tls is not None:
-            cert, key = me.tls.node(name)
-            command += ["--tls-cert", str(cert), "--tls-key", str(key), "--tls-ca", str(me.tls.ca)]
+        command += [
+            "--data-dir",
+            str(self.topology.data_dir(name)),
+            "--listen",
+            spec.listen,
+            "--listen-peer",
+            spec.peer,
+        ]
+        if spec.redis is not None:
+            command += ["--listen-redis", spec.redis]
+        if spec.etcd is not None:
+            command += ["--listen-etcd", spec.etcd]
+        if spec.tls is not None:
+            cert, key = spec.tls.node(name)
+            command += ["--tls-cert", str(cert), "--tls-key", str(key), "--tls-ca", str(spec.tls.ca)]
         for node in self.topology.nodes:
             if node.name != name:
                 command += ["--peer", f"{node.name}={self.topology.dialed(name, node.name)}"]

@@ -37,13 +37,13 @@ def claim(ports: Iterable[int], file: Path) -> None:
 
 def claimed(port: int) -> bool:
     """Whether an existing cluster has reserved the port."""
-    note = _folder() / str(port)
+    record = _folder() / str(port)
     try:
-        if str(port) in Path(note.read_text()).read_text():
+        if str(port) in Path(record.read_text()).read_text():
             return True
-        note.unlink(missing_ok=True)
+        record.unlink(missing_ok=True)
     except FileNotFoundError:
-        note.unlink(missing_ok=True)
+        record.unlink(missing_ok=True)
     except (OSError, ValueError):
         pass
     return False
@@ -68,9 +68,9 @@ def _folder() -> Path:
 #
 #     DIR/cluster.json    the nodes and their ports, written once, atomically
 #     DIR/n1/data         data directory of node n1
-#     DIR/n1/log          what n1 said on stderr
-#     DIR/n1/pid          the process that runs n1, or ran it until its end; none if n1 was asked to end, or never
-#     started DIR/tls/            CA and certificates, in a cluster that speaks TLS
+#     DIR/n1/log          the stderr of n1
+#     DIR/n1/pid          the process that runs or last ran n1; missing if n1 was stopped on purpose or never started
+#     DIR/tls/            CA and certificates, in a cluster that uses TLS
 #     DIR/proxies/        log, pid and control socket of the link proxies, in a cluster that has them
 #
 # Paths inside are relative, so that a stopped cluster can be moved.
@@ -205,10 +205,15 @@ class Topology:
         names = [f"n{i + 1}" for i in range(count)]
         pairs = list(itertools.permutations(names, 2)) if proxy else []
         ports = iter(free_ports((2 + redis + etcd) * count + len(pairs)))
-        spoken = Certificates(directory.absolute() / _TLS_NAME) if tls else None
+        certificates = Certificates(directory.absolute() / _TLS_NAME) if tls else None
         nodes = tuple(
             NodeSpec(
-                name, next(ports), next(ports), next(ports) if redis else None, spoken, next(ports) if etcd else None
+                name,
+                next(ports),
+                next(ports),
+                next(ports) if redis else None,
+                certificates,
+                next(ports) if etcd else None,
             )
             for name in names
         )
@@ -223,8 +228,8 @@ class Topology:
             document = json.loads(path.read_bytes())
         except (FileNotFoundError, NotADirectoryError):
             raise BadClusterDirectory(f"{directory} holds no cluster (no {FILE_NAME} in it)") from None
-        except (OSError, ValueError) as broken:
-            raise BadClusterDirectory(f"{path} cannot be read: {broken}") from broken
+        except (OSError, ValueError) as error:
+            raise BadClusterDirectory(f"{path} cannot be read: {error}") from error
         return cls(directory.absolute(), *_parse(document, path, directory.absolute() / _TLS_NAME))
 
     def save(self) -> None:
@@ -304,7 +309,7 @@ class Topology:
 
 
 def free_ports(count: int) -> list[int]:
-    """`count` TCP ports that nothing uses now, nor any cluster's node will, all held until the last one is chosen.
+    """Choose `count` TCP ports that are unused and not reserved by any cluster. All are held until the last is chosen.
 
     They lie outside the range from which the kernel takes the source ports of outgoing connections, if there is room:
     inside it, a peer that keeps dialling a dead node's port would sooner or later be given that very port as its own
@@ -356,7 +361,7 @@ def locked(directory: Path) -> Iterator[None]:
 def socket_path(home: Path) -> Iterator[str]:
     """The path of the control socket in `home`, to be bound or connected to inside the `with`.
 
-    By way of an open directory, because the kernel takes no path of more than 107 bytes for a socket. Linux only.
+    It goes through an open directory descriptor, because a socket's path is limited to 107 bytes. Linux only.
     """
     fd = os.open(home, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -366,7 +371,7 @@ def socket_path(home: Path) -> Iterator[str]:
 
 
 def _candidates() -> list[int]:
-    """A few random ports outside the ephemeral range. A generator of its own: seeded tests must not share ports."""
+    """A few random ports outside the ephemeral range. Uses its own generator: seeded tests must not share ports."""
     try:
         low, high = (int(word) for word in _EPHEMERAL.read_text().split())
     except (OSError, ValueError):
@@ -395,5 +400,5 @@ def _parse(document: Any, path: Path, tls_dir: Path) -> tuple[str, tuple[NodeSpe
         if links and sorted((link.source, link.target) for link in links) != sorted(itertools.permutations(names, 2)):
             raise ValueError("its links are not those of its nodes")
         return str(document["token"]), nodes, links
-    except (AttributeError, KeyError, TypeError, ValueError) as broken:
-        raise BadClusterDirectory(f"{path} is not a cluster file of this build: {broken}") from broken
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        raise BadClusterDirectory(f"{path} is not a cluster file of this build: {error}") from error

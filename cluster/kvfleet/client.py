@@ -75,8 +75,8 @@ class AgentClient(Calls):
             return msgspec.json.decode((await self._send(message, None)).body)
         except CannotConnect as error:
             raise NoAgent(f"no agent answers: {error}; {_REMEDY}") from None
-        except msgspec.DecodeError as wrong:
-            raise InternalError(f"{self.endpoints[0]} is not an agent: {wrong}", read=not write) from None
+        except msgspec.DecodeError as error:
+            raise InternalError(f"{self.endpoints[0]} is not an agent: {error}", read=not write) from None
 
     ask = request  # its name up to 0.6
 

@@ -1,6 +1,6 @@
 """The users and roles of a fleet, for a store with auth: what `kv agent admit` and `kv deploy grant` set up.
 
-Everything here can be repeated, and adds only what is missing. The caller needs the permission `admin`.
+Every function here is idempotent, and adds only what is missing. The caller needs the permission `admin`.
 """
 
 from collections.abc import Sequence
@@ -37,8 +37,8 @@ async def has_user(client: AsyncClient, name: str) -> bool:
 
 
 async def admit(client: AsyncClient, host: str, password: str | None, *, controller: bool) -> list[str]:
-    """Lets the agent of `host` register and run services, and with `controller` direct deployments and schedules; its
-    roles. `password`: of a user that is new, None for one that exists.
+    """Allow the agent of `host` to register and run services, and with `controller` to lead deployments and schedules.
+    Returns its roles. `password`: for a new user; None if the user exists.
     """
     roles = {
         "agents": _READ | {SERVICE_EVENTS: _PUBLISH},
@@ -58,7 +58,9 @@ async def admit(client: AsyncClient, host: str, password: str | None, *, control
 
 
 async def grant(client: AsyncClient, user: str, services: Sequence[str], password: str | None) -> list[str]:
-    """Lets a user deploy `services`, change their settings, read their logs and events, and run commands; the roles."""
+    """Let a user deploy `services`, change their settings, read their logs and events, and run commands in them.
+    Returns the user's new roles.
+    """
     roles = {
         f"deploys-{checked_service(name)}": _READ
         | {f"{table}{name}": _WRITE for table in (SERVICES, KEYS, LOGS)}
@@ -77,7 +79,7 @@ async def _set_up(client: AsyncClient, user: str, password: str | None, roles: d
         for name, verbs in permissions.items():
             key, prefix = (None, name) if name.endswith("/") else (name, None)
             await client.grant_permission(role, verbs, key=key, prefix=prefix)
-    if password is not None:  # late: a failure before this leaves no user with a password that was never shown
+    if password is not None:  # done late, so that an earlier failure leaves no user whose password was never shown
         await client.add_user(user, password)
     for role in roles:
         await client.grant_role(user, role)

@@ -3,19 +3,19 @@
     GET    /v1/services                        names, with how many instances each has
     GET    /v1/services/NAME                   its instances; ?healthy=true, ?tag=TAG
     GET    /v1/hosts                           hosts, alive or silent
-    GET    /v1/agent                           this agent, and what is wrong with it
+    GET    /v1/agent                           this agent, and its problems
     GET    /v1/watch                           every service that changes, as server-sent events; all of them first
     GET    /v1/targets                         for Prometheus (http_sd); ?service=NAME, ?tag=TAG
     GET    /metrics                            for Prometheus
     GET    /v1/instances                       what is registered on this host
     PUT    /v1/instances/ID                    register
     DELETE /v1/instances/ID                    deregister
-    POST   /v1/instances/ID/heartbeat          of an instance that is checked by them
-    PUT    /v1/instances/ID/maintenance        no requests for it, for a reason; DELETE ends that
+    POST   /v1/instances/ID/heartbeat          for an instance with a TTL check
+    PUT    /v1/instances/ID/maintenance        start maintenance (no requests), with a reason; DELETE ends it
 
-Answers about services say in `KV-Age-Ms` how old they may be, and in `KV-Index` which state they show: with
-`?index=N&wait=SECONDS` the next one comes when there is another. Errors have the shape of the store's.
-An agent that has never reached the store responds with 503 rather than with nothing. Only programs of this host may
+Responses about services give their maximum staleness in `KV-Age-Ms`, and their version in `KV-Index`. With
+`?index=N&wait=SECONDS` a request blocks until the index differs from N. Errors have the store's format.
+An agent that has never reached the store responds with 503, not an empty list. Only programs of this host may
 register.
 """
 
@@ -60,7 +60,7 @@ T = TypeVar("T")
 
 
 class Registration(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of a PUT of an instance. Without `host` it is reached where the agent's host is."""
+    """The body of a PUT of an instance. `host` defaults to the agent's address."""
 
     service_name: str
     port: int
@@ -78,13 +78,15 @@ class Maintenance(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Heartbeat(msgspec.Struct, forbid_unknown_fields=True):
-    """What an instance says of itself; without a `problem` it is well."""
+    """The body of a heartbeat; without a `problem` the instance is healthy."""
 
     problem: str | None = None
 
 
 def guard(agent: Agent, allowed_hosts: Iterable[str]) -> Middleware:
-    """Formats errors as the store does. Refuses web pages, also after DNS rebinding, and changes from other hosts."""
+    """Middleware that formats errors as the store does. It refuses requests from web pages, including after DNS
+    rebinding, and writes from other hosts.
+    """
     known = {name.lower() for name in (*allowed_hosts, agent.name, agent.address, socket.gethostname(), "localhost")}
 
     @web.middleware
@@ -126,8 +128,8 @@ def _is_allowed_host(host: str, known: set[str]) -> bool:
 
 
 async def wait_until_informed(agent: Agent) -> None:
-    """Gives an agent that has just started a moment to reach the store. Raises Unavailable if it never has: clients
-    would take an empty response for the truth, and drop the instances that they know.
+    """Give an agent that has just started a moment to reach the store. Raises Unavailable if it never has: clients
+    would treat an empty response as authoritative, and drop the instances that they know.
     """
     deadline = asyncio.get_running_loop().time() + limits.FLEET_FIRST_CONTACT_S
     while not agent.informed:
@@ -139,7 +141,7 @@ async def wait_until_informed(agent: Agent) -> None:
 
 
 class Api:
-    """Serves an agent; `application` is aiohttp's."""
+    """The HTTP API of an agent, as an aiohttp `application`."""
 
     def __init__(self, agent: Agent, allowed_hosts: Iterable[str] = ()) -> None:
         self._agent = agent
@@ -198,7 +200,7 @@ class Api:
         return self._respond(body, registry.index)
 
     async def _get_targets(self, request: web.Request) -> web.Response:
-        """Instances that may be down are among them: that they are is what one wants to see."""
+        """Prometheus targets. Unhealthy instances are included, so that monitoring shows that they are down."""
         await wait_until_informed(self._agent)
         wanted, tag = request.query.get("service"), request.query.get("tag")
         registry = self._agent.registry
@@ -219,7 +221,9 @@ class Api:
         return self._respond(body, registry.index)
 
     async def _get_watch(self, request: web.Request) -> web.StreamResponse:
-        """Each event is a service as its GET returns it, all instances; `progress` says how old the whole is."""
+        """Stream changes. A `service` event has all instances of one service; `progress` has the
+        registry's staleness.
+        """
         registry = self._agent.registry
         with self._counted():
             response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})
@@ -279,7 +283,7 @@ class Api:
     async def _delete_maintenance(self, request: web.Request) -> web.Response:
         return json_answer(whole(await self._agent.maintain(request.match_info["id"], "")))
 
-    # -- what they share
+    # -- helpers
 
     def _age_ms(self) -> int:
         return _age_ms(self._agent)
@@ -288,7 +292,7 @@ class Api:
         return json_answer(body, {"KV-Index": str(index), "KV-Age-Ms": str(self._age_ms())})
 
     async def _wait(self, request: web.Request, name: str, index: int) -> None:
-        """A blocking query: returns when the state is no longer `index`."""
+        """A blocking query: if the client already has `index`, wait until it changes or the `wait` time is over."""
         if "index" not in request.query or _number(request, "index") != index:
             return
         with self._counted():
@@ -297,7 +301,7 @@ class Api:
 
     @contextmanager
     def _counted(self) -> Iterator[None]:
-        """Around a request that waits: so many at once at most."""
+        """Count a waiting request while the block runs. Raises Overloaded if too many are waiting."""
         if self._waiting >= limits.FLEET_WAITING_MAX:
             raise Overloaded(f"{limits.FLEET_WAITING_MAX:,} requests are waiting here already", read=True)
         self._waiting += 1
@@ -325,13 +329,13 @@ ROUTES: Final = (
 
 
 def _age_ms(agent: Agent) -> int:
-    """-1: it has never reached the store."""
+    """The registry's maximum staleness; -1 if the agent has never reached the store."""
     age_s = agent.age_s()
     return -1 if age_s == float("inf") else int(1000 * age_s)
 
 
 def shape(placed: Placed, service: Service) -> dict[str, Any]:
-    """An instance as responses show it. `healthy`: whether it should get requests, with all that the registry knows."""
+    """An instance in the form of a response. `healthy`: whether the registry considers it fit for requests."""
     return {
         **whole(placed.instance),
         "host_name": placed.host_name,
@@ -349,7 +353,7 @@ def _event(name: str, body: Any) -> bytes:
 
 
 def json_answer(body: Any, headers: dict[str, str] | None = None) -> web.Response:
-    """An answer of the API."""
+    """A JSON response."""
     return web.Response(body=msgspec.json.encode(body), content_type=_JSON, headers=headers)
 
 
@@ -362,8 +366,8 @@ async def body_of(request: web.Request, kind: type[T]) -> T:
     """The body of a request. Raises BadRequest."""
     try:
         return msgspec.json.decode(await request.read(), type=kind)
-    except msgspec.DecodeError as wrong:
-        raise BadRequest(str(wrong)) from None
+    except msgspec.DecodeError as error:
+        raise BadRequest(str(error)) from None
 
 
 def _number(request: web.Request, name: str, default: int = 0) -> int:

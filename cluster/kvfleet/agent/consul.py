@@ -1,4 +1,4 @@
-"""Consul's reads, for programs that find services there: agent, catalog and health, with blocking queries.
+"""Consul's read API, for programs that discover services with it: agent, catalog and health, with blocking queries.
 
 Writes (registrations, checks, keys, sessions) are not served: register with the agent's own API. A parameter that would
 change the result and is not served is an error.
@@ -18,7 +18,7 @@ from kvfleet.registry.agent import Agent
 from kvfleet.registry.registry import Placed, Service
 from kvstore.errors import BadRequest, Unavailable
 
-_VERSION: Final = "1.15.0"  # whose answers these are
+_VERSION: Final = "1.15.0"  # the Consul version whose responses are imitated
 _UNIT_S: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0}
 _DURATION_PART: Final = re.compile(rf"([0-9]{{1,12}}(?:\.[0-9]{{1,9}})?)({'|'.join(_UNIT_S)})")
 _BOOLEANS: Final = dict.fromkeys(("", "1", "t", "true"), True) | dict.fromkeys(("0", "f", "false"), False)
@@ -27,7 +27,7 @@ _WAIT_S: Final = 300.0
 
 
 class ConsulApi:
-    """Serves an agent's registry; `application` is aiohttp's."""
+    """Consul's API for an agent's registry, as an aiohttp `application`."""
 
     def __init__(self, agent: Agent, datacenter: str, allowed_hosts: Iterable[str] = ()) -> None:
         self._agent = agent
@@ -83,18 +83,18 @@ class ConsulApi:
         service = await self._service(request)
         body = []
         for each in self._select(request, service.instances):
-            own, node = each.instance, self._node_of(each)
+            instance, node = each.instance, self._node_of(each)
             body.append(
                 {
                     **{name: value for name, value in node.items() if name != "Meta"},
                     "NodeMeta": node["Meta"],
-                    "ServiceID": own.id,
-                    "ServiceName": own.service_name,
-                    "ServiceAddress": own.host,
-                    "ServicePort": own.port,
-                    "ServiceTags": own.tags,
-                    "ServiceMeta": own.metadata,
-                    "ServiceWeights": {"Passing": own.weight, "Warning": 1},
+                    "ServiceID": instance.id,
+                    "ServiceName": instance.service_name,
+                    "ServiceAddress": instance.host,
+                    "ServicePort": instance.port,
+                    "ServiceTags": instance.tags,
+                    "ServiceMeta": instance.metadata,
+                    "ServiceWeights": {"Passing": instance.weight, "Warning": 1},
                     "ServiceEnableTagOverride": False,
                     "CreateIndex": service.index,
                     "ModifyIndex": service.index,
@@ -103,22 +103,24 @@ class ConsulApi:
         return self._respond(body, service.index)
 
     async def _health(self, request: web.Request) -> web.Response:
-        """`passing` gives what should get requests, which the registry knows better than each check alone."""
+        """With `passing`, return the instances that the registry deems usable, which depends on more than
+        their check.
+        """
         service = await self._service(request)
         passing = _BOOLEANS.get(request.query.get("passing", "false").lower())
         if passing is None:
             raise BadRequest("'passing' is true or false")
         body = []
         for each in self._select(request, service.healthy if passing else service.instances):
-            own = each.instance
+            instance = each.instance
             entry = {
-                "ID": own.id,
-                "Service": own.service_name,
-                "Address": own.host,
-                "Port": own.port,
-                "Tags": own.tags,
-                "Meta": own.metadata,
-                "Weights": {"Passing": own.weight, "Warning": 1},
+                "ID": instance.id,
+                "Service": instance.service_name,
+                "Address": instance.host,
+                "Port": instance.port,
+                "Tags": instance.tags,
+                "Meta": instance.metadata,
+                "Weights": {"Passing": instance.weight, "Warning": 1},
                 "EnableTagOverride": False,
                 "CreateIndex": service.index,
                 "ModifyIndex": service.index,
@@ -150,7 +152,7 @@ class ConsulApi:
         wanted = (each.partition(":") for each in request.query.getall("node-meta", []))
         return all(self._labels(host).get(key) == value for key, _, value in wanted)
 
-    # -- shapes
+    # -- response formats
 
     def _labels(self, name: str) -> dict[str, str]:
         host = self._registry.hosts.get(name)
@@ -171,18 +173,18 @@ class ConsulApi:
         }
 
     def _check(self, placed: Placed, *, usable: bool) -> dict[str, Any]:
-        own = placed.instance
+        instance = placed.instance
         return {
             "Node": placed.host_name,
-            "CheckID": f"service:{own.id}",
-            "Name": f"Service {own.service_name!r} check",
+            "CheckID": f"service:{instance.id}",
+            "Name": f"Service {instance.service_name!r} check",
             "Status": "passing" if usable else "critical",
             "Notes": "" if placed.connected else "the agent of this host is silent",
-            "Output": own.maintenance or own.health_status.error_message,
-            "ServiceID": own.id,
-            "ServiceName": own.service_name,
-            "ServiceTags": own.tags,
-            "Type": own.check.kind,
+            "Output": instance.maintenance or instance.health_status.error_message,
+            "ServiceID": instance.id,
+            "ServiceName": instance.service_name,
+            "ServiceTags": instance.tags,
+            "Type": instance.check.kind,
         }
 
     # -- blocking queries
@@ -221,7 +223,7 @@ class ConsulApi:
 
 
 def _consul_index(index: int) -> int:
-    """Clients take 0 for no index at all; ours is 0 before the first change."""
+    """Consul's clients treat 0 as no index, and the registry's index is 0 before the first change."""
     return index + 1
 
 
@@ -235,5 +237,5 @@ def duration_s(text: str) -> float:
 
 
 def _id_of(name: str) -> str:
-    """Clients want a UUID of each node that stays."""
+    """A stable UUID for a node, which Consul's clients expect."""
     return str(uuid.uuid5(uuid.NAMESPACE_DNS, name))

@@ -1,5 +1,5 @@
 """`kv demo`: a service under constant load while its versions change, one of them fails, and things are killed.
-Nothing of it stays.
+It leaves nothing behind.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from kvstore.client import AsyncClient
 
 _PACKAGE: Final = "datasette"
 _GOOD: Final = ("0.65.2", "0.65.5")
-_BAD: Final = "0.65.1"  # needs what an environment of today does not have by itself
+_BAD: Final = "0.65.1"  # fails: it needs a package that current environments no longer include
 _CLIENTS: Final = 8
 _PAUSE_S: Final = 0.02
 _BEGIN_S: Final = 30.0
@@ -59,21 +59,21 @@ class Requests:
         while True:
             kills = self._kills
             try:
-                async with session.get(self._url) as answer:
-                    await answer.read()
-                    if answer.status != 200:
-                        self.failed.append(f"{answer.status} {answer.reason}")
-                    self.answered += answer.status == 200
-            except aiohttp.ClientError as failed:
-                if isinstance(failed, aiohttp.ClientPayloadError) and self._kills > kills:
+                async with session.get(self._url) as response:
+                    await response.read()
+                    if response.status != 200:
+                        self.failed.append(f"{response.status} {response.reason}")
+                    self.answered += response.status == 200
+            except aiohttp.ClientError as error:
+                if isinstance(error, aiohttp.ClientPayloadError) and self._kills > kills:
                     self.cut += 1
                     continue
-                self.failed.append(str(failed) or type(failed).__name__)
+                self.failed.append(str(error) or type(error).__name__)
             await asyncio.sleep(_PAUSE_S)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """The block is what they see."""
+        """Run the clients while the block executes."""
         async with aiohttp.ClientSession() as session:
             clients = [asyncio.create_task(self._request(session)) for _ in range(_CLIENTS)]
             try:
@@ -85,7 +85,7 @@ class Requests:
 
 
 class _Place(NamedTuple):
-    """Where everything is found."""
+    """The addresses of the demo's store, agent and proxy."""
 
     store: str
     agent: str
@@ -93,7 +93,7 @@ class _Place(NamedTuple):
 
 
 async def run(say: Callable[[str], None]) -> bool:
-    """Tells `say` what happens; whether no request failed. Raises NoProxy, CannotInstall."""
+    """Run the demo, reporting progress to `say`; return whether no request failed. Raises NoProxy, CannotInstall."""
     program()
     began = time.monotonic()
 
@@ -105,7 +105,7 @@ async def run(say: Callable[[str], None]) -> bool:
     locked = await asyncio.gather(*(lock(f"{_PACKAGE}=={version}") for version in versions))
     with TemporaryDirectory(prefix="kv-demo-") as name:
         directory = Path(name)
-        directory.chmod(0o755)  # HAProxy and the services may run as somebody else
+        directory.chmod(0o755)  # HAProxy and the services may run as another user
         cluster = await asyncio.to_thread(bring_up, directory / "store", 1)
         try:
             async with _agent(directory, cluster.endpoints[0]) as place, AsyncClient([place.store]) as client:
@@ -153,7 +153,7 @@ async def _deploy(client: AsyncClient, version: str, requirements: str, tell: Ca
 
 @asynccontextmanager
 async def _agent(directory: Path, store: str) -> AsyncIterator[_Place]:
-    """An agent that may run everything, with HAProxy; in the end all that it has started ends with it."""
+    """Run an agent with HAProxy while the block executes; afterwards stop it and everything that it has started."""
     agent, proxy = (f"127.0.0.1:{port}" for port in free_ports(2))
     config, data = directory / "agent.toml", directory / "agent"
     user = pwd.getpwuid(os.geteuid()).pw_name
@@ -174,13 +174,13 @@ async def _agent(directory: Path, store: str) -> AsyncIterator[_Place]:
                 await asyncio.sleep(0.1)
         yield _Place(store, f"http://{agent}", proxy)
     finally:
-        process.kill()  # it would wait for the store
+        process.kill()  # a graceful stop would wait for the store
         await asyncio.to_thread(process.wait)
         await end_tasks(data)
 
 
 async def _pid(place: _Place) -> int:
-    """That of one instance."""
+    """The pid of one instance of the demo's service."""
     async with AgentClient(place.agent) as client:
         tasks = (await client.ask("GET", "/v1/tasks"))["tasks"]
     return next(int(each["pid"]) for each in tasks if each["service"] == _PACKAGE and each["pid"] is not None)

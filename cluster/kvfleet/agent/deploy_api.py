@@ -1,15 +1,15 @@
-"""The routes of an agent's HTTP API for what is started, for deployments, and for hosts that are gone.
+"""The routes of an agent's HTTP API for supervised tasks, for deployments, and for removing hosts.
 
     GET    /v1/tasks                           what this host runs or has run, with the directories of its logs
-    GET    /v1/deployments                     every service that is deployed, and how its newest release is
+    GET    /v1/deployments                     every deployed service, and the state of its newest release
     GET    /v1/deployments/NAME                its deployments, the newest last
-    POST   /v1/deployments/NAME                a new release: the fields of [service.NAME]; at once, with its number
+    POST   /v1/deployments/NAME                a new release: the fields of [service.NAME]; returns its number at once
     POST   /v1/deployments/NAME/rollback       an earlier release again: {"release": N}, or the last complete one
     PUT    /v1/deployments/NAME/replicas       {"replicas": N}
-    DELETE /v1/deployments/NAME                removes the service for good; at once, while its instances end
-    DELETE /v1/hosts/NAME                      forgets a host that does not come back; what ran there
+    DELETE /v1/deployments/NAME                removes the service for good; returns before its instances end
+    DELETE /v1/hosts/NAME                      forgets a host that is gone for good; returns what ran there
 
-The store is read and written as the caller, by the `Authorization` of the request: the agent never lends its own
+The store is read and written as the caller, with the request's `Authorization`: the agent never lends its own
 permissions.
 """
 
@@ -37,31 +37,31 @@ _BEARER: Final = "Bearer "
 
 
 class Rollback(msgspec.Struct, forbid_unknown_fields=True):
-    """To which release."""
+    """The body of a rollback request: the release to go back to."""
 
     release: int | None = None
 
 
 class Scale(msgspec.Struct, forbid_unknown_fields=True):
-    """How many instances."""
+    """The body of a scale request: the number of instances."""
 
     replicas: int
 
 
 class DeployApi:
-    """Adds its routes to an agent's application, which has the guard and the shape of errors."""
+    """Adds its routes to an agent's application, which already has the `guard` middleware."""
 
     def __init__(
         self, runner: Runner, assignments: Assignments, user: str, client_of: Callable[[str | None], AsyncClient]
     ) -> None:
-        """`client_of`: a client of the store for the holder of a token. `user`: the one that resolves packages."""
+        """`client_of`: makes a client of the store from a caller's token. `user`: the user that resolves packages."""
         self._runner = runner
         self._assignments = assignments
         self._user = user
         self._client_of = client_of
 
     def add_to(self, application: web.Application) -> None:
-        """Before the application is served."""
+        """Add the routes. Call this before the application is served."""
         for method, path, handler in ROUTES:
             application.router.add_route(method, path, handler.__get__(self))
 
@@ -94,7 +94,7 @@ class DeployApi:
         name, spec = request.match_info["name"], await body_of(request, ServiceSpec)
         checked_spec(name, spec)
         async with self._deployments(request) as deployments:
-            # Before packages are resolved, which may run code of packages.
+            # Check permissions first: resolving packages may run their code.
             await self._assignments.check_store()
             await deployments.check(name)
             check_user(spec, self._user)
@@ -102,8 +102,8 @@ class DeployApi:
                 requirements = (
                     await lock(spec.package, user_of(spec, self._user), spec.python or PYTHON) if spec.package else ""
                 )
-            except CannotInstall as failed:
-                raise BadRequest(str(failed).partition("\n")[0]) from None
+            except CannotInstall as error:
+                raise BadRequest(str(error).partition("\n")[0]) from None
             number = await deployments.deploy(name, spec, requirements=requirements)
         return json_answer({"service": name, "release": number})
 
@@ -122,8 +122,8 @@ class DeployApi:
     async def _delete_host(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         async with self._client(request) as client:
-            ran = await remove_host(client, name)
-        return json_answer({"host": name, "instances": [whole(each) for each in ran]})
+            instances = await remove_host(client, name)
+        return json_answer({"host": name, "instances": [whole(each) for each in instances]})
 
     async def _put_replicas(self, request: web.Request) -> web.Response:
         name, body = request.match_info["name"], await body_of(request, Scale)

@@ -22,9 +22,9 @@ _EXAMPLES: Final = ("shop", "news")
 
 
 async def run(settings: Settings, services: dict[str, OwnService], write: Callable[..., None]) -> None:
-    """Runs until SIGINT or SIGTERM; `write` receives how to reach all of it. `settings` are as for an agent that
-    stays, but for its directory; a listener for DNS or Consul's API that they do not name is where Consul has it.
-    Raises WrongSettings.
+    """Run until SIGINT or SIGTERM; `write` receives instructions for reaching the services. `settings` apply as for a
+    normal agent, except for its directory; the DNS and Consul listeners default to Consul's ports. Raises
+    WrongSettings.
     """
     with TemporaryDirectory(prefix="kv-agent-") as directory, _store(Path(directory)) as endpoint, ExitStack() as stack:
         chosen = msgspec.structs.replace(
@@ -59,7 +59,7 @@ async def run(settings: Settings, services: dict[str, OwnService], write: Callab
 
 @contextmanager
 def _store(directory: Path) -> Iterator[str]:
-    """A node of its own; its endpoint."""
+    """Run a single-node store while the block executes; yield its endpoint."""
     cluster = bring_up(directory / "store", 1)
     try:
         yield cluster.endpoints[0]

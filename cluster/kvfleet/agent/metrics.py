@@ -1,4 +1,4 @@
-"""The metrics of an agent. The table of it, with what each metric means, is in `kvstore.telemetry.metrics`."""
+"""The metrics of an agent. `kvstore.telemetry.metrics` lists them, with the meaning of each."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -15,9 +15,9 @@ Reader = Callable[[], Value | Histograms]
 
 
 def values(agent: Agent) -> dict[str, Reader]:
-    """How each metric is read; those of parts that this agent does not have are missing."""
+    """A reader for each metric, by name. The metrics of components that this agent lacks are omitted."""
     registry = agent.registry
-    found: dict[str, Reader] = {
+    readers: dict[str, Reader] = {
         "fleet_agent_age_seconds": lambda: -1.0 if agent.age_s() == float("inf") else agent.age_s(),
         "fleet_agent_problems": lambda: len(agent.problems) + sum(bool(part.problem) for part in agent.parts),
         "fleet_hosts": lambda: len(registry.hosts),
@@ -32,8 +32,8 @@ def values(agent: Agent) -> dict[str, Reader]:
         ),
     }
     for part in agent.parts:
-        found |= _of_part(part)
-    return found
+        readers |= _of_part(part)
+    return readers
 
 
 def _of_part(part: Part) -> dict[str, Reader]:

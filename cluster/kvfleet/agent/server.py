@@ -1,4 +1,4 @@
-"""An agent as a process: its listeners, until a signal ends it."""
+"""The agent's process: starts its components and listeners, and runs until a signal stops it."""
 
 import asyncio
 import fcntl
@@ -66,9 +66,9 @@ async def serve(
     ready: Callable[[dict[str, str]], None] = _log,
     client_of: Callable[[str | None], AsyncClient] | None = None,
 ) -> None:
-    """Runs until SIGINT or SIGTERM. What runs on the host goes on then, and so does what is known of it; with SIGQUIT
-    what was started here ends first. `ready` receives its name, its address and its listeners. `client_of` makes a
-    client of the store for a caller's token, or without one. Raises WrongSettings.
+    """Run until SIGINT or SIGTERM; the host's instances then keep running and stay registered. SIGQUIT first stops
+    everything that was started here. `ready` receives the agent's name, address and listeners. `client_of` makes a
+    client of the store from a caller's token, or from None. Raises WrongSettings.
     """
     ended, everything = asyncio.Event(), asyncio.Event()
 
@@ -84,20 +84,20 @@ async def serve(
     try:
         roles = Roles(settings.labels, settings.events, settings.schedules)
         agent = Agent(client, Path(settings.data_dir), name=name, address=settings.address, roles=roles)
-    except BadRequest as wrong:
-        raise WrongSettings(f"name: {wrong}") from None
+    except BadRequest as error:
+        raise WrongSettings(f"name: {error}") from None
     async with AsyncExitStack() as stack:
         stack.enter_context(_alone(Path(settings.data_dir)))
         await agent.begin()
         stack.push_async_callback(agent.end)
         local = started(services)
-        await _take_over(agent, settings, services)
+        await _register_configured(agent, settings, services)
         runner = Runner(agent, Path(settings.data_dir), user=settings.user)
         assignments = await _run(stack, client, agent, runner, settings, local)
         await _events(stack, client, agent, settings, assignments)
         application = Api(agent, settings.allowed_hosts).application
-        of_callers = client_of or (lambda token: AsyncClient(client.endpoints, token=token))
-        DeployApi(runner, assignments, settings.user, of_callers).add_to(application)
+        caller_client = client_of or (lambda token: AsyncClient(client.endpoints, token=token))
+        DeployApi(runner, assignments, settings.user, caller_client).add_to(application)
         listeners = {"name": agent.name, "address": agent.address}
         listeners["http"] = await _http(stack, application, "listen", settings.listen)
         if settings.listen_consul:
@@ -122,7 +122,7 @@ async def _run(
     settings: Settings,
     local: dict[str, Assignment],
 ) -> Assignments:
-    """What this host starts: by its own file, by assignment from the store, and HAProxy before both."""
+    """Start the components that run services, from the host's own file or assigned by the store, and their HAProxy."""
     directory = Path(settings.data_dir)
     proxy, frontend, deployed = None, frontend_of(settings), DeployedServices(client, agent.registry)
     if frontend is not None:
@@ -152,8 +152,8 @@ async def _run(
             stack.push_async_callback(work.end)
     try:
         firewall = Firewall(agent, directory, settings.firewall, runner.runs)
-    except BadRequest as wrong:
-        raise WrongSettings(f"firewall: {wrong}") from None
+    except BadRequest as error:
+        raise WrongSettings(f"firewall: {error}") from None
     await firewall.begin()
     stack.push_async_callback(firewall.end)
     agent.parts.append(firewall)
@@ -173,35 +173,35 @@ async def _run(
 async def _events(
     stack: AsyncExitStack, client: AsyncClient, agent: Agent, settings: Settings, assignments: Assignments
 ) -> None:
-    """What this host does for all: webhooks and schedules; and the commands of schedules that it may run."""
-    works: dict[str, Webhooks | Schedules | ScheduledRuns] = {}
+    """Start this host's candidates for webhooks and schedules, and the runner of its allowed scheduled commands."""
+    duties: dict[str, Webhooks | Schedules | ScheduledRuns] = {}
     if settings.events:
         try:
             networks = Networks(settings.webhook_networks)
-        except ValueError as wrong:
-            raise WrongSettings(f"webhook_networks: {wrong}") from None
-        works["sending webhooks"] = Webhooks(client, agent.name, networks)
-        works["starting schedules"] = Schedules(client, agent.name)
+        except ValueError as error:
+            raise WrongSettings(f"webhook_networks: {error}") from None
+        duties["sending webhooks"] = Webhooks(client, agent.name, networks)
+        duties["starting schedules"] = Schedules(client, agent.name)
     if settings.schedules:
         runs = Path(settings.data_dir) / "scheduled"
-        works["running scheduled commands"] = ScheduledRuns(
+        duties["running scheduled commands"] = ScheduledRuns(
             client, agent.name, lambda: agent.id, settings.schedules, runs, settings.user, assignments.task_in_release
         )
 
     def report(status: HostStatus) -> HostStatus:
-        problems = {duty: shortened(work.problem) for duty, work in works.items() if work.problem}
+        problems = {duty: shortened(work.problem) for duty, work in duties.items() if work.problem}
         return msgspec.structs.replace(status, problems=problems)
 
-    if works:
+    if duties:
         assignments.reporters.append(report)
-    agent.parts += works.values()
-    for work in works.values():
+    agent.parts += duties.values()
+    for work in duties.values():
         await work.begin()
         stack.push_async_callback(work.end)
 
 
 async def stop(directory: Path) -> list[str]:
-    """Ends everything that the agent of a data directory has started, and the agent, if one runs; the ids of that."""
+    """Stop the agent of a data directory, if it runs, and all its tasks; return the ids of those that were running."""
     supervisor, agent = Supervisor(directory / TASKS), _pid(directory)
     running = [task_id for task_id, status in supervisor.statuses().items() if status.state != "ended"]
     if agent is not None and processes.send(agent, signal.SIGQUIT):
@@ -212,14 +212,14 @@ async def stop(directory: Path) -> list[str]:
 
 
 async def end_tasks(directory: Path) -> None:
-    """Ends what an agent that has ended itself has left running."""
+    """Stop the tasks that an exited agent has left running."""
     supervisor = Supervisor(directory / TASKS)
     await asyncio.gather(*(supervisor.end(task_id) for task_id in supervisor.statuses()), one_offs.end_all(directory))
 
 
 @contextmanager
 def _alone(directory: Path) -> Iterator[None]:
-    """Two agents with one memory would undo what the other does."""
+    """Lock the data directory: two agents that shared one would undo each other's work."""
     directory.mkdir(parents=True, exist_ok=True)
     file = os.open(directory / _PID, os.O_RDWR | os.O_CREAT, 0o644)
     try:
@@ -240,18 +240,18 @@ def _pid(directory: Path) -> processes.Process | None:
         return None
 
 
-async def _take_over(agent: Agent, settings: Settings, services: dict[str, OwnService]) -> None:
-    """What the file says is registered, and what it said before and does not say any more is not."""
-    there = {name: own for name, own in services.items() if not own.command}
-    wanted = {each.id: each for each in (instance_of(name, own, settings) for name, own in there.items())}
+async def _register_configured(agent: Agent, settings: Settings, services: dict[str, OwnService]) -> None:
+    """Register the file's services that have no command, and deregister those that the file no longer lists."""
+    external = {name: own for name, own in services.items() if not own.command}
+    wanted = {each.id: each for each in (instance_of(name, own, settings) for name, own in external.items())}
     for each in agent.instances:
         if each.configured and each.id not in wanted:
             await agent.deregister(each.id)
     for each in wanted.values():
         try:
             await agent.register(each, trusted=True)
-        except BadRequest as wrong:
-            raise WrongSettings(f"[service.{each.service_name}]: {wrong}") from None
+        except BadRequest as error:
+            raise WrongSettings(f"[service.{each.service_name}]: {error}") from None
 
 
 async def _http(stack: AsyncExitStack, application: web.Application, setting: str, text: str) -> str:
@@ -262,8 +262,8 @@ async def _http(stack: AsyncExitStack, application: web.Application, setting: st
     stack.push_async_callback(server.close)
     try:
         await server.start()
-    except OSError as failed:
-        raise WrongSettings(f"{setting}: {address}: {failed.strerror or failed}") from None
+    except OSError as error:
+        raise WrongSettings(f"{setting}: {address}: {error.strerror or error}") from None
     return f"{address.host}:{server.listener.address[1]}"
 
 
@@ -276,5 +276,5 @@ async def _dns(stack: AsyncExitStack, agent: Agent, settings: Settings) -> str:
     stack.push_async_callback(server.close)
     try:
         return f"{address.host}:{await server.start(address.host, address.port)}"
-    except OSError as failed:
-        raise WrongSettings(f"listen_dns: {address}: {failed.strerror or failed}") from None
+    except OSError as error:
+        raise WrongSettings(f"listen_dns: {address}: {error.strerror or error}") from None

@@ -1,7 +1,7 @@
 """The settings of an agent: its file, a table [agent] and a table [service.NAME] for each service of the host.
 
 [agent]
-name = "web-1"                        # this machine's name without it
+name = "web-1"                        # default: this machine's name
 address = "10.0.0.7"                  # where other hosts reach this one
 
 [service.shop]
@@ -35,8 +35,8 @@ _LISTEN: Final = "127.0.0.1:8490"
 
 
 class OwnService(Program, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A service of this host, as the file has it. It may be checked by a command. One with a command is started, in as
-    many instances as `replicas` says, at `port` and those after it; 0: at any that are free.
+    """A service in the host's own file. Its check may be a command. If it has a `command`, the agent starts `replicas`
+    instances of it, on consecutive ports from `port`; 0 means any free ports.
     """
 
     port: int = 0
@@ -50,17 +50,20 @@ class OwnService(Program, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The table [agent]. Listeners are HOST:PORT, "" for none; `dns_domain` and `datacenter` as Consul has them.
-    `user`: as whom programs are started that name nobody. `services`: patterns of the services that the store may have
-    this host run. `controller`: whether it may carry deployments through; one that runs services may. `listen_proxy`:
-    where HAProxy takes requests for services that have a route. `events`: whether it may send events to webhooks and
-    look at schedules. `webhook_networks`: into which it may send them. `schedules`: patterns of the names of those
-    whose commands it runs. `allowed_hosts`: patterns of further names by which clients address its HTTP listeners.
+    """The [agent] table. Listeners are HOST:PORT, or "" for none; `dns_domain` and `datacenter` are as in Consul.
 
-    `listen_proxy_tls`: where HAProxy takes HTTPS, with the files of `proxy_certificate`; `proxy_client_ca` signs the
-    certificates of callers. `proxy_trusted`: networks of proxies whose X-Forwarded headers are kept. `proxy_acme`:
-    where certbot or lego listens for challenges. `firewall`: who may connect to the instances of services with
-    `callers`. `proxy_idle_s`: how long HAProxy keeps a client's connection open between requests.
+    `user`: the user of programs that name none. `services`: patterns of the services that the store may assign to this
+    host. `controller`: whether it may be elected controller; by default, if it runs services. `listen_proxy`: where
+    HAProxy accepts requests for services that have a route. `events`: whether it may be elected to send webhooks and
+    start schedules. `webhook_networks`: the networks that it may send webhooks to. `schedules`: name patterns of the
+    schedules whose commands it runs. `allowed_hosts`: patterns of further names by which clients address its HTTP
+    listeners.
+
+    `listen_proxy_tls`: where HAProxy accepts HTTPS, with the files of `proxy_certificate`. `proxy_client_ca`: the CA
+    that signs callers' certificates. `proxy_trusted`: networks of proxies whose X-Forwarded headers are kept.
+    `proxy_acme`: where certbot or lego listens for challenges. `firewall`: the hosts and networks that may connect to
+    the instances of services with `callers`. `proxy_idle_s`: how long HAProxy keeps a client's connection open between
+    requests.
     """
 
     name: str = ""
@@ -96,13 +99,13 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def load(path: str | None, flags: dict[str, Any]) -> tuple[Settings, dict[str, OwnService]]:
-    """The file, if there is one, with `flags` over it: those that are None were not given. Raises WrongSettings."""
+    """Load the file, if given, and override its settings with the `flags` that are not None. Raises WrongSettings."""
     file = _File()
     if path is not None:
         try:
             file = msgspec.convert(tomllib.loads(text_of(Path(path).read_bytes())), _File)
-        except OSError as failed:
-            raise WrongSettings(f"{path}: {failed.strerror or failed}") from None
+        except OSError as error:
+            raise WrongSettings(f"{path}: {error.strerror or error}") from None
         except (NotText, tomllib.TOMLDecodeError, msgspec.ValidationError) as wrong:
             raise WrongSettings(f"{path}: {wrong}") from None
     given = {name: value for name, value in flags.items() if value is not None}
@@ -110,7 +113,7 @@ def load(path: str | None, flags: dict[str, Any]) -> tuple[Settings, dict[str, O
 
 
 def _with_home_expanded(settings: Settings) -> Settings:
-    """No shell expands ~ in a file."""
+    """Expand ~ in paths, since no shell does that for a file."""
     expand, certificates = os.path.expanduser, settings.proxy_certificate
     return msgspec.structs.replace(
         settings,
@@ -122,7 +125,7 @@ def _with_home_expanded(settings: Settings) -> Settings:
 
 def started(services: dict[str, OwnService]) -> dict[str, Assignment]:
     """The instances that this host is to start, by their ids. Raises WrongSettings."""
-    found = {}
+    assignments = {}
     for name, own in services.items():
         if not own.command and not own.port:
             raise WrongSettings(f"[service.{name}] needs a 'command' to start, or the 'port' of what runs already")
@@ -133,52 +136,52 @@ def started(services: dict[str, OwnService]) -> dict[str, Assignment]:
             checked_service(name)
             if not 1 <= own.replicas <= limits.FLEET_REPLICAS_MAX:
                 raise BadRequest(f"replicas is 1 to {limits.FLEET_REPLICAS_MAX}")
-        except BadRequest as wrong:
-            raise WrongSettings(f"[service.{name}]: {wrong}") from None
+        except BadRequest as error:
+            raise WrongSettings(f"[service.{name}]: {error}") from None
         program = Program(**{field: getattr(own, field) for field in Program.__struct_fields__})
         check = own.check if own.check.kind != "none" else Check(tcp=True) if own.port or own.route else None
         route = own.route if isinstance(own.route, str) else " ".join(own.route)
         metadata = own.metadata | ({"route": route} if route else {})
         for number in range(own.replicas):
             port = own.port and own.port + number
-            found[f"{name}-{number + 1}"] = Assignment(
+            assignments[f"{name}-{number + 1}"] = Assignment(
                 name, program, port, check, own.tags, own.weight, metadata, version=own.host, host=own.host
             )
-    return found
+    return assignments
 
 
 def of_commands(path: str | None, commands: Iterable[str]) -> dict[str, OwnService]:
-    """Services out of a Procfile, with the variables of the `.env` beside it, and out of `commands`, NAME=COMMAND each.
-    Raises WrongSettings.
+    """The services of a Procfile, with the variables of the `.env` in its folder, and of `commands`, each of the form
+    NAME=COMMAND. Raises WrongSettings.
     """
-    found: dict[str, OwnService] = {}
+    services: dict[str, OwnService] = {}
     try:
         directory = os.path.dirname(os.path.abspath(path)) if path is not None else ""
         env = env_files.read(Path(directory, ".env")) if directory and Path(directory, ".env").is_file() else {}
-        port = env.pop("PORT", "")  # as in honcho, that of the first line; each further one has 100 more
+        port = env.pop("PORT", "")  # as in honcho: the first line's port; each further line adds 100
         for name, command in (procfile(path) if path is not None else {}).items():
-            own = {"PORT": str(int(port) + 100 * len(found.keys() - {"release"}))} if port.isdecimal() else {}
+            own = {"PORT": str(int(port) + 100 * len(services.keys() - {"release"}))} if port.isdecimal() else {}
             listens = int(own["PORT"]) if own and name == "web" else 0
-            found[name] = OwnService(command=command, directory=directory, env=env | own, port=listens)
-    except OSError as failed:
-        raise WrongSettings(f"{failed.filename or path}: {failed.strerror or failed}") from None
+            services[name] = OwnService(command=command, directory=directory, env=env | own, port=listens)
+    except OSError as error:
+        raise WrongSettings(f"{error.filename or path}: {error.strerror or error}") from None
     except BadRequest as wrong:
         raise WrongSettings(str(wrong)) from None
     for each in commands:
         name, _, command = each.partition("=")
         if not command.strip():
             raise WrongSettings(f"{each!r} is not NAME=COMMAND")
-        found[name] = OwnService(command=command)
-    return found
+        services[name] = OwnService(command=command)
+    return services
 
 
 def address_towards(endpoint: str) -> str:
-    """The address by which this host goes to a node of the store, where the others are as well. Nothing is sent."""
+    """The local address that this host uses to reach a store node, as other hosts also do. No packet is sent."""
     parts = urlsplit(endpoint)
     try:
-        family, _, _, _, there = socket.getaddrinfo(parts.hostname, parts.port or 80, type=socket.SOCK_DGRAM)[0]
+        family, _, _, _, remote = socket.getaddrinfo(parts.hostname, parts.port or 80, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(there)
+            probe.connect(remote)
             return str(probe.getsockname()[0])
     except OSError:
         return "127.0.0.1"
@@ -190,12 +193,12 @@ def listener(setting: str, text: str) -> Address | None:
         return None
     try:
         return parse_address(text, port_min=0)
-    except ValueError as wrong:
-        raise WrongSettings(f"{setting}: {wrong}") from None
+    except ValueError as error:
+        raise WrongSettings(f"{setting}: {error}") from None
 
 
 def frontend_of(settings: Settings) -> Frontend | None:
-    """How HAProxy takes requests; None if this host runs none. Raises WrongSettings."""
+    """The settings of HAProxy's frontend; None if this host runs no HAProxy. Raises WrongSettings."""
     plain, secure, acme = (
         listener(name, getattr(settings, name)) for name in ("listen_proxy", "listen_proxy_tls", "proxy_acme")
     )
@@ -205,8 +208,8 @@ def frontend_of(settings: Settings) -> Frontend | None:
         raise WrongSettings("'proxy_client_ca' needs 'listen_proxy_tls'")
     try:
         trusted = tuple(str(ipaddress.ip_network(each)) for each in settings.proxy_trusted)
-    except ValueError as wrong:
-        raise WrongSettings(f"proxy_trusted: {wrong}") from None
+    except ValueError as error:
+        raise WrongSettings(f"proxy_trusted: {error}") from None
     if not 1 <= settings.proxy_idle_s <= limits.FLEET_PROXY_IDLE_S_MAX:
         raise WrongSettings(f"proxy_idle_s is 1 to {limits.FLEET_PROXY_IDLE_S_MAX:,}")
     if plain is None and secure is None:
@@ -215,7 +218,7 @@ def frontend_of(settings: Settings) -> Frontend | None:
 
 
 def instance_of(name: str, service: OwnService, settings: Settings) -> ServiceInstance:
-    """The instance that a table [service.NAME] means."""
+    """The instance that a [service.NAME] table describes."""
     return ServiceInstance(
         f"{name}-{service.port}",
         name,

@@ -31,7 +31,7 @@ _PART_BYTES: Final = 512 << 10
 
 
 class Bundle(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An archive of `size` bytes. `label`: what people call it, such as "shop@3f2a1c9". `groups` and `include`: the
+    """An archive of `size` bytes. `label`: its display name, such as "shop@3f2a1c9". `groups` and `include`: the
     options that it was built with, which the next build keeps.
     """
 
@@ -48,7 +48,7 @@ class Bundle(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def pack(files: Mapping[str, Path]) -> bytes:
-    """An archive of `files`, by their names in it; the same for the same contents. Raises CannotInstall, OSError."""
+    """A reproducible zip archive of `files`, which maps archive names to paths. Raises CannotInstall, OSError."""
     sizes = {name: path.stat().st_size for name, path in files.items()}
     buffer = io.BytesIO()
     if fits := sum(sizes.values()) <= limits.FLEET_BUNDLE_UNPACKED_BYTES_MAX:
@@ -83,8 +83,8 @@ def unpack(data: bytes, directory: Path, user: User | None) -> None:
                     raise CannotInstall(f"the bundle has a file outside its folders: {entry.filename!r}")
                 # zipfile creates only regular files, so no link can lead a later entry elsewhere.
                 os.chmod(archive.extract(entry, directory), 0o755 if entry.external_attr >> 16 & 0o100 else 0o644)
-    except zipfile.BadZipFile as wrong:
-        raise CannotInstall(f"the bundle is damaged: {wrong}") from None
+    except zipfile.BadZipFile as error:
+        raise CannotInstall(f"the bundle is damaged: {error}") from None
     for top in (FILES, WHEELS):
         (directory / top).mkdir(exist_ok=True)
         (directory / top).chmod(0o700)
@@ -95,7 +95,7 @@ def unpack(data: bytes, directory: Path, user: User | None) -> None:
 
 
 def is_stored(name: str, bundle: Bundle) -> txn.Comparison:
-    """For a transaction: the bundle has not been deleted."""
+    """A transaction comparison that holds if the bundle has not been deleted."""
     return txn.exists(_index(name, bundle.digest))
 
 
@@ -112,7 +112,7 @@ async def upload(client: AsyncClient, name: str, bundle: Bundle, archive: bytes)
 
 
 async def download(client: AsyncClient, name: str, bundle: Bundle) -> bytes:
-    """The archive. Raises CannotInstall."""
+    """Download and verify a bundle's archive. Raises CannotInstall."""
     parts = []
     for offset in range(0, min(bundle.size, limits.FLEET_BUNDLE_BYTES_MAX), _PART_BYTES):
         record = await client.get(_part(name, bundle, offset))

@@ -32,8 +32,8 @@ _READY: Final = "ready"
 
 
 async def lock(package: str, user: User | None = None, python: str = PYTHON) -> str:
-    """The exact versions that `package` means today, each with its hashes, as requirements for pip. Resolving may run
-    code of packages: that is done as `user`. Raises CannotInstall.
+    """Resolve `package` to exact versions with hashes, as requirements for pip. Resolving may run code of packages, so
+    it runs as `user`. Raises CannotInstall.
     """
     if package.strip().startswith("-") or len(package.splitlines()) != 1:  # options of the installer
         raise CannotInstall(f"{package!r} is not a package")
@@ -69,12 +69,12 @@ def _locked(item: Mapping[str, Any]) -> str:
     if digest is None:
         origin = without_credentials(download["url"])
         raise CannotInstall(f"{name} comes from {origin}, which has no hash; build a wheel of it")
-    what = f"{name} @ {download['url']}" if item["is_direct"] else f"{name}=={item['metadata']['version']}"
-    return f"{what} --hash=sha256:{digest}"
+    requirement = f"{name} @ {download['url']}" if item["is_direct"] else f"{name}=={item['metadata']['version']}"
+    return f"{requirement} --hash=sha256:{digest}"
 
 
 def _local(url: str) -> Path | None:
-    """The file that a URL means; None for a directory and for another machine."""
+    """The local file that a URL names; None for a directory or a remote URL."""
     parts = urlsplit(url)
     path = Path(unquote(parts.path))
     return path if parts.scheme == "file" and path.is_file() else None
@@ -98,7 +98,7 @@ class Environments:
     def home(self, environment: Environment) -> Path:
         """Where the environment is, or will be."""
         requirements, user, python = environment
-        # Not `sys.version`: what runs must not end because the system's Python got a patch release.
+        # Not `sys.version`: a patch release of the system's Python must not stop running instances.
         identity = f"{python}\n{None if user is None else user.uid}\n{requirements}"
         return self._directory / hashlib.sha256(identity.encode()).hexdigest()[:16]
 
@@ -109,10 +109,10 @@ class Environments:
     async def make(
         self, environment: Environment, wheels: Path | None = None, indexes: Mapping[str, str] | None = None
     ) -> Path:
-        """The directory of its commands, once it is complete; an incomplete one is begun anew. `wheels`: those of the
-        release's bundle. `indexes`: variables for the installer. Raises CannotInstall.
+        """Build the environment unless it is complete, and return its `bin` directory; an incomplete one is rebuilt.
+        `wheels`: the folder of the bundle's wheels. `indexes`: variables for the installer. Raises CannotInstall.
         """
-        async with self._turn:  # one after the other: they would only wait for the same disk and network
+        async with self._turn:  # one at a time: concurrent builds would compete for disk and network
             home = self.home(environment)
             if (home / _READY).exists():
                 os.utime(home / _READY)
@@ -139,7 +139,9 @@ class Environments:
     async def _install(
         self, home: Path, environment: Environment, wheels: Path | None, indexes: Mapping[str, str]
     ) -> None:
-        """As the service's user: building a package runs its code, which root must not do."""
+        """Create the environment and install its packages, as the service's user: root must not run a
+        package's code.
+        """
         requirements, user, _ = environment
         cache = self._owned(home.with_name(f"{_CACHE}{os.geteuid() if user is None else user.uid}"), user)
         env = {"HOME": str(cache), "UV_CACHE_DIR": str(cache), "PIP_CACHE_DIR": str(cache)}
@@ -151,13 +153,14 @@ class Environments:
         python = str(home / "bin" / "python")
         options = ["--require-hashes", "--no-deps", "--no-compile", "--quiet", "-r", "/dev/stdin"]
         if uv := installers.uv():
-            command = [uv, "pip", "install", "--python", python, _ALL_INDEXES, *options]  # hashes decide
+            # any index is safe: hashes are checked
+            command = [uv, "pip", "install", "--python", python, _ALL_INDEXES, *options]
         else:
             command = [*installers.pip(python), "install", "--no-input", *options]
         await installers.run(command, "/", stdin=requirements, user=user, env=env | dict(indexes))
 
     async def _create(self, home: Path, environment: Environment, env: dict[str, str]) -> None:
-        """An empty environment. uv finds another Python than the agent's, or downloads it."""
+        """Create an empty environment. For a Python other than the agent's, uv finds or downloads it."""
         _, user, python = environment
         installed, uv = installers.pythons(), installers.uv()
         if python != PYTHON and uv:
@@ -168,11 +171,11 @@ class Environments:
             command = [installed.get(python, f"python{python}"), "-I", "-m", "venv", "--without-pip", str(home)]
         try:
             await installers.run(command, "/", user=user, env=env)
-        except (CannotInstall, FileNotFoundError) as failed:
+        except (CannotInstall, FileNotFoundError) as error:
             if python == PYTHON:
                 raise
             others = ", ".join(each for each in installed if each != python)
-            raise CannotInstall(f"Python {python} is not available, only {others}: {failed}") from None
+            raise CannotInstall(f"Python {python} is not available, only {others}: {error}") from None
 
     @staticmethod
     def _owned(directory: Path, user: User | None) -> Path:
@@ -182,13 +185,13 @@ class Environments:
         return directory
 
     async def forget_old(self, used: Sequence[Path]) -> None:
-        """Removes incomplete environments, and all but the newest few whose commands are not `used`."""
+        """Remove incomplete environments, and all but the newest few of those whose `bin` is not in `used`."""
         async with self._turn:
             await asyncio.to_thread(self._forget_old, used)
 
     def _forget_old(self, used: Sequence[Path]) -> None:
         ready = sorted(self._directory.glob(f"*/{_READY}"), key=lambda path: path.lstat().st_mtime, reverse=True)
         unused = [path.parent for path in ready if path.parent / "bin" not in used]
-        begun = {each for each in self._directory.iterdir() if not each.name.startswith((_CACHE, _PYTHONS))}
-        for home in (*unused[limits.FLEET_ENVIRONMENTS_KEPT :], *(begun - {path.parent for path in ready})):
+        homes = {each for each in self._directory.iterdir() if not each.name.startswith((_CACHE, _PYTHONS))}
+        for home in (*unused[limits.FLEET_ENVIRONMENTS_KEPT :], *(homes - {path.parent for path in ready})):
             shutil.rmtree(home, ignore_errors=True)

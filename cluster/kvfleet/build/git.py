@@ -43,7 +43,7 @@ async def revision(folder: Path) -> str:
 
 
 class Repository(NamedTuple):
-    """The parts of git+URL@REFERENCE#subdirectory=PATH, as pip has it."""
+    """The parts of git+URL@REFERENCE#subdirectory=PATH, in pip's syntax."""
 
     url: str
     reference: str
@@ -57,7 +57,7 @@ class Repository(NamedTuple):
         return cls(f"{parts.scheme}://{parts.netloc}{path}", reference, subdirectory)
 
     async def clone(self, scratch: Path) -> Path:
-        """The project's folder in a new clone. Raises CannotInstall."""
+        """Clone into `scratch`, and return the project's folder in the clone. Raises CannotInstall."""
         if self.reference.startswith("-"):
             raise CannotInstall(f"{self.reference!r} is no branch, tag or commit")
         folder = Path(mkdtemp(dir=scratch))

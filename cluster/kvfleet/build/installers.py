@@ -30,8 +30,8 @@ class CannotInstall(LocalError):
 
 def uv() -> str | None:
     """The path of uv, if it is installed."""
-    beside = Path(sys.executable).with_name("uv")
-    return str(beside) if beside.exists() else shutil.which("uv")
+    sibling = Path(sys.executable).with_name("uv")
+    return str(sibling) if sibling.exists() else shutil.which("uv")
 
 
 def pip(python: str = sys.executable) -> list[str]:
@@ -52,7 +52,7 @@ def without_credentials(text: str) -> str:
 
 
 def index_variables(settings: Mapping[str, str]) -> dict[str, str]:
-    """Those of a service's settings that name package indexes, with pip's also under the names that uv reads."""
+    """The settings of a service that name package indexes; pip's are repeated under the names that uv reads."""
     chosen = {name: value for name, value in settings.items() if _INDEX_VARIABLE.fullmatch(name)}
     aliases = {"PIP_INDEX_URL": "UV_DEFAULT_INDEX", "PIP_EXTRA_INDEX_URL": "UV_EXTRA_INDEX_URL"}
     return {alias: chosen[name] for name, alias in aliases.items() if name in chosen} | chosen
@@ -67,10 +67,10 @@ async def run(
     env: Mapping[str, str] | None = None,
     inherit: bool = True,
 ) -> str:
-    """The standard output of a command. `inherit`: it gets this process's variables beside `env`. Raises CannotInstall
-    with the end of its standard error.
+    """Run a command, and return its standard output. `inherit`: it gets this process's variables in addition to `env`.
+    Raises CannotInstall with the end of its standard error.
     """
-    # The installer's own settings are variables; ours may be secret, and what it builds would see them.
+    # The installer needs its own variables, but not ours: they may be secret, and a package's build would see them.
     inherited = {name: value for name, value in os.environ.items() if inherit and not name.startswith("KV_")}
     # uv trusts the system's certificates, as pip does. Before uv 0.11 the variable was UV_NATIVE_TLS.
     variables = {"UV_SYSTEM_CERTS": "1", "UV_NATIVE_TLS": "1"} | index_variables(inherited) | inherited
@@ -107,7 +107,7 @@ async def run(
 
 
 def _summary(text: str, program: str, code: int) -> str:
-    """The most telling line, then the last ones."""
+    """Summarize an installer's failure: the most informative line, then the last lines."""
     lines = [line for line in without_credentials(text).splitlines() if line.strip()]
     lines = [line for line in lines if not line.lower().startswith(("warning", "[notice]"))]
     errors = [at for at, line in enumerate(lines) if line.lower().startswith(("error", "fatal"))]

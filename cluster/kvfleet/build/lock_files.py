@@ -67,7 +67,9 @@ async def _read(project: Project, name: str, groups: Sequence[str]) -> Dependenc
 
 
 def _refuse_unlocked(project: Project) -> None:
-    """Without a lock file, these projects would get no packages, or others than their own tool installs."""
+    """Refuse a project that, without a lock file, would get no packages or different ones than its own
+    tool installs.
+    """
     if project.root != project.folder:
         raise CannotInstall(f"the project is a member of the uv workspace in {project.root}: run 'uv lock' there")
     if any(project.table("tool", "uv").get(key) for key in ("sources", "workspace", "index")):

@@ -36,7 +36,7 @@ class Project(NamedTuple):
 
 
 def read_text(path: Path) -> str:
-    """Raises CannotInstall, OSError."""
+    """Read a text file. Raises CannotInstall, OSError."""
     try:
         return text_of(path.read_bytes())
     except NotText as error:
@@ -44,7 +44,7 @@ def read_text(path: Path) -> str:
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """Raises CannotInstall, OSError."""
+    """Read a TOML file. Raises CannotInstall, OSError."""
     try:
         return tomllib.loads(read_text(path))
     except tomllib.TOMLDecodeError as error:

@@ -48,7 +48,8 @@ class Wheels:
         self._built: dict[str, Path] = {}
 
     async def add(self, line: str, base: Path, *, locked: bool = False) -> str:
-        """The line of a requirements file in `base`, or one for the wheel that is made of it. Raises CannotInstall.
+        """Process a line of a requirements file in `base`. If hosts cannot fetch the requirement, build its wheel and
+        return a line for that; otherwise return the line itself. Raises CannotInstall.
 
         A URL with a variable is downloaded here, because the variable is usually a token, which a release must not
         have.
@@ -72,11 +73,11 @@ class Wheels:
         return f"{name} @ {wheel.as_uri()}{marker} --hash=sha256:{hashlib.sha256(wheel.read_bytes()).hexdigest()}"
 
     def files(self) -> dict[str, Path]:
-        """By their names in the bundle."""
+        """The built wheels, by their names in the bundle."""
         return {f"{WHEELS}/{path.name}": path for path in self._built.values()}
 
     def bundled(self, requirements: str) -> str:
-        """Requirements as a release has them. Raises CannotInstall if they have credentials."""
+        """Rewrite the wheels' local URLs to refer to the bundle. Raises CannotInstall if a line has credentials."""
         for line in requirements.splitlines():
             if (shown := without_credentials(line)) != line:
                 raise CannotInstall(f"{shown.split(' --hash')[0]!r} has credentials, which the store must not have")

@@ -1,8 +1,8 @@
-"""From a service of the registry to a backend of HAProxy.
+"""Turns a service of the registry into a backend of HAProxy.
 
 1. The last instances of a service are never removed because all of its checks fail: then HAProxy's own checks decide.
 2. HAProxy has one check for a whole backend. While instances differ in theirs, as in a deployment that changes the
-   path, it only connects: each instance is still checked in its own way by its agent.
+   path, HAProxy only connects: each instance is still checked in its own way by its agent.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ def _is_valid(instance: ServiceInstance) -> bool:
 
 
 def _takes_requests(instance: ServiceInstance) -> bool:
-    """A deployment that adds or removes the route has instances of a release without one."""
+    """Whether an instance belongs in the backend. While a deployment adds or removes the route, some have no route."""
     deployed = {"release", "version"} <= instance.metadata.keys() and instance.id.startswith(
         f"{instance.service_name}-"
     )
@@ -60,10 +60,10 @@ def registered_route(service: Service) -> Route | None:
 
 
 def current_route(service: Service, deployed: Deployed | None) -> Route | None:
-    """The route of a deployed service is that of its release.
+    """A service's current route, if any. For a deployed service it comes from the release.
 
-    It stays while the service has no instance, or a service with a wider route would get its requests. A first release
-    takes over its route with its first instance.
+    The route stays while the service has no instance; otherwise a service with a wider route would get its requests. A
+    first release claims its route only with its first instance.
     """
     if deployed is None or not deployed.releases:
         return registered_route(service)
@@ -90,7 +90,9 @@ def caller_tokens(services: Mapping[str, Deployed], running: Callable[[str], Col
 
 
 def members_of(service: Service, route: Route, resolve: Callable[[str], str | None]) -> Members:
-    """The instances that get requests, and those that are drained; rule 1. `resolve`: the IP address of a host."""
+    """The instances that get requests, and those that are draining. If none is healthy, all that have been checked are
+    kept, and HAProxy's own checks decide. `resolve`: returns the IP address of a host.
+    """
     valid = [each.instance for each in service.instances if _takes_requests(each.instance)]
     ready = [each.instance for each in service.healthy if _takes_requests(each.instance)]
     ready = ready or [each for each in valid if not each.maintenance and each.health_status.since_ms]
@@ -110,14 +112,14 @@ def with_shares(members: Members, traffic: Traffic, route: Route) -> Members:
     changed = {}
     for server, instance in members.items():
         weight = shared.get(server, server.weight)
-        # Cookies outrank a weight of 0. Nobody has one for a release that is still to get its first request.
+        # A sticky cookie overrides a weight of 0. No client has a cookie for a release that has had no request yet.
         retired = server.weight and not weight and (ready[server] != traffic.candidate or traffic.share != 0)
         changed[server._replace(weight=weight, state="maint" if route.sticky and retired else server.state)] = instance
     return changed
 
 
 def common_probe(instances: Iterable[ServiceInstance]) -> Probe:
-    """The check that HAProxy sends to all of them; rule 2."""
+    """The check that HAProxy sends to all these instances: their shared HTTP probe, or else a TCP connect."""
     probes = {probe_of(each) for each in instances}
     timeout_s = max((each.timeout_s for each in probes), default=Check().timeout_s)
     if len(requests := {(each.path, each.host) for each in probes}) == 1:
@@ -139,7 +141,7 @@ class Resolver:
         self._used: set[str] = set()
 
     def resolve(self, host: str) -> str | None:
-        """Never waits: None until the name has been resolved in the background."""
+        """The IP address of `host`. Never blocks: None until the name has been resolved in the background."""
         with suppress(ValueError):
             return str(ipaddress.ip_address(host))
         self._used.add(host)
@@ -148,7 +150,7 @@ class Resolver:
         return self._addresses.get(host)
 
     async def close(self) -> None:
-        """Ends its lookups."""
+        """Cancel the background lookups."""
         lookups = [*self._lookups.values()]
         for lookup in lookups:
             lookup.cancel()

@@ -50,7 +50,7 @@ class Certificates:
         return TlsFiles(_LIST if certificates else "", client_ca, digest.hexdigest()[:16])
 
     def _copy(self, source: Path, problems: list[str], *, key: bool) -> str:
-        """The name of the copy, "" if there has never been a usable one."""
+        """Verify and copy a file; return the copy's name, or "" if there has never been a usable one."""
         name = f"haproxy-tls/{hashlib.sha256(repr((str(source), key)).encode()).hexdigest()[:16]}.pem"
         copy = self._directory / name
         try:
@@ -63,21 +63,21 @@ class Certificates:
         except (ssl.SSLError, UnicodeError):
             expected = "a PEM certificate with a matching key that has no passphrase" if key else "a PEM certificate"
             problems.append(f"{str(source)!r} is not {expected}")
-        except OSError as failed:
-            problems.append(f"{failed.filename or str(source)!r} cannot be read: {failed.strerror}")
+        except OSError as error:
+            problems.append(f"{error.filename or str(source)!r} cannot be read: {error.strerror}")
         return name if copy.exists() else ""
 
 
 def _with_key(certificate: Path) -> str:
-    """The chain and its key, which is in the same file or beside it, as lego, `kv cert` or certbot name it."""
+    """The chain and its key, which is in the same file or in a sibling named as by lego, `kv cert` or certbot."""
     chain = certificate.read_text()
     if "PRIVATE KEY-----" in chain:
         return chain
-    beside = [
+    key_files = [
         certificate.with_name(each)
         for each in (f"{certificate.stem}.key", f"{certificate.stem}-key.pem", "privkey.pem")
     ]
-    return f"{chain}\n{next((each for each in beside if each.exists()), beside[0]).read_text()}"
+    return f"{chain}\n{next((each for each in key_files if each.exists()), key_files[0]).read_text()}"
 
 
 def _verify(path: Path, *, key: bool) -> None:

@@ -1,10 +1,10 @@
-"""The firewall that closes the way around HAProxy to the instances of services with `callers`.
+"""The firewall that stops clients from bypassing HAProxy to reach the instances of services with `callers`.
 
 1. It is one nftables table of this agent, which is replaced in one step. Other ports and tables are never touched.
 2. A port is closed before its process starts. If that fails, the process does not start. Only ports that the runner
    has chosen count: a registration cannot close or open any.
 3. The table is checked every few seconds and restored if something has flushed it. It outlives the agent.
-4. A host that may connect keeps its last address while its agent is silent: its HAProxy goes on.
+4. A host that may connect keeps its last address while its agent is silent: its HAProxy keeps running.
 """
 
 import asyncio
@@ -89,7 +89,7 @@ def _is_network(text: str) -> bool:
 
 
 class Firewall:
-    """Keeps the table between `begin` and `end`."""
+    """Maintains the nftables table between `begin` and `end`."""
 
     def __init__(self, agent: Agent, directory: Path, allowed: Sequence[str], runs: Callable[[str], bool]) -> None:
         """`allowed`: hosts of the fleet, other names, addresses and networks that may connect; ["*"] if the network
@@ -119,7 +119,7 @@ class Firewall:
         return msgspec.structs.replace(status, no_firewall=self.problem if self._configured else NO_FIREWALL)
 
     async def begin(self) -> None:
-        """When this returns, `problem` says whether the firewall works."""
+        """Load the table and start checking it. On return, `problem` says whether the firewall works."""
         with suppress(OSError, msgspec.DecodeError):
             self._state = msgspec.json.decode(self._file.read_bytes(), type=_State)
         if self._allowed:
@@ -127,7 +127,7 @@ class Firewall:
             self._task = asyncio.create_task(self._run())
 
     async def end(self) -> None:
-        """The ports of instances that go on stay closed. Harmless when repeated."""
+        """Stop checking the table. The ports of running instances stay closed. Idempotent."""
         if (task := self._task) is not None:
             self._task = None
             task.cancel()
@@ -136,7 +136,9 @@ class Firewall:
             await self._resolver.close()
 
     async def before_start(self, instance: ServiceInstance, ports: Sequence[int]) -> None:
-        """Rule 2, for an instance that is registered. It also reopens reused ports. Raises NoFirewall, OSError."""
+        """Close the ports of a registered instance with `callers` before its process starts, and reopen ports that
+        other instances reuse. Raises NoFirewall, OSError.
+        """
         restricted = is_restricted(instance.metadata)
         if restricted:
             self._save(_State(self._closed() | {instance.id: tuple(ports)}, self._state.addresses))
@@ -165,10 +167,10 @@ class Firewall:
                 ports = [port for each in self._closed().values() for port in each]
                 await self._load(ruleset(self._table, ports, self._sources()))
                 self.problem = ""
-            except (NoFirewall, OSError, ValueError) as failed:
-                if self.problem != str(failed):
-                    log.warning("firewall", problem=str(failed))
-                self.problem = str(failed)
+            except (NoFirewall, OSError, ValueError) as error:
+                if self.problem != str(error):
+                    log.warning("firewall", problem=str(error))
+                self.problem = str(error)
 
     async def _load(self, text: str) -> None:
         if text == self._loaded:
@@ -181,7 +183,7 @@ class Firewall:
         self._listed, self._loaded = await nft("list", "table", "inet", self._table), text
 
     def _sources(self) -> list[str]:
-        """Rule 4."""
+        """The addresses and networks that may connect. A host whose agent is silent keeps its last address."""
         addresses, hosts = {}, self._agent.registry.hosts
         for name in self._names:
             silent = name in self._agent.registry.silent

@@ -88,13 +88,13 @@ def command_lines(commands: Iterable[str]) -> Iterator[str]:
 
 
 def parse_stats(text: str) -> list[Stats]:
-    """The response to `show stat`."""
+    """Parse the response to `show stat`."""
     rows = csv.DictReader(text.removeprefix("# ").splitlines())
     return [_stats_of(row) for row in rows if row.get("svname")]
 
 
 def parse_refusals(text: str) -> dict[tuple[str, str], int]:
-    """The response to `show table`: counts by service and caller."""
+    """Parse the response to `show table` into counts by service and caller."""
     return {(service, caller or "anonymous"): int(count) for service, caller, count in _REFUSAL.findall(text)}
 
 
@@ -119,7 +119,7 @@ def _check_result(row: dict[str, str]) -> str | None:
 
 @contextmanager
 def socket_path(directory: Path, name: str) -> Iterator[str]:
-    """A short path of a socket: it may have 107 bytes, and that of the directory may be longer. Raises OSError."""
+    """Yield a short path to a socket: the limit is 107 bytes, which `directory` may exceed. Raises OSError."""
     descriptor = os.open(directory, os.O_PATH)
     try:
         yield f"/proc/self/fd/{descriptor}/{name}"

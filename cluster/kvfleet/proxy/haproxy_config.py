@@ -111,7 +111,9 @@ class Backend(NamedTuple):
     probe: Probe
 
     def servers_of(self, number: int) -> list[str]:
-        """The names of the servers of a slot, which counts from 1; rule 5."""
+        """The server names of slot `number` (from 1): sN, plus its backup twin bN if the route has a
+        circuit breaker.
+        """
         return [f"s{number}", f"b{number}"] if self.route.errors_max else [f"s{number}"]
 
 
@@ -120,7 +122,7 @@ def fill_slots(before: list[Server], wanted: Mapping[tuple[str, int], Server]) -
     after = [wanted.get(each.address, Server()) for each in before]
     present = {each.address for each in before}
     new = [server for address, server in wanted.items() if address not in present]
-    # A slot that becomes free now may still have requests; the others first.
+    # A slot that is only now being freed may still have requests, so use the others first.
     free = sorted(
         (at for at, each in enumerate(after) if each.address == _NOWHERE), key=lambda at: before[at].address != _NOWHERE
     )
@@ -236,7 +238,9 @@ def _frontend(frontend: Frontend, backends: list[Backend]) -> Iterator[str]:
 
 
 def _forwarded_headers(trusted: tuple[str, ...]) -> Iterator[str]:
-    """Rule 3. With underscores too: WSGI makes the same variable of both."""
+    """Set the X-Forwarded headers, dropping a client's own unless it is a trusted proxy. Names with underscores are
+    dropped too: WSGI maps both spellings to one variable.
+    """
     yield from (f"acl trusted src {each}" for each in trusted)
     unless_trusted = " unless trusted" if trusted else ""
     yield f"http-request del-header ^(forwarded$|x[-_]forwarded[-_]|x[-_]real[-_]ip$) -m reg{unless_trusted}"
@@ -255,7 +259,7 @@ def _client_address(trusted: tuple[str, ...]) -> Iterator[str]:
 
 
 def _identity(tokens: Mapping[str, str]) -> Iterator[str]:
-    """Rule 4."""
+    """Identify the caller by its certificate, or else by its token, which is removed from the request."""
     yield "http-request del-header ^x[-_]service[-_]caller$ -m reg"
     if tokens:
         yield "http-request set-var(txn.token) http_auth_bearer,sha2(256),hex,lower"
@@ -294,7 +298,7 @@ def _backend(frontend: Frontend, backend: Backend, servers: list[Server]) -> Ite
         yield from _body_limit(route.body_mib)
     yield "http-request disable-l7-retry unless METH_GET or { method OPTIONS }"
     yield from _checks(backend.probe)
-    if route.errors_max:  # rule 5
+    if route.errors_max:  # the circuit breaker, with a backup twin for each slot
         yield "option allbackups"
         yield "default-server backup"
         yield from _servers("b", servers)

@@ -1,10 +1,10 @@
 """HAProxy on this host, kept in step with the registry.
 
-1. Instances come and go without a reload. Only other routes or certificates, or more slots, need one.
-2. The file on disk is always current, so that an HAProxy that restarts goes on with it, also without an agent or a
+1. Instances come and go without a reload. Only changed routes or certificates, or more slots, need one.
+2. The file on disk is always current, so that HAProxy can restart from it, even without an agent or a
    store.
 3. The results of HAProxy's own checks are reported (`report`): a deployment waits for them.
-4. A release on trial that fails too many requests gets no more of them at once, also without the store.
+4. A release on trial that fails too many requests is cut off at once, even without the store.
 5. Requests that wait for a frozen host are ended (`kvfleet.proxy.frozen_servers`).
 """
 
@@ -75,15 +75,15 @@ class _Occupant(NamedTuple):
 
 
 class CheckResults:
-    """What HAProxy's checks say of the instance in each slot. A slot keeps the result of its previous instance until
-    the next check, so a result counts only once that check is due.
+    """The results of HAProxy's checks for the instance in each slot. A slot keeps the result of its previous instance
+    until the next check, so a result counts only once that check is due.
     """
 
     def __init__(self) -> None:
         self._slots: dict[Slot, _Occupant] = {}
 
     def place(self, instances: Mapping[Slot, ServiceInstance], now_s: float) -> None:
-        """These are the instances that get requests now."""
+        """Set the instances that get requests now, by slot."""
         before, self._slots = self._slots, {}
         for slot, instance in instances.items():
             stays = slot in before and before[slot].instance_id == instance.id
@@ -103,7 +103,7 @@ class CheckResults:
 
 
 class Proxy:
-    """The HAProxy of this host: a task of the runner, which this keeps up to date between `begin` and `end`."""
+    """Keeps this host's HAProxy, which is a task of the runner, up to date between `begin` and `end`."""
 
     def __init__(
         self,
@@ -141,7 +141,7 @@ class Proxy:
         self._task: asyncio.Task[None] | None = None
 
     def assignment(self) -> Assignment:
-        """The task, which finds its configuration when it starts."""
+        """The runner's assignment for HAProxy. Writes an initial configuration file if there is none."""
         if not self._text:
             self._write(self._configuration((), {}))
         wanted = Program(
@@ -155,18 +155,20 @@ class Proxy:
         return Assignment("haproxy", wanted, listen.port, Check(tcp=True), host=host)
 
     def report(self, status: HostStatus) -> HostStatus:
-        """Rule 3. An HAProxy that does not run has no requests to lose, and must not hold up deployments."""
+        """Add HAProxy's check results and trials to the host's status. If HAProxy is not running they are omitted: it
+        has no requests to lose, and must not hold up deployments.
+        """
         runs = self._runner.supervisor.status(TASK).state == "running"
         own = msgspec.structs.replace(self._results.status(), trials=self._judge.trials())
         return msgspec.structs.replace(status, proxy=own if runs else None)
 
     async def begin(self) -> None:
-        """From now on it follows the registry."""
+        """Start following the registry."""
         self.durations.listen(self._directory, self._frontend.user)
         self._task = asyncio.create_task(self._run())
 
     async def end(self) -> None:
-        """HAProxy goes on as it is. Harmless when repeated."""
+        """Stop following the registry; HAProxy keeps running. Idempotent."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -178,7 +180,8 @@ class Proxy:
         everything = True  # the previous agent may have written the file, and not updated HAProxy
         applied, update_at = (0, 0, 0), 0.0
         while True:
-            if not self._agent.up_to_date or (self._agent.informed and not self._deployed.loaded):  # rule 2
+            # keep the file on disk until the agent has current data
+            if not self._agent.up_to_date or (self._agent.informed and not self._deployed.loaded):
                 await asyncio.sleep(_POLL_S)
                 continue
             inputs = self._registry.index, self._resolver.changes, self._deployed.changes
@@ -188,9 +191,9 @@ class Proxy:
                     applied, update_at = inputs, clock() + _MISSING_S
                 await self._measure()
                 everything, self.problem = False, ""
-            except (LocalError, OSError) as failed:
+            except (LocalError, OSError) as error:
                 everything = True
-                await asyncio.sleep(_POLL_S if self._is_starting() else self._fail(str(failed)))
+                await asyncio.sleep(_POLL_S if self._is_starting() else self._fail(str(error)))
                 continue
             except Exception as fault:  # HAProxy must not be left with old servers for ever
                 everything, problem = True, f"a fault of the agent: {type(fault).__name__}"
@@ -201,7 +204,7 @@ class Proxy:
             await self._registry.wait("", inputs[0], limits.FLEET_PROXY_POLL_S)
 
     def _fail(self, problem: str) -> float:
-        """Records a problem; the pause before the next attempt."""
+        """Record a problem; return the pause before the next attempt."""
         self.failures += 1
         self.requests.current = {}
         if self.problem != problem:
@@ -259,7 +262,9 @@ class Proxy:
         return configuration(self._frontend._replace(tls=self._certificates.refresh(), tokens=tokens), backends, slots)
 
     def _fill(self, name: str, members: Members) -> list[Server]:
-        """A server that disappears without being drained stays for a moment: a restored store soon has it again."""
+        """The new slots of a backend. A server that disappears without being drained is kept for a moment, because
+        after a restore of the store it soon reappears.
+        """
         now = asyncio.get_running_loop().time()
         before = self._slots.get(name) or [Server()] * SLOTS_MIN
         wanted = {each.address: each for each in members}
@@ -274,7 +279,7 @@ class Proxy:
         return fill_slots(before, wanted)
 
     async def _apply(self, backends: list[Backend], slots: dict[str, list[Server]], everything: bool) -> None:
-        """The file first, then HAProxy: one that starts meanwhile reads the file."""
+        """Write the file first, then update HAProxy, so that a HAProxy that starts meanwhile reads the new state."""
         text = self._configuration(backends, slots)
         if text == self._text and not everything:
             return
@@ -294,8 +299,8 @@ class Proxy:
         )
 
     async def _reload(self, digest: str) -> None:
-        """Has HAProxy read its file, unless it has. The old workers finish their requests, the new one takes over their
-        sockets. Raises NoProxy, OSError.
+        """Make HAProxy reload its file, unless it already has. The old workers finish their requests, and the new one
+        takes over their sockets. Raises NoProxy, OSError.
         """
         for _ in range(_RELOADS_MAX):
             if f"description: {digest}" in await self._api.query("show info"):
@@ -305,7 +310,7 @@ class Proxy:
             if pid is not None:
                 log.info("haproxy reloads")
                 self.reloads += 1
-                os.kill(pid, signal.SIGUSR2)  # one that arrives during a reload is lost
+                os.kill(pid, signal.SIGUSR2)  # retried, because a signal that arrives during a reload is lost
             await asyncio.sleep(_RETRY_S)
         raise NoProxy("HAProxy does not reload; its log says why ('kv logs haproxy')")
 

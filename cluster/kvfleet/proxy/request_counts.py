@@ -43,6 +43,6 @@ class RequestCounts:
             errors = max(0, now.errors - before.errors)
             if server == "BACKEND":
                 self.responses.update({(name, status): n for status, n in zip(STATUS_CLASSES, added, strict=True)})
-            elif not first:  # what an earlier agent has left may belong to other instances
+            elif not first:  # counts from before this agent started may belong to other instances
                 tallies[name, server] = Tally(sum(added) + errors, added[-1] + errors)
         return tallies

@@ -49,7 +49,7 @@ class RequestDurations:
         asyncio.get_running_loop().add_reader(self._socket, self._receive, self._socket)
 
     def close(self) -> None:
-        """Harmless when repeated."""
+        """Stop receiving log lines. Idempotent."""
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket)
             self._socket.close()
