@@ -103,8 +103,8 @@ def guard(agent: Agent, allowed_hosts: Iterable[str]) -> Middleware:
             return _problem(error, request)
         except web.HTTPRequestEntityTooLarge:
             return _problem(TooLarge(f"a body has at most {limits.FLEET_BODY_BYTES_MAX:,} bytes"), request)
-        except web.HTTPMethodNotAllowed as wrong:
-            allowed = ", ".join(sorted(wrong.allowed_methods))
+        except web.HTTPMethodNotAllowed as error:
+            allowed = ", ".join(sorted(error.allowed_methods))
             return _problem(MethodNotAllowed(f"{request.path} takes {allowed}"), request)
         except web.HTTPNotFound:
             return _problem(RouteNotFound(f"there is no {request.path}"), request)

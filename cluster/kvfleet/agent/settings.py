@@ -106,8 +106,8 @@ def load(path: str | None, flags: dict[str, Any]) -> tuple[Settings, dict[str, O
             file = msgspec.convert(tomllib.loads(text_of(Path(path).read_bytes())), _File)
         except OSError as error:
             raise WrongSettings(f"{path}: {error.strerror or error}") from None
-        except (NotText, tomllib.TOMLDecodeError, msgspec.ValidationError) as wrong:
-            raise WrongSettings(f"{path}: {wrong}") from None
+        except (NotText, tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
+            raise WrongSettings(f"{path}: {error}") from None
     given = {name: value for name, value in flags.items() if value is not None}
     return _with_home_expanded(msgspec.structs.replace(file.agent, **given)), file.service
 
@@ -165,8 +165,8 @@ def of_commands(path: str | None, commands: Iterable[str]) -> dict[str, OwnServi
             services[name] = OwnService(command=command, directory=directory, env=env | own, port=listens)
     except OSError as error:
         raise WrongSettings(f"{error.filename or path}: {error.strerror or error}") from None
-    except BadRequest as wrong:
-        raise WrongSettings(str(wrong)) from None
+    except BadRequest as error:
+        raise WrongSettings(str(error)) from None
     for each in commands:
         name, _, command = each.partition("=")
         if not command.strip():
