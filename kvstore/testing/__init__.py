@@ -1,8 +1,8 @@
 """Test kits. `InProcessStore` is for the tests of applications: one node in their own process.
 
-The rest simulates a whole cluster on virtual time, a simulated network and simulated disks, decided by one seed.
-`SimCluster` runs the real nodes; `Invariants` says what must hold at every moment; `SimDisk`, `SimNetwork` and
-`VirtualTime` can be used alone.
+The rest simulates a whole cluster on virtual time, a simulated network and simulated disks, all determined by one seed.
+`SimCluster` runs the real nodes; `Invariants` checks the safety properties after every step; `SimDisk`, `SimNetwork`
+and `VirtualTime` can be used alone.
 
 May import all of `kvstore`; nothing else in `kvstore` imports it.
 """

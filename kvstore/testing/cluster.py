@@ -5,10 +5,10 @@
     answer = cluster.run(cluster.call("n1", lambda node: node.put(b"k", b"v", level=Level.QUORUM, ...)))
 
 Everything that can differ between two runs comes from the seed: the same calls with the same seed give the same
-history, to the byte. `invariants` are checked after every step of every node; what breaks one is raised by `run`.
+history, to the byte. `invariants` are checked after every step of every node; `run` raises any violation.
 
-A node is what `kvstore.server` puts together, without the HTTP server: open_directory, Node, PeerTransport. Not real
-are the loop, the clocks, the sockets and the disk, and work that the server gives to a thread is done in place.
+Each node is assembled as in `kvstore.server` (open_directory, Node, PeerTransport), without the HTTP server. The loop,
+clocks, sockets and disk are simulated, and work that the server offloads to a thread runs inline.
 """
 
 import asyncio
@@ -65,7 +65,7 @@ async def write_key(store: DataStore, op: commands.Op, level: Level, timeout_s: 
 
 
 class Shorthands:
-    """The commonest requests, for a class that is a `DataStore`."""
+    """Mixin for a `DataStore` with helpers for the most common requests."""
 
     async def put(
         self: DataStore, key: bytes, value: bytes, *, level: Level, timeout_s: float, **options: Any
@@ -78,7 +78,7 @@ class Shorthands:
         return await write_key(self, commands.delete(key, **options), level, timeout_s)
 
     async def open_session(self: DataStore, *, user: str = "", timeout_s: float) -> int:
-        """The number of a new session."""
+        """Opens a session and returns its id."""
         return (await self.write(commands.open_session(user), timeout_s=timeout_s)).result.revision
 
     async def get(self: DataStore, key: bytes, *, level: Level, timeout_s: float, **options: Any) -> ReadAnswer:
@@ -109,7 +109,7 @@ class SimNode(Node, Shorthands):
 
 @dataclass(slots=True)
 class SimProcess:
-    """One start of a node, from boot to end."""
+    """One process of a node, from boot to exit."""
 
     name: str
     incarnation: int
@@ -118,22 +118,24 @@ class SimProcess:
     node: SimNode | None = None
     transport: PeerTransport | None = None
     watch: Watch | None = None
-    ended: list["asyncio.Future[None]"] = field(default_factory=list)  # who waits for its end
-    waiting: dict["asyncio.Future[Any]", None] = field(default_factory=dict)  # clients' requests under way
+    ended: list["asyncio.Future[None]"] = field(default_factory=list)  # resolved when the process exits
+    waiting: dict["asyncio.Future[Any]", None] = field(default_factory=dict)  # client requests in flight
 
 
 def silence_logs() -> None:
-    """Switch the logs of this process off: simulated nodes would write theirs among those of real ones."""
+    """Disable logging in this process, so that simulated nodes do not write into the logs of real ones."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     logging.getLogger("pysyncobj").setLevel(logging.CRITICAL + 1)
 
 
 class NodeFailed(AssertionError):
-    """A node stopped by itself, or could not start, although nothing had been done to its disk."""
+    """A node stopped by itself, or could not start, although no disk fault was injected."""
 
 
 class SimCluster:
-    """Nodes by name. Faults take effect at once; call them from outside `run` or from a callback of `loop`."""
+    """A simulated cluster whose nodes are addressed by name. Faults take effect at once; call them from outside `run`
+    or from a callback of `loop`.
+    """
 
     def __init__(
         self,
@@ -146,9 +148,9 @@ class SimCluster:
         spares: Sequence[str] = (),
         trace: Callable[[str], None] | None = None,
     ) -> None:
-        """`seed` decides everything. `spares` are hosts that are no members at first: see `start`.
+        """`seed` determines every random choice. `spares` are hosts that are not initial members: see `start`.
 
-        `trace` gets a line for whatever happens, with the time in front.
+        `trace` receives one timestamped line per event.
         """
         self.first_names = tuple(names)
         self.names = (*names, *spares)
@@ -162,11 +164,11 @@ class SimCluster:
         self.processes: dict[str, SimProcess] = {}
         self.starts = dict.fromkeys(self.names, 0)
         self.watches: dict[str, Watch] = {}
-        # The eyes on disks that were lost for good: what they had acknowledged was durable then.
+        # Observers of permanently lost disks: the entries they acknowledged were durable at the time.
         self.lost_disks: list[Watch] = []
         self.wiped: set[str] = set()
         self._disk_bytes = disk_bytes
-        self.vaults: dict[str, Vault] = {}  # of nodes that encrypt what they keep
+        self.vaults: dict[str, Vault] = {}  # for nodes with encryption at rest
         self.sync_s: dict[str, float] = {}  # hosts whose disk is slow, and how long each sync takes
         self.priorities: dict[str, int] = {}  # `leader_priority` by member, where it is not the default
         self.crashes_total = 0
@@ -180,7 +182,7 @@ class SimCluster:
         self._offload_rng = self._rng("offload")
         self._steps_rng = self._rng("steps")
         self._copies: dict[str, str] = {}  # host -> the member whose directory it runs
-        self.twins: dict[str, str] = {}  # member -> the host of the copy that runs beside it
+        self.twins: dict[str, str] = {}  # member -> the host that runs a duplicate of it
         self._rates = {name: 1.0 + self._clock_rng.uniform(-2e-4, 2e-4) for name in self.names}
         self._wall_offsets_ms = {name: self._clock_rng.randrange(-200, 200) for name in self.names}
 
@@ -190,9 +192,9 @@ class SimCluster:
     # -- running
 
     def run(self, future: Awaitable[_T], *, timeout_s: float = 600.0) -> _T:
-        """Let things happen until `future` is done, at most for `timeout_s` seconds of virtual time.
+        """Run the simulation until `future` is done, at most for `timeout_s` seconds of virtual time.
 
-        Raises what broke an invariant, NodeFailed, or sim_loop.OutOfTime.
+        Raises InvariantBroken, NodeFailed or OutOfTime.
         """
         task: asyncio.Future[_T] = asyncio.ensure_future(future, loop=self.loop)
         self.time.run(lambda: self.error is not None or task.done(), self.time.now + timeout_s)
@@ -216,7 +218,7 @@ class SimCluster:
             self.error = error
 
     def close(self) -> None:
-        """End everything. Nothing of this cluster runs any more."""
+        """Kill all processes and discard all pending callbacks."""
         for process in self.processes.values():
             process.loop.kill()
         self.loop.kill()
@@ -225,19 +227,19 @@ class SimCluster:
     # -- nodes
 
     def start_all(self) -> None:
-        """Start every one of the first members that does not run."""
+        """Start every initial member that is not running."""
         for name in self.first_names:
             self.start(name)
 
     def start(self, name: str) -> None:
-        """Start `name` on what its disk holds; nothing happens if it runs. Its boot is the first thing it does.
+        """Start `name` from its disk, unless it is already running. Booting is the first callback on its loop.
 
-        A spare, or a member whose disk was wiped, begins as a node that joins: add it as a member, else nobody listens
-        to it.
+        A spare, or a member whose disk was wiped, starts as a joining node: its peers ignore it until it is added as a
+        member.
         """
         if name in self.processes:
             return
-        if name in self.twins:  # it takes the place of the copy, and knows nothing of what that has promised
+        if name in self.twins:  # it replaces the copy without knowing the copy's votes and acknowledgements
             self.invariants.forgets(name, max(each.journal.term for each in self.watches.values()))
         self.starts[name] += 1
         incarnation = self.starts[name]
@@ -282,7 +284,7 @@ class SimCluster:
         settings = self.settings._replace(priority=self.priorities.get(name, self.settings.priority))
         node = SimNode(
             opened=opened,
-            # Some take no lean steps, which must make no difference.
+            # Some nodes run without lean steps, which must not change their behaviour.
             settings=settings._replace(lean_steps=settings.lean_steps and self._steps_rng.random() < 0.7),
             clock=process.clock,
             rng=rng,
@@ -337,7 +339,7 @@ class SimCluster:
         starting.add_done_callback(lambda task: task.result())
 
     def _learn_members(self, process: SimProcess) -> None:
-        """Let a node that joins ask again and again, as a real one does (kvstore.server)."""
+        """Refresh a joining node's member list periodically, as kvstore.server does."""
         node = process.node
         if node is None or not node.waits_to_join:
             return
@@ -352,7 +354,7 @@ class SimCluster:
         return self.first_names if node is None else node.engine.configuration.names
 
     def _joins(self, name: str) -> str | None:
-        """The id of the cluster for a node that is none of its first members any more."""
+        """The cluster id if `name` must join (a spare or a wiped member), else None."""
         if name in self.first_names and name not in self.wiped:
             return None
         first = {each: f"{each}:{PORT}" for each in self.first_names}
@@ -373,7 +375,7 @@ class SimCluster:
         )
 
     def _offload(self, loop: SimLoop, work: Callable[[], Any]) -> "asyncio.Future[Any]":
-        """What the server does in a thread: in place, a little later."""
+        """Stand-in for the server's thread pool: run `work` inline after a short delay."""
         future: asyncio.Future[Any] = loop.create_future()
 
         def do() -> None:
@@ -399,10 +401,10 @@ class SimCluster:
         return future
 
     def _process_error(self, process: SimProcess, error: BaseException) -> None:
-        """A node failed, or a callback of its did."""
+        """Handle the failure of a node or of one of its callbacks."""
         if isinstance(error, PowerLoss) or process.loop.state == DEAD:
             return
-        if isinstance(error, (InvariantBroken, KeyboardInterrupt)):  # whoever interrupts says nothing about a node
+        if isinstance(error, (InvariantBroken, KeyboardInterrupt)):  # an interrupt is not a node failure
             self._note_error(error)
         elif process.name in self.expected_failures:
             self.note(f"{process.name} stopped: {error!r}")
@@ -415,7 +417,7 @@ class SimCluster:
     # -- faults
 
     def kill(self, name: str) -> None:
-        """The process ends at once, as by SIGKILL. The host goes on: what was written stays, sockets are closed."""
+        """Kill the process, as by SIGKILL. The host stays up: written data survives and sockets are closed."""
         process = self.processes.pop(name, None)
         if process is None:
             return
@@ -424,7 +426,7 @@ class SimCluster:
         self._end(process, KEPT)
 
     def power_off(self, name: str, fate: Fate | None = None) -> None:
-        """The host is gone: memory, what was not synced (as `fate` or the seed decides), connections without a word."""
+        """Cut the host's power. `fate` or the seed decides which unsynced writes survive; peers are not notified."""
         process = self.processes.pop(name, None)
         if process is None:
             return
@@ -433,12 +435,12 @@ class SimCluster:
         self._end(process, fate or self._some_fate(name))
 
     def crash_in(self, name: str, operations: int) -> None:
-        """The power goes at the n-th operation on the disk of `name` from now on."""
+        """Schedule a power loss at the n-th disk operation of `name`, counted from now."""
         disk = self.disks[name]
         disk.crash_at = disk.operations + operations
 
     def stop(self, name: str) -> "asyncio.Future[None]":
-        """End `name` in good order, as by SIGTERM. Done when the process has ended, in whatever way."""
+        """Shut `name` down gracefully, as by SIGTERM. The future resolves when the process exits, for any reason."""
         ended: asyncio.Future[None] = self.loop.create_future()
         process = self.processes.get(name)
         if process is None or process.node is None or process.loop.state:
@@ -465,19 +467,19 @@ class SimCluster:
             self.processes[name].loop.pause()
 
     def resume(self, name: str) -> None:
-        """Let a paused process go on."""
+        """Resume a paused process."""
         if name in self.processes and self.processes[name].loop.state == PAUSED:
             self.note(f"{name} goes on")
             self.processes[name].loop.resume()
 
     def jump_clock(self, name: str, ms: int) -> None:
-        """Set the wall clock of the host `name` ahead by `ms`, or back. It stays so over restarts."""
+        """Shift the wall clock of the host `name` by `ms`, which may be negative. The shift survives restarts."""
         self._wall_offsets_ms[name] += ms
         if name in self.processes:
             self.processes[name].clock.jump_ms += ms
 
     def partition(self, *groups: Sequence[str]) -> None:
-        """Nothing passes between the groups, in either direction."""
+        """Block all traffic between the groups, in both directions."""
         for group in groups:
             for other in groups:
                 if other is not group:
@@ -496,7 +498,7 @@ class SimCluster:
 
     def _end(self, process: SimProcess, fate: Fate) -> None:
         self.crashes_total += 1
-        # What the end of its tasks still does happens to a disk that nobody will read.
+        # Swap the disk first, so that writes made while its tasks are torn down are discarded.
         disk = self.disks[process.name]
         self.disks[process.name] = disk.after_crash(fate)
         disk.power_lost = disk.crash_at = disk.syncing = None
@@ -517,7 +519,7 @@ class SimCluster:
     # -- data directories: they are lost, copied, put back, and moved
 
     def wipe(self, name: str) -> None:
-        """Power off for good: the disk is replaced by an empty one. Remove and add the member before it starts."""
+        """Power off and replace the disk with an empty one. Remove and add the member before it starts."""
         self.power_off(name)
         self.note(f"{name} gets an empty disk")
         self.disks[name] = SimDisk(self._disk_bytes)
@@ -527,33 +529,33 @@ class SimCluster:
         self.invariants.forget(name)
 
     def copied(self, name: str) -> SimDisk:
-        """A copy of the directory of `name` as it is now, whether it runs or not."""
+        """A copy of the current data directory of `name`, which may be running."""
         return self.disks[name].after_crash(KEPT)
 
     def put_back(self, name: str, copy: SimDisk) -> None:
-        """The directory of `name`, which does not run, is put back from `copy`. What came after that is forgotten."""
+        """Restore the data directory of the stopped node `name` from `copy`, losing all later writes."""
         assert name not in self.processes
         self.note(f"{name} is put back from an older copy")
         self.disks[name] = copy
         self._forgets(name)
 
     def _forgets(self, name: str) -> None:
-        """The newest disk of `name` is gone, as far as it was not copied."""
+        """Record that `name` has lost everything it wrote after the copy was made."""
         self.invariants.forgets(name, max(each.journal.term for each in self.watches.values()))
         if (watch := self.watches.pop(name, None)) is not None:
             self.lost_disks.append(watch)
 
     def start_copy(self, name: str) -> str:
-        """Start a copy of the directory of `name` as it is now, beside whatever runs there. Returns its host."""
+        """Start a second process of `name` from a copy of its current data directory. Returns the new host."""
         host = f"{name}-copy"
         self.twins[name] = host
         self._forgets(host)
         disk = self.copied(name)
-        disk.capacity_bytes = SimDisk().capacity_bytes  # another host: that the first one has no room is not copied
+        disk.capacity_bytes = SimDisk().capacity_bytes  # the new host does not inherit a full disk
         return self.start_on(host, name, disk)
 
     def end_copy(self, name: str, *, keep: bool) -> None:
-        """End both processes of `name`. Its directory is the copy from now on, or, unless `keep`, the original."""
+        """Kill both processes of `name`. Keep the copy's data directory if `keep`, else the original's."""
         host = self.twins.pop(name)
         self.kill(name)
         self.kill(host)
@@ -566,7 +568,7 @@ class SimCluster:
             self.invariants.forgets(name, max(each.journal.term for each in self.watches.values()))
 
     def start_on(self, host: str, name: str, disk: SimDisk) -> str:
-        """Start the member `name` with its directory on another host, which counts as one more name here."""
+        """Start the member `name` from `disk` on another host, which other methods then address as `host`."""
         assert host not in self.processes
         self.disks[host], self.starts[host], self._copies[host] = disk, self.starts[name], name
         self._rates[host], self._wall_offsets_ms[host] = self._rates[name], self._wall_offsets_ms[name]
@@ -581,8 +583,10 @@ class SimCluster:
         return self.call(name, request)
 
     def call(self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, _T]]) -> "asyncio.Future[_T]":
-        """Let `name` work on `request` for a client. Its answer or error; CannotConnect if it does not run;
-        ConnectionLost if it ends before it has answered.
+        """Run `request` on the node `name`, as a client would.
+
+        The future holds the response or the error: CannotConnect if the node is not running, ConnectionLost if it exits
+        before responding.
         """
         return self._call_in(self.processes.get(name), name, request)
 
@@ -624,7 +628,7 @@ class SimCluster:
         return None if process is None else process.node
 
     def leader(self) -> str | None:
-        """Who leads the highest term, of those that run."""
+        """The running leader with the highest term, or None."""
         leaders = [
             (process.node.engine.term, name)
             for name, process in self.processes.items()
@@ -641,7 +645,7 @@ class SimCluster:
         }
 
     def linked(self) -> bool:
-        """Whether each of the first members runs and is connected to all others."""
+        """Whether every initial member is running and connected to all others."""
         transports = [self.processes[name].transport for name in self.first_names if name in self.processes]
         return len(transports) == len(self.first_names) and all(
             transport is not None and all(name == own or transport.peer(name) for name in self.first_names)
@@ -649,7 +653,7 @@ class SimCluster:
         )
 
     def converged(self, names: Sequence[str] | None = None) -> bool:
-        """Whether all of `names` (the first members) run, and are at one index with one digest."""
+        """Whether all of `names` (default: the initial members) are running, with equal applied index and digest."""
         digests = self.digests()
         wanted = self.first_names if names is None else names
         return all(name in digests for name in wanted) and len({digests[name] for name in wanted}) == 1

@@ -1,7 +1,7 @@
 """A disk in memory that can lose power, fill up and fail (the interface of `kvstore.storage.disk`).
 
-It keeps apart what a program sees and what would be there after a loss of power. A write is seen at once and is durable
-after `File.sync`; a name is durable after `sync_dir` of the directory that it is in. Until then a crash may take
+It tracks visible and durable state separately. A write is visible at once and is durable after `File.sync`; a name is
+durable after `sync_dir` of the directory that it is in. Until then a crash may leave
 
 - any of the states that a sector of 512 bytes had since it was last synced, for each sector by itself: writes are lost,
   kept, reordered, or torn in the middle of a sector;
@@ -9,9 +9,9 @@ after `File.sync`; a name is durable after `sync_dir` of the directory that it i
 - any of the creations, renames and removals in a directory that are possible without those left out; a rename is whole
   or not at all.
 
-Which, is up to a *fate*: a function that returns a number below n, where 0 is the oldest (durable) state and n - 1
-the newest. `LOST` and `KEPT` are the two extremes; `KEPT` is also what a killed process leaves behind. A seeded
-`random.Random(...).randrange` is everything between.
+A *fate* chooses among them: it is a function that returns a number below n, where 0 is the oldest (durable) state and n
+- 1 the newest. `LOST` and `KEPT` are the two extremes; `KEPT` is also what a killed process leaves behind. A seeded
+`random.Random(...).randrange` gives the mixtures in between.
 
 A failed sync behaves as on Linux: the bytes can still be read, but no later sync makes them durable unless they are
 written again.
@@ -41,11 +41,11 @@ def KEPT(states: int) -> int:  # noqa: N802 - one of two named fates
 
 
 class PowerLoss(BaseException):
-    """The moment at which the program stops. Not an Exception: nothing may handle it and go on."""
+    """Raised at the moment of a power loss. Not an Exception, so that no handler catches it and continues."""
 
 
 class _Inode:
-    """A file's bytes as they are seen, as they are durable, and the states between the two, sector by sector."""
+    """A file's visible bytes, its durable bytes, and the unsynced versions of each sector."""
 
     def __init__(self) -> None:
         self.data = bytearray()
@@ -106,7 +106,7 @@ class _Inode:
         return inode
 
     def alter(self, change: Callable[[bytearray], None]) -> None:
-        """Change what is durable and what is seen, behind the program's back."""
+        """Corrupt both the durable and the visible bytes, bypassing the file interface."""
         assert not self._states, "only a synced file can be damaged in a way that is well defined"
         change(self.data)
         self._durable[:] = self.data
@@ -119,7 +119,7 @@ class _Inode:
 
 
 class _Directory:
-    """Names as they are seen, as they are durable, and the changes between the two, in order."""
+    """A directory's visible entries, its durable entries, and the unsynced changes in order."""
 
     def __init__(self) -> None:
         self.names: dict[str, _Inode | _Directory] = {}
@@ -284,19 +284,19 @@ class SimDisk:
     # -- what can happen to it
 
     def after_crash(self, fate: Fate) -> "SimDisk":
-        """The disk as it is found when the power is back. This one stays as it is, so that other fates can be tried."""
+        """A new disk with the state after a power loss. This one is unchanged, so that other fates can be tried."""
         found = SimDisk(self.capacity_bytes)
         found._root = self._root.after_crash(fate)
         return found
 
     def copy(self) -> "SimDisk":
-        """The same disk once more, open files aside."""
+        """A deep copy of the disk, with no open files."""
         twin = copy.deepcopy(self)
         twin.open_files = 0
         return twin
 
     def flip(self, path: str, offset: int, bit: int = 0) -> None:
-        """One bit of a synced file changes."""
+        """Flip one bit of a synced file."""
 
         def change(data: bytearray) -> None:
             data[offset] ^= 1 << bit
@@ -304,7 +304,7 @@ class SimDisk:
         self._inode(path).alter(change)
 
     def cut(self, path: str, size: int) -> None:
-        """A synced file loses everything from `size` on."""
+        """Truncate a synced file to `size` bytes."""
 
         def change(data: bytearray) -> None:
             del data[size:]
@@ -312,13 +312,13 @@ class SimDisk:
         self._inode(path).alter(change)
 
     def read(self, path: str) -> bytes:
-        """All that can be seen of a file."""
+        """The visible content of a file."""
         return bytes(self._inode(path).data)
 
     # -- for the files
 
     def take_step(self, operation: str) -> None:
-        """Count an operation; let it fail or the power go if that is due."""
+        """Count an operation, and inject the error or power loss that is scheduled for it."""
         self.operations += 1
         if self.crash_at is not None and self.operations >= self.crash_at:
             if self.power_lost is not None:

@@ -68,7 +68,7 @@ class InProcessStore:
 
     @property
     def environment(self) -> dict[str, str]:
-        """Variables that make `Client.from_env()` and `kv` use this store. Those that could name another are empty."""
+        """Variables that make `Client.from_env()` and `kv` use this store. Conflicting ones are set to ""."""
         unset = {f"KV_{name.upper()}": "" for name in (*config.NAMES, "url", "config")}
         return unset | {"KV_ENDPOINTS": self.endpoint}
 
@@ -82,7 +82,7 @@ class InProcessStore:
         return AsyncClient(self.endpoint, **options)
 
     def advance(self, duration: Duration) -> None:
-        """Moves the store's clock forward, and returns when all that has expired is gone.
+        """Moves the store's clock forward, and returns when everything that expired has been deleted.
 
         For clients no time passes: to the store they look paused, so a lock whose `ttl` is exceeded is lost.
         """
@@ -100,7 +100,7 @@ class InProcessStore:
         self._http.faults.append(WriteFault.of(outcome, applied))
 
     def clear(self) -> None:
-        """Deletes all keys, streams and leases, and the failures that are still to come. Clients stay connected."""
+        """Deletes all keys, streams and leases, and any pending injected failures. Clients stay connected."""
         self._http.faults.clear()
         self._thread.run(self._clear())
 

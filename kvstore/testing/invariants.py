@@ -1,25 +1,25 @@
-"""What must hold at every moment in a cluster, in one place: fed with what nodes do, complains at once.
+"""The safety invariants of a cluster. Nodes' actions are reported as they happen, and a violation raises at once.
 
-The names are those of the Raft paper (Ongaro and Ousterhout 2014, figure 3) where it has one.
+The names follow the Raft paper (Ongaro and Ousterhout 2014, figure 3) where possible.
 
-One vote a term        a data directory, and whatever was copied from it, gives one vote in a term
-Election safety        at most one leader in a term
-Log matching           two logs that hold an entry with the same index and term are the same up to there
-Leader completeness    a leader's log holds everything that was committed in earlier terms
-State machine safety   no two nodes commit different entries at one index, or differ in content after it
-Commit safety          what is committed is durable on a majority of the voters
-Monotony               term, commit index and applied index never go back while a process lives; what was durable
-                       (entries, term, vote) is there after a restart
-One change at a time   at most one configuration that is not committed
+One vote a term        a data directory and all its copies cast at most one vote per term
+Election safety        at most one leader per term
+Log matching           two logs that hold an entry with the same index and term are identical up to that entry
+Leader completeness    a leader's log holds every entry committed in earlier terms
+State machine safety   no two nodes commit different entries at one index, or differ in state after applying it
+Commit safety          a committed entry is durable on a majority of the voters
+Monotony               term, commit index and applied index never decrease within a process; durable state
+                       (entries, term, vote) survives a restart
+One change at a time   at most one uncommitted configuration
 
-A disk that goes back to an earlier time has forgotten what it had acknowledged (`forgets`). From then on what was
-committed may be lost, once a leader without it is elected. Exactly that is let pass: entries of terms up to then, which
-another leader's take the place of. The later leader's are the truth then, and what they replaced is in `lost`. Whoever
-has that committed is in `astray`: it may show it until that leader contacts it, and must not respond afterwards. All
-else must hold as before.
+A disk that is restored from an older copy loses entries that it acknowledged (`forgets`). Committed entries may then be
+lost if a leader without them is elected. Only this is tolerated: a later leader may replace entries of terms up to the
+restore. Its entries become authoritative, and the replaced ones are recorded in `lost`. Nodes that had committed them
+are listed in `astray`: they may serve them until that leader contacts them, and must not respond afterwards. All other
+invariants still hold.
 
-`Invariants` knows no node and no network. The simulator feeds it after every step (`kvstore.testing.invariants`); a
-live harness can feed it what nodes publish: `leads` with every leader seen, `applied` with every digest seen.
+`Invariants` is independent of nodes and network. The simulator feeds it after every step (`Watch`); a live harness can
+feed it what nodes publish: `leads` with every leader seen, `applied` with every digest seen.
 """
 
 from collections.abc import Callable, Sequence
@@ -37,7 +37,7 @@ _CONFIGURATION = b"\x04"
 
 
 class InvariantBroken(AssertionError):
-    """Something happened that consensus rules out. `rule` is its name at the head of this module."""
+    """A safety invariant was violated. `rule` is its name in the module docstring."""
 
     def __init__(self, rule: str, detail: str) -> None:
         super().__init__(f"{rule}: {detail}")
@@ -46,7 +46,7 @@ class InvariantBroken(AssertionError):
 
 
 class Moment(NamedTuple):
-    """Where one process stands. `incarnation` counts the starts of its node."""
+    """The term and indexes of one process at one instant. `incarnation` counts the starts of its node."""
 
     node: str
     incarnation: int
@@ -56,14 +56,14 @@ class Moment(NamedTuple):
 
 
 class Lost(NamedTuple):
-    """What was committed from index `start` on, until a leader whose log lacked it committed something else."""
+    """Committed entries from index `start` on that a later leader, whose log lacked them, overwrote."""
 
     start: int
     entries: tuple[Entry, ...]
 
 
 class Invariants:
-    """Everything seen so far in one cluster. Every method raises InvariantBroken."""
+    """Checks observations of one cluster against all earlier ones. Violations raise InvariantBroken."""
 
     def __init__(self) -> None:
         # committed[i] is the entry with index i + 2: every log begins with a no-op at index 1.
@@ -72,21 +72,21 @@ class Invariants:
         self._votes: dict[tuple[str, int], tuple[str, str]] = {}
         self._leaders: dict[int, tuple[str, str, int]] = {}
         self._entries: dict[tuple[int, int], tuple[bytes, int]] = {}
-        self._commits: list[tuple[int, int]] = [(0, 1)]  # (term in which, up to which index), both rising
+        self._commits: list[tuple[int, int]] = [(0, 1)]  # (term, commit index reached in it), both ascending
         self._digests: dict[tuple[int, int], tuple[int, str]] = {}
         self._moments: dict[str, Moment] = {}
-        self._forgotten_term = -1  # the last in which a disk may have acknowledged what it has forgotten
+        self._forgotten_term = -1  # the last term whose acknowledgements a restored disk may have lost
         self.lost: list[Lost] = []
         self.astray: set[str] = set()
         self.losing: Callable[[Lost], None] = lambda _lost: None
 
     @property
     def commit_index(self) -> int:
-        """The highest index that any node has called committed."""
+        """The highest commit index of any node."""
         return len(self.committed) + 1
 
     def votes(self, node: str, identity: str, term: int, candidate: str) -> None:
-        """The directory `identity`, on which `node` runs, has given its vote in `term`."""
+        """Record the vote in `term` of `node`, whose data directory is `identity`."""
         known, whose = self._votes.setdefault((identity, term), (candidate, node))
         if known != candidate:
             raise InvariantBroken(
@@ -94,8 +94,9 @@ class Invariants:
             )
 
     def leads(self, node: str, incarnation: int, term: int, identity: str = "") -> bool:
-        """`node` says that it leads `term`. True when that is news. `identity`: of the directory that it runs on, if it
-        is known.
+        """Record that `node` leads `term`; True on the first such report.
+
+        `identity` identifies its data directory, if known.
         """
         known = self._leaders.get(term)
         if known is None:
@@ -103,7 +104,7 @@ class Invariants:
             self.elections_total += 1
             return True
         if known != (node, identity, incarnation):
-            # Of two processes on copies of one directory, each has given itself the one vote of that directory.
+            # Two processes on copies of one data directory have each cast that directory's vote for themselves.
             rule = ONE_VOTE if identity and known[1] == identity else "election safety"
             raise InvariantBroken(
                 rule, f"{node} (start {incarnation}) and {known[0]} (start {known[2]}) lead term {term}"
@@ -111,7 +112,7 @@ class Invariants:
         return False
 
     def leader_log(self, node: str, term: int, last_index: int, term_at: Callable[[int], int | None]) -> None:
-        """`node` has just begun to lead `term`; `term_at` gives the term of an entry of its log, None if compacted."""
+        """Check leader completeness for a new leader. `term_at` gives the term of a log entry, None if compacted."""
         index = max((index for in_term, index in self._commits if in_term < term), default=1)
         if index <= 1 or self.committed[index - 2][2] <= self._forgotten_term:
             return
@@ -123,7 +124,7 @@ class Invariants:
             )
 
     def logged(self, node: str, entries: Sequence[Entry], start: int) -> None:
-        """`entries[start:]` were added to the log of `node`, behind `entries[start - 1]`."""
+        """Check log matching for `entries[start:]`, which `node` appended after `entries[start - 1]`."""
         known, before = self._entries, entries[start - 1][2]
         for place in range(start, len(entries)):
             command, index, term = entries[place]
@@ -135,8 +136,10 @@ class Invariants:
             before = term
 
     def one_change(self, node: str, uncommitted: Sequence[Entry]) -> None:
-        """`uncommitted` is the tail of the log of `node` behind its commit index. That index may lag: a crash can keep
-        the entries of a group and lose the commit record at its end. So what another node has committed does not count.
+        """Check that `uncommitted`, the log of `node` after its commit index, holds at most one configuration.
+
+        That index may lag: a crash can keep the entries of a group and lose the commit record at its end. So entries
+        that another node has committed do not count.
         """
         changes = [
             index
@@ -149,9 +152,9 @@ class Invariants:
     def committed_up_to(
         self, node: str, term: int, entries: Sequence[Entry], index: int, holders: Callable[[Entry], str | None]
     ) -> None:
-        """`node`, in `term`, calls everything up to `index` committed; `entries` is its log from some base on.
+        """Record that `node`, in `term`, has committed up to `index`; `entries` is the retained part of its log.
 
-        `holders(entry)` says why an entry that nobody has called committed before is not durable enough, or None.
+        `holders(entry)` is called for each newly committed entry, and returns why it is not durable enough, or None.
         """
         first, committed = entries[0][1], self.committed
         known = len(committed) + 1
@@ -167,13 +170,14 @@ class Invariants:
             self._commits.append((max(term, self._commits[-1][0]), index))
 
     def forgets(self, node: str, term: int) -> None:
-        """The disk of `node` was put back to an earlier time; nobody had been in a later term than `term`."""
+        """Record that the disk of `node` was restored from an older copy; `term` is the highest term so far."""
         self._forgotten_term = max(self._forgotten_term, term)
         self.forget(node)
 
     def follows(self, node: str, entries: Sequence[Entry], start: int, end: int) -> bool:
-        """`node` is about to call `entries` committed from index `start` to `end`. Whether that is the truth by now; it
-        is not if it goes on behind something that was lost.
+        """Whether the entries `start` to `end`, which `node` is about to commit, belong to the authoritative log.
+
+        False if they extend a log suffix that was lost.
         """
         if self._forgotten_term < 0:
             return True
@@ -181,7 +185,7 @@ class Invariants:
         if first > known and entries[0][2] < self.committed[-1][2]:
             self.astray.add(node)  # too far ahead to compare, but terms never fall along a log
             return False
-        # Who has committed in a later term is right, wherever the two begin to differ.
+        # The log with the later committed term is authoritative, wherever the two diverge.
         later = entries[end - first][2] > self.committed[-1][2] if known > 1 else True
         for index in range(max(min(start - 1, known), first, 2), min(end, known) + 1):
             here, there = entries[index - first][2], self.committed[index - 2][2]
@@ -202,7 +206,7 @@ class Invariants:
         return True
 
     def same_committed(self, node: str, entries: Sequence[Entry], start: int, end: int) -> None:
-        """`node` has newly called committed what its log holds from index `start` to `end`, both included."""
+        """Check the entries `start` to `end` (inclusive), which `node` has just committed, against other nodes'."""
         first, committed = entries[0][1], self.committed
         for index in range(max(start, first + 1, 2), end + 1):
             here, there = entries[index - first], committed[index - 2]
@@ -213,7 +217,7 @@ class Invariants:
                 )
 
     def applied(self, node: str, index: int, digest: int, term: int = 0) -> None:
-        """After applying up to `index`, an entry of `term` if that is known, the content of `node` has this digest."""
+        """Check the state digest of `node` after it applied entry `index`, whose `term` is 0 if unknown."""
         known = self._digests.setdefault((index, term), (digest, node))
         if known[0] != digest:
             raise InvariantBroken(
@@ -221,15 +225,15 @@ class Invariants:
             )
 
     def starts(self, node: str) -> None:
-        """A process of `node` begins. It may have committed more than it knows by now."""
+        """Record a start of `node`. Its commit index may be lower than before the restart."""
         self.astray.discard(node)
 
     def forget(self, node: str) -> None:
-        """`node` lost its disk for good; whoever comes back under its name is somebody else."""
+        """Record that `node` lost its disk permanently; a later node of that name is a new one."""
         self._moments.pop(node, None)
 
     def moved(self, now: Moment) -> None:
-        """Where a process stands now; nothing goes back while it lives."""
+        """Check that a process's term and indexes have not decreased, and that it applied only committed entries."""
         before = self._moments.get(now.node)
         self._moments[now.node] = now
         if now.applied_index > now.commit_index:
@@ -248,7 +252,7 @@ class Invariants:
         last_index: int,
         term_at: Callable[[int], int | None],
     ) -> None:
-        """`node` restarted; `durable` is (term, vote, last index, its term) as it was promised to be on its disk."""
+        """Check that `node` recovered its durable state, given as (term, vote, last index, term of that entry)."""
         old_term, old_vote, old_index, old_index_term = durable
         if term < old_term:
             raise InvariantBroken("monotony", f"{node} restarted in term {term}, term {old_term} was durable")
@@ -273,14 +277,15 @@ class Invariants:
         return index == 1 or (index <= self.commit_index and self.committed[index - 2][2] == term)
 
 
-# Looks at one simulated node after every step and tells the invariants what is new.
+# Inspects one simulated node after every step and reports changes to the invariants.
 #
-# It reads, and changes nothing. The cost of a check is that of a few attributes when nothing has changed.
+# It only reads. When nothing has changed, a check costs a few attribute lookups.
 
 
 class Watch:
-    """The eyes on one process, called `name`, of the member `seat`; `identity` is that of its disk. `disks` gives the
-    watches of all disks that there ever were, this one's included, each as its last process left it.
+    """Observer of the process `name`, which runs the member `seat` on the disk `identity`.
+
+    `disks` returns the observers of all disks, lost ones and this one included, each as its last process left it.
     """
 
     def __init__(
@@ -305,7 +310,7 @@ class Watch:
         self._disks = disks
         self._elected = elected
         self._seen: tuple[int | str | None, ...] = ()
-        self._committed = journal.entries[0][1] - 1  # what a snapshot covers is to be looked at, too
+        self._committed = journal.entries[0][1] - 1  # the snapshot's last entry is checked too
         self._checked: Entry = journal.entries[0]
         invariants.starts(name)
 
@@ -336,7 +341,7 @@ class Watch:
         invariants.moved(Moment(self.name, self.incarnation, term, commit, applied))
 
     def durable(self) -> tuple[int, str | None, int, int]:
-        """(term, vote, last index, its term) that this process had been promised to be durable."""
+        """The state that the journal reported as durable: (term, vote, last index, term of that entry)."""
         journal = self.journal
         index = journal.durable_index
         term, voted_for = journal._written[:2]
@@ -356,7 +361,7 @@ class Watch:
         _, index, _ = self._checked
         place = index - first
         if not (0 <= place < len(entries) and entries[place] is self._checked):
-            # Something was cut off: at most everything behind the commit index is new.
+            # The log was truncated: treat every entry after the commit index as new.
             place = max(min(self._committed, entries[-1][1]) - first, 0)
         if place + 1 < len(entries):
             self._invariants.logged(self.name, entries, place + 1)
@@ -364,8 +369,10 @@ class Watch:
         self._checked = entries[-1]
 
     def _too_few(self, entry: Entry) -> str | None:
-        """Of a voter that the configuration names, the disk that it names counts, also one that was lost since: it had
-        acknowledged the entry, and a lost disk is a lost node. That of a successor of its name does not count for it.
+        """Why `entry` is not durable on a majority of the voters, or None if it is.
+
+        For each voter, only the disk named in the configuration counts, even if it was lost since: it acknowledged the
+        entry, and losing a disk is a node failure. The disk of a replacement with the same name does not count.
         """
         configuration = self.journal.configuration
         voters = {member.name: member.identity for member in configuration.members if member.voter}

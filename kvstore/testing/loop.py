@@ -1,8 +1,8 @@
 """Virtual time: asyncio without a clock, a socket or a thread.
 
-`VirtualTime` holds what is to run and when. Each party (a node's process, the test itself) has a `SimLoop` of its own
-on it, an asyncio event loop as far as futures, tasks and timers go. When nothing is ready, time jumps to the next one.
-So a minute passes in milliseconds, and the order of everything follows from the calls alone.
+`VirtualTime` is the scheduler. Each party (a node's process, the test itself) has a `SimLoop` of its own on it, an
+asyncio event loop as far as futures, tasks and timers go. When nothing is ready, time jumps to the next timer. So a
+minute passes in milliseconds, and the order of everything follows from the calls alone.
 
 A SimLoop can be paused (a stopped process: nothing of it runs until it is resumed) and killed (nothing of it ever runs
 again: tasks, timers and callbacks vanish as with a killed process). Each has its own clocks, which may run fast or
@@ -31,15 +31,15 @@ EPOCH_MS: Final = 1_704_067_200_000
 
 
 class NothingLeft(RuntimeError):
-    """Nothing is ready and no timer is set, but what was waited for has not happened."""
+    """Deadlock: no callback is ready and no timer is set, but the awaited condition is still false."""
 
 
 class OutOfTime(RuntimeError):
-    """The virtual time that was allowed has passed, but what was waited for has not happened."""
+    """The virtual time limit was reached before the awaited condition became true."""
 
 
 class SimHandle:
-    """A call to come, with the part of asyncio.TimerHandle that futures, tasks and timeouts need."""
+    """A scheduled callback, with the part of asyncio.TimerHandle that futures, tasks and timeouts need."""
 
     __slots__ = ("args", "at", "callback", "context", "loop")
 
@@ -58,12 +58,12 @@ class SimHandle:
         self.at = at
 
     def cancel(self) -> None:
-        """Call it off."""
+        """Cancel the callback."""
         self.callback = None
         self.args = ()
 
     def cancelled(self) -> bool:
-        """Whether it was called off, or has run."""
+        """Whether the callback was cancelled or has already run."""
         return self.callback is None
 
     def when(self) -> float:
@@ -72,7 +72,7 @@ class SimHandle:
 
 
 class VirtualTime:
-    """What is to run and when. `now` is in seconds since the beginning."""
+    """The scheduler shared by all loops of a simulation. `now` is in seconds since its start."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -86,12 +86,12 @@ class VirtualTime:
         self._ready.append(handle)
 
     def at(self, when: float, handle: SimHandle) -> None:
-        """Run `handle` when it is `when`."""
+        """Run `handle` at the virtual time `when`."""
         self._count += 1
         heapq.heappush(self._timers, (when, self._count, handle))
 
     def run(self, done: Callable[[], bool], until: float) -> None:
-        """Let things happen until `done()`. Raises NothingLeft, or OutOfTime when it is `until`."""
+        """Run callbacks until `done()`. Raises NothingLeft, or OutOfTime at the virtual time `until`."""
         ready = self._ready
         before = events._get_running_loop()
         events._set_running_loop(None)
@@ -123,12 +123,12 @@ class VirtualTime:
             events._set_running_loop(before)
 
     def stop(self) -> None:
-        """Forget everything that was to come."""
+        """Discard all pending callbacks and timers."""
         self._ready.clear()
         self._timers.clear()
 
     def _advance(self, until: float) -> None:
-        """Jump to the next timer that still matters, and make all that are due ready."""
+        """Advance to the next live timer, and move all due timers to the ready queue."""
         ready, timers = self._ready, self._timers
         while timers:
             when, _, handle = timers[0]
@@ -149,7 +149,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     """The event loop of one party. Not a running thread: `VirtualTime.run` runs all loops of a simulation.
 
     `offset_s` and `rate` make its monotonic clock: offset_s + rate * virtual time. Set `after` to be called after each
-    callback of this loop, `on_error` for exceptions that nobody handles (they end the simulation otherwise).
+    callback of this loop, `on_error` for unhandled exceptions (they end the simulation otherwise).
     """
 
     def __init__(self, time: VirtualTime, *, name: str = "", offset_s: float = 0.0, rate: float = 1.0) -> None:
@@ -163,7 +163,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._offset_s = offset_s
         self._rate = rate
         self._put_off: list[SimHandle] = []
-        # In the order in which they began, so that a process always ends in the same way.
+        # Kept in creation order, so that killing a process is deterministic.
         self._tasks: weakref.WeakKeyDictionary[asyncio.Task[Any], None] = weakref.WeakKeyDictionary()
 
     def execute(
@@ -190,7 +190,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             self.state = PAUSED
 
     def resume(self) -> None:
-        """Go on as by SIGCONT: all that became due in between is due now, in its order."""
+        """Resume as by SIGCONT: callbacks that came due during the pause run now, in order."""
         if self.state == PAUSED:
             self.state = RUNNING
             for handle in self._put_off:
@@ -198,13 +198,14 @@ class SimLoop(asyncio.AbstractEventLoop):
             self._put_off.clear()
 
     def block(self, seconds: float) -> None:
-        """The running callback blocks, as in a system call: this loop's clock moves on, what it sends from now on
-        leaves so much later, and no other callback of it runs until then.
+        """Simulate a blocking system call in the running callback.
+
+        This loop's clock advances by `seconds`, later sends are delayed accordingly, and its other callbacks wait.
         """
         self.blocked_until = self.now + seconds
 
     def kill(self) -> None:
-        """Nothing of this loop ever runs again, but for the `finally` clauses of its tasks."""
+        """Stop this loop permanently. Only the `finally` clauses of its tasks still run."""
         self.state = DEAD
         self._put_off.clear()
         for task in list(self._tasks):
@@ -214,7 +215,7 @@ class SimLoop(asyncio.AbstractEventLoop):
                     coroutine.close()
 
     def put_off(self, handle: SimHandle) -> None:
-        """Keep what came due while paused; for VirtualTime only."""
+        """Defer a callback that came due during a pause; for VirtualTime only."""
         if self.state == PAUSED:
             self._put_off.append(handle)
 
@@ -231,7 +232,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return self._offset_s + self._rate * self.now
 
     def local(self, now: float) -> float:
-        """What this loop's clock shows when it is `now` in virtual time."""
+        """Convert the virtual time `now` to this loop's clock."""
         return self._offset_s + self._rate * now
 
     # -- asyncio
@@ -239,7 +240,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def call_soon(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
     ) -> SimHandle:
-        """After everything that is ready now."""
+        """Schedule `callback` after all callbacks that are ready now."""
         handle = SimHandle(self, callback, args, context, self._time.now)
         self._time.soon(handle)
         return handle
@@ -249,7 +250,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def call_later(  # type: ignore[override]
         self, delay: float, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
     ) -> SimHandle:
-        """In `delay` seconds of this loop's clock."""
+        """Schedule `callback` in `delay` seconds of this loop's clock."""
         at = self.now + max(delay, 0.0) / self._rate
         handle = SimHandle(self, callback, args, context, at)
         self._time.at(at, handle)
@@ -258,7 +259,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
     ) -> SimHandle:
-        """When this loop's clock shows `when`."""
+        """Schedule `callback` at the time `when` of this loop's clock."""
         return self.call_later(when - self.time(), callback, *args, context=context)
 
     def create_future(self) -> "asyncio.Future[Any]":
@@ -291,7 +292,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     async def create_server(  # type: ignore[override]
         self, protocol_factory: Callable[[], asyncio.Protocol], host: str, port: int, *, backlog: int = 100
     ) -> Any:
-        """Listen on the simulated network, where nobody waits in a backlog."""
+        """Listen on the simulated network. `backlog` is ignored."""
         return self.network.listen(self, protocol_factory, host, port)
 
     async def getaddrinfo(self, host: str, port: int, **_wanted: Any) -> Any:  # type: ignore[override]
@@ -301,7 +302,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, _executor: object, work: Callable[..., _T], *arguments: Any
     ) -> "asyncio.Future[_T]":
-        """In place: there are no threads."""
+        """Run `work` inline: there are no threads."""
         future: asyncio.Future[_T] = self.create_future()
         try:
             future.set_result(work(*arguments))
@@ -310,19 +311,19 @@ class SimLoop(asyncio.AbstractEventLoop):
         return future
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """What nobody awaited and nobody caught."""
+        """Pass an unhandled exception to `on_error`."""
         error = context.get("exception")
         if (
             self.state == DEAD
             or error is None
             or ("future" in context and not isinstance(context["future"], asyncio.Task))
         ):
-            return  # a future that nobody wants any more is no failure; a task that nobody looks at is
+            return  # an unretrieved exception is a failure in a task, but not in a plain future
         if self.on_error is not None:
             self.on_error(error)
 
     def get_debug(self) -> bool:
-        """Never."""
+        """Always False."""
         return False
 
     def is_running(self) -> bool:
@@ -350,15 +351,15 @@ class SimClock:
         return self._wall_ms + self.jump_ms + int((self._loop.time() - self._began) * 1000)
 
 
-# A simulated disk that works beside the loop: each request completes a little later.
+# The longest random delay of background disk work.
 
 _TAKES_S_MAX: Final = 0.005
 
 
 class SimBeside:
-    """See `kvstore.storage.disk.Beside`. Nothing of it happens any more once the process of `loop` has ended.
+    """Simulated background disk executor (`kvstore.storage.disk.Beside`). Pending work dies with `loop`.
 
-    `sync_s` returns how long a sync takes on the disk at present.
+    `sync_s` returns the current duration of a sync.
     """
 
     def __init__(self, loop: SimLoop, rng: random.Random, sync_s: Callable[[], float] = float) -> None:
@@ -386,6 +387,6 @@ class SimBeside:
             work()
         except OSError as error:
             failed = error
-        # It ran in parallel: the loop waits only for the part that was still to come.
+        # The work ran in parallel: the loop blocks only for its remaining time.
         self._loop.blocked_until = max(blocked_until, timer.at) if self._sync_s() else blocked_until
         done(failed)

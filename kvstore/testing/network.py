@@ -6,7 +6,7 @@ It carries streams of bytes as TCP does: in order, each way with a delay of its 
   if that is set. Pieces never overtake each other.
 - **bandwidth**: a host in `bytes_per_s` sends no faster than that, shared evenly by its connections that have data.
   What it writes arrives in packets.
-- **block(a, b)**: nothing gets from a to b. What is under way is not lost but stalls, and is released late when the
+- **block(a, b)**: nothing gets from a to b. Data in flight is not lost but stalls, and is released late when the
   block ends, as retransmissions are. A stall of SILENCE_S_MAX ends the connection at both ends with ETIMEDOUT.
   Partitions of every shape, one-way ones too, are sets of blocks.
 - **reset(a, b)**: a connection breaks; everything in flight on it, both ways, is lost; both ends are notified.
@@ -35,10 +35,10 @@ PACKET_S: Final = 0.005  # on a link with a bandwidth, a packet holds what the l
 
 
 class _Socket:
-    """What the transport tunes; there is nothing to tune here."""
+    """A stub for the socket on which the transport sets options."""
 
     def setsockopt(self, *_arguments: Any) -> None:
-        """Accepted."""
+        """Ignore the option."""
 
     def fileno(self) -> int:
         """A simulated connection takes no descriptor."""
@@ -49,7 +49,7 @@ _SOCKET: Final = _Socket()
 
 
 class _Server:
-    """What create_server answers."""
+    """The server object that `create_server` returns."""
 
     def __init__(self, network: "SimNetwork", address: tuple[str, int]) -> None:
         self._network = network
@@ -57,7 +57,7 @@ class _Server:
 
     @property
     def sockets(self) -> "list[_Server]":
-        """One, which knows its address."""
+        """A single listening socket, represented by this object."""
         return [self]
 
     def getsockname(self) -> tuple[str, int]:
@@ -65,7 +65,7 @@ class _Server:
         return self._address
 
     def close(self) -> None:
-        """Listen no more."""
+        """Stop listening."""
         self._network.listeners.pop(self._address[0], None)
 
     async def wait_closed(self) -> None:
@@ -73,7 +73,7 @@ class _Server:
 
 
 class SimStream(asyncio.Transport):
-    """One end of a connection. `other` is the other end; `flight` is what goes there."""
+    """One end of a connection. `other` is the other end; `flight` is the data in flight to it."""
 
     other: "SimStream"
 
@@ -82,12 +82,12 @@ class SimStream(asyncio.Transport):
         self.network = network
         self.loop = loop
         self.host = host
-        self.protocol: asyncio.Protocol | None = None  # until it was accepted
+        self.protocol: asyncio.Protocol | None = None  # None until the connection is accepted
         self.flight: deque[tuple[float, bytes | None]] = deque()  # None: the end of the stream
         self.flight_bytes = 0
         self.sending_until = 0.0  # when the last packet will have left a host with a bandwidth
         self.armed = False
-        self.closed = False  # this end writes and hears nothing any more
+        self.closed = False  # this end no longer sends or receives
         self.silent_since: float | None = None
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
@@ -128,26 +128,26 @@ class SimStream(asyncio.Transport):
         return _SOCKET if name == "socket" else default
 
     def close(self) -> None:
-        """Send what was written, then the end."""
+        """Close after delivering the data already written."""
         if not self.closed:
             self._put(None)
             self.lose(None)
 
     def abort(self) -> None:
-        """End it now; what was written may still arrive."""
+        """Close at once; data already written may still arrive."""
         if not self.closed:
             self.lose(None)
             self.network.hang_up(self)
 
     def lose(self, error: Exception | None) -> None:
-        """The connection is gone, for this end."""
+        """Close this end and notify its protocol."""
         if not self.closed:
             self.closed = True
             if self.protocol is not None:
                 self.loop.call_soon(self.protocol.connection_lost, error)
 
     def hear(self, data: bytes) -> None:
-        """Bytes arrived."""
+        """Deliver received bytes to the protocol."""
         if not self.closed and self.protocol is not None:
             self.protocol.data_received(data)
 
@@ -173,7 +173,7 @@ class SimNetwork:
         self.spike_chance = 0.0
         self.extra_s: dict[tuple[str, str], float] = {}
         self.bytes_per_s: dict[str, float] = {}
-        self.release_s_max = RETRANSMIT_S_MAX  # how late what stalled is released at most
+        self.release_s_max = RETRANSMIT_S_MAX  # maximum delay of stalled data after a heal
         self.streams: dict[SimStream, None] = {}  # every end that may still get or send something
         self.delivered_total = 0
         self.lost_total = 0
@@ -185,14 +185,14 @@ class SimNetwork:
     # -- faults
 
     def block(self, source: str, target: str) -> None:
-        """Nothing gets from `source` to `target` any more."""
+        """Block traffic from `source` to `target`."""
         self._blocked.setdefault((source, target), self.time.now)
         for stream in self.streams:
             if (stream.host, stream.other.host) in ((source, target), (target, source)):
                 self._watch_silence(stream)
 
     def heal(self, source: str, target: str) -> None:
-        """What stalls from `source` to `target` is released, late."""
+        """Unblock traffic from `source` to `target`; stalled data arrives after a retransmission delay."""
         began = self._blocked.pop((source, target), None)
         if began is None:
             return
@@ -204,12 +204,12 @@ class SimNetwork:
                 stream.silent_since = None
 
     def heal_all(self) -> None:
-        """No block is left."""
+        """Remove all blocks."""
         for source, target in list(self._blocked):
             self.heal(source, target)
 
     def blocked(self, source: str, target: str) -> bool:
-        """Whether nothing gets from `source` to `target`."""
+        """Whether traffic from `source` to `target` is blocked."""
         return (source, target) in self._blocked
 
     def reset(self, source: str, target: str) -> None:
@@ -219,7 +219,7 @@ class SimNetwork:
                 self._break(stream, ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
 
     def process_ended(self, host: str) -> None:
-        """The process on `host` is gone, its kernel is not."""
+        """Close the sockets of `host`, as its kernel does when the process exits."""
         self.hosts.pop(host, None)
         self.listeners.pop(host, None)
         for stream in list(self.streams):
@@ -228,7 +228,7 @@ class SimNetwork:
                 self.hang_up(stream)
 
     def power_lost(self, host: str) -> None:
-        """`host` is gone without a word."""
+        """Take `host` down without notifying its peers."""
         self.hosts.pop(host, None)
         self.listeners.pop(host, None)
         self.powered_off.add(host)
@@ -246,7 +246,7 @@ class SimNetwork:
     # -- what loops ask
 
     def listen(self, loop: SimLoop, factory: Callable[[], asyncio.Protocol], host: str, port: int) -> _Server:
-        """Let others dial `loop`'s host."""
+        """Accept connections to `host`."""
         self.listeners[host] = factory
         return _Server(self, (host, port))
 
@@ -284,7 +284,7 @@ class SimNetwork:
         return self.delay_s[0] + (self.delay_s[1] - self.delay_s[0]) * random_()
 
     def arm(self, stream: SimStream) -> None:
-        """See to it that the first piece of `stream` arrives when it is due."""
+        """Schedule the delivery of the first piece in flight on `stream`."""
         if not stream.armed and stream.flight:
             stream.armed = True
             self._own.call_later(stream.flight[0][0] - self.time.now, self._arrive, stream)
@@ -294,7 +294,7 @@ class SimNetwork:
             self._arrive(stream)
 
     def _arrive(self, stream: SimStream) -> None:
-        """Hand over all that is due by now, as one piece."""
+        """Deliver all due data as one piece."""
         stream.armed = False
         if not stream.flight or (stream.host, stream.other.host) in self._blocked:
             return
@@ -323,7 +323,7 @@ class SimNetwork:
     # -- how connections end
 
     def hang_up(self, stream: SimStream) -> None:
-        """This end is gone. What it had written still arrives before the end is seen, or it does not."""
+        """Close `stream` abruptly. The seed decides whether its data in flight arrives before the end of the stream."""
         if self._rng.random() < 0.5:
             self.lost_total += len(stream.flight)
             stream.flight.clear()
@@ -331,7 +331,7 @@ class SimNetwork:
         stream._put(None)
 
     def reset_later(self, stream: SimStream) -> None:
-        """What `stream` wrote reached a host that knows nothing of the connection."""
+        """Reset `stream` after a round trip, because it wrote to a host that no longer knows the connection."""
         if stream.other.host in self.powered_off:
             return
         self._own.call_later(
@@ -376,5 +376,5 @@ class SimNetwork:
 
 
 def short(data: bytes) -> str:
-    """A few letters that tell one piece of data from another."""
+    """A short hash of `data`, for traces."""
     return hashlib.blake2b(data, digest_size=4).hexdigest()

@@ -71,7 +71,7 @@ class Pipe(asyncio.Transport):
         return self._closed
 
     def abort(self) -> None:
-        """What was written may still arrive."""
+        """Close the pipe; data already written may still arrive."""
         if not self._closed:
             self._closed = True
             if self._rng.random() < 0.5:
@@ -81,7 +81,7 @@ class Pipe(asyncio.Transport):
 
 @dataclass(slots=True)
 class SimWorker:
-    """One start of a worker. `process.node` is its replica, once that has loaded the state."""
+    """One worker process. `process.node` is its replica, once that has loaded the state."""
 
     process: SimProcess
     replica: SimReplica
@@ -91,7 +91,7 @@ class SimWorker:
 
 
 class SimClusterWithWorkers(SimCluster):
-    """`request` goes to a node's worker more often than not, also while that is paused or cut off."""
+    """A cluster whose `request` usually goes to the node's worker, even while that is paused or disconnected."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)

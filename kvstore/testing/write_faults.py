@@ -12,7 +12,7 @@ from kvstore.http.connection import Connections
 from kvstore.http.request import Request
 from kvstore.http.server import HttpServer
 
-# What the client sends by itself, at times that a test does not choose.
+# Background requests of the client, whose timing a test does not control.
 _BACKGROUND: Final = ("/v1/sessions", "/v1/auth/token", "/v1/leases/keepalive")
 # Longer than any timeout, so the client raises the error at once instead of retrying until its deadline.
 _FINAL: Final = b"Retry-After: %d\r\n" % (2 * limits.TIMEOUT_MS_MAX // 1000)

@@ -1,4 +1,4 @@
-"""What must hold of one simulated run: its history against the log, and its writes at level ONE."""
+"""Checks of one simulated run: the history against the committed log, and the writes at level ONE."""
 
 from bisect import bisect_right
 from collections import Counter
@@ -12,27 +12,28 @@ from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, DUPLICATE, GAP, SUPERSEDED, WRONG_EPOCH, OpResult, Receipt, Record
 from kvstore.state.machine import Machine
 
-# What must hold of writes at level ONE, in one simulated run.
+# Rules for writes at level ONE. (An intent is such a write while it is pending at the node that accepted it.)
 #
-# 1. An acknowledged one is in the log once with its result, unless its node lost its disk. A node whose directory went
-#    back may have given it another name, as soon as it learned that its own epoch is not the last one.
-# 2. It is applied, or superseded. Superseded only by what its node had not applied when it was acknowledged: whatever
-#    its node had seen, it is above that. If several nodes have it under one key, the first copy in the log decides, so
-#    what counts is what the one of them had applied that had applied least.
-# 3. A read at level ONE shows a pending write of its own node (and process) where that will win; and none that was
-#    acknowledged before a write at level ALL began, if that was acknowledged before the read (and its node was a voter
-#    then). A key shown as absent may be a pending deletion: a later one that this node was sent, be it the second copy
-#    of one that another node acknowledged, or one that came while the read waited, unless its key had been decided by
-#    then.
-# 4. A read at level ALL shows a state with every write at level ONE that was acknowledged before it began.
-# 5. A receipt says at the end what the log says.
-# 6. The stamp of a key's record only rises, but for a record that was deleted in between, and for a step of log time.
+# 1. An acknowledged write is in the log exactly once, with its result, unless its node lost its disk. A node whose data
+#    directory was restored from a copy may have given it another receipt, once it learned that its epoch is outdated.
+# 2. It is either applied or superseded, and only a write that its node had not applied at the acknowledgement may
+#    supersede it. If several nodes hold it under one idempotency key, the first copy in the log decides, so the node
+#    that had applied least counts.
+# 3. A read at level ONE returns a pending write of its own node (and process) if that write will win. It returns no
+#    pending write that was acknowledged before the start of a write at level ALL that was acknowledged before the read
+#    (if the node was a voter then). An absent key may be explained by a later pending delete sent to this node,
+#    including a second copy of one that another node acknowledged and one that arrived during the read, unless its
+#    idempotency key was already decided.
+# 4. A read at level ALL reflects every write at level ONE that was acknowledged before the read began.
+# 5. At the end, every receipt agrees with the log.
+# 6. The stamp of a key's record never decreases, except across a deletion or a step of log time.
 
 
 class _Fate:
-    """What the log says of one intent. `winner` is the key's revision where it was superseded, 0 if it has none.
-    `decided` is the index of the first copy under its idempotency key, whoever had that: from there on this one changes
-    nothing.
+    """The outcome of one intent according to the log.
+
+    `winner` is the key's revision when the intent was superseded, 0 if it has none. `decided` is the index of the first
+    copy under its idempotency key, from any node; from that index on, this copy has no effect.
     """
 
     __slots__ = ("decided", "index", "key", "result", "stamp", "value", "winner")
@@ -45,9 +46,7 @@ class _Fate:
 
 
 class Ones:
-    """All acknowledged writes at level ONE of a run, in the order of their acknowledgement. `attempts` are all that
-    were sent.
-    """
+    """The acknowledged writes at level ONE, in order of acknowledgement. `attempts` holds all that were sent."""
 
     def __init__(self) -> None:
         self._acknowledged: list[Answered] = []
@@ -68,17 +67,17 @@ class Ones:
         return iter(self._acknowledged)
 
     def acknowledged(self, answered: "Answered") -> None:
-        """A node answered with a receipt."""
+        """Record a write that was acknowledged with a receipt."""
         assert answered.receipt is not None
         self._acknowledged.append(answered)
         self._by_receipt.setdefault(answered.receipt, answered)
 
     def record_receipt(self, answered: "Answered", receipt: Receipt) -> None:
-        """What its receipt said at the end."""
+        """Record the final state of a write's receipt."""
         self._reported.append((answered, receipt))
 
     def applied(self, command: Command, results: list[OpResult], index: int, machine: Machine) -> None:
-        """An entry of the log, with what applying it gave."""
+        """Record a log entry and the results of applying it."""
         self._check_stamps(command, machine)
         origin = command.origin
         if origin is None:
@@ -112,8 +111,10 @@ class Ones:
     def shown_wrongly(
         self, read: "Answered", key: bytes, record: Record | None, expected: Record | None, machine: Machine
     ) -> str | None:
-        """Rule 3 for a read at level ONE that showed `record` where the log said `expected`; what is wrong, or None.
-        `machine` is the state that the read's revision names.
+        """Check a read at level ONE that returned `record` where the log has `expected`; the violation, or None.
+
+        Only a winning pending write of the read's own node may explain a difference (rule 3). `machine` is the state at
+        the read's revision.
         """
         mine = [each for each in self._acknowledged if (each.node, each.key) == (read.node, key)]
         if record != expected:
@@ -139,9 +140,7 @@ class Ones:
         return [each for each in self.attempts if each.key == key and read.node in dict(each.sent)]
 
     def _hidden(self) -> str | None:
-        """A read that did not show a write of its own node and process, acknowledged before and not applied yet,
-        although it was newer than what the read showed.
-        """
+        """Report a read that missed a newer pending write, acknowledged earlier by the same node and process."""
         for read, one, shown_stamp in self._shown_without:
             fate = self._fates.get(one.receipt or "")
             if fate is None or fate.decided <= read.applied_index or fate.stamp <= shown_stamp:
@@ -151,8 +150,9 @@ class Ones:
         return None
 
     def _deleted_since(self, read: "Answered", one: "Answered") -> bool:
-        """Whether a deletion may have been pending at the node of `read` that is newer than `one`. It cannot, if the
-        read's state had it already: what another copy of it decided changes nothing any more.
+        """Whether a delete newer than `one` may have been pending at the node of `read`.
+
+        A delete does not count if any copy of it was already decided in the state that the read saw.
         """
         for each in self._all_of(read, one.key):
             if each is one or each.kind != "delete":
@@ -171,8 +171,11 @@ class Ones:
         lost: "Callable[[Answered], bool]",
         renaming: bool = False,
     ) -> str | None:
-        """Rules 1, 2, 4 and 5: what is broken, or None. `lost`: which may be lost with a disk. `renaming`: a disk went
-        back, so that any node may have given its writes other names.
+        """The first violation of the rules above, or None.
+
+        Acknowledged writes must be in the log, superseded only by unseen writes, visible to later reads at level ALL,
+        and consistent with their receipts. `lost` selects writes that may have been lost with a disk. `renaming`: a
+        disk was restored from a copy, so any node may have given its writes other receipts.
         """
         if self._wrong is not None:
             return self._wrong
@@ -180,7 +183,7 @@ class Ones:
             self._find_renamed()
 
         def is_removed(one: "Answered") -> bool:
-            # One delete is like another: which of them became which cannot be determined.
+            # Deletes carry no unique value, so a renamed one cannot be matched to its original.
             return lost(one) or (renaming and one.kind == "delete" and one.receipt not in self._fates)
 
         for one in self._acknowledged:
@@ -198,7 +201,7 @@ class Ones:
         return self._hidden() or self._receipts_wrong()
 
     def _find_renamed(self) -> None:
-        """Adds the fates of puts that are in the log by a name that no client received."""
+        """Match acknowledged puts, by value, to log entries whose receipts no client received."""
         unreported = {
             (receipt.partition(".")[0], fate.key, fate.value): fate
             for receipt, fate in self._fates.items()
@@ -218,7 +221,7 @@ class Ones:
             return "a receipt names another write"
         if fate.result.status == APPLIED and written.get(fate.result.revision) != (one.key, value):
             return "a write at level one is not where its result says"
-        # Where a disk went back, a node may have had applied revisions of the log that was lost.
+        # After a disk was restored, a node may have applied revisions of the lost log.
         if fate.result.status == SUPERSEDED and 0 < fate.winner <= one.seen and not renaming:
             return f"superseded by revision {fate.winner}, which its node had applied"
         return None
@@ -234,28 +237,28 @@ class Ones:
 
 
 def _left_by(one: "Answered") -> bytes | None:
-    """What a write leaves under its key."""
+    """The key's value after the write; None for a delete."""
     return one.value if one.kind == "put" else None
 
 
-# The requests and responses of one simulated run, and whether the log that was committed explains it.
+# The history of one simulated run, checked against the committed log.
 #
-# The log gives every write its place, so no search is needed: it is applied once more, to a fresh state machine, and
-# every answer is held against it.
+# The log orders all writes, so no search is needed: it is replayed on a fresh state machine, and every response is
+# compared with the replay.
 #
 # - An acknowledged write is in the log at the revision that it returned, and nowhere else.
-# - A write that was refused is not in the log; one with an unknown outcome is there at most once.
+# - A rejected write is not in the log; one with an unknown outcome is there at most once.
 # - Revisions agree with real time: a write has a higher one than anything acknowledged or read before it began.
-# - A QUORUM read shows a state at least as new as anything acknowledged or read before it began (linearizable).
-# - A ONE read shows a state that the store really had, on one node never an older one than before, and none older than
-#   what had been acknowledged at level ALL before it began; over that, what its node has pending (rules at `_Ones`).
-# - A read that bounds its staleness lacks nothing that was acknowledged longer before it.
-# - A write at level ONE that was acknowledged is applied once, or superseded by something that its node had not seen.
+# - A QUORUM read returns a state at least as new as anything acknowledged or read before it began (linearizable).
+# - A ONE read returns a state that the store really had, overlaid with its node's pending writes (see `Ones`). That
+#   state never regresses on one node, and includes every write acknowledged at level ALL before the read began.
+# - A read with a staleness bound includes every write acknowledged more than that bound before it.
+# - An acknowledged write at level ONE is applied once, or superseded by a write that its node had not seen.
 #
-# Where a disk goes back to an earlier time, the cluster may lose what it had committed. Then there are two logs: what
-# was answered until that moment is held against the former, and what was requested after it against the present one,
-# both strictly. In between are requests that were under way, and nodes that have the former log and do not know yet
-# that it is lost (`astray`): they may still show it at level ONE, and only there.
+# When a disk is restored from an older copy, the cluster may lose committed entries. There are then two logs: responses
+# up to that moment are checked against the former log, and later requests against the current one, both strictly. The
+# exceptions are requests in flight at that moment, and nodes that still hold the former log without knowing that it is
+# lost (`astray`), which may serve it at level ONE only.
 
 REGULAR: Final = b"\x00"
 # How much faster or slower a simulated clock may run.
@@ -267,11 +270,11 @@ Written = dict[int, tuple[bytes, bytes | None]]
 
 
 class Broken(AssertionError):
-    """A promise to clients was not kept."""
+    """A guarantee to clients was violated."""
 
 
 class Forgotten(NamedTuple):
-    """The data directory of `node` went back, at `until_s`, to what it was at `since_s`."""
+    """At `until_s`, the data directory of `node` was restored to its state at `since_s`."""
 
     node: str
     since_s: float
@@ -279,14 +282,17 @@ class Forgotten(NamedTuple):
 
 
 class Answered:
-    """One finished request. `floor` and `floor_all`: the highest revision known, or acknowledged at level ALL, when it
-    began. `shown` is what a read showed: key -> record or None.
+    """One operation of the history.
 
-    `ones` is how many writes at level ONE had been acknowledged when it began, `all_began_s` when the last write at
-    level ALL began that was acknowledged by then. `seen` is the revision that the queried node had applied, the lowest
-    if several were queried; `receipt` is what it answered at level ONE; `sent` says which nodes got the request, and
-    when. `former`: it was sent before the cluster lost the end of its log. `astray`: its node answered alone, as it
-    does at level ONE, and did not know yet that it has what was lost.
+    - `floor`, `floor_all`: the highest revision observed, or acknowledged at level ALL, at its invocation.
+    - `shown`: the result of a read, key -> record or None.
+    - `ones`: the number of writes at level ONE acknowledged before its invocation.
+    - `all_began_s`: the latest invocation time of a write at level ALL acknowledged before its invocation.
+    - `seen`: the revision that the queried node had applied, the lowest if several were queried.
+    - `receipt`: the receipt of a write at level ONE.
+    - `sent`: the node and time of each attempt.
+    - `former`: it was sent before the cluster lost the end of its log.
+    - `astray`: it was served locally (level ONE) by a node that did not yet know that it holds lost entries.
     """
 
     __slots__ = (
@@ -337,7 +343,7 @@ class Answered:
 
 
 class History:
-    """The answers of a run. `floor` rises with everything that a client has learned."""
+    """The operations of a run. `floor` is the highest revision that any client has observed."""
 
     def __init__(self) -> None:
         self.answers: list[Answered] = []
@@ -351,7 +357,7 @@ class History:
         self._former: list[Answered] = []
 
     def begin(self, kind: str, key: bytes, value: bytes, node: str, level: str, now_s: float) -> Answered:
-        """A request goes out."""
+        """Record the invocation of an operation."""
         answered = Answered(kind, key, value, node, level, now_s, self.floor, self.floor_all)
         answered.ones, answered.all_began_s = len(self.ones), self._all_began_s
         self.answers.append(answered)
@@ -360,7 +366,7 @@ class History:
         return answered
 
     def lost(self, committed: Sequence[Entry], start: int) -> None:
-        """The cluster has just lost the end of its log, `committed`, from index `start` on. Raises Broken."""
+        """Check and archive the history: the log `committed` was just lost from index `start` on. Raises Broken."""
         ended = [answered for answered in self.answers if answered.outcome == "ok" and not answered.astray]
         _, written = self._replay(committed, ended)
         _check_writes(ended, written)
@@ -393,13 +399,13 @@ class History:
             self.ones.acknowledged(answered)
 
     def _learn(self, revision: int, now_s: float) -> None:
-        """Somebody knows now that the store had this revision."""
+        """Record that a client has observed `revision`."""
         if revision > self.floor:
             self.floor = revision
             self._floors.append((now_s, revision))
 
     def floor_at(self, at_s: float) -> int:
-        """The highest revision that anybody knew at that time."""
+        """The highest revision that any client had observed at `at_s`."""
         return self._floors[bisect_right(self._floors, (at_s, 1 << 62)) - 1][1]
 
     def read(
@@ -412,7 +418,7 @@ class History:
         now_s: float,
         staleness_s: float | None = None,
     ) -> None:
-        """A read was answered, by the node's process number `start`. Raises Broken."""
+        """Record and check a read; `start` is the incarnation of the node that served it. Raises Broken."""
         answered.outcome, answered.revision, answered.at_s, answered.shown = "ok", revision, now_s, shown
         answered.applied_index, answered.start = applied_index, start
         answered.astray = answered.level == "one" and answered.node in self.astray
@@ -432,20 +438,20 @@ class History:
         self._shown_by[answered.node, start] = max(before, revision)
 
     def refused(self, answered: Answered, outcome: str, now_s: float) -> None:
-        """An error: not_applied or unknown."""
+        """Record a failed operation; `outcome` is not_applied or unknown."""
         answered.outcome, answered.at_s = outcome, now_s
 
     def record_receipt(self, answered: Answered, receipt: Receipt) -> None:
-        """What a receipt says at the end, of a write at level ONE."""
+        """Record the final state of the receipt of a write at level ONE."""
         self.ones.record_receipt(answered, receipt)
 
     def check(
         self, committed: Sequence[Entry], lost_disks: Collection[str], forgotten: Collection[Forgotten] = ()
     ) -> Machine:
-        """Hold every answer against the log. Returns the state at its end. Raises Broken.
+        """Check every response against the log, and return the final state. Raises Broken.
 
-        Nodes of `lost_disks` have lost their disk: what they alone had acknowledged may be gone. Likewise, of nodes
-        that have `forgotten` something, what they alone had acknowledged in that time.
+        Writes that only one node acknowledged may be missing if that node is in `lost_disks`, or if they fall in one of
+        its `forgotten` intervals.
         """
 
         def is_removed(one: Answered) -> bool:
@@ -462,9 +468,7 @@ class History:
         return machine
 
     def _replay(self, committed: Sequence[Entry], ended: list[Answered]) -> tuple[Machine, Written]:
-        """Apply `committed` anew, and hold the reads among `ended` against it. The state at the end, and what was
-        written at which revision.
-        """
+        """Replay `committed` and check the reads in `ended`. Returns the final state and the writes by revision."""
         reads: dict[int, list[Answered]] = {}
         for answered in ended:
             if answered.kind in ("get", "range"):
@@ -510,7 +514,7 @@ class History:
         return wrong
 
     def counts(self) -> dict[str, int]:
-        """How many answers of each kind there were."""
+        """The number of operations by kind and by outcome."""
         counts: Counter[str] = Counter()
         for answered in (*self._former, *self.answers):
             counts["reads" if answered.kind in ("get", "range") else "writes"] += 1
@@ -530,7 +534,7 @@ def _raise_first(wrong: list[tuple[Answered, bytes, str]]) -> None:
 
 
 def _check_writes(answers: list[Answered], written: Written) -> None:
-    """Every acknowledged write is there, none that was refused, and none twice."""
+    """Check that the log holds every acknowledged write, no rejected write, and no write twice."""
     times: Counter[bytes] = Counter(value for _, value in written.values() if value is not None)
     for answered in answers:
         if answered.kind not in ("put", "delete"):

@@ -1,7 +1,7 @@
-"""The clients of a simulated run: they send what the plan says, and put what they are answered into the history.
+"""The clients of a simulated run: they send the planned operations and record the responses in the history.
 
-Some have a session: they number their writes, and send one again, elsewhere, as long as they do not know its outcome.
-Any write may be sent twice under one idempotency key. However often it is sent, it is one operation of the history.
+Some have a session: they number their writes, and retry a write at another node while its outcome is unknown. Any write
+may be sent twice under one idempotency key. However often it is sent, it is one operation of the history.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ ATTEMPTS_MAX: Final = 4
 
 
 class _Session:
-    """One client's numbering: its writes go one after the other, so the floor is the sequence."""
+    """One client's session. Its writes are sequential, so the floor equals the sequence number."""
 
     def __init__(self, number: int) -> None:
         self._number = number
@@ -36,7 +36,7 @@ class _Session:
 
 
 class Clients:
-    """`voters` are who votes as far as anybody knows; `saw` is called for every operation that has ended."""
+    """The clients of a run. `voters` returns the known voters; `saw` is called for each completed operation."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class Clients:
         self._known: dict[bytes, int] = {}
 
     async def run(self) -> None:
-        """Carry out the whole plan."""
+        """Run all clients' planned operations."""
         await asyncio.gather(*(self._client(number, plan) for number, plan in enumerate(self._schedule.clients)))
 
     async def _client(self, number: int, plan: tuple[Operation, ...]) -> None:
@@ -83,11 +83,11 @@ class Clients:
             return None
 
     async def operate(self, operation: Operation, value: bytes, session: _Session | None = None) -> None:
-        """Carry out one operation and note how it ended."""
+        """Run one operation and record its outcome."""
         cluster, key = self._cluster, operation.key.encode()
         answered = self._history.begin(operation.kind, key, value, operation.node, operation.level, cluster.time.now)
         if operation.node not in self._voters():
-            answered.floor_all, answered.all_began_s = 0, float("-inf")  # level ALL is a promise of the voters
+            answered.floor_all, answered.all_began_s = 0, float("-inf")  # level ALL covers only the voters
         once: Once | None = None
         if operation.kind in (PUT, DELETE):
             if operation.again is not None:
@@ -100,7 +100,7 @@ class Clients:
     async def _attempts(
         self, operation: Operation, answered: Answered, condition: int | None, once: Once | None
     ) -> None:
-        """Send it; with a session, again while its outcome is unknown; with a key, once more in any case."""
+        """Send the operation. A session retries unknown outcomes; an idempotency key is always sent once more."""
         unknown = False
         names = self._schedule.nodes
         name = operation.node
@@ -116,13 +116,13 @@ class Clients:
         else:
             outcome = "unknown"
         if outcome != "ok":
-            # What was refused at last may have been taken before.
+            # An earlier attempt may have been applied even though the last one was rejected.
             self._history.refused(answered, "unknown" if unknown else outcome, self._cluster.time.now)
         if isinstance(once, bytes) and operation.again is not None:
             await self._again(operation, answered, condition, once)
 
     async def _again(self, operation: Operation, answered: Answered, condition: int | None, once: bytes) -> None:
-        """The same request under the same key, at another node: no second effect, and the same answer."""
+        """Repeat the request at another node with the same idempotency key; expect the same result, applied once."""
         assert operation.again is not None
         outcome, answer, start = await self._attempt(operation, operation.again, answered, condition, once)
         if outcome == "ok":
@@ -148,7 +148,7 @@ class Clients:
 
         def request(node: SimNode) -> Any:
             answered.seen = min(answered.seen, node.machine.revision)
-            if answered.outcome != "ok":  # a repetition of what was acknowledged tells nothing about its first place
+            if answered.outcome != "ok":  # keep the incarnation that first acknowledged it
                 answered.start = start
             return send(node)
 
@@ -207,11 +207,11 @@ class Clients:
         self._history.read(answered, shown, answer.revision, answer.applied_index, start, now_s, operation.staleness_s)
 
     def _check_all(self, answered: Answered) -> None:
-        """Level ALL: every node that runs has applied it by now."""
+        """Check that every running voter has applied a write acknowledged at level ALL."""
         voters = self._voters()
         for name, process in self._cluster.processes.items():
             if process.node is None or name not in voters or name not in process.node.engine.configuration.voters:
-                continue  # who has just become a voter, or ceased to be one, may not know it yet
+                continue  # a node that was just promoted or removed may not know it yet
             if process.node.machine.revision < answered.revision:
                 if process.node.engine.applied_index < process.node.engine.status().commit_index:
                     continue  # it restarted since, and is still applying what is durable

@@ -1,13 +1,4 @@
-"""Wall clocks that are set by minutes, hours or years in a simulated run, and what must hold afterwards.
-
-1. A write that was acknowledged before the first jump is not applied again when it is repeated under its idempotency
-   key at the end.
-2. A stream that is bounded to two hours still has the event that was appended before the first jump.
-3. When all clocks are right again, log time returns to them.
-
-No clock is set before the cluster is at the feature level at which log time can step: below it, the first rule holds
-only while every member can be reached (docs/internals/consistency.md).
-"""
+"""Wall-clock jumps of minutes, hours or years in a simulated run, and the rules checked afterwards."""
 
 import asyncio
 from contextlib import suppress
@@ -46,7 +37,7 @@ class Clocks:
         self.jumps = 0
 
     async def prepare(self) -> None:
-        """Write what the rules are about, through one node after the other until it is acknowledged."""
+        """Write the data that the rules check, retrying at each node in turn until it is acknowledged."""
         names, turn = self._cluster.first_names, 0
         for op in _PREPARATION:
             while not await self._write(names[turn % len(names)], op):

@@ -1,15 +1,15 @@
-"""Simulated hosts that run services, beside a simulated store: everything that deployments promise.
+"""Simulated hosts that run services, and a simulated store: checks the guarantees of deployments.
 
-One run: releases of two services follow each other for some minutes of virtual time, some of them no good; services are
+One run: releases of two services follow each other for some minutes of virtual time, some of them faulty; services are
 removed and deployed anew; everything crashes on one host; and agents are killed, hosts are cut off and nodes fail, as a
-seed decides. Agents, controllers and the store are the real ones, only processes are not. They outlive their agents, as
-real ones do. After each second:
+seed decides. Agents, controllers and the store are the real ones, only processes are simulated. They outlive their
+agents, as real ones do. After each second:
 
 1. As many instances are ready as were before the deployment, whatever the new release does.
 2. Of a `single` service there is one process at most.
 3. No instance runs twice, on two hosts.
-4. When everything is well again, the last release that could be completed is complete, and of a service that was
-   removed there is nothing left: no process, and no row. Nor does it count as removed before.
+4. After all faults have healed, the last release that could be completed is complete, and of a service that was
+   removed there is nothing left: no process, and no row. It is not reported as removed until then.
 5. Then each kind of bad release fails with its true reason, also one that crashes only after it was complete.
 
 The shop has a fixed port, which its old instances still hold when new ones start.
@@ -62,7 +62,7 @@ LONELY: Final = "lonely"
 _LIVES_S: Final = 240
 _QUIET_S: Final = 150
 _WAITS_MAX: Final = 20
-_KNOWN_S: Final = 15  # so long it takes at most until a controller knows that an instance is ready
+_KNOWN_S: Final = 15  # the longest a controller takes to learn that an instance is ready
 _STRATEGY: Final = DeploymentStrategy(deadline_s=60.0)
 # With the defaults, heartbeats and snapshots would take most of a run's CPU time.
 _SLOW_STORE: Final = RaftSettings(
@@ -80,7 +80,7 @@ _REASONS: Final = {
 
 
 class DeployingHosts(Hosts):
-    """Hosts whose agents run what is deployed; each may carry deployments through."""
+    """Hosts whose agents run the deployed services; any of them may be the controller."""
 
     def __init__(self, nodes: tuple[str, ...], directory: Path, seed: int = 1) -> None:
         self.machines: dict[str, Machine] = {}
@@ -89,7 +89,7 @@ class DeployingHosts(Hosts):
         super().__init__(nodes, directory, seed, _SLOW_STORE)
 
     def start_agent(self, host: str) -> Agent:
-        """Starts the agent of a host, on what its disk and its processes are."""
+        """Starts the agent of a host, with the host's existing files and processes."""
         agent = super().start_agent(host)
         chance = random.Random(f"{self._seed} {host}")
         machine = self.machines.setdefault(host, Machine(lambda: self.now_s, chance))
@@ -109,12 +109,12 @@ class DeployingHosts(Hosts):
         return agent
 
     def kill_agent(self, host: str) -> None:
-        """As by SIGKILL."""
+        """Kills the agent of a host, as by SIGKILL."""
         super().kill_agent(host)
         self._forget(host)
 
     def close(self) -> None:
-        """Ends everything."""
+        """Stops the cluster and all controllers."""
         self.cluster.close()
         for host in [*self._controllers]:
             self._forget(host)
@@ -126,7 +126,7 @@ class DeployingHosts(Hosts):
 
 
 def _close(coroutine: object) -> None:
-    """Closes a coroutine that awaits during its cleanup, innermost first, so that nothing is left to complain."""
+    """Closes a coroutine that awaits during its cleanup, innermost first, so that no warning is raised."""
     for _ in range(_WAITS_MAX):
         if not inspect.iscoroutine(coroutine):
             return
@@ -147,7 +147,7 @@ class _Run:
         self.counts = {"faults": 0, "deployments": 0, "removals": 0}
 
     def execute(self) -> None:
-        """Raises Violation."""
+        """Runs the scenario. Raises Violation."""
         hosts, rng = self.hosts, self._rng
         for host in HOSTS:
             hosts.start_agent(host)
@@ -190,7 +190,7 @@ class _Run:
             return None
 
     def _deploy(self, name: str, command: str) -> None:
-        # No two are alike: after a removal the same numbers mean others.
+        # Make each command unique, because release numbers are reused after a removal.
         command = f"{command} {self.counts['deployments']}"
         spec = ServiceSpec(command=command, single=True, route="/lonely", strategy=_STRATEGY)
         if name == SHOP:
@@ -200,7 +200,7 @@ class _Run:
             self._removing.discard(name)
 
     def _restart_without_store(self, name: str) -> None:
-        """The agent beside an instance restarts while its host is cut off, for longer than its lease lasts."""
+        """Restarts an instance's agent while its host is partitioned for longer than its lease."""
         hosts = self.hosts
         host = next(host for host, machine in hosts.machines.items() if machine.serving(name))
         hosts.cut_off(host)
@@ -215,7 +215,7 @@ class _Run:
         self._deploy(self._rng.choice((SHOP, SHOP, LONELY)), self._rng.choice(_KINDS))
 
     def _deploy_bad_releases(self) -> None:
-        """Rule 5."""
+        """Checks that each kind of bad release fails with its true reason."""
         self._deploy(SHOP, "good")
         self._await_status(DeploymentStatus.SUCCESS, "good")
         for kind, reason in _REASONS.items():
@@ -226,7 +226,7 @@ class _Run:
                 raise Violation(f"a release that is {kind!r} failed for another reason: {reported}")
 
     def _await_status(self, status: DeploymentStatus, kind: str) -> str:
-        """Runs until the newest deployment of the shop has `status`; its reason."""
+        """Runs until the newest deployment of the shop has `status`, and returns its reason."""
         for second in range(2 * _QUIET_S):
             self.hosts.cluster.run_for(1.0)
             self._check()
@@ -240,12 +240,12 @@ class _Run:
         name = self._rng.choice((SHOP, LONELY))
         if name == SHOP:
             self._least = 0
-        self._removing.add(name)  # also where no answer came: it may still happen until the next release
+        self._removing.add(name)  # even without a response: it may take effect until the next release
         if self._request(lambda deployments: _removed(deployments, name)):
             self.counts["removals"] += 1
 
     def _remove_at_rest(self, name: str) -> None:
-        """A removal counts as done when everything has ended, and not before."""
+        """Removes a service, and checks that it is reported as removed only after all its processes have ended."""
         self._request(lambda deployments: deployments.remove(name))
         for _ in range(_QUIET_S):
             if not self._request(partial(_is_ending, name)):
@@ -355,14 +355,14 @@ async def _command(name: str, number: int, deployments: Deployments) -> str:
 
 
 async def _rows(name: str, deployments: Deployments) -> list[str]:
-    """The keys that name a service, and those of rows that do."""
+    """The keys whose name or value mentions the service."""
     every = [each async for each in deployments._client.scan(prefix="fleet/")]
     return [key.decode() for key, record in every if name.encode() in key or name.encode() in record.value]
 
 
 @contextmanager
 def simulated_agents(seed: int, *writers: ModuleType) -> Iterator[Path]:
-    """As `simulated`; nor does anything need keys or users."""
+    """Like `simulated`, and also stubs out host keys and system users."""
     with simulated(seed, agents, local_state, host_keys, *writers) as directory, ExitStack() as stack:
         stack.enter_context(mock.patch.object(host_keys, "load_or_make", return_value=None))
         stack.enter_context(mock.patch.object(preparation, "task_of"))
@@ -446,7 +446,7 @@ MUTANTS: Final[dict[str, Callable[[], Any]]] = {
 
 
 def simulate_deployments(seed: int, mutant: str | None = None) -> Result:
-    """The run of one seed."""
+    """Runs the deployment scenario for one seed."""
     with simulated_agents(seed) as directory, MUTANTS[mutant]() if mutant else ExitStack(), ExitStack() as stack:
         run = _Run(seed, directory)
         use_virtual_time(stack, run.hosts)

@@ -1,12 +1,13 @@
 """Events in a simulated run: clients that append to one stream, and consumers of one group that share it.
 
 1. An event whose append was acknowledged is in the log's stream once, under the id that was returned. One that was
-   refused is not there; one with an unknown outcome is there at most once, however often it was sent under its name.
-2. Its id is above every one that anybody knew when its append began.
+   refused is not there; one with an unknown outcome is there at most once, however often it was sent under its
+   idempotency key.
+2. Its id is above every id that any client had seen when its append began.
 3. A read at QUORUM shows the stream from its beginning without a gap, with everything that was known when it began.
 4. No event is given to two consumers as new.
-5. When all is over, one last consumer takes what is still pending and what follows. Then each event was given to
-   somebody: nothing that was acknowledged is lost between a cursor and an acknowledgement.
+5. At the end, a final consumer takes all pending and undelivered events. Every event must then have been delivered to
+   some consumer: none is lost between the group's cursor and its acknowledgement.
 
 Where the cluster loses the end of its log (see `checks`), earlier requests are not compared with later ones.
 """
@@ -49,7 +50,7 @@ _GRACE_S: Final = 0.5
 
 
 class StreamCall:
-    """One finished request of this kind, as the trace shows it."""
+    """One stream operation, as the trace shows it."""
 
     __slots__ = ("event", "floor", "kind", "losses", "node", "outcome", "revision", "value")
 
@@ -88,7 +89,7 @@ class Events:
         self._given.clear()
 
     async def operate(self, operation: Operation, value: bytes, consumer: bytes) -> StreamCall:
-        """Carry out one operation; what came of it."""
+        """Run one operation and return its record."""
         call = StreamCall(operation.kind, value, operation.node, self._floor, self._losses)
         if operation.kind == APPEND:
             self._appended.append(call)
@@ -139,7 +140,7 @@ class Events:
                 self._given[value] += 1
                 if self._given[value] > 1:
                     raise Broken(f"an event was given as new again: {value!r}, {call}")
-        if operation.condition is None:  # else this consumer forgets about them
+        if operation.condition is None:  # otherwise this consumer never acknowledges them
             await self._acknowledge(operation.node, events, operation.timeout_s)
 
     async def _acknowledge(self, name: str, events: Iterable[Any], timeout_s: float) -> None:
@@ -193,7 +194,7 @@ class Events:
     # -- the end
 
     async def drain(self, voters: tuple[str, ...]) -> None:
-        """One last consumer takes what is left, from one voter after the other."""
+        """Consume all remaining events as a final consumer, querying each voter in turn."""
         if not self._appended and not self._seen:
             return
         turn = 0
@@ -220,7 +221,7 @@ class Events:
                 raise Broken(f"the stream cannot be read to its end: {outcome}")
 
     def check(self, machine: Machine) -> None:
-        """Hold everything against the state at the end of the log. Raises Broken."""
+        """Check all operations against the state at the end of the log. Raises Broken."""
         found = machine.streams.get(STREAM)
         events = [] if found is None else _all(found)
         there = {value: event.id for value, event in zip(self._values(events), events, strict=True)}

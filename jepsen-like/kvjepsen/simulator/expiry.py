@@ -26,7 +26,7 @@ from kvstore.testing.cluster import SimNode
 
 LONG_LEASE_MS: Final = 1_500
 CREDIT_DELAY_MS: Final = 1_500
-"""In place of the limits, so that a short run has long leases and credits downtime."""
+"""These replace the limits, so that a short run has long leases and credits downtime."""
 
 _SUBJECTS: Final = 10
 _TTLS_MS: Final = {"string": (50, 700, 3_000, 6_000), "list": (300, 4_000), "lease": (1_000, 4_000, 6_000)}
@@ -89,7 +89,7 @@ class Expiry:
         await writing
 
     async def _live(self, number: int) -> None:
-        """Create one subject, perhaps renew it, and check rule 1 at the end of each promise."""
+        """Create one subject, perhaps renew it, and check that it does not expire early."""
         rng, time = random.Random(f"{self._seed} expiry {number}"), self._cluster.time
         kind = rng.choice(("string", "string", "list", "lease", "lease"))
         ttl_ms, key = rng.choice(_TTLS_MS[kind]), b"__db1__:expiring/%d" % number
@@ -131,7 +131,7 @@ class Expiry:
                 raise Broken(f"expired late: {subject}, and writes were served for {self._served_s:.2f} s")
 
     def _due_s(self, subject: _Subject, began_s: float) -> float:
-        """Rule 2, in served time."""
+        """The served time by which the subject must have expired, before slack."""
         if not subject.keeps_time:
             return max(began_s, self._term_served_from_s) + max(subject.ttl_s, 1.0)
         if isinstance(subject.name, int):

@@ -1,5 +1,6 @@
-"""The faults of a plan, carried out on a simulated cluster: each strikes, and ends when its time is over; what several
-do to one node or link at once ends with the last of them. Membership changes are requested here, too.
+"""The nemesis: injects the faults of a plan into a simulated cluster and heals each when its time is over.
+
+Overlapping faults on one node or link heal with the last of them. Membership changes are requested here too.
 """
 
 import asyncio
@@ -22,7 +23,7 @@ COPY_EVERY_S: Final = 0.1
 
 
 class _Copy(NamedTuple):
-    """Of a data directory, made at `at_s`; `vote`: the term and the vote that it remembers."""
+    """A copy of a data directory, made at `at_s`; `vote` is its durable term and vote."""
 
     at_s: float
     vote: tuple[int, str | None]
@@ -30,7 +31,7 @@ class _Copy(NamedTuple):
 
 
 class Faults:
-    """What is broken at present. `started`: the hosts that are to run, members or not."""
+    """The active faults of a run. `started`: the hosts that should be running, members or not."""
 
     def __init__(self, cluster: SimCluster, members: tuple[str, ...]) -> None:
         self.cluster = cluster
@@ -46,7 +47,7 @@ class Faults:
         self.forgotten: list[Forgotten] = []
 
     def strike(self, fault: Fault) -> None:
-        """Let it happen now, and end when its time is over."""
+        """Inject `fault` now and schedule its healing."""
         self.total += 1
         self.cluster.note(f"-- {fault.kind} {','.join(fault.nodes)} {fault.amount or ''}")
         _STRIKES[fault.kind](self, fault)
@@ -73,13 +74,13 @@ class Faults:
         disk.crash_at = None
         disk.failing.clear()
         self.cluster.resume(name)
-        # One that has ended is not started again beside its copy: both would vote under one name. Two leaders in one
-        # term are a danger that nothing averts (docs/internals/consistency.md).
+        # Do not restart a node while its copy runs: both would vote under one name, and nothing can then prevent two
+        # leaders in one term (docs/internals/consistency.md).
         if name in self.started and name not in self.cluster.twins:
             self.cluster.start(name)
 
     def _stop(self, fault: Fault) -> None:
-        """As by SIGTERM. A process may take longer to end than its fault lasts: it is started again once it has."""
+        """Stop the nodes as by SIGTERM. If a shutdown outlasts the fault, the node restarts once it has exited."""
         for name in fault.nodes:
             self._down[name] += 1
             self.cluster.stop(name).add_done_callback(partial(self._stopped, name))
@@ -147,7 +148,7 @@ class Faults:
         return watch.durable()[:2]
 
     def _copy(self, fault: Fault) -> None:
-        """Now, and again and again until it is put back."""
+        """Copy the node's data directory now and every COPY_EVERY_S until the fault ends."""
         (name,) = fault.nodes
         if (vote := self._vote(name)) is not None:
             self._copies.append(_Copy(self.cluster.time.now, vote, self.cluster.copied(name)))
@@ -155,8 +156,10 @@ class Faults:
             self.cluster.loop.call_later(COPY_EVERY_S, self._copy, fault)
 
     def _put_back(self, fault: Fault) -> None:
-        """The oldest copy that forgets no vote: two leaders in one term are a danger that nothing here averts, and that
-        ends both of them (docs/internals/consistency.md).
+        """Restore the oldest copy that has the node's current term and vote.
+
+        Losing a vote could give one term two leaders, which nothing prevents and which stops both
+        (docs/internals/consistency.md).
         """
         (name,) = fault.nodes
         cluster, vote = self.cluster, self._vote(name)
@@ -174,8 +177,9 @@ class Faults:
             self.cluster.start_copy(name)
 
     def _end_double(self, fault: Fault) -> None:
-        """Of the two, the one that is refused goes; the copy, if both are. But not the only one that remembers a vote:
-        as with a copy that is put back, a term could have two leaders.
+        """Discard the fenced one of original and copy; the copy if both are fenced.
+
+        If their votes differ, keep the one with the later vote instead: otherwise a term could have two leaders.
         """
         (name,) = fault.nodes
         cluster = self.cluster
@@ -222,8 +226,10 @@ class Faults:
         await self.change_members(via, lambda node: node.membership.transfer(name, 0.8), until_s)
 
     async def _replace(self, via: str, name: str, until_s: float) -> None:
-        """One lost disk a run, and not of one of two voters: more could take the majority, whatever anybody does. Nor
-        before every first member has a log: the first election needs them all (M6), and nobody could be removed.
+        """Wipe the disk of `name`, then remove the member and add it again.
+
+        At most once per run, and only with three or more voters: otherwise the majority could be lost. Not before every
+        initial member has a log: the first election needs them all (M6), so no member could be removed.
         """
         configurations = {watch.journal.configuration for watch in self.cluster.watches.values()}
         changing = sum(not task.done() for task in self._admin) > 1 or len(configurations) > 1
@@ -239,7 +245,7 @@ class Faults:
     # -- the end
 
     def heal(self) -> None:
-        """Put everything right."""
+        """Heal all faults."""
         cluster = self.cluster
         cluster.note("-- everything heals")
         for task in self._admin:
@@ -259,12 +265,12 @@ def _remembers_more(vote: tuple[int, str | None] | None, than: tuple[int, str | 
 
 
 def _cut_pairs(fault: Fault) -> list[tuple[str, str]]:
-    """Who hears nothing from whom: (source, target)."""
+    """The (source, target) links that `fault` blocks."""
     nodes = fault.nodes
     if fault.kind == "one-way":
         return [nodes] if len(nodes) == 2 else []
     if fault.kind == "ring":
-        # Everybody sees both neighbours only; with three nodes one link is cut.
+        # Each node reaches only its two neighbours; with three nodes one link is cut.
         size = len(nodes)
         near = {(a, (a + step) % size) for a in range(size) for step in (1, -1)}
         if size <= 3:

@@ -1,13 +1,13 @@
-"""Simulated hosts with agents and services, beside a simulated store: everything that their registry promises.
+"""Simulated hosts with agents and services, and a simulated store: checks the guarantees of the registry.
 
 One run: 6 hosts and 3 nodes live for some minutes of virtual time, in which agents are killed, hosts are cut off and
 nodes fail, as a seed decides. After each second every agent's answers are compared with what really happened:
 
 1. An instance that was listed stays listed, unless it was deregistered, or its own host was silent for seconds. Nor is
    it forgotten then.
-2. What was deregistered does not come back.
+2. A deregistered instance does not reappear.
 3. However many hosts are cut off, half of a service's instances are listed.
-4. When everything is well again, all agents list exactly the existing instances.
+4. After all faults have healed, all agents list exactly the existing instances.
 """
 
 import random
@@ -45,7 +45,7 @@ SERVICES: Final = ("shop", "news")
 _LIVES_S: Final = 180
 _QUIET_S: Final = 60
 _STEP_S_MAX: Final = 60.0
-# A lease is kept alive every third of its time: a host that is silent for less than this keeps its own.
+# A lease is renewed every third of its TTL, so a host that is silent for less than this keeps its lease.
 _SILENT_S_MIN: Final = limits.FLEET_LEASE_S / 2
 _RECOVERS_S_MAX: Final = 40.0
 
@@ -58,7 +58,7 @@ class Hosts:
     ) -> None:
         self.cluster = SimCluster(nodes, seed=seed, settings=settings)
         self.agents: dict[str, Agent] = {}
-        """Those that run, by their hosts."""
+        """The running agents, by host."""
         self.clients: dict[str, AsyncClient] = {}
         self._cut_off: set[str] = set()
         self._directory = directory
@@ -76,7 +76,7 @@ class Hosts:
 
     @property
     def last_index(self) -> int:
-        """Of the longest log."""
+        """The last index of the longest log."""
         return max(watch.journal.entries[-1][1] for watch in self.cluster.watches.values())
 
     @property
@@ -89,11 +89,11 @@ class Hosts:
         return "127.0.0.1"
 
     def later(self, seconds: float, work: Callable[[], Any]) -> None:
-        """Has `work` done by the `run_second` that reaches its time."""
+        """Schedules `work` to be called by `run_second` after `seconds`."""
         self._later.append((self.now_s + seconds, work))
 
     def run_second(self) -> bool:
-        """Lets a second pass, and does what is due by then. Whether anything is still to come."""
+        """Advances one second and runs the work that is due. Returns whether any work is still scheduled."""
         self.cluster.run_for(1.0)
         due = [each for each in self._later if each[0] <= self.now_s]
         self._later = [each for each in self._later if each[0] > self.now_s]
@@ -113,13 +113,13 @@ class Hosts:
         self.on(loop, server.start())
 
     def kill_node(self, name: str) -> None:
-        """As by SIGKILL."""
+        """Kills a node and its HTTP server, as by SIGKILL."""
         self._servers = [each for each in self._servers if each[0] is not self.cluster.processes[name].loop]
         self.cluster.kill(name)
         self.cluster.network.process_ended(_http_host(name))
 
     def start_agent(self, host: str) -> Agent:
-        """Starts the agent of a host, on what its disk holds."""
+        """Starts the agent of a host, with the host's existing files."""
         loop = self._loops[host] = SimLoop(self.cluster.time, name=host)  # type: ignore[abstract]
         self.cluster.network.up(host, loop)
 
@@ -134,18 +134,18 @@ class Hosts:
         return self.agents[host]
 
     def kill_agent(self, host: str) -> None:
-        """As by SIGKILL."""
+        """Kills the agent of a host, as by SIGKILL."""
         self._loops.pop(host).kill()
         self.cluster.network.process_ended(host)
         del self.agents[host]
         del self.clients[host]
 
     def run_on(self, host: str, work: Callable[[Agent], Coroutine[Any, Any, Any]]) -> Any:
-        """What an agent answers to a program of its host."""
+        """Runs `work` with the agent of `host`, on that host's loop, and returns the result."""
         return self.on(self._loops[host], work(self.agents[host]))
 
     def age_s(self, host: str) -> float:
-        """How old the answers of an agent may be."""
+        """How stale the responses of an agent may be, in seconds."""
 
         async def age(agent: Agent) -> float:
             return agent.age_s()
@@ -153,13 +153,13 @@ class Hosts:
         return float(self.run_on(host, age))
 
     def register(self, host: str, service: str, port: int) -> str:
-        """A new instance that is healthy at once; its id."""
+        """Registers an instance that is healthy at once, and returns its id."""
         wanted = ServiceInstance(f"{service}-{port}", service, "127.0.0.1", port, 0, check=Check())
         self.run_on(host, lambda agent: agent.register(wanted))
         return wanted.id
 
     def cut_off(self, host: str) -> None:
-        """Nothing gets from the host to the store, nor back."""
+        """Partitions the host from the store, in both directions."""
         self._cut_off.add(host)
         for node in self.cluster.first_names:
             self.cluster.network.block(host, _http_host(node))
@@ -173,7 +173,7 @@ class Hosts:
             self.cluster.network.heal(_http_host(node), host)
 
     def on(self, loop: SimLoop, work: Coroutine[Any, Any, Any]) -> Any:
-        """Lets things happen until `work` is done on `loop`."""
+        """Runs the simulation until `work` completes on `loop`."""
         task = loop.create_task(work)
         self.cluster.time.run(lambda: task.done() or self.cluster.error is not None, self.now_s + _STEP_S_MAX)
         if self.cluster.error is not None:
@@ -181,7 +181,7 @@ class Hosts:
         return task.result()
 
     def close(self) -> None:
-        """Ends everything."""
+        """Stops all agents and the cluster."""
         for host, agent in self.agents.items():
             self.on(self._loops[host], agent.end())
             self.on(self._loops[host], self.clients[host].close())
@@ -201,7 +201,7 @@ class _Instance:
 
 @dataclass(slots=True)
 class _Fault:
-    """Why the store does not hear a host."""
+    """An interval in which a host does not reach the store."""
 
     since_s: float
     until_s: float = float("inf")
@@ -217,9 +217,7 @@ class _Life:
     forgotten: dict[str, set[str]] = field(default_factory=lambda: {host: set() for host in HOSTS})
 
     def excused(self, host: str, refreshed_s: float, now_s: float) -> bool:
-        """Whether a host has been silent for long enough to lose its lease, and may not have had it again at the
-        last update from the store.
-        """
+        """Whether a host was silent long enough to lose its lease, and may not have regained it by `refreshed_s`."""
         return any(
             min(now_s, fault.until_s) - fault.since_s >= _SILENT_S_MIN and refreshed_s - fault.until_s < _RECOVERS_S_MAX
             for fault in self.faults[host]
@@ -240,7 +238,7 @@ class _Run:
         self.faults = 0
 
     def execute(self) -> float:
-        """Raises Violation; how long it was in virtual time."""
+        """Runs the scenario and returns its duration in virtual time. Raises Violation."""
         hosts, rng = self._hosts, self._rng
         for host in HOSTS:
             hosts.start_agent(host)
@@ -280,7 +278,7 @@ class _Run:
             self._register(self._rng.choice(sorted(self._hosts.agents)), self._rng.choice(SERVICES))
 
     def _chosen(self, running: bool) -> str | None:
-        """An instance, on a host whose agent runs or does not."""
+        """A random instance on a host whose agent is running, or is down if not `running`."""
         alive = self._hosts.agents
         known = [
             name for name, each in self._life.instances.items() if not each.gone and (each.host in alive) is running
@@ -293,7 +291,7 @@ class _Run:
             self._life.instances[name].gone = True
 
     def _deregister_elsewhere(self) -> None:
-        """By its row in the store, because the agent of its host is gone."""
+        """Deregisters an instance whose agent is down, by editing its row in the store from another host."""
         name = self._chosen(running=False)
         helpers = sorted(self._hosts.agents)
         if name is None or not helpers:
@@ -304,7 +302,7 @@ class _Run:
             self._hosts.run_on(helpers[0], lambda _: edit_instance(client, host, name, lambda _: None))
             self._life.instances[name].gone = True
         except (KvError, LocalError):
-            self._life.instances[name].gone = True  # it may have happened, and may not have
+            self._life.instances[name].gone = True  # the outcome is unknown
             self._unsure.add(name)
 
     def _kill_agent(self) -> None:
@@ -325,7 +323,7 @@ class _Run:
             self._hosts.later(2.0, self._deregister_elsewhere)
 
     def _cut_off(self) -> None:
-        """A host, or half of them."""
+        """Partitions one to three hosts from the store."""
         for host in self._rng.sample(HOSTS, self._rng.choice((1, 2, 3))):
             self._hosts.cut_off(host)
             self._hosts.later(self._rng.choice((2.0, 15.0, 45.0)), partial(self._connect, host, self._begin(host)))
@@ -335,7 +333,7 @@ class _Run:
         fault.until_s = self._hosts.now_s
 
     def _kill_nodes(self) -> None:
-        """One or two of three."""
+        """Kills one or two of the three nodes."""
         for node in self._rng.sample(NODES, self._rng.choice((1, 2))):
             if node in self._hosts.cluster.processes:
                 self._hosts.kill_node(node)
@@ -389,9 +387,7 @@ class _Run:
 
 @contextmanager
 def simulated(seed: int, *writers: ModuleType) -> Iterator[Path]:
-    """Chance goes by the seed, and nobody waits for the disk of this machine. Gives a directory; `writers` are the
-    modules that write files there.
-    """
+    """Seeds `random` and yields a temporary directory. The modules in `writers` write files without syncing."""
     silence_logs()
     state = random.getstate()
     random.seed(seed)
@@ -441,7 +437,7 @@ MUTANTS: Final[dict[str, Callable[[], Any]]] = {
 
 
 def simulate_services(seed: int, mutant: str | None = None) -> Result:
-    """The run of one seed."""
+    """Runs the registry scenario for one seed."""
     with simulated(seed, agents) as directory, MUTANTS[mutant]() if mutant else ExitStack():
         run = _Run(seed, directory)
         clock = lambda: EPOCH_MS + int(1000 * run._hosts.now_s)  # noqa: E731

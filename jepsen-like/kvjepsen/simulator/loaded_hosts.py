@@ -50,7 +50,7 @@ PROXIES: Final = ("lb-0", "lb-1")
 STRANGER: Final = "10.0.1.1"
 """The address of a host that no firewall names."""
 REQUESTS_PER_S: Final = 100
-"""At each HAProxy."""
+"""The request rate at each HAProxy."""
 
 _ADDRESSES: Final = {host: f"10.0.0.{number}" for number, host in enumerate((*WORKERS, *PROXIES), 1)}
 _WARM_UP_S: Final = 15.0
@@ -91,12 +91,12 @@ class Instance:
 
     @property
     def port(self) -> int:
-        """Where it listens."""
+        """The port on which it listens."""
         return int(self.task.env["PORT"])
 
     @property
     def faulty(self) -> bool:
-        """Whether its command says so."""
+        """Whether its command starts with "faulty"."""
         return self.task.command[-1].startswith("faulty")
 
 
@@ -221,7 +221,7 @@ class _Supervisor:
 
 
 class _Runner(Runner):
-    """Without the ports of this machine. It takes the lowest free port, so that services inherit each other's."""
+    """A runner that binds no real ports. It takes the lowest free port, so that services reuse each other's."""
 
     def __init__(self, hosts: "LoadedHosts", agent: Agent, directory: Path) -> None:
         super().__init__(agent, directory, user=pwd.getpwuid(os.geteuid()).pw_name)
@@ -248,8 +248,8 @@ class _Runner(Runner):
 
 
 class LoadedHosts(DeployingHosts):
-    """`cpus`: what the requests need in all. `response_ms`: how long they take, however many instances there are.
-    `blind`: hosts that cannot measure. `hangs`: the next instance never gets ready. Before `stalled_until_s` no
+    """`cpus`: the total CPU demand of the requests. `response_ms`: how long they take, however many instances there
+    are. `blind`: hosts that cannot measure. `hangs`: the next instance never gets ready. Before `stalled_until_s` no
     host ends an instance. `instances`: by host and id. `tables`: the ruleset of each host that has one.
     """
 
@@ -277,7 +277,7 @@ class LoadedHosts(DeployingHosts):
         return agent
 
     async def _begin(self, agent: Agent) -> None:
-        """In the order of `kvfleet.agent.server`."""
+        """Starts the agent's components in the same order as `kvfleet.agent.server`."""
         client, home, requests = self.clients[agent.name], self._homes / agent.name, None
         runner, deployed = _Runner(self, agent, home), DeployedServices(client, agent.registry)
         services = ("*",) * (agent.name in WORKERS)
@@ -324,7 +324,7 @@ class LoadedHosts(DeployingHosts):
         return Usage(next(each.cpu_s for each in self.instances.values() if each.pid == pid), 0.0)
 
     def serve_second(self) -> dict[str, list[tuple[Instance, int, int]]]:
-        """Lets a second pass; its requests at each HAProxy that runs."""
+        """Advances one second, and returns the requests served by each running HAProxy."""
         self.run_second()
         served, counts = {host: each.serve() for host, each in self.haproxies.items() if each.runs}, Counter[int]()
         for instance, count, _ in itertools.chain(*served.values()):
@@ -357,7 +357,7 @@ class LoadedHosts(DeployingHosts):
 
 @contextmanager
 def loaded_hosts(nodes: tuple[str, ...], seed: int) -> Iterator[LoadedHosts]:
-    """Hosts without agents, beside a store that runs."""
+    """Yields hosts whose agents are not started yet, with a running store."""
     with simulated_agents(seed, proxy, firewall) as directory, ExitStack() as stack:
         hosts = LoadedHosts(nodes, directory, seed)
         use_virtual_time(stack, hosts)

@@ -52,7 +52,7 @@ class Process:
 
     @property
     def kind(self) -> str:
-        """How it behaves."""
+        """The first word of its command, which selects its behaviour."""
         return self.command.partition(" ")[0]
 
     def healthy_since_s(self, now_s: float) -> float:
@@ -71,7 +71,7 @@ class Process:
 
 @dataclass(slots=True)
 class Machine:
-    """What runs on a host, with or without an agent."""
+    """The processes of a host, which outlive its agent."""
 
     now: Callable[[], float]
     chance: random.Random
@@ -114,7 +114,7 @@ class Machine:
                 del self.processes[task_id]
 
     def may_run(self, task_id: str) -> bool:
-        """For an instance with a lease."""
+        """Whether the instance's lease lasts long enough for it to keep running."""
         return self.allowed.get(task_id, 0.0) > self.now() + STOP_S
 
     def responder(self, process: Process) -> Process:

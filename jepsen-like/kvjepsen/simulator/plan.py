@@ -1,12 +1,12 @@
-"""The plan of one simulated run, made from a seed as plain data; and a plan that fails, made shorter."""
+"""The plan of a simulated run: generated from a seed as plain data, and shrunk when it fails."""
 
 import random
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
-# What happens in one simulated run: a plan of faults and of client operations, made from a seed, as plain data.
+# A plan lists the faults and client operations of one run.
 #
-# A plan can be printed, and shortened part by part (`kvjepsen.simulator.plan`) while what remains stays the same.
+# It can be printed, and parts can be removed (`shrink`) without changing the rest.
 
 KEYS: Final = 6
 CLIENTS: Final = 5
@@ -26,7 +26,7 @@ ON_QUEUES: Final = (ENQUEUE, WORK)
 
 
 class Fault(NamedTuple):
-    """Something that breaks at `at_s` and is put right at `until_s`. `nodes` are whom it strikes, `amount` how much."""
+    """A fault injected at `at_s` and healed at `until_s`. `nodes` are its targets, `amount` its magnitude."""
 
     at_s: float
     until_s: float
@@ -36,10 +36,10 @@ class Fault(NamedTuple):
 
 
 class Operation(NamedTuple):
-    """A client's request, `pause_s` after its one before. `condition` names a rule, see kvjepsen.simulator.clients.
+    """A client's request, `pause_s` after its previous one. `condition` names a rule, see kvjepsen.simulator.clients.
 
-    `again` is a node to which the same request is sent once more, under the same idempotency key, whatever came of it.
-    `staleness_s`: how stale a read at level ONE may be. `ttl_s`: how long a put lasts, None for ever.
+    `again` is a node to which the same request is sent once more, under the same idempotency key, regardless of the
+    outcome. `staleness_s`: how stale a read at level ONE may be. `ttl_s`: how long a put lasts, None for ever.
     """
 
     pause_s: float
@@ -56,8 +56,8 @@ class Operation(NamedTuple):
 
 
 class Schedule(NamedTuple):
-    """One run, whole. `tight`: the bounds of replication are so small that they are met all the time. The first
-    `sessions` clients number their writes and repeat what they got no answer to. `expiry`: keys and leases are
+    """The complete plan of a run. `tight`: the replication limits are so small that they are hit constantly. The first
+    `sessions` clients number their writes and retry those with an unknown outcome. `expiry`: keys and leases are
     written and watched until they expire (`kvjepsen.simulator.expiry`).
     """
 
@@ -71,7 +71,7 @@ class Schedule(NamedTuple):
     expiry: bool = False
 
     def lines(self) -> list[str]:
-        """The plan for people."""
+        """The plan as human-readable lines."""
         faults = [
             f"{fault.at_s:8.3f} s to {fault.until_s:8.3f} s  {fault.kind} {','.join(fault.nodes)}"
             + (f" ({fault.amount})" if fault.amount else "")
@@ -86,7 +86,7 @@ class Schedule(NamedTuple):
         ]
 
 
-# Kind -> (how often, shortest, longest) in seconds.
+# Kind -> (weight, shortest duration, longest duration); durations are in seconds.
 FAULTS: Final[dict[str, tuple[int, float, float]]] = {
     "kill": (3, 0.02, 1.5),
     "power": (4, 0.02, 1.5),
@@ -107,22 +107,22 @@ FAULTS: Final[dict[str, tuple[int, float, float]]] = {
     "clock-jump": (1, 0.5, 2.0),
     "transfer": (2, 0.1, 0.5),
 }
-# In some runs the members change too. Nothing is put right at the end of these.
+# Some runs also change the membership. These changes are not undone.
 MEMBERS: Final[dict[str, tuple[int, float, float]]] = {
     "add": (4, 0.5, 3.0),
     "remove": (4, 0.3, 2.0),
     "replace": (2, 0.5, 4.0),  # the disk is lost; the member is removed and added again
 }
-# In others, a data directory goes back to an earlier time, or runs twice. At most once: two of three disks that have
-# forgotten something could have lost anything.
+# In other runs, a data directory is restored from an older copy, or runs twice. At most once per run: if two of three
+# disks lose writes, any entry could be lost.
 COPIES: Final[dict[str, tuple[int, float, float]]] = {
     "old-copy": (2, 0.2, 2.5),  # put back at the end from a copy that was made at the beginning or soon after
-    "twin": (1, 0.2, 2.0),  # a copy is started beside the original; at the end the one that is refused goes
+    "twin": (1, 0.2, 2.0),  # a copy runs alongside the original; at the end the fenced one is discarded
 }
 # In others again, wall clocks are set far ahead or back, and disks are slow: on one node, on several, or on all.
 SET_CLOCK: Final = "set-clock"
 SLOW_SYNC: Final = "slow-sync"
-# Or hosts send only so many bytes a second that one append takes about as long as an election timeout.
+# Limits bandwidth so that one append takes about as long as an election timeout.
 SLOW_LINK: Final = "slow-link"
 _SET_BY_MS: Final = (10_000, 45_000, 660_000, 6 * 3_600_000, 400 * 86_400_000)
 SPARES: Final = ("n8", "n9")
@@ -153,7 +153,7 @@ def make_schedule(
     rng = random.Random(f"{seed} schedule")
     nodes = tuple(f"n{number + 1}" for number in range(rng.choice((3, 3, 3, 5))))
     kinds, weights = list(FAULTS), [weight for weight, *_ in FAULTS.values()]
-    # Few kinds a run, so that each occurs often enough to meet itself.
+    # Few kinds per run, so that faults of one kind often overlap.
     chosen = rng.choices(kinds, weights, k=rng.randint(1, 6))
     spares: tuple[str, ...] = ()
     if members and rng.random() < 0.35:
@@ -192,8 +192,8 @@ def _copies(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[
     struck = _fault(rng, kind, nodes, (), seconds)
     if kind != "old-copy" or rng.random() < 0.3:
         return [struck]
-    # Chance alone hardly ever loses anything. So some are away meanwhile, and form a majority with the old copy while
-    # those who have everything are away in their turn.
+    # Random faults rarely lose entries. So some nodes are down until the restore, and then form a majority with the old
+    # copy while the up-to-date nodes are down.
     others = [name for name in rng.sample(nodes, len(nodes)) if name not in struck.nodes]
     half = len(nodes) // 2
     back_s = round(struck.until_s + rng.uniform(0.5, 2.5), 4)
@@ -223,7 +223,7 @@ def _timing(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[
 def _on_events(
     rng: random.Random, nodes: tuple[str, ...], pace_s: float, operations: int
 ) -> tuple[tuple[Operation, ...], ...]:
-    """Clients that append, and consumers that take: some forget to acknowledge what they were given."""
+    """Plans for producers and consumers of a stream; some deliveries are never acknowledged."""
     if rng.random() > 0.35:
         return ()
 
@@ -341,25 +341,25 @@ def _operation(rng: random.Random, nodes: tuple[str, ...], pace_s: float, big: b
     )
 
 
-# Makes a plan that fails shorter, while it goes on failing in the same way.
+# Shrinking: shortens a failing plan while it keeps failing in the same way.
 #
-# Every part may change what happens after it, so this is a search, not a proof: it drops ever smaller pieces of the
-# list of faults, then whole clients, then pieces of what each client does, and keeps what still breaks the same
-# promise.
+# Removing a part may change everything after it, so this is a heuristic search. It drops ever smaller pieces of the
+# fault list, then whole clients, then pieces of each client's operations, and keeps a candidate if it violates the same
+# rule.
 
 _T = TypeVar("_T")
 
-# What a plan breaks: the first words of `Result.problem`, or None when it passes.
+# Runs a plan and returns its `Result.problem`, or None if it passes.
 Verdict = Callable[[Schedule], str | None]
 
 
 def kind_of(problem: str | None) -> str | None:
-    """What is compared: which promise was broken, not on which node or entry."""
+    """The first words of a problem, which identify the violated rule but not the node or entry."""
     return None if problem is None else " ".join(problem.split()[:3])
 
 
 def shrink(schedule: Schedule, verdict: Verdict, runs_max: int = 200) -> Schedule:
-    """A plan that breaks what `schedule` breaks, with as few parts as `runs_max` runs can find."""
+    """The smallest plan found in `runs_max` runs that fails in the same way as `schedule`."""
     wanted = kind_of(verdict(schedule))
     if wanted is None:
         return schedule

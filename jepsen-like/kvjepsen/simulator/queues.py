@@ -5,7 +5,7 @@
 2. A job whose push was acknowledged has entered a queue; one whose push was refused has not.
 3. A job that has left was received by a worker.
 4. A worker that blocks alone is woken if its node has a job for it.
-5. When all is over, nothing is handed out: what a worker has abandoned is back in its queue.
+5. At the end, no hand-out is left: every abandoned job is back in its queue.
 
 Where the cluster loses the end of its log (see `checks`), only the first and the last rule are checked.
 """
@@ -44,7 +44,7 @@ class Outcome(NamedTuple):
 
 
 class _Services:
-    """What the Redis server keeps for one start of a node."""
+    """The Redis server's components for one process of a node."""
 
     def __init__(self, node: SimNode) -> None:
         loop = asyncio.get_running_loop()
@@ -104,7 +104,7 @@ class Queues:
         return self._of(node).writer.write((), run, auth_revision=0, timeout_s=operation.timeout_s)
 
     async def _push(self, node: SimNode, operation: Operation, job: bytes) -> None:
-        """With the bookkeeping of a job library, so that every type is replicated, expires and is in snapshots."""
+        """Push a job with a job library's bookkeeping, so that every type is replicated, expired and snapshotted."""
         run: list[Step] = [
             (steps.HASH_SET, (b"details",), (job, bytes(operation.size)), 0),
             (steps.SET_ADD, (b"recent",), (job,)),

@@ -1,4 +1,4 @@
-"""Simulated runs: one from its seed to its checks, and many in several processes."""
+"""Executes and checks simulated runs, one seed at a time or as a campaign in several processes."""
 
 import asyncio
 import gc
@@ -43,10 +43,10 @@ from kvstore.testing.network import short
 # every fault and every answer.
 
 HEAL_S_MAX: Final = 30.0
-SLOW_LINK_KEEPALIVE_EVERY_BYTES: Final = 150  # entries are as much smaller than in production as links are slower
+SLOW_LINK_KEEPALIVE_EVERY_BYTES: Final = 150  # scaled down with the entry sizes and link speeds
 
 
-# Bounds so small that a few entries meet them.
+# Limits so small that a few entries reach them.
 TIGHT: Final[dict[str, Any]] = {
     "SNAPSHOT_CHUNK_BYTES": 300,
     "SNAPSHOT_CHUNKS_AHEAD_MAX": 2,
@@ -77,12 +77,12 @@ def _expiry_limits(schedule: Schedule) -> AbstractContextManager[Any]:
 
 
 class NotHealed(AssertionError):
-    """Everything was put right, but the cluster did not come to agree, or to take writes."""
+    """All faults were healed, but the cluster did not converge or accept writes."""
 
 
 @dataclass(slots=True)
 class Result:
-    """How a run ended. `problem` is None, or what was broken, in one line."""
+    """The result of a run. `problem` describes the violation in one line, or is None."""
 
     seed: int
     problem: str | None
@@ -92,7 +92,7 @@ class Result:
 
 
 class Run:
-    """One run. `trace` gets lines for people; without it only the hash is kept."""
+    """One run. `trace` receives human-readable lines; without it only the hash is kept."""
 
     CLUSTER: ClassVar[type[SimCluster]] = SimCluster
 
@@ -127,7 +127,7 @@ class Run:
             self._hash.update(f"{answered.outcome}{answered.revision}".encode())
 
     def execute(self) -> Result:
-        """Carry out the plan and check."""
+        """Execute the plan and run all checks."""
         problem = None
         counts: Counter[str] = Counter()
         slow_link = any(fault.kind == SLOW_LINK for fault in self.schedule.faults)
@@ -142,7 +142,7 @@ class Run:
                 self._execute()
         except InvariantBroken as broken:
             if broken.rule == ONE_VOTE and self.cluster.twins:
-                # Nothing averts it, and nothing is promised from there on (docs/internals/consistency.md).
+                # A duplicated node can vote twice, which voids all guarantees (docs/internals/consistency.md).
                 self._note(f"the run ends: {broken}")
                 counts["cut_short"] = 1
             else:
@@ -193,13 +193,13 @@ class Run:
             raise NotHealed(f"the nodes hold digest {digest:x} at {index}, the log gives {machine.digest:x}")
 
     def _voters(self) -> tuple[str, ...]:
-        """The voters as the leader knows them. Who was removed may not know it, and promises nothing."""
+        """The voters according to the leader. A removed node may not know of its removal, and guarantees nothing."""
         leader = self.cluster.leader()
         node = None if leader is None else self.cluster.node(leader)
         return () if node is None else node.engine.configuration.voters
 
     def _promising(self) -> tuple[str, ...]:
-        """Those of them that know what they have acknowledged at level ALL."""
+        """The voters bound by level ALL: those whose data directory was neither restored nor duplicated."""
         forgetful = {forgotten.node for forgotten in self.faults.forgotten} | self.cluster.twins.keys()
         return tuple(name for name in self._voters() if name not in forgetful)
 
@@ -220,7 +220,7 @@ class Run:
     # -- the end
 
     async def _members(self, until_s: float) -> tuple[str, ...]:
-        """Who is a voter at the end. A lost disk that nobody has replaced is taken out; nobody else goes."""
+        """Wait for a stable membership and return the voters. Removes only members whose lost disk is unreplaced."""
         cluster = self.cluster
         while cluster.time.now < until_s:
             await asyncio.sleep(0.2)
@@ -232,7 +232,7 @@ class Run:
             for name in configuration.voters:
                 member = cluster.node(name)
                 if member is not None and (DIVERGENCE, name) in {alarm[:2] for alarm in member.alarms}:
-                    cluster.wipe(name)  # it has what the cluster has lost, and is replaced like one that is dead
+                    cluster.wipe(name)  # it holds entries that the cluster lost, so treat it as a dead node
                     self.faults.started.discard(name)
             lost = [
                 name for name in sorted(cluster.wiped - self.faults.started) if configuration.member(name) is not None
@@ -244,7 +244,7 @@ class Run:
         raise NotHealed(f"the members are still changing after {HEAL_S_MAX:.0f} s")
 
     def _all_follow(self, voters: tuple[str, ...]) -> bool:
-        """Whether each runs and has found that the leader has what it committed; who has not is replaced above."""
+        """Whether every voter is running and has accepted a leader. `_members` removes those that have diverged."""
         nodes = [self.cluster.node(name) for name in voters]
         return all(node is not None and node.engine.leader is not None for node in nodes)
 
@@ -254,9 +254,7 @@ class Run:
         )
 
     async def _agree(self) -> None:
-        """A write at level ALL through every voter; then no key is left whose time is over, and one content is
-        everywhere.
-        """
+        """Write at level ALL through every voter, then wait until all TTLs have expired and the replicas converge."""
         cluster = self.cluster
         until = cluster.time.now + HEAL_S_MAX
         voters = await self._members(until)
@@ -280,16 +278,16 @@ class Run:
             await asyncio.sleep(0.05)
         await self.clients.ask_for_receipts(voters)
         await self.clients.events.drain(voters)
-        if not self.faults.forgotten:  # a directory that went back may have taken the first write with it
+        if not self.faults.forgotten:  # a restored data directory may have lost the preparatory write
             await self.faults.clocks.check(voters[0], until)
         while not cluster.converged(voters):
             await asyncio.sleep(0.05)
 
 
 def run(schedule: Schedule, mutant: str | None = None, trace: Callable[[str], None] | None = None) -> Result:
-    """Carry out `schedule`, with the rule that `mutant` names switched off, if given (kvjepsen.mutants.rules).
+    """Execute `schedule`, with the rule that `mutant` names disabled, if given (kvjepsen.mutants.rules).
 
-    Logs are switched off for good in this process.
+    Disables logging permanently in this process.
     """
     silence_logs()
     with {**MUTANTS, **OCCASIONS}[mutant]() if mutant else nullcontext():
@@ -309,7 +307,7 @@ def simulate(
     mutant: str | None = None,
     trace: Callable[[str], None] | None = None,
 ) -> Result:
-    """The run of one seed."""
+    """Generate and run the plan of one seed."""
     return run(
         make_schedule(
             seed, members=members, ttls=ttls, copies=copies, events=events, timing=timing, queues=queues, expiry=expiry
@@ -324,9 +322,10 @@ def simulate(
 
 @contextmanager
 def collected_by_hand() -> Iterator[None]:
-    """A run leaves one big heap of cycles: collecting it once is far cheaper than looking at it all the time.
+    """Disable garbage collection during the block, and collect once at its end.
 
-    It is collected before what was there already can be collected again, so that it alone is looked at.
+    A run leaves many reference cycles, and one collection is far cheaper than many. Older objects stay frozen until
+    after it, so that only the run's objects are scanned.
     """
     enabled = gc.isenabled()
     gc.disable()
@@ -346,7 +345,7 @@ def _collected(seed: int, members: bool, mutant: str | None) -> Result:
 
 
 def end_with_parent() -> None:
-    """For a worker: if who started it is killed, nobody else would end it."""
+    """Make this worker exit when its parent does, so that a killed parent leaves no orphans."""
 
     def wait_for_its_end() -> None:
         parent = multiprocessing.parent_process()
@@ -358,7 +357,7 @@ def end_with_parent() -> None:
 
 
 def _begin_worker() -> None:
-    """A terminal sends Ctrl-C to all processes, and who started them ends them."""
+    """Set up a worker. It ignores Ctrl-C, which a terminal sends to all processes, because its parent stops it."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     end_with_parent()
 
@@ -371,8 +370,9 @@ def campaign(
     mutant: str | None = None,
     one: Callable[[int], Result] | None = None,
 ) -> Generator[Result, None, None]:
-    """The results of `seeds`, each as soon as it is there, in no order when `jobs` processes work on them. `one`: the
-    run of a seed, if it is another one than `simulate`.
+    """Yield the result of each seed as it completes, in any order if `jobs` > 1.
+
+    `one` runs a seed; the default is `simulate`.
     """
     one = one or partial(_collected, members=members, mutant=mutant)
     if jobs == 1:
@@ -402,7 +402,7 @@ class Totals:
         self.failures: list[Result] = []
 
     def add(self, result: Result) -> None:
-        """One more result."""
+        """Add a result to the totals."""
         self.seeds += 1
         self.simulated_s += result.simulated_s
         self.counts.update(result.counts)
@@ -410,7 +410,7 @@ class Totals:
             self.failures.append(result)
 
     def to_json(self) -> dict[str, Any]:
-        """For people and programs."""
+        """The totals as a JSON object."""
         return {
             "seeds": self.seeds,
             "failed": sorted(result.seed for result in self.failures),
@@ -428,7 +428,7 @@ _SHOWN: Final = (
 def write_report(
     seed: int, directory: Path, *, members: bool = False, mutant: str | None = None, runs_max: int = 200
 ) -> Path:
-    """Run `seed` once more and write down its plan, a shorter plan that fails alike, and the trace of that one."""
+    """Rerun `seed` and write a report: its plan, a shrunk plan that fails in the same way, and the latter's trace."""
 
     def verdict(schedule: Schedule) -> str | None:
         return run(schedule, mutant).problem

@@ -94,7 +94,7 @@ class _Run:
     # -- scaling
 
     def scale(self, quiet_s: int) -> None:
-        """Rules 1 to 3. Raises Violation."""
+        """Checks that the instance count follows the load, and that a quiet fleet writes nothing. Raises Violation."""
         hosts, spec = self.hosts, _spec("good", replicas=2, scaling=_POLICY)
         hosts.cpus = 0.4
         self.start(spec)
@@ -128,7 +128,7 @@ class _Run:
         self._expect("with a slow database", 2, 3)
 
     def _expect(self, when: str, first: int, last: int) -> None:
-        """Since the last call the number has gone from `first` to `last`, in one direction."""
+        """Checks that the instance count went monotonically from `first` to `last` since the last call."""
         events = self._request(lambda client: client.events(DEPLOYMENTS, limit=1000))
         steps = [int(each.text("to")) for each in events if each.text("type") == "deployment.scaled"]
         numbers, self._steps_seen = [first, *steps[self._steps_seen :]], len(steps)
@@ -139,7 +139,7 @@ class _Run:
     # -- trials
 
     def try_releases(self) -> None:
-        """Rules 4 and 5. Raises Violation."""
+        """Checks the traffic shares and verdicts of canary and blue-green releases. Raises Violation."""
         self.start(_spec("good"))
         for strategy, share in ((StrategyType.CANARY, 0.1), (StrategyType.BLUE_GREEN, 1.0)):
             superseded = self._deploy(_spec("good", strategy))
@@ -181,7 +181,7 @@ class _Run:
     # -- callers
 
     def restrict(self) -> None:
-        """Rules 6 and 7. Raises Violation."""
+        """Checks that firewalls and tokens admit only the permitted caller. Raises Violation."""
         spec = _spec("good", callers=(_CALLER,))
         self.start(spec)
         self._restricted = True
@@ -204,7 +204,7 @@ class _Run:
                     raise Violation(f"HAProxy on {host} admits {ended[0]!r}, which no instance of the caller has")
 
     def _new_token(self, name: str) -> int:
-        """The release that deploys it. It is not sealed: simulated hosts have no keys."""
+        """Deploys a new token and returns the release. The token is not sealed: simulated hosts have no keys."""
         self._tokens.append(token := f"token {len(self._tokens)} of {name}")
         given = {TOKEN: Value(token, sha256=hashlib.sha256(token.encode()).hexdigest())}
         return int(self._request(lambda client: Deployments(client).configure(name, given))[1])
@@ -248,7 +248,7 @@ class _Run:
         return self.hosts.now_s >= self._stale_until_s.get(host, 0.0)
 
     def _request(self, work: Callable[[AsyncClient], Coroutine[Any, Any, Any]]) -> Any:
-        """Only while nothing fails; the store may still be electing a leader."""
+        """Sends a request while no fault is active. It retries, because the store may still be electing a leader."""
         for _ in range(10):
             with suppress(KvError, LocalError):
                 return self.hosts.run_on(WORKERS[0], lambda _: work(self.hosts.clients[WORKERS[0]]))
@@ -272,7 +272,7 @@ class _Run:
             raise Violation(f"release {number} of {name} should end as {status}: {latest}")
 
     def _run(self, seconds: int, *, faults: bool = False) -> Counter[int]:
-        """The requests of each release. With `faults`, it runs on until all of them are mended."""
+        """Runs for `seconds` and returns the requests per release. With `faults`, runs until all have healed."""
         requests = Counter[int]()
         for second in range(seconds + (_FAULT_S_MAX + _RECOVERS_S) * faults):
             if faults and second < seconds and self._rng.random() < 0.08:
@@ -417,7 +417,7 @@ MUTANTS: Final = {name: mutant for each in SCENARIO_MUTANTS for name, mutant in 
 
 
 def simulate_traffic(seed: int, mutant: str | None = None) -> Result:
-    """The run of one seed."""
+    """Runs the traffic scenario for one seed."""
     nodes = NODES if seed // 3 % 2 == 0 else NODES[:1]
     with MUTANTS[mutant]() if mutant else ExitStack(), loaded_hosts(nodes, seed) as hosts:
         run, problem = _Run(seed, hosts), None

@@ -65,12 +65,12 @@ def _break_link(_cluster: SimClusterWithWorkers, worker: SimWorker) -> Callable[
     return lambda: None
 
 
-# Each returns the function that ends it.
+# Each injects a fault and returns the function that heals it.
 _FAULTS: Final = (_kill, _pause, _stall_feed, _stall_requests, _break_link)
 
 
 class WorkersRun(Run):
-    """One run."""
+    """A run that also injects worker faults, and checks watches and permissions."""
 
     CLUSTER = SimClusterWithWorkers
     cluster: SimClusterWithWorkers
