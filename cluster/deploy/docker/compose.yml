@@ -4,8 +4,7 @@
 #
 # The nodes speak without TLS, in a network of their own (`KV_INSECURE_BIND`): not for more than that. Checked here: read
 # by a YAML parser, its variables are settings, its peers, ports and volumes fit together; its three nodes run with its
-# variables and names on a network of their own (tests/e2e/operations/test_named_nodes.py). Not run here: Docker, which is not there
-# where this was made.
+# variables and names on a network of their own (tests/e2e/operations/test_named_nodes.py). It is not tested with Docker itself.
 name: kvstore
 
 x-node: &node

@@ -16,7 +16,7 @@
 # A new member is not a higher `replicas`: add it first (`kv member add`), and let it `--join`. Checked here: read by a
 # YAML parser, its variables are settings, its selectors, ports, volumes and names fit together (tests/unit/cluster/test_deploy.py);
 # the commands for certificates and the command of its container run for three nodes, with its variables and names, on a
-# network of their own (tests/e2e/operations/test_named_nodes.py). Not run here: Kubernetes, which is not there where this was made.
+# network of their own (tests/e2e/operations/test_named_nodes.py). It is not tested on Kubernetes itself.
 apiVersion: v1
 kind: Service
 metadata:
