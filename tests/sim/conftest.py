@@ -1,4 +1,4 @@
-"""What several of the simulated tests stand on."""
+"""Fixtures shared by the simulated tests."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""Batches on a simulated cluster: what each operation is told when nodes are cut off, stop leading, or die."""
+"""Batches on a simulated cluster: each operation's result when nodes are isolated, deposed or killed."""
 
 from typing import Any
 
@@ -30,13 +30,13 @@ def get(key: bytes, level: Level = QUORUM) -> BatchItem:
     return BatchItem(key, level)
 
 
-def under_way(cluster: SimCluster, name: str, ops: list[BatchItem], timeout_s: float = 2.0) -> Any:
+def start_batch(cluster: SimCluster, name: str, ops: list[BatchItem], timeout_s: float = 2.0) -> Any:
     return cluster.call(name, lambda node: batch_of(node, ops, timeout_s=timeout_s))
 
 
 def batch(cluster: SimCluster, name: str, ops: list[BatchItem], timeout_s: float = 2.0) -> list[BatchResult]:
-    told: list[BatchResult] = cluster.run(under_way(cluster, name, ops, timeout_s))
-    return told
+    results: list[BatchResult] = cluster.run(start_batch(cluster, name, ops, timeout_s))
+    return results
 
 
 def outcomes(results: list[BatchResult]) -> list[str | None]:
@@ -45,21 +45,21 @@ def outcomes(results: list[BatchResult]) -> list[str | None]:
 
 @pytest.mark.parametrize("name", ["leader", "follower"])
 @pytest.mark.parametrize("level", [QUORUM, ALL])
-def test_writes_of_a_batch_share_entries_and_each_has_its_own_result(cluster, name, level) -> None:
+def test_batch_writes_share_entries_but_have_separate_results(cluster, name, level) -> None:
     leader, follower, _ = leader_and_followers(cluster)
-    asked = leader if name == "leader" else follower
+    target = leader if name == "leader" else follower
     before = cluster.node(leader).machine.applied_index
     ops = [put_item(b"k%d" % number, b"v", level) for number in range(2_500)]
     ops[7] = put_item(b"k6", b"again", level, condition=0)
     ops[8] = BatchItem(b"absent", level, commands.delete(b"absent"))
-    told = batch(cluster, asked, ops)
-    assert [type(each).__name__ for each in told[6:10]] == [
+    results = batch(cluster, target, ops)
+    assert [type(each).__name__ for each in results[6:10]] == [
         "WriteAnswer",
         "PreconditionFailed",
         "NotFound",
         "WriteAnswer",
     ]
-    written = [each for each in told if isinstance(each, WriteAnswer)]
+    written = [each for each in results if isinstance(each, WriteAnswer)]
     assert sorted(each.revision for each in written) == list(range(1, 2_499))
     assert {(each.level, each.required) for each in written} == {(level, 3 if level is ALL else 2)}
     entries = cluster.node(leader).machine.applied_index - before
@@ -73,7 +73,7 @@ def test_every_kind_of_operation_in_one_batch(cluster) -> None:
     write_one(cluster, leader, b"pending", b"v")
     batch(cluster, follower, [put_item(b"k", b"v", once=b"name")])
     cluster.run_for(0.5)
-    told = batch(
+    results = batch(
         cluster,
         follower,
         [get(b"k", level) for level in (ONE, QUORUM, ALL)]
@@ -85,68 +85,70 @@ def test_every_kind_of_operation_in_one_batch(cluster) -> None:
             get(b"pending", ALL),
         ],
     )
-    assert [each.value for each in told[:3] if isinstance(each, Record)] == [b"v"] * 3
-    assert [type(each) for each in told[3:6]] == [NotFound] * 3
-    assert outcomes(told[3:6]) == [None] * 3
-    assert outcomes(told[6:9]) == ["pending", "committed", "committed"]
-    assert isinstance(told[9], Record)
+    assert [each.value for each in results[:3] if isinstance(each, Record)] == [b"v"] * 3
+    assert [type(each) for each in results[3:6]] == [NotFound] * 3
+    assert outcomes(results[3:6]) == [None] * 3
+    assert outcomes(results[6:9]) == ["pending", "committed", "committed"]
+    assert isinstance(results[9], Record)
     cluster.run_for(1.0)
     assert values(cluster, b"one") == [b"v"] * 3
 
 
-def test_a_leader_that_is_cut_off_leaves_each_write_unknown_and_nothing_is_proposed_twice(cluster) -> None:
+def test_isolated_leader_gives_unknown_outcomes_and_retry_applies_once(cluster) -> None:
     leader, _, _ = leader_and_followers(cluster)
     isolate(cluster, leader)
-    waiting = under_way(cluster, leader, [put_item(b"k%d" % number, b"v", once=b"%d" % number) for number in range(20)])
-    told = cluster.run(waiting)
-    assert {type(each) for each in told} == {DeadlineExceeded}
-    assert set(outcomes(told)) == {"unknown"}
-    assert len({id(each) for each in told}) == 20
+    pending = start_batch(
+        cluster, leader, [put_item(b"k%d" % number, b"v", once=b"%d" % number) for number in range(20)]
+    )
+    results = cluster.run(pending)
+    assert {type(each) for each in results} == {DeadlineExceeded}
+    assert set(outcomes(results)) == {"unknown"}
+    assert len({id(each) for each in results}) == 20
     heal(cluster)
     again = batch(cluster, leader, [put_item(b"k%d" % number, b"v", once=b"%d" % number) for number in range(20)])
     assert sorted(each.revision for each in again if isinstance(each, WriteAnswer)) == list(range(1, 21))
     assert {each.version for each in again if isinstance(each, WriteAnswer)} == {1}
 
 
-def test_a_node_without_a_majority_refuses_each_and_takes_those_at_one(cluster) -> None:
+def test_minority_node_serves_only_level_one_operations(cluster) -> None:
     _, _, far = leader_and_followers(cluster)
     isolate(cluster, far)
     cluster.run_for(2.0)
-    told = batch(
+    results = batch(
         cluster,
         far,
         [put_item(b"k", b"v"), put_item(b"l", b"v", ALL), put_item(b"one", b"v", ONE), get(b"k"), get(b"k", ONE)],
     )
-    assert isinstance(told[0], (NoQuorum, NoLeader))
-    assert isinstance(told[1], (NoQuorum, NoLeader, MembersUnreachable))
-    assert outcomes(told) == ["not_applied", "not_applied", "pending", None, None]
-    assert isinstance(told[4], NotFound)
+    assert isinstance(results[0], (NoQuorum, NoLeader))
+    assert isinstance(results[1], (NoQuorum, NoLeader, MembersUnreachable))
+    assert outcomes(results) == ["not_applied", "not_applied", "pending", None, None]
+    assert isinstance(results[4], NotFound)
     heal(cluster)
     assert values(cluster, b"one", QUORUM) == [b"v"] * 3
 
 
-def test_the_leader_dies_while_a_follower_hands_it_a_batch(cluster) -> None:
+def test_leader_crash_during_forwarded_batch_keeps_replicas_consistent(cluster) -> None:
     leader, follower, _ = leader_and_followers(cluster)
-    waiting = under_way(cluster, follower, [put_item(b"k", b"v"), put_item(b"l", b"v")], timeout_s=5.0)
+    pending = start_batch(cluster, follower, [put_item(b"k", b"v"), put_item(b"l", b"v")], timeout_s=5.0)
     cluster.run_for(0.0005)
     cluster.kill(leader)
-    told = cluster.run(waiting)
-    assert {type(each) for each in told} <= {DeadlineExceeded, WriteAnswer}
+    results = cluster.run(pending)
+    assert {type(each) for each in results} <= {DeadlineExceeded, WriteAnswer}
     cluster.start(leader)
     cluster.run_for(3.0)
     shown = values(cluster, b"k", QUORUM)
     assert shown in ([b"v"] * 3, [None] * 3)
-    if isinstance(told[0], WriteAnswer):
+    if isinstance(results[0], WriteAnswer):
         assert shown == [b"v"] * 3
 
 
-def test_level_all_with_a_voter_away_is_refused_before_anything_is_proposed(cluster) -> None:
+def test_level_all_is_refused_before_proposing_without_every_voter(cluster) -> None:
     leader, _, far = leader_and_followers(cluster)
     isolate(cluster, far)
     cluster.run_for(2.0)
     before = cluster.node(leader).machine.applied_index
-    told = batch(cluster, leader, [put_item(b"k", b"v", ALL), put_item(b"l", b"v", ALL), put_item(b"m", b"v")])
-    assert outcomes(told) == ["not_applied", "not_applied", "committed"]
+    results = batch(cluster, leader, [put_item(b"k", b"v", ALL), put_item(b"l", b"v", ALL), put_item(b"m", b"v")])
+    assert outcomes(results) == ["not_applied", "not_applied", "committed"]
     assert cluster.node(leader).machine.applied_index == before + 1
 
 
@@ -154,18 +156,18 @@ def test_a_put_under_a_lease_is_attached_to_it(cluster) -> None:
     leader, follower, _ = leader_and_followers(cluster)
     lease = cluster.run(cluster.call(leader, lambda node: new_lease(node, 60_000, timeout_s=2.0)))
     leased = put_item(b"k", b"v", lease=lease)
-    told = batch(
+    results = batch(
         cluster, follower, [leased, put_item(b"k", b"v", lease=lease + 77), leased._replace(level=ONE), get(b"k")]
     )
-    assert [type(each).__name__ for each in told[:3]] == ["WriteAnswer", "LeaseNotFound", "BadRequest"]
+    assert [type(each).__name__ for each in results[:3]] == ["WriteAnswer", "LeaseNotFound", "BadRequest"]
     (record,) = batch(cluster, follower, [get(b"k")])
     assert isinstance(record, Record)
     assert record.lease == lease
 
 
-def test_values_beyond_what_one_answer_holds_are_refused_one_by_one(cluster, monkeypatch) -> None:
+def test_values_beyond_response_limit_are_refused_individually(cluster, monkeypatch) -> None:
     monkeypatch.setattr(limits, "BATCH_VALUES_BYTES_MAX", 250)
     leader, _, _ = leader_and_followers(cluster)
     batch(cluster, leader, [put_item(b"k%d" % number, bytes(100)) for number in range(4)])
-    told = batch(cluster, leader, [get(b"k%d" % number) for number in range(4)] + [get(b"absent")])
-    assert [type(each).__name__ for each in told] == ["Record", "Record", "TooLarge", "TooLarge", "NotFound"]
+    results = batch(cluster, leader, [get(b"k%d" % number) for number in range(4)] + [get(b"absent")])
+    assert [type(each).__name__ for each in results] == ["Record", "Record", "TooLarge", "TooLarge", "NotFound"]

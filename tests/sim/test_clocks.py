@@ -1,4 +1,4 @@
-"""Wall clocks that jump do not move log time; when they settle elsewhere, log time follows without ageing anything."""
+"""Wall clock jumps do not move log time. If the clocks settle elsewhere, it follows without ageing anything."""
 
 import pytest
 
@@ -83,7 +83,7 @@ def aging_stream(cluster):
 @pytest.mark.parametrize("ms", [HOURS_6, -HOURS_6])
 @pytest.mark.parametrize("count", [1, 2, 3])
 @pytest.mark.parametrize("seconds", [4.0, 2 * ACCEPTED_S], ids=["short", "long"])
-def test_keys_events_and_the_past_survive_a_jump(cluster, ms, count, seconds):
+def test_idempotency_keys_events_and_history_survive_a_jump(cluster, ms, count, seconds):
     aging_stream(cluster)
     assert pay(cluster) == 1
     jumping = (cluster.leader(), *others(cluster.leader()))[:count]
@@ -102,8 +102,8 @@ def test_keys_events_and_the_past_survive_a_jump(cluster, ms, count, seconds):
     assert machine(cluster).revision_at(then) == right
 
 
-def test_a_leader_that_inherits_a_step_back_returns_to_its_clock_by_another_step(cluster):
-    """Its state has the time before the step, near its own clock. Without a second step, six hours would pass."""
+def test_leader_inheriting_a_backward_step_steps_forward_again(cluster):
+    """Its log time predates the step and is near its own clock. Without a second step, six hours would pass."""
     pay(cluster)
     old, successor, third = leader_and_followers(cluster)
     jump(cluster, (old, third), -HOURS_6)
@@ -129,7 +129,7 @@ def test_a_short_jump_of_all_clocks_leaves_no_trace(cluster):
     assert machine(cluster).feature_level == 1
 
 
-def test_a_cluster_that_restarts_with_clocks_ahead_keeps_its_keys_for_their_window(cluster):
+def test_restart_with_clocks_ahead_keeps_idempotency_keys(cluster):
     execute(cluster, commands.set_setting("idempotency_window_ms", 60_000))
     pay(cluster)
     restart_all(cluster, HOURS_6)
@@ -158,7 +158,7 @@ def test_a_rolling_restart_of_an_idle_cluster_raises_no_feature_level(cluster):
     assert machine(cluster).feature_level == 1
 
 
-def test_log_time_follows_the_clocks_when_a_member_stays_away_after_a_restart(cluster):
+def test_log_time_follows_clocks_after_restart_without_one_member(cluster):
     pay(cluster)
     for name in NODES:
         cluster.kill(name)
@@ -169,7 +169,7 @@ def test_log_time_follows_the_clocks_when_a_member_stays_away_after_a_restart(cl
     assert abs(log_time_off_ms(cluster) - HOURS_6) < 1_500
 
 
-def test_a_write_at_level_one_replaces_a_value_that_was_stamped_with_a_wrong_time(cluster):
+def test_one_write_replaces_value_stamped_by_wrong_clock(cluster):
     write(cluster, "n1", b"other", b"v", ALL)
     restart_all(cluster, HOURS_6)
     write(cluster, "n1", b"k", b"from the future", ALL)
@@ -184,7 +184,7 @@ def test_a_write_at_level_one_replaces_a_value_that_was_stamped_with_a_wrong_tim
         assert abs(machine(cluster).get(key).stamp.ms - now_ms(cluster)) < 2_500
 
 
-def test_events_expire_again_after_the_pause_and_snapshots_keep_the_steps(cluster):
+def test_events_expire_after_the_pause_on_a_restored_snapshot(cluster):
     aging_stream(cluster)
     restart_all(cluster, HOURS_6)
     write(cluster, "n1", b"k", b"v", ALL)
@@ -202,7 +202,7 @@ def test_events_expire_again_after_the_pause_and_snapshots_keep_the_steps(cluste
         assert len(copy.streams.get(b"orders")) == events
 
 
-def test_writes_at_level_one_that_arrive_late_do_not_bring_later_changes_into_the_past(cluster):
+def test_late_one_writes_do_not_distort_revision_at(cluster):
     leader, away, _ = leader_and_followers(cluster)
     before = write(cluster, leader, b"cfg", b"right", ALL).revision
     isolate(cluster, away)

@@ -67,14 +67,14 @@ def test_short_time_to_live_is_kept_to_a_few_milliseconds(cluster):
     assert cluster.time.now == pytest.approx(due, abs=0.03)
 
 
-def test_first_run_with_a_time_to_live_raises_the_level_and_gets_a_deadline(cluster):
+def test_first_ttl_raises_feature_level_and_sets_deadline(cluster):
     run = commands.run((), [(steps.PUT, (b"k",), b"v", 5_000)])
     machine = running(cluster, cluster.leader()).machine
     call(cluster, lambda node: node.write(run, timeout_s=2.0), leader_and_followers(cluster)[1])
     assert (machine.feature_level, machine.remaining_ms(b"k"), len(machine.leases)) == (8, 5_000, 0)
 
 
-def test_every_node_knows_the_remaining_time_through_elections_and_clock_jumps(cluster):
+def test_remaining_ttl_survives_elections_and_clock_jumps(cluster):
     due = set_keys(cluster, HOUR_MS, b"k")
     for jump_ms in (0, 6 * HOUR_MS, -12 * HOUR_MS):
         for name in NODES:
@@ -122,8 +122,8 @@ def test_wall_clocks_that_are_wrong_at_a_restart_can_be_corrected(cluster):
     assert 0 <= remaining_s(cluster, b"k") - (due - cluster.time.now) < 3
 
 
-def test_node_that_kept_running_follows_the_clock_of_a_restarted_majority(cluster):
-    """Its own estimate is ahead by the downtime. Continuing from that would end new keys early."""
+def test_surviving_node_follows_clock_of_restarted_majority(cluster):
+    """The survivor's estimate is ahead by the downtime. Continuing from it would expire new keys early."""
     set_keys(cluster, HOUR_MS, b"old")
     cluster.run_for(2.0)
     leader, survivor, other = leader_and_followers(cluster)
@@ -155,7 +155,7 @@ def test_stop_logs_the_clock_and_a_stall_does_not_delay_keys():
     cluster.close()
 
 
-def test_keys_that_are_due_together_go_in_bounded_entries(cluster, monkeypatch):
+def test_keys_due_together_expire_in_bounded_entries(cluster, monkeypatch):
     monkeypatch.setattr(limits, "KEYS_EXPIRED_AT_ONCE_MAX", 10)
     set_keys(cluster, 1_000, *(b"%d" % number for number in range(100)))
     node = running(cluster, cluster.leader())
@@ -166,7 +166,7 @@ def test_keys_that_are_due_together_go_in_bounded_entries(cluster, monkeypatch):
     assert node.machine.applied_index == index + 10
 
 
-def test_long_lease_keeps_its_remaining_time_and_its_keepalives_through_elections(cluster):
+def test_long_lease_keeps_remaining_time_through_elections(cluster):
     lease = call(cluster, lambda node: new_lease(node, HOUR_MS, timeout_s=2.0))
     due = cluster.time.now + 3_600
     cluster.run_for(2.0)
@@ -178,7 +178,7 @@ def test_long_lease_keeps_its_remaining_time_and_its_keepalives_through_election
         assert lease_remaining_s(cluster, lease) == pytest.approx(due - cluster.time.now, abs=0.1)
 
 
-def test_long_lease_outlives_an_outage_in_which_it_could_not_be_renewed(cluster):
+def test_long_lease_survives_an_outage_that_blocks_renewal(cluster):
     lease = call(cluster, lambda node: new_lease(node, 5_000, timeout_s=2.0))
     cluster.run_for(2.0)
     cluster.partition(*([name] for name in NODES))

@@ -1,4 +1,4 @@
-"""Releases that follow each other on virtual time, while agents, hosts and nodes fail."""
+"""Successive deployments on virtual time, while agents, hosts and nodes fail."""
 
 import pytest
 
@@ -8,12 +8,12 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_service_never_has_too_few_instances_whatever_fails(seed: int) -> None:
+def test_service_keeps_enough_instances_under_faults(seed: int) -> None:
     result = simulate_deployments(seed)
     assert result.problem is None
     assert min(result.counts["faults"], result.counts["deployments"]) > 3
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_the_simulation_finds_what_is_wrong(mutant: str) -> None:
+def test_simulation_finds_each_mutant(mutant: str) -> None:
     assert any(simulate_deployments(seed, mutant).problem for seed in range(4))

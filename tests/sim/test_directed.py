@@ -1,4 +1,4 @@
-"""Directed schedules: what random search does not meet, and what every run should show."""
+"""Directed schedules: cases that random search misses, and cases that every test run should cover."""
 
 import asyncio
 import inspect
@@ -31,7 +31,7 @@ def isolate(cluster: SimCluster, name: str) -> None:
 
 
 def returns(cluster: SimCluster, times: int) -> tuple[int, int]:
-    """Elections and the rise of the term while a follower is isolated for a minute, and returns, so many times."""
+    """Isolate a follower for a minute and heal, `times` times. Return the increase in elections and in the term."""
     elections, away = cluster.invariants.elections_total, follower(cluster)
     term = cluster.node(away).engine.term
     for _ in range(times):
@@ -55,7 +55,7 @@ def test_without_pre_vote_an_isolated_node_raises_the_term(cluster):
     assert terms >= 3 * 10  # an attempt every half a second, until its connections have timed out
 
 
-def test_a_minority_refuses_and_a_majority_goes_on(cluster):
+def test_minority_refuses_writes_and_majority_accepts_them(cluster):
     old = cluster.leader()
     isolate(cluster, old)
     cluster.run_for(2.0)
@@ -67,7 +67,7 @@ def test_a_minority_refuses_and_a_majority_goes_on(cluster):
     assert cluster.run(put(cluster, others[0], b"k")).revision == 1
 
 
-def test_a_whole_cluster_that_loses_power_keeps_what_it_acknowledged(cluster):
+def test_cluster_wide_power_loss_keeps_acknowledged_writes(cluster):
     for number in range(20):
         cluster.run(put(cluster, NODES[number % 3], b"k%d" % number))
     for name in NODES:
@@ -80,21 +80,21 @@ def test_a_whole_cluster_that_loses_power_keeps_what_it_acknowledged(cluster):
     assert answer.record.mod_revision == 20
 
 
-def test_an_answer_to_a_former_process_is_not_taken_for_one_to_this(cluster):
-    """A node restarts while the leader still works on what it had asked for, and asks for something else."""
-    asking = follower(cluster)
-    asked = put(cluster, asking, b"from the former process")
+def test_restarted_node_does_not_reuse_call_ids(cluster):
+    """A node restarts while the leader still serves its request. That response must not match a new call."""
+    requester = follower(cluster)
+    asked = put(cluster, requester, b"from the former process")
     cluster.run_for(0.004)
-    cluster.kill(asking)
-    cluster.start(asking)
+    cluster.kill(requester)
+    cluster.start(requester)
     cluster.run_for(2.0)
     assert asked.done()
-    ids = cluster.node(asking)._calls._next_id
+    ids = cluster.node(requester)._calls._next_id
     assert ids > 1 << 32
 
 
-def test_a_lost_answer_to_a_snapshot_piece_does_not_end_its_sending(cluster, monkeypatch):
-    """The follower's answers are lost while the pieces arrive: its own connection to the leader is gone meanwhile."""
+def test_snapshot_transfer_survives_lost_chunk_replies(cluster, monkeypatch):
+    """The chunks arrive, but the follower's replies are lost because its own connection to the leader is down."""
     monkeypatch.setattr(limits, "SNAPSHOT_CHUNK_BYTES", 300)
     monkeypatch.setattr(limits, "SNAPSHOT_CHUNKS_AHEAD_MAX", 2)
     away, leader = follower(cluster), cluster.leader()
@@ -105,14 +105,14 @@ def test_a_lost_answer_to_a_snapshot_piece_does_not_end_its_sending(cluster, mon
     assert cluster.node(leader).compaction.taken_total > 0
     cluster.start(away)
     for _ in range(200):
-        # Only what the follower says is lost, never what it hears.
+        # Only messages from the follower are lost, never those to it.
         cluster.network.reset(away, leader)
         cluster.run_for(0.003)
     cluster.run_for(5.0)
     assert cluster.converged()
 
 
-def test_a_follower_without_room_for_a_snapshot_is_asked_now_and_then_and_gets_it_once_it_has_room(cluster):
+def test_snapshot_to_full_follower_is_retried_until_it_has_room(cluster):
     away, leader = follower(cluster), cluster.leader()
     cluster.kill(away)
     for number in range(400):
@@ -136,7 +136,7 @@ def test_a_follower_without_room_for_a_snapshot_is_asked_now_and_then_and_gets_i
 
 
 def chunks_sent(cluster: SimCluster, name: str) -> list[SnapshotChunk]:
-    """Collects the pieces of snapshots that `name` sends from now on."""
+    """Collect the snapshot chunks that `name` sends from now on."""
     transport = cluster.processes[name].transport
     sent: list[SnapshotChunk] = []
     send = transport.send
@@ -196,7 +196,7 @@ def test_two_requests_to_add_one_member_add_it_once(cluster):
     assert members(cluster, leader).names == ("n1", "n2", "n3", "n4")
 
 
-def test_a_transfer_to_a_member_that_is_removed_meanwhile_is_given_up(cluster):
+def test_transfer_to_concurrently_removed_member_is_aborted(cluster):
     leader, target = cluster.leader(), follower(cluster)
     isolate(cluster, target)
     transfer = cluster.call(leader, lambda node: node.membership.transfer(target, 2.0))
@@ -206,7 +206,7 @@ def test_a_transfer_to_a_member_that_is_removed_meanwhile_is_given_up(cluster):
     assert cluster.run(put(cluster, cluster.leader(), b"k")).revision == 1
 
 
-def test_the_target_of_a_transfer_campaigns_although_an_append_follows_in_the_same_read(cluster):
+def test_transfer_target_campaigns_despite_a_following_append(cluster):
     """A busy process reads the request to campaign together with the commit notice that was sent after it."""
     leader, target, _ = leader_and_followers(cluster)
     engine = cluster.node(target).engine
@@ -221,8 +221,8 @@ def test_the_target_of_a_transfer_campaigns_although_an_append_follows_in_the_sa
     assert cluster.leader() == target
 
 
-def test_the_last_voter_commits_a_change_only_once_it_is_durable(cluster):
-    """Two removals; the second makes the leader the only voter. The invariants look at every step of it."""
+def test_last_voter_commits_a_change_only_once_durable(cluster):
+    """Two removals; the second makes the leader the only voter. The invariants are checked at every step."""
     leader = cluster.leader()
     for name in [name for name in NODES if name != leader]:
         cluster.run(cluster.call(leader, lambda node, name=name: node.membership.remove(name, 2.0)))
@@ -239,7 +239,7 @@ def transfer_and_remove(cluster: SimCluster, successor: str, name: str, *, force
 
 @pytest.mark.parametrize("force", [False, True])
 @pytest.mark.parametrize("removed", ["the old leader", "itself"])
-def test_a_new_leader_does_not_count_on_a_voter_that_has_lost_power(cluster, removed, force):
+def test_removal_does_not_count_on_a_powered_off_voter(cluster, removed, force):
     """Its connection to that voter still looks open, and no response is overdue yet."""
     old, successor, dead = leader_and_followers(cluster)
     cluster.power_off(dead)
@@ -250,13 +250,13 @@ def test_a_new_leader_does_not_count_on_a_voter_that_has_lost_power(cluster, rem
     assert cluster.run(put(cluster, successor, b"k")).revision == 1
 
 
-def test_a_new_leader_waits_for_the_first_responses_before_it_removes_a_member(cluster):
+def test_new_leader_awaits_first_responses_before_a_removal(cluster):
     old, successor, _ = leader_and_followers(cluster)
     cluster.run(transfer_and_remove(cluster, successor, old))
     assert old not in members(cluster, successor).names
 
 
-def test_a_removal_does_not_count_on_a_voter_that_has_no_log(monkeypatch):
+def test_removal_does_not_count_on_a_voter_without_log(monkeypatch):
     """That voter responds, but has no room for entries. It would not vote for the leader after a restart (M6)."""
     silence_logs()
     cluster = SimCluster(NODES, seed=1)
@@ -279,7 +279,7 @@ def test_a_learner_that_has_fallen_silent_is_not_promoted(monkeypatch):
     cluster = SimCluster(NODES, seed=1, spares=("n4",))
     cluster.start_all()
     cluster.run_for(2.0)
-    monkeypatch.setattr(membership, "PROMOTE_ENTRIES_MAX", -1)  # nobody is near enough
+    monkeypatch.setattr(membership, "PROMOTE_ENTRIES_MAX", -1)  # no learner counts as caught up
     leader = cluster.leader()
     cluster.run(cluster.call(leader, lambda node: node.membership.add("n4", "n4:8481", 2.0)))
     cluster.start("n4")
@@ -296,8 +296,8 @@ def test_a_learner_that_has_fallen_silent_is_not_promoted(monkeypatch):
     cluster.close()
 
 
-def test_a_member_that_is_added_again_is_bound_to_the_directory_that_answers(cluster):
-    """Its host is lost without a word, so the leader still has the connection to the directory that is gone."""
+def test_re_added_member_is_bound_to_its_new_directory(cluster):
+    """Its host vanishes without closing connections, so the leader still seems connected to the lost directory."""
     leader, lost = cluster.leader(), follower(cluster)
     cluster.wipe(lost)
     removal = cluster.call(leader, lambda node: node.membership.remove(lost, 2.0, force=True))
@@ -313,7 +313,7 @@ def test_a_member_that_is_added_again_is_bound_to_the_directory_that_answers(clu
     assert cluster.converged()
 
 
-def test_a_process_that_ends_while_it_reads_begins_nothing_more(cluster, monkeypatch):
+def test_failed_process_does_not_start_buffered_calls(cluster, monkeypatch):
     """Its disk fails at the first of two messages that came together; the second is a call."""
     monkeypatch.setattr(limits, "INBOX_MESSAGES_MAX", 1)  # each message is a step at once
     failing, leader = follower(cluster), cluster.leader()
@@ -336,7 +336,7 @@ def test_a_process_that_ends_while_it_reads_begins_nothing_more(cluster, monkeyp
 
 
 def restart_empty(cluster: SimCluster, *names: str) -> None:
-    """These members lose their disks, all of them before any comes back, and come back with their old flags."""
+    """Wipe the disks of all these members, then restart them with their old flags."""
     for name in names:
         cluster.wipe(name)
     cluster.wiped.clear()
@@ -344,7 +344,7 @@ def restart_empty(cluster: SimCluster, *names: str) -> None:
         cluster.start(name)
 
 
-def test_a_majority_that_has_lost_its_disks_founds_no_empty_cluster_beside_the_log_that_is_left(cluster):
+def test_wiped_majority_does_not_bootstrap_an_empty_cluster(cluster):
     for number in range(10):
         cluster.run(put(cluster, NODES[number % 3], b"k%d" % number, Level.ALL))
     left = cluster.leader()
@@ -360,7 +360,7 @@ def test_a_majority_that_has_lost_its_disks_founds_no_empty_cluster_beside_the_l
     assert len(cluster.node(left).machine) == 10
 
 
-def test_nor_do_they_while_the_one_that_is_left_is_down(cluster):
+def test_wiped_majority_waits_while_the_survivor_is_down(cluster):
     cluster.run(put(cluster, "n1", b"k", Level.ALL))
     left, lost = NODES[0], NODES[1:]
     cluster.kill(left)
@@ -371,7 +371,7 @@ def test_nor_do_they_while_the_one_that_is_left_is_down(cluster):
 
 
 @pytest.mark.parametrize("incomplete", [False, True])
-def test_the_first_election_of_a_new_cluster_waits_for_all_its_members_unless_told_not_to(incomplete):
+def test_first_election_waits_for_all_members_unless_bootstrap_incomplete(incomplete):
     silence_logs()
     cluster = SimCluster(NODES, seed=1, settings=SIM_SETTINGS._replace(bootstrap_incomplete=incomplete))
     cluster.start("n1")
@@ -400,8 +400,10 @@ async def _outcomes(requests):
 
 
 class Divergence:
-    """Five nodes. The old leader has given entries to one follower only, whose answers stall; the others elect another
-    leader and commit something else in their place.
+    """Five nodes with diverging logs.
+
+    The old leader has replicated entries to one follower only, whose replies stall. The others elect a new leader and
+    commit different entries at those indices.
     """
 
     def __init__(self) -> None:
@@ -436,7 +438,7 @@ class Divergence:
 
 
 def stale_reply() -> None:
-    """An answer of a former term arrives when its receiver leads again: entries that its sender holds no more count."""
+    """Deliver a reply from an old term, for entries that its sender has since lost, to a leader that was re-elected."""
     made = Divergence()
     cluster, old, near = made.cluster, made.old, next(name for name in made.others if name != made.new)
     made.follow_the_new_leader()
@@ -457,17 +459,17 @@ def stale_reply() -> None:
     cluster.close()
 
 
-def test_an_answer_of_a_former_term_counts_for_nothing():
+def test_reply_from_an_old_term_is_ignored():
     stale_reply()
 
 
-def test_without_rule_4_it_commits_what_no_majority_holds():
+def test_mutant_counting_old_replies_commits_without_a_majority():
     with MUTANTS["termless-replies"](), pytest.raises(InvariantBroken, match="commit safety"):
         stale_reply()
 
 
 def early_commit() -> None:
-    """A heartbeat that matches the common part of two logs tells a commit index beyond it."""
+    """Deliver a heartbeat that matches the logs' common prefix but carries a commit index beyond it."""
     made = Divergence()
     member, leader = made.cluster.node(made.follower).engine, made.cluster.node(made.new).engine
     term = rules.term_at(member._journal.entries, made.common)
@@ -479,11 +481,11 @@ def early_commit() -> None:
     made.cluster.close()
 
 
-def test_a_commit_index_beyond_what_matches_waits():
+def test_follower_does_not_commit_beyond_matched_entries():
     early_commit()
 
 
-def test_without_rule_2_it_commits_what_the_leader_never_sent():
+def test_mutant_committing_beyond_match_breaks_state_machine_safety():
     with MUTANTS["commit-beyond-match"](), pytest.raises(InvariantBroken, match="state machine safety"):
         early_commit()
 
@@ -496,8 +498,10 @@ def restart(cluster: SimCluster, *names: str) -> None:
 
 
 class OldCopy:
-    """The directory of `back` is put back from a copy, without the last writes; `away` was down when they were made.
-    Both go on without `ahead`, which is the only one left that has them.
+    """A cluster that has lost committed writes.
+
+    `back` is restored from a copy that lacks the last writes, and `away` was down when they were made. Both continue
+    without `ahead`, the only node that still has them.
     """
 
     def __init__(self, cluster: SimCluster, *, writes: int = 5, after: int = 1) -> None:
@@ -524,7 +528,7 @@ def get(cluster: SimCluster, name: str, key: bytes, level: Level = Level.QUORUM)
 
 
 @pytest.mark.parametrize(("writes", "after"), [(5, 1), (5, 20), (60, 1)])
-def test_who_has_committed_what_the_cluster_has_lost_says_so_and_answers_nothing(cluster, writes, after):
+def test_node_with_lost_commits_reports_divergence_and_refuses_requests(cluster, writes, after):
     made = OldCopy(cluster, writes=writes, after=after)
     cluster.start(made.ahead)
     cluster.run_for(0.5)
@@ -545,8 +549,8 @@ def test_who_has_committed_what_the_cluster_has_lost_says_so_and_answers_nothing
     assert cluster.invariants.lost
 
 
-def test_who_has_what_the_cluster_has_lost_is_not_compared_with_the_others(cluster):
-    """Else an alarm could name a member that is right, which an operator would then replace."""
+def test_node_with_lost_commits_is_excluded_from_replica_comparison(cluster):
+    """Otherwise an alarm could name a correct member, which an operator would then replace."""
     made = OldCopy(cluster)
     node = cluster.node(made.back)
     cluster.network.block(made.back, made.ahead)
@@ -577,9 +581,7 @@ def test_who_has_what_the_cluster_has_lost_is_not_compared_with_the_others(clust
 
 
 @pytest.mark.parametrize(("writes", "after"), [(1, 1), (60, 300)])
-def test_who_does_not_know_that_it_has_committed_it_or_is_too_far_behind_to_compare_gets_what_the_others_have(
-    cluster, writes, after
-):
+def test_node_unable_to_detect_lost_commits_converges(cluster, writes, after):
     made = OldCopy(cluster, writes=writes, after=after)
     cluster.start(made.ahead)
     cluster.run_for(2.0)
@@ -588,7 +590,7 @@ def test_who_does_not_know_that_it_has_committed_it_or_is_too_far_behind_to_comp
     assert cluster.run(get(cluster, made.ahead, b"kept")).record is not None
 
 
-def test_it_answers_nothing_after_a_restart_either_and_keeps_what_it_has(cluster):
+def test_diverged_node_keeps_data_and_refuses_after_restart(cluster):
     made = OldCopy(cluster)
     cluster.start(made.ahead)
     cluster.run_for(0.5)
@@ -605,7 +607,7 @@ def test_it_answers_nothing_after_a_restart_either_and_keeps_what_it_has(cluster
     assert "differs at index" in cluster.node(made.ahead).ready()
 
 
-def test_it_is_replaced_as_a_member_that_is_dead(cluster):
+def test_diverged_node_is_replaced_like_a_dead_member(cluster):
     made = OldCopy(cluster)
     cluster.start(made.ahead)
     cluster.run_for(0.5)
@@ -618,7 +620,7 @@ def test_it_is_replaced_as_a_member_that_is_dead(cluster):
     assert cluster.converged()
 
 
-def test_a_copy_that_is_started_beside_its_original_takes_its_place(cluster):
+def test_copy_started_next_to_its_original_takes_over(cluster):
     leader, original = cluster.leader(), follower(cluster)
     cluster.run(put(cluster, original, b"before", Level.ONE))
     copy = cluster.start_copy(original)
@@ -642,7 +644,7 @@ def test_a_copy_that_is_started_beside_its_original_takes_its_place(cluster):
     assert not [*old.alarms, *cluster.node(leader).alarms]
 
 
-def test_of_two_copies_that_were_started_as_often_all_take_the_same(cluster):
+def test_one_of_two_equally_restarted_copies_wins(cluster):
     original = follower(cluster)
     first = cluster.copied(original)
     copy = cluster.start_copy(original)
@@ -655,8 +657,8 @@ def test_of_two_copies_that_were_started_as_often_all_take_the_same(cluster):
     assert "runs twice" in next(reason for reason in reasons if reason)
 
 
-def test_a_member_that_comes_back_elsewhere_is_found_there(cluster):
-    """All of them, one after the other: their directories go to other hosts."""
+def test_member_moved_to_a_new_address_is_found(cluster):
+    """Each member's directory in turn moves to another host."""
     moved = []
     for name in NODES:
         cluster.run(put(cluster, name, b"from " + name.encode(), Level.ALL))
@@ -672,7 +674,7 @@ def test_a_member_that_comes_back_elsewhere_is_found_there(cluster):
     assert found == [f"{name}-new:8481" for name in NODES]
 
 
-def test_who_joins_before_it_was_added_says_by_which_command():
+def test_node_joining_before_being_added_names_the_command():
     silence_logs()
     joins = SimCluster(NODES, seed=1, spares=("n4",))
     joins.start_all()
@@ -688,7 +690,7 @@ def test_who_joins_before_it_was_added_says_by_which_command():
 
 
 def read_behind_a_slow_link(cluster: SimCluster) -> int:
-    """What a follower shows that is to lack nothing older than 0.1 s, while all that it hears is 0.25 s old."""
+    """The revision read at a follower with a staleness bound of 0.1 s, while messages to it take 0.25 s."""
     leader, away = cluster.leader(), follower(cluster)
     cluster.run(put(cluster, leader, b"k", Level.ALL))
     cluster.network.extra_s[leader, away] = 0.25
@@ -699,11 +701,11 @@ def read_behind_a_slow_link(cluster: SimCluster) -> int:
     return cluster.run(read).revision
 
 
-def test_a_message_is_as_old_as_its_way_was_long(cluster):
+def test_message_delay_counts_as_staleness(cluster):
     with pytest.raises(KvError, match="did not become fresh enough"):
         read_behind_a_slow_link(cluster)
 
 
-def test_taken_for_as_fresh_as_its_arrival_it_hides_a_write(cluster):
+def test_mutant_ignoring_message_delay_misses_a_write(cluster):
     with MUTANTS["delay-is-free"]():
         assert read_behind_a_slow_link(cluster) == 1

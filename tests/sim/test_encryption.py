@@ -1,4 +1,4 @@
-"""Whole clusters on virtual time whose nodes encrypt what they keep, by keys of their own that change meanwhile."""
+"""Simulated clusters whose nodes encrypt their data at rest, each with its own keys, which rotate during the run."""
 
 import random
 
@@ -16,11 +16,11 @@ ROTATE_S = 0.7
 
 
 def run(seed: int) -> tuple[str | None, set[int], dict[str, int]]:
-    """What went wrong, the keys of the files that there were, and what was done."""
+    """Return the problem found (or None), the numbers of the keys that files used, and the run's counts."""
     silence_logs()
     running = Run(make_schedule(seed, members=True))
     cluster, chance = running.cluster, random.Random(f"keys {seed}")
-    # One node keeps everything in clear.
+    # One node stays unencrypted.
     for place, name in enumerate(cluster.names[1:], 1):
         entropy = random.Random(f"data keys {seed} {name}").randbytes
         cluster.vaults[name] = Vault(ring(10 * place, 10 * place + 1), entropy)
@@ -42,7 +42,7 @@ def run(seed: int) -> tuple[str | None, set[int], dict[str, int]]:
 
 
 @pytest.mark.parametrize("seeds", [range(SEEDS), pytest.param(range(SEEDS, MANY_SEEDS), marks=pytest.mark.long)])
-def test_encrypted_clusters_keep_every_promise_while_their_keys_change(seeds: range) -> None:
+def test_all_checks_pass_while_encryption_keys_rotate(seeds: range) -> None:
     keys: set[int] = set()
     done = 0
     for seed in seeds:

@@ -1,4 +1,4 @@
-"""Agents of hosts beside a real cluster on virtual time: idle hours, minutes without a store, and faults at random."""
+"""Host agents with a cluster on virtual time: long idle periods, store outages and random faults."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,7 +11,7 @@ from kvstore.testing.loop import EPOCH_MS, SimLoop, VirtualTime
 
 
 def also_long(short: int, long: int) -> pytest.MarkDecorator:
-    """A time for every change, and one for what comes round seldom."""
+    """Parametrize `minutes`: a short duration for the default tier, and a long one for rare events."""
     return pytest.mark.parametrize("minutes", [short, pytest.param(long, marks=pytest.mark.long)])
 
 
@@ -51,7 +51,7 @@ def test_an_idle_fleet_adds_nothing_to_the_log(begin: Callable[..., Hosts], minu
 
 
 @also_long(3, 10)
-def test_minutes_without_a_majority_change_no_answer_but_its_age(begin: Callable[..., Hosts], minutes: int) -> None:
+def test_agents_serve_cached_registry_during_quorum_loss(begin: Callable[..., Hosts], minutes: int) -> None:
     hosts = begin("n1", "n2", "n3")
     one, other = hosts.start_agent("one"), hosts.start_agent("other")
     hosts.register("one", "shop", 8000)
@@ -77,7 +77,7 @@ def test_minutes_without_a_majority_change_no_answer_but_its_age(begin: Callable
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 6))])
-def test_every_promise_holds_whatever_fails(seed: int) -> None:
+def test_all_checks_pass_under_random_faults(seed: int) -> None:
     result = simulate_services(seed)
     assert result.problem is None
     assert result.counts["faults"] > 3
@@ -85,11 +85,11 @@ def test_every_promise_holds_whatever_fails(seed: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_the_simulation_finds_what_is_wrong(mutant: str) -> None:
+def test_simulation_finds_each_mutant(mutant: str) -> None:
     assert any(simulate_services(seed, mutant).problem for seed in range(30))
 
 
-def test_what_a_killed_process_leaves_is_ended_in_the_order_in_which_it_began() -> None:
+def test_killed_loop_ends_tasks_in_creation_order() -> None:
     """Otherwise the same seed would not give the same run."""
     time, begun, ended = VirtualTime(), list[int](), list[int]()
     loop = SimLoop(time)

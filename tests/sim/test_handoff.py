@@ -1,5 +1,7 @@
-"""Directed schedules of hinted handoff: a node's writes at level ONE reach the log in order and once, whatever happens
-to the node, its disk, its connections, or its seat in the cluster.
+"""Directed schedules of hinted handoff.
+
+A node's writes at level ONE reach the log once and in order, whatever happens to the node, its disk, its connections or
+its membership.
 """
 
 import pytest
@@ -32,20 +34,20 @@ from tests.support.store.sim_levels import (
 
 
 def in_a_row(cluster: SimCluster, name: str, receipts: list[str], asked_at: str) -> None:
-    """All of them are committed, each once, in the order in which they were acknowledged, and nothing else is."""
-    told = [receipt(cluster, asked_at, each) for each in receipts]
-    assert [each.state for each in told] == ["committed"] * len(receipts)
-    revisions = [each.revision for each in told]
+    """Assert that exactly these writes are committed, each once, in the order of their acknowledgement."""
+    statuses = [receipt(cluster, asked_at, each) for each in receipts]
+    assert [each.state for each in statuses] == ["committed"] * len(receipts)
+    revisions = [each.revision for each in statuses]
     assert revisions == sorted(set(revisions))
     assert running(cluster, name).machine.revision == len(receipts)
     assert running(cluster, name).intents_pending == 0
 
 
-# -- on the way to the leader
+# -- forwarding to the leader
 
 
 def sixty_writes(cluster: SimCluster, monkeypatch) -> tuple[str, list[str]]:
-    """At a follower, two to a batch: the follower, and the receipts."""
+    """Write sixty times at a follower, with two writes per batch. Return the follower and the receipts."""
     monkeypatch.setattr(limits, "ENTRY_OPS_MAX", 2)
     _, away, _ = leader_and_followers(cluster)
     receipts = []
@@ -56,8 +58,8 @@ def sixty_writes(cluster: SimCluster, monkeypatch) -> tuple[str, list[str]]:
     return away, receipts
 
 
-def test_batches_whose_answers_are_lost_are_applied_once_and_in_order(cluster, monkeypatch) -> None:
-    """With the connections, as soon as the batch is applied on the leader, and every one until the last are through."""
+def test_batches_with_lost_responses_apply_once_in_order(cluster, monkeypatch) -> None:
+    """The connections are reset each time the leader has applied a batch, so every response is lost."""
     leader = cluster.leader()
     forwarder, lost = running(cluster, leader).forwarder, []
 
@@ -78,27 +80,27 @@ def test_batches_whose_answers_are_lost_are_applied_once_and_in_order(cluster, m
 
 
 def late_answers(cluster: SimCluster, monkeypatch) -> tuple[str, list[str]]:
-    """The follower asks again before it can have heard that its batch was applied."""
+    """Make the follower retry each batch before its response can arrive."""
     leader, away, _ = leader_and_followers(cluster)
     cluster.network.extra_s[leader, away] = 0.5
     monkeypatch.setattr(handoff, "RESPONSE_S_MAX", 0.05)
     return sixty_writes(cluster, monkeypatch)
 
 
-def test_batches_that_are_sent_again_and_again_are_applied_once_and_in_order(cluster, monkeypatch) -> None:
+def test_resent_batches_apply_once_in_order(cluster, monkeypatch) -> None:
     away, receipts = late_answers(cluster, monkeypatch)
     assert running(cluster, away).forwarder.batches_total > 30
     for name in NODES:
         in_a_row(cluster, away, receipts, name)
 
 
-def test_without_rule_o2_they_are_applied_twice(cluster, monkeypatch) -> None:
+def test_mutant_without_deduplication_applies_batches_twice(cluster, monkeypatch) -> None:
     with MUTANTS["intents-applied-twice"]():
         away, receipts = late_answers(cluster, monkeypatch)
     assert running(cluster, away).machine.revision > len(receipts)
 
 
-def test_connections_that_break_all_the_time_change_nothing_but_the_time_it_takes(cluster) -> None:
+def test_repeated_connection_resets_only_delay_handoff(cluster) -> None:
     leader, away, _ = leader_and_followers(cluster)
     receipts = []
     for number in range(150):
@@ -109,7 +111,7 @@ def test_connections_that_break_all_the_time_change_nothing_but_the_time_it_take
     in_a_row(cluster, leader, receipts, leader)
 
 
-def test_the_leader_changes_again_and_again_while_writes_are_handed_over(cluster, monkeypatch) -> None:
+def test_handoff_survives_repeated_leader_changes(cluster, monkeypatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_OPS_MAX", 3)
     leader, away, _ = leader_and_followers(cluster)
     isolate(cluster, away)
@@ -126,11 +128,11 @@ def test_the_leader_changes_again_and_again_while_writes_are_handed_over(cluster
     in_a_row(cluster, away, receipts, leader)
 
 
-# -- over restarts of the node
+# -- restarts of the node
 
 
 @pytest.mark.parametrize("end", ["killed", "power", "stopped"])
-def test_what_is_pending_from_five_starts_is_applied_epoch_by_epoch(cluster, end) -> None:
+def test_writes_pending_from_five_starts_apply_epoch_by_epoch(cluster, end) -> None:
     leader, away, _ = leader_and_followers(cluster)
     isolate(cluster, away)
     receipts: list[str] = []
@@ -155,9 +157,7 @@ def test_what_is_pending_from_five_starts_is_applied_epoch_by_epoch(cluster, end
 
 
 @pytest.mark.parametrize("operations", range(1, 13))
-def test_a_node_that_loses_power_while_it_hands_over_neither_loses_nor_repeats_a_write(
-    cluster, operations, monkeypatch
-) -> None:
+def test_power_loss_during_handoff_neither_loses_nor_repeats_writes(cluster, operations, monkeypatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_OPS_MAX", 2)
     leader, away, _ = leader_and_followers(cluster)
     isolate(cluster, away)
@@ -175,12 +175,12 @@ def test_a_node_that_loses_power_while_it_hands_over_neither_loses_nor_repeats_a
     in_a_row(cluster, leader, receipts, away)
 
 
-# -- a disk that was put back
+# -- a disk restored from a copy
 
 
 @pytest.mark.parametrize("starts", [0, 1, 4])
-def test_a_copy_of_a_disk_that_was_put_back_repeats_nothing_and_its_new_writes_are_applied(cluster, starts) -> None:
-    """The copy holds writes that were handed over since, under numbers of starts that were used since."""
+def test_restored_disk_repeats_nothing_and_applies_new_writes(cluster, starts) -> None:
+    """The copy holds writes that have since been handed off, and start counts that have since been used."""
     leader, away, _ = leader_and_followers(cluster)
     isolate(cluster, away)
     receipts = [write_one(cluster, away, b"old%d" % number, b"v") for number in range(5)]
@@ -213,27 +213,27 @@ def test_a_copy_of_a_disk_that_was_put_back_repeats_nothing_and_its_new_writes_a
     assert cluster.converged()
 
 
-def test_two_nodes_that_hold_one_idempotency_key_have_it_applied_once(cluster) -> None:
+def test_idempotency_key_held_by_two_nodes_applies_once(cluster) -> None:
     leader, near, far = leader_and_followers(cluster)
     cluster.partition([leader], [near], [far])
     here = write_one(cluster, near, b"k", b"v", once=b"same")
     there = write_one(cluster, far, b"k", b"v", once=b"same")
     other = write_one(cluster, leader, b"k", b"something else", once=b"same")
     heal(cluster)
-    told = [receipt(cluster, leader, each) for each in (here, there, other)]
+    statuses = [receipt(cluster, leader, each) for each in (here, there, other)]
     assert running(cluster, leader).machine.revision == 1
-    # Whoever came first, the same request has the same answer, and another request a conflict.
-    assert sorted((each.state, each.reason) for each in told) in (
+    # Whichever came first, identical requests share a result and a different request conflicts.
+    assert sorted((each.state, each.reason) for each in statuses) in (
         [("committed", None), ("committed", None), ("superseded", "conflict")],
         [("committed", None), ("superseded", "conflict"), ("superseded", "conflict")],
     )
 
 
-# -- a seat that is given up
+# -- removal of a member
 
 
 def cannot_hand_over(monkeypatch) -> None:
-    """Every batch is refused, as by leaders that come and go."""
+    """Refuse every batch, as during constant leader changes."""
 
     async def refused(self, *_arguments):
         raise NoLeader("nobody leads")
@@ -253,18 +253,18 @@ def names(cluster: SimCluster) -> tuple[str, ...]:
     return running(cluster, leader).engine.configuration.names
 
 
-def test_a_member_hands_over_before_it_is_removed_and_nothing_is_lost(cluster) -> None:
+def test_member_hands_off_its_writes_before_removal(cluster) -> None:
     leader, away, _ = leader_and_followers(cluster)
     receipts = [write_one(cluster, away, b"k%d" % number, b"v") for number in range(20)]
     _, lost = remove(cluster, away)
     assert lost == 0
     assert away not in names(cluster)
-    told = [receipt(cluster, leader, each) for each in receipts]
-    assert [each.state for each in told] == ["committed"] * 20
+    statuses = [receipt(cluster, leader, each) for each in receipts]
+    assert [each.state for each in statuses] == ["committed"] * 20
     assert value(cluster, leader, b"k19") == b"v"
 
 
-def test_a_member_that_cannot_hand_over_is_not_removed_and_goes_back_to_work(cluster, monkeypatch) -> None:
+def test_failed_handoff_refuses_removal_and_member_resumes(cluster, monkeypatch) -> None:
     leader, away, _ = leader_and_followers(cluster)
     cannot_hand_over(monkeypatch)
     receipts = [write_one(cluster, away, b"k%d" % number, b"v") for number in range(3)]
@@ -281,18 +281,18 @@ def test_a_member_that_cannot_hand_over_is_not_removed_and_goes_back_to_work(clu
     assert receipt(cluster, leader, write_one(cluster, away, b"k", b"v")).state in ("pending", "committed")
 
 
-def test_by_force_it_is_removed_and_the_loss_is_reported(cluster, monkeypatch) -> None:
+def test_forced_removal_reports_lost_writes(cluster, monkeypatch) -> None:
     leader, away, _ = leader_and_followers(cluster)
     cannot_hand_over(monkeypatch)
     receipts = [write_one(cluster, away, b"k%d" % number, b"v") for number in range(3)]
     _, lost = remove(cluster, away, force=True)
     assert lost == 3
     assert away not in names(cluster)
-    told = receipt(cluster, leader, receipts[0])
-    assert (told.state, told.reason) == ("unknown", "lost")
+    statuses = receipt(cluster, leader, receipts[0])
+    assert (statuses.state, statuses.reason) == ("unknown", "lost")
 
 
-def test_a_member_that_cannot_be_asked_is_removed_by_force_only_and_nobody_knows_what_was_lost(cluster) -> None:
+def test_unreachable_member_needs_force_and_its_loss_is_unknown(cluster) -> None:
     _, away, _ = leader_and_followers(cluster)
     isolate(cluster, away)
     write_one(cluster, away, b"k", b"v")
@@ -304,7 +304,7 @@ def test_a_member_that_cannot_be_asked_is_removed_by_force_only_and_nobody_knows
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_a_removed_node_takes_no_write_at_level_one_any_more(cluster, restarted) -> None:
+def test_removed_node_refuses_writes_at_level_one(cluster, restarted) -> None:
     _, away, _ = leader_and_followers(cluster)
     remove(cluster, away)
     if restarted:

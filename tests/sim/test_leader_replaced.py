@@ -1,4 +1,4 @@
-"""What a follower has handed to a leader that falls silent: it waits for the next leader, not for its deadline."""
+"""Requests forwarded to a leader that falls silent are retried at the next leader instead of timing out."""
 
 from collections.abc import Callable
 from typing import Any
@@ -34,7 +34,7 @@ def paused(cluster: SimCluster, leader: str, follower: str) -> None:
 
 
 def answers_lost(cluster: SimCluster, leader: str, follower: str) -> None:
-    """What the follower hands over is committed; it is not told."""
+    """Let the forwarded write commit, but block the response."""
     cluster.network.block(leader, follower)
     cluster.run_for(0.2)
     cluster.pause(leader)
@@ -47,7 +47,7 @@ def cluster() -> SimCluster:
 
 @pytest.mark.parametrize("silence", [paused, answers_lost])
 @pytest.mark.parametrize("named", ["key", "session"])
-def test_a_write_with_a_name_is_handed_to_the_next_leader_and_carried_out_once(
+def test_idempotent_write_is_retried_at_next_leader_and_applied_once(
     cluster: SimCluster, silence: Silence, named: str
 ) -> None:
     leader, follower, _ = leader_and_followers(cluster)
@@ -55,46 +55,46 @@ def test_a_write_with_a_name_is_handed_to_the_next_leader_and_carried_out_once(
         cluster.run(cluster.call(leader, lambda node: node.open_session(timeout_s=1.0)))
     once: Any = SESSION if named == "session" else b"name"
     began = cluster.time.now
-    under_way = asked(cluster, follower, b"k", b"v", once=once, timeout_s=DEADLINE_S)
+    pending = asked(cluster, follower, b"k", b"v", once=once, timeout_s=DEADLINE_S)
     cluster.run_for(0.0001)
     silence(cluster, leader, follower)
-    told = cluster.run(under_way)
+    result = cluster.run(pending)
     assert cluster.time.now - began < ELECTION_S
-    assert (told.version, told.outcome) == (1, "committed")
+    assert (result.version, result.outcome) == (1, "committed")
     cluster.resume(leader)
     heal(cluster)
     again = write(cluster, leader, b"k", b"v", once=once)
-    assert again.revision == told.revision
-    assert read(cluster, follower, b"k").revision == told.revision
+    assert again.revision == result.revision
+    assert read(cluster, follower, b"k").revision == result.revision
 
 
-def test_a_write_without_a_name_is_not_proposed_twice(cluster: SimCluster) -> None:
+def test_write_without_idempotency_token_is_not_proposed_twice(cluster: SimCluster) -> None:
     leader, follower, _ = leader_and_followers(cluster)
-    under_way = asked(cluster, follower, b"k", b"v", timeout_s=DEADLINE_S)
+    pending = asked(cluster, follower, b"k", b"v", timeout_s=DEADLINE_S)
     cluster.run_for(0.0001)
     answers_lost(cluster, leader, follower)
-    with pytest.raises(DeadlineExceeded) as told:
-        cluster.run(under_way)
-    assert told.value.outcome == "unknown"
+    with pytest.raises(DeadlineExceeded) as result:
+        cluster.run(pending)
+    assert result.value.outcome == "unknown"
     cluster.resume(leader)
     heal(cluster)
     assert write(cluster, follower, b"k", b"w").version == 2
 
 
 @pytest.mark.parametrize("silence", [paused, answers_lost])
-def test_where_nobody_else_comes_to_lead_the_outcome_stays_unknown(cluster: SimCluster, silence: Silence) -> None:
+def test_outcome_stays_unknown_without_a_new_leader(cluster: SimCluster, silence: Silence) -> None:
     leader, follower, other = leader_and_followers(cluster)
-    under_way = asked(cluster, follower, b"k", b"v", once=b"name", timeout_s=DEADLINE_S)
+    pending = asked(cluster, follower, b"k", b"v", once=b"name", timeout_s=DEADLINE_S)
     cluster.run_for(0.0001)
     silence(cluster, leader, follower)
-    cluster.kill(leader)  # its connection ends: the follower would propose it again, if there were anybody
+    cluster.kill(leader)  # the connection closes, so the follower would retry if there were a leader
     cluster.kill(other)
-    with pytest.raises(KvError) as told:
-        cluster.run(under_way)
-    assert told.value.outcome == "unknown"
+    with pytest.raises(KvError) as result:
+        cluster.run(pending)
+    assert result.value.outcome == "unknown"
 
 
-def test_a_batch_of_named_writes_goes_to_the_next_leader_and_one_with_others_does_not(cluster: SimCluster) -> None:
+def test_batch_is_retried_only_if_every_write_is_idempotent(cluster: SimCluster) -> None:
     leader, follower, _ = leader_and_followers(cluster)
     named = [put_item(b"n%d" % each, b"v", once=b"name %d" % each) for each in range(30)]
     mixed = [put_item(b"m%d" % each, b"v", once=b"mixed" if each else None) for each in range(2)]
@@ -103,13 +103,13 @@ def test_a_batch_of_named_writes_goes_to_the_next_leader_and_one_with_others_doe
     second = cluster.call(follower, lambda node: batch_of(node, mixed, timeout_s=DEADLINE_S))
     cluster.run_for(0.0001)
     answers_lost(cluster, leader, follower)
-    told = cluster.run(first)
+    result = cluster.run(first)
     assert cluster.time.now - began < ELECTION_S
-    assert [each.version for each in told if isinstance(each, WriteAnswer)] == [1] * 30
+    assert [each.version for each in result if isinstance(each, WriteAnswer)] == [1] * 30
     assert {each.outcome for each in cluster.run(second) if isinstance(each, KvError | WriteAnswer)} == {"unknown"}
 
 
-def test_reads_and_keepalives_do_not_wait_for_it_either(cluster: SimCluster) -> None:
+def test_reads_and_keepalives_move_to_the_next_leader(cluster: SimCluster) -> None:
     leader, follower, _ = leader_and_followers(cluster)
     write(cluster, leader, b"k", b"v")
     lease = cluster.run(cluster.call(follower, lambda node: new_lease(node, 30_000, timeout_s=1.0)))

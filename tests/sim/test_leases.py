@@ -1,4 +1,4 @@
-"""Leases in the simulator: they end in time, never early, whoever leads; and a keepalive that was answered holds."""
+"""Leases in the simulator: they expire on time and never early under any leader, and acknowledged keepalives hold."""
 
 import pytest
 
@@ -38,12 +38,12 @@ def keep_alive(cluster: SimCluster, name: str, *leases: int, timeout_s: float = 
 
 
 def there(cluster: SimCluster, key: bytes, name: str | None = None) -> bool:
-    asked = name or cluster.leader() or NODES[0]
-    answer = cluster.run(cluster.call(asked, lambda node: node.get(key, level=Level.QUORUM, timeout_s=5.0)))
+    target = name or cluster.leader() or NODES[0]
+    answer = cluster.run(cluster.call(target, lambda node: node.get(key, level=Level.QUORUM, timeout_s=5.0)))
     return answer.record is not None
 
 
-def test_a_lease_that_nobody_keeps_alive_ends_with_its_keys_and_not_before(cluster: SimCluster) -> None:
+def test_unrenewed_lease_expires_with_its_keys_on_time(cluster: SimCluster) -> None:
     grant(cluster, other_than(cluster.leader()), b"k")
     cluster.run_for(TTL_S - 0.5)
     assert there(cluster, b"k")
@@ -62,7 +62,7 @@ def put_for(cluster: SimCluster, name: str, key: bytes, ttl_s: float = TTL_S) ->
     cluster.run(cluster.call(name, do))
 
 
-def test_a_key_with_a_time_to_live_ends_after_its_last_put_whoever_leads(cluster: SimCluster) -> None:
+def test_key_ttl_counts_from_last_put_across_leader_changes(cluster: SimCluster) -> None:
     follower = other_than(cluster.leader())
     put_for(cluster, follower, b"k")
     cluster.run_for(TTL_S - 0.5)
@@ -80,7 +80,7 @@ def test_a_key_with_a_time_to_live_ends_after_its_last_put_whoever_leads(cluster
     cluster.start(old)
 
 
-def test_keys_that_are_put_again_and_again_leave_no_timers_behind(cluster: SimCluster) -> None:
+def test_repeated_ttl_puts_leak_no_timers(cluster: SimCluster) -> None:
     leader = cluster.leader()
     assert leader is not None
 
@@ -123,8 +123,8 @@ def test_a_new_leader_gives_every_lease_its_whole_time(cluster: SimCluster, how:
         else:
             cluster.kill(old)
         cluster.run_for(1.5)
-        asked = other_than(old)
-        assert there(cluster, b"k", asked)
+        target = other_than(old)
+        assert there(cluster, b"k", target)
         if how == "partition":
             cluster.network.heal_all()
         elif how == "pause":
@@ -132,16 +132,16 @@ def test_a_new_leader_gives_every_lease_its_whole_time(cluster: SimCluster, how:
         else:
             cluster.start(old)
         cluster.run_for(1.0)
-        assert there(cluster, b"k", asked)
-    # And once nothing happens any more it ends: it is not given its time again and again.
+        assert there(cluster, b"k", target)
+    # Without further elections the lease expires: its TTL is not reset forever.
     cluster.run_for(TTL_S + 1.0)
     assert not there(cluster, b"k")
     with pytest.raises(LeaseNotFound):
         cluster.run(cluster.call("n1", lambda node: node.write(commands.revoke(lease), timeout_s=5.0)))
 
 
-def test_a_keepalive_through_a_leader_that_was_cut_off_is_not_answered_by_it(cluster: SimCluster) -> None:
-    """It may not speak for a lease whose time runs elsewhere by then."""
+def test_isolated_leader_does_not_acknowledge_a_keepalive(cluster: SimCluster) -> None:
+    """By then another leader may be timing the lease."""
     lease = grant(cluster, "n1", b"k")
     old = cluster.leader()
     assert old is not None
@@ -155,8 +155,8 @@ def test_a_keepalive_through_a_leader_that_was_cut_off_is_not_answered_by_it(clu
     assert keep_alive(cluster, old, lease) == [0]
 
 
-def test_a_process_that_stood_still_ends_nothing_when_it_wakes(cluster: SimCluster) -> None:
-    """The only node of a cluster: nobody takes over, and nobody could keep anything alive."""
+def test_paused_single_node_expires_nothing_on_resume(cluster: SimCluster) -> None:
+    """In a single-node cluster no other node takes over, so no keepalive was possible during the pause."""
     alone = SimCluster(("n1",), seed=2)
     alone.start_all()
     alone.run_for(1.0)
@@ -184,7 +184,7 @@ def test_many_leases_end_in_entries_of_bounded_size(cluster: SimCluster) -> None
     assert len(node_of(cluster, leader).machine) == 2_000
     cluster.run_for(8.0)
     assert len(node_of(cluster, leader).machine) == 0
-    # Each at a revision of its own, whatever entries they came in.
+    # Each lease expires at its own revision, however they were grouped into entries.
     assert len({revision for revision, *_ in node_of(cluster, leader).machine.changes(40, 5_000)}) == 40
 
 
@@ -194,11 +194,11 @@ def node_of(cluster: SimCluster, name: str) -> Node:
     return node
 
 
-def test_what_is_left_of_a_lease_is_told_by_any_node(cluster: SimCluster) -> None:
+def test_any_node_reports_remaining_lease_time(cluster: SimCluster) -> None:
     lease = grant(cluster, "n1", b"k")
     cluster.run_for(2.0)
     for name in NODES:
-        told = cluster.run(cluster.call(name, lambda node: node.lease(lease, timeout_s=2.0)))
-        assert (told.ttl_ms, told.keys) == (TTL_S * 1000, (b"k",))
-        assert 2_000 < told.left_ms < 3_100
+        info = cluster.run(cluster.call(name, lambda node: node.lease(lease, timeout_s=2.0)))
+        assert (info.ttl_ms, info.keys) == (TTL_S * 1000, (b"k",))
+        assert 2_000 < info.left_ms < 3_100
     assert cluster.run(cluster.call("n2", lambda node: node.view(queries.leases(), timeout_s=2.0))) == [lease]

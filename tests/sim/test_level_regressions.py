@@ -1,4 +1,4 @@
-"""Faults that were found by reading, each shown by the schedule that brings it out."""
+"""Regression tests for bugs found in code review, each with the schedule that triggers it."""
 
 import asyncio
 
@@ -27,7 +27,7 @@ from tests.support.store.sim_levels import (
 )
 
 
-def test_a_quorum_write_under_the_key_of_a_superseded_one_is_not_sent_committed() -> None:
+def test_reusing_key_of_superseded_write_at_quorum_is_a_conflict() -> None:
     cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
     isolate(cluster, near)
@@ -42,7 +42,7 @@ def test_a_quorum_write_under_the_key_of_a_superseded_one_is_not_sent_committed(
     assert value(cluster, leader, b"k") == b"blue"
 
 
-def test_a_repetition_hides_nothing_from_reads_at_level_one() -> None:
+def test_retried_write_does_not_hide_a_newer_value() -> None:
     cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
     write_one(cluster, near, b"k", b"a", once=b"X")
@@ -55,7 +55,7 @@ def test_a_repetition_hides_nothing_from_reads_at_level_one() -> None:
     assert [value(cluster, name, b"k", ONE) for name in NODES] == [b"b"] * 3
 
 
-def test_what_a_client_is_told_of_a_forwarded_write_is_not_below_it() -> None:
+def test_stamp_returned_for_forwarded_write_covers_that_write() -> None:
     cluster = SimCluster(NODES, seed=1)
     cluster._wall_offsets_ms.update(n1=0, n2=400, n3=0)
     cluster.start_all()
@@ -71,11 +71,11 @@ def test_what_a_client_is_told_of_a_forwarded_write_is_not_below_it() -> None:
         await node.put(b"k", b"first", level=QUORUM, timeout_s=2.0)
         return node.stamp()
 
-    told: Stamp = cluster.run(cluster.call("n1", first))
+    stamp: Stamp = cluster.run(cluster.call("n1", first))
     cluster.run_for(0.05)
 
     async def second(node):  # type: ignore[no-untyped-def]
-        node.observe_stamp(told)
+        node.observe_stamp(stamp)
         return await node.put(b"k", b"second", level=ONE, timeout_s=2.0)
 
     text = cluster.run(cluster.call("n3", second)).receipt
@@ -84,7 +84,7 @@ def test_what_a_client_is_told_of_a_forwarded_write_is_not_below_it() -> None:
     assert value(cluster, "n2", b"k") == b"second"
 
 
-def test_after_a_crash_a_node_shows_what_it_had_acknowledged_at_level_one() -> None:
+def test_acknowledged_one_writes_are_visible_after_a_crash() -> None:
     cluster = three_nodes()
     _, near, _ = leader_and_followers(cluster)
     write_one(cluster, near, b"a", b"1")
@@ -108,8 +108,8 @@ def test_a_node_that_lost_its_disk_acknowledges_nothing() -> None:
         write(cluster, near, b"x", b"1", ONE)
 
 
-def test_a_member_that_was_removed_answers_nothing_at_one_from_its_own_state() -> None:
-    """It is not told, and what is written at ALL from then on is not on it: R + W > N would not hold."""
+def test_removed_member_refuses_reads_at_level_one() -> None:
+    """It is not notified, and later writes at ALL do not reach it, so R + W > N would not hold."""
     cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
     write(cluster, leader, b"k", b"old", ALL)
@@ -126,8 +126,8 @@ def test_a_member_that_was_removed_answers_nothing_at_one_from_its_own_state() -
         value(cluster, near, b"k", ONE)
 
 
-def test_a_configuration_that_names_another_directory_makes_nobody_a_voter_here() -> None:
-    """A member that was wiped, and removed, and added again, reads in the log of the voter that it was."""
+def test_node_is_no_voter_under_another_directorys_identity() -> None:
+    """A member that was wiped, removed and added again finds its former identity as a voter in the log."""
     cluster = three_nodes()
     _, near, _ = leader_and_followers(cluster)
     node = running(cluster, near)
@@ -161,8 +161,8 @@ def test_a_key_that_one_replica_has_lost_is_a_divergence() -> None:
     assert len(running(cluster, leader).alarms) == 1
 
 
-def test_leadership_that_is_lost_during_a_drain_leaves_nothing_in_a_queue() -> None:
-    """The write goes to the next leader instead of waiting for its deadline where nobody proposes it."""
+def test_leadership_lost_during_drain_leaves_no_queued_proposal() -> None:
+    """The write goes to the next leader instead of timing out in a queue that is no longer served."""
     cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
     node = running(cluster, leader)
@@ -183,7 +183,7 @@ def test_leadership_that_is_lost_during_a_drain_leaves_nothing_in_a_queue() -> N
     assert len(node._proposals) == 0
 
 
-def test_a_voter_that_refuses_to_drain_is_not_asked_without_a_pause() -> None:
+def test_refused_drain_is_retried_with_a_pause() -> None:
     cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
     asked = 0
@@ -201,7 +201,7 @@ def test_a_voter_that_refuses_to_drain_is_not_asked_without_a_pause() -> None:
     assert asked < 100
 
 
-def test_a_short_leadership_with_a_clock_an_hour_ahead_forgets_no_idempotency_key() -> None:
+def test_brief_leader_with_fast_clock_forgets_no_idempotency_key() -> None:
     cluster = SimCluster(NODES, seed=1)
     cluster._wall_offsets_ms.update(n1=3_600_000, n2=0, n3=0)
     cluster.start_all()

@@ -1,6 +1,4 @@
-"""Directed schedules of the levels: what docs/internals/consistency.md promises of ONE, QUORUM and ALL, and of
-clocks.
-"""
+"""Directed schedules for the guarantees of ONE, QUORUM and ALL, and of clocks (docs/internals/consistency.md)."""
 
 import asyncio
 from contextlib import nullcontext
@@ -40,7 +38,7 @@ from tests.support.store.sim_levels import (
 
 
 @pytest.mark.parametrize("away_leads", [False, True])
-def test_a_one_write_that_comes_too_late_is_superseded_and_its_receipt_says_so(cluster, away_leads) -> None:
+def test_late_one_write_is_superseded_as_its_receipt_shows(cluster, away_leads) -> None:
     leader, near, _ = leader_and_followers(cluster)
     away = leader if away_leads else near
     write(cluster, leader, b"color", b"green", ALL)
@@ -50,7 +48,7 @@ def test_a_one_write_that_comes_too_late_is_superseded_and_its_receipt_says_so(c
     assert receipt(cluster, away, late).state == "pending"
     for name in others(away):
         with pytest.raises(MembersUnreachable):
-            receipt(cluster, name, late)  # down is not lost
+            receipt(cluster, name, late)  # an unreachable node's write is not reported as lost
     cluster.run_for(3.0)
     blue = write(cluster, others(away)[0], b"color", b"blue")
     heal(cluster)
@@ -60,7 +58,7 @@ def test_a_one_write_that_comes_too_late_is_superseded_and_its_receipt_says_so(c
     assert cluster.converged()
 
 
-def test_a_one_write_made_later_wins_although_its_node_had_not_seen_the_other(cluster) -> None:
+def test_later_one_write_wins_over_an_unseen_write(cluster) -> None:
     leader, away, _ = leader_and_followers(cluster)
     isolate(cluster, away)
     write(cluster, leader, b"color", b"blue")
@@ -85,7 +83,7 @@ def test_a_key_deleted_on_the_other_side_is_not_resurrected(cluster) -> None:
     assert running(cluster, leader).machine.revision == deleted.revision
 
 
-def test_a_late_one_delete_does_not_delete_what_was_written_after_it(cluster) -> None:
+def test_late_one_delete_spares_a_newer_write(cluster) -> None:
     leader, away, _ = leader_and_followers(cluster)
     write(cluster, leader, b"color", b"green", ALL)
     isolate(cluster, away)
@@ -101,7 +99,7 @@ def test_a_late_one_delete_does_not_delete_what_was_written_after_it(cluster) ->
 
 
 @pytest.mark.parametrize("power_goes", [False, True])
-def test_a_one_write_on_the_only_node_alive_is_committed_once_the_others_return(cluster, power_goes) -> None:
+def test_one_write_on_sole_survivor_commits_when_others_return(cluster, power_goes) -> None:
     leader, alone, far = leader_and_followers(cluster)
     cluster.power_off(leader)
     cluster.kill(far)
@@ -128,8 +126,9 @@ def test_a_one_write_on_the_only_node_alive_is_committed_once_the_others_return(
 
 
 def all_after_one(cluster: SimCluster, rounds: int = 20) -> list[tuple[bytes | None, bytes]]:
-    """What ONE reads at every node showed right after a write at level ALL, where it was not that write's value. Before
-    it, every node had acknowledged another one at level ONE, stamped by a clock that is ahead.
+    """Return the (shown, expected) pairs of ONE reads that missed the preceding write at level ALL.
+
+    Before that write, each follower acknowledges a write at level ONE, stamped by a clock that is ahead.
     """
     wrong = []
     leader, near, far = leader_and_followers(cluster)
@@ -144,11 +143,11 @@ def all_after_one(cluster: SimCluster, rounds: int = 20) -> list[tuple[bytes | N
     return wrong
 
 
-def test_after_a_write_at_level_all_no_node_shows_an_older_pending_one(cluster) -> None:
+def test_all_write_hides_older_pending_writes_on_every_node(cluster) -> None:
     assert all_after_one(cluster) == []
 
 
-def test_without_the_drain_one_is_shown(cluster) -> None:
+def test_mutant_without_drain_shows_an_older_pending_write(cluster) -> None:
     with MUTANTS["no-drain"]():
         assert all_after_one(cluster) != []
 
@@ -164,16 +163,16 @@ def all_reads_after_one(cluster: SimCluster) -> list[int]:
     return missed
 
 
-def test_a_read_at_level_all_shows_what_another_node_had_acknowledged_at_level_one(cluster) -> None:
+def test_all_read_sees_one_write_of_another_node(cluster) -> None:
     assert all_reads_after_one(cluster) == []
 
 
-def test_without_the_drain_it_misses_some(cluster) -> None:
+def test_mutant_without_drain_misses_one_writes(cluster) -> None:
     with MUTANTS["no-drain"]():
         assert all_reads_after_one(cluster) != []
 
 
-def test_level_all_is_refused_while_a_voter_cannot_be_reached_and_nothing_is_applied(cluster) -> None:
+def test_level_all_is_refused_while_a_voter_is_unreachable(cluster) -> None:
     leader, near, away = leader_and_followers(cluster)
     isolate(cluster, away)
     cluster.run_for(2.0)
@@ -188,16 +187,16 @@ def test_level_all_is_refused_while_a_voter_cannot_be_reached_and_nothing_is_app
     assert running(cluster, leader).machine.revision == 0
 
 
-def test_a_voter_that_falls_silent_after_the_drain_makes_it_504_committed_with_its_name(cluster) -> None:
+def test_voter_silent_after_drain_gives_504_committed_naming_it(cluster) -> None:
     leader, _, away = leader_and_followers(cluster)
-    under_way = asked(cluster, leader, b"k", b"v", ALL, timeout_s=1.0)
+    pending = asked(cluster, leader, b"k", b"v", ALL, timeout_s=1.0)
     until = cluster.time.now + 1.0
     while running(cluster, leader).engine.status().last_index == running(cluster, away).engine.status().last_index:
         cluster.run_for(0.0002)
         assert cluster.time.now < until
     cluster.pause(away)
     with pytest.raises(DeadlineExceeded) as told:
-        cluster.run(under_way)
+        cluster.run(pending)
     assert (told.value.outcome, told.value.missing) == ("committed", (away,))
     cluster.resume(away)
     cluster.run_for(3.0)
@@ -205,7 +204,7 @@ def test_a_voter_that_falls_silent_after_the_drain_makes_it_504_committed_with_i
 
 
 def alter(cluster: SimCluster, name: str, key: bytes, altered: bytes) -> None:
-    """Change a record in the memory of `name`, and nothing else: as a bit that flips."""
+    """Corrupt one record in the memory of `name`, as a bit flip would."""
     records = running(cluster, name).machine._contents.records
     raw = records.get(key)
     assert raw is not None
@@ -213,9 +212,7 @@ def alter(cluster: SimCluster, name: str, key: bytes, altered: bytes) -> None:
 
 
 @pytest.mark.parametrize("place", range(3))
-def test_a_record_altered_on_one_replica_is_found_by_a_read_at_level_all_and_every_node_shows_the_alarm(
-    cluster, place
-) -> None:
+def test_all_read_finds_corrupt_replica_and_raises_alarm_everywhere(cluster, place) -> None:
     write(cluster, "n1", b"k", b"right", ALL)
     write(cluster, "n1", b"other", b"right", ALL)
     altered = leader_and_followers(cluster)[place]
@@ -229,7 +226,7 @@ def test_a_record_altered_on_one_replica_is_found_by_a_read_at_level_all_and_eve
         assert altered in found.value.detail
     for name in NODES:
         assert {code for code, _ in alarms(cluster, name)} == {DIVERGENCE}
-    # A write puts it right.
+    # A write repairs the record.
     write(cluster, "n2", b"k", b"right again", ALL)
     assert [value(cluster, name, b"k", ALL) for name in NODES] == [b"right again"] * 3
 
@@ -238,7 +235,7 @@ def test_a_record_altered_on_one_replica_is_found_by_a_read_at_level_all_and_eve
 
 
 @pytest.mark.parametrize("jump_ms", [5_000, -5_000])
-def test_a_leader_with_a_wrong_clock_hands_over_and_an_alarm_stands_until_it_is_right(cluster, jump_ms) -> None:
+def test_leader_with_wrong_clock_hands_over_and_raises_alarm(cluster, jump_ms) -> None:
     wrong = cluster.leader()
     elections = cluster.invariants.elections_total
     cluster.processes[wrong].clock.jump_ms = jump_ms
@@ -252,14 +249,14 @@ def test_a_leader_with_a_wrong_clock_hands_over_and_an_alarm_stands_until_it_is_
     assert [alarms(cluster, name) for name in NODES] == [set()] * 3
 
 
-def test_a_follower_with_a_wrong_clock_raises_an_alarm_and_nothing_moves(cluster) -> None:
+def test_follower_with_wrong_clock_raises_alarm_without_election(cluster) -> None:
     leader, near, _ = leader_and_followers(cluster)
     elections = cluster.invariants.elections_total
     cluster.processes[near].clock.jump_ms = 5_000
     cluster.run_for(4.0)
     assert [alarms(cluster, name) for name in NODES] == [{(CLOCK_DRIFT, near)}] * 3
     assert (cluster.leader(), cluster.invariants.elections_total) == (leader, elections)
-    # Whoever leads next looks for itself; what the old leader had found does not stand for ever.
+    # The next leader measures the drift itself, and the old leader's alarm does not persist.
     cluster.run(cluster.call(leader, lambda node: node.transfer_leader(others(leader, near)[0], timeout_s=2.0)))
     cluster.run_for(2.0)
     assert [alarms(cluster, name) for name in NODES] == [{(CLOCK_DRIFT, near)}] * 3
@@ -268,7 +265,7 @@ def test_a_follower_with_a_wrong_clock_raises_an_alarm_and_nothing_moves(cluster
     assert [alarms(cluster, name) for name in NODES] == [set()] * 3
 
 
-def test_writes_through_a_leader_whose_clock_was_far_ahead_leave_nothing_that_cannot_be_overwritten(cluster) -> None:
+def test_write_stamped_by_fast_leader_can_be_overwritten(cluster) -> None:
     ahead = cluster.leader()
     write(cluster, ahead, b"k", b"before")
     cluster.processes[ahead].clock.jump_ms = 5_000
@@ -287,7 +284,7 @@ def test_writes_through_a_leader_whose_clock_was_far_ahead_leave_nothing_that_ca
 
 
 class Counting:
-    """Writes numbers to one key, one after the other, and knows when each was acknowledged."""
+    """Writes increasing numbers to one key, and records when each was acknowledged."""
 
     def __init__(self, cluster: SimCluster, name: str) -> None:
         self._cluster, self._name = cluster, name
@@ -316,7 +313,7 @@ class Counting:
 def bounded_reads(
     cluster: SimCluster, counting: Counting, name: str, staleness_s: float, times: int = 30
 ) -> tuple[int, int]:
-    """How many reads at `name` with that bound were answered, and how many of those were staler than that."""
+    """Return how many bounded reads at `name` were answered, and how many of those exceeded the bound."""
     answered = stale = 0
     for _ in range(times):
         began_s = cluster.time.now
@@ -338,13 +335,13 @@ def counting(cluster):
     made.stop()
 
 
-def test_a_bounded_read_is_answered_at_once_where_the_link_is_good(cluster, counting) -> None:
+def test_bounded_read_is_immediate_on_a_healthy_link(cluster, counting) -> None:
     cluster.run_for(1.0)
     for name in NODES:
         assert bounded_reads(cluster, counting, name, 0.3) == (30, 0)
 
 
-def test_what_stalls_and_is_released_late_is_never_taken_for_fresh(cluster, counting) -> None:
+def test_stalled_messages_do_not_count_as_fresh(cluster, counting) -> None:
     leader, near, _ = leader_and_followers(cluster)
     cluster.run_for(1.0)
     for stall_s in (0.1, 0.3, 0.6, 1.0, 2.0):
@@ -362,7 +359,7 @@ def test_what_stalls_and_is_released_late_is_never_taken_for_fresh(cluster, coun
 
 
 @pytest.mark.parametrize("mutant", [None, "delay-is-free"])
-def test_messages_that_take_a_second_make_no_state_fresher_than_a_second(cluster, counting, mutant) -> None:
+def test_staleness_is_at_least_the_message_delay(cluster, counting, mutant) -> None:
     leader, near, _ = leader_and_followers(cluster)
     with nullcontext() if mutant is None else MUTANTS[mutant]():
         cluster.network.extra_s[leader, near] = 1.0
@@ -380,9 +377,7 @@ def test_messages_that_take_a_second_make_no_state_fresher_than_a_second(cluster
 
 
 @pytest.mark.parametrize("away_leads", [False, True])
-def test_a_bounded_read_on_an_isolated_node_is_refused_with_504_and_an_unbounded_one_is_not(
-    cluster, away_leads
-) -> None:
+def test_isolated_node_refuses_only_bounded_reads_with_504(cluster, away_leads) -> None:
     leader, near, _ = leader_and_followers(cluster)
     away = leader if away_leads else near
     write(cluster, leader, b"k", b"old", ALL)
@@ -411,10 +406,10 @@ def test_a_read_that_names_a_revision_waits_for_it(cluster) -> None:
     assert cluster.run(waiting).record.value == b"v"
 
 
-# -- repetitions
+# -- retries
 
 
-def test_a_repetition_is_answered_by_a_leader_that_knows_the_first_answer_from_a_snapshot_only(cluster) -> None:
+def test_retry_is_deduplicated_by_leader_restored_from_snapshot(cluster) -> None:
     leader, away, _ = leader_and_followers(cluster)
     session = cluster.run(cluster.call(leader, lambda node: node.open_session(timeout_s=2.0)))
     names = [(session, 1, 1), (session, 2, 1), (session, 3, 1), b"a key"]
@@ -456,7 +451,7 @@ def test_a_repetition_is_answered_by_a_leader_that_knows_the_first_answer_from_a
 
 
 def chunks_sent(cluster: SimCluster, sender: str) -> list[SnapshotChunk]:
-    """Collects the pieces of snapshots that `sender` sends from now on."""
+    """Collect the snapshot chunks that `sender` sends from now on."""
     transport = cluster.processes[sender].transport
     sent: list[SnapshotChunk] = []
     send = transport.send

@@ -1,4 +1,4 @@
-"""The odds on simulated clusters: each subset shows what its number of nodes says; stores that are wrong are found."""
+"""Availability trials on simulated clusters: each failure subset matches its prediction, and mutants are refuted."""
 
 import json
 from pathlib import Path
@@ -24,7 +24,7 @@ def made(trials: list[Trial], fault: Fault) -> list[Observation]:
 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("n", [1, 2, 3, *(pytest.param(n, marks=pytest.mark.long) for n in (4, 5))])
-def test_every_subset_shows_what_the_number_of_nodes_says(n: int, fault: Fault) -> None:
+def test_every_subset_matches_its_prediction(n: int, fault: Fault) -> None:
     found = judge(made(exhaustive(n), fault), [0.1, 0.3], unreached=[], problems=[])
     assert [note for note in found.notes if "MISMATCH" in note] == []
     assert found.verdict == "confirmed"
@@ -32,7 +32,7 @@ def test_every_subset_shows_what_the_number_of_nodes_says(n: int, fault: Fault) 
 
 
 @pytest.mark.parametrize("trials", [10, pytest.param(400, marks=pytest.mark.long)])
-def test_drawn_trials_confirm_the_exact_formula_and_for_even_n_reject_the_documented_one(trials: int) -> None:
+def test_random_trials_confirm_exact_and_reject_documented_formula(trials: int) -> None:
     found = judge(made(plan([4], [0.5], trials, seed=7, every=False), "kill"), [0.5], unreached=[], problems=[])
     quorum = next(cell for cell in found.cells if cell["level"] == "quorum")
     assert found.verdict == "confirmed"
@@ -41,7 +41,7 @@ def test_drawn_trials_confirm_the_exact_formula_and_for_even_n_reject_the_docume
         assert quorum["p_value_documented"] < 0.001 < quorum["p_value_exact"]
 
 
-def test_the_command_line_goes_on_and_names_what_makes_all_of_it(tmp_path: Path) -> None:
+def test_command_resumes_and_reports_how_to_reproduce_the_run(tmp_path: Path) -> None:
     def odds(*more: str) -> dict[str, Any]:
         arguments = ["chaos", "odds", "--simulate", "--nodes", "1,2", "--jobs", "1", "--out", str(tmp_path), *more]
         done = CliRunner().invoke(cli, [*arguments, "-o", "json"], standalone_mode=False)
@@ -69,23 +69,23 @@ def test_a_trial_is_the_same_each_time() -> None:
     assert simulate(trial, "isolate", 5) == simulate(trial, "isolate", 5)
 
 
-def test_nodes_that_fail_and_come_back_by_themselves_leave_what_the_formulas_say() -> None:
-    """And failover costs time, which is told apart."""
+def test_random_failures_over_time_match_the_formulas() -> None:
+    """The time lost to failover is reported separately."""
     lived = simulate_over_time(Lives(3, 20.0, 10.0, 300.0, 2))
     assert not isinstance(lived, str), lived
     found = judged(lived)
     assert (found["wrong"], found["verdict"]) == ([], "confirmed")
     assert found["failures"] > 10
-    for told in found["levels"].values():
-        assert told["probes"] == 300
-        assert told["not_served"] == pytest.approx(told["structural"]["unavailability"], abs=0.05)
+    for stats in found["levels"].values():
+        assert stats["probes"] == 300
+        assert stats["not_served"] == pytest.approx(stats["structural"]["unavailability"], abs=0.05)
     assert found["levels"]["quorum"]["down"] > 20
     assert found["levels"]["quorum"]["failover_loss"] > 0
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_over_time_too_a_store_that_is_wrong_about_a_level_is_refuted(mutant: str) -> None:
+def test_level_mutant_is_refuted_over_time(mutant: str) -> None:
     with MUTANTS[mutant]():
         lived = simulate_over_time(Lives(4, 20.0, 20.0, 600.0, 3))
     assert not isinstance(lived, str), lived
@@ -95,7 +95,7 @@ def test_over_time_too_a_store_that_is_wrong_about_a_level_is_refuted(mutant: st
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("n", [2, pytest.param(4, marks=pytest.mark.long)])
 @pytest.mark.parametrize(("mutant", "level"), [("half-quorum", "quorum"), ("one-by-leader", "one")])
-def test_a_store_that_is_wrong_about_a_level_is_refuted(mutant: str, level: str, n: int, fault: Fault) -> None:
+def test_level_mutant_is_refuted_by_subsets(mutant: str, level: str, n: int, fault: Fault) -> None:
     with MUTANTS[mutant]():
         observations = made(exhaustive(n), fault)
     assert {each for one in observations for each in ("one", "quorum", "all") if one.mismatch(each)} == {level}

@@ -49,7 +49,7 @@ def bound(cluster, bytes_max, names=NODES):
 
 
 @pytest.mark.parametrize("level", [ONE, QUORUM, ALL])
-def test_puts_are_refused_at_the_bound_and_resume_after_a_delete(cluster, level):
+def test_puts_are_refused_at_quota_until_a_delete(cluster, level):
     bound(cluster, 10_000)
     _, follower, _ = leader_and_followers(cluster)
     keys, error = fill(cluster, follower, level)
@@ -73,14 +73,14 @@ def test_members_with_different_bounds_hold_the_same(cluster):
     assert cluster.converged()
 
 
-def test_acknowledged_writes_at_level_one_are_applied_above_the_bound(cluster):
+def test_acknowledged_one_writes_apply_above_the_quota(cluster):
     leader, follower, _ = leader_and_followers(cluster)
     bound(cluster, 0, [leader])
     write(cluster, follower, b"key", b"1", ONE)
     assert value(cluster, leader, b"key", ALL) == b"1"
 
 
-def test_whatever_adds_no_data_goes_on_at_the_bound(cluster):
+def test_operations_adding_no_data_work_at_the_quota(cluster):
     leader, follower, _ = leader_and_followers(cluster)
     for key in (b"a", b"b"):
         write(cluster, leader, key, b"1")
@@ -101,7 +101,7 @@ def test_whatever_adds_no_data_goes_on_at_the_bound(cluster):
     assert running(cluster, leader).machine.data_bytes == 0
 
 
-def test_an_alarm_comes_before_the_bound_and_ends_with_the_cause(cluster):
+def test_alarm_precedes_the_quota_and_clears_with_its_cause(cluster):
     write(cluster, "n1", b"key", VALUE, ALL)
     node = running(cluster, "n1")
     for share, expected in ((0.5, []), (0.9, ["data_nearly_full"]), (1.0, ["data_full"]), (0.5, [])):
@@ -110,7 +110,7 @@ def test_an_alarm_comes_before_the_bound_and_ends_with_the_cause(cluster):
         assert alarms(cluster, "n2") == {(code, "n1") for code in expected}
 
 
-def test_the_size_of_the_data_is_the_same_after_a_restart(cluster):
+def test_data_size_is_unchanged_by_restart(cluster):
     for number in range(40):
         write(cluster, "n1", b"key/%d" % (number % 7), None if number in (20, 39) else bytes(number * 150), ALL)
     node = running(cluster, "n1")

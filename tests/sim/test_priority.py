@@ -54,7 +54,7 @@ def test_equal_priorities_move_nothing(start):
 
 @pytest.mark.parametrize("fault", ["kill", "power_off", "stop"])
 @pytest.mark.parametrize("seed", range(5))
-def test_the_member_with_a_low_priority_does_not_succeed_a_leader(start, seed, fault):
+def test_low_priority_member_does_not_succeed_the_leader(start, seed, fault):
     cluster = start(seed, n3=0)
     transfer(cluster, "n1")
     write(cluster, "n1", b"k", b"v")
@@ -64,7 +64,7 @@ def test_the_member_with_a_low_priority_does_not_succeed_a_leader(start, seed, f
     assert cluster.leader() == "n2"
 
 
-def test_the_member_with_a_low_priority_leads_when_only_it_can(start):
+def test_low_priority_member_leads_when_no_other_can(start):
     cluster = start(n3=0)
     transfer(cluster, "n1")
     cluster.kill("n2")

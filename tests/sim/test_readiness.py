@@ -15,7 +15,7 @@ def revision_when_ready(cluster, name):
 
 
 @pytest.mark.parametrize("missed", [10, 150], ids=["entries", "snapshot"])
-def test_a_restarted_node_is_ready_only_with_what_was_committed(cluster, missed):
+def test_restarted_node_is_ready_only_after_catching_up(cluster, missed):
     leader, follower, _ = leader_and_followers(cluster)
     cluster.kill(follower)
     for number in range(missed):
@@ -25,7 +25,7 @@ def test_a_restarted_node_is_ready_only_with_what_was_committed(cluster, missed)
     assert running(cluster, follower).compaction.installed_total == (missed > 10)
 
 
-def test_so_is_every_node_after_a_restart_of_all(cluster):
+def test_every_node_catches_up_before_ready_after_full_restart(cluster):
     revision = write(cluster, "n1", b"key", b"1").revision
     for name in NODES:
         cluster.kill(name)

@@ -1,4 +1,4 @@
-"""A write at level ALL that changed nothing is answered at once: no voter needs to have what is not there."""
+"""A write at level ALL that changed nothing returns at once, since there is nothing to replicate."""
 
 from collections.abc import Callable
 from typing import Any
@@ -18,9 +18,7 @@ from kvstore.testing import SimCluster
         (lambda node: node.delete(b"absent", level=Level.ALL, timeout_s=5.0), NotFound),
     ],
 )
-def test_a_write_that_is_refused_at_level_all_waits_for_no_voter(
-    write: Callable[[Node], Any], refused: type[KvError]
-) -> None:
+def test_refused_all_write_waits_for_no_voter(write: Callable[[Node], Any], refused: type[KvError]) -> None:
     cluster = SimCluster(["n1", "n2", "n3"], seed=1)
     cluster.start_all()
     cluster.run(cluster.call("n1", lambda node: node.put(b"k", b"v", level=Level.ALL, timeout_s=5.0)))

@@ -11,7 +11,7 @@ def check(cluster, name):
     cluster.run(cluster.call(name, lambda node: node.removal.check()))
 
 
-def test_a_removed_member_says_so_until_it_is_added_again(cluster):
+def test_removed_member_reports_removal_until_added_again(cluster):
     leader, removed, _ = leader_and_followers(cluster)
     cluster.run(cluster.call(leader, lambda node: node.remove_member(removed, force=False, timeout_s=5)))
     check(cluster, removed)
@@ -27,7 +27,7 @@ def test_a_removed_member_says_so_until_it_is_added_again(cluster):
     assert write(cluster, leader, b"key", b"1", ALL).acked == 3
 
 
-def test_a_member_that_was_cut_off_is_not_removed_and_counts_no_leader_change(cluster):
+def test_isolated_member_reports_neither_removal_nor_leader_change(cluster):
     _, follower, _ = leader_and_followers(cluster)
     node = running(cluster, follower)
     changes = node.engine.leader_changes_total

@@ -1,4 +1,4 @@
-"""The simulator itself: one seed is one history, all rules hold, and each rule that is switched off is missed."""
+"""The simulator itself: a seed determines its history, all invariants hold, and every mutant is detected."""
 
 import asyncio
 import json
@@ -26,12 +26,12 @@ from kvstore.testing.cluster import silence_logs
 from kvstore.testing.invariants import Watch
 from tests.support.commands import SOURCES, environment
 
-# Enough for every change: of each rule that is switched off, a test below knows its seeds, and the long tier has more.
+# Enough for the default tier: each mutant has known seeds below, and the long tier runs more.
 SEEDS = [range(start, start + 25) for start in range(0, 100, 25)]
 SEEDS_WITH_MEMBERS = [range(start, start + 10) for start in range(20_000, 20_030, 10)]
 
-# Mutant -> seeds of which one misses the rule: the first that does, and some behind it, should plans come to be drawn
-# differently. Found by `kv chaos simulate --mutant NAME --seeds 1000`, before puts had times to live.
+# Mutant -> seeds of which at least one detects it: the first that does, and some spares in case plan generation
+# changes. Found by `kv chaos simulate --mutant NAME --seeds 1000`, before puts had times to live.
 FOUND_BY = {
     "truncate-without-conflict": range(1, 20),
     "no-fsync": range(2, 20),
@@ -91,14 +91,14 @@ def test_the_same_seed_gives_the_same_history_in_every_process():
     assert len(set(first)) == 4
 
 
-def test_a_trace_for_people_does_not_change_the_history():
+def test_tracing_does_not_change_the_history():
     lines: list[str] = []
     assert simulate(3, trace=lines.append).counts == simulate(3).counts
     assert any("leads term" in line for line in lines)
 
 
-def test_a_lean_step_does_what_a_whole_one_would(monkeypatch):
-    """To the byte: whatever a node sends, and when. Some nodes of each run take lean steps, then none does."""
+def test_lean_step_is_equivalent_to_a_full_step(monkeypatch):
+    """Nodes send the same bytes at the same times, whether some take lean steps or none does."""
     decide, lean = RaftNode._is_usual, []
 
     def decided(node: RaftNode) -> bool:
@@ -113,7 +113,7 @@ def test_a_lean_step_does_what_a_whole_one_would(monkeypatch):
 
 
 @pytest.mark.parametrize("seeds", SEEDS, ids=str)
-def test_all_promises_hold_under_all_faults(seeds: range) -> None:
+def test_all_checks_pass_under_all_faults(seeds: range) -> None:
     results = list(campaign(seeds))
     assert problems(results) == {}
     # A run that did nothing proves nothing.
@@ -123,13 +123,13 @@ def test_all_promises_hold_under_all_faults(seeds: range) -> None:
 
 
 @pytest.mark.parametrize("seeds", SEEDS_WITH_MEMBERS, ids=str)
-def test_all_promises_hold_while_members_come_and_go(seeds: range) -> None:
+def test_all_checks_pass_under_membership_changes(seeds: range) -> None:
     assert problems(list(campaign(seeds, members=True))) == {}
 
 
 @pytest.mark.long
 @pytest.mark.both_cores
-def test_all_promises_hold_for_ten_thousand_fresh_seeds(capsys):
+def test_all_checks_pass_for_ten_thousand_fresh_seeds(capsys):
     """Members change in a third of them. `kv chaos simulate --members --seed SEED` repeats one."""
     first = random.SystemRandom().randrange(10**9, 10**12)
     results = []
@@ -153,7 +153,7 @@ FAILED_ONCE_WITH_MEMBERS_AND_EVENTS = [815722981, 210001386]
 FAILED_ONCE_WITH_EVERYTHING = [134642900793, 743845899997, 537075272036]
 
 
-def test_what_failed_once_holds_now() -> None:
+def test_regression_seeds_pass() -> None:
     # Times to live, copies of directories, streams, clocks that are set and queues came later than these plans.
     replay = partial(simulate, timing=False, queues=False, expiry=False)
     assert problems([replay(seed, ttls=False, copies=False, events=False) for seed in FAILED_ONCE]) == {}
@@ -164,7 +164,7 @@ def test_what_failed_once_holds_now() -> None:
     assert problems([simulate(seed, members=True, expiry=False) for seed in FAILED_ONCE_WITH_EVERYTHING]) == {}
 
 
-def test_a_node_that_takes_longer_to_stop_than_it_was_to_be_away_comes_back() -> None:
+def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:
     silence_logs()
     cluster = SimCluster(("n1", "n2", "n3"), seed=1)
     faults = Faults(cluster, cluster.first_names)
@@ -181,7 +181,7 @@ def test_a_node_that_takes_longer_to_stop_than_it_was_to_be_away_comes_back() ->
     cluster.close()
 
 
-def test_of_two_copies_the_one_that_remembers_a_vote_stays() -> None:
+def test_copy_that_remembers_a_vote_is_kept() -> None:
     silence_logs()
     cluster = SimCluster(("n1", "n2", "n3"), seed=1)
     faults = Faults(cluster, cluster.first_names)
@@ -206,7 +206,7 @@ def test_of_two_copies_the_one_that_remembers_a_vote_stays() -> None:
 
 
 @pytest.mark.parametrize("mutant", FOUND_BY)
-def test_a_rule_that_is_switched_off_is_missed(mutant):
+def test_mutant_is_detected_by_its_known_seeds(mutant):
     events = mutant in EVENTS
     runs = (
         simulate(seed, ttls=False, events=events, timing=False, queues=False, expiry=False, mutant=mutant).problem
@@ -214,7 +214,7 @@ def test_a_rule_that_is_switched_off_is_missed(mutant):
     )
     found = next(filter(None, runs), None)
     assert found is not None
-    # A promise of the levels is missed by a client, not by a node that stumbles over the mutant itself.
+    # A level mutant must be detected by a client's check, not by a node crashing on the mutant itself.
     assert mutant not in LEVELS or not found.startswith("NodeFailed"), found
 
 
@@ -230,11 +230,11 @@ def test_every_mutant_is_found_by_seeds_or_by_a_directed_schedule():
 
 
 @pytest.mark.parametrize("occasion", OCCASIONS)
-def test_what_a_mutant_needs_to_show_breaks_nothing_by_itself(occasion):
+def test_mutant_preconditions_alone_break_nothing(occasion):
     assert problems([simulate(seed, mutant=occasion) for seed in range(10)]) == {}
 
 
-def test_a_plan_that_fails_is_shortened_and_still_fails():
+def test_failing_plan_shrinks_and_still_fails():
     schedule = make_schedule(0)
     shorter = shrink(schedule, lambda plan: run(plan, "vote-forgotten").problem, runs_max=60)
     assert len(shorter.faults) < len(schedule.faults)
@@ -242,7 +242,7 @@ def test_a_plan_that_fails_is_shortened_and_still_fails():
     assert "was durable" in str(run(shorter, "vote-forgotten").problem)
 
 
-def test_the_report_of_a_failure_names_the_command_and_shows_the_trace(tmp_path):
+def test_failure_report_has_replay_command_and_trace(tmp_path):
     path = write_report(0, tmp_path, mutant="vote-forgotten", runs_max=20)
     text = path.read_text(encoding="utf-8")
     assert text.startswith("replay: kv chaos simulate --seeds 1 --seed 0 --mutant vote-forgotten\n")
@@ -251,7 +251,7 @@ def test_the_report_of_a_failure_names_the_command_and_shows_the_trace(tmp_path)
 
 
 @pytest.mark.parametrize(("jobs", "sent"), [("1", signal.SIGINT), ("2", signal.SIGTERM)])
-def test_a_campaign_tells_failures_at_once_and_when_interrupted_how_far_it_came(jobs: str, sent: int) -> None:
+def test_campaign_reports_failures_at_once_and_progress_on_interrupt(jobs: str, sent: int) -> None:
     command = [sys.executable, "-m", "kvcli", "chaos", "simulate", "--seeds", "100000", "--jobs", jobs, "-o", "json"]
     with subprocess.Popen(
         [*command, "--mutant", "vote-forgotten"],
@@ -285,25 +285,25 @@ def test_a_campaign_that_is_killed_leaves_no_process() -> None:
         killed.communicate(timeout=60)  # ends with the last process that holds the pipe
 
 
-def test_the_plan_of_a_seed_is_carried_out_whole():
+def test_whole_plan_of_a_seed_is_executed():
     carried_out = Run(make_schedule(5, queues=False))
     assert carried_out.execute().problem is None
     assert carried_out.faults.total == len(carried_out.schedule.faults)
-    asked = len(carried_out.history.answers)
-    assert asked >= sum(map(len, carried_out.schedule.clients))
+    requests = len(carried_out.history.answers)
+    assert requests >= sum(map(len, carried_out.schedule.clients))
 
 
-def test_a_lost_disk_counts_for_what_it_had_acknowledged_and_not_for_its_successor():
-    """Entry 5 is durable on n1 and on n2's first disk, which is lost; on its second one only in the last case."""
+def test_lost_disk_counts_only_for_its_own_identity():
+    """Entry 5 is durable on n1 and on n2's lost first disk. It is on n2's second disk only in the last case."""
 
     def watch(name: str, identity: str, durable: int, configuration: Configuration) -> Watch:
-        eyes = Watch.__new__(Watch)
-        eyes.name, eyes.seat, eyes.identity = name, name, identity
-        eyes.journal = SimpleNamespace(
+        monitor = Watch.__new__(Watch)
+        monitor.name, monitor.seat, monitor.identity = name, name, identity
+        monitor.journal = SimpleNamespace(
             durable_index=durable, entries=[(b"", index, 1) for index in range(1, 6)], configuration=configuration
         )
-        eyes._disks = lambda: disks
-        return eyes
+        monitor._disks = lambda: disks
+        return monitor
 
     def named(identity: str) -> Configuration:
         pairs = (("n1", "one"), ("n2", identity), ("n3", "three"))
@@ -317,8 +317,8 @@ def test_a_lost_disk_counts_for_what_it_had_acknowledged_and_not_for_its_success
         assert (disks[0]._too_few((b"", 5, 1)) is not None) == problem
 
 
-def test_a_receipt_is_asked_for_until_the_node_that_knows_can_be_reached() -> None:
-    """Two followers need no connection to agree: it may come back later than all else."""
+def test_receipt_query_is_retried_until_its_node_is_reachable() -> None:
+    """Two followers converge without a connection between them, so that link may recover last."""
     checked = Run(make_schedule(5))
     cluster, history, names = checked.cluster, checked.history, checked.schedule.nodes
     cluster.start_all()
@@ -339,7 +339,7 @@ def test_a_receipt_is_asked_for_until_the_node_that_knows_can_be_reached() -> No
     cluster.close()
 
 
-def test_an_interrupt_in_the_middle_of_a_node_is_no_failure_of_the_node():
+def test_keyboard_interrupt_is_not_a_node_failure():
     cluster = SimCluster(("n1", "n2", "n3"), seed=1)
 
     def interrupted() -> None:

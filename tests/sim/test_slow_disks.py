@@ -11,7 +11,7 @@ def slow_down(cluster, sync_s, names=NODES):
 
 @pytest.mark.parametrize("level", [ONE, QUORUM, ALL])
 @pytest.mark.parametrize("sync_s", [0.1, 0.35, 1.0])
-def test_writes_go_on_under_one_leader(cluster, sync_s, level):
+def test_slow_disks_cause_no_election_during_writes(cluster, sync_s, level):
     elections = cluster.invariants.elections_total
     slow_down(cluster, sync_s)
     write(cluster, cluster.leader(), b"k", b"first", timeout_s=10.0)

@@ -106,7 +106,7 @@ def test_keepalives_confirm_no_read_and_refresh_no_state(cluster):
     assert all(running(cluster, name).engine.staleness_s() > 1.0 for name in NODES)
 
 
-def test_status_shows_a_member_as_reachable_while_its_response_waits_behind_entries(cluster):
+def test_member_is_reachable_while_its_response_waits_behind_entries(cluster):
     leader, _, frozen = leader_and_followers(cluster)
     slow_down(cluster)
     asked(cluster, leader, b"k", noise(0, 600_000), timeout_s=30.0)
@@ -146,7 +146,7 @@ def catch_up_of(cluster, member, via):
 
 
 @pytest.mark.usefixtures("small_chunks")
-def test_a_returning_member_catches_up_with_one_snapshot_while_writes_go_on(cluster):
+def test_returning_member_needs_one_snapshot_under_steady_writes(cluster):
     leader, member = return_member(cluster)
     write_steadily(cluster, leader, 1.0)
     early = catch_up_of(cluster, member, via=others(leader, member)[0])
@@ -161,7 +161,7 @@ def test_a_returning_member_catches_up_with_one_snapshot_while_writes_go_on(clus
 
 
 @pytest.mark.usefixtures("small_chunks")
-def test_a_member_that_writes_outrun_is_reported_with_its_repeated_snapshots(cluster, monkeypatch):
+def test_member_outrun_by_writes_is_reported_with_its_snapshots(cluster, monkeypatch):
     monkeypatch.setattr(limits, "CATCH_UP_LOG_SNAPSHOT_INTERVALS", -100)  # no log is kept
     leader, member = return_member(cluster)
     write_steadily(cluster, leader, 6.0)
@@ -186,7 +186,7 @@ def test_the_log_for_a_frozen_member_is_kept_within_a_bound(cluster):
 
 
 @pytest.mark.usefixtures("small_chunks")
-def test_the_snapshot_for_a_member_that_has_ended_is_closed(cluster):
+def test_snapshot_for_a_dead_member_is_closed(cluster):
     leader, member = return_member(cluster)
     cluster.run_for(0.7)
     engine = running(cluster, leader).engine

@@ -21,7 +21,7 @@ def stall(cluster, names, seconds):
 
 
 @pytest.mark.parametrize("seconds", [0.32, 0.4, 0.5, 0.52, 2.0])
-def test_a_follower_reads_waiting_heartbeats_before_it_gives_up_its_leader(cluster, seconds):
+def test_stalled_follower_reads_queued_heartbeats_before_timing_out(cluster, seconds):
     before = role_changes(cluster)
     for follower in others(cluster.leader()) * 3:
         stall(cluster, [follower], seconds)
@@ -36,7 +36,7 @@ def test_a_stall_of_all_nodes_together_keeps_the_leader(cluster):
     assert role_changes(cluster) == before
 
 
-def test_a_leader_that_stalls_again_and_again_still_notices_that_it_is_cut_off(cluster):
+def test_repeatedly_stalling_leader_still_detects_isolation(cluster):
     leader = cluster.leader()
     cluster.partition([leader], others(leader))
     for _ in range(8):

@@ -8,7 +8,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_scaling_trials_and_callers_hold_whatever_fails(seed: int) -> None:
+def test_scaling_trials_and_callers_survive_faults(seed: int) -> None:
     result = simulate_traffic(seed)
     assert result.problem is None
     assert result.counts["faults"] > 2

@@ -47,11 +47,11 @@ class Reader:
                 if self.slow:
                     await asyncio.sleep(0.01)
                     continue
-                told = await watch.changes(loop.time() + 1.0)
-                if isinstance(told, Ended):
-                    self.ended = told
+                changes = await watch.changes(loop.time() + 1.0)
+                if isinstance(changes, Ended):
+                    self.ended = changes
                 else:
-                    self.seen += told
+                    self.seen += changes
 
         self.future = cluster.call(name, read)
 
@@ -60,7 +60,7 @@ class Reader:
         return [(each.revision, each.key, each.record and each.record.value) for each in self.seen]
 
 
-def test_a_watch_on_every_node_tells_every_change_of_its_keys_in_order(cluster: SimCluster) -> None:
+def test_watch_on_any_node_delivers_every_change_in_order(cluster: SimCluster) -> None:
     readers = [Reader(cluster, name, b"a/", prefix=True, start=None) for name in NODES]
     one = Reader(cluster, "n2", b"a/1", prefix=False, start=None)
     cluster.run_for(0.5)
@@ -86,7 +86,7 @@ def test_a_watch_on_every_node_tells_every_change_of_its_keys_in_order(cluster: 
     assert [each.previous and each.previous.value for each in one.seen] == [None, b"x"]
 
 
-def test_a_watch_from_the_past_meets_the_present_without_a_gap(cluster: SimCluster) -> None:
+def test_watch_from_past_revision_has_no_gap(cluster: SimCluster) -> None:
     revisions = [put(cluster, b"k", b"%d" % number) for number in range(20)]
     reader = Reader(cluster, "n2", b"k", prefix=False, start=revisions[5])
     revisions += [put(cluster, b"k", b"%d" % number) for number in range(20, 40)]
@@ -95,8 +95,8 @@ def test_a_watch_from_the_past_meets_the_present_without_a_gap(cluster: SimClust
     assert [row[2] for row in reader.told] == [b"%d" % number for number in range(5, 40)]
 
 
-def test_a_watch_begins_with_what_is_written_after_it_was_answered(cluster: SimCluster) -> None:
-    """Also on a node that is behind: nothing of before is told as if it were new."""
+def test_watch_starts_with_writes_after_its_creation(cluster: SimCluster) -> None:
+    """This also holds on a lagging node: no earlier change is delivered as new."""
     behind = next(name for name in NODES if name != cluster.leader())
     cluster.partition([behind], [name for name in NODES if name != behind])
     before = put(cluster, b"k", b"before")
@@ -110,7 +110,7 @@ def test_a_watch_begins_with_what_is_written_after_it_was_answered(cluster: SimC
     assert after == before + 1
 
 
-def test_what_is_compacted_is_refused_and_said(cluster: SimCluster) -> None:
+def test_watch_from_compacted_revision_is_refused(cluster: SimCluster) -> None:
     last = [put(cluster, b"k") for _ in range(5)][-1]
     cluster.run(cluster.call("n1", lambda node: node.write(commands.compact(last - 1), timeout_s=5.0)))
     cluster.run_for(0.5)
@@ -139,7 +139,7 @@ def test_slow_reader_continues_from_the_history_while_it_is_kept(
     assert reader.ended == (Ended("lagged", revisions[5]) if compacted else None)
 
 
-def test_a_node_that_gets_a_snapshot_ends_the_watches_that_it_cannot_go_on_with(
+def test_snapshot_install_ends_watches_that_would_have_a_gap(
     cluster: SimCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     behind = next(name for name in NODES if name != cluster.leader())
@@ -166,7 +166,7 @@ def test_a_node_that_gets_a_snapshot_ends_the_watches_that_it_cannot_go_on_with(
 
 
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.long) for each in range(4, 60))])
-def test_resumed_again_and_again_on_any_node_under_faults_it_sees_everything_once(seed: int) -> None:
+def test_watch_resumed_under_faults_sees_every_change_once(seed: int) -> None:
     silence_logs()
     cluster = SimCluster(NODES, seed=seed)
     cluster.start_all()
@@ -216,7 +216,7 @@ def test_resumed_again_and_again_on_any_node_under_faults_it_sees_everything_onc
     cluster.close()
 
 
-def test_a_node_takes_as_many_watches_as_it_promises_and_refuses_one_more(cluster: SimCluster) -> None:
+def test_watch_beyond_the_limit_is_refused(cluster: SimCluster) -> None:
     put(cluster, b"k")
 
     async def fill(node: Node) -> tuple[int, str]:
@@ -231,6 +231,6 @@ def test_a_node_takes_as_many_watches_as_it_promises_and_refuses_one_more(cluste
         held.append(await opened(b"in its place"))
         return len({id(watch) for watch in held}), str(refused.value)
 
-    count, said = cluster.run(cluster.call("n2", fill))
+    count, message = cluster.run(cluster.call("n2", fill))
     assert count == limits.WATCHES_MAX == 8_192
-    assert "8192 watches are open" in said
+    assert "8192 watches are open" in message

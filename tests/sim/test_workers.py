@@ -63,7 +63,7 @@ def test_a_worker_that_is_behind_serves_no_old_value(single: SimClusterWithWorke
     assert in_worker(single, get(b"k", level)).record.value == b"new"
 
 
-def test_requests_of_one_iteration_share_one_request_to_the_main_process(single: SimClusterWithWorkers) -> None:
+def test_requests_of_one_iteration_are_batched_to_main_process(single: SimClusterWithWorkers) -> None:
     worker, engine = single.workers["n1"], running(single, "n1").engine
     index, reads = engine.applied_index, engine.reads_served()[1]
     written = single.run(asyncio.gather(*(single.call_worker(worker, put(b"k%d" % each)) for each in range(20))))
@@ -72,7 +72,7 @@ def test_requests_of_one_iteration_share_one_request_to_the_main_process(single:
     assert (engine.applied_index - index, engine.reads_served()[1] - reads) == (1, 1)
 
 
-def test_writes_at_level_one_are_visible_in_every_process_of_a_node_that_is_cut_off(
+def test_one_writes_are_visible_in_all_processes_while_isolated(
     three: SimClusterWithWorkers,
 ) -> None:
     isolate(three, "n1")
@@ -93,7 +93,7 @@ def test_writes_at_level_one_are_visible_in_every_process_of_a_node_that_is_cut_
     assert in_worker(three, get(b"b", ONE)).record.mod_revision == 2
 
 
-def test_a_write_in_flight_when_the_link_breaks_has_an_unknown_outcome(single: SimClusterWithWorkers) -> None:
+def test_broken_link_gives_in_flight_write_unknown_outcome(single: SimClusterWithWorkers) -> None:
     worker = single.workers["n1"]
     worker.to_worker.stall(True)
     writing = single.call_worker(worker, put(b"k"))
@@ -108,7 +108,7 @@ def test_a_write_in_flight_when_the_link_breaks_has_an_unknown_outcome(single: S
     assert in_main(single, get(b"k")).record is not None
 
 
-def test_a_paused_main_process_keeps_its_worker_which_serves_nothing_meanwhile(single: SimClusterWithWorkers) -> None:
+def test_worker_of_paused_main_process_survives_but_serves_nothing(single: SimClusterWithWorkers) -> None:
     worker = single.workers["n1"]
     single.pause("n1")
     for request, outcome in ((put(b"k"), "unknown"), (get(b"k", ONE), None)):
@@ -169,7 +169,7 @@ def test_a_copy_that_differs_is_noticed(single: SimClusterWithWorkers) -> None:
         single.run_for(0.3)
 
 
-def test_what_is_not_replicated_comes_from_the_main_process(three: SimClusterWithWorkers) -> None:
+def test_unreplicated_state_comes_from_the_main_process(three: SimClusterWithWorkers) -> None:
     async def requests(store: Any) -> list[Any]:
         lease = (await store.write(commands.grant(60_000), timeout_s=1.0)).result.revision
         await store.put(b"k", b"v", level=QUORUM, lease=lease, timeout_s=1.0)
@@ -197,7 +197,7 @@ def test_a_backup_that_the_worker_gave_up_on_is_closed(single: SimClusterWithWor
     assert running(single, "n1").backups._open == 0
 
 
-def test_a_stamp_of_a_client_reaches_the_clock_of_the_node(single: SimClusterWithWorkers) -> None:
+def test_client_stamp_advances_the_nodes_clock(single: SimClusterWithWorkers) -> None:
     ahead = Stamp(running(single, "n1").clock.wall_ms() + 200, 7, "other", 0)
 
     async def write(store: Any) -> Any:
@@ -209,7 +209,7 @@ def test_a_stamp_of_a_client_reaches_the_clock_of_the_node(single: SimClusterWit
     assert ahead[:2] < written[:2] <= highest[:2]
 
 
-def test_a_change_of_members_that_was_checked_against_outdated_roles_is_refused(three: SimClusterWithWorkers) -> None:
+def test_membership_change_checked_against_stale_roles_is_refused(three: SimClusterWithWorkers) -> None:
     feed = three.workers["n1"].to_worker
     feed.stall(True)
     enable = commands.auth(auth.AUTH_ENABLE, bytes(limits.SIGNING_KEY_BYTES), b"record")

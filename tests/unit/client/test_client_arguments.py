@@ -1,4 +1,4 @@
-"""Mistakes in arguments are refused by name before anything is sent; where the meaning is plain, the call works."""
+"""Invalid arguments are rejected by name before anything is sent, and unambiguous shorthands work."""
 
 import json
 import pickle
@@ -59,7 +59,7 @@ async def test_a_mistake_names_the_argument_and_sends_nothing(call, kind, messag
     assert (net.attempts, net.openings) == ([], 0)
 
 
-async def test_a_value_that_a_node_refused_in_earlier_versions_is_still_a_bad_request() -> None:
+async def test_invalid_ttl_is_still_a_bad_request() -> None:
     with pytest.raises(BadRequest) as raised:
         await client(ScriptedNet(lambda *_: WRITTEN)).put("k", "v", ttl=0.5)
     assert raised.value.outcome == "not_applied"
@@ -101,25 +101,25 @@ COMPARISON, STEP = txn.value("k") == "v", txn.Put("k", "w")
         (lambda kv: kv.add_group("s", "g", start="0"), lambda kv: kv.add_group("s", "g", after="0")),
     ],
 )
-async def test_a_plain_meaning_works(short, plain) -> None:
+async def test_shorthand_sends_the_same_request_as_explicit_form(short, plain) -> None:
     assert await first_request(short) == await first_request(plain)
 
 
-def test_a_host_alone_means_the_port_of_a_node_and_a_url_what_it_always_means() -> None:
+def test_bare_host_gets_default_port_and_url_does_not() -> None:
     assert parse_endpoints("localhost,[::1],a:1,https://kv.example") == (
         "http://localhost:8480",
         "http://[::1]:8480",
         "http://a:1",
         "https://kv.example",
     )
-    for wrong in (8480, [("localhost", 8480)]):
+    for invalid in (8480, [("localhost", 8480)]):
         with pytest.raises(TypeError, match="'endpoints' must be a string or a list of strings"):
-            AsyncClient(wrong)
+            AsyncClient(invalid)
     with pytest.raises(TypeError, match="'tls' must be a Tls, not bool"):
         AsyncClient(A, tls=True)
 
 
-def test_arguments_that_do_not_fit_name_the_method_that_was_called() -> None:
+def test_signature_errors_name_the_called_method() -> None:
     with Client(A, transport=ScriptedNet(lambda *_: WRITTEN)) as kv:
         with pytest.raises(TypeError, match=r"^Client\.delete_range\(\) takes"):
             kv.delete_range("a")

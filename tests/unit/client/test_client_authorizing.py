@@ -1,4 +1,4 @@
-"""The client's tokens: got, renewed, and replaced by itself; rules A1 to A4 of authorizing.py."""
+"""The client fetches, renews and replaces its tokens automatically (rules A1 to A4 of authorizing.py)."""
 
 import asyncio
 import json
@@ -13,7 +13,7 @@ PUT = Request("PUT", "/v1/kv/a", "", {}, b"v", write=True)
 
 
 class Node:
-    """Answers like one: `good` are the tokens that are good; each login gives the next one."""
+    """A fake node. `good` holds the valid tokens, and each login issues a new one."""
 
     def __init__(self) -> None:
         self.good: set[str] = set()
@@ -55,7 +55,7 @@ async def ask(transport: AuthorizedTransport, request: Request = GET) -> int:
     return (await transport.send("http://n1", request, total_s=5.0, idle_s=5.0)).status
 
 
-async def test_a_token_is_got_once_and_renewed_before_it_ends() -> None:
+async def test_token_is_fetched_once_and_renewed_before_expiry() -> None:
     node = Node()
     transport = client(node)
     assert [await ask(transport) for _ in range(3)] == [200] * 3
@@ -68,14 +68,14 @@ async def test_a_token_is_got_once_and_renewed_before_it_ends() -> None:
     assert ("/v1/auth/token", None) in node.asked
 
 
-async def test_those_who_ask_together_get_one_token() -> None:
+async def test_concurrent_requests_share_one_login() -> None:
     node = Node()
     transport = client(node)
     assert await asyncio.gather(*(ask(transport) for _ in range(8))) == [200] * 8
     assert node.logins == 1
 
 
-async def test_a_write_that_is_refused_for_its_token_is_sent_again_with_another() -> None:
+async def test_write_with_rejected_token_is_resent_after_login() -> None:
     node = Node()
     transport = client(node)
     await ask(transport)
@@ -84,14 +84,14 @@ async def test_a_write_that_is_refused_for_its_token_is_sent_again_with_another(
     assert [path for path, _ in node.asked] == ["/v1/auth/token", "/v1/kv/a", "/v1/kv/a", "/v1/auth/token", "/v1/kv/a"]
 
 
-async def test_a_wrong_password_is_told_and_nothing_else_is_sent() -> None:
+async def test_wrong_password_fails_without_sending_the_request() -> None:
     node = Node()
     node.login = Reply(401, {}, b"wrong")
     assert (await client(node).send("n", PUT, total_s=5.0, idle_s=5.0)).body == b"wrong"
     assert [path for path, _ in node.asked] == ["/v1/auth/token"]
 
 
-async def test_a_token_that_cannot_be_renewed_goes_on_while_it_is_good() -> None:
+async def test_valid_token_is_kept_when_renewal_fails() -> None:
     node = Node()
     transport = client(node)
     await ask(transport)
@@ -100,11 +100,11 @@ async def test_a_token_that_cannot_be_renewed_goes_on_while_it_is_good() -> None
         node.now = 80.0
         assert await ask(transport) == 200
     node.now = 91.0
-    with pytest.raises(NotSent):  # the write itself certainly was not
+    with pytest.raises(NotSent):  # the write itself was certainly not sent
         await ask(transport, PUT)
 
 
-async def test_without_auth_no_token_is_needed_until_somebody_asks_for_one() -> None:
+async def test_no_token_is_used_until_auth_is_enabled() -> None:
     node = Node()
     node.login = Reply(409, {}, b"")
     transport = client(node)

@@ -1,4 +1,4 @@
-"""Which endpoint a request of the client goes to first, by algorithm, and what a failed endpoint is spared."""
+"""Client-side load balancing: which endpoint each algorithm tries first, and how failed endpoints are avoided."""
 
 import asyncio
 from collections import Counter
@@ -20,9 +20,9 @@ def client(net: ScriptedNet, balance: str | None, **options: object) -> AsyncCli
 
 async def visits(balance: str | None, count: int, script: Script, **options: object) -> list[str]:
     net = ScriptedNet(script)
-    asked = client(net, balance, **options)
+    kv = client(net, balance, **options)
     for _ in range(count):
-        await asked.get(b"k")
+        await kv.get(b"k")
     return net.visited
 
 
@@ -30,7 +30,7 @@ def well(endpoint: str, number: int) -> Reply:
     return RECORD
 
 
-async def test_without_an_algorithm_a_client_stays_where_it_is() -> None:
+async def test_client_without_balancing_keeps_its_endpoint() -> None:
     assert await visits(None, 5, well) == [A] * 5
 
 
@@ -51,7 +51,7 @@ async def test_a_drained_endpoint_is_asked_only_when_no_other_answers() -> None:
     assert C in await visits("weighted", 1, script, weights={C: 0})
 
 
-async def test_the_hash_keeps_an_address_at_its_endpoint_and_spreads_addresses() -> None:
+async def test_hash_is_sticky_per_address_and_spreads_addresses() -> None:
     homes = Counter[str]()
     for number in range(60):
         seen = set(await visits("hash", 3, well, address=f"192.0.2.{number}"))
@@ -60,9 +60,9 @@ async def test_the_hash_keeps_an_address_at_its_endpoint_and_spreads_addresses()
     assert set(homes) == {A, B, C}
 
 
-async def test_least_connections_goes_where_fewest_requests_are_under_way() -> None:
+async def test_least_connections_picks_fewest_requests_in_flight() -> None:
     class Slow(ScriptedNet):
-        """What is sent to A stays there until `go_on`."""
+        """Requests to A block until `go_on` is set."""
 
         go_on = asyncio.Event()
 
@@ -73,55 +73,55 @@ async def test_least_connections_goes_where_fewest_requests_are_under_way() -> N
             return reply
 
     net = Slow(well)
-    asked = client(net, "least_connections")
-    held = asyncio.create_task(asked.get(b"k"))
+    kv = client(net, "least_connections")
+    held = asyncio.create_task(kv.get(b"k"))
     while not net.attempts:
         await asyncio.sleep(0)
     for _ in range(6):
-        await asked.get(b"k")
+        await kv.get(b"k")
     assert Counter(net.visited) == {A: 1, B: 3, C: 3}
     net.go_on.set()
     await held
     net.attempts.clear()
     for _ in range(6):
-        await asked.get(b"k")
+        await kv.get(b"k")
     assert Counter(net.visited) == {A: 2, B: 2, C: 2}
 
 
 @pytest.mark.parametrize("failure", [NotSent("connection refused"), TimedOut("silence"), problem(NoLeader("electing"))])
-async def test_an_endpoint_that_failed_is_set_aside_and_tried_by_one_request_later(failure: Reply | NotSent) -> None:
+async def test_failed_endpoint_is_skipped_then_probed_once(failure: Reply | NotSent) -> None:
     broken = True
 
     def script(endpoint: str, number: int) -> Reply | NotSent | TimedOut:
         return failure if broken and endpoint == A else RECORD  # type: ignore[return-value]
 
     net = ScriptedNet(script)
-    asked = client(net, "round_robin")
+    kv = client(net, "round_robin")
     for _ in range(9):
-        await asked.get(b"k")
+        await kv.get(b"k")
     assert net.visited.count(A) == 1
     net.clock_s += limits.ENDPOINT_ASIDE_S_MIN
     net.attempts.clear()
     for _ in range(9):
-        await asked.get(b"k")
+        await kv.get(b"k")
     assert net.visited.count(A) == 1
     broken = False
     net.clock_s += 2 * limits.ENDPOINT_ASIDE_S_MIN
     net.attempts.clear()
     for _ in range(9):
-        await asked.get(b"k")
+        await kv.get(b"k")
     assert net.visited.count(A) == 3
 
 
 @pytest.mark.parametrize("balance", [None, "round_robin"])
-async def test_an_answer_about_the_request_is_no_failure_of_its_endpoint(balance: str | None) -> None:
+async def test_request_error_does_not_mark_endpoint_as_failed(balance: str | None) -> None:
     expected = [A] * 6 if balance is None else [A, B, C, A, B, C]
     assert await visits(balance, 6, lambda endpoint, number: problem(NotFound("absent", read=True))) == expected
     net = ScriptedNet(lambda endpoint, number: problem(PreconditionFailed("no")))
-    asked = client(net, balance, sessions=False)
+    kv = client(net, balance, sessions=False)
     for _ in range(6):
         with pytest.raises(PreconditionFailed):
-            await asked.put(b"k", b"v", if_revision=1)
+            await kv.put(b"k", b"v", if_revision=1)
     assert net.visited == expected
 
 
@@ -135,6 +135,6 @@ async def test_an_answer_about_the_request_is_no_failure_of_its_endpoint(balance
         ({"balance": "weighted", "weights": {A: 0.5}}, "whole number"),
     ],
 )
-def test_what_makes_no_sense_is_refused(options: dict[str, object], words: str) -> None:
+def test_invalid_balancing_options_are_refused(options: dict[str, object], words: str) -> None:
     with pytest.raises(ValueError, match=words):
         Choice([A, B], **options)  # type: ignore[arg-type]

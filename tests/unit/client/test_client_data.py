@@ -1,4 +1,4 @@
-"""What keys and values may be given as, at every method of the client; and which endpoints it takes."""
+"""The types that every client method accepts for keys and values, and the forms of endpoints."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -60,7 +60,7 @@ CALLS: dict[str, Call] = {
 
 
 class Net(ScriptedNet):
-    """Answers everything with a record, which is the answer to few, and begins no watch."""
+    """Responds to every request with a record, although that suits few of them, and fails every watch."""
 
     def __init__(self) -> None:
         super().__init__(lambda endpoint, number: RECORD)
@@ -71,7 +71,7 @@ class Net(ScriptedNet):
 
 
 async def sent(call: Call, data: Any, **options: Any) -> list[tuple[str, str, bytes | None]]:
-    """What goes out with `data`."""
+    """The requests that `call` sends for `data`."""
     net = Net()
     client = AsyncClient([A], transport=net, sessions=False, **options)
     try:
@@ -83,25 +83,25 @@ async def sent(call: Call, data: Any, **options: Any) -> list[tuple[str, str, by
 
 
 @pytest.mark.parametrize("name", CALLS)
-async def test_text_and_all_kinds_of_bytes_are_sent_alike_and_nothing_else_is(name: str) -> None:
+async def test_text_and_bytes_are_equivalent_and_other_types_refused(name: str) -> None:
     call = CALLS[name]
     plain = await sent(call, "grüße/1".encode())
     assert plain
     for other in ("grüße/1", bytearray("grüße/1".encode()), memoryview("grüße/1".encode())):
         assert await sent(call, other) == plain, type(other)
-    for wrong in (5, 5.0, {"x": 1}, ["a"], ("a", "b"), object()):
+    for invalid in (5, 5.0, {"x": 1}, ["a"], ("a", "b"), object()):
         with pytest.raises(TypeError, match=r"the \w+ must be text or bytes, not "):
-            await sent(call, wrong)
+            await sent(call, invalid)
 
 
 @pytest.mark.parametrize("name", ["put a key", "put a value", "delete", "get", "get_value"])
-async def test_one_that_is_refused_takes_no_other_of_its_turn_along(name: str) -> None:
+async def test_automatic_batching_validates_types_too(name: str) -> None:
     assert await sent(CALLS[name], "a", batching=True) == await sent(CALLS[name], b"a", batching=True)
     with pytest.raises(TypeError, match="must be text or bytes"):
         await sent(CALLS[name], 5, batching=True)
 
 
-async def test_what_is_no_operation_of_a_batch_is_named() -> None:
+async def test_batch_rejects_a_transaction_step_by_name() -> None:
     with pytest.raises(TypeError, match="not an operation of a batch; import Put, Delete and Get"):
         await sent(lambda client, data: client.batch([data]), txn.Put(b"k", b"v"))
 
@@ -112,7 +112,7 @@ def test_endpoints_are_a_list_or_one_text() -> None:
     assert AsyncClient(A, transport=ScriptedNet(lambda *_: RECORD)).endpoints == (A,)
 
 
-async def test_without_endpoints_those_of_the_variable_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_endpoints_default_to_the_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     net = ScriptedNet(lambda endpoint, number: NotSent("connection refused"))
     pacing = Pacing(now=lambda: net.clock_s, sleep=net.sleep, uniform=lambda low, high: high)
     monkeypatch.setenv("KV_ENDPOINTS", f"{A},{B}")

@@ -19,7 +19,7 @@ def address(name: str) -> str:
 
 
 class Network:
-    """`nodes`: who responds at which address. A node that is no member keeps the list that it had, without a leader."""
+    """A fake cluster. `nodes` maps addresses to node names. A non-member has a stale member list and no leader."""
 
     def __init__(self, *members: str) -> None:
         self.nodes: dict[str, str] = {}
@@ -130,7 +130,7 @@ async def test_a_member_that_is_down_or_cut_off_is_not_bypassed() -> None:
             await program.served_by()
 
 
-async def test_a_given_endpoint_is_used_again_once_a_member_is_behind_it() -> None:
+async def test_given_endpoint_is_reused_once_it_reaches_a_member() -> None:
     network = Network("n1")
     network.nodes["http://proxy:80"] = "n1"
     program = await moved(network, "http://proxy:80")
@@ -145,7 +145,7 @@ async def test_a_given_endpoint_is_used_again_once_a_member_is_behind_it() -> No
 
 
 @pytest.mark.parametrize("stranger", ["another cluster", "another member"])
-async def test_an_address_at_which_a_stranger_responds_is_not_used(stranger: str) -> None:
+async def test_address_of_wrong_cluster_or_member_is_not_used(stranger: str) -> None:
     network = Network("n1")
     program = await moved(network, address("n1"))
     if stranger == "another cluster":
@@ -168,7 +168,7 @@ async def test_an_address_at_which_a_stranger_responds_is_not_used(stranger: str
         ("http://n1:8480", None, None),
     ],
 )
-async def test_only_an_address_that_can_mean_the_member_is_contacted(given, advertised, contacted) -> None:
+async def test_only_plausible_advertised_addresses_are_contacted(given, advertised, contacted) -> None:
     network = Network("n1", "n4")
     network.nodes, network.advertised = {given: "n1"}, {"n1": given, "n4": advertised}
     program = Program(network, given)
@@ -178,7 +178,7 @@ async def test_only_an_address_that_can_mean_the_member_is_contacted(given, adve
 
 
 @pytest.mark.parametrize("end", ["closed", "credentials refused"])
-async def test_the_list_is_read_by_a_timer_after_the_first_response(end: str, monkeypatch) -> None:
+async def test_timer_refreshes_members_after_the_first_response(end: str, monkeypatch) -> None:
     monkeypatch.setattr(limits, "DISCOVERY_S_MIN", 0.0)
     network = Network("n1")
     program = Program(network, address("n1"))

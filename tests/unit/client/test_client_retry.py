@@ -31,7 +31,7 @@ from tests.support.scripted_net import RECORD, WRITTEN, A, B, C, ScriptedNet, St
 
 
 def client(net: ScriptedNet, *endpoints: str, timeout_s: float = 5.0) -> AsyncClient:
-    """Its writes have no name; those that have one are in test_client_sessions.py."""
+    """A client whose writes have no idempotency token. Writes with one are tested in test_client_sessions.py."""
     return scripted_net.client(net, *endpoints, timeout_s=timeout_s, sessions=False)
 
 
@@ -43,16 +43,16 @@ class TestWrites:
         assert (written.revision, written.version, written.acked) == (7, 2, 2)
         assert net.pauses == []
 
-    async def test_the_endpoint_that_answered_is_asked_first_from_then_on(self) -> None:
+    async def test_last_successful_endpoint_is_tried_first(self) -> None:
         net = ScriptedNet(by_endpoint(a=NotSent("connection refused"), b=WRITTEN))
-        asked = client(net)
-        await asked.put(b"k", b"v")
-        await asked.put(b"k", b"v")
+        kv = client(net)
+        await kv.put(b"k", b"v")
+        await kv.put(b"k", b"v")
         assert net.visited == [A, B, B]
-        assert asked.retries == 1
+        assert kv.retries == 1
 
     @pytest.mark.parametrize("loss", [Broken("reset"), TimedOut("silence")])
-    async def test_a_write_whose_fate_is_unknown_is_sent_once(self, loss: AttemptFailed) -> None:
+    async def test_write_with_unknown_outcome_is_sent_once(self, loss: AttemptFailed) -> None:
         net = ScriptedNet(lambda endpoint, number: loss if number == 1 else WRITTEN)
         expected = ConnectionLost if isinstance(loss, Broken) else DeadlineExceeded
         with pytest.raises(expected):
@@ -66,10 +66,10 @@ class TestWrites:
 
     async def test_the_next_operation_avoids_the_endpoint_that_was_lost(self) -> None:
         net = ScriptedNet(lambda endpoint, number: Broken("reset") if number == 1 else WRITTEN)
-        asked = client(net)
+        kv = client(net)
         with pytest.raises(ConnectionLost):
-            await asked.put(b"k", b"v")
-        await asked.put(b"k", b"v")
+            await kv.put(b"k", b"v")
+        await kv.put(b"k", b"v")
         assert net.visited == [A, B]
 
     async def test_an_election_is_waited_for(self) -> None:
@@ -78,14 +78,14 @@ class TestWrites:
         assert len(net.visited) == 21
         assert set(net.visited) == {A, B, C}
 
-    async def test_an_election_that_outlasts_the_deadline_says_that_nothing_was_applied(self) -> None:
+    async def test_election_outlasting_the_deadline_gives_not_applied(self) -> None:
         net = ScriptedNet(lambda endpoint, number: problem(NoLeader("electing")))
         with pytest.raises(NoLeader) as caught:
             await client(net).put(b"k", b"v")
         assert caught.value.outcome == "not_applied"
         assert 4.9 <= net.clock_s <= 5.0
 
-    async def test_pauses_lie_between_their_bounds_and_separate_rounds_only(self) -> None:
+    async def test_backoff_is_bounded_and_only_between_rounds(self) -> None:
         net = ScriptedNet(lambda endpoint, number: problem(NoLeader("electing")))
         with pytest.raises(NoLeader):
             await client(net).put(b"k", b"v")
@@ -109,12 +109,12 @@ class TestWrites:
         assert (caught.value.outcome, caught.value.missing) == ("committed", ("n3",))
         assert net.visited == [A]
 
-    async def test_overload_is_waited_out_as_long_as_the_node_asks(self) -> None:
+    async def test_overload_honours_retry_after(self) -> None:
         net = ScriptedNet(lambda endpoint, n: problem(Overloaded("full"), retry_after="2") if n == 1 else WRITTEN)
         await client(net, A).put(b"k", b"v")
         assert net.pauses == [2.0]
 
-    async def test_at_one_a_write_goes_without_a_name_while_no_more_can_be_remembered(self) -> None:
+    async def test_one_write_omits_automatic_key_when_table_is_full(self) -> None:
         full = Overloaded("too many names")
         full.names_full = True
         named: list[bool] = []
@@ -125,17 +125,17 @@ class TestWrites:
             return problem(full) if named[-1] else WRITTEN
 
         net = ScriptedNet(answer)
-        asked = client(net)
+        kv = client(net)
         for _ in range(3):
-            await asked.put(b"k", b"v", level="one")
+            await kv.put(b"k", b"v", level="one")
         assert (named, net.pauses) == ([True, False, False, False], [])
         net.clock_s += limits.RETRY_NAMES_S
-        await asked.put(b"k", b"v", level="one")
+        await kv.put(b"k", b"v", level="one")
         assert named[4:] == [True, False]
-        with pytest.raises(Overloaded):  # whoever gives a name wants it heeded
-            await asked.put(b"k", b"v", level="one", idempotency_key="mine")
+        with pytest.raises(Overloaded):  # an explicit key is never dropped
+            await kv.put(b"k", b"v", level="one", idempotency_key="mine")
 
-    async def test_so_do_those_of_a_batch(self) -> None:
+    async def test_batch_omits_automatic_keys_when_table_is_full(self) -> None:
         full = Overloaded("too many names")
         full.names_full = True
         sent: list[list[str]] = []
@@ -143,9 +143,9 @@ class TestWrites:
         def answer(_endpoint: str, _number: int) -> Step:
             ops = msgspec.msgpack.decode(net.attempts[-1][1].body)["ops"]
             sent.append(["named" if "idempotency_key" in op else "plain" for op in ops])
-            told = {"key": b"k", "level": "one", "required": 1, "acked": 1, "outcome": "pending", "receipt": "r"}
-            told |= {"revision": None, "version": None}
-            results = [full.to_problem() if "idempotency_key" in op else told for op in ops]
+            pending = {"key": b"k", "level": "one", "required": 1, "acked": 1, "outcome": "pending", "receipt": "r"}
+            pending |= {"revision": None, "version": None}
+            results = [full.to_problem() if "idempotency_key" in op else pending for op in ops]
             return Reply(200, {"Content-Type": "application/msgpack"}, msgspec.msgpack.encode({"results": results}))
 
         net = ScriptedNet(answer)
@@ -163,7 +163,7 @@ class TestWrites:
             await client(net).put(b"k", b"v")
         assert all(total >= limits.RETRY_REMAINING_S_MIN for total, _ in net.granted)
 
-    async def test_an_answer_of_something_else_leaves_a_write_unknown(self) -> None:
+    async def test_non_api_response_gives_unknown_outcome(self) -> None:
         net = ScriptedNet(lambda endpoint, number: Reply(200, {"Content-Type": "text/html"}, b"<html>"))
         with pytest.raises(InternalError) as caught:
             await client(net).put(b"k", b"v")
@@ -178,7 +178,7 @@ class TestWrites:
 
 
 class TestRefusalsThatAreBelieved:
-    async def test_when_nobody_listens_the_client_says_so_long_before_the_deadline(self) -> None:
+    async def test_refused_connections_fail_long_before_the_deadline(self) -> None:
         net = ScriptedNet(lambda endpoint, number: NotSent("connection refused"))
         with pytest.raises(CannotConnect) as caught:
             await client(net).put(b"k", b"v")
@@ -189,7 +189,7 @@ class TestRefusalsThatAreBelieved:
     @pytest.mark.parametrize(
         "error", [NoQuorum("lost"), MembersUnreachable("n3", missing=("n3",)), UpgradeIncomplete("n3 is old")]
     )
-    async def test_no_quorum_everywhere_is_believed(self, error: KvError) -> None:
+    async def test_no_quorum_everywhere_fails_early(self, error: KvError) -> None:
         net = ScriptedNet(
             by_endpoint(a=problem(error), b=NotSent("connection refused"), c=NotSent("connection refused"))
         )
@@ -215,7 +215,7 @@ class TestRefusalsThatAreBelieved:
 
 class TestReads:
     @pytest.mark.parametrize("failure", [Broken("reset"), TimedOut("silence"), NotSent("connection refused")])
-    async def test_a_read_goes_on_elsewhere_after_any_failure(self, failure: AttemptFailed) -> None:
+    async def test_read_fails_over_after_any_failure(self, failure: AttemptFailed) -> None:
         net = ScriptedNet(by_endpoint(a=failure, b=RECORD))
         record = await client(net).get(b"k")
         assert record is not None
@@ -234,29 +234,29 @@ class TestReads:
         assert net.granted[0] == (5.0, 5.0)
         assert caught.value.outcome is None
 
-    async def test_patience_doubles_each_round(self) -> None:
+    async def test_read_timeout_doubles_each_round(self) -> None:
         net = ScriptedNet(lambda endpoint, number: TimedOut("silence"))
         with pytest.raises(DeadlineExceeded):
             await client(net, A, B, timeout_s=20.0).get(b"k")
         assert [idle for _, idle in net.granted[:6]] == [1.0, 1.0, 2.0, 2.0, 4.0, 4.0]
 
-    async def test_the_node_is_told_to_give_up_before_the_client_does(self) -> None:
+    async def test_server_timeout_is_shorter_than_the_clients(self) -> None:
         net = ScriptedNet(by_endpoint(a=RECORD))
         await client(net).get(b"k", level="one", min_revision=4)
         assert net.attempts[0][1].query == "level=one&min_revision=4&timeout_ms=900"
 
-    async def test_how_stale_an_answer_may_be_travels_along(self) -> None:
+    async def test_max_staleness_is_sent_in_the_query(self) -> None:
         net = ScriptedNet(by_endpoint(a=RECORD))
         await client(net).get(b"k", level="one", max_staleness_ms=250)
         assert net.attempts[0][1].query == "level=one&max_staleness_ms=250&timeout_ms=900"
 
-    async def test_replicas_that_differ_are_no_reason_to_ask_another(self) -> None:
+    async def test_divergence_is_not_retried(self) -> None:
         net = ScriptedNet(by_endpoint(a=problem(Divergence("n1 and n2 differ", read=True))))
         with pytest.raises(Divergence):
             await client(net).get(b"k", level="all")
         assert net.visited == [A]
 
-    async def test_a_timeout_that_a_node_reports_for_a_read_is_tried_again(self) -> None:
+    async def test_server_timeout_on_a_read_is_retried(self) -> None:
         net = ScriptedNet(by_endpoint(a=problem(DeadlineExceeded("late", read=True)), b=RECORD))
         assert await client(net).get(b"k") is not None
 
@@ -264,7 +264,7 @@ class TestReads:
         absent = Reply(404, {"Content-Type": "application/problem+json"}, b'{"code":"key_not_found","status":404}')
         assert await client(ScriptedNet(by_endpoint(a=absent))).get(b"k") is None
 
-    async def test_a_path_that_the_node_does_not_know_is_no_absent_key(self) -> None:
+    async def test_unknown_route_is_not_an_absent_key(self) -> None:
         absent = Reply(404, {"Content-Type": "application/problem+json"}, b'{"code":"route_not_found","status":404}')
         with pytest.raises(KvError, match="no detail"):
             await client(ScriptedNet(by_endpoint(a=absent))).get(b"k")
@@ -289,7 +289,7 @@ class TestRequests:
     def test_queries_take_any_bytes(self) -> None:
         assert query([("prefix", b"\xff&="), ("limit", 3), ("end", None)]) == "prefix=%FF%26%3D&limit=3"
 
-    async def test_what_is_out_of_bounds_is_never_sent(self) -> None:
+    async def test_invalid_request_is_never_sent(self) -> None:
         net = ScriptedNet(by_endpoint(a=WRITTEN))
         with pytest.raises(BadRequest):
             await client(net).put(b"", b"v")
@@ -316,10 +316,10 @@ class TestRequests:
             ("[::1]:80", "http://[::1]:80"),
         ],
     )
-    def test_endpoints_as_people_write_them(self, text: str, endpoint: str) -> None:
+    def test_endpoints_are_normalised(self, text: str, endpoint: str) -> None:
         assert parse_endpoints([text, f" {text} ", ""]) == (endpoint,)
 
     @pytest.mark.parametrize("text", ["", "ftp://h:1", "http://h:1/path", "http://h:x", "http://u@h:1", "http://h:1?q"])
-    def test_what_is_no_endpoint_is_refused(self, text: str) -> None:
+    def test_invalid_endpoint_is_refused(self, text: str) -> None:
         with pytest.raises(ValueError, match=r"endpoint"):
             parse_endpoints([text])

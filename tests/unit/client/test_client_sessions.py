@@ -1,4 +1,4 @@
-"""Writes that have a name, of a session or an idempotency key: when they are sent again, and how they end."""
+"""Idempotent writes (in a session or with an idempotency key): when they are retried, and their outcomes."""
 
 import asyncio
 import random
@@ -62,24 +62,24 @@ NOT_APPLIED: dict[str, Callable[[], Step]] = {
     "overloaded": lambda: problem(Overloaded("full")),
     "full_disk": lambda: problem(StorageFull("no room")),
 }
-# What the cluster itself said about the write, the same to every attempt.
+# The cluster's result for the write, which is the same for every attempt.
 FAILURES: list[KvError] = [
     PreconditionFailed("the key's mod_revision is 9"),
     NotFound("the key is absent"),
     IdempotencyConflict("another request"),
     DeadlineExceeded("not on n3", outcome="committed", missing=("n3",)),
 ]
-# What one node said about one attempt.
+# One node's rejection of one attempt.
 REFUSALS: list[KvError] = [BadRequest("no such level"), TooLarge("the body is larger than 10 bytes")]
 
 
 def then(*steps: Step) -> Callable[[str, int], Step]:
-    """One after the other, whoever is asked; the last one for ever."""
+    """A script that plays `steps` in order at any endpoint, and repeats the last one forever."""
     return lambda endpoint, number: steps[min(number, len(steps)) - 1]
 
 
 class HoldingTheFirst(ScriptedNet):
-    """The answer to the first write does not come before `go_on`."""
+    """Holds back the response to the first write until `go_on` is set."""
 
     def __init__(self, script: Callable[[str, int], Step]) -> None:
         super().__init__(script)
@@ -96,7 +96,7 @@ class HoldingTheFirst(ScriptedNet):
 class TestEveryFailure:
     @pytest.mark.parametrize("name", NAMED)
     @pytest.mark.parametrize("failure", UNKNOWN | NOT_APPLIED)
-    async def test_a_named_write_goes_on_elsewhere_under_the_same_name(self, name: str, failure: str) -> None:
+    async def test_idempotent_write_fails_over_with_the_same_token(self, name: str, failure: str) -> None:
         answer = PENDING if name == "one" else WRITTEN
         net = ScriptedNet(then((UNKNOWN | NOT_APPLIED)[failure](), answer))
         result = await NAMED[name](client(net))
@@ -108,13 +108,13 @@ class TestEveryFailure:
         assert first == second
 
     @pytest.mark.parametrize("failure", NOT_APPLIED)
-    async def test_an_unnamed_write_goes_on_only_if_nothing_was_applied(self, failure: str) -> None:
+    async def test_plain_write_fails_over_if_not_applied(self, failure: str) -> None:
         net = ScriptedNet(then(NOT_APPLIED[failure](), WRITTEN))
         await client(net, sessions=False).put(b"k", b"v")
         assert net.visited == [A, B]
 
     @pytest.mark.parametrize("failure", UNKNOWN)
-    async def test_an_unnamed_write_is_sent_once(self, failure: str) -> None:
+    async def test_plain_write_with_unknown_outcome_is_sent_once(self, failure: str) -> None:
         net = ScriptedNet(then(UNKNOWN[failure](), WRITTEN))
         with pytest.raises((KvError, ConnectionLost)) as caught:
             await client(net, sessions=False).put(b"k", b"v")
@@ -125,20 +125,18 @@ class TestEveryFailure:
     @pytest.mark.parametrize("name", NAMED)
     @pytest.mark.parametrize("failure", UNKNOWN)
     @pytest.mark.parametrize("after", NOT_APPLIED)
-    async def test_later_refusals_do_not_make_an_unknown_fate_known(self, name: str, failure: str, after: str) -> None:
+    async def test_unknown_outcome_survives_later_refusals(self, name: str, failure: str, after: str) -> None:
         """The first attempt may have been applied, whatever becomes of those after it."""
         net = ScriptedNet(then(UNKNOWN[failure](), NOT_APPLIED[after]()))
         with pytest.raises((KvError, ConnectionLost)) as caught:
             await NAMED[name](client(net))
         assert isinstance(caught.value, ConnectionLost) or caught.value.outcome == "unknown"
-        # An end to this may come at any moment, so that all the time is used.
+        # The refusals may stop at any moment, so the client retries until the deadline.
         assert net.clock_s >= 4.9
 
     @pytest.mark.parametrize("failure", UNKNOWN)
     @pytest.mark.parametrize("refusal", REFUSALS, ids=lambda error: type(error).__name__)
-    async def test_a_node_that_does_not_take_the_request_says_nothing_about_the_attempt_before(
-        self, failure: str, refusal: KvError
-    ) -> None:
+    async def test_rejected_retry_leaves_earlier_attempt_unknown(self, failure: str, refusal: KvError) -> None:
         net = ScriptedNet(then(UNKNOWN[failure](), problem(refusal)))
         with pytest.raises((KvError, ConnectionLost)) as caught:
             await client(net).put(b"k", b"v")
@@ -148,7 +146,7 @@ class TestEveryFailure:
     @pytest.mark.parametrize("name", NAMED)
     @pytest.mark.parametrize("fate", FAILURES, ids=lambda error: type(error).__name__)
     @pytest.mark.parametrize("failure", UNKNOWN)
-    async def test_what_the_cluster_says_about_the_write_is_final(self, name: str, fate: KvError, failure: str) -> None:
+    async def test_clusters_result_after_a_retry_is_final(self, name: str, fate: KvError, failure: str) -> None:
         net = ScriptedNet(then(UNKNOWN[failure](), problem(fate)))
         with pytest.raises(type(fate)) as caught:
             await NAMED[name](client(net))
@@ -162,13 +160,13 @@ class TestEveryFailure:
             await client(net).put(b"k", b"v")
         assert net.visited == [A]
 
-    async def test_something_else_that_answers_everywhere_is_not_asked_until_the_deadline(self) -> None:
+    async def test_proxy_errors_everywhere_fail_before_the_deadline(self) -> None:
         net = ScriptedNet(then(UNKNOWN["proxy"]()))
         with pytest.raises(InternalError):
             await client(net).put(b"k", b"v", idempotency_key="mine")
         assert net.clock_s < 0.5
 
-    async def test_what_others_said_is_told_beside_an_unknown_fate(self) -> None:
+    async def test_retry_errors_are_noted_on_an_unknown_outcome(self) -> None:
         away = problem(MembersUnreachable("n1 is away", missing=("n1",)))
         net = ScriptedNet(by_endpoint(a=TimedOut("silence"), b=away, c=away))
         with pytest.raises(DeadlineExceeded) as caught:
@@ -176,7 +174,7 @@ class TestEveryFailure:
         assert caught.value.outcome == "unknown"
         assert caught.value.__notes__ == ["A retry failed with: n1 is away."]
 
-    async def test_a_silent_node_costs_a_named_write_two_seconds_not_the_deadline(self) -> None:
+    async def test_silent_node_costs_one_attempt_timeout(self) -> None:
         net = ScriptedNet(by_endpoint(a=TimedOut("silence"), b=WRITTEN))
         await client(net).put(b"k", b"v")
         assert net.clock_s == limits.WRITE_ATTEMPT_S_MAX
@@ -191,28 +189,28 @@ class TestEveryFailure:
 
 
 class TestSessions:
-    async def test_one_is_opened_with_the_first_write_that_needs_it(self) -> None:
+    async def test_session_opens_with_first_write_that_needs_it(self) -> None:
         net = ScriptedNet(by_endpoint(a=WRITTEN))
-        asked = client(net)
+        kv = client(net)
         assert net.openings == 0
         for _ in range(3):
-            await asked.put(b"k", b"v")
-        await asked.delete(b"k", level="all")
+            await kv.put(b"k", b"v")
+        await kv.delete(b"k", level="all")
         assert net.openings == 1
         assert net.headers(SESSION) == ["1/1/1", "1/2/2", "1/3/3", "1/4/4"]
 
-    async def test_writes_that_come_at_once_share_the_opening(self) -> None:
+    async def test_concurrent_writes_open_one_session(self) -> None:
         net = ScriptedNet(by_endpoint(a=WRITTEN))
-        asked = client(net)
-        await asyncio.gather(*(asked.put(b"k%d" % number, b"v") for number in range(20)))
+        kv = client(net)
+        await asyncio.gather(*(kv.put(b"k%d" % number, b"v") for number in range(20)))
         assert net.openings == 1
         assert sorted(int(str(header).split("/")[1]) for header in net.headers(SESSION)) == list(range(1, 21))
 
-    async def test_other_writes_need_none(self) -> None:
+    async def test_other_writes_open_no_session(self) -> None:
         net = ScriptedNet(then(PENDING, WRITTEN))
-        asked = client(net)
-        await asked.put(b"k", b"v", level="one")
-        await asked.put(b"k", b"v", idempotency_key="mine")
+        kv = client(net)
+        await kv.put(b"k", b"v", level="one")
+        await kv.put(b"k", b"v", idempotency_key="mine")
         await client(net, sessions=False).put(b"k", b"v")
         assert net.openings == 0
         assert net.headers(SESSION) == [None, None, None]
@@ -220,8 +218,8 @@ class TestSessions:
 
     async def test_each_write_at_level_one_has_a_key_of_its_own(self) -> None:
         net = ScriptedNet(then(PENDING))
-        asked = client(net)
-        results = [await asked.put(b"k", b"v", level="one"), await asked.delete(b"k", level="one")]
+        kv = client(net)
+        results = [await kv.put(b"k", b"v", level="one"), await kv.delete(b"k", level="one")]
         assert [(result.outcome, result.revision, result.receipt) for result in results] == [
             ("pending", None, "n1.e1.1")
         ] * 2
@@ -230,14 +228,14 @@ class TestSessions:
         assert len(set(keys)) == 2
 
     @pytest.mark.parametrize("key", ["", " x", "x\n", "x" * 257, "a\x00b"])
-    async def test_a_key_that_cannot_be_one_is_never_sent(self, key: str) -> None:
+    async def test_invalid_idempotency_key_is_never_sent(self, key: str) -> None:
         net = ScriptedNet(then(WRITTEN))
         with pytest.raises(BadRequest):
             await client(net).put(b"k", b"v", idempotency_key=key)
         assert net.attempts == []
 
     @pytest.mark.parametrize("failure", UNKNOWN)
-    async def test_the_opening_may_be_repeated(self, failure: str) -> None:
+    async def test_opening_a_session_is_retried(self, failure: str) -> None:
         session = Reply(201, {"Content-Type": "application/json"}, b'{"session":41}')
         net = ScriptedNet(then(WRITTEN), then(UNKNOWN[failure](), session))
         await client(net).put(b"k", b"v")
@@ -257,12 +255,10 @@ class TestSessions:
             (UNKNOWN["proxy"](), InternalError),
         ],
     )
-    async def test_without_a_session_the_write_fails_and_was_not_applied(
-        self, step: Step, expected: type[Exception]
-    ) -> None:
+    async def test_write_is_not_applied_if_session_cannot_open(self, step: Step, expected: type[Exception]) -> None:
         net = ScriptedNet(then(WRITTEN), then(step))
-        asked = client(net)
-        found = await asyncio.gather(*(asked.put(b"k", b"v") for _ in range(3)), return_exceptions=True)
+        kv = client(net)
+        found = await asyncio.gather(*(kv.put(b"k", b"v") for _ in range(3)), return_exceptions=True)
         assert {type(error) for error in found} == {expected}
         assert len({id(error) for error in found}) == 3
         assert all(isinstance(error, CannotConnect) or error.outcome == "not_applied" for error in found)
@@ -271,53 +267,53 @@ class TestSessions:
     async def test_after_a_failed_opening_the_next_write_tries_again(self) -> None:
         session = Reply(201, {"Content-Type": "application/json"}, b'{"session":5}')
         net = ScriptedNet(then(WRITTEN), then(*[problem(NoQuorum("lost"))] * 12, session))
-        asked = client(net)
+        kv = client(net)
         with pytest.raises(NoQuorum):
-            await asked.put(b"k", b"v")
-        await asked.put(b"k", b"v")
+            await kv.put(b"k", b"v")
+        await kv.put(b"k", b"v")
         assert net.headers(SESSION) == ["5/1/1"]
 
-    async def test_who_gives_up_does_not_spoil_the_opening_for_others(self) -> None:
+    async def test_cancelled_write_does_not_abort_the_shared_opening(self) -> None:
         net = ScriptedNet(then(WRITTEN))
-        asked = client(net)
-        hasty, patient = (asyncio.create_task(asked.put(b"k", b"v")) for _ in range(2))
+        kv = client(net)
+        hasty, patient = (asyncio.create_task(kv.put(b"k", b"v")) for _ in range(2))
         await asyncio.sleep(0)
         hasty.cancel()
         assert (await patient).revision == 7
         assert net.headers(SESSION) == ["1/1/1"]
 
-    async def test_an_expired_session_is_replaced_and_a_write_that_was_not_applied_goes_under_the_new_one(self) -> None:
+    async def test_unapplied_write_is_resent_in_a_new_session_after_expiry(self) -> None:
         """A client that was idle for long: this attempt was the only one, and it was not carried out."""
         net = ScriptedNet(then(WRITTEN, problem(IdempotencyExpired("the session has expired")), WRITTEN))
-        asked = client(net)
-        await asked.put(b"k", b"v")
-        assert (await asked.put(b"k", b"w")).revision == 7
+        kv = client(net)
+        await kv.put(b"k", b"v")
+        assert (await kv.put(b"k", b"w")).revision == 7
         assert net.headers(SESSION) == ["1/1/1", "1/2/2", "2/1/1"]
 
-    async def test_expired_after_an_attempt_of_unknown_fate_is_unknown(self) -> None:
+    async def test_expiry_after_an_unknown_attempt_is_unknown(self) -> None:
         net = ScriptedNet(then(Broken("reset"), problem(IdempotencyExpired("expired")), WRITTEN))
-        asked = client(net)
+        kv = client(net)
         with pytest.raises(IdempotencyExpired) as caught:
-            await asked.put(b"k", b"v")
+            await kv.put(b"k", b"v")
         assert caught.value.outcome == "unknown"
-        await asked.put(b"k", b"v")
+        await kv.put(b"k", b"v")
         assert net.headers(SESSION) == ["1/1/1", "1/1/1", "2/1/1"]
 
-    async def test_a_cluster_that_always_says_expired_is_believed(self) -> None:
+    async def test_repeated_expiry_fails_after_one_new_session(self) -> None:
         net = ScriptedNet(then(problem(IdempotencyExpired("expired"))))
         with pytest.raises(IdempotencyExpired) as caught:
             await client(net).put(b"k", b"v")
         assert caught.value.outcome == "not_applied"
         assert net.openings == 2
 
-    async def test_closing_gives_the_session_back_once(self) -> None:
+    async def test_close_releases_the_session_once(self) -> None:
         net = ScriptedNet(then(WRITTEN))
-        async with client(net) as asked:
-            await asked.put(b"k", b"v")
-        await asked.close()
+        async with client(net) as kv:
+            await kv.put(b"k", b"v")
+        await kv.close()
         assert net.closed == ["/v1/sessions/1"]
 
-    async def test_closing_gives_nothing_back_that_was_not_opened_or_is_in_use(self) -> None:
+    async def test_close_keeps_unopened_or_busy_session_untouched(self) -> None:
         net = HoldingTheFirst(then(WRITTEN))
         async with client(net):
             pass
@@ -329,7 +325,7 @@ class TestSessions:
         net.go_on.set()
         await writing
 
-    async def test_closing_while_the_session_is_being_opened_ends_the_opening(self) -> None:
+    async def test_close_aborts_a_pending_session_opening(self) -> None:
         held = asyncio.Event()
 
         class Holding(ScriptedNet):
@@ -337,11 +333,11 @@ class TestSessions:
                 await held.wait()
                 raise AssertionError
 
-        asked = client(Holding(then(WRITTEN)))
-        writing = asyncio.create_task(asked.put(b"k", b"v"))
+        kv = client(Holding(then(WRITTEN)))
+        writing = asyncio.create_task(kv.put(b"k", b"v"))
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        await asked.close()
+        await kv.close()
         with pytest.raises(Unavailable, match="the client was closed"):
             await writing
 
@@ -357,13 +353,13 @@ class TestSessions:
                 return await super().send(endpoint, request, total_s=total_s, idle_s=idle_s)
 
         net = Leaving(then(WRITTEN))
-        async with client(net) as asked:
-            await asked.put(b"k", b"v")
+        async with client(net) as kv:
+            await kv.put(b"k", b"v")
         assert net.clock_s <= limits.SESSION_CLOSE_S_MAX
 
 
 class TestFloors:
-    async def test_the_floor_is_the_lowest_call_that_has_not_ended(self) -> None:
+    async def test_floor_is_the_lowest_outstanding_sequence(self) -> None:
         session = Session(9)
         first, second, third = [await session.take(1) for _ in range(3)]
         assert [session.header(each) for each in (first, second, third)] == ["9/1/1", "9/2/1", "9/3/1"]
@@ -376,19 +372,19 @@ class TestFloors:
         assert session.header(4) == "9/4/4"
 
     @pytest.mark.parametrize("seed", range(20))
-    async def test_no_floor_ever_passes_a_call_that_goes_on(self, seed: int) -> None:
+    async def test_floor_never_passes_an_outstanding_call(self, seed: int) -> None:
         rng = random.Random(seed)
         session = Session(1)
-        going_on: set[int] = set()
+        outstanding: set[int] = set()
 
         async def call() -> None:
             sequence = await session.take(5)
-            going_on.add(sequence)
+            outstanding.add(sequence)
             for _ in range(rng.randrange(6)):
-                told = int(session.header(sequence).split("/")[2])
-                assert told == min(going_on)
+                floor = int(session.header(sequence).split("/")[2])
+                assert floor == min(outstanding)
                 await asyncio.sleep(0)
-            going_on.remove(sequence)
+            outstanding.remove(sequence)
             session.retire(sequence)
 
         await asyncio.gather(*(call() for _ in range(200)))
@@ -396,26 +392,24 @@ class TestFloors:
 
     async def test_a_call_whose_outcome_stayed_unknown_lets_the_floor_pass(self) -> None:
         net = ScriptedNet(lambda endpoint, number: WRITTEN if number > 3 else TimedOut("silence"))
-        asked = client(net)
+        kv = client(net)
         with pytest.raises(DeadlineExceeded):
-            await asked.put(b"k", b"v")
-        await asked.put(b"k", b"v")
+            await kv.put(b"k", b"v")
+        await kv.put(b"k", b"v")
         assert net.headers(SESSION) == ["1/1/1"] * 3 + ["1/2/2"]
 
     async def test_a_cancelled_call_lets_the_floor_pass(self) -> None:
         net = HoldingTheFirst(then(WRITTEN))
-        asked = client(net)
-        stuck = asyncio.create_task(asked.put(b"k", b"v"))
+        kv = client(net)
+        stuck = asyncio.create_task(kv.put(b"k", b"v"))
         await net.held.wait()
         stuck.cancel()
         await asyncio.gather(stuck, return_exceptions=True)
-        await asked.put(b"k", b"v")
+        await kv.put(b"k", b"v")
         assert net.headers(SESSION) == ["1/1/1", "1/2/2"]
 
-    async def test_no_sequence_is_further_above_the_floor_than_answers_are_kept(
-        self, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        """One slow call holds up what is far behind it, though hardly anything is under way."""
+    async def test_sequence_stays_within_the_window_above_the_floor(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """One slow call blocks sequences far above it, even with few calls outstanding."""
         monkeypatch.setattr(limits, "CLIENT_SESSION_WRITES_MAX", 4)
         session = Session(1)
         slow = await session.take(1)
@@ -432,7 +426,7 @@ class TestFloors:
         session.retire(6)
         assert [await task for task in waiting[4:]] == [9, 10]
 
-    async def test_who_waits_in_vain_was_not_sent_and_gives_the_turn_on(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test_timed_out_or_cancelled_waiter_gives_up_its_slot(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(limits, "CLIENT_SESSION_WRITES_MAX", 1)
         session = Session(1)
         first = await session.take(1)
@@ -442,13 +436,13 @@ class TestFloors:
         leaving, staying = (asyncio.create_task(session.take(5)) for _ in range(2))
         await asyncio.sleep(0)
         session.retire(first)
-        # It had been given its turn already when it was cancelled.
+        # It is cancelled after it has already been granted its slot.
         leaving.cancel()
         await asyncio.gather(leaving, return_exceptions=True)
         assert await staying == 3
         assert session.outstanding == 1
 
-    async def test_how_many_wait_is_bounded(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test_number_of_waiters_is_bounded(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(limits, "CLIENT_SESSION_WRITES_MAX", 1)
         monkeypatch.setattr(limits, "CLIENT_WRITES_WAITING_MAX", 1)
         session = Session(1)
@@ -466,21 +460,21 @@ class TestReceipts:
         body = f'{{"id":"n1.e1.1","level":"one","state":"{state}","revision":{revision},"reason":null}}'
         return Reply(200, {"Content-Type": "application/json"}, body.encode())
 
-    async def test_waiting_asks_until_it_is_decided_with_growing_pauses(self) -> None:
+    async def test_wait_receipt_polls_with_backoff_until_decided(self) -> None:
         net = ScriptedNet(then(*[self.receipt("pending")] * 4, self.receipt("committed", "12")))
         found = await client(net).wait_receipt("n1.e1.1")
         assert (found.state, found.revision) == ("committed", 12)
         assert net.attempts[0][1].path == "/v1/receipts/n1.e1.1"
         assert net.pauses == [0.02, 0.04, 0.08, 0.16]
 
-    async def test_what_is_still_pending_in_the_end_is_told_as_that(self) -> None:
+    async def test_wait_receipt_returns_pending_at_the_deadline(self) -> None:
         net = ScriptedNet(then(self.receipt("pending")))
         found = await client(net).wait_receipt("n1.e1.1", timeout_s=3)
         assert found.state == "pending"
         assert net.clock_s <= 3
         assert max(net.pauses) == limits.RECEIPT_POLL_S_MAX
 
-    async def test_an_origin_that_is_away_may_come_back(self) -> None:
+    async def test_wait_receipt_retries_an_unreachable_origin(self) -> None:
         away = problem(MembersUnreachable("only n1 can tell", read=True))
         net = ScriptedNet(lambda endpoint, number: away if number < 40 else self.receipt("superseded"))
         assert (await client(net).wait_receipt("n1.e1.1", timeout_s=30)).state == "superseded"
@@ -489,7 +483,7 @@ class TestReceipts:
             await client(net).wait_receipt("n1.e1.1", timeout_s=2)
         assert net.clock_s <= 2.1
 
-    async def test_one_question_is_one_answer(self) -> None:
+    async def test_receipt_returns_pending_without_waiting(self) -> None:
         net = ScriptedNet(then(self.receipt("pending")))
         assert (await client(net).receipt("a/b")).state == "pending"
         assert net.attempts[0][1].path == "/v1/receipts/a%2Fb"
@@ -497,21 +491,21 @@ class TestReceipts:
 
 class TestStamps:
     @staticmethod
-    async def told(*stamps: str | None) -> list[str | None]:
-        """What the client says with each request, when the answers told `stamps`."""
+    async def stamps_sent(*stamps: str | None) -> list[str | None]:
+        """The KV-Stamp header of each request, when the responses carry `stamps`."""
         headers = {"Content-Type": "application/json"}
         replies = [
             RECORD_LESS._replace(headers=headers if stamp is None else {**headers, "KV-Stamp": stamp})
             for stamp in stamps
         ]
         net = ScriptedNet(then(*replies))
-        asked = client(net)
+        kv = client(net)
         for _ in stamps:
-            await asked.get_value(b"k")
+            await kv.get_value(b"k")
         return net.headers("KV-Stamp")
 
-    async def test_the_highest_goes_with_every_request(self) -> None:
-        assert await self.told("5.1.n1.0", "5.0.n2.9", None, "6.0.n1.0", "5.9.n1.0") == [
+    async def test_highest_stamp_is_sent_with_every_request(self) -> None:
+        assert await self.stamps_sent("5.1.n1.0", "5.0.n2.9", None, "6.0.n1.0", "5.9.n1.0") == [
             None,
             "5.1.n1.0",
             "5.1.n1.0",
@@ -520,19 +514,19 @@ class TestStamps:
         ]
 
     async def test_numbers_are_compared_as_numbers(self) -> None:
-        assert (await self.told("9.0.n1.0", "10.0.n1.0", "9.9.n1.0"))[2] == "10.0.n1.0"
+        assert (await self.stamps_sent("9.0.n1.0", "10.0.n1.0", "9.9.n1.0"))[2] == "10.0.n1.0"
 
     @pytest.mark.parametrize("odd", ["", "soon", "1.2.n1", "1.2.n1.x", "1" * 19 + ".0.n1.0", "1.0.n1.0\r\nEvil: 1"])
-    async def test_what_a_node_would_refuse_is_not_repeated(self, odd: str) -> None:
-        assert await self.told(odd, None) == [None, None]
+    async def test_malformed_stamp_is_not_echoed(self, odd: str) -> None:
+        assert await self.stamps_sent(odd, None) == [None, None]
 
-    async def test_a_refusal_tells_one_too(self) -> None:
+    async def test_stamp_of_an_error_response_is_used_too(self) -> None:
         refusal = problem(NoLeader("electing"))
         net = ScriptedNet(then(refusal._replace(headers={**refusal.headers, "KV-Stamp": "7.0.n1.0"}), WRITTEN))
         await client(net).put(b"k", b"v")
         assert net.headers("KV-Stamp") == [None, "7.0.n1.0"]
 
-    async def test_it_can_be_switched_off(self) -> None:
+    async def test_stamps_can_be_disabled(self) -> None:
         net = ScriptedNet(then(RECORD_LESS._replace(headers={"KV-Stamp": "5.0.n1.0"})))
         quiet = AsyncClient([A, B, C], stamps=False, transport=net)
         for _ in range(2):

@@ -1,4 +1,4 @@
-"""Server-sent events: however the bytes are cut, the same events; and no event is longer than the bound."""
+"""Server-sent events: parsing does not depend on chunking, and event size is bounded."""
 
 import pytest
 from hypothesis import given
@@ -18,7 +18,7 @@ def parsed(chunks: list[bytes]) -> list[Event]:
 
 
 def by_the_book(lines: list[bytes]) -> list[Event]:
-    """The same, written down from the standard, a whole line at a time."""
+    """A reference parser that follows the standard, one whole line at a time."""
     found, name, data, ident = [], "", [], None
     for line in lines:
         if line == b"":
@@ -54,7 +54,7 @@ def test_any_chunks_give_the_same_events(lines: list[tuple[bytes, bytes]], data:
     assert parsed([whole[i : i + 1] for i in range(len(whole))]) == expected
 
 
-def test_what_a_node_writes() -> None:
+def test_nodes_event_stream_is_parsed() -> None:
     text = b': from revision 3 on\n\nevent: put\ndata: {"key":"a"}\n\nid: 3\nevent: delete\ndata: {"key":"b"}\n\n'
     assert parsed([text]) == [Event("put", '{"key":"a"}', None), Event("delete", '{"key":"b"}', "3")]
 
@@ -66,6 +66,6 @@ def test_an_event_without_end_is_refused(text: bytes) -> None:
         parser.feed(text)
 
 
-def test_what_is_not_text_is_refused() -> None:
+def test_invalid_utf8_is_refused() -> None:
     with pytest.raises(UnicodeDecodeError):
         Parser().feed(b"data: \xff\n\n")

@@ -1,4 +1,4 @@
-"""Watches of the client over connections that a test scripts: every event once, in order, whatever happens to them."""
+"""Client watches over scripted connections: every event arrives once and in order, whatever the connections do."""
 
 import json
 from collections import deque
@@ -22,7 +22,7 @@ Script = KvError | AttemptFailed | Sequence[Chunk]
 
 
 class Line:
-    """An answer that gives its chunks and then ends."""
+    """A streaming response that yields its chunks and then ends."""
 
     def __init__(self, chunks: Sequence[Chunk], revision: int) -> None:
         self.status = 200
@@ -41,7 +41,7 @@ class Line:
 
 
 class Problem(Line):
-    """An answer that refuses."""
+    """An error response."""
 
     def __init__(self, error: KvError) -> None:
         super().__init__([json.dumps(error.to_problem()).encode()], 0)
@@ -50,7 +50,7 @@ class Problem(Line):
 
 
 class Net:
-    """Connections in the order in which they are opened; `asked` has endpoint and first revision of each."""
+    """Plays one script per connection. `asked` records each connection's endpoint and start revision."""
 
     def __init__(self, *scripts: Script, now: int = 4) -> None:
         self._scripts = deque(scripts)
@@ -75,7 +75,7 @@ class Net:
         return line
 
     async def close(self) -> None:
-        """Nothing is held."""
+        """There is nothing to release."""
 
     async def pause(self, seconds: float) -> None:
         self.pauses += 1
@@ -98,32 +98,32 @@ def control(name: str, revision: int) -> bytes:
     return f'event: {name}\ndata: {{"revision":{revision}}}\n\n'.encode()
 
 
-async def told(watch: AsyncWatch, count: int) -> list[tuple[str, int]]:
+async def take(watch: AsyncWatch, count: int) -> list[tuple[str, int]]:
     events: list[WatchEvent] = [await anext(watch) for _ in range(count)]
     return [(event.key.decode(), event.revision) for event in events]
 
 
-async def test_it_goes_on_at_another_endpoint_behind_what_was_handed_on() -> None:
+async def test_watch_resumes_elsewhere_after_last_delivered_revision() -> None:
     net = Net([put("a", 5), put("b", 6), Broken("reset")], [put("c", 7)])
     watch = net.watch()
-    assert await told(watch, 3) == [("a", 5), ("b", 6), ("c", 7)]
+    assert await take(watch, 3) == [("a", 5), ("b", 6), ("c", 7)]
     assert net.asked == [(A, None), (B, 7)]
     assert watch.revision == 7
     assert net.lines[0].closed
 
 
-async def test_what_came_of_half_a_revision_is_dropped_and_comes_again_whole() -> None:
+async def test_partial_revision_is_dropped_and_received_again() -> None:
     net = Net([put("a", 5, last=False), put("b", 5, last=False), END], [put("a", 5, last=False), put("b", 5)])
-    assert await told(net.watch(), 2) == [("a", 5), ("b", 5)]
+    assert await take(net.watch(), 2) == [("a", 5), ("b", 5)]
     assert net.asked == [(A, None), (B, 5)]
 
 
-async def test_an_event_that_comes_twice_is_handed_on_once() -> None:
+async def test_duplicate_event_is_delivered_once() -> None:
     net = Net([put("a", 5), END], [put("a", 5), put("b", 6)])
-    assert await told(net.watch(), 2) == [("a", 5), ("b", 6)]
+    assert await take(net.watch(), 2) == [("a", 5), ("b", 6)]
 
 
-async def test_the_point_stays_within_a_revision_until_all_of_it_was_handed_on() -> None:
+async def test_revision_advances_only_when_fully_delivered() -> None:
     net = Net([put("a", 5, last=False) + put("b", 5)])
     watch = net.watch()
     await anext(watch)
@@ -132,13 +132,13 @@ async def test_the_point_stays_within_a_revision_until_all_of_it_was_handed_on()
     assert watch.revision == 5
 
 
-async def test_progress_moves_the_point_so_that_a_quiet_watch_does_not_fall_behind() -> None:
+async def test_progress_advances_the_resume_revision() -> None:
     net = Net([control("progress", 90), END], [put("a", 91)])
-    assert await told(net.watch(start=5), 1) == [("a", 91)]
+    assert await take(net.watch(start=5), 1) == [("a", 91)]
     assert net.asked == [(A, 5), (B, 91)]
 
 
-async def test_progress_does_not_pass_over_events_that_wait() -> None:
+async def test_progress_does_not_skip_queued_events() -> None:
     net = Net([put("a", 5) + control("progress", 9)])
     watch = net.watch()
     await anext(watch)
@@ -146,14 +146,14 @@ async def test_progress_does_not_pass_over_events_that_wait() -> None:
 
 
 @pytest.mark.parametrize("why", ["lagged", "closed"])
-async def test_a_node_that_ends_the_watch_is_followed_by_another(why: str) -> None:
+async def test_watch_ended_by_a_node_resumes_on_another(why: str) -> None:
     net = Net([put("a", 5), control(why, 6)], [put("b", 6)])
-    assert await told(net.watch(), 2) == [("a", 5), ("b", 6)]
+    assert await take(net.watch(), 2) == [("a", 5), ("b", 6)]
     assert net.asked == [(A, None), (B, 6)]
 
 
 @pytest.mark.parametrize("script", [Compacted.at(8, "gone"), [control("compacted", 8)]])
-async def test_what_is_compacted_is_told_with_the_revision_to_begin_at(script: Script) -> None:
+async def test_compacted_error_carries_the_first_available_revision(script: Script) -> None:
     net = Net(script)
     with pytest.raises(Compacted) as gone:
         await anext(net.watch(start=3))
@@ -161,25 +161,25 @@ async def test_what_is_compacted_is_told_with_the_revision_to_begin_at(script: S
     assert net.asked == [(A, 3)]
 
 
-async def test_a_silence_and_every_passing_refusal_are_followed_by_another_connection() -> None:
+async def test_watch_reconnects_after_timeouts_and_transient_errors() -> None:
     net = Net([TimedOut("silence")], Overloaded("full"), NotSent("refused"), NoQuorum("lost"), [put("a", 5)])
-    assert await told(net.watch(), 1) == [("a", 5)]
+    assert await take(net.watch(), 1) == [("a", 5)]
     assert [endpoint for endpoint, _ in net.asked] == [A, B, A, B, A]
     assert net.pauses == 2
 
 
-async def test_a_request_that_no_node_will_ever_grant_ends_it() -> None:
+async def test_bad_request_ends_the_watch() -> None:
     net = Net(BadRequest("no"))
     with pytest.raises(BadRequest):
         await anext(net.watch())
     assert len(net.asked) == 1
 
 
-async def test_a_watch_that_never_began_gives_up_in_time_and_one_that_had_begun_goes_on() -> None:
+async def test_only_an_established_watch_retries_indefinitely() -> None:
     with pytest.raises(NoQuorum):
         await anext(Net(NoQuorum("lost")).watch())
     patient = Net([put("a", 5), END], *[NoQuorum("lost")] * 500, [put("b", 6)])
-    assert await told(patient.watch(), 2) == [("a", 5), ("b", 6)]
+    assert await take(patient.watch(), 2) == [("a", 5), ("b", 6)]
     impatient = Net([put("a", 5), END], NoQuorum("lost"))
     watch = impatient.watch(patience_s=3.0)
     await anext(watch)
@@ -188,19 +188,19 @@ async def test_a_watch_that_never_began_gives_up_in_time_and_one_that_had_begun_
     assert 3.0 <= impatient.clock_s < 3.0 + 2 * limits.CLIENT_WATCH_BACKOFF_S_MAX
 
 
-async def test_connections_that_begin_and_tell_nothing_do_not_make_a_busy_loop() -> None:
+async def test_empty_connections_are_retried_with_backoff() -> None:
     net = Net(*[[END]] * 40, [put("a", 5)])
-    assert await told(net.watch(), 1) == [("a", 5)]
+    assert await take(net.watch(), 1) == [("a", 5)]
     assert net.pauses >= 19
 
 
 @pytest.mark.parametrize("garbage", [b"event: put\ndata: 5\n\n", b"event: put\ndata: {}\n\n", b"\xff\xfe\n\n"])
-async def test_what_is_no_event_is_a_fault_of_the_server(garbage: bytes) -> None:
+async def test_malformed_event_is_an_internal_error(garbage: bytes) -> None:
     with pytest.raises(InternalError):
         await anext(Net([garbage]).watch())
 
 
-async def test_one_that_is_closed_ends() -> None:
+async def test_closed_watch_stops_iterating() -> None:
     net = Net([put("a", 5), put("b", 6)])
     watch = net.watch()
     await anext(watch)

@@ -1,5 +1,7 @@
-"""What is in cluster/deploy/ fits the product: rules, dashboard and units are read by the tools that will read them,
-where these are here, and name only metrics, settings, commands, files and headings that there are.
+"""The files in cluster/deploy/ match the product.
+
+Rules, dashboard and units are validated by their own tools, where those are installed. They name only metrics,
+settings, commands, files and headings that exist.
 """
 
 import json
@@ -48,14 +50,14 @@ def metrics_in(expression: str) -> set[str]:
 
 
 @needs_promtool
-def test_promtool_accepts_the_rules_their_unit_tests_and_the_example() -> None:
+def test_promtool_accepts_rules_their_tests_and_example_config() -> None:
     assert f"{len(rules())} rules found" in promtool("check", "rules", "alerts.yml")
     assert "SUCCESS" in promtool("test", "rules", "alerts_test.yml")
     assert "is valid" in promtool("check", "config", "prometheus.yml")
 
 
 @needs_promtool
-def test_promtool_accepts_every_expression_of_the_dashboard_and_the_rules_made_shorter(tmp_path: Path) -> None:
+def test_promtool_accepts_dashboard_expressions_and_shortened_rules(tmp_path: Path) -> None:
     recorded = [{"record": f"kvstore:panel{n}", "expr": each} for n, each in enumerate(dashboard_expressions())]
     assert len(recorded) > 25
     document = {"groups": [{"name": "dashboard", "rules": recorded}]}
@@ -84,7 +86,7 @@ def test_labels_in_expressions_are_those_of_their_metrics() -> None:
             assert set(grouping.replace(" ", "").split(",")) <= of | given, expression
 
 
-def test_every_alert_says_what_to_do_and_where_to_read_on() -> None:
+def test_every_alert_has_description_and_runbook() -> None:
     page = (ROOT / "docs/operations/running.md").read_text(encoding="utf-8")
     headings = re.findall(r"^### (Kv\w+)$", page, re.MULTILINE)
     assert headings == [rule["alert"] for rule in rules()]
@@ -99,7 +101,7 @@ def test_every_alert_says_what_to_do_and_where_to_read_on() -> None:
         seconds(rule["for"])
 
 
-def test_every_alert_has_a_unit_test_both_ways_and_a_fault_that_it_is_for() -> None:
+def test_every_alert_has_unit_tests_and_a_fault_scenario() -> None:
     names = [rule["alert"] for rule in rules()]
     tests = yaml.safe_load((RULES.parent / "alerts_test.yml").read_text())["tests"]
     assert [test["name"] for test in tests] == [f"{name} {how}" for name in names for how in ("fires", "does not fire")]
@@ -107,7 +109,7 @@ def test_every_alert_has_a_unit_test_both_ways_and_a_fault_that_it_is_for() -> N
     assert sorted(struck) == sorted(names)
 
 
-def test_the_rules_made_shorter_differ_in_durations_alone() -> None:
+def test_shortened_rules_differ_only_in_durations() -> None:
     shorter = [rule for group in yaml.safe_load(hastened(60))["groups"] for rule in group["rules"]]
     for rule, hasty in zip(rules(), shorter, strict=True):
         assert re.sub(r"\[\w+\]", "[]", rule["expr"]) == re.sub(r"\[\w+\]", "[]", hasty["expr"])
@@ -128,7 +130,7 @@ def test_promtool_accepts_the_rules_for_agents_and_their_unit_tests() -> None:
     assert "SUCCESS" in promtool("test", "rules", "agent_alerts_test.yml")
 
 
-def test_every_alert_about_agents_has_its_metric_its_heading_and_a_unit_test_both_ways() -> None:
+def test_every_agent_alert_has_metric_runbook_and_unit_tests() -> None:
     page = (ROOT / "docs" / "services" / "discovery.md").read_text(encoding="utf-8")
     names = [rule["alert"] for rule in agent_rules()]
     assert re.findall(r"^### (\w+)$", page, re.MULTILINE) == names
@@ -143,7 +145,7 @@ def test_every_alert_about_agents_has_its_metric_its_heading_and_a_unit_test_bot
 # -- units, images, manifests
 
 
-def test_the_unit_starts_a_command_that_there_is_with_settings_that_there_are() -> None:
+def test_unit_uses_an_existing_command_and_settings() -> None:
     unit = (DEPLOY / "systemd" / "kvstore@.service").read_text()
     assert re.findall(r"^ExecStart=(.*)$", unit, re.MULTILINE) == ["/opt/kvstore/bin/kv serve"]
     assert set(re.findall(r"^Environment=(\w+)=", unit, re.MULTILINE)) <= VARIABLES
@@ -152,11 +154,11 @@ def test_the_unit_starts_a_command_that_there_is_with_settings_that_there_are() 
     assert "\nReadWritePaths=-/var/backups/kvstore\n" in unit
 
 
-def test_an_agent_that_is_stopped_while_it_starts_has_not_failed() -> None:
+def test_agent_interrupted_during_startup_is_not_a_failure() -> None:
     assert f"\nSuccessExitStatus={Exit.INTERRUPTED.value}\n" in (DEPLOY / "systemd" / "kv-agent.service").read_text()
 
 
-def test_the_unit_hides_nothing_that_metrics_of_the_process_need(tmp_path: Path) -> None:
+def test_unit_exposes_proc_files_that_metrics_need(tmp_path: Path) -> None:
     """With ProcSubset=pid there is nothing in /proc but processes."""
     (tmp_path / "self").symlink_to("/proc/self")
     assert list(ProcessCollector(proc=str(tmp_path), registry=None).collect()) == []
@@ -168,9 +170,9 @@ def test_the_unit_hides_nothing_that_metrics_of_the_process_need(tmp_path: Path)
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not here")
 @pytest.mark.parametrize(("name", "exposure"), [("kvstore@.service", 20), ("kv-agent.service", 45)])
-def test_systemd_has_nothing_to_say_against_the_units(tmp_path: Path, name: str, exposure: int) -> None:
+def test_systemd_analyze_accepts_the_units(tmp_path: Path, name: str, exposure: int) -> None:
     unit = (DEPLOY / "systemd" / name).read_text()
-    # What it starts is not installed here, and has to be there to be verified.
+    # Verification needs the executable to exist, and kv is not installed at that path.
     (tmp_path / name).write_text(unit.replace("/opt/kvstore/bin/kv", "/bin/true"))
     done = subprocess.run(
         ["systemd-analyze", "verify", "--man=no", str(tmp_path / name)],
@@ -195,7 +197,7 @@ def instructions() -> list[tuple[str, str]]:
     return [(word, rest.strip()) for word, _, rest in (line.partition(" ") for line in joined.splitlines() if line)]
 
 
-def test_the_dockerfile_copies_what_there_is_and_runs_a_node_without_root() -> None:
+def test_dockerfile_copies_existing_paths_and_runs_without_root() -> None:
     known = {"FROM", "WORKDIR", "COPY", "RUN", "ENV", "USER", "VOLUME", "EXPOSE", "STOPSIGNAL", "ENTRYPOINT"}
     assert {word for word, _ in instructions()} <= known
     for word, rest in instructions():
@@ -242,7 +244,7 @@ def manifests() -> dict[str, list[dict[str, Any]]]:
     return found
 
 
-def test_selectors_ports_volumes_and_names_of_the_stateful_set_fit_together() -> None:
+def test_stateful_set_manifests_are_consistent() -> None:
     found = manifests()
     (state,) = found["StatefulSet"]
     spec, pod = state["spec"], state["spec"]["template"]["spec"]

@@ -13,7 +13,7 @@ from kvcluster.faults import BadPartition, cut_pairs, parse_groups
         ("n1|n2|n3", [["n1"], ["n2"], ["n3"]]),
     ],
 )
-def test_groups_stand_between_bars(text: str, groups: list[list[str]]) -> None:
+def test_groups_are_separated_by_bars(text: str, groups: list[list[str]]) -> None:
     assert parse_groups(text) == groups
 
 
@@ -23,16 +23,16 @@ def test_fewer_than_two_groups_or_an_empty_one_is_refused(text: str) -> None:
         parse_groups(text)
 
 
-def test_a_node_stands_in_one_group_also_under_another_word() -> None:
+def test_node_named_twice_through_an_alias_is_refused() -> None:
     with pytest.raises(BadPartition, match="names n1 twice"):
         parse_groups("leader|n1", lambda word: "n1" if word == "leader" else word)
 
 
-def test_a_partition_cuts_both_directions_between_groups_and_none_inside() -> None:
+def test_partition_cuts_both_directions_only_between_groups() -> None:
     assert set(cut_pairs([["n1", "n2"], ["n3"]])) == {("n1", "n3"), ("n2", "n3"), ("n3", "n1"), ("n3", "n2")}
 
 
-def test_one_way_cuts_what_goes_to_the_right() -> None:
+def test_one_way_cuts_links_from_left_to_right() -> None:
     assert cut_pairs([["n1"], ["n2", "n3"]], one_way=True) == [("n1", "n2"), ("n1", "n3")]
     assert set(cut_pairs([["n1"], ["n2"], ["n3"]], one_way=True)) == {("n1", "n2"), ("n1", "n3"), ("n2", "n3")}
 

@@ -1,4 +1,4 @@
-"""Processes are known by pid, start and boot, so that a signal never reaches a stranger."""
+"""A process is identified by pid, start time and boot id, so that a signal never reaches an unrelated one."""
 
 import os
 import signal
@@ -36,7 +36,7 @@ def test_a_process_runs_is_paused_and_runs_again(child: subprocess.Popen[bytes])
     assert processes.state(process) == "running"
 
 
-def test_a_killed_process_is_dead_before_anybody_has_waited_for_it(child: subprocess.Popen[bytes]) -> None:
+def test_unreaped_killed_process_is_dead(child: subprocess.Popen[bytes]) -> None:
     process = identified(child)
     assert processes.send(process, signal.SIGKILL)
     assert processes.wait_dead(process, 5)
@@ -44,7 +44,7 @@ def test_a_killed_process_is_dead_before_anybody_has_waited_for_it(child: subpro
     assert not processes.send(process, signal.SIGKILL)
 
 
-def test_waiting_for_a_process_that_lives_gives_up(child: subprocess.Popen[bytes]) -> None:
+def test_waiting_for_a_live_process_times_out(child: subprocess.Popen[bytes]) -> None:
     assert not processes.wait_dead(identified(child), 0)
 
 
@@ -58,7 +58,7 @@ def test_a_reused_pid_is_never_signalled(child: subprocess.Popen[bytes], change:
     assert processes.state(process) == "running"
 
 
-def test_a_pid_that_nobody_has_is_dead(child: subprocess.Popen[bytes]) -> None:
+def test_unused_pid_is_dead(child: subprocess.Popen[bytes]) -> None:
     process = identified(child)
     child.kill()
     child.wait()

@@ -58,7 +58,7 @@ def test_a_bundle_has_its_own_key_and_no_other(kv: Kv) -> None:
     assert (mode("kv-production"), mode("kv-production/kv1.pyz")) == (0o700, 0o600)
 
 
-def test_an_installed_node_has_tls_auth_backups_and_the_list_of_all_members(kv: Kv) -> None:
+def test_installed_node_has_tls_auth_backups_and_peers(kv: Kv) -> None:
     assert install(kv).endswith(f"serve --config {Path('host/etc/kvstore/kv1/kvstore.toml').absolute()}\n")
     config = load(path="host/etc/kvstore/kv1/kvstore.toml")
     assert (config.tls, config.auth_required, config.metrics_private, len(config.cluster_token)) == (
@@ -87,7 +87,7 @@ def test_a_dry_run_and_a_second_run_change_nothing(kv: Kv) -> None:
     assert files_below("host") == before
 
 
-def test_a_renewal_replaces_only_the_certificate_and_a_setting_only_the_settings(kv: Kv) -> None:
+def test_renew_and_set_each_change_only_their_own_files(kv: Kv) -> None:
     def changed_by(*command: str) -> set[str]:
         before = files_below("host")
         kv("cluster", *command)
@@ -101,7 +101,7 @@ def test_a_renewal_replaces_only_the_certificate_and_a_setting_only_the_settings
     assert load(path="host/etc/kvstore/kv1/kvstore.toml").data_bytes_max == 2 << 30
 
 
-def test_other_data_is_moved_aside_only_on_request_and_when_its_node_has_stopped(kv: Kv) -> None:
+def test_replacing_data_needs_the_flag_and_a_stopped_node(kv: Kv) -> None:
     data = Path("host/var/lib/kvstore/kv1")
     data.mkdir(parents=True)
     (data / "identity.json").write_text("of another cluster")
@@ -115,7 +115,7 @@ def test_other_data_is_moved_aside_only_on_request_and_when_its_node_has_stopped
     assert install(kv, "--replace-data").startswith("start the node")
 
 
-def test_a_restore_is_installed_once_and_can_be_called_off(kv: Kv) -> None:
+def test_restore_installs_once_and_can_be_undone(kv: Kv) -> None:
     install(kv)
     kv("cluster", "restore", str(BACKUP), "kv1", "kv5", "kv6")
     assert sorted(path.name for path in Path("kv-production").glob("*.pyz")) == ["kv1.pyz", "kv5.pyz", "kv6.pyz"]
@@ -129,7 +129,7 @@ def test_a_restore_is_installed_once_and_can_be_called_off(kv: Kv) -> None:
     assert "replaced-" not in install(kv)
 
 
-def test_a_bundle_without_its_backup_does_not_replace_data_by_nothing(kv: Kv) -> None:
+def test_bundle_missing_its_backup_does_not_replace_data(kv: Kv) -> None:
     install(kv)
     kv("cluster", "restore", str(BACKUP))
     kv("cluster", "renew")

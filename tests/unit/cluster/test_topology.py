@@ -26,7 +26,7 @@ def test_nodes_are_numbered_and_share_no_port(tmp_path: Path) -> None:
     assert len({port for node in created.nodes for port in (node.http_port, node.peer_port)}) == 30
 
 
-def test_with_proxies_every_directed_pair_has_a_port_of_its_own(tmp_path: Path) -> None:
+def test_every_directed_link_has_its_own_proxy_port(tmp_path: Path) -> None:
     created = Topology.create(tmp_path, 15, proxy=True)
     assert len({(link.source, link.target) for link in created.links}) == len(created.links) == 15 * 14
     assert len({port for name in created.processes for port in created.ports(name)}) == 30 + 15 * 14
@@ -34,7 +34,7 @@ def test_with_proxies_every_directed_pair_has_a_port_of_its_own(tmp_path: Path) 
     assert Topology.load(tmp_path) == created
 
 
-def test_a_node_dials_its_own_proxy_of_another_or_that_one_itself(tmp_path: Path) -> None:
+def test_node_dials_peer_through_its_proxy_or_directly(tmp_path: Path) -> None:
     proxied, direct = Topology.create(tmp_path, 3, proxy=True), Topology.create(tmp_path, 3)
     assert len({proxied.dialed(source, "n3") for source in ("n1", "n2")} | {proxied.node("n3").peer}) == 3
     assert direct.dialed("n1", "n3") == direct.node("n3").peer
@@ -48,13 +48,13 @@ def test_a_cluster_has_1_to_15_nodes(tmp_path: Path, count: int) -> None:
         Topology.create(tmp_path, count)
 
 
-def test_what_was_saved_is_what_is_loaded(tmp_path: Path) -> None:
+def test_topology_round_trips_through_its_file(tmp_path: Path) -> None:
     created = Topology.create(tmp_path, 3)
     created.save()
     assert Topology.load(tmp_path) == created
 
 
-def test_redis_doors_have_ports_of_their_own_and_are_remembered(tmp_path: Path) -> None:
+def test_redis_ports_are_distinct_and_persisted(tmp_path: Path) -> None:
     created = Topology.create(tmp_path, 5, proxy=True, redis=True)
     ports = [port for name in created.processes for port in created.ports(name)]
     assert len(set(ports)) == len(ports) == 3 * 5 + 20
@@ -118,18 +118,18 @@ def test_a_file_that_cannot_be_used_is_refused_by_name(tmp_path: Path, text: str
         Topology.load(tmp_path)
 
 
-def test_an_unknown_node_is_told_which_there_are(tmp_path: Path) -> None:
+def test_unknown_node_error_lists_the_nodes(tmp_path: Path) -> None:
     with pytest.raises(UnknownNode, match=r"no node 'n4' .*n1, n2, n3"):
         Topology.create(tmp_path, 3).node("n4")
 
 
-def test_a_port_in_use_is_passed_over(monkeypatch: pytest.MonkeyPatch, taken_port: int) -> None:
+def test_port_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch, taken_port: int) -> None:
     spare = free_ports(1)[0]
     monkeypatch.setattr(topology, "_candidates", lambda: [taken_port, spare])
     assert free_ports(1) == [spare]
 
 
-def test_a_port_of_a_cluster_whose_nodes_are_down_is_passed_over_until_the_cluster_is_gone(
+def test_stopped_clusters_ports_stay_reserved_until_it_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there = Topology.create(tmp_path, 1)
@@ -148,7 +148,7 @@ def test_no_candidate_left_takes_any_free_port(monkeypatch: pytest.MonkeyPatch, 
     assert len({first, second, taken_port}) == 3
 
 
-def test_ports_are_not_those_of_outgoing_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ports_avoid_the_ephemeral_range(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ephemeral = tmp_path / "range"
     ephemeral.write_text("20000\t65000\n")
     monkeypatch.setattr(topology, "_EPHEMERAL", ephemeral)

@@ -15,11 +15,11 @@ def cluster(directory, running, leaders):
     return result
 
 
-def test_it_waits_for_an_election_in_progress(tmp_path):
+def test_wait_leader_waits_for_an_election(tmp_path):
     assert cluster(tmp_path, {"n1", "n2"}, [None, None, "n2"]).wait_leader(60) == "n2"
 
 
 @pytest.mark.parametrize(("running", "timeout_s"), [({"n1"}, 60), ({"n1", "n2"}, 0)])
-def test_it_fails_without_a_majority_and_at_the_deadline(tmp_path, running, timeout_s):
+def test_wait_leader_fails_without_majority_or_at_deadline(tmp_path, running, timeout_s):
     with pytest.raises(NotReady, match="no node reports a leader"):
         cluster(tmp_path, running, [None]).wait_leader(timeout_s)

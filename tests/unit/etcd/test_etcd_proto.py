@@ -1,4 +1,4 @@
-"""The messages of etcd's API: that what was generated is of these files, and that they are what clients send."""
+"""etcd's API messages: the generated code matches the proto files, and the wire format matches etcd's clients."""
 
 import subprocess
 from pathlib import Path
@@ -13,7 +13,7 @@ from kvstore.etcd.proto.rpc_pb2 import TxnResponse
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def test_what_is_generated_is_of_the_proto_files(tmp_path: Path) -> None:
+def test_generated_code_matches_the_proto_files(tmp_path: Path) -> None:
     subprocess.run([ROOT / ".ci/proto", str(tmp_path)], check=True, capture_output=True)
     made = sorted(tmp_path.rglob("*_pb2.py*"))
     assert len(made) == 12
@@ -32,7 +32,7 @@ def test_what_is_generated_is_of_the_proto_files(tmp_path: Path) -> None:
         (rpc.WatchResponse(watch_id=1, events=[{"type": "DELETE"}]), "10015a020801"),
     ],
 )
-def test_messages_have_the_numbers_of_etcd(message: object, wire: str) -> None:
+def test_messages_use_etcds_field_numbers(message: object, wire: str) -> None:
     assert message.SerializeToString().hex() == wire
 
 
@@ -49,7 +49,7 @@ def test_methods_are_found_by_the_names_of_etcd() -> None:
 
 
 @pytest.mark.parametrize("revision", [0, 126, 127, 1 << 40, (1 << 63) - 2])
-def test_the_response_to_a_compare_and_swap_is_encoded_as_protobuf_would(revision: int) -> None:
+def test_hand_encoded_cas_response_matches_protobuf(revision: int) -> None:
     header = {"revision": revision + 1}
     steps = {
         False: {"response_put": {"header": header}},

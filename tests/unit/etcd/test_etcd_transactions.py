@@ -1,4 +1,4 @@
-"""Transactions of etcd on the store's state machine: the answers are those of an etcd 3.5."""
+"""etcd transactions on the store's state machine give the responses of etcd 3.5."""
 
 import asyncio
 from typing import Any
@@ -29,7 +29,7 @@ from kvstore.state.machine import Machine
 
 
 class Store:
-    """One replica, and the revisions of etcd."""
+    """One replica, with revisions numbered as in etcd."""
 
     def __init__(self) -> None:
         self.machine = Machine()
@@ -65,29 +65,29 @@ def txn(*then: RequestOp, compare: tuple[Compare, ...] = (), otherwise: Any = ()
     return RequestOp(request_txn=TxnRequest(compare=compare, success=then, failure=otherwise))
 
 
-def test_who_waits_for_a_lock_finds_itself_in_the_transaction_that_puts_its_key() -> None:
+def test_lock_transaction_reads_its_own_put() -> None:
     """As `etcdctl lock` does it."""
     store = Store()
     own = Compare(key=b"lock/2", target=Compare.CREATE, create_revision=0)
     first = read(b"lock/", b"lock0", sort_target=RangeRequest.CREATE, sort_order=RangeRequest.ASCEND, limit=1)
-    told = store.txn(put(b"lock/2"), first, compare=(own,), otherwise=[read(b"lock/2"), first])
-    (found,) = told.responses[1].response_range.kvs
+    response = store.txn(put(b"lock/2"), first, compare=(own,), otherwise=[read(b"lock/2"), first])
+    (found,) = response.responses[1].response_range.kvs
     assert (found.key, found.create_revision, found.mod_revision, found.version) == (b"lock/2", 2, 2, 1)
-    assert told.header.revision == 2
-    told = store.txn(put(b"lock/1"), first, compare=(Compare(key=b"lock/1", target=Compare.CREATE),))
-    assert told.responses[1].response_range.kvs[0].key == b"lock/2"
-    assert told.responses[1].response_range.count == 2
+    assert response.header.revision == 2
+    response = store.txn(put(b"lock/1"), first, compare=(Compare(key=b"lock/1", target=Compare.CREATE),))
+    assert response.responses[1].response_range.kvs[0].key == b"lock/2"
+    assert response.responses[1].response_range.count == 2
 
 
-def test_a_read_sees_what_stands_in_front_of_it_and_nothing_behind() -> None:
+def test_read_sees_earlier_steps_but_not_later_ones() -> None:
     store = Store()
     for key in (b"a", b"b", b"c"):
         store.put(key, b"old")
     every = read(b"\0", b"\0")
-    told = store.txn(every, put(b"a", b"new"), delete(b"b"), put(b"d"), every, delete(b"c", b"d"), every)
+    response = store.txn(every, put(b"a", b"new"), delete(b"b"), put(b"d"), every, delete(b"c", b"d"), every)
     seen = [
         [(kv.key, kv.value) for kv in each.response_range.kvs]
-        for each in told.responses
+        for each in response.responses
         if each.HasField("response_range")
     ]
     assert seen == [
@@ -95,46 +95,46 @@ def test_a_read_sees_what_stands_in_front_of_it_and_nothing_behind() -> None:
         [(b"a", b"new"), (b"c", b"old"), (b"d", b"v")],
         [(b"a", b"new"), (b"d", b"v")],
     ]
-    record = told.responses[4].response_range.kvs[0]
+    record = response.responses[4].response_range.kvs[0]
     assert (record.create_revision, record.mod_revision, record.version) == (2, 5, 2)
-    revisions = [getattr(each, each.WhichOneof("response")).header.revision for each in told.responses]
+    revisions = [getattr(each, each.WhichOneof("response")).header.revision for each in response.responses]
     assert revisions == [4, 5, 5, 5, 5, 5, 5]
 
 
-def test_a_limit_counts_what_is_there_after_the_deletes_in_front_of_it() -> None:
+def test_limit_applies_after_earlier_deletes() -> None:
     store = Store()
     for key in (b"a", b"b", b"c"):
         store.put(key)
-    told = store.txn(delete(b"a", b"c"), read(b"\0", b"\0", limit=1)).responses[1].response_range
-    assert ([kv.key for kv in told.kvs], told.count, told.more) == ([b"c"], 1, False)
+    response = store.txn(delete(b"a", b"c"), read(b"\0", b"\0", limit=1)).responses[1].response_range
+    assert ([kv.key for kv in response.kvs], response.count, response.more) == ([b"c"], 1, False)
 
 
-def test_deletes_may_meet_and_each_tells_what_it_took() -> None:
+def test_overlapping_deletes_each_report_their_own_keys() -> None:
     store = Store()
     for key in (b"a", b"b", b"c", b"d"):
         store.put(key)
-    told = store.txn(delete(b"b", b"c"), delete(b"a", b"d", prev_kv=True), delete(b"a", b"\0"))
-    taken = [each.response_delete_range for each in told.responses]
+    response = store.txn(delete(b"b", b"c"), delete(b"a", b"d", prev_kv=True), delete(b"a", b"\0"))
+    taken = [each.response_delete_range for each in response.responses]
     assert [each.deleted for each in taken] == [1, 2, 1]
     assert [kv.key for kv in taken[1].prev_kvs] == [b"a", b"c"]
 
 
-def test_a_transaction_within_one_reads_and_writes_by_the_state_before() -> None:
-    """What Patroni renews its leadership with."""
+def test_nested_transaction_compares_against_the_prior_state() -> None:
+    """Patroni renews its leadership with such a transaction."""
     store = Store()
     store.put(b"leader", b"n1")
     mine = Compare(key=b"leader", target=Compare.VALUE, value=b"n2")
     free = Compare(key=b"leader", target=Compare.CREATE, create_revision=0)
     inner = txn(put(b"leader", b"n2"), compare=(free,), otherwise=[read(b"leader")])
-    told = store.txn(put(b"leader", b"n2"), compare=(mine,), otherwise=[put(b"seen"), inner, read(b"seen")])
-    assert not told.succeeded
-    nested = told.responses[1].response_txn
+    response = store.txn(put(b"leader", b"n2"), compare=(mine,), otherwise=[put(b"seen"), inner, read(b"seen")])
+    assert not response.succeeded
+    nested = response.responses[1].response_txn
     assert (nested.succeeded, nested.responses[0].response_range.kvs[0].value) == (False, b"n1")
-    assert told.responses[2].response_range.count == 1
+    assert response.responses[2].response_range.count == 1
     store.apply(commands.delete(b"leader"))
-    told = store.txn(compare=(mine,), otherwise=[inner, read(b"leader")])
-    assert told.responses[0].response_txn.succeeded
-    assert told.responses[1].response_range.kvs[0].value == b"n2"
+    response = store.txn(compare=(mine,), otherwise=[inner, read(b"leader")])
+    assert response.responses[0].response_txn.succeeded
+    assert response.responses[1].response_range.kvs[0].value == b"n2"
 
 
 @pytest.mark.parametrize(
@@ -148,7 +148,7 @@ def test_a_transaction_within_one_reads_and_writes_by_the_state_before() -> None
 )
 @pytest.mark.parametrize("there", [True, False])
 def test_comparisons_hold_for_etcds_numbers(target: str, member: str, present: int, there: bool) -> None:
-    """Also for numbers that nothing has: between none and the first one, and below none."""
+    """Also for values that no key can have: negative ones, and those between zero and the first valid one."""
     store = Store()
     if there:
         store.apply(commands.grant(10_000))
@@ -163,7 +163,7 @@ def test_comparisons_hold_for_etcds_numbers(target: str, member: str, present: i
             assert store.txn(compare=(compare,)).succeeded == expected, (result, to)
 
 
-def test_an_absent_value_is_not_equal_to_anything_nor_different() -> None:
+def test_every_value_comparison_on_absent_key_is_false() -> None:
     for result in ("EQUAL", "NOT_EQUAL", "LESS", "GREATER"):
         assert not Store().txn(compare=(Compare(key=b"k", target="VALUE", result=result, value=b""),)).succeeded
 
@@ -185,17 +185,17 @@ def test_an_absent_value_is_not_equal_to_anything_nor_different() -> None:
         ([read(b"a", revision=1)], "reading an earlier revision within a transaction; see docs/guides/etcd.md"),
     ],
 )
-def test_what_cannot_be_is_refused_in_etcds_words(requests: list[RequestOp], text: str) -> None:
+def test_invalid_transaction_gets_etcds_error_text(requests: list[RequestOp], text: str) -> None:
     with pytest.raises(EtcdError) as refused:
         Plan(TxnRequest(success=requests))
     assert refused.value.text == f"etcdserver: {text}"
 
 
-def test_both_lists_may_put_a_key_and_so_may_those_of_a_transaction_within() -> None:
+def test_both_branches_may_put_the_same_key() -> None:
     Plan(TxnRequest(success=[txn(put(b"a"), otherwise=[put(b"a")])], failure=[put(b"a")]))
 
 
-def test_each_list_takes_128_requests() -> None:
+def test_each_branch_takes_128_requests() -> None:
     keys = [b"%03d" % number for number in range(128)]
     absent = tuple(Compare(key=key, target="MOD", mod_revision=0) for key in keys)
     puts, reads, store = [put(key, prev_kv=True) for key in keys], [read(key) for key in keys], Store()
@@ -204,7 +204,7 @@ def test_each_list_takes_128_requests() -> None:
     assert [each.response_range.kvs[0].key for each in again.responses] == keys
 
 
-def test_only_what_earlier_releases_would_refuse_needs_level_7() -> None:
+def test_only_transactions_beyond_old_limits_need_level_7() -> None:
     def level(*requests: RequestOp) -> int:
         op = Plan(TxnRequest(success=requests)).transaction
         assert is_well_formed(op)
@@ -216,7 +216,7 @@ def test_only_what_earlier_releases_would_refuse_needs_level_7() -> None:
     assert not is_well_formed(transaction((), [(commands.OP_PUT, b"a", bytes((1 << 20) + 1), 0)], ()))
 
 
-def test_values_are_bounded_where_they_are_compared_too() -> None:
+def test_value_limit_applies_to_puts_and_comparisons() -> None:
     for request in (
         TxnRequest(success=[put(b"a", bytes((3 << 19) + 1))]),
         TxnRequest(compare=[Compare(key=b"a", target="VALUE", value=bytes((3 << 19) + 1))]),

@@ -1,6 +1,4 @@
-"""docs/reference/http-api.md names all that the door knows: routes, parameters, headers, errors, how much is
-remembered.
-"""
+"""docs/reference/http-api.md covers the HTTP API: routes, parameters, headers, errors and retention limits."""
 
 import re
 from pathlib import Path
@@ -17,7 +15,7 @@ from kvstore.model.settings import IDEMPOTENCY_WINDOW_MS, SESSION_ANSWERS_MAX, S
 PAGE = (Path(__file__).parents[3] / "docs/reference/http-api.md").read_text(encoding="utf-8")
 
 
-def test_the_table_of_all_calls_is_that_of_today() -> None:
+def test_route_table_is_up_to_date() -> None:
     assert openapi.renewed(PAGE) == PAGE, "python -m kvstore.http docs/reference/http-api.md"
     for route in ROUTES:
         assert f"| `{'GET' if route.method == 'HEAD' else route.method} {route.path}` |" in PAGE
@@ -32,7 +30,7 @@ def test_a_page_without_a_place_for_the_table_is_refused() -> None:
     "name",
     sorted({each.name for route in ROUTES for each in route.operation.query.parameters} | {"lost_writes"}),
 )
-def test_every_parameter(name: str) -> None:
+def test_every_parameter_is_documented(name: str) -> None:
     assert re.search(rf"\b{name}\b", PAGE)
 
 
@@ -40,11 +38,11 @@ def test_every_parameter(name: str) -> None:
     "header",
     sorted(
         {each.name for route in ROUTES for each in route.operation.headers}
-        | {each.name for route in ROUTES for told in route.operation.answers.values() for each in told.headers}
+        | {each.name for route in ROUTES for answer in route.operation.answers.values() for each in answer.headers}
         | {"Retry-After", "X-Request-Id"}
     ),
 )
-def test_every_header(header: str) -> None:
+def test_every_header_is_documented(header: str) -> None:
     assert header in PAGE
 
 
@@ -60,12 +58,12 @@ def test_every_error_has_a_row_with_its_class_and_exit_code(error: type[KvError]
 
 
 @pytest.mark.parametrize("shape", [batch.BatchBody, batch.GetOp, batch.DeleteOp, batch.PutOp])
-def test_every_member_of_a_batch(shape: type[msgspec.Struct]) -> None:
+def test_every_batch_field_is_documented(shape: type[msgspec.Struct]) -> None:
     for name in shape.__struct_fields__:
         assert re.search(rf'"{name}"|`{name}`', PAGE), name
 
 
-def test_the_bounds() -> None:
+def test_documented_limits_match_the_code() -> None:
     settings, page = default_settings(), " ".join(PAGE.split())
     assert settings[IDEMPOTENCY_WINDOW_MS] == settings[SESSION_WINDOW_MS] == 600_000
     for text in (
@@ -79,5 +77,5 @@ def test_the_bounds() -> None:
         assert text in page
 
 
-def test_the_client_keeps_within_what_a_session_keeps() -> None:
+def test_client_write_window_fits_session_result_limit() -> None:
     assert default_settings()[SESSION_ANSWERS_MAX] >= limits.CLIENT_SESSION_WRITES_MAX

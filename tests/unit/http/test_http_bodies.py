@@ -1,4 +1,4 @@
-"""Bodies of clients that have gone by the time that they are read."""
+"""Reading the request body of a client that has already disconnected."""
 
 import asyncio
 import time
@@ -16,13 +16,13 @@ from kvstore.util.memory_budget import MemoryBudget
 
 
 def request(*, transport: object) -> Any:
-    """One whose connection was lost before its body was whole, and nobody has said so to the stream."""
+    """A request whose connection was lost mid-body, without its stream being notified."""
     loop = asyncio.get_running_loop()
     content = StreamReader(BaseProtocol(loop), 1 << 16, loop=loop)
     return SimpleNamespace(content=content, content_length=5, transport=transport, headers={})
 
 
-async def test_the_body_of_a_client_that_has_gone_is_refused_as_broken_off() -> None:
+async def test_body_of_disconnected_client_is_a_bad_request() -> None:
     with (
         MemoryBudget(time.monotonic).account("requests") as held,
         pytest.raises(BadRequest, match="the client has disconnected"),
@@ -30,11 +30,11 @@ async def test_the_body_of_a_client_that_has_gone_is_refused_as_broken_off() -> 
         await read_body(request(transport=None), 100, held)
 
 
-async def test_any_other_fault_is_still_one() -> None:
+async def test_runtime_error_propagates_while_client_is_connected() -> None:
     with MemoryBudget(time.monotonic).account("requests") as held, pytest.raises(RuntimeError):
         await read_body(request(transport=object()), 100, held)
 
 
-async def test_a_stream_of_keepalives_of_a_client_that_has_gone_ends() -> None:
+async def test_keepalive_stream_ends_when_client_has_disconnected() -> None:
     with MemoryBudget(time.monotonic).account("requests") as held:
         assert await _Lines(request(transport=None)).next(held) is None

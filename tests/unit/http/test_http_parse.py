@@ -1,4 +1,4 @@
-"""Requests taken apart: nothing guessed, nothing normalised, nothing silently ignored."""
+"""Parsing HTTP requests: nothing is guessed, normalised or silently ignored."""
 
 import base64
 from contextlib import suppress
@@ -113,7 +113,7 @@ def test_bad_parameters_are_refused_by_every_operation(query: str) -> None:
         refused.value.detail.encode()
 
 
-def test_a_read_at_a_revision_takes_nothing_that_asks_for_the_present() -> None:
+def test_read_at_revision_rejects_freshness_options() -> None:
     assert parse.read_options("revision=7").revision == 7
     assert parse.read_options("revision=0&level=one").revision == 0
     for query in ("revision=7&level=all", "revision=7&min_revision=3", "revision=7&level=one&max_staleness_ms=5"):
@@ -121,7 +121,7 @@ def test_a_read_at_a_revision_takes_nothing_that_asks_for_the_present() -> None:
             parse.read_options(query)
 
 
-def test_a_lease_goes_with_a_put_alone() -> None:
+def test_only_put_accepts_a_lease() -> None:
     assert parse.put_options("lease=7").lease == 7
     assert parse.put_options("").lease == 0
     for query in ("lease=0", "lease=-1", "lease=x", "lease=9223372036854775808"):
@@ -131,7 +131,7 @@ def test_a_lease_goes_with_a_put_alone() -> None:
         parse.write_options("lease=7")
 
 
-def test_a_time_to_live_is_told_in_seconds_and_goes_with_no_other_lease() -> None:
+def test_ttl_is_in_seconds_and_excludes_a_lease() -> None:
     for text, ttl_ms in (("30", 30_000), ("1.5", 1_500), ("1.0004", 1_000), ("31622400", limits.LEASE_TTL_MS_MAX)):
         assert parse.put_options(f"ttl_seconds={text}") == (Level.QUORUM, 5.0, 0, ttl_ms)
     for text in ("0", "0.9", "-3", "1e3", ".5", "x", "nan", "", "31622401", "9" * 400):
@@ -143,7 +143,7 @@ def test_a_time_to_live_is_told_in_seconds_and_goes_with_no_other_lease() -> Non
         parse.put_options("ttl_seconds=5&level=one")
 
 
-def test_a_range_is_deleted_only_where_one_is_named() -> None:
+def test_range_delete_requires_an_explicit_range() -> None:
     options = parse.range_delete_options("prefix=a%2F&dry_run=true&level=all")
     assert (options.start, options.end, options.dry_run, options.level) == (b"a/", b"a0", True, Level.ALL)
     assert parse.range_delete_options("prefix=")[2:4] == (b"", None)
@@ -153,21 +153,21 @@ def test_a_range_is_deleted_only_where_one_is_named() -> None:
             parse.range_delete_options(query)
 
 
-def test_a_watch_is_of_one_key_or_of_a_prefix_and_goes_on_behind_what_was_told() -> None:
+def test_watch_takes_key_or_prefix_and_resumes_after_last_event() -> None:
     assert parse.watch_options("key=a", None)[:4] == (b"a", False, None, False)
     assert parse.watch_options("prefix=&from=7&previous=true", None)[:4] == (b"", True, 7, True)
     assert parse.watch_options("key=a&from=7", "41").start == 42
     for query in ("", "key=", "key=a&prefix=b", "key=a&from=0", "key=a&previous=1", "key=a&level=one"):
         with pytest.raises(BadRequest):
             parse.watch_options(query, None)
-    for told in ("x", "-1", "4.5", "1" * 20):
+    for event_id in ("x", "-1", "4.5", "1" * 20):
         with pytest.raises(BadRequest, match="Last-Event-ID"):
-            parse.watch_options("key=a", told)
+            parse.watch_options("key=a", event_id)
     with pytest.raises(KeyTooLong):
         parse.watch_options("prefix=" + "k" * (limits.KEY_BYTES_MAX + 1), None)
 
 
-def test_levels_that_cannot_mean_what_is_asked_are_refused() -> None:
+def test_unsupported_level_combinations_are_refused() -> None:
     for query in ("max_staleness_ms=1", "level=all&max_staleness_ms=1"):
         with pytest.raises(BadRequest, match="level one"):
             parse.read_options(query)
@@ -221,9 +221,7 @@ NUMBERS = st.integers(0, limits.REVISION_MAX)
 
 
 @given(st.binary(min_size=1, max_size=limits.KEY_BYTES_MAX), NUMBERS, NUMBERS, st.booleans())
-def test_a_cursor_carries_where_it_stands_and_fits_its_bound(
-    key: bytes, revision: int, total: int, reverse: bool
-) -> None:
+def test_cursor_round_trips_within_its_length_limit(key: bytes, revision: int, total: int, reverse: bool) -> None:
     at = parse.Cursor(key, revision, total)
     text = parse.cursor(at, reverse=reverse)
     assert len(text) <= limits.CURSOR_CHARS_MAX
@@ -233,7 +231,7 @@ def test_a_cursor_carries_where_it_stands_and_fits_its_bound(
 
 
 @given(st.binary(max_size=40))
-def test_whatever_a_cursor_is_made_of_it_is_read_or_refused(packed: bytes) -> None:
+def test_arbitrary_cursor_is_parsed_or_refused(packed: bytes) -> None:
     raw = base64.urlsafe_b64encode(packed).rstrip(b"=")
     for reverse in (False, True):
         with suppress(BadRequest):
@@ -310,14 +308,14 @@ def test_request_ids_are_bounded_and_harmless() -> None:
         assert parse.request_id(text) is None
 
 
-def test_the_level_of_a_refused_request_is_told_when_it_names_one() -> None:
+def test_level_of_returns_only_a_valid_unambiguous_level() -> None:
     assert parse.level_of("") == "quorum"
     assert parse.level_of("timeout_ms=1&level=all") == "all"
     assert parse.level_of("level=ALL") is None
     assert parse.level_of("level=one&level=all") is None
 
 
-def test_each_operation_stands_in_the_table_once_and_head_goes_where_get_goes() -> None:
+def test_routes_are_unique_and_head_accompanies_get() -> None:
     named = [(route.method, route.path) for route in ROUTES]
     assert len(set(named)) == len(named)
     for methods in by_path().values():
@@ -337,7 +335,9 @@ def test_each_operation_stands_in_the_table_once_and_head_goes_where_get_goes() 
         ((), ("9223372036854775807/1/1",), (limits.REVISION_MAX, 1, 1)),
     ],
 )
-def test_names_of_writes(keys: tuple[str, ...], sessions: tuple[str, ...], expected: object) -> None:
+def test_idempotency_key_and_session_headers_are_parsed(
+    keys: tuple[str, ...], sessions: tuple[str, ...], expected: object
+) -> None:
     assert parse.once(keys, sessions) == expected
 
 
@@ -364,7 +364,7 @@ def test_names_of_writes(keys: tuple[str, ...], sessions: tuple[str, ...], expec
         ((), ("\u0661/1/1",)),
     ],
 )
-def test_names_that_cannot_be_one_are_refused(keys: tuple[str, ...], sessions: tuple[str, ...]) -> None:
+def test_invalid_idempotency_key_or_session_header_is_refused(keys: tuple[str, ...], sessions: tuple[str, ...]) -> None:
     with pytest.raises(BadRequest) as refused:
         parse.once(keys, sessions)
     assert refused.value.outcome == "not_applied"
@@ -374,26 +374,26 @@ def test_names_that_cannot_be_one_are_refused(keys: tuple[str, ...], sessions: t
     "stamp",
     [Stamp(1_700_000_000_000, 3, "n1", 0), Stamp(0, 0, "", 0), Stamp(10**18 - 1, 10**18 - 1, "a.b-c_d.7", 10**18 - 1)],
 )
-def test_stamps_come_back(stamp: Stamp) -> None:
+def test_stamp_round_trips(stamp: Stamp) -> None:
     assert parse.stamp(f" {stamp} ") == stamp
 
 
 @pytest.mark.parametrize(
     "text", ["", "1", "1.2.n1", "1.2..x", "-1.2.n1.0", "1.2.N1.0", "1.2.n 1.0", "1" * 19 + ".0.n.0"]
 )
-def test_what_is_no_stamp_is_refused(text: str) -> None:
+def test_invalid_stamp_is_refused(text: str) -> None:
     with pytest.raises(BadRequest):
         parse.stamp(text)
 
 
 @pytest.mark.parametrize("raw", ["", "0", "-1", "1x", "9223372036854775808", "%31", "\udcff", "\u0661"])
-def test_what_is_no_session_is_refused(raw: str) -> None:
+def test_invalid_session_number_is_refused(raw: str) -> None:
     assert parse.number_of("17", "session") == 17
     with pytest.raises(BadRequest):
         parse.number_of(raw, "session")
 
 
-def test_the_removal_of_a_member_takes_a_flag_and_a_deadline() -> None:
+def test_member_removal_takes_force_and_timeout() -> None:
     assert parse.removal_options("") == (False, limits.TIMEOUT_MS_DEFAULT / 1_000)
     assert parse.removal_options("force=true&timeout_ms=40") == (True, 0.04)
     for query in ("force=yes", "level=all"):

@@ -1,6 +1,6 @@
-"""The OpenAPI document: it has every route and nothing else, names what the parsers take, and tells of every error.
+"""The OpenAPI document has exactly the server's routes, the parsers' parameters, and every error.
 
-That it is valid OpenAPI is held against the schema of OpenAPI 3.1 that schemathesis brings along.
+Its validity is checked against the OpenAPI 3.1 schema bundled with schemathesis.
 """
 
 import json
@@ -39,7 +39,7 @@ def schema_of(name: str) -> dict[str, Any]:
     return {"$ref": f"#/components/schemas/{name}", "components": DOCUMENT["components"]}
 
 
-def test_it_is_valid_openapi_3_1() -> None:
+def test_document_is_valid_openapi_3_1() -> None:
     assert DOCUMENT["openapi"] == "3.1.0"
     OPENAPI_31_VALIDATOR.validate(DOCUMENT)
     with pytest.raises(jsonschema_rs.ValidationError):
@@ -51,58 +51,60 @@ def test_every_schema_is_valid_json_schema(name: str) -> None:
     jsonschema_rs.Draft202012Validator(schema_of(name))
 
 
-def test_the_operation_of_a_route_stands_with_its_handler_and_is_called_like_it() -> None:
+def test_operation_is_defined_with_and_named_after_its_handler() -> None:
     for route in ROUTES:
         if route.path != "/":  # the page, once more
             module = sys.modules[route.handler.__module__]
             assert getattr(module, route.handler.__name__.upper()) is route.operation, route
 
 
-def test_a_path_with_something_given_is_found_as_itself() -> None:
+def test_parameterized_path_matches_its_own_template() -> None:
     paths = [path for path in by_path() if "{" in path]
     for path in paths:
-        asked = re.sub("{.*}", "given", path)
+        concrete = re.sub("{.*}", "given", path)
         assert (
-            next(each for prefix, suffix, each in TEMPLATES if asked.startswith(prefix) and asked.endswith(suffix))
+            next(
+                each for prefix, suffix, each in TEMPLATES if concrete.startswith(prefix) and concrete.endswith(suffix)
+            )
             == path
         )
     assert sorted(paths) == sorted(path for _, _, path in TEMPLATES)
 
 
-def test_every_reference_leads_somewhere() -> None:
-    there = {f"#/components/{kind}/{name}" for kind, parts in DOCUMENT["components"].items() for name in parts}
-    there -= {"#/components/securitySchemes/token"}  # which is named, not referred to
-    assert refs(DOCUMENT) == there
+def test_every_reference_resolves() -> None:
+    defined = {f"#/components/{kind}/{name}" for kind, parts in DOCUMENT["components"].items() for name in parts}
+    defined -= {"#/components/securitySchemes/token"}  # which is named, not referred to
+    assert refs(DOCUMENT) == defined
     mapped = re.findall(r'"(#/components/[^"]+)"', json.dumps(DOCUMENT))
     assert set(mapped) <= refs(DOCUMENT)
 
 
-def test_it_has_every_route_and_nothing_else() -> None:
-    told = {(method.upper(), path) for path, methods in DOCUMENT["paths"].items() for method in methods}
-    assert told == {(method, path) for path, methods in by_path().items() for method in methods}
-    assert {(route.method, route.path) for route in ROUTES} <= told
+def test_document_has_exactly_the_servers_routes() -> None:
+    documented = {(method.upper(), path) for path, methods in DOCUMENT["paths"].items() for method in methods}
+    assert documented == {(method, path) for path, methods in by_path().items() for method in methods}
+    assert {(route.method, route.path) for route in ROUTES} <= documented
 
 
-def test_every_operation_has_a_name_of_its_own() -> None:
+def test_operation_ids_are_unique() -> None:
     names = [operation["operationId"] for methods in DOCUMENT["paths"].values() for operation in methods.values()]
     assert len(set(names)) == len(names)
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_every_operation_says_what_it_is_for(operation: dict[str, Any]) -> None:
+def test_every_operation_has_summary_and_descriptions(operation: dict[str, Any]) -> None:
     assert operation["summary"]
     assert all(parameter["description"] for parameter in operation["parameters"])
     assert all(answer.get("description") or answer["$ref"] for answer in operation["responses"].values())
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
-def test_what_stands_in_the_path_is_named(route: Route) -> None:
+def test_path_parameters_are_declared(route: Route) -> None:
     parameters = DOCUMENT["paths"][route.path][route.method.lower()]["parameters"]
     assert [each["name"] for each in parameters if each["in"] == "path"] == re.findall(r"\{(\w+)\}", route.path)
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
-async def test_the_parameters_it_names_are_those_that_the_handler_takes(route: Route) -> None:
+async def test_documented_query_parameters_match_the_handler(route: Route) -> None:
     """The handlers parse the query before anything else, so that an unknown parameter is all that they see here."""
     with pytest.raises(BadRequest) as refused:
         await route.handler(None, SimpleNamespace(headers={}), "1", "no_such_parameter=1")  # type: ignore[arg-type]
@@ -122,12 +124,12 @@ async def test_the_parameters_it_names_are_those_that_the_handler_takes(route: R
         (parse.range_delete_options, "prefix=&level=one"),
     ],
 )
-def test_a_level_that_is_not_named_is_refused(parse_options: Any, query: str) -> None:
+def test_unsupported_level_is_refused(parse_options: Any, query: str) -> None:
     with pytest.raises(BadRequest):
         parse_options(query)
 
 
-def test_every_bound_of_a_number_is_where_the_parser_has_it() -> None:
+def test_documented_integer_bounds_match_the_parser() -> None:
     options = {parse.put_options: "PUT /v1/kv/{key}", parse.read_options: "GET /v1/kv/{key}"}
     options |= {parse.range_options: "GET /v1/kv"}
     for parser, name in options.items():
@@ -144,16 +146,16 @@ def test_every_bound_of_a_number_is_where_the_parser_has_it() -> None:
 
 
 def test_every_error_of_the_tree_is_documented_somewhere() -> None:
-    told = {
+    documented = {
         (problem["status"]["const"], code)
         for answer in DOCUMENT["components"]["responses"].values()
         if "content" in answer
         for problem in [answer["content"]["application/problem+json"]["schema"]["allOf"][1]["properties"]]
         for code in problem["code"]["enum"]
     }
-    # That of no route: a method that it does not have.
+    # No route documents method_not_allowed.
     routed = [cls for cls in _leaves(KvError) if cls is not KvError and cls.code not in _NO_ROUTE]
-    assert told == {(cls.status, cls.code) for cls in routed}
+    assert documented == {(cls.status, cls.code) for cls in routed}
 
 
 _NO_ROUTE = ("method_not_allowed",)
@@ -172,7 +174,7 @@ NAMES_FULL.names_full = True
         NAMES_FULL,
     ],
 )
-def test_a_problem_is_as_its_schema_says(error: KvError) -> None:
+def test_problem_body_matches_its_schema(error: KvError) -> None:
     jsonschema_rs.Draft202012Validator(schema_of("ProblemBody")).validate(error.to_problem())
     some = {"revision", "names_full"}
     assert set(error.to_problem()) - some == set(get_type_hints(ProblemBody)) - some
@@ -194,5 +196,5 @@ def test_a_problem_is_as_its_schema_says(error: KvError) -> None:
         ("BatchBody", b'{"ops":[{"op":"get","key":"a"}],"more":1}', False),
     ],
 )  # fmt: skip
-def test_what_a_schema_takes(name: str, body: bytes, valid: bool) -> None:
+def test_schemas_accept_valid_and_reject_invalid_bodies(name: str, body: bytes, valid: bool) -> None:
     assert jsonschema_rs.Draft202012Validator(schema_of(name)).is_valid(msgspec.json.decode(body)) is valid

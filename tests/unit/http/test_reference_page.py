@@ -22,9 +22,9 @@ class Page(HTMLParser):
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         if tag not in VOID:
             self.open.append(tag)
-        told = dict(attrs)
-        self.ids += [told["id"] or ""] if "id" in told else []
-        self.links += [told[name] or "" for name in ("href", "src") if name in told]
+        attributes = dict(attrs)
+        self.ids += [attributes["id"] or ""] if "id" in attributes else []
+        self.links += [attributes[name] or "" for name in ("href", "src") if name in attributes]
 
     def handle_endtag(self, tag: str) -> None:
         assert self.open.pop() == tag
@@ -33,7 +33,7 @@ class Page(HTMLParser):
         self.words.append(data)
 
 
-def test_every_route_and_every_shape_is_on_the_page_and_every_link_leads_somewhere() -> None:
+def test_page_has_every_route_and_no_broken_links() -> None:
     text = openapi.reference_page().decode()
     page = Page(text)
     assert page.open == []
@@ -47,13 +47,13 @@ def test_every_route_and_every_shape_is_on_the_page_and_every_link_leads_somewhe
     assert "shape-ProblemBody" in page.ids
 
 
-def test_it_asks_for_nothing_and_runs_nothing() -> None:
+def test_page_has_no_external_resources_or_scripts() -> None:
     text = openapi.reference_page().decode()
     assert "default-src 'none'" in text
     assert not re.search(r"https?://|<script|javascript:|@import|url\(", text)
 
 
-def test_what_a_schema_says_is_told_in_words() -> None:
+def test_schema_is_described_in_words() -> None:
     assert openapi._type({"type": "integer", "minimum": 1, "maximum": 2_000, "default": 7}) == (
         "a whole number, 1 to 2,000; <code>7</code> if not given"
     )

@@ -1,4 +1,4 @@
-"""Nodes of earlier releases are understood, and understand us; and so is what they have put into the log."""
+"""Wire and log compatibility with earlier releases, in both directions."""
 
 import json
 from pathlib import Path
@@ -26,23 +26,23 @@ def rows(told: dict[str, Any], name: str) -> list[Row]:
     return found
 
 
-def test_greetings_are_understood_and_ours_begin_like_them(told: dict[str, Any]) -> None:
+def test_old_greetings_decode_and_are_a_prefix_of_ours(told: dict[str, Any]) -> None:
     for kind, fields, data in rows(told, "greetings"):
         greeting = messages.decode_greeting(data)
         assert type(greeting).__name__ == kind
         assert message_fields(greeting).items() >= fields.items()
-        # Behind the first byte, the length of the array: later versions may add fields at the end.
+        # Skip the first byte, the array's length: later versions may append fields.
         assert payload(messages.encode_greeting(greeting))[1:].startswith(data[1:])
 
 
-def test_messages_are_understood_and_ours_are_the_same(told: dict[str, Any]) -> None:
+def test_old_messages_decode_and_encode_identically(told: dict[str, Any]) -> None:
     for kind, fields, data in rows(told, "messages"):
         message = messages.decode_message(data)
         assert (type(message).__name__, message_fields(message)) == (kind, fields)
         assert payload(messages.encode_message(message)) == data
 
 
-def test_frames_are_cut_and_decompressed(told: dict[str, Any]) -> None:
+def test_old_frames_are_split_and_decompressed(told: dict[str, Any]) -> None:
     messages = rows(told, "messages")
     flags = set()
     for number, frame in told["frames"]:
@@ -52,7 +52,7 @@ def test_frames_are_cut_and_decompressed(told: dict[str, Any]) -> None:
     assert flags == {0, 1}
 
 
-def test_entries_of_the_log_are_understood_and_ours_are_the_same(told: dict[str, Any]) -> None:
+def test_old_log_entries_decode_and_encode_identically(told: dict[str, Any]) -> None:
     for _, fields, data in rows(told, "envelopes"):
         assert envelope_fields(data) == fields
         command = commands.decode(data)

@@ -1,4 +1,4 @@
-"""HTTP/2, frame by frame: requests and answers, windows both ways, and how connections end."""
+"""HTTP/2, frame by frame: requests and responses, flow control in both directions, and connection shutdown."""
 
 import asyncio
 
@@ -44,13 +44,13 @@ async def test_a_request_is_answered_with_one_write():
 
 async def test_frames_may_come_in_any_pieces():
     client = Client(server(echo))
-    said = client.headers(1) + data(1, b"in pieces", ends=True)
-    for at in range(len(said)):
-        client.say(said[at : at + 1])
+    sent = client.headers(1) + data(1, b"in pieces", ends=True)
+    for at in range(len(sent)):
+        client.say(sent[at : at + 1])
     assert (await client.answer(1))[1] == b"in pieces"
 
 
-async def test_padding_priorities_and_unknown_frames_mean_nothing():
+async def test_padding_priorities_and_unknown_frames_are_ignored():
     client = Client(server(echo))
     block = f.header_frames(1, encoded([(n.encode(), v.encode()) for n, v in ASKS]), ends=False)[f.HEAD_BYTES :]
     padded = f.frame(f.HEADERS, f.END_HEADERS | f.PADDED | f.PRIORITY_GIVEN, 1, b"\3" + bytes(5) + block + bytes(3))
@@ -59,7 +59,7 @@ async def test_padding_priorities_and_unknown_frames_mean_nothing():
     assert (await client.answer(1))[1] == b"text"
 
 
-async def test_a_long_body_comes_as_its_reader_wants_it():
+async def test_reading_a_long_body_opens_the_window():
     async def first(stream: Stream) -> None:
         await stream.send(b"%d" % len(await stream.read(300_000)), head=HEAD, trailers=b"")
 
@@ -76,7 +76,7 @@ async def test_a_long_body_comes_as_its_reader_wants_it():
     assert (await client.answer(1))[1] == b"300000"
 
 
-async def test_who_sends_more_than_the_window_allows_is_sent_away():
+async def test_exceeding_stream_window_is_a_flow_control_error():
     client = Client(server(never))
     client.say(client.headers(1), *[data(1, bytes(f.FRAME_BYTES))] * 4)
     assert client.fault() == (f.FLOW_CONTROL_ERROR, "more than the window of the stream allows")
@@ -115,7 +115,7 @@ async def test_streams_share_the_window_of_their_connection():
     assert set(got.values()) == {50_000}
 
 
-async def test_while_the_socket_takes_nothing_answers_wait():
+async def test_responses_wait_while_the_socket_is_blocked():
     client = Client(server(echo))
     client.connection.pause_writing()
     client.ask(1, b"one")
@@ -127,7 +127,7 @@ async def test_while_the_socket_takes_nothing_answers_wait():
 
 
 @pytest.mark.parametrize("blocked", ["window", "socket"])
-async def test_who_takes_nothing_for_long_is_cut_off(monkeypatch, blocked):
+async def test_stalled_reader_is_cut_off(monkeypatch, blocked):
     monkeypatch.setattr(limits, "HTTP_WRITE_S_MAX", 0.01)
     ended = asyncio.Event()
 
@@ -147,7 +147,7 @@ async def test_who_takes_nothing_for_long_is_cut_off(monkeypatch, blocked):
     assert blocked == "socket" or client.heard()[-1] == (f.RST_STREAM, 0, 1, f.ENHANCE_YOUR_CALM.to_bytes(4, "big"))
 
 
-async def test_what_has_come_whole_may_be_answered_without_a_task():
+async def test_complete_request_can_be_answered_without_a_task():
     begun = []
 
     def begin(stream: Stream) -> bool:
@@ -159,19 +159,19 @@ async def test_what_has_come_whole_may_be_answered_without_a_task():
     client.say(client.headers(5), data(5, b"half"))
     client.say(data(5, b"", ends=True))
     client.say(client.headers(7), f.rst_stream(7, f.CANCEL))
-    assert [stream.id for stream in begun] == [1, 3]  # 5 has not come whole, nobody waits for 7
+    assert [stream.id for stream in begun] == [1, 3]  # 5 arrived in parts, and 7 was reset
     assert len(client.connection.running) == 3
     begun[0].answer(b"1", head=HEAD, trailers=HEAD)
     fields, body = await client.answer(1)
     assert (fields, body) == ({":status": "200"}, b"1")
     assert not client.connection.running
-    # Larger than the window: as the client makes room for it.
+    # A response larger than the window is sent as the client opens it.
     client.ask(9, b"two")
     begun[-1].answer(bytes(25), head=HEAD, trailers=HEAD)
     assert len((await client.answer(9))[1]) == 10
     client.say(f.window_update(9, 100))
     assert (await client.answer(9)) == ({":status": "200"}, bytes(15))
-    # Whoever has gone is not waited for.
+    # Nothing keeps running for a reset stream or a closed connection.
     for number, leaves in ((11, lambda: client.say(f.rst_stream(11, f.CANCEL))), (13, client.transport.close)):
         client.ask(number, b"three")
         leaves()
@@ -180,7 +180,7 @@ async def test_what_has_come_whole_may_be_answered_without_a_task():
     assert not client.connection.running
 
 
-async def test_a_client_that_gives_up_is_heard():
+async def test_reset_or_disconnect_cancels_streams():
     gone = []
 
     async def wait(stream: Stream) -> None:
@@ -201,7 +201,7 @@ async def test_a_client_that_gives_up_is_heard():
     assert not client.connection.running
 
 
-async def test_what_is_no_request_ends_its_stream_alone():
+async def test_malformed_request_resets_only_its_stream():
     client = Client(server(echo))
     client.heard()
     for number, asks in enumerate(
@@ -246,46 +246,46 @@ async def test_what_is_no_request_ends_its_stream_alone():
         ([b"\x00\x40\x01" + bytes(6)], f.FRAME_SIZE_ERROR),
     ],
 )
-async def test_what_breaks_the_protocol_ends_the_connection(frames, code):
+async def test_protocol_violation_closes_the_connection(frames, code):
     client = Client(server(echo))
     client.say(*frames)
-    told, _ = client.fault()
-    assert (told, client.transport.closed) == (code, "eof")
+    error_code, _ = client.fault()
+    assert (error_code, client.transport.closed) == (code, "eof")
 
 
-async def test_what_does_not_begin_as_http2_is_sent_away():
-    for said in (b"GET / HTTP/1.1\r\n\r\n", f.PREFACE + f.frame(f.PING, 0, 0, bytes(8))):
-        client = Client(server(echo), begins=said)
+async def test_bad_preface_is_a_protocol_error():
+    for sent in (b"GET / HTTP/1.1\r\n\r\n", f.PREFACE + f.frame(f.PING, 0, 0, bytes(8))):
+        client = Client(server(echo), begins=sent)
         assert client.fault()[0] == f.PROTOCOL_ERROR
 
 
-async def test_a_server_that_stops_ends_with_the_last_answer():
-    go_on = asyncio.Event()
+async def test_graceful_shutdown_waits_for_the_last_response():
+    release = asyncio.Event()
 
     async def slow(stream: Stream) -> None:
-        await go_on.wait()
+        await release.wait()
         await stream.send(b"done", head=HEAD, trailers=b"")
 
     lost = asyncio.Event()
-    door = server(slow)
-    client, idle = Client(door, lost=lost.set), Client(door)
+    http2_server = server(slow)
+    client, idle = Client(http2_server, lost=lost.set), Client(http2_server)
     client.ask(1)
     await turns()
     client.heard()
-    stopping = asyncio.create_task(door.close(60.0))
+    stopping = asyncio.create_task(http2_server.close(60.0))
     await turns()
     assert idle.transport.closed == "closed"
     assert client.heard() == [(f.GOAWAY, 0, 0, bytes((0, 0, 0, 1, 0, 0, 0, 0)))]
-    client.ask(3)  # it was on its way: nobody looks at it, and the client knows
-    go_on.set()
+    client.ask(3)  # already in flight: it is ignored, as the GOAWAY tells the client
+    release.set()
     await stopping
     assert [each.stream for each in client.heard()] == [1, 1]
     assert client.transport.closed == "closed"
     assert lost.is_set()
-    assert len(door) == 0
+    assert len(http2_server) == 0
 
 
-async def test_who_is_silent_is_asked_and_who_is_idle_is_sent_away():
+async def test_silent_client_is_pinged_and_idle_one_closed():
     client = Client(server(never))
     began = client.connection.received_at
     client.heard()

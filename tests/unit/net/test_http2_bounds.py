@@ -1,4 +1,4 @@
-"""What one client of HTTP/2 may do: each bound, and that the others do not notice."""
+"""The limits on one HTTP/2 client, and that exceeding them does not affect other clients."""
 
 import asyncio
 
@@ -26,7 +26,7 @@ async def count(stream: Stream) -> None:
     await stream.send(b"%d" % size, head=HEAD, trailers=b"")
 
 
-def test_a_rate_is_that_of_a_second():
+def test_rate_is_counted_per_second():
     rate = Rate(3, "things")
     for now in (10.0, 10.1, 10.2, 11.3, 11.4, 11.5):
         rate.count(now)
@@ -49,8 +49,8 @@ def test_a_rate_is_that_of_a_second():
 )
 async def test_floods_end_the_connection_that_sends_them(monkeypatch, bound, frame, text):
     monkeypatch.setattr(limits, bound, 20)
-    door = server(count)
-    client, other = Client(door), Client(door)
+    http2_server = server(count)
+    client, other = Client(http2_server), Client(http2_server)
     client.ask(1)
     await turns()
     for _ in range(10):  # an ordinary rate is not punished
@@ -64,7 +64,7 @@ async def test_floods_end_the_connection_that_sends_them(monkeypatch, bound, fra
     assert (await other.answer(1))[1] == b"9"
 
 
-async def test_requests_that_are_given_up_at_once_are_bounded(monkeypatch):
+async def test_rapid_resets_are_bounded(monkeypatch):
     monkeypatch.setattr(limits, "HTTP2_RESETS_PER_S_MAX", 20)
     client = Client(server(never))
     for number in range(1, 101, 2):
@@ -72,7 +72,7 @@ async def test_requests_that_are_given_up_at_once_are_bounded(monkeypatch):
     assert client.fault() == (f.ENHANCE_YOUR_CALM, "more than 20 resets in a second")
 
 
-async def test_streams_are_bounded_also_those_that_nobody_waits_for(monkeypatch):
+async def test_stream_limit_counts_reset_streams_still_running(monkeypatch):
     monkeypatch.setattr(limits, "HTTP2_STREAMS_MAX", 3)
     client = Client(server(never))
     client.heard()
@@ -92,7 +92,7 @@ async def test_headers_are_bounded():
         assert client.fault() == (f.ENHANCE_YOUR_CALM, "a header block is too large")
 
 
-async def test_what_is_wrong_with_headers_is_told_in_short():
+async def test_header_error_message_is_short():
     client = Client(server(never))
     client.say(f.frame(f.HEADERS, f.END_HEADERS, 1, b"\0\x7f" + b"\xff" * 16_000))
     code, text = client.fault()
@@ -110,7 +110,7 @@ async def test_headers_in_several_frames_are_read():
 
 
 async def test_many_frames_take_several_turns(monkeypatch):
-    """So that others are served in between; and nothing is lost."""
+    """The loop serves others in between, and no frame is lost."""
     monkeypatch.setattr(limits, "HTTP2_FRAMES_AT_ONCE_MAX", 4)
     client = Client(server(count))
     client.say(client.headers(1), *[data(1, b"x")] * 20, data(1, b"", ends=True))
@@ -119,34 +119,34 @@ async def test_many_frames_take_several_turns(monkeypatch):
     assert client.transport.reading
 
 
-async def test_where_memory_ends_who_holds_most_goes(monkeypatch):
+async def test_largest_consumer_is_closed_when_memory_runs_out(monkeypatch):
     monkeypatch.setattr(limits, "BUFFER_BYTES_MAX", 100_000)
-    door = server(count)
-    greedy, modest = Client(door), Client(door)
+    http2_server = server(count)
+    greedy, modest = Client(http2_server), Client(http2_server)
     modest.say(modest.headers(1), data(1, bytes(10_000)))
     for number in range(1, 21, 2):
         greedy.say(greedy.headers(number), data(number, bytes(10_000)))
-    assert greedy.fault() == (f.ENHANCE_YOUR_CALM, door._budget.refusal().detail)
+    assert greedy.fault() == (f.ENHANCE_YOUR_CALM, http2_server._budget.refusal().detail)
     modest.say(data(1, bytes(10_000), ends=True))
     assert (await modest.answer(1))[1] == b"20000"
-    assert door._budget.used == 0
+    assert http2_server._budget.used == 0
 
 
-async def test_answers_that_nobody_takes_count_too(monkeypatch):
+async def test_unread_responses_count_against_the_budget(monkeypatch):
     async def large(stream: Stream) -> None:
         await stream.send(bytes(30_000), head=HEAD, trailers=b"")
 
     monkeypatch.setattr(limits, "BUFFER_BYTES_MAX", 100_000)
-    door = server(large)
-    client = Client(door, {f.INITIAL_WINDOW_SIZE: 0})
+    http2_server = server(large)
+    client = Client(http2_server, {f.INITIAL_WINDOW_SIZE: 0})
     for number in (1, 3, 5, 7):
         client.ask(number)
     await turns()
-    assert client.fault() == (f.ENHANCE_YOUR_CALM, door._budget.refusal().detail)
-    assert door._budget.used == 0
+    assert client.fault() == (f.ENHANCE_YOUR_CALM, http2_server._budget.refusal().detail)
+    assert http2_server._budget.used == 0
 
 
-async def test_who_asks_and_never_reads_is_cut_off():
+async def test_client_that_never_reads_is_aborted():
     client = Client(server(count))
     client.connection.pause_writing()
     client.transport.waiting = limits.HTTP2_WRITE_BUFFER_BYTES_MAX

@@ -1,4 +1,4 @@
-"""Frames and handshakes: what is accepted, and that nothing wrong with received bytes costs more than an error."""
+"""Frames and handshakes: valid input is accepted, and invalid input costs no more than an error."""
 
 import random
 import struct
@@ -47,7 +47,7 @@ def peak_bytes(call: Callable[[], Any]) -> int:
         tracemalloc.stop()
 
 
-def test_a_frame_is_length_checksum_flags_and_the_msgpack_of_the_message() -> None:
+def test_frame_is_length_checksum_flags_and_msgpack() -> None:
     message = AppendReply(5, 6, True, 7, 0, 6, 5)
     assert messages.encode_message(message) == frame(msgpack.packb(to_array(message)))
 
@@ -67,13 +67,16 @@ def test_a_small_payload_is_not_compressed() -> None:
     assert messages.encode_frame(b"a" * limits.FRAME_COMPRESS_BYTES_MIN)[8] == 0
 
 
-def test_a_large_payload_is_compressed_only_where_that_makes_it_smaller() -> None:
-    dull = b"a" * 10_000
-    lively = random.Random(1).randbytes(10_000)
-    assert messages.encode_frame(dull)[8] == 1
-    assert len(messages.encode_frame(dull)) < 200
-    assert messages.encode_frame(lively) == frame(lively)
-    assert payloads(messages.encode_frame(dull) + messages.encode_frame(lively)) == [dull, lively]
+def test_large_payload_is_compressed_only_if_it_shrinks() -> None:
+    compressible = b"a" * 10_000
+    incompressible = random.Random(1).randbytes(10_000)
+    assert messages.encode_frame(compressible)[8] == 1
+    assert len(messages.encode_frame(compressible)) < 200
+    assert messages.encode_frame(incompressible) == frame(incompressible)
+    assert payloads(messages.encode_frame(compressible) + messages.encode_frame(incompressible)) == [
+        compressible,
+        incompressible,
+    ]
 
 
 @pytest.mark.parametrize("position", range(len(messages.encode_message(TimeoutNow(1)))))
@@ -105,7 +108,7 @@ def test_no_flipped_bit_of_a_frame_yields_a_payload(position: int) -> None:
         pytest.param(frame(b"\x50\x2a\x4d\x18\x04\0\0\0skip", flags=1), id="skippable frame"),
     ],
 )
-def test_what_is_no_frame_is_a_bad_frame_and_stays_one(data: bytes) -> None:
+def test_invalid_frame_fails_the_decoder_permanently(data: bytes) -> None:
     decoder = messages.FrameDecoder()
     decoder.feed(data)
     for _ in range(2):
@@ -158,7 +161,7 @@ def lz4_claiming(size: int, content: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("size", [1, 99_999, 100_001, 25_000_000, limits.DECOMPRESSED_BYTES_MAX + 1, 1 << 62])
-def test_a_compressed_frame_that_lies_about_its_size_is_refused_without_allocating_it(size: int) -> None:
+def test_false_decompressed_size_is_refused_without_allocation(size: int) -> None:
     data = frame(lz4_claiming(size, b"a" * 100_000), flags=1)
     assert peak_bytes(lambda: payloads(data)) < 1_000_000
 
@@ -169,7 +172,7 @@ def test_a_handshake_decoder_does_not_decompress_beyond_its_bound() -> None:
         payloads(data, frame_bytes_max=limits.HANDSHAKE_BYTES_MAX)
 
 
-def test_nested_arrays_that_claim_to_be_long_are_refused_without_allocating_them() -> None:
+def test_false_array_lengths_are_refused_without_allocation() -> None:
     claims = (b"\xdd" + (100_000).to_bytes(4, "big")) * 500
     payload = b"\x94\x0a\x01\xa1m" + claims + bytes(100_000)
     assert peak_bytes(lambda: messages.decode_message(payload)) < 10 * len(payload)
@@ -199,7 +202,7 @@ def test_nested_arrays_that_claim_to_be_long_are_refused_without_allocating_them
         pytest.param(msgpack.packb([1, 1, 1, 1, 1, 1, False, None]), id="no entries"),
     ],
 )
-def test_what_is_no_message_is_a_bad_message(payload: bytes) -> None:
+def test_invalid_payload_is_a_bad_message(payload: bytes) -> None:
     with pytest.raises(BadMessage):
         messages.decode_message(payload)
 
@@ -209,7 +212,7 @@ def test_a_message_too_long_for_any_peer_is_not_encoded() -> None:
         messages.encode_message(Call(1, "m", [bytes(limits.DECOMPRESSED_BYTES_MAX)]))
 
 
-def test_the_longest_incompressible_payload_is_the_one_that_a_peer_accepts() -> None:
+def test_encoder_and_decoder_share_the_frame_size_limit() -> None:
     noise = random.Random(1).randbytes(limits.FRAME_BYTES_MAX)
     assert payloads(messages.encode_frame(noise[:-1])) == [noise[:-1]]
     with pytest.raises(messages.FrameTooLong):
@@ -222,7 +225,7 @@ def test_greetings_survive_the_wire() -> None:
         assert messages.decode_greeting(payload) == greeting
 
 
-def test_a_hello_of_a_later_version_with_more_fields_is_understood() -> None:
+def test_hello_with_extra_fields_is_accepted() -> None:
     released = ["hello", 3, "cluster", "n1", "id1", 7, "http://n1:8480", "", True, 5, 2, 9, "http://n1:2379"]
     known = partial(messages.Hello, *released[1:])
     assert messages.decode_greeting(msgpack.packb(released)) == known(redis="")
@@ -248,12 +251,12 @@ def test_a_hello_of_a_later_version_with_more_fields_is_understood() -> None:
         "hello",
     ],
 )
-def test_what_is_no_greeting_is_a_bad_message(hello: Any) -> None:
+def test_invalid_greeting_is_a_bad_message(hello: Any) -> None:
     with pytest.raises(BadMessage):
         messages.decode_greeting(msgpack.packb(hello))
 
 
-def test_a_hello_that_peers_would_not_accept_is_found_at_home() -> None:
+def test_invalid_hello_is_rejected_before_sending() -> None:
     assert messages.checked(HELLO) == HELLO
     with pytest.raises(ValueError, match="length"):
         messages.checked(messages.Hello(1, "c", "n" * 65, "i", 1, ""))

@@ -1,4 +1,4 @@
-"""A leader whose disk works beside its loop: what counts, and what waits for it."""
+"""A leader that syncs its journal off the event loop: which copies count, and what waits for the sync."""
 
 import asyncio
 import errno
@@ -18,14 +18,14 @@ def lab() -> Lab:
 
 
 def slow_leader(lab: Lab) -> tuple[LabNode, LabNode, LabNode]:
-    """A leader whose fsyncs end by hand, and the other two."""
+    """Return a leader whose fsyncs the test completes by hand, and its two followers."""
     leader = lab.elect()
     leader.slow_disk = True
     first, second = (node for node in lab.nodes.values() if node is not leader)
     return leader, first, second
 
 
-def test_two_others_commit_what_the_leader_has_not_on_its_own_disk_yet(lab: Lab) -> None:
+def test_two_followers_commit_before_the_leaders_fsync(lab: Lab) -> None:
     leader, first, second = slow_leader(lab)
     outcome = leader.propose(b"x")
     index = leader.journal.entries[-1][1]
@@ -51,7 +51,7 @@ def test_a_leader_counts_its_own_copy_when_its_fsync_has_ended(lab: Lab) -> None
     assert outcome == [b"x"]
 
 
-def test_what_comes_while_the_disk_works_is_one_group_after_it(lab: Lab) -> None:
+def test_proposals_during_an_fsync_form_one_group_commit(lab: Lab) -> None:
     leader, _, _ = slow_leader(lab)
     before = leader.journal.entries[-1][1]
     for command in (b"x", b"y", b"z"):
@@ -63,7 +63,7 @@ def test_what_comes_while_the_disk_works_is_one_group_after_it(lab: Lab) -> None
     assert (leader.journal.durable_index, leader.under_way) == (before + 3, None)
 
 
-def test_a_leader_that_is_replaced_answers_nothing_before_what_was_under_way_is_durable(lab: Lab) -> None:
+def test_deposed_leader_completes_pending_fsync_before_replying(lab: Lab) -> None:
     leader, first, _ = slow_leader(lab)
     before = leader.journal.entries[-1]
     leader.propose(b"x")
@@ -79,7 +79,7 @@ def test_a_leader_that_is_replaced_answers_nothing_before_what_was_under_way_is_
     assert again.journal.entries == leader.journal.entries
 
 
-def test_an_fsync_that_fails_beside_the_loop_stops_the_node(lab: Lab) -> None:
+def test_failed_background_fsync_stops_the_node(lab: Lab) -> None:
     leader, first, _ = slow_leader(lab)
     outcome = leader.propose(b"x")
     leader.disk.failing["sync"] = errno.EIO
@@ -93,33 +93,33 @@ def test_an_fsync_that_fails_beside_the_loop_stops_the_node(lab: Lab) -> None:
     assert isinstance(outcome[0], Exception)
 
 
-async def test_the_thread_tells_each_end_once_on_the_loop() -> None:
+async def test_disk_thread_reports_each_completion_once() -> None:
     thread = DiskThread(asyncio.get_running_loop())
-    told: asyncio.Queue[tuple[int, OSError | None]] = asyncio.Queue()
+    completions: asyncio.Queue[tuple[int, OSError | None]] = asyncio.Queue()
     for number in range(3):
-        thread.start(lambda: None, lambda error, number=number: told.put_nowait((number, error)))  # type: ignore[misc]
-        assert await told.get() == (number, None)
-    broken = OSError(errno.EIO, "no")
+        thread.start(lambda: None, lambda error, number=number: completions.put_nowait((number, error)))  # type: ignore[misc]
+        assert await completions.get() == (number, None)
+    disk_error = OSError(errno.EIO, "no")
 
     def fail() -> None:
-        raise broken
+        raise disk_error
 
-    thread.start(fail, lambda error: told.put_nowait((3, error)))
-    assert await told.get() == (3, broken)
+    thread.start(fail, lambda error: completions.put_nowait((3, error)))
+    assert await completions.get() == (3, disk_error)
     thread.close()
-    assert told.empty()
+    assert completions.empty()
 
 
-async def test_who_cannot_wait_for_the_loop_is_told_before_finish_returns() -> None:
+async def test_finish_runs_the_callback_before_returning() -> None:
     thread = DiskThread(asyncio.get_running_loop())
-    go, told = threading.Event(), []
-    thread.start(go.wait, told.append)  # type: ignore[arg-type]
-    assert told == []
+    go, completions = threading.Event(), []
+    thread.start(go.wait, completions.append)  # type: ignore[arg-type]
+    assert completions == []
     go.set()
     thread.finish()
-    assert told == [None]
+    assert completions == [None]
     turned = asyncio.Event()
-    thread.start(lambda: None, lambda error: (told.append(error), turned.set())[0])
+    thread.start(lambda: None, lambda error: (completions.append(error), turned.set())[0])
     await turned.wait()
-    assert told == [None, None], "the first is not told again"
+    assert completions == [None, None], "the first is not told again"
     thread.close()

@@ -1,4 +1,4 @@
-"""When followers hear that something is committed: with the next entries, after a moment, or at once."""
+"""When followers learn of a commit: with the next entries, after a delay, or at once."""
 
 import pytest
 
@@ -14,7 +14,7 @@ def lab() -> Lab:
 
 
 def committed_here_only(lab: Lab, leader: LabNode) -> LabNode:
-    """A follower that has an entry, and has not heard that it is committed."""
+    """Return a follower that has an entry but does not know that it is committed."""
     follower = next(node for node in lab.nodes.values() if node is not leader)
     leader.propose(b"x")
     lab.deliver((leader.name, follower.name))
@@ -24,7 +24,7 @@ def committed_here_only(lab: Lab, leader: LabNode) -> LabNode:
 
 
 def notified_within(lab: Lab, leader: LabNode, follower: LabNode, seconds: float) -> bool:
-    """Whether it hears of it when so much time passes, and nothing else happens."""
+    """Whether the follower learns of the commit within `seconds`, with no other activity."""
     lab.now += seconds
     leader.run()
     while lab.wires[leader.name, follower.name]:
@@ -39,7 +39,7 @@ def test_the_commit_of_a_single_write_is_sent_at_once(lab: Lab) -> None:
     assert notified_within(lab, leader, follower, 0.0)
 
 
-def test_where_writes_follow_each_other_it_travels_with_the_next(lab: Lab) -> None:
+def test_commit_is_piggybacked_on_the_next_write(lab: Lab) -> None:
     leader = lab.elect()
     lab.advance(1.0)
     leader.propose(b"before")
@@ -50,7 +50,7 @@ def test_where_writes_follow_each_other_it_travels_with_the_next(lab: Lab) -> No
     assert notified_within(lab, leader, follower, 0.0)
 
 
-def test_and_without_a_next_one_after_a_longer_moment(lab: Lab) -> None:
+def test_commit_is_sent_after_a_delay_without_further_writes(lab: Lab) -> None:
     leader = lab.elect()
     lab.advance(1.0)
     leader.propose(b"before")
@@ -59,7 +59,7 @@ def test_and_without_a_next_one_after_a_longer_moment(lab: Lab) -> None:
     assert notified_within(lab, leader, follower, 1.2 * COMMIT_DELAY_S_MAX)
 
 
-def test_who_waits_for_a_read_at_a_follower_is_told_at_once(lab: Lab) -> None:
+def test_send_commit_notifies_followers_at_once(lab: Lab) -> None:
     leader = lab.elect()
     lab.advance(1.0)
     leader.propose(b"before")
@@ -69,7 +69,7 @@ def test_who_waits_for_a_read_at_a_follower_is_told_at_once(lab: Lab) -> None:
     assert notified_within(lab, leader, follower, 0.0)
 
 
-def test_a_follower_that_forwarded_a_write_gets_one_notice_and_sends_no_reply(lab: Lab) -> None:
+def test_forwarding_follower_gets_one_notice_and_sends_no_reply(lab: Lab) -> None:
     leader = lab.elect()
     lab.advance(1.0)
     leader.propose(b"before")

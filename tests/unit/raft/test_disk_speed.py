@@ -9,7 +9,7 @@ def observe(disk, count, seconds, now_s=10.0):
         disk.observe(now_s - seconds, now_s)
 
 
-def test_a_few_slow_syncs_count_after_thousands_of_fast_ones_until_the_disk_has_recovered():
+def test_recent_slow_syncs_count_despite_many_fast_ones():
     disk = DiskSpeed(0.05, 0.3)
     observe(disk, 5_000, 0.0)
     observe(disk, 2, 1.0)

@@ -1,4 +1,4 @@
-"""The first election of a new cluster: who waits for whom (rule M6)."""
+"""A new cluster's first election: a node without a log waits until its peers report having none (rule M6)."""
 
 import random
 
@@ -15,13 +15,13 @@ def said(name: str, *, has_log: bool) -> Peer:
 
 
 def empty_node(**settings: bool) -> tuple[LabNode, FirstElection]:
-    """A node of three whose directory is empty, and that has heard from nobody yet."""
+    """One of three nodes, with an empty directory and no handshake from any peer yet."""
     lab = Lab("n1", "n2", "n3")
     node = LabNode(lab, "n1", type(lab.nodes["n1"].disk)())
     return node, FirstElection(node.member._context, incomplete=settings.get("incomplete", False))
 
 
-def test_an_empty_directory_waits_until_all_the_others_have_said_that_they_have_no_log_either() -> None:
+def test_empty_node_waits_until_all_peers_report_no_log() -> None:
     _, founding = empty_node()
     assert founding.waits_for == ("n2", "n3")
     assert not founding.on_handshake(said("n2", has_log=False))
@@ -32,7 +32,7 @@ def test_an_empty_directory_waits_until_all_the_others_have_said_that_they_have_
     assert not founding.waits
 
 
-def test_an_operator_vouches_for_who_is_missing_but_not_for_who_has_a_log() -> None:
+def test_incomplete_start_skips_missing_peers_but_not_those_with_logs() -> None:
     _, founding = empty_node(incomplete=True)
     assert not founding.waits
     _, founding = empty_node(incomplete=True)
@@ -47,14 +47,14 @@ def test_entries_of_a_leader_end_the_waiting() -> None:
     assert not founding.waits
 
 
-def test_who_has_voted_before_does_not_wait() -> None:
+def test_node_that_has_voted_does_not_wait() -> None:
     lab = Lab("n1", "n2", "n3")
     node = LabNode(lab, "n1", type(lab.nodes["n1"].disk)())
     node.journal.set_term(1, "n2")
     assert not FirstElection(node.member._context, incomplete=False).waits
 
 
-def test_who_waits_neither_votes_nor_learns_of_terms() -> None:
+def test_waiting_node_neither_votes_nor_adopts_terms() -> None:
     lab = Lab("n1", "n2", "n3")
     node = LabNode(lab, "n1", type(lab.nodes["n1"].disk)())
     node.member.start(node)
@@ -76,7 +76,7 @@ def test_who_waits_neither_votes_nor_learns_of_terms() -> None:
     assert (node.member.term, node.member.waits_for) == (3, ())
 
 
-def test_a_first_start_with_wrong_peers_binds_nobody_once_the_settings_are_right() -> None:
+def test_wrong_peer_list_can_be_corrected_before_first_vote() -> None:
     def started(disk: SimDisk, **others: str) -> Opened:
         return open_directory(disk, "d", Bootstrap("n1", {"n1": "h:1", **others}, ""), random.Random(1))
 

@@ -1,4 +1,4 @@
-"""How fresh a follower knows its state to be: never fresher than it is, whatever becomes of the leader's messages."""
+"""A follower never overestimates its freshness, even if the leader's messages are delayed, reordered or lost."""
 
 from typing import NamedTuple
 
@@ -11,24 +11,24 @@ from kvstore.raft.reads import Freshness, TokenClock
 NEVER = float("-inf")
 
 
-# -- the clock that travels
+# -- clock tokens
 
 
-def test_a_token_comes_back_as_the_moment_at_which_it_was_made() -> None:
+def test_token_decodes_to_its_creation_time() -> None:
     clock = TokenClock(start_s=100.0, base=1 << 39)
     token = clock.token(123.456789)
     assert clock.seconds(token, now_s=130.0) == pytest.approx(123.456789, abs=1e-6)
     assert clock.seconds(clock.token(100.0), now_s=100.0) == 100.0
 
 
-def test_a_token_of_the_future_or_of_before_the_start_was_never_made_here() -> None:
+def test_token_from_future_or_before_start_is_rejected() -> None:
     clock = TokenClock(start_s=100.0, base=1 << 39)
     assert clock.seconds(clock.token(131.0), now_s=130.0) is None
     assert clock.seconds((1 << 39) - 1, now_s=130.0) is None
     assert clock.seconds(0, now_s=130.0) is None
 
 
-def test_a_token_of_another_process_means_nothing_to_this_one() -> None:
+def test_token_of_another_process_is_rejected() -> None:
     former = TokenClock(start_s=100.0, base=700 << 30)
     present = TokenClock(start_s=150.0, base=3 << 30)
     for now_s in (150.0, 160.0, 1_000.0):
@@ -44,50 +44,50 @@ def test_a_token_is_never_taken_for_a_later_moment(start_s: float, after_s: floa
     assert made_s - 2e-6 <= found <= made_s + 1e-6
 
 
-# -- the book
+# -- freshness records
 
 
-def test_a_state_is_as_fresh_as_the_word_that_it_has_reached() -> None:
-    book = Freshness()
-    assert book.as_of(1_000) == NEVER
-    book.record(10, 5.0)
-    book.record(12, 6.0)
-    assert book.as_of(9) == NEVER
-    assert book.as_of(10) == 5.0
-    assert book.as_of(11) == 5.0
-    assert book.as_of(12) == 6.0
-    assert book.as_of(12) == 6.0
+def test_freshness_is_that_of_the_last_applied_commit() -> None:
+    freshness = Freshness()
+    assert freshness.as_of(1_000) == NEVER
+    freshness.record(10, 5.0)
+    freshness.record(12, 6.0)
+    assert freshness.as_of(9) == NEVER
+    assert freshness.as_of(10) == 5.0
+    assert freshness.as_of(11) == 5.0
+    assert freshness.as_of(12) == 6.0
+    assert freshness.as_of(12) == 6.0
 
 
-def test_heartbeats_without_news_make_it_fresher_and_take_no_room() -> None:
-    book = Freshness()
+def test_idle_heartbeats_refresh_without_adding_records() -> None:
+    freshness = Freshness()
     for turn in range(10_000):
-        book.record(10, float(turn))
-    assert len(book._records) == 1
-    assert book.as_of(10) == 9_999.0
+        freshness.record(10, float(turn))
+    assert len(freshness._records) == 1
+    assert freshness.as_of(10) == 9_999.0
 
 
-def test_a_message_that_comes_late_takes_nothing_back() -> None:
-    book = Freshness()
-    book.record(10, 5.0)
-    assert book.as_of(10) == 5.0
-    book.record(8, 3.0)
-    assert book.as_of(10) == 5.0
+def test_late_message_does_not_reduce_freshness() -> None:
+    freshness = Freshness()
+    freshness.record(10, 5.0)
+    assert freshness.as_of(10) == 5.0
+    freshness.record(8, 3.0)
+    assert freshness.as_of(10) == 5.0
 
 
-def test_a_follower_that_applies_slowly_keeps_a_bounded_book_and_gets_fresh_again_once_it_has_caught_up() -> None:
-    book = Freshness()
+def test_slow_follower_keeps_bounded_records_and_recovers() -> None:
+    freshness = Freshness()
     for index in range(1_000):
-        book.record(index, float(index))
-    assert len(book._records) <= 64
-    as_of = book.as_of(999)
+        freshness.record(index, float(index))
+    assert len(freshness._records) <= 64
+    as_of = freshness.as_of(999)
     assert 0.0 <= as_of <= 999.0
-    book.record(999, 1_000.0)
-    assert book.as_of(999) == 1_000.0
+    freshness.record(999, 1_000.0)
+    assert freshness.as_of(999) == 1_000.0
 
 
 class Word(NamedTuple):
-    """What the leader said at `said_s`: at `confirmed_s` nothing was acknowledged beyond `commit`."""
+    """A leader's report, sent at `said_s`: as of `confirmed_s`, nothing beyond `commit` was acknowledged."""
 
     commit: int
     confirmed_s: float
@@ -96,47 +96,43 @@ class Word(NamedTuple):
 
 @st.composite
 def histories(draw: st.DrawFn) -> list[Word]:
-    """The words of leaders as time goes on; commit index and confirmation only rise."""
-    words = []
+    """Leaders' reports in time order. The commit index and confirmation time never decrease."""
+    reports = []
     commit, now_s, confirmed_s = 1, 0.0, 0.0
     for _ in range(draw(st.integers(1, 30))):
         commit += draw(st.sampled_from([0, 0, 1, 2, 5]))
         now_s += draw(st.sampled_from([0.0, 1.0, 2.0]))
         confirmed_s = max(confirmed_s, now_s - draw(st.sampled_from([0.0, 0.5, 3.0])))
-        words.append(Word(commit, confirmed_s, now_s))
-    return words
+        reports.append(Word(commit, confirmed_s, now_s))
+    return reports
 
 
 @given(words=histories(), data=st.data())
-def test_delayed_reordered_repeated_and_lost_words_never_make_it_fresher(
-    words: list[Word], data: st.DataObject
-) -> None:
-    """Against the definition: as of the latest moment for which a word that has arrived says that what is applied was
-    all there was.
-    """
+def test_unreliable_delivery_never_overestimates_freshness(words: list[Word], data: st.DataObject) -> None:
+    """The bound is the latest confirmation time of any received report whose commit index has been applied."""
     arrivals = data.draw(st.lists(st.sampled_from(words), max_size=40))
-    book, arrived, applied, before = Freshness(), [], 0, NEVER
-    for word in arrivals:
-        book.record(word.commit, word.confirmed_s)
-        arrived.append(word)
+    freshness, arrived, applied, before = Freshness(), [], 0, NEVER
+    for report in arrivals:
+        freshness.record(report.commit, report.confirmed_s)
+        arrived.append(report)
         applied = max(applied, data.draw(st.integers(0, words[-1].commit)))
-        as_of = book.as_of(applied)
+        as_of = freshness.as_of(applied)
         assert as_of <= max((each.confirmed_s for each in arrived if each.commit <= applied), default=NEVER)
         assert as_of >= before, "it is never taken back"
         before = as_of
-        # And the truth, of which the follower knows nothing: no later word had less to tell.
+        # Also compare with reports that the follower never received.
         for each in words:
             if each.commit > applied:
                 assert as_of <= each.confirmed_s
 
 
 @given(words=histories(), data=st.data())
-def test_words_in_their_order_are_told_exactly(words: list[Word], data: st.DataObject) -> None:
-    book, arrived, applied = Freshness(), [], 0
-    for word in words:
-        book.record(word.commit, word.confirmed_s)
-        arrived.append(word)
-        applied = max(applied, data.draw(st.integers(0, word.commit)))
-        assert book.as_of(applied) == max(
+def test_in_order_reports_give_exact_freshness(words: list[Word], data: st.DataObject) -> None:
+    freshness, arrived, applied = Freshness(), [], 0
+    for report in words:
+        freshness.record(report.commit, report.confirmed_s)
+        arrived.append(report)
+        applied = max(applied, data.draw(st.integers(0, report.commit)))
+        assert freshness.as_of(applied) == max(
             (each.confirmed_s for each in arrived if each.commit <= applied), default=NEVER
         )

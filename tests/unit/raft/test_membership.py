@@ -1,4 +1,4 @@
-"""Changes of membership: the rules M1 to M5, and members that go through them."""
+"""Membership changes: the rules M1 to M5, alone and in a running cluster."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def entry(index: int, configuration: Configuration) -> membership.LogEntry:
 THREE = Configuration(1, members("a", "b", "c"))
 
 
-def test_a_configuration_survives_its_way_through_the_log() -> None:
+def test_configuration_round_trips_through_the_log() -> None:
     assert membership.from_command(membership.to_command(THREE)) == THREE
 
 
@@ -29,7 +29,7 @@ def test_junk_is_no_configuration(junk: bytes) -> None:
         membership.from_command(junk)
 
 
-def test_the_last_configuration_of_the_log_counts_and_a_truncation_brings_back_the_one_before() -> None:
+def test_last_configuration_in_the_log_is_effective() -> None:
     four = Configuration(3, members("a", "b", "c", "d"))
     log = [(b"\x01", 1, 0), (b"\x00x", 2, 1), entry(3, four), (b"\x00y", 4, 1)]
     assert membership.folded(log, THREE) == four
@@ -37,7 +37,7 @@ def test_the_last_configuration_of_the_log_counts_and_a_truncation_brings_back_t
     assert membership.folded(log[:2], THREE) == THREE
 
 
-def test_only_one_voter_changes_at_a_time_and_only_when_the_change_before_is_committed() -> None:
+def test_one_voter_changes_at_a_time_after_previous_commit() -> None:
     def objection(new: tuple[Member, ...], commit: int = 1, may_begin: bool = True) -> str | None:
         found = membership.objection(THREE, new, commit_index=commit, may_begin=may_begin)
         return None if found is None else found.text
@@ -72,11 +72,11 @@ def change(node: LabNode, new: tuple[Member, ...]) -> list[object]:
     return outcome
 
 
-def test_the_patience_with_a_new_member_begins_when_it_becomes_one(lab: Lab) -> None:
+def test_new_members_lag_is_measured_from_its_addition(lab: Lab) -> None:
     leader = lab.elect()
     leader.propose(b"before")
     lab.settle()
-    lab.now += 0.02  # not a step since then
+    lab.now += 0.02  # time passes without a step
     change(leader, membership.with_learner(leader.member.configuration, "n4", ""))
     assert leader.member.leadership is not None
     assert leader.member.leadership.lag_s("n4") == 0.0
@@ -125,7 +125,7 @@ def test_a_second_change_waits_for_the_first(lab: Lab) -> None:
     assert "one at a time" in str(refused[0])
 
 
-def test_a_truncated_configuration_is_taken_back(lab: Lab) -> None:
+def test_truncated_configuration_is_rolled_back(lab: Lab) -> None:
     old = lab.elect()
     before = old.member.configuration
     change(old, membership.with_learner(before, "n4", ""))
@@ -140,7 +140,7 @@ def test_a_truncated_configuration_is_taken_back(lab: Lab) -> None:
     assert again.member.configuration == before
 
 
-def test_a_removed_member_is_no_longer_needed_nor_heard(lab: Lab) -> None:
+def test_removed_member_neither_counts_nor_disrupts(lab: Lab) -> None:
     leader = lab.elect()
     gone = next(node for node in lab.nodes.values() if node is not leader)
     outcome = change(leader, membership.without(leader.member.configuration, gone.name))

@@ -1,4 +1,4 @@
-"""The adapter stands on names that the engine does not promise to keep: each must exist and be called as before."""
+"""The adapter relies on the engine's private names: each must still exist and keep its signature."""
 
 import inspect
 import re
@@ -15,7 +15,7 @@ from kvstore.raft import core
 
 ROOT = Path(__file__).resolve().parents[3]
 MANGLED = "_SyncObj"
-# Not private by their spelling, but not promised either.
+# These are not name-mangled, but they are not public API either.
 OTHER_NAMES = ("_onTick", "_checkCommandsToApply", "_poller", "conf")
 GLOBALS = ("monotonicTime", "PIPE_NOTIFIER_ENABLED")
 METHODS = [f"{MANGLED}{name}" for name in core.PRIVATE_METHODS] + ["_checkCommandsToApply"]
@@ -34,21 +34,21 @@ PySyncObj is not the version that kvstore/raft/core.py was written for. Do not a
 
 @pytest.fixture(scope="module")
 def engine() -> SyncObj:
-    """An engine as it is published, but for the globals that the adapter sets."""
+    """The published engine, unmodified except for the globals that the adapter sets."""
     return SyncObj(Node("a"), [], SyncObjConf(autoTick=False), transport=Transport(None, None, []))
 
 
 def used() -> set[str]:
-    """What the adapter's source names."""
+    """The private names that the adapter's source uses."""
     source = Path(core.__file__).read_text(encoding="utf-8")
     return {f"__{name}" for name in re.findall(rf"{MANGLED}__(\w+)", source)}
 
 
-def test_the_lists_say_all_that_the_adapter_uses() -> None:
+def test_lists_name_every_private_name_the_adapter_uses() -> None:
     assert used() == {*core.PRIVATE_NAMES, *core.PRIVATE_METHODS}, "bring PRIVATE_NAMES and PRIVATE_METHODS up to date"
 
 
-def test_nothing_but_the_adapter_uses_any() -> None:
+def test_only_the_adapter_uses_private_names() -> None:
     packages = [ROOT / "kvstore", ROOT / "cli/kvcli", ROOT / "cluster/kvcluster", ROOT / "jepsen-like/kvjepsen"]
     users = [
         path.relative_to(ROOT).as_posix()
@@ -77,13 +77,13 @@ def parameters(method: Any) -> list[tuple[str, Any]]:
 
 
 @pytest.mark.parametrize("name", REPLACED)
-def test_what_is_replaced_is_called_as_before(name: str) -> None:
+def test_overridden_methods_keep_their_signatures(name: str) -> None:
     ours, theirs = parameters(getattr(core.Core, name)), parameters(getattr(SyncObj, name))
     assert ours == theirs, f"{name} takes other parameters.\n{ADVICE}"
 
 
 @pytest.mark.parametrize("name", OTHER_NAMES)
-def test_the_unpromised_name_exists(engine: SyncObj, name: str) -> None:
+def test_undocumented_attribute_exists(engine: SyncObj, name: str) -> None:
     assert hasattr(engine, name), f"SyncObj has no {name} any more.\n{ADVICE}"
 
 

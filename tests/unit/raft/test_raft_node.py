@@ -1,4 +1,4 @@
-"""Directed schedules on members stepped by hand: what the gate and the step contract promise."""
+"""Directed schedules on Raft members stepped by hand: the guarantees of the message gate and the step contract."""
 
 import copy
 import errno
@@ -35,14 +35,14 @@ def test_a_proposal_is_answered_once_a_majority_has_it_on_disk(lab: Lab) -> None
     assert outcome == [b"x"]
 
 
-def test_a_leader_that_hears_nobody_steps_down_within_one_election_timeout(lab: Lab) -> None:
+def test_isolated_leader_steps_down_within_one_election_timeout(lab: Lab) -> None:
     leader = lab.elect()
     lab.advance(0.3 + 0.05, leader.name)
     assert not leader.member.leads
     assert leader.member.leader is None
 
 
-def test_an_isolated_node_raises_no_term_and_comes_back_without_an_election(lab: Lab) -> None:
+def test_isolated_node_rejoins_without_raising_the_term(lab: Lab) -> None:
     leader = lab.elect()
     isolated = others(lab, leader)[0]
     term = leader.member.term
@@ -81,7 +81,7 @@ def test_a_deposed_leader_confirms_no_read(lab: Lab) -> None:
     assert answers[0] is not None
 
 
-def test_answers_of_an_older_term_count_for_nothing(lab: Lab) -> None:
+def test_replies_from_an_older_term_are_dropped(lab: Lab) -> None:
     leader = lab.elect()
     follower = others(lab, leader)[0]
     leader.propose(b"x")
@@ -93,7 +93,7 @@ def test_answers_of_an_older_term_count_for_nothing(lab: Lab) -> None:
     assert leader.log == []
 
 
-def test_one_voter_cannot_answer_twice_for_another(lab: Lab) -> None:
+def test_repeated_votes_of_one_voter_count_once(lab: Lab) -> None:
     lab = Lab("n1", "n2", "n3", "n4", "n5")
     leader = lab.elect()
     candidate = others(lab, leader)[0]
@@ -108,7 +108,7 @@ def test_one_voter_cannot_answer_twice_for_another(lab: Lab) -> None:
     assert not candidate.member.leads
 
 
-def test_a_failed_fsync_stops_the_node_and_nothing_that_was_held_leaves(lab: Lab) -> None:
+def test_failed_fsync_stops_node_without_sending_held_replies(lab: Lab) -> None:
     leader = lab.elect()
     follower = others(lab, leader)[0]
     leader.propose(b"x")
@@ -134,7 +134,7 @@ def test_pickled_kinds_of_entries_are_refused_from_the_wire(lab: Lab) -> None:
     assert follower.error is None
 
 
-def test_a_write_that_another_leader_replaced_is_discarded_and_one_that_nobody_knows_of_is_unknown(lab: Lab) -> None:
+def test_write_on_long_isolated_leader_has_unknown_outcome(lab: Lab) -> None:
     old = lab.elect()
     replaced = old.propose(b"lost")
     lab.advance(1.5, old.name)
@@ -148,7 +148,7 @@ def test_a_write_that_another_leader_replaced_is_discarded_and_one_that_nobody_k
     assert [node.log for node in lab.nodes.values()] == [[b"kept"]] * 3
 
 
-def test_a_write_in_the_place_of_which_another_was_committed_is_discarded(lab: Lab) -> None:
+def test_overwritten_proposal_is_discarded(lab: Lab) -> None:
     old = lab.elect()
     outcome = old.propose(b"lost")
     lab.advance(0.95, old.name)
@@ -160,7 +160,7 @@ def test_a_write_in_the_place_of_which_another_was_committed_is_discarded(lab: L
     assert outcome[0].outcome == "not_applied"
 
 
-def test_level_all_waits_for_every_voter_to_know_durably_that_it_is_committed(lab: Lab) -> None:
+def test_level_all_waits_for_durable_commit_on_every_voter(lab: Lab) -> None:
     leader = lab.elect()
     second = others(lab, leader)[1]
     leader.propose(b"x")
@@ -201,35 +201,35 @@ def test_a_restarted_member_remembers_its_term_its_vote_and_its_log(lab: Lab) ->
     assert again.journal.entries == leader.journal.entries
 
 
-def test_a_leader_hands_over_without_a_timeout_and_keeps_what_it_had_proposed(lab: Lab) -> None:
+def test_leadership_transfer_is_prompt_and_keeps_proposals(lab: Lab) -> None:
     leader = lab.elect()
     outcome = leader.propose(b"x")
-    told: list[object] = []
-    leader.member.transfer(None, told.append)
+    outcomes: list[object] = []
+    leader.member.transfer(None, outcomes.append)
     queued = leader.propose(b"y")
     lab.advance(0.05)
-    assert told == [None]
+    assert outcomes == [None]
     assert outcome == [b"x"]
     (new,) = lab.leaders()
     assert new is not leader
     assert queued == [], "what was not proposed is left to the layer above, which sends it to the new leader"
 
 
-def test_a_transfer_to_a_silent_node_is_given_up_and_proposing_goes_on(lab: Lab) -> None:
+def test_transfer_to_silent_node_aborts_and_proposals_resume(lab: Lab) -> None:
     leader = lab.elect()
     silent = others(lab, leader)[0]
     leader.propose(b"x")
-    told: list[object] = []
-    leader.member.transfer(silent.name, told.append)
+    outcomes: list[object] = []
+    leader.member.transfer(silent.name, outcomes.append)
     queued = leader.propose(b"y")
     lab.advance(1.0, silent.name)
-    assert len(told) == 1
-    assert told[0] is not None
+    assert len(outcomes) == 1
+    assert outcomes[0] is not None
     assert lab.leaders() == [leader]
     assert queued == [b"y"]
 
 
-def test_an_answer_that_only_tells_a_higher_term_is_no_rejection_for_who_leads_that_term(lab: Lab) -> None:
+def test_reply_to_stale_append_is_not_a_rejection(lab: Lab) -> None:
     leader = lab.elect()
     follower = others(lab, leader)[0]
     leader.propose(b"x")
@@ -248,7 +248,7 @@ def test_an_answer_that_only_tells_a_higher_term_is_no_rejection_for_who_leads_t
 
 
 @pytest.mark.parametrize("terms", [(1, 2), (1, 0), (0,)])
-def test_an_append_with_impossible_terms_is_dropped_and_stops_nobody(lab: Lab, terms: tuple[int, ...]) -> None:
+def test_append_with_impossible_terms_is_dropped(lab: Lab, terms: tuple[int, ...]) -> None:
     leader = lab.elect()
     leader.propose(b"x")
     lab.settle()
@@ -274,10 +274,8 @@ def test_a_chunk_beyond_the_size_of_its_snapshot_is_dropped(lab: Lab) -> None:
     assert follower.member.dropped_total == dropped + 1
 
 
-def test_a_snapshot_that_a_newer_one_replaces_while_it_is_looked_up_is_sent_as_the_newer_one(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Own snapshots are finished in another thread: at any moment, as far as the leader's step is concerned."""
+def test_snapshot_replaced_during_lookup_sends_the_newer_one(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Local snapshots finish in another thread, so one can appear at any point of the leader's step."""
     leader = lab.elect()
     lead, store = leader.member.leadership, leader.snapshots
     assert lead is not None
@@ -305,8 +303,8 @@ def test_a_snapshot_that_a_newer_one_replaces_while_it_is_looked_up_is_sent_as_t
     progress.drop_snapshot()
 
 
-def test_an_own_snapshot_cuts_no_entry_that_is_not_applied_yet() -> None:
-    """The snapshot of this name may be a received one by now, which took its place and is not installed yet."""
+def test_compaction_keeps_unapplied_entries() -> None:
+    """A received snapshot may have replaced the local one of this name, and not be installed yet."""
     lab = Lab("n1", "n2", "n3", segment_bytes=32 << 10)
     leader = lab.elect()
     follower = others(lab, leader)[0]
@@ -325,7 +323,7 @@ def test_an_own_snapshot_cuts_no_entry_that_is_not_applied_yet() -> None:
     assert follower.journal.entries[0][1] <= applied
 
 
-def test_a_member_whose_directory_went_back_gets_again_what_it_had_acknowledged(lab: Lab) -> None:
+def test_member_with_rolled_back_disk_gets_its_entries_again(lab: Lab) -> None:
     leader = lab.elect()
     follower, third = others(lab, leader)
     leader.propose(b"before")
@@ -336,14 +334,14 @@ def test_a_member_whose_directory_went_back_gets_again_what_it_had_acknowledged(
     lab.advance(0.2)
     last = leader.journal.entries[-1][1]
     assert follower.journal.durable_index == last
-    # The same leader in the same term: it knows how far this member was.
+    # The same leader in the same term still has this member's old match index.
     restored = lab.nodes[follower.name] = LabNode(lab, follower.name, image)
     assert restored.journal.durable_index < last
     restored.member.start(restored)
     for node in (leader, third):
         restored.member.peer_connected(Peer(node.name, "", 1, ""))
         node.member.peer_connected(Peer(restored.name, "", 1, ""))
-    # Not until nothing is under way: a leader that insists on what it knows is answered without end.
+    # Use a fixed number of rounds: a leader that insisted on that index would never settle.
     for _ in range(20):
         lab.now += 0.01
         leader.run()

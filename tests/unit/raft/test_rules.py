@@ -1,4 +1,4 @@
-"""The rules of the gate, one by one (kvstore.raft.rules)."""
+"""The pure rules of the Raft message gate (kvstore.raft.rules), one by one."""
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -36,7 +36,7 @@ def test_the_commit_index_goes_no_further_than_what_was_matched() -> None:
     assert fit.commit == fit.matched == 2
 
 
-def test_entries_at_or_below_the_commit_index_are_never_compared_nor_touched() -> None:
+def test_committed_entries_are_never_compared_or_changed() -> None:
     compacted = log(3, 3, 4, first=10)
     fit = rules.normalise_append(compacted, 11, 5, 2, sent(3, 3, 3, 3, 3, 3, 4), 12)
     assert fit == Accept(12, 4, [], matched=12, commit=12)
@@ -52,13 +52,13 @@ def test_a_rejection_skips_a_whole_term_at_once() -> None:
     assert rules.next_after_reject(log(0, 1, 1, 2, 2, 3), 0, 5, 1) == 4
 
 
-def test_who_differs_where_the_leaders_log_begins_gets_a_snapshot() -> None:
+def test_conflict_at_leaders_first_entry_needs_a_snapshot() -> None:
     compacted = log(3, 3, 3, first=41)
     assert rules.next_after_reject(compacted, 0, 41, 2) == 41
     assert rules.next_after_reject(compacted, 0, 41, 3) == 42
 
 
-def test_the_next_index_never_falls_to_what_is_known_to_match() -> None:
+def test_next_index_stays_above_match_index() -> None:
     assert rules.next_after_reject(log(0, 1, 1, 1), 3, 1, 0) == 4
 
 
@@ -67,11 +67,13 @@ TERMS = st.lists(st.integers(1, 4), max_size=8).map(sorted)
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(follower=TERMS, leader=TERMS, data=st.data())
-def test_repeated_appends_bring_any_two_logs_together_and_keep_what_is_committed(
+def test_repeated_appends_converge_logs_and_keep_committed_entries(
     follower: list[int], leader: list[int], data: st.DataObject
 ) -> None:
-    """The follower's log, normalised and applied as the engine would, ends equal to the leader's, in bounded steps. The
-    leader's may begin anywhere: what lies before that goes as a snapshot.
+    """The follower's log converges to the leader's in a bounded number of appends.
+
+    Appends are normalised and applied as the engine would. The leader's log may be compacted anywhere; earlier entries
+    are sent as a snapshot.
     """
     common = data.draw(st.integers(0, min(len(follower), len(leader))))
     floor = leader[common - 1] if common else 0
@@ -86,7 +88,7 @@ def test_repeated_appends_bring_any_two_logs_together_and_keep_what_is_committed
     following = len(theirs) + 1
     for _ in range(len(theirs) + len(mine) + 2):
         if following <= first:
-            return  # a snapshot goes, and replaces the follower's log
+            return  # a snapshot is sent and replaces the follower's log
         prev = following - 1
         entries = [(term, command) for command, _, term in theirs[following - 1 :]]
         fit = rules.normalise_append(mine, commit, prev, theirs[prev - 1][2], entries, len(theirs))
@@ -118,7 +120,7 @@ def test_only_voters_make_a_majority_and_each_counts_once(names: list[str], vote
     assert rules.is_majority(names, voters) is majority
 
 
-def test_vote_requests_are_ignored_while_a_leader_is_heard_unless_it_hands_over() -> None:
+def test_active_leader_blocks_vote_requests_except_for_transfer() -> None:
     assert not rules.heeds_vote_request(transfer=False, leads=False, since_leader_s=0.1, election_s_min=0.3)
     assert not rules.heeds_vote_request(transfer=False, leads=True, since_leader_s=9.0, election_s_min=0.3)
     assert rules.heeds_vote_request(transfer=False, leads=False, since_leader_s=0.3, election_s_min=0.3)
@@ -132,14 +134,14 @@ def test_a_pre_vote_needs_a_higher_term_and_a_current_log() -> None:
     assert not rules.grants_pre_vote(3, 4, (2, 9), (2, 8))
 
 
-def test_a_vote_is_given_again_only_to_the_same_candidate_in_the_same_term() -> None:
+def test_vote_is_repeated_only_for_same_candidate_and_term() -> None:
     assert rules.grants_again(5, "a", "a", 5)
     assert not rules.grants_again(5, "a", "b", 5)
     assert not rules.grants_again(5, "a", "a", 6)
     assert not rules.grants_again(5, None, "a", 5)
 
 
-def test_a_hint_before_the_log_never_sends_the_first_entry_as_the_second() -> None:
+def test_reject_hint_before_the_log_is_clamped() -> None:
     assert rules.next_after_reject(log(0, 1, 1), 0, 0, 0) == 2
 
 

@@ -1,4 +1,4 @@
-"""What connections of the Redis door ask the node for, and how they are told."""
+"""The Redis batcher: how connections' reads and writes reach the node, and how results return."""
 
 import asyncio
 from collections.abc import Sequence
@@ -21,7 +21,7 @@ from kvstore.telemetry.metrics import Metrics
 
 
 class Node:
-    """Notes what it is asked, and answers at once."""
+    """A fake node that records requests and responds at once."""
 
     def __init__(self) -> None:
         self.asked: list[Any] = []
@@ -54,45 +54,45 @@ def puts(*keys: bytes) -> list[Op]:
     return [commands.put(key, b"v") for key in keys]
 
 
-async def test_each_is_told_what_became_of_its_own() -> None:
-    _, shared = fixture()
+async def test_each_write_gets_its_own_result() -> None:
+    _, batcher = fixture()
     ops = [*puts(b"a", b"refused", b"c"), commands.delete(b"absent")]
-    first, refused, third, absent = await shared.written(Level.QUORUM, ops)
+    first, refused, third, absent = await batcher.written(Level.QUORUM, ops)
     assert [first, third] == [OpResult(APPLIED, 0, 1), OpResult(APPLIED, 2, 1)]
     assert isinstance(refused, NoQuorum)
     assert isinstance(absent, NotFound)
 
 
-async def test_nobody_is_answered_before_it_has_asked() -> None:
-    _, shared = fixture()
-    told: list[object] = []
-    shared.fresh(Level.ONE, told.append)
-    shared.write(Level.ONE, puts(b"a"), told.append)
-    assert told == []
+async def test_callbacks_never_run_synchronously() -> None:
+    _, batcher = fixture()
+    results: list[object] = []
+    batcher.fresh(Level.ONE, results.append)
+    batcher.write(Level.ONE, puts(b"a"), results.append)
+    assert results == []
     await asyncio.sleep(0)
-    assert told == [None, [OpResult(APPLIED, 0, 1)]]
+    assert results == [None, [OpResult(APPLIED, 0, 1)]]
 
 
-async def test_a_fault_is_an_unknown_outcome_of_writes_and_none_of_reads() -> None:
-    node, shared = fixture()
+async def test_internal_error_gives_unknown_outcome_only_for_writes() -> None:
+    node, batcher = fixture()
     node.fails = RuntimeError("a fault")
     with capture_logs():
-        (fate,) = await shared.written(Level.QUORUM, puts(b"a"))
-        assert isinstance(fate, KvError)
-        assert fate.outcome == "unknown"
+        (result,) = await batcher.written(Level.QUORUM, puts(b"a"))
+        assert isinstance(result, KvError)
+        assert result.outcome == "unknown"
         with pytest.raises(KvError) as failed:
-            await shared.freshened(Level.QUORUM)
+            await batcher.freshened(Level.QUORUM)
         assert failed.value.outcome is None
 
 
-async def test_a_fault_of_one_connection_does_not_keep_the_others_waiting() -> None:
-    _, shared = fixture()
+async def test_failing_callback_does_not_block_other_connections() -> None:
+    _, batcher = fixture()
 
     def fault(_: object) -> None:
         raise RuntimeError("a fault")
 
     with capture_logs() as logged:
-        shared.fresh(Level.QUORUM, fault)
-        shared.write(Level.QUORUM, puts(b"a"), fault)
-        await asyncio.gather(shared.freshened(Level.QUORUM), shared.written(Level.QUORUM, puts(b"b")))
+        batcher.fresh(Level.QUORUM, fault)
+        batcher.write(Level.QUORUM, puts(b"a"), fault)
+        await asyncio.gather(batcher.freshened(Level.QUORUM), batcher.written(Level.QUORUM, puts(b"b")))
     assert [each["event"] for each in logged] == ["redis_answer_failed"] * 2

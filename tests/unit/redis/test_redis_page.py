@@ -1,6 +1,4 @@
-"""docs/guides/redis.md has the tables of the door, and the bounds of its commands; test_bounds_page.py has the
-others.
-"""
+"""docs/guides/redis.md matches the Redis commands' tables and limits. Other limits: test_bounds_page.py."""
 
 from pathlib import Path
 
@@ -22,12 +20,12 @@ DISCARD WATCH UNWATCH WAIT SUBSCRIBE PSUBSCRIBE READONLY READWRITE KV.LEVEL
 
 
 @pytest.mark.parametrize("table", [page.commands_table, page.unsupported_table, page.errors_table])
-def test_the_tables_are_those_of_the_door(table) -> None:
+def test_documented_tables_match_the_code(table) -> None:
     assert table() in PAGE, "python -m kvstore.redis"
 
 
 @pytest.mark.parametrize("name", REQUIRED.split())
-def test_what_was_promised_is_there(name: str) -> None:
+def test_required_command_is_implemented(name: str) -> None:
     command = find(name.lower().encode())
     assert command is not None
     assert command.name == name
@@ -35,7 +33,7 @@ def test_what_was_promised_is_there(name: str) -> None:
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: command.name)
-def test_a_row_fits_together(command) -> None:
+def test_command_table_row_is_consistent(command) -> None:
     assert command.name not in UNSUPPORTED
     assert sum(find(each.name.encode()) is each for each in COMMANDS) == len(COMMANDS)
     assert command.pure or not command.writes or command.group in ("stream", "server")
@@ -47,7 +45,7 @@ def test_a_row_fits_together(command) -> None:
         assert command.keys_of(arguments)[0] == b"%d" % command.keys[0]
 
 
-def test_keys_of_many_kinds() -> None:
+def test_keys_of_extracts_each_commands_keys() -> None:
     arguments = [b"", b"a", b"1", b"b", b"2"]
     assert find(b"MSET").keys_of(arguments) == [b"a", b"b"]
     assert find(b"DEL").keys_of(arguments) == [b"a", b"1", b"b", b"2"]
@@ -55,22 +53,22 @@ def test_keys_of_many_kinds() -> None:
     assert find(b"PING").keys_of(arguments) == []
 
 
-def test_every_error_has_a_first_word_with_a_meaning() -> None:
+def test_every_error_has_a_documented_prefix() -> None:
     leaves = [
         cls for cls in _leaves(KvError) if cls not in (KvError, Unavailable) and cls.__module__ == KvError.__module__
     ]
     assert set(replies.PREFIXES) == set(leaves)
     assert set(replies.PREFIXES.values()) | {replies.UNKNOWN_OUTCOME, replies.LEVEL_NOT_MET} <= set(replies.MEANINGS)
     for cls in leaves:
-        told = replies.error_reply(cls("why\r\n-it is so", outcome="not_applied", missing=("n2", "n3")))
-        assert told.split(b" ")[0].decode() in replies.MEANINGS
-        assert b"missing n2,n3" in told
-        assert b"\n" not in told
+        reply = replies.error_reply(cls("why\r\n-it is so", outcome="not_applied", missing=("n2", "n3")))
+        assert reply.split(b" ")[0].decode() in replies.MEANINGS
+        assert b"missing n2,n3" in reply
+        assert b"\n" not in reply
         assert replies.prefix_of(cls("why", outcome="unknown")) == "UNKNOWNOUTCOME"
         assert replies.prefix_of(cls("why", outcome="committed")) == "LEVELNOTMET"
 
 
-def test_the_bounds() -> None:
+def test_documented_limits_match_the_code() -> None:
     page = " ".join(PAGE.split())
     for text in (
         f"has {limits.REDIS_SUBSCRIPTIONS_MAX} subscriptions at most",

@@ -1,4 +1,4 @@
-"""Replies as bytes, and patterns."""
+"""RESP encoding of replies, and glob patterns."""
 
 import fnmatch
 import time
@@ -34,7 +34,7 @@ def test_both_protocols(reply: object, two: bytes, three: bytes) -> None:
     assert encode(reply, RESP3) == three
 
 
-def test_what_is_no_reply_is_a_fault() -> None:
+def test_unencodable_reply_raises_type_error() -> None:
     with pytest.raises(TypeError):
         encode(object(), RESP3)
 
@@ -52,7 +52,7 @@ PLAIN = st.recursive(
 
 @settings(max_examples=200, deadline=None)
 @given(PLAIN)
-def test_a_client_reads_what_was_told(reply: object) -> None:
+def test_hiredis_decodes_encoded_replies(reply: object) -> None:
     for protocol in (RESP2, RESP3):
         reader = hiredis.Reader()
         reader.feed(encode(reply, protocol))
@@ -85,12 +85,12 @@ def test_patterns(pattern: bytes, fits: list[bytes], others: list[bytes]) -> Non
 
 @settings(max_examples=500, deadline=None)
 @given(st.text("ab*?", max_size=8), st.text("ab", max_size=8))
-def test_stars_are_those_of_a_shell(pattern: str, text: str) -> None:
+def test_wildcards_match_like_fnmatch(pattern: str, text: str) -> None:
     assert Glob(pattern.encode()).matches(text.encode()) == fnmatch.fnmatchcase(text, pattern)
 
 
 def slowly(pattern: str, text: str) -> bool:
-    """Whether it fits, by trying everything."""
+    """Reference matcher: whether `text` matches `pattern`, by backtracking."""
     if not pattern:
         return not text
     if pattern[0] == "*":
@@ -101,12 +101,12 @@ def slowly(pattern: str, text: str) -> bool:
 
 @settings(max_examples=500, deadline=None)
 @given(st.lists(st.sampled_from(["*", "?", "a", "b", "[ab]", "[bc]"]), max_size=9), st.text("abc", max_size=9))
-def test_pieces_stand_wherever_they_fit(parts: list[str], text: str) -> None:
+def test_glob_agrees_with_backtracking_matcher(parts: list[str], text: str) -> None:
     pattern = "".join(parts)
     assert Glob(pattern.encode()).matches(text.encode()) == slowly(pattern, text)
 
 
-def test_a_pattern_of_many_stars_takes_no_time() -> None:
+def test_pattern_with_many_stars_is_fast() -> None:
     began = time.process_time()
     assert not Glob(b"*a" * 2_000 + b"*b").matches(b"a" * 4_000)
     assert time.process_time() - began < 1.0

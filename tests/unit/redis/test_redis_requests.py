@@ -1,4 +1,4 @@
-"""Commands out of bytes: the same ones, wherever the bytes are cut."""
+"""Parsing Redis commands: the result does not depend on how the bytes are chunked."""
 
 import itertools
 import random
@@ -40,14 +40,14 @@ COMMANDS = st.lists(
 
 @settings(max_examples=300, deadline=None)
 @given(COMMANDS, st.lists(st.integers(0, 400), max_size=6))
-def test_commands_are_the_same_wherever_their_bytes_are_cut(commands: list[list[bytes]], places: list[int]) -> None:
+def test_commands_parse_the_same_in_any_chunks(commands: list[list[bytes]], places: list[int]) -> None:
     reader = Requests(room)
     found = [item for part in cut(b"".join(map(written, commands)), places) for item in reader.take(part)]
     assert found == [each for each in commands if each]
     assert reader.waiting == 0
 
 
-def told(items: list[requests.Item]) -> list[object]:
+def replies_of(items: list[requests.Item]) -> list[object]:
     return [item if isinstance(item, list) else item.reply for item in items]
 
 
@@ -58,7 +58,7 @@ def told(items: list[requests.Item]) -> list[object]:
     st.integers(0, 3),
     st.sampled_from([b"", b"\r\n", b"0", b"$0\r\n", b"*2", b"+", b" "]),
 )
-def test_a_command_that_is_damaged_means_the_same_at_once_and_in_pieces(
+def test_damaged_command_parses_the_same_whole_and_bytewise(
     command: list[bytes], place: int, gone: int, put_in: bytes
 ) -> None:
     data = written(command)
@@ -70,7 +70,7 @@ def test_a_command_that_is_damaged_means_the_same_at_once_and_in_pieces(
         found += pieces.take(bytes((byte,)))
         if found and isinstance(found[-1], Broken):
             break
-    assert told(Requests(room).take(data) if data else []) == told(found)
+    assert replies_of(Requests(room).take(data) if data else []) == replies_of(found)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_a_command_that_is_damaged_means_the_same_at_once_and_in_pieces(
         (b"a 'b c' d", [b"a", b"b c", b"d"]),
         (b"a'b c'\td", [b"ab c", b"d"]),
         (rb'"\x41\n\"" ' + rb"'it\'s' '\n'", [b'A\n"', b"it's", rb"\n"]),
-        (rb"'\\'", None),  # only the quote can be meant as it stands
+        (rb"'\\'", None),  # only the quote can be escaped
         (b'"" x', [b"", b"x"]),
         (b" a\x0bb  c ", [b"a\x0bb", b"c"]),
         (b'"a"b', None),
@@ -94,7 +94,7 @@ def test_words_and_quotes_are_those_of_redis(line: bytes, words: list[bytes] | N
     assert (None if isinstance(found, Broken) else found) == words
 
 
-def test_an_empty_command_in_front_of_an_unfinished_one_ends_nothing() -> None:
+def test_empty_command_before_a_partial_one_is_skipped() -> None:
     reader = Requests(room)
     assert reader.take(b"*0\r\n*2\r\n$3\r\nGET\r\n$40\r\nabc\r\n") == []
     assert reader.take(b"x" * 35 + b"\r\n") == [[b"GET", b"abc\r\n" + b"x" * 35]]
@@ -115,7 +115,7 @@ def test_any_bytes_are_read_or_refused(data: bytes, places: list[int]) -> None:
 
 
 def strange_part(rng: random.Random, depth: int) -> bytes:
-    """Anything that RESP3 has, whether it makes sense or not."""
+    """A random RESP3 element, valid or not."""
     mark = rng.choice("*~>%|$=!:+-_#,(")
     if mark in "*~>%|" and depth < 11:
         count = rng.randrange(3)
@@ -135,7 +135,7 @@ def test_replies_in_the_place_of_commands_are_refused() -> None:
             assert isinstance(item, Broken | Refused) or all(type(each) is bytes for each in item)
 
 
-def test_hiredis_reads_what_arrives_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_complete_input_is_parsed_by_hiredis(monkeypatch: pytest.MonkeyPatch) -> None:
     reader = Requests(room)
     monkeypatch.setattr(requests._Exact, "take", lambda self, data: pytest.fail("read slowly"))
     many = [[b"SET", b"k%d" % number, b"x" * 100] for number in range(500)]
@@ -152,7 +152,7 @@ def test_hiredis_reads_what_arrives_whole(monkeypatch: pytest.MonkeyPatch) -> No
         b"*2\r\n$4\r\nECHO\r\n*300000000\r\n",
     ],
 )
-def test_no_room_is_made_for_what_was_only_announced(data: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_announced_huge_array_never_reaches_hiredis(data: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     reader = Requests(room)
 
     class Watched:
@@ -163,13 +163,13 @@ def test_no_room_is_made_for_what_was_only_announced(data: bytes, monkeypatch: p
     reader.take(data)
 
 
-def test_empty_commands_are_none() -> None:
+def test_empty_commands_are_ignored() -> None:
     reader = Requests(room)
     assert reader.take(b"*0\r\n*-1\r\n\r\n*1\r\n$4\r\nPING\r\n") == [[b"PING"]]
     assert reader.take(b"*0\r\n" + written([b"PING"])) == [[b"PING"]]
 
 
-def test_lines_as_one_types_them() -> None:
+def test_inline_commands_are_parsed() -> None:
     reader = Requests(room)
     data = b'PING\r\nset  k "a \\"b\\x00\\n" \'c d\'\nGET k\r\n'
     assert reader.take(data) == [[b"PING"], [b"set", b"k", b'a "b\x00\n', b"c d"], [b"GET", b"k"]]
@@ -178,7 +178,7 @@ def test_lines_as_one_types_them() -> None:
     assert isinstance(broken, Broken)
 
 
-def test_what_is_refused_for_its_size_is_skipped() -> None:
+def test_oversized_command_is_refused_and_skipped() -> None:
     reader = Requests(room)
     large = b"x" * (limits.VALUE_BYTES_MAX + 1)
     found = []
@@ -190,7 +190,7 @@ def test_what_is_refused_for_its_size_is_skipped() -> None:
     assert found[1:] == [[b"PING"]]
 
 
-def test_nothing_is_collected_where_there_is_no_room() -> None:
+def test_command_is_refused_when_buffer_budget_is_exhausted() -> None:
     reader = Requests(lambda size: error("OVERLOADED", "no room"))
     data = written([b"SET", b"k", b"x" * 300_000]) + written([b"PING"])
     found = [item for start in range(0, len(data), 50_000) for item in reader.take(data[start : start + 50_000])]
@@ -199,13 +199,13 @@ def test_nothing_is_collected_where_there_is_no_room() -> None:
     assert found[1:] == [[b"PING"]]
 
 
-def test_skipping_has_an_end() -> None:
+def test_argument_too_large_to_skip_is_a_protocol_error() -> None:
     reader = Requests(room)
     (broken,) = reader.take(b"*2\r\n$3\r\nSET\r\n$%d\r\n" % (limits.REDIS_SKIPPED_BYTES_MAX + 1))
     assert isinstance(broken, Broken)
 
 
-def test_many_commands_in_pieces_are_read_in_time_that_does_not_grow_with_their_square() -> None:
+def test_many_commands_in_random_chunks_are_all_parsed() -> None:
     reader = Requests(room)
     commands = [[b"SET", b"key", b"x" * 1_000] for _ in range(200)]
     data = b"".join(map(written, commands))

@@ -1,4 +1,4 @@
-"""Users, roles and keys in the state machine: rules A of `kvstore.state.auth`, snapshots, the digest, what is shown."""
+"""Users, roles and signing keys in the state machine (`kvstore.state.auth`): rules, snapshots, digest, redaction."""
 
 from typing import Any
 
@@ -36,13 +36,13 @@ KEY = bytes(range(32))
 
 
 def change(machine: Machine, action: int, *arguments: Any) -> OpResult:
-    """As a node does it: with the present auth revision."""
+    """Apply an auth change as a node does, checked at the current auth revision."""
     (result,) = apply(machine, checked(commands.auth(action, *arguments), machine.auth.revision))
     return result
 
 
 def guarded() -> Machine:
-    """With root, and `app`, who may read and write what begins with a/."""
+    """A machine with auth enabled, root, and user `app`, who may read and write keys under a/."""
     machine = Machine()
     for action, *arguments in (
         (USER_ADD, "app", RECORD),
@@ -55,15 +55,15 @@ def guarded() -> Machine:
     return machine
 
 
-def test_every_change_is_one_auth_revision_and_no_store_revision() -> None:
+def test_change_raises_auth_revision_but_not_store_revision() -> None:
     machine = guarded()
     assert (machine.auth.revision, machine.revision) == (5, 0)
-    assert change(machine, USER_GRANT, "app", "apps") == OpResult(APPLIED, 5, 0)  # it has it already
+    assert change(machine, USER_GRANT, "app", "apps") == OpResult(APPLIED, 5, 0)  # already granted
     assert change(machine, ROLE_GRANT, "apps", READ, b"a/", b"a0") == OpResult(APPLIED, 5, 0)
     assert change(machine, ROLE_GRANT, "apps", READ, b"b", None) == OpResult(APPLIED, 6, 1)
 
 
-def test_rights_are_those_of_all_roles() -> None:
+def test_rights_are_the_union_of_all_roles() -> None:
     machine = guarded()
     rights = machine.auth.rights("app")
     assert rights.on_key(READ, b"a/1")
@@ -78,11 +78,11 @@ def test_rights_are_those_of_all_roles() -> None:
     assert not machine.auth.rights("nobody").anywhere(READ)
 
 
-def test_an_operation_is_carried_out_at_the_auth_revision_at_which_it_was_checked_only() -> None:
+def test_operation_applies_only_at_its_checked_auth_revision() -> None:
     machine = guarded()
     seen = machine.auth.revision
     assert apply(machine, checked(put(b"a/1", b"v"), seen))[0].status == APPLIED
-    # In one entry: what stands behind the revocation was checked in front of it.
+    # In one entry: the put after the revocation was authorized before it.
     revocation = checked(commands.auth(USER_REVOKE, "app", "apps"), seen)
     results = apply(machine, checked(put(b"a/2", b"v"), seen), revocation, checked(put(b"a/3", b"v"), seen))
     assert [each.status for each in results] == [APPLIED, APPLIED, AUTH_OLD]
@@ -93,20 +93,20 @@ def test_an_operation_is_carried_out_at_the_auth_revision_at_which_it_was_checke
 
 
 @pytest.mark.parametrize("op", [put(b"a/1", b"v"), put(b"a/1", b"v", 0), grant(1_000), compact(1)])
-def test_what_nobody_checked_is_refused_while_auth_is_enabled(op: Op) -> None:
+def test_unchecked_operation_is_refused_while_auth_is_enabled(op: Op) -> None:
     machine = guarded()
     assert apply(machine, op)[0].status == AUTH_OLD
     change(machine, AUTH_DISABLE)
     assert apply(machine, put(b"a/1", b"v"))[0].status == APPLIED
 
 
-def test_what_leaders_order_for_nobody_goes_on() -> None:
+def test_leaders_internal_operations_need_no_authorization() -> None:
     machine = guarded()
     lease = apply(machine, checked(grant(1_000), machine.auth.revision))[0].revision
     assert apply(machine, set_setting(FEATURE_LEVEL, LEVEL), expire(machine.applied_term, [lease]))[1].status == APPLIED
 
 
-def test_what_was_carried_out_before_is_answered_again_whatever_has_changed() -> None:
+def test_retry_gets_original_result_after_auth_changes() -> None:
     machine = guarded()
     session = apply(machine, checked(commands.open_session(), machine.auth.revision))[0].revision
     seen = machine.auth.revision
@@ -140,7 +140,7 @@ def test_what_was_carried_out_before_is_answered_again_whatever_has_changed() ->
         ((ROLE_REVOKE, "apps", ADMIN, b"a/", b"a0"), AUTH_NOT_FOUND),
     ],
 )
-def test_what_cannot_be_changed_changes_nothing(change_: tuple[Any, ...], status: int) -> None:
+def test_refused_auth_change_has_no_effect(change_: tuple[Any, ...], status: int) -> None:
     machine = guarded()
     before = contents_of(machine.snapshot())["auth"], machine.digest
     result = change(machine, *change_)
@@ -149,7 +149,7 @@ def test_what_cannot_be_changed_changes_nothing(change_: tuple[Any, ...], status
     assert (contents_of(machine.snapshot())["auth"], machine.digest) == before
 
 
-def test_it_is_not_enabled_without_a_root_who_could_disable_it() -> None:
+def test_enabling_auth_needs_root_with_a_password() -> None:
     machine = Machine()
     assert change(machine, AUTH_ENABLE, KEY, b"").status == AUTH_REFUSED
     change(machine, USER_ADD, "root", b"")
@@ -159,7 +159,7 @@ def test_it_is_not_enabled_without_a_root_who_could_disable_it() -> None:
     assert machine.auth.enabled
 
 
-def test_a_role_that_goes_is_taken_from_everybody_and_one_of_its_name_is_another() -> None:
+def test_deleted_role_is_revoked_even_if_recreated() -> None:
     machine = guarded()
     change(machine, ROLE_DELETE, "apps")
     change(machine, ROLE_ADD, "apps")
@@ -167,7 +167,7 @@ def test_a_role_that_goes_is_taken_from_everybody_and_one_of_its_name_is_another
     assert not machine.auth.rights("app").anywhere(READ)
 
 
-def test_a_user_of_the_same_name_is_another_one_to_tokens() -> None:
+def test_recreating_user_or_changing_password_invalidates_tokens() -> None:
     machine = guarded()
     since = machine.auth.users["app"].since
     change(machine, USER_DELETE, "app")
@@ -177,7 +177,7 @@ def test_a_user_of_the_same_name_is_another_one_to_tokens() -> None:
     assert since < again < machine.auth.users["app"].since
 
 
-def test_two_signing_keys_are_kept_at_most_and_their_numbers_rise() -> None:
+def test_at_most_two_signing_keys_with_rising_numbers() -> None:
     machine = guarded()
     (first,) = machine.auth.keys
     change(machine, KEY_ADD, bytes(32), 0)
@@ -197,7 +197,7 @@ def test_bounds_are_replicated_settings() -> None:
     assert change(machine, ROLE_GRANT, "apps", ADMIN, b"a/", b"a0").status == APPLIED
 
 
-def test_a_snapshot_has_all_of_it_and_says_nothing_of_it_where_there_never_was_any() -> None:
+def test_snapshot_includes_auth_state_only_if_used() -> None:
     assert "auth" not in header_of(list(Machine().snapshot()))
     machine = guarded()
     apply(machine, checked(put(b"a/1", b"v"), machine.auth.revision))
@@ -211,7 +211,7 @@ def test_a_snapshot_has_all_of_it_and_says_nothing_of_it_where_there_never_was_a
     assert KEY not in msgpack.packb(header_of(frames))
 
 
-def test_a_snapshot_is_of_its_moment() -> None:
+def test_snapshot_ignores_later_auth_changes() -> None:
     machine = guarded()
     frames = machine.snapshot()
     change(machine, USER_DELETE, "app")
@@ -232,21 +232,21 @@ def test_a_snapshot_is_of_its_moment() -> None:
         ["junk"],
     ],
 )
-def test_a_snapshot_with_users_that_cannot_be_is_refused(rows: list[Any]) -> None:
+def test_snapshot_with_invalid_auth_rows_is_refused(rows: list[Any]) -> None:
     frames = [frame for frame in guarded().snapshot() if msgpack.unpackb(frame)[0] != 9]
-    told = {"enabled": True, "revision": 5, "users": len(rows), "roles": 0}
+    header = {"enabled": True, "revision": 5, "users": len(rows), "roles": 0}
     with pytest.raises(CorruptSnapshot):
-        load([*with_header(frames, auth=told), msgpack.packb((9, rows))])
+        load([*with_header(frames, auth=header), msgpack.packb((9, rows))])
 
 
-def test_the_digest_tells_states_with_other_users_apart() -> None:
+def test_digest_covers_users() -> None:
     one, other = guarded(), guarded()
     assert one.digest == other.digest != Machine().digest
     change(other, USER_REVOKE, "app", "apps")
     assert one.digest != other.digest
 
 
-def test_a_new_cluster_keeps_users_but_not_the_keys_and_can_be_opened() -> None:
+def test_new_cluster_keeps_users_drops_keys_and_may_disable_auth() -> None:
     for opened in (False, True):
         machine = guarded()
         since, revision = machine.auth.users["app"].since, machine.auth.revision
@@ -281,13 +281,13 @@ def test_a_new_cluster_keeps_users_but_not_the_keys_and_can_be_opened() -> None:
         (13, True, put(b"k", b"v")),
     ],
 )
-def test_malformed_operations_are_not_known(op: Any) -> None:
+def test_malformed_auth_operations_are_rejected(op: Any) -> None:
     assert not is_well_formed(op)
     with pytest.raises(UnknownCommand):
         apply(Machine(), op)
 
 
-def test_what_is_checked_is_what_it_was_to_everything_else() -> None:
+def test_checked_wrapper_preserves_operation_properties() -> None:
     op = checked(put(b"k", b"v", once=b"name"), 7)
     assert is_well_formed(op)
     assert commands.has_once(op)

@@ -37,7 +37,7 @@ def raw(*fields: Any) -> bytes:
 
 
 @given(ops=st.lists(OPS, max_size=20), stamp=STAMPS)
-def test_what_is_decoded_is_what_was_encoded(ops: list[commands.Op], stamp: Stamp) -> None:
+def test_command_round_trips(ops: list[commands.Op], stamp: Stamp) -> None:
     command = commands.decode(commands.encode(ops, stamp))
     assert list(command.ops) == ops
     assert command == Command(commands.KIND_OPS, command.ops, stamp, None, None)
@@ -45,7 +45,7 @@ def test_what_is_decoded_is_what_was_encoded(ops: list[commands.Op], stamp: Stam
 
 
 @given(ops=st.lists(INTENTS, max_size=20), stamp=STAMPS, first=NUMBERS)
-def test_what_is_decoded_are_the_intents_that_were_encoded(ops: list[commands.Op], stamp: Stamp, first: int) -> None:
+def test_intents_round_trip(ops: list[commands.Op], stamp: Stamp, first: int) -> None:
     origin = ORIGIN._replace(first_sequence=first)
     command = commands.decode(commands.encode_intents(ops, stamp, origin))
     assert list(command.ops) == ops
@@ -60,7 +60,7 @@ def test_an_origin_of_another_shape_is_refused(origin: Any) -> None:
 
 
 @pytest.mark.parametrize("condition", [None, 0, -1, 1])
-def test_requests_are_told_apart_by_all_that_they_ask(condition: int | None) -> None:
+def test_request_digest_covers_every_field(condition: int | None) -> None:
     requests = [
         (0, b"k", b"v", condition),
         (0, b"kv", b"", condition),
@@ -82,7 +82,7 @@ def test_requests_are_told_apart_by_all_that_they_ask(condition: int | None) -> 
         (commands.close_session(1), True),
     ],
 )
-def test_only_what_takes_away_may_be_applied_without_room(op: commands.Op, frees: bool) -> None:
+def test_only_removing_operations_free_room(op: commands.Op, frees: bool) -> None:
     assert frees_room(op) is frees
 
 
@@ -134,12 +134,12 @@ def test_every_truncation_of_an_envelope_is_refused() -> None:
 
 
 @given(ops=st.lists(OPS, min_size=1, max_size=20))
-def test_the_size_that_operations_count_for_covers_what_they_take_in_an_entry(ops: list[commands.Op]) -> None:
+def test_op_bytes_bounds_encoded_size_of_operations(ops: list[commands.Op]) -> None:
     envelope = len(commands.encode([], STAMP)) + 4
     assert len(commands.encode(ops, STAMP)) <= envelope + sum(op_bytes(op) for op in ops)
 
 
 @given(ops=st.lists(INTENTS, min_size=1, max_size=20))
-def test_the_size_that_intents_count_for_covers_what_they_take_in_an_entry(ops: list[commands.Op]) -> None:
+def test_op_bytes_bounds_encoded_size_of_intents(ops: list[commands.Op]) -> None:
     envelope = len(commands.encode_intents([], STAMP, ORIGIN)) + 4
     assert len(commands.encode_intents(ops, STAMP, ORIGIN)) <= envelope + sum(op_bytes(op) for op in ops)

@@ -52,7 +52,7 @@ def restored(machine):
 
 
 @pytest.mark.parametrize("kind", CREATE)
-def test_key_of_any_type_expires_after_its_deadline_and_takes_it_along_when_renamed(kind):
+def test_key_of_any_type_expires_even_after_rename(kind):
     machine = Machine()
     apply(machine, run(CREATE[kind], expire(b"k", 300), (steps.RENAME, (b"k", b"new"), 0)), clock_ms=1_000)
     apply(machine, run(expire(b"new", 9_000, steps.IF_PERSISTENT)), clock_ms=1_100)

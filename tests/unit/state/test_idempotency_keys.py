@@ -1,4 +1,4 @@
-"""Opaque idempotency keys: rules I1 to I4 of kvstore/state/sessions.py, seen through the machine."""
+"""Opaque idempotency keys, tested through the state machine (rules I1 to I4 of kvstore/state/sessions.py)."""
 
 import pytest
 
@@ -23,7 +23,7 @@ def origin(first_sequence: int = 1) -> Origin:
     return Origin("n2", 7, 0, first_sequence)
 
 
-def test_the_same_request_gets_the_same_answer_and_is_executed_once() -> None:
+def test_repeated_request_executes_once_with_the_same_result() -> None:
     machine = Machine()
     writes = [
         put(b"k", b"a", 0, b"one"),
@@ -53,11 +53,11 @@ def test_another_request_under_a_key_is_a_conflict() -> None:
     assert machine.revision == 1
 
 
-def test_a_key_is_remembered_for_its_window_counted_from_its_first_use() -> None:
+def test_key_expires_one_window_after_first_use() -> None:
     machine = small_machine(idempotency_window_ms=100)
     write = put(b"k", b"v", None, b"once")
     assert apply(machine, write, at=1_000) == [OpResult(APPLIED, 1, 1)]
-    # Asking does not renew it.
+    # A retry does not renew the key.
     assert apply(machine, write, at=1_050) == [OpResult(APPLIED, 1, 1)]
     assert apply(machine, write, at=1_099) == [OpResult(APPLIED, 1, 1)]
     assert apply(machine, write, at=1_100) == [OpResult(APPLIED, 2, 2)]
@@ -73,7 +73,7 @@ def test_a_clock_that_jumps_back_does_not_shorten_the_window() -> None:
     assert apply(machine, write, at=1_100) == [OpResult(APPLIED, 2, 2)]
 
 
-def test_a_full_table_refuses_new_keys_and_keeps_those_it_has() -> None:
+def test_full_table_refuses_new_keys_and_keeps_old_ones() -> None:
     machine = small_machine(idempotency_keys_max=2, idempotency_window_ms=100)
     first = apply(machine, put(b"k", b"1", None, b"1"), put(b"k", b"2", None, b"2"), at=1_000)
     third = put(b"k", b"3", None, b"3")
@@ -129,7 +129,7 @@ def test_an_intent_and_a_clients_write_share_their_keys() -> None:
         intent_put(b"k", b"v", 1_001, 0, b"conditional"),
         at=1_000,
     )
-    # With a condition it was another request.
+    # The first request had a condition, so this one differs.
     assert results == [OpResult(NOT_FOUND, 0, 0), CONFLICT]
     assert machine.tombstone_count == 0
     assert machine.intent_result("n2", 7, 1) == OpResult(NOT_FOUND, 0, 0)
@@ -155,7 +155,7 @@ def test_keys_of_intents_expire_by_the_time_of_their_entry() -> None:
 
 
 @pytest.mark.parametrize("keys", [5_000])
-def test_many_keys_come_and_go_in_the_order_of_their_age(keys: int) -> None:
+def test_keys_expire_oldest_first(keys: int) -> None:
     machine = small_machine(idempotency_window_ms=1_000)
     for number in range(keys):
         apply(machine, put(b"k", b"v", None, b"%d" % number), at=10_000 + number)
@@ -164,7 +164,7 @@ def test_many_keys_come_and_go_in_the_order_of_their_age(keys: int) -> None:
     assert [row[0] for row in kept] == [b"%d" % number for number in range(keys - 1_000, keys)]
 
 
-def test_the_key_of_one_user_is_none_of_another() -> None:
+def test_idempotency_keys_are_scoped_per_user() -> None:
     machine = Machine()
     mine, theirs = (put(b"k", user.encode(), None, key_of_user(user, b"once")) for user in ("ann", "ben"))
     first = apply(machine, mine, theirs)
@@ -176,14 +176,14 @@ def test_the_key_of_one_user_is_none_of_another() -> None:
 
 
 @pytest.mark.parametrize("first_of_user", [True, False])
-def test_what_was_named_without_a_user_is_known_when_users_come_or_go(first_of_user: bool) -> None:
+def test_key_is_recognized_after_auth_is_enabled_or_disabled(first_of_user: bool) -> None:
     keys = [key_of_user("ann", b"once"), b"once"]
     before, after = keys if first_of_user else keys[::-1]
     machine = small_machine(idempotency_window_ms=100)
-    told = apply(machine, put(b"k", b"v", None, before), at=1_000)
+    first_results = apply(machine, put(b"k", b"v", None, before), at=1_000)
     assert machine.remembers(after)
-    assert apply(machine, put(b"k", b"v", None, after), at=1_050) == told
+    assert apply(machine, put(b"k", b"v", None, after), at=1_050) == first_results
     assert apply(machine, put(b"k", b"other", None, after), at=1_099) == [CONFLICT]
-    # And a write at level ONE, which is handed over later.
-    assert apply_intents(machine, origin(), intent_put(b"k", b"v", 1_000, 0, after)) == told
+    # The same holds for a write at level ONE, which is handed off later.
+    assert apply_intents(machine, origin(), intent_put(b"k", b"v", 1_000, 0, after)) == first_results
     assert apply(machine, put(b"k", b"v", None, after), at=1_100) == [OpResult(APPLIED, 2, 2)]

@@ -1,4 +1,4 @@
-"""What a level ONE write does once it is applied: rules 5 and 8 of kvstore/state/machine.py."""
+"""Applying level ONE writes (intents): the newer stamp wins (rules 5 and 8 of kvstore/state/machine.py)."""
 
 from typing import Any
 
@@ -24,7 +24,7 @@ DRIFT_MS = 1_000
 
 
 def intend(machine: Machine, *ops: Op, at: int = 0, node: str = "n2", wall_ms: int = 0) -> list[OpResult]:
-    """The next intents of `node`."""
+    """Apply `ops` as the next intents of `node`."""
     mark = machine.mark(node)[1]
     return apply_intents(machine, Origin(node, 7, 0, mark + 1, wall_ms), *ops, at=at)
 
@@ -66,7 +66,7 @@ def test_a_newer_intent_overwrites() -> None:
         ((1_000, 0, "n1"), (1_000, 0, "n2")),
     ],
 )
-def test_stamps_are_compared_by_time_counter_and_node_whatever_order_they_come_in(
+def test_stamps_order_by_time_counter_and_node_not_arrival(
     one: tuple[int, int, str], other: tuple[int, int, str]
 ) -> None:
     contents = []
@@ -90,7 +90,7 @@ def test_a_deleted_key_is_not_resurrected_by_an_older_intent() -> None:
     assert machine.tombstone_count == 0
 
 
-def test_below_the_floor_of_dropped_tombstones_an_absent_key_is_not_created() -> None:
+def test_intent_below_stamp_floor_cannot_create_a_key() -> None:
     machine = small_machine(tombstones_max=1)
     apply(machine, put(b"a", b""), put(b"b", b""), at=1_000)
     apply(machine, delete(b"a"), at=1_010)
@@ -105,7 +105,7 @@ def test_below_the_floor_of_dropped_tombstones_an_absent_key_is_not_created() ->
         at=1_030,
     )
     assert results == [LOST, LOST, LOST, OpResult(APPLIED, 5, 1)]
-    # A key that is there has a stamp of its own; the floor does not count for it.
+    # An existing key has its own stamp, so the floor does not apply to it.
     apply_intents(machine, Origin("n3", 8, 0, 1), intent_put(b"present", b"1", 1_100), at=1_030)
     apply(machine, put(b"x", b""), at=1_040)
     apply(machine, delete(b"x"), delete(b"never"), at=2_000)
@@ -119,7 +119,7 @@ def test_dropping_a_tombstone_with_an_older_stamp_does_not_lower_the_floor() -> 
     machine = small_machine(tombstones_max=1)
     apply(machine, put(b"a", b""), at=1_000)
     apply(machine, delete(b"a"), at=1_010)
-    # Applied later, and older by its stamp: none of the keys had one that says no.
+    # Applied later but with an older stamp, which no stamp of that key supersedes.
     intend(machine, intent_delete(b"b", 500), at=1_020)
     assert machine.stamp_floor == Stamp(1_010, 0, "n1", 0)
     apply(machine, put(b"c", b""), delete(b"c"), at=1_030)
@@ -156,7 +156,7 @@ def test_a_stamp_is_at_most_the_drift_ahead_of_its_entry() -> None:
     assert machine.stamp_of(b"past") == Stamp(1, 0, "n2", 1)
 
 
-def test_where_log_time_is_ahead_of_the_leaders_clock_an_intent_is_bounded_to_its_entry() -> None:
+def test_intent_stamp_is_capped_at_entry_when_log_time_leads() -> None:
     machine = Machine()
     apply(machine, at=9_000)
     intend(machine, intent_put(b"k", b"v", 20_000), at=5_000, wall_ms=5_000)
@@ -191,17 +191,17 @@ def test_intents_of_a_node_whose_clock_is_far_ahead_keep_their_order() -> None:
     assert record.value == b"4"
 
 
-def test_clients_write_above_every_intent_that_was_applied() -> None:
+def test_client_write_is_stamped_above_every_applied_intent() -> None:
     machine = Machine()
     intend(machine, intent_put(b"k", b"ahead", 5_900, 4), at=5_000)
     assert machine.last_stamp == Stamp(5_900, 4, "n2", 1)
     assert apply(machine, put(b"k", b"later"), at=5_001) == [OpResult(APPLIED, 2, 2)]
     assert machine.stamp_of(b"k") == machine.last_stamp == Stamp(5_900, 5, "n1", 0)
-    # So an intent between the two is older than what the client was told.
+    # So an intent stamped between the two is older than the acknowledged write.
     assert intend(machine, intent_put(b"k", b"between", 5_900, 4), at=5_002) == [LOST]
 
 
-def test_an_intent_that_is_superseded_raises_the_stamp_and_one_that_is_a_duplicate_does_not() -> None:
+def test_superseded_intent_raises_stamp_but_duplicate_does_not() -> None:
     machine = Machine()
     apply(machine, at=5_000)
     intend(machine, intent_put(b"k", b"new", 5_900), at=5_000)
@@ -240,7 +240,7 @@ def test_a_mixed_batch_applies_supersedes_and_skips() -> None:
     assert machine.mark("n2") == (7, 7)
 
 
-def test_what_is_really_held_can_be_inspected_and_adds_up_to_the_digest() -> None:
+def test_per_key_digests_sum_to_the_machines_digest() -> None:
     machine = Machine()
     apply(machine, put(b"a", b"1"), put(b"b", b"2"), at=1_000)
     intend(machine, intent_put(b"c", b"3", 1_100), intent_delete(b"a", 1_100), intent_delete(b"d", 1_100), at=1_000)
@@ -314,7 +314,7 @@ GOOD = Origin("n2", 7, 0, 1)
         command((*delete(b"k", None, b"once"), b"once")),
     ],
 )
-def test_a_command_of_unknown_shape_changes_nothing_whatever_stands_before_it(broken: Command) -> None:
+def test_malformed_command_changes_nothing_even_after_valid_operations(broken: Command) -> None:
     machine = Machine()
     apply(machine, open_session(), put(b"k", b"v", once=b"once"), put(b"k", b"w", once=(1, 1, 1)), at=1_000)
     intend(machine, intent_put(b"k", b"x", 1_001))

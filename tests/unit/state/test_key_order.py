@@ -18,7 +18,7 @@ from kvstore.model.primitives import prefix_end, successor
         (b"\xff\xff\xff", None),
     ],
 )
-def test_the_end_of_a_prefix_is_the_least_key_above_all_that_start_with_it(prefix: bytes, end: bytes | None) -> None:
+def test_prefix_end_is_the_least_key_above_the_prefix(prefix: bytes, end: bytes | None) -> None:
     assert prefix_end(prefix) == end
     for tail in (b"", b"\x00", b"\xff", b"\xff" * 9):
         assert prefix + tail >= prefix

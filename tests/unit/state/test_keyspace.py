@@ -1,4 +1,4 @@
-"""Records as they are kept: nothing of them is lost, and they take little more than their values."""
+"""Packed records lose no field and take little more memory than their values."""
 
 import tracemalloc
 
@@ -29,12 +29,12 @@ def check(key: bytes, value: bytes, revisions: tuple[int, int, int, int], stamp:
 
 
 @given(key=st.binary(min_size=1, max_size=9), value=values, revisions=st.tuples(*[numbers] * 4), stamp=stamps)
-def test_whatever_is_in_a_record_comes_back(key, value, revisions, stamp) -> None:
+def test_packed_record_round_trips(key, value, revisions, stamp) -> None:
     check(key, value, revisions, stamp)
     check(key, value, (revisions[1], revisions[1], 1, 0), (*stamp[:3], 0))
 
 
-def test_nodes_beyond_those_that_have_a_number_are_kept_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nodes_beyond_the_number_table_are_stored_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keyspace, "_NODES_MAX", len(keyspace._NAMES) + 1)
     for name in ("the last with a number", "one too many", "another"):
         check(b"k", b"v", (5, 5, 1, 0), (1, 0, name, 0))
@@ -43,8 +43,8 @@ def test_nodes_beyond_those_that_have_a_number_are_kept_by_name(monkeypatch: pyt
 
 
 @pytest.mark.parametrize("restored", [False, True])
-def test_a_key_takes_less_than_200_bytes_besides_itself_and_its_value(restored: bool) -> None:
-    """With its share of the map, and each written by an entry of its own, as one client does."""
+def test_per_key_overhead_is_below_200_bytes(restored: bool) -> None:
+    """The overhead includes the map. Each key is written in its own entry, as by a single client."""
     machine, count = small_machine(history_revisions_max=100), 4_000
 
     def fill(into: Machine) -> Machine:

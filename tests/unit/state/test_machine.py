@@ -1,4 +1,4 @@
-"""What single commands do to the state machine; long random histories are in tests/property/test_machine_model.py."""
+"""The effect of single commands on the state machine. Long random histories: tests/property/test_machine_model.py."""
 
 import gc
 import os
@@ -39,7 +39,7 @@ def keys(machine: Machine, start: bytes = b"", end: bytes | None = None, **optio
     return [key for key, _ in machine.range(start, end, **options)[0]]
 
 
-def test_a_new_machine_stands_after_the_first_no_op() -> None:
+def test_new_machine_starts_after_the_first_no_op() -> None:
     machine = Machine()
     assert (machine.applied_index, machine.applied_term, machine.revision, machine.digest, len(machine)) == (
         1,
@@ -80,7 +80,7 @@ def test_a_key_that_was_deleted_starts_again_at_version_1() -> None:
     assert machine.tombstone_count == 0
 
 
-def test_when_a_key_changed_last_is_known_though_it_is_gone() -> None:
+def test_changed_at_is_known_for_deleted_keys() -> None:
     machine = small_machine(tombstones_max=2)
     apply(machine, put(b"k", b"a"), put(b"other", b"b"))
     assert [machine.changed_at(key) for key in (b"k", b"other", b"never")] == [1, 2, 0]
@@ -91,19 +91,19 @@ def test_when_a_key_changed_last_is_known_though_it_is_gone() -> None:
     assert machine.changed_at(b"k") >= 3  # its tombstone is dropped
 
 
-def test_a_transaction_may_ask_that_a_key_has_not_changed_since() -> None:
+def test_transaction_can_compare_last_change_revision() -> None:
     machine = machine_after(put(b"k", b"a"), put(b"gone", b"b"), delete(b"gone"))
 
     def holds(key: bytes, since: int) -> bool:
-        (told,) = apply(machine, transaction([(TARGET_CHANGE, key, LESS, since + 1)], (), ()))
-        return unpacked(told.detail)[0]
+        (result,) = apply(machine, transaction([(TARGET_CHANGE, key, LESS, since + 1)], (), ()))
+        return unpacked(result.detail)[0]
 
     assert [holds(b"k", since) for since in (0, 1)] == [False, True]
     assert [holds(b"gone", since) for since in (2, 3)] == [False, True]
     assert holds(b"never", 0)
 
 
-def test_deleting_what_is_absent_uses_no_revision_and_leaves_nothing() -> None:
+def test_deleting_absent_key_uses_no_revision_or_tombstone() -> None:
     machine = machine_after(put(b"k", b"v"))
     digest = machine.digest
     assert apply(machine, delete(b"other")) == [OpResult(NOT_FOUND, 1, 0)]
@@ -188,7 +188,7 @@ def test_stamps_rise_when_the_clock_of_a_new_leader_is_behind() -> None:
         7,
     ],
 )
-def test_an_operation_of_unknown_shape_stops_before_anything_of_its_envelope_is_applied(op: Any) -> None:
+def test_malformed_operation_rejects_its_whole_envelope(op: Any) -> None:
     machine = machine_after(put(b"k", b"v"))
     before = b"".join(machine.snapshot())
     with pytest.raises(UnknownCommand):
@@ -275,7 +275,7 @@ def test_the_digest_does_not_depend_on_operations_that_changed_nothing() -> None
     assert noisy.digest == plain.digest
 
 
-def test_a_page_holds_at_least_one_record_and_says_where_to_go_on() -> None:
+def test_page_has_at_least_one_record_and_a_cursor() -> None:
     machine = machine_after(*(put(b"k%d" % number, b"x" * 100) for number in range(5)))
     assert machine.range(b"", None, limit=0, bytes_max=PAGE_BYTES) == ([], 5, None)
     page, count, more = machine.range(b"", None, limit=9, bytes_max=1)
@@ -310,7 +310,7 @@ def test_records_do_not_burden_the_garbage_collector() -> None:
     before = len(gc.get_objects())
     for batch in range(0, 3000, 10):
         apply(machine, *(put(b"%d" % number, b"v") for number in range(batch, batch + 10)))
-    # A tuple is let go of once what it holds is: the stamp in one collection, the records that carry it in the next.
+    # The collector untracks a tuple after its contents: the stamp in one collection, its records in the next.
     gc.collect()
     gc.collect()
     assert len(gc.get_objects()) - before < 300
@@ -341,7 +341,7 @@ def test_processes_with_different_hash_seeds_reach_the_same_bytes() -> None:
     assert run("2") == first
 
 
-def test_history_and_snapshot_agree_where_one_revision_drops_its_own_tombstones() -> None:
+def test_snapshot_matches_when_a_revision_drops_its_own_tombstones() -> None:
     machine = small_machine(tombstones_max=1)
     apply(machine, *(put(key, b"v") for key in (b"a", b"b", b"c")))
     steps = ((OP_DELETE, b"a"), (OP_DELETE, b"b"), (OP_PUT, b"d", b"w", 0))
@@ -352,7 +352,7 @@ def test_history_and_snapshot_agree_where_one_revision_drops_its_own_tombstones(
     assert [change[:2] for change in machine.changes(4, 10)] == [(5, b"d")]
 
 
-def test_a_time_has_the_revision_that_the_store_had_then() -> None:
+def test_revision_at_maps_time_to_revision() -> None:
     machine = Machine()
     for at, op in ((1_000, put(b"a", b"1")), (2_000, delete(b"a")), (3_000, put(b"b", b"2")), (4_000, delete(b"b"))):
         apply(machine, op, at=at)
@@ -360,7 +360,7 @@ def test_a_time_has_the_revision_that_the_store_had_then() -> None:
     times = (0, 999, 1_000, 1_999, 2_000, 3_500, 4_000, 9_999)
     assert [machine.revision_at(ms) for ms in times] == [0, 0, 1, 1, 2, 3, 4, 4]
     apply(machine, put(b"a", b"3"), at=10_000)
-    # When it was deleted is forgotten: what it had before is found up to the next change.
+    # The deletion's time is forgotten, so the earlier revision is returned until the next change.
     assert [machine.revision_at(ms) for ms in (1_999, 2_500, 3_000)] == [1, 1, 3]
     apply(machine, compact(2), at=11_000)
     assert machine.revision_at(3_000) == 3
@@ -368,7 +368,7 @@ def test_a_time_has_the_revision_that_the_store_had_then() -> None:
         machine.revision_at(2_500)
 
 
-def test_what_the_last_compacted_revision_has_deleted_is_known_for_as_long_as_its_tombstones() -> None:
+def test_deletions_of_compacted_revision_are_known_from_tombstones() -> None:
     steps = transaction((), [(OP_DELETE, b"a"), (OP_DELETE, b"b"), (OP_DELETE, b"c"), (OP_PUT, b"d", b"", 0)], ())
     machine = machine_after(put(b"a", b""), put(b"b", b""), put(b"c", b""), delete(b"c"), put(b"c", b""), steps)
     revision = machine.revision
@@ -384,7 +384,7 @@ def test_what_the_last_compacted_revision_has_deleted_is_known_for_as_long_as_it
     assert machine.deleted_last(b"", None) == []
 
 
-def test_what_a_revision_has_deleted_is_not_known_once_a_tombstone_of_it_may_be_dropped() -> None:
+def test_deletions_are_unknown_once_a_tombstone_may_be_dropped() -> None:
     machine = small_machine(tombstones_max=2)
     for key in (b"a", b"b", b"c", b"d"):
         apply(machine, put(key, b""))

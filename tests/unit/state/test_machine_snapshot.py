@@ -1,4 +1,4 @@
-"""Snapshots of the state machine: bounded frames of one moment, and what a loader refuses."""
+"""State machine snapshots: point-in-time, in bounded frames, and validated on load."""
 
 from collections.abc import Callable
 from typing import Any
@@ -50,7 +50,7 @@ def test_a_restored_machine_is_the_one_that_was_saved(count: int, deleted: int) 
     assert restored.digest == machine.digest
 
 
-def test_the_header_tells_what_follows() -> None:
+def test_header_counts_the_contents() -> None:
     header = header_of(list(filled(3, deleted=2).snapshot()))
     assert header["format"] == 3
     assert (header["records"], header["tombstones"], header["revision"]) == (3, 2, 7)
@@ -75,7 +75,7 @@ def test_frames_are_bounded_in_bytes() -> None:
     assert load(frames).digest == machine.digest
 
 
-def test_a_record_above_the_bound_travels_alone() -> None:
+def test_oversized_record_gets_its_own_frame() -> None:
     machine = Machine()
     for number in range(3):
         apply(machine, put(b"%d" % number, b"x" * (SNAPSHOT_FRAME_BYTES_MAX + 1)))
@@ -84,7 +84,7 @@ def test_a_record_above_the_bound_travels_alone() -> None:
     assert load(frames).digest == machine.digest
 
 
-def test_a_snapshot_shows_the_moment_of_its_call_although_it_is_drained_later() -> None:
+def test_snapshot_is_unaffected_by_writes_while_draining() -> None:
     machine = filled(2000, deleted=600)
     expected = list(filled(2000, deleted=600).snapshot())
     frames = machine.snapshot()
@@ -125,7 +125,7 @@ def _drop(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize("give_up", [_close_at_once, _close_midway, _drop])
-def test_a_snapshot_that_was_given_up_makes_room_for_the_next(give_up: Callable[[Machine], None]) -> None:
+def test_abandoned_snapshot_allows_the_next(give_up: Callable[[Machine], None]) -> None:
     machine = filled(1500)
     give_up(machine)
     apply(machine, put(b"000001", b"changed"))
@@ -178,7 +178,7 @@ def test_a_walk_resumes_at_the_very_next_key() -> None:
     assert seen == [(key, b"old") for key in (b"", b"a", b"a\x00", b"a\x00\x00")]
 
 
-def test_a_key_that_is_born_and_dies_during_a_walk_leaves_nothing_behind() -> None:
+def test_key_created_and_deleted_during_walk_is_not_retained() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
     walk = keyspace.walk()
     for number in range(50):
@@ -228,7 +228,7 @@ def test_every_frame_is_needed_in_its_place() -> None:
         load([])
 
 
-def test_no_flipped_bit_of_records_or_tombstones_passes() -> None:
+def test_every_flipped_bit_in_records_or_tombstones_is_detected() -> None:
     frames = list(filled(3, deleted=2).snapshot())
     for number in (1, 2):
         assert msgpack.unpackb(frames[number])[0] == number
@@ -281,7 +281,7 @@ def test_garbage_is_refused(frame: bytes) -> None:
         {"settings": default_settings() | {"tombstones_max": -1}},
     ],
 )
-def test_a_header_of_another_format_or_that_does_not_fit_is_refused(changes: dict[str, Any]) -> None:
+def test_inconsistent_or_foreign_header_is_refused(changes: dict[str, Any]) -> None:
     frames = list(filled(3, deleted=2).snapshot())
     load(with_header(frames))
     with pytest.raises(CorruptSnapshot):
@@ -303,14 +303,14 @@ def test_settings_of_a_newer_build_are_kept() -> None:
     assert load(restored.snapshot()).settings == newer
 
 
-def test_tombstones_are_bounded_by_a_replicated_setting_and_the_floor_rises_to_what_was_dropped() -> None:
+def test_dropping_tombstones_at_the_limit_raises_the_floor() -> None:
     machine = with_settings(filled(6), tombstones_max=2)
     for number in (3, 5, 1):
         apply(machine, delete(b"%06d" % number))
     assert machine.tombstone_count == 2
     first_dropped = Stamp(machine.applied_index - 2, 0, "n1", 0)
     assert machine.stamp_floor == first_dropped
-    # Their age survives a restore: the next to go is that of key 5, which is not the first in order of keys.
+    # Tombstone age survives a restore: key 5 is dropped next, although it is not first in key order.
     for each in (machine, load(machine.snapshot())):
         apply(each, delete(b"000000"))
         assert each.stamp_floor == Stamp(first_dropped.ms + 1, 0, "n1", 0)

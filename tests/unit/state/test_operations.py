@@ -1,4 +1,4 @@
-"""The table of operations: every kind has a row, and what has none is closed."""
+"""The operations table: every kind has a row, and a kind without one is forbidden."""
 
 from types import SimpleNamespace
 
@@ -23,7 +23,7 @@ def test_every_kind_has_a_layout_a_row_and_an_effect() -> None:
     [(99, b"k"), commands.expire(1, [1]), commands.checked(commands.put(b"k", b"v"), 3), commands.open_session("bob")],
     ids=["without a row", "expiry", "already authorized", "session of another user"],
 )
-def test_not_even_root_may_send(op: commands.Op) -> None:
+def test_internal_or_unknown_operation_is_forbidden_even_to_root(op: commands.Op) -> None:
     with pytest.raises(Forbidden):
         permission(op, ROOT)(Rights(everything=True))
 

@@ -1,5 +1,4 @@
-"""Whose level ONE writes were applied how far: rules O1 to O5 of kvstore/state/applied_hints.py, seen through the
-machine."""
+"""How far each node's level ONE writes are applied (rules O1 to O5 of kvstore/state/applied_hints.py)."""
 
 import pytest
 
@@ -21,7 +20,7 @@ def statuses(results: list[OpResult]) -> list[int]:
     return [each.status for each in results]
 
 
-def test_intents_are_applied_in_the_order_of_their_numbers_and_the_mark_follows() -> None:
+def test_intents_apply_in_sequence_and_advance_the_mark() -> None:
     machine = Machine()
     assert machine.mark("n2") == (0, 0)
     assert apply_intents(machine, Origin("n2", 7, 0, 1), *writes(2)) == [
@@ -33,7 +32,7 @@ def test_intents_are_applied_in_the_order_of_their_numbers_and_the_mark_follows(
     assert machine.mark("n2") == (7, 3)
 
 
-def test_what_comes_again_is_a_duplicate_and_only_the_rest_of_its_batch_is_applied() -> None:
+def test_duplicates_are_skipped_and_rest_of_batch_applied() -> None:
     machine = Machine()
     apply_intents(machine, Origin("n2", 7, 0, 1), *writes(3))
     before = (machine.revision, machine.digest)
@@ -50,7 +49,7 @@ def test_what_comes_again_is_a_duplicate_and_only_the_rest_of_its_batch_is_appli
 
 
 @pytest.mark.parametrize("first", [5, 6, 2**63])
-def test_a_gap_is_refused_whole_and_tells_the_mark(first: int) -> None:
+def test_batch_after_a_gap_is_refused_with_the_mark(first: int) -> None:
     machine = Machine()
     apply_intents(machine, Origin("n2", 7, 0, 1), *writes(3))
     before = (machine.revision, machine.digest, machine.mark("n2"))
@@ -58,7 +57,7 @@ def test_a_gap_is_refused_whole_and_tells_the_mark(first: int) -> None:
     assert (machine.revision, machine.digest, machine.mark("n2")) == before
 
 
-def test_a_node_that_was_never_heard_begins_with_its_first() -> None:
+def test_unknown_node_must_start_at_sequence_one() -> None:
     machine = Machine()
     assert apply_intents(machine, Origin("n2", 7, 0, 2), *writes(1)) == [OpResult(GAP, 0, 0)]
     assert apply_intents(machine, Origin("n2", 7, 6, 1), *writes(1)) == [FOREIGN]
@@ -66,13 +65,13 @@ def test_a_node_that_was_never_heard_begins_with_its_first() -> None:
     assert machine.intent_result("n2", 7, 1) is None
 
 
-def test_another_epoch_follows_only_where_it_names_the_present_one() -> None:
+def test_new_epoch_must_name_the_current_one() -> None:
     machine = Machine()
     apply_intents(machine, Origin("n2", 7, 0, 1), *writes(2))
     before = (machine.revision, machine.digest, machine.mark("n2"))
     for previous in (0, 6, 8):
         assert apply_intents(machine, Origin("n2", 8, previous, 1), *writes(2)) == [FOREIGN] * 2
-    # The right name, but not from its beginning: nothing tells what came before.
+    # The right predecessor, but the batch does not start at sequence 1.
     assert apply_intents(machine, Origin("n2", 8, 7, 2), *writes(1)) == [OpResult(GAP, 0, 0)]
     assert (machine.revision, machine.digest, machine.mark("n2")) == before
     assert statuses(apply_intents(machine, Origin("n2", 8, 7, 1), *writes(2, 3))) == [APPLIED, APPLIED]
@@ -157,7 +156,7 @@ def test_results_of_earlier_epochs_are_kept_for_a_while() -> None:
     assert known == [None] * 12 + [OpResult(APPLIED, epoch, 0) for epoch in range(13, 21)]
 
 
-def test_a_node_that_starts_a_hundred_times_before_it_can_hand_over_has_all_its_receipts() -> None:
+def test_receipts_survive_a_hundred_restarts_before_handoff() -> None:
     machine = Machine()
     for epoch in range(1, 101):
         apply_intents(machine, Origin("n2", epoch, epoch - 1, 1), *writes(3, 3 * epoch))
@@ -198,7 +197,7 @@ def test_the_node_that_was_silent_for_longest_is_forgotten() -> None:
     machine = small_machine(origins_max=2)
     apply_intents(machine, Origin("n1", 7, 0, 1), *writes(1))
     apply_intents(machine, Origin("n2", 7, 0, 1), *writes(1))
-    # Even a batch that was applied before is a sign of life; one of another epoch is not.
+    # A duplicate batch counts as activity; a batch of the wrong epoch does not.
     assert apply_intents(machine, Origin("n1", 7, 0, 1), *writes(1)) == [AGAIN]
     assert apply_intents(machine, Origin("n2", 9, 8, 1), *writes(1)) == [FOREIGN]
     apply_intents(machine, Origin("n3", 7, 0, 1), *writes(1))
@@ -218,7 +217,7 @@ def test_the_next_intents_of_a_forgotten_node_are_refused() -> None:
 
 
 @pytest.mark.usefixtures("few_epochs")
-def test_an_epoch_without_results_pushes_out_none_on_a_restored_replica_or_here() -> None:
+def test_empty_epoch_evicts_no_results_even_after_restore() -> None:
     machine = Machine()
     for epoch in range(1, 9):
         apply_intents(machine, Origin("n2", epoch, epoch - 1, 1), *writes(1, epoch))
@@ -234,7 +233,7 @@ def test_an_epoch_without_results_pushes_out_none_on_a_restored_replica_or_here(
 
 
 @pytest.mark.usefixtures("few_epochs")
-def test_an_epoch_that_comes_again_is_the_youngest_on_a_restored_replica_and_here() -> None:
+def test_reused_epoch_becomes_newest_even_after_restore() -> None:
     machine = Machine()
     for epoch, previous in ((1, 0), (2, 1), (1, 2)):
         apply_intents(machine, Origin("n2", epoch, previous, 1), *writes(1, epoch))
@@ -250,7 +249,7 @@ def test_an_epoch_that_comes_again_is_the_youngest_on_a_restored_replica_and_her
     assert list(restored.snapshot()) == list(machine.snapshot())
 
 
-def test_the_oldest_epoch_tells_what_was_forgotten_from_what_never_was() -> None:
+def test_oldest_epoch_separates_forgotten_from_never_applied() -> None:
     machine = small_machine(receipt_runs_max=2)
     assert machine.oldest_epoch("n2") == 0
     for place, epoch in enumerate((7, 9, 12)):

@@ -20,7 +20,7 @@ def filled(kind, count):
 
 @pytest.mark.parametrize("kind", [Hash, SortedSet])
 @pytest.mark.parametrize("count", [100, 600, 3_000])
-def test_scan_returns_each_lasting_member_once_while_others_come_and_go(kind, count):
+def test_scan_returns_each_stable_member_once_despite_changes(kind, count):
     collection, chance = filled(kind, count), random.Random(count)
     lasting, seen, cursor = set(collection.members()), [], 0
     while True:

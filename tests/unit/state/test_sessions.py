@@ -1,4 +1,4 @@
-"""Sessions: rules S1 to S7 of kvstore/state/sessions.py, seen through the machine."""
+"""Client sessions, tested through the state machine (rules S1 to S7 of kvstore/state/sessions.py)."""
 
 import random
 
@@ -29,7 +29,7 @@ def opened(machine: Machine, at: int = 0) -> int:
     return result.revision
 
 
-def test_numbers_rise_and_none_is_given_again_after_a_close() -> None:
+def test_session_numbers_rise_and_are_never_reused() -> None:
     machine = Machine()
     assert [opened(machine), opened(machine)] == [1, 2]
     assert apply(machine, close_session(2), close_session(2)) == [OpResult(APPLIED, 0, 0), OpResult(NOT_FOUND, 0, 0)]
@@ -45,7 +45,7 @@ def test_a_session_that_was_closed_or_never_opened_executes_nothing(number: int)
     assert (len(machine), machine.revision) == (0, 0)
 
 
-def test_a_session_lives_through_its_window_and_ends_with_it() -> None:
+def test_session_expires_exactly_at_the_end_of_its_window() -> None:
     for late, expected in ((99, OpResult(APPLIED, 1, 1)), (100, GONE[0])):
         machine = small_machine(session_window_ms=100)
         session = opened(machine, at=1_000)
@@ -63,7 +63,7 @@ def test_every_use_renews_a_session_even_one_that_executes_nothing() -> None:
     assert machine.sessions_open == 1
 
 
-def test_sessions_expire_in_the_order_of_their_last_use_at_any_entry() -> None:
+def test_sessions_expire_in_order_of_last_use() -> None:
     machine = small_machine(session_window_ms=100)
     first, second = opened(machine, at=1_000), opened(machine, at=1_010)
     apply(machine, put(b"k", b"v", once=(first, 1, 1)), at=1_050)
@@ -73,7 +73,7 @@ def test_sessions_expire_in_the_order_of_their_last_use_at_any_entry() -> None:
     assert apply(machine, put(b"k", b"v", once=(first, 1, 1))) == [OpResult(APPLIED, 1, 1)]
 
 
-def test_a_window_that_is_made_shorter_holds_from_the_next_entry_on() -> None:
+def test_shortened_window_applies_from_the_next_entry() -> None:
     machine = small_machine(session_window_ms=100_000)
     opened(machine, at=1_000)
     apply(machine, set_setting("session_window_ms", 60_000), at=61_000)
@@ -82,7 +82,7 @@ def test_a_window_that_is_made_shorter_holds_from_the_next_entry_on() -> None:
     assert machine.sessions_open == 0
 
 
-def test_a_clock_that_jumps_back_expires_nothing_and_makes_nothing_younger() -> None:
+def test_backward_clock_jump_neither_expires_nor_renews_sessions() -> None:
     machine = small_machine(session_window_ms=100)
     session = opened(machine, at=1_000)
     apply(machine, put(b"k", b"v", once=(session, 1, 1)), at=10)
@@ -93,7 +93,7 @@ def test_a_clock_that_jumps_back_expires_nothing_and_makes_nothing_younger() -> 
     assert machine.sessions_open == 0
 
 
-def test_a_repetition_gets_the_first_answer_whatever_has_changed_since() -> None:
+def test_retry_gets_the_first_result_despite_later_changes() -> None:
     machine = Machine()
     session = opened(machine)
     writes = [
@@ -111,7 +111,7 @@ def test_a_repetition_gets_the_first_answer_whatever_has_changed_since() -> None
     assert (machine.revision, machine.digest) == before
 
 
-def test_a_repetition_in_the_same_entry_is_known_too() -> None:
+def test_retry_within_one_entry_is_deduplicated() -> None:
     machine = Machine()
     write = put(b"k", b"v", once=(opened(machine), 1, 1))
     assert apply(machine, write, write, write) == [OpResult(APPLIED, 1, 1)] * 3
@@ -152,7 +152,7 @@ def test_sequences_may_come_in_any_order_above_the_floor() -> None:
 
 
 @pytest.mark.parametrize("answers", [3, 40])
-def test_what_lies_below_the_floor_is_forgotten_and_never_executed(answers: int) -> None:
+def test_sequence_below_the_floor_is_forgotten_and_never_executed(answers: int) -> None:
     machine = Machine()
     session = opened(machine)
     for sequence in range(1, answers + 1):
@@ -161,7 +161,7 @@ def test_what_lies_below_the_floor_is_forgotten_and_never_executed(answers: int)
     floor = answers - 1
     assert apply(machine, put(b"k", b"v", once=(session, answers, floor))) == [OpResult(APPLIED, answers, answers)]
     assert machine.answers_kept == 2
-    # The floor does not sink again, and sequences without an answer below it count as answered.
+    # The floor never decreases, and every sequence below it counts as answered.
     for sequence in (1, floor - 1):
         assert apply(machine, put(b"k", b"v", once=(session, sequence, 1))) == GONE
     assert apply(machine, put(b"k", b"v", once=(session, 0, 0))) == GONE
@@ -176,7 +176,7 @@ def test_a_write_below_its_own_floor_is_not_executed() -> None:
     assert apply(machine, put(b"k", b"v", once=(session, 5, 1))) == [OpResult(APPLIED, 1, 1)]
 
 
-def test_the_answers_of_one_session_are_bounded_and_none_is_forgotten_for_another() -> None:
+def test_full_session_refuses_writes_without_evicting_results() -> None:
     machine = small_machine(session_answers_max=3)
     one, other = opened(machine), opened(machine)
     writes = [put(b"k", b"v", once=(one, sequence, 1)) for sequence in (1, 2, 3, 4)]
@@ -184,7 +184,7 @@ def test_the_answers_of_one_session_are_bounded_and_none_is_forgotten_for_anothe
     assert [each.status for each in first] == [APPLIED, APPLIED, APPLIED, FULL]
     assert apply(machine, *writes) == first
     assert apply(machine, put(b"k", b"v", once=(other, 1, 1)))[0].status == APPLIED
-    # What was refused was not executed: the same write goes through once there is room.
+    # The refused write was not executed, so it succeeds once there is room.
     assert apply(machine, put(b"k", b"v", once=(one, 4, 2))) == [OpResult(APPLIED, 5, 5)]
 
 
@@ -209,7 +209,7 @@ def test_answers_of_expired_sessions_make_room() -> None:
     assert machine.answers_kept == 1
 
 
-def test_a_session_that_never_had_an_answer_makes_room_for_a_new_one() -> None:
+def test_unused_session_is_evicted_for_a_new_one() -> None:
     machine = small_machine(sessions_max=2)
     used, unused = opened(machine), opened(machine)
     apply(machine, put(b"k", b"v", once=(used, 1, 1)))
@@ -238,11 +238,11 @@ def test_the_number_of_sessions_is_bounded() -> None:
     assert apply(machine, open_session(), at=1_060) == [bound_reached("sessions_max")]
     assert apply(machine, put(b"k", b"v", once=(first, 2, 2)))[0].status == APPLIED
     assert apply(machine, close_session(second), open_session()) == [OpResult(APPLIED, 3, 0), OpResult(APPLIED, 3, 0)]
-    # The window of the first began anew with its use at 1,060.
+    # The first session's window restarted with its use at 1,060.
     assert opened(machine, at=1_160) == 4
 
 
-def test_at_twenty_thousand_writes_a_second_every_write_counts_once_and_little_is_kept() -> None:
+def test_high_write_rate_stays_exactly_once_with_few_results_kept() -> None:
     """Five seconds of log time with the default settings, in entries of 100 writes. One write in 50 is sent again, one
     or two entries later.
     """
@@ -267,7 +267,7 @@ def test_at_twenty_thousand_writes_a_second_every_write_counts_once_and_little_i
     assert kept_max <= 100 * len(sessions)
 
 
-def test_keys_are_refused_at_that_rate_once_their_table_is_full_and_none_is_forgotten() -> None:
+def test_idempotency_keys_are_refused_once_their_table_is_full() -> None:
     machine = Machine()
     taken = sum(
         result.status == APPLIED
@@ -277,16 +277,16 @@ def test_keys_are_refused_at_that_rate_once_their_table_is_full_and_none_is_forg
     assert taken == machine.settings["idempotency_keys_max"]
 
 
-def test_a_session_says_for_good_whose_it_is() -> None:
+def test_session_keeps_its_owner_across_snapshots() -> None:
     machine = Machine()
     (mine,), (shared,) = apply(machine, open_session("ann")), apply(machine, open_session())
     written = put(b"k", b"v", None, (mine.revision, 1, 1))
-    told = apply(machine, written)
+    results = apply(machine, written)
     assert machine.session_user(3) is None
     for each in (machine, load(machine.snapshot())):
         assert (each.session_user(mine.revision), each.session_user(shared.revision)) == ("ann", "")
         assert each.answers_kept == 1
-        assert apply(each, written) == told
+        assert apply(each, written) == results
     apply(machine, put(b"k", b"v", None, (mine.revision, 9, 9)), close_session(shared.revision))
     assert load(machine.snapshot()).session_user(mine.revision) == "ann"
     apply(machine, close_session(mine.revision))

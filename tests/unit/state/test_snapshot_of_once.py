@@ -1,4 +1,4 @@
-"""Snapshots of what makes writes apply once: sessions, idempotency keys, marks and results of level ONE writes."""
+"""Snapshots of the deduplication state: sessions, idempotency keys, marks and results of level ONE writes."""
 
 from typing import Any
 
@@ -52,7 +52,7 @@ def with_everything(rows: int = 3) -> Machine:
 
 
 def follow(machine: Machine) -> list[Any]:
-    """What such a machine answers from now on: to repetitions, late copies, new ones, and as time goes by."""
+    """The machine's responses to retries, late copies, new requests and the passing of time."""
     seen: list[Any] = [
         apply(
             machine,
@@ -82,7 +82,7 @@ def follow(machine: Machine) -> list[Any]:
 
 
 @pytest.mark.parametrize("rows", [3, 40])
-def test_a_restored_machine_goes_on_as_the_one_that_was_saved(rows: int) -> None:
+def test_restored_machine_behaves_like_the_original(rows: int) -> None:
     machine = with_everything(rows)
     frames = list(machine.snapshot())
     restored = load(frames)
@@ -92,7 +92,7 @@ def test_a_restored_machine_goes_on_as_the_one_that_was_saved(rows: int) -> None
         assert restored.mark(node) == machine.mark(node)
     answers = follow(machine)
     assert follow(restored) == answers
-    # And it is not nothing that both agree on.
+    # Make sure that the comparison is not vacuous.
     repeated, late, duplicate, gap, *_ = answers
     assert [each.status for each in repeated].count(APPLIED) >= 3
     assert repeated[2] == OpResult(EXPIRED, 0, 0)
@@ -101,7 +101,7 @@ def test_a_restored_machine_goes_on_as_the_one_that_was_saved(rows: int) -> None
     assert answers[-2] == [OpResult(APPLIED, rows + 3, 0)]
 
 
-def test_a_restored_machine_does_not_give_the_number_of_a_session_that_is_gone() -> None:
+def test_restored_machine_does_not_reuse_session_numbers() -> None:
     machine = Machine()
     apply(machine, open_session(), open_session(), close_session(2), close_session(1))
     restored = load(machine.snapshot())
@@ -109,7 +109,7 @@ def test_a_restored_machine_does_not_give_the_number_of_a_session_that_is_gone()
     assert apply(restored, open_session()) == [OpResult(APPLIED, 3, 0)]
 
 
-def test_it_is_all_there_and_in_its_order() -> None:
+def test_snapshot_has_all_rows_in_order() -> None:
     found = contents_of(with_everything().snapshot())
     assert [row[:3] for row in found["sessions"]] == [[2, 10_002, 2], [3, 10_003, 2], [1, 11_000, 2]]
     assert [[each[0] for each in row[3]] for row in found["sessions"]] == [[5], [5], [5, 6, 7]]
@@ -154,7 +154,7 @@ def test_frames_of_each_kind_are_bounded() -> None:
     assert list(load(frames).snapshot()) == frames
 
 
-def test_a_snapshot_shows_the_moment_of_its_call_although_everything_changes_while_it_is_drained() -> None:
+def test_snapshot_is_unaffected_by_changes_while_draining() -> None:
     expected = list(with_everything(40).snapshot())
     machine = with_everything(40)
     frames = machine.snapshot()
@@ -236,7 +236,7 @@ def replaced(kind: int, rows: Any) -> list[bytes]:
         (HISTORY, [[4, b"k", 3, [b"w", 1, 3, 3, 0, [1, 0, "n1", 0]]]]),
     ],
 )
-def test_rows_as_they_should_be_are_taken(kind: int, rows: list[Any]) -> None:
+def test_valid_rows_are_accepted(kind: int, rows: list[Any]) -> None:
     load(replaced(kind, rows))
 
 
@@ -310,7 +310,7 @@ def test_rows_as_they_should_be_are_taken(kind: int, rows: list[Any]) -> None:
         (HISTORY, [7]),
     ],
 )
-def test_rows_that_cannot_be_are_refused(kind: int, rows: list[Any]) -> None:
+def test_invalid_rows_are_refused(kind: int, rows: list[Any]) -> None:
     with pytest.raises(CorruptSnapshot):
         load(replaced(kind, rows))
 
@@ -338,12 +338,12 @@ def damaged(draw: st.DrawFn) -> list[bytes]:
 
 
 def check_damaged(frames: list[bytes]) -> None:
-    """Damage is refused with one exception, or what was loaded is a sound machine: bytes are checked by the store."""
+    """Loading raises CorruptSnapshot or gives a consistent machine. Checksums are the snapshot store's job."""
     try:
         machine = load(frames)
     except CorruptSnapshot:
         return
-    # What was loaded says itself again, and the content of the keys is untouched.
+    # The loaded machine round-trips, and the keys' contents are unchanged.
     again = list(machine.snapshot())
     assert list(load(again).snapshot()) == again
     (sound, found) = (contents_of(FRAMES), contents_of(again))
@@ -364,7 +364,7 @@ def check_damaged(frames: list[bytes]) -> None:
 
 
 @given(frames=damaged())
-def test_a_damaged_frame_is_refused_or_gives_a_sound_machine_and_never_another_error(frames: list[bytes]) -> None:
+def test_damaged_frame_is_refused_or_loads_consistently(frames: list[bytes]) -> None:
     check_damaged(frames)
 
 

@@ -85,8 +85,8 @@ def with_group(*values: bytes, **bounds: int) -> Machine:
 
 def test_ids_are_log_time_and_only_rise() -> None:
     machine = Machine()
-    told = [show_id(one(machine, add(), at).detail) for at in (50, 50, 70, 60)]
-    assert told == ["50-0", "50-1", "70-0", "70-1"]
+    results = [show_id(one(machine, add(), at).detail) for at in (50, 50, 70, 60)]
+    assert results == ["50-0", "50-1", "70-0", "70-1"]
     assert one(machine, add(wanted="70-1")).status == EVENT_ID_LOW
     assert show_id(one(machine, add(wanted="90-7")).detail) == "90-7"
     assert show_id(one(machine, add(), 80).detail) == "90-8"
@@ -96,12 +96,12 @@ def test_ids_are_log_time_and_only_rise() -> None:
 @pytest.mark.parametrize(
     "text", ["", "-", "1-", "-1", "1-2-3", "+1", "1_0", " 1", "x", "٣", str(1 << 64), "1-" + "9" * 20]
 )
-def test_what_is_no_id_is_refused(text: str) -> None:
+def test_invalid_event_id_is_refused(text: str) -> None:
     with pytest.raises(BadEventId):
         parse_id(text)
 
 
-def test_an_event_tells_up_to_which_revision_the_store_was_written_before_it() -> None:
+def test_event_records_the_preceding_store_revision() -> None:
     machine = Machine()
     apply(machine, put(b"k", b"v"))
     one(machine, add())
@@ -121,7 +121,7 @@ def test_consumers_share_the_events_and_each_is_acknowledged_once() -> None:
     assert ids(one(machine, consume(CONSUME_OWN, S, b"g", b"x", 10, 1000, FIRST_ID))) == ["2-0"]
 
 
-def test_what_a_consumer_leaves_behind_another_one_takes_over() -> None:
+def test_idle_pending_events_can_be_claimed() -> None:
     machine = with_group(b"a", b"b")
     read(machine, b"x", at=1_000)
     idle = consume(CONSUME_IDLE, S, b"g", b"y", 500, FIRST_ID, 10, 0, 1000)
@@ -130,12 +130,12 @@ def test_what_a_consumer_leaves_behind_another_one_takes_over() -> None:
     claim = consume(CONSUME_CLAIM, S, b"g", b"z", 0, (parse_id("2"),), tuple(Given()), 1000)
     assert ids(one(machine, claim, 1_500)) == ["2-0"]
     group = machine.streams.get(S).groups[b"g"]  # type: ignore[union-attr]
-    assert [(who, times) for who, _, times in group.pending.values()] == [(b"y", 2), (b"z", 3)]
+    assert [(consumer, times) for consumer, _, times in group.pending.values()] == [(b"y", 2), (b"z", 3)]
     assert one(machine, stream(CONSUMER_DELETE, S, b"g", b"z")).version == 1
     assert list(group.pending) == [parse_id("1")]
 
 
-def test_what_is_claimed_by_force_is_bounded_where_it_comes_in() -> None:
+def test_forced_claim_is_bounded_at_admission() -> None:
     machine = with_settings(with_group(b"a", b"b", b"c"), stream_pending_max=2)
 
     def claim(*events: str, force: int = 1) -> list[str]:
@@ -154,7 +154,7 @@ def test_what_is_claimed_by_force_is_bounded_where_it_comes_in() -> None:
     assert claim("3", force=0) == []
 
 
-def test_what_metrics_tell_is_of_all_streams_and_groups() -> None:
+def test_metrics_cover_all_streams_and_groups() -> None:
     machine = with_group(b"a", b"b", b"c")
     one(machine, stream(GROUP_CREATE, S, b"done", b"", -1, 0))
     one(machine, add(name=b"other"))
@@ -164,7 +164,7 @@ def test_what_metrics_tell_is_of_all_streams_and_groups() -> None:
     assert streams.bytes == sum(size for _, _, size in streams.listed(b""))
 
 
-def test_answers_are_bounded_in_bytes_and_never_empty_for_it() -> None:
+def test_replies_are_bounded_in_bytes_but_never_empty() -> None:
     machine = with_group(*[b"x" * 100] * 5)
     for expected in (["1-0", "2-0"], ["3-0", "4-0"], ["5-0"]):
         result = one(machine, consume(CONSUME_NEW, S, b"g", b"c", 10, 300, 0))
@@ -186,7 +186,7 @@ def test_a_full_stream_refuses_while_a_group_needs_the_oldest() -> None:
     assert len(machine.streams.get(S)) == 2  # type: ignore[arg-type]
 
 
-def test_to_discard_is_opted_in_and_told() -> None:
+def test_discarding_is_opt_in_and_counts_missed_events() -> None:
     machine = with_group(b"a", b"b", b"c", b"d", events=2, discard=1)
     found = machine.streams.get(S)
     assert found is not None
@@ -206,7 +206,7 @@ def test_bytes_are_bounded_for_a_stream_and_for_all() -> None:
     assert (len(machine.streams), machine.streams.bytes, machine.streams.digest) == (0, 0, 0)
 
 
-def test_age_is_log_time_and_passes_with_whatever_is_written() -> None:
+def test_events_age_by_log_time_on_any_write() -> None:
     machine = Machine()
     one(machine, stream(STREAM_BOUND, S, 0, 0, 5_000, 0))
     for at in (10_000, 12_000, 14_000):
@@ -221,7 +221,7 @@ def test_age_is_log_time_and_passes_with_whatever_is_written() -> None:
     assert len(machine.streams.get(S)) == 1  # type: ignore[arg-type]
 
 
-def test_an_event_stands_or_falls_with_the_change_that_it_tells_of() -> None:
+def test_event_is_atomic_with_its_transaction() -> None:
     machine = Machine()
     absent = (TARGET_EXISTS, b"k", EQUAL, 0)
     body = stream(STREAM_ADD, S, b"", pack_fields([b"f", b"v"]), None, 0)
@@ -234,7 +234,7 @@ def test_an_event_stands_or_falls_with_the_change_that_it_tells_of() -> None:
     assert event.revision == first.revision == 1
 
 
-def test_an_acknowledgement_that_comes_too_late_changes_nothing_with_it() -> None:
+def test_late_acknowledgement_aborts_its_transaction() -> None:
     machine = with_group(b"a")
     read(machine)
     done = transaction((), [(0, b"k", b"done", 0), stream(GROUP_ACK, S, b"g", (parse_id("1"),)), add()], ())
@@ -267,18 +267,18 @@ def test_only_new_events_and_acknowledgements_are_steps(step: Any) -> None:
         check((), (step,), ())
 
 
-def test_a_repetition_is_appended_once_and_one_for_which_there_was_no_room_can_be_sent_again() -> None:
+def test_refused_append_can_be_retried_and_applies_once() -> None:
     machine = with_group(b"a", events=1)
     named = with_once(add(b"b"), key_of_user("ann", b"once"))
     assert one(machine, named, 50).status == STREAM_FULL
     read(machine)
     one(machine, stream(GROUP_ACK, S, b"g", (parse_id("1"),)))
-    told = [one(machine, named, at) for at in (60, 70)]
-    assert told[0] == told[1]
+    results = [one(machine, named, at) for at in (60, 70)]
+    assert results[0] == results[1]
     assert machine.streams.events == 1
 
 
-def test_what_is_not_there_is_told() -> None:
+def test_missing_stream_or_group_and_duplicate_group_are_reported() -> None:
     machine = with_group(b"a")
     assert one(machine, stream(GROUP_CREATE, S, b"g", b"", -1, 0)).status == GROUP_EXISTS
     gone = one(machine, consume(CONSUME_NEW, S, b"other", b"c", 1, 1, 0))
@@ -302,7 +302,7 @@ def test_what_is_not_there_is_told() -> None:
         (17, CONSUME_CLAIM, S, (b"g", b"c", 0, (), (0, 0), 0)),
     ],
 )
-def test_malformed_operations_are_not_known(op: Any) -> None:
+def test_malformed_stream_operations_are_rejected(op: Any) -> None:
     assert not is_well_formed(op)
 
 
@@ -333,16 +333,16 @@ def random_op(rng: random.Random) -> Op:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_restored_state_is_the_same_and_goes_on_alike(seed: int) -> None:
+def test_restored_streams_behave_like_the_original(seed: int) -> None:
     rng = random.Random(seed)
     machine = restored = Machine()
     at = 0
     for _ in range(300):
         at += rng.choice([0, 1, 2, 700])
         ops = [random_op(rng) for _ in range(rng.randint(1, 3))]
-        told = apply(machine, *ops, at=at)
+        results = apply(machine, *ops, at=at)
         if restored is not machine:
-            assert told == apply(restored, *ops, at=at)
+            assert results == apply(restored, *ops, at=at)
         assert machine.digest == restored.digest
         if rng.random() < 0.1:
             frames = list(machine.snapshot())
@@ -355,7 +355,7 @@ def test_a_restored_state_is_the_same_and_goes_on_alike(seed: int) -> None:
     assert (machine.streams.bytes, machine.streams.digest) == (0, 0)
 
 
-def test_a_state_without_streams_has_no_word_of_them_for_older_versions() -> None:
+def test_snapshot_omits_streams_when_there_are_none() -> None:
     machine = with_group(b"a")
     assert "streams" in contents_of(machine.snapshot())["header"]
     one(machine, stream(STREAM_REMOVE, S))

@@ -1,4 +1,4 @@
-"""CloudEvents: what other programs cannot read is passed on as it is, and what is none is refused."""
+"""CloudEvents: data that is not valid JSON is passed on unchanged, and invalid events are refused."""
 
 import json
 
@@ -10,7 +10,7 @@ EVENT = {"specversion": "1.0", "id": "1", "source": "/shop", "type": "order"}
 
 
 @pytest.mark.parametrize("data", [b"[" * 100_000, b"NaN", b"[1e999]", b"no json"])
-def test_data_that_is_no_json_is_not_told_to_be_some(data: bytes) -> None:
+def test_non_json_data_is_not_labelled_as_json(data: bytes) -> None:
     event = of_event({"type": b"order", "data": data}, "5-0", "s")
     headers, body = to_binary(event)
     assert (headers["Content-Type"], body) == ("text/plain", data)
@@ -19,7 +19,7 @@ def test_data_that_is_no_json_is_not_told_to_be_some(data: bytes) -> None:
     assert "data_base64" in json.loads(to_structured(declared)[1])
 
 
-def test_half_a_character_goes_through_as_json_has_it() -> None:
+def test_lone_surrogate_in_json_data_round_trips() -> None:
     written = json.dumps(EVENT | {"data": {"a": "\ud800"}}).encode()
     event = from_structured(written)
     assert json.loads(event.data) == {"a": "\ud800"}
@@ -36,6 +36,6 @@ def test_half_a_character_goes_through_as_json_has_it() -> None:
         b"[]",
     ],
 )
-def test_what_is_no_cloud_event_is_refused(document: bytes) -> None:
+def test_invalid_cloud_event_is_refused(document: bytes) -> None:
     with pytest.raises(NoCloudEvent):
         from_structured(document)

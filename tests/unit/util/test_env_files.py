@@ -1,4 +1,4 @@
-"""Files of variables, as people write them."""
+"""Parsing and rendering .env files."""
 
 import pytest
 
@@ -40,6 +40,6 @@ def test_an_error_names_the_line_and_does_not_quote_it(line: str, problem: str) 
         parse(f"B=1\n{line}\n", ".env")
 
 
-def test_what_is_rendered_is_read_back() -> None:
+def test_rendered_variables_round_trip() -> None:
     variables = {"A": "", "B": "postgres://h/d", "C": " \"a\" #b \\n $HOME `c`\n\t'd' é\r"}
     assert parse("\n".join(render(variables)), ".env") == variables

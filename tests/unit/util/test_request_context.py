@@ -9,9 +9,9 @@ from kvstore.util.request_context import REQUEST, RequestContext, context_from_p
 PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 
-def test_a_parent_is_taken_only_in_the_form_of_its_version() -> None:
+def test_only_well_formed_traceparent_is_accepted() -> None:
     assert traceparent(PARENT) == PARENT
-    for wrong in (
+    for invalid in (
         None,
         "",
         PARENT.upper(),
@@ -21,10 +21,10 @@ def test_a_parent_is_taken_only_in_the_form_of_its_version() -> None:
         f"00-4bf92f3577b34da6a3ce929d0e0e4736-{'0' * 16}-01",
         PARENT + "\n",
     ):
-        assert traceparent(wrong) == ""
+        assert traceparent(invalid) == ""
 
 
-def test_a_client_tells_what_its_caller_says_within_the_with_alone() -> None:
+def test_trace_headers_are_sent_only_inside_the_with_block() -> None:
     assert with_trace_context({"A": "b"}) == {"A": "b"}
     with traced(request_id="order-7", traceparent=PARENT):
         assert with_trace_context({"A": "b"}) == {"A": "b", "X-Request-Id": "order-7", "traceparent": PARENT}
@@ -32,12 +32,12 @@ def test_a_client_tells_what_its_caller_says_within_the_with_alone() -> None:
             assert with_trace_context({}) == {"traceparent": PARENT}
         assert with_trace_context({})["X-Request-Id"] == "order-7"
     assert with_trace_context({}) == {}
-    for wrong in ({"request_id": "has space"}, {"request_id": "x" * 129}, {"traceparent": PARENT[1:]}):
-        with pytest.raises(ValueError, match="looks like|has 1 to 128"), traced(**wrong):
+    for invalid in ({"request_id": "has space"}, {"request_id": "x" * 129}, {"traceparent": PARENT[1:]}):
+        with pytest.raises(ValueError, match="looks like|has 1 to 128"), traced(**invalid):
             pass
 
 
-def test_what_a_request_says_is_looked_at_when_it_is_asked_for() -> None:
+def test_request_context_is_validated_on_access() -> None:
     assert current_context() is None
     before = REQUEST.set(("r-1", "not one"))
     try:
@@ -47,14 +47,14 @@ def test_what_a_request_says_is_looked_at_when_it_is_asked_for() -> None:
         REQUEST.reset(before)
 
 
-def test_another_node_cannot_put_anything_into_the_log() -> None:
+def test_invalid_context_from_a_peer_is_dropped() -> None:
     assert context_from_peer("r-1", PARENT) == RequestContext("r-1", PARENT)
     assert context_from_peer("r-1", "") == RequestContext("r-1")
     for request_id, parent in (("", ""), ("two words", ""), ("line\nline", ""), ("r-1", "00-junk")):
         assert context_from_peer(request_id, parent) is None
 
 
-def test_a_call_that_says_on_whose_behalf_is_a_call_and_arrives_as_it_was() -> None:
+def test_traced_call_is_a_call_and_round_trips() -> None:
     message = TracedCall(7, "write", [b"a", 1], "r-1", PARENT)
     assert isinstance(message, Call)
     decoder = FrameDecoder()

@@ -1,4 +1,4 @@
-"""Files of settings and secrets as people's programs save them: each way is read, or named."""
+"""Settings and secret files in the encodings that editors produce: each is read, or its encoding is reported."""
 
 import codecs
 import io
@@ -54,10 +54,10 @@ def test_text_is_the_same_however_it_was_saved(saved: Callable[[str], bytes]) ->
 @pytest.mark.parametrize(
     ("data", "says"), [("Käthe".encode("cp1252"), "is not UTF-8"), (b"\xff\xfea\x00\x00\xd8", "begins like UTF-16")]
 )
-def test_what_is_no_text_is_named_without_its_content(data: bytes, says: str) -> None:
-    with pytest.raises(NotText, match=says) as wrong:
+def test_decoding_error_does_not_quote_the_content(data: bytes, says: str) -> None:
+    with pytest.raises(NotText, match=says) as raised:
         text_of(data)
-    assert "the" not in str(wrong.value).split()
+    assert "the" not in str(raised.value).split()
 
 
 def test_settings_passwords_and_keys_are_read(saved: Callable[[str], bytes], tmp_path: Path) -> None:
@@ -77,12 +77,12 @@ def test_settings_passwords_and_keys_are_read(saved: Callable[[str], bytes], tmp
     assert read_scenario(own, {}).title == "mine"
 
 
-def test_a_variable_made_from_a_file_has_its_line_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_variable_is_stripped_of_its_line_ending(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KV_TOKEN", "kv1.abc\r\n")
     assert Identity(**profile.identity({})).load().token == "kv1.abc"
 
 
-def test_what_cannot_be_read_is_named(tmp_path: Path) -> None:
+def test_undecodable_file_is_named_in_the_error(tmp_path: Path) -> None:
     file = tmp_path / "latin"
     file.write_bytes("name = 'Käthe'\n".encode("cp1252"))
     file.chmod(0o600)
@@ -96,7 +96,7 @@ def test_what_cannot_be_read_is_named(tmp_path: Path) -> None:
             read()
 
 
-def test_a_secret_that_everybody_can_read_is_complained_of(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_world_readable_secret_causes_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "password"
     file.write_text("hush hush\n")
     for mode in (0o600, 0o640, 0o644):
@@ -108,7 +108,7 @@ def test_a_secret_that_everybody_can_read_is_complained_of(tmp_path: Path, capsy
     )
 
 
-def test_certificates_are_read_or_named(saved: Callable[[str], bytes], tmp_path: Path) -> None:
+def test_certificates_are_read_or_their_encoding_reported(saved: Callable[[str], bytes], tmp_path: Path) -> None:
     ca = make_ca(tmp_path)
     ca.cert.write_bytes(saved("# Käthe's\n" + ca.cert.read_text()))
     ca.key.write_bytes(saved(ca.key.read_text()))
@@ -122,7 +122,7 @@ def test_certificates_are_read_or_named(saved: Callable[[str], bytes], tmp_path:
         client_context(str(ca.cert), str(node.cert), str(node.key))
 
 
-def test_a_certificate_that_is_a_link_is_replaced_where_it_lies(tmp_path: Path) -> None:
+def test_symlinked_key_is_replaced_at_its_target(tmp_path: Path) -> None:
     ca = make_ca(tmp_path / "certs")
     ca.key.rename(tmp_path / "ca-key.pem")
     ca.key.symlink_to(tmp_path / "ca-key.pem")
@@ -132,7 +132,7 @@ def test_a_certificate_that_is_a_link_is_replaced_where_it_lies(tmp_path: Path) 
     assert (tmp_path / "ca-key.pem").read_bytes() == ca.key.read_bytes() != before
 
 
-def test_lines_for_programs_may_have_a_mark_and_other_encodings_are_named(tmp_path: Path) -> None:
+def test_line_formats_accept_a_bom_and_reject_utf16(tmp_path: Path) -> None:
     line = b'{"i":1,"t_ns":5,"process":0,"type":"invoke","f":"write","key":"k","value":"v"}\n'
     (tmp_path / "marked").write_bytes(codecs.BOM_UTF8 + line)
     assert len(read_history(tmp_path / "marked").operations) == 1
