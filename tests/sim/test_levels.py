@@ -195,9 +195,9 @@ def test_voter_silent_after_drain_gives_504_committed_naming_it(cluster) -> None
         cluster.run_for(0.0002)
         assert cluster.time.now < until
     cluster.pause(away)
-    with pytest.raises(DeadlineExceeded) as told:
+    with pytest.raises(DeadlineExceeded) as raised:
         cluster.run(pending)
-    assert (told.value.outcome, told.value.missing) == ("committed", (away,))
+    assert (raised.value.outcome, raised.value.missing) == ("committed", (away,))
     cluster.resume(away)
     cluster.run_for(3.0)
     assert values(cluster, b"k") == [b"v"] * 3
@@ -274,9 +274,9 @@ def test_write_stamped_by_fast_leader_can_be_overwritten(cluster) -> None:
     write(cluster, ahead, b"k", b"quorum")
     assert value(cluster, ahead, b"k") == b"quorum"
     for name in NODES:
-        told = write_one(cluster, name, b"k", b"one at %s" % name.encode())
+        receipt_id = write_one(cluster, name, b"k", b"one at %s" % name.encode())
         cluster.run_for(1.0)
-        assert states(cluster, told) == ["committed"] * 3, "its node had applied what it overwrites"
+        assert states(cluster, receipt_id) == ["committed"] * 3, "its node had applied what it overwrites"
         assert values(cluster, b"k") == [b"one at %s" % name.encode()] * 3
 
 

@@ -265,12 +265,12 @@ def test_campaign_reports_failures_at_once_and_progress_on_interrupt(jobs: str, 
         campaign_of_many.send_signal(sent)
         stdout, stderr = campaign_of_many.communicate(timeout=300)
     seed = int(failed.split()[2].rstrip(":"))
-    told = json.loads(stdout)
+    summary = json.loads(stdout)
     assert campaign_of_many.returncode == 130
-    assert seed in told["failed"]
-    assert len(told["failed"]) <= told["seeds"] < 100
-    assert f"--seed {min(told['failed'])} --mutant vote-forgotten" in stderr
-    assert f"interrupted after {told['seeds']} of 100,000 runs" in stderr
+    assert seed in summary["failed"]
+    assert len(summary["failed"]) <= summary["seeds"] < 100
+    assert f"--seed {min(summary['failed'])} --mutant vote-forgotten" in stderr
+    assert f"interrupted after {summary['seeds']} of 100,000 runs" in stderr
     assert "Traceback" not in stderr
 
 
@@ -332,10 +332,10 @@ def test_receipt_query_is_retried_until_its_node_is_reachable() -> None:
     with pytest.raises(MembersUnreachable):
         cluster.run(cluster.call(names[1], lambda node: node.receipt(one.receipt, timeout_s=1.0)), timeout_s=10.0)
     cluster.loop.call_later(1.0, cluster.network.heal_all)
-    told: list[str] = []
-    history.record_receipt = lambda _, receipt: told.append(receipt.state)
+    states: list[str] = []
+    history.record_receipt = lambda _, receipt: states.append(receipt.state)
     cluster.run(checked.clients.ask_for_receipts((names[1],)), timeout_s=10.0)
-    assert told == ["unknown"]
+    assert states == ["unknown"]
     cluster.close()
 
 

@@ -56,7 +56,7 @@ class Reader:
         self.future = cluster.call(name, read)
 
     @property
-    def told(self) -> list[tuple[int, bytes, bytes | None]]:
+    def events(self) -> list[tuple[int, bytes, bytes | None]]:
         return [(each.revision, each.key, each.record and each.record.value) for each in self.seen]
 
 
@@ -81,8 +81,8 @@ def test_watch_on_any_node_delivers_every_change_in_order(cluster: SimCluster) -
         (first + 4, b"a/2", None),
     ]
     for reader in readers:
-        assert reader.told == expected
-    assert one.told == [row for row in expected if row[1] == b"a/1"]
+        assert reader.events == expected
+    assert one.events == [row for row in expected if row[1] == b"a/1"]
     assert [each.previous and each.previous.value for each in one.seen] == [None, b"x"]
 
 
@@ -91,8 +91,8 @@ def test_watch_from_past_revision_has_no_gap(cluster: SimCluster) -> None:
     reader = Reader(cluster, "n2", b"k", prefix=False, start=revisions[5])
     revisions += [put(cluster, b"k", b"%d" % number) for number in range(20, 40)]
     cluster.run_for(1.0)
-    assert [row[0] for row in reader.told] == revisions[5:]
-    assert [row[2] for row in reader.told] == [b"%d" % number for number in range(5, 40)]
+    assert [row[0] for row in reader.events] == revisions[5:]
+    assert [row[2] for row in reader.events] == [b"%d" % number for number in range(5, 40)]
 
 
 def test_watch_starts_with_writes_after_its_creation(cluster: SimCluster) -> None:
@@ -106,7 +106,7 @@ def test_watch_starts_with_writes_after_its_creation(cluster: SimCluster) -> Non
     cluster.run_for(3.0)
     after = put(cluster, b"k", b"after")
     cluster.run_for(1.0)
-    assert reader.told == [(after, b"k", b"after")]
+    assert reader.events == [(after, b"k", b"after")]
     assert after == before + 1
 
 
@@ -117,7 +117,7 @@ def test_watch_from_compacted_revision_is_refused(cluster: SimCluster) -> None:
     old, new = (Reader(cluster, "n3", b"k", prefix=False, start=start) for start in (last - 1, last))
     cluster.run_for(0.5)
     assert isinstance(old.ended, Compacted)
-    assert [row[0] for row in new.told] == [last]
+    assert [row[0] for row in new.events] == [last]
 
 
 @pytest.mark.parametrize("compacted", [False, True])
@@ -135,7 +135,7 @@ def test_slow_reader_continues_from_the_history_while_it_is_kept(
     cluster.run_for(0.5)
     reader.slow = False
     cluster.run_for(0.5)
-    assert [row[0] for row in reader.told] == (revisions[:5] if compacted else revisions)
+    assert [row[0] for row in reader.events] == (revisions[:5] if compacted else revisions)
     assert reader.ended == (Ended("lagged", revisions[5]) if compacted else None)
 
 
@@ -157,12 +157,12 @@ def test_snapshot_install_ends_watches_that_would_have_a_gap(
     node = cluster.node(behind)
     assert node is not None
     assert node.compaction.installed_total >= 1
-    assert reader.told == []
+    assert reader.events == []
     assert isinstance(reader.ended, Ended)
     assert reader.ended.why == "compacted"
     again = Reader(cluster, behind, b"k", prefix=False, start=node.machine.compacted + 1)
     cluster.run_for(1.0)
-    assert [row[0] for row in again.told] == list(range(node.machine.compacted + 1, node.machine.revision + 1))
+    assert [row[0] for row in again.events] == list(range(node.machine.compacted + 1, node.machine.revision + 1))
 
 
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.long) for each in range(4, 60))])
@@ -197,7 +197,7 @@ def test_watch_resumed_under_faults_sees_every_change_once(seed: int) -> None:
                     written.clear()
                     break
         cluster.run_for(rng.random())
-        seen += [row[0] for row in reader.told]
+        seen += [row[0] for row in reader.events]
         reader.ended = Ended("closed", 0)
         cluster.network.heal_all()
         if fault == "pause":
@@ -208,7 +208,7 @@ def test_watch_resumed_under_faults_sees_every_change_once(seed: int) -> None:
         cluster.run_for(3.0)
     last = Reader(cluster, "n1", b"k", prefix=False, start=seen[-1] + 1 if seen else 1)
     cluster.run_for(3.0)
-    seen += [row[0] for row in last.told]
+    seen += [row[0] for row in last.events]
     leader = cluster.node(cluster.leader() or "n1")
     assert leader is not None
     assert seen == [revision for revision, *_ in leader.machine.changes(0, 10_000)]

@@ -93,11 +93,11 @@ def test_every_alert_has_description_and_runbook() -> None:
     for rule in rules():
         assert rule["labels"] == {"severity": rule["labels"]["severity"]}
         assert rule["labels"]["severity"] in ("warning", "critical")
-        told = rule["annotations"]
-        assert set(told) == {"summary", "description", "runbook"}
-        assert told["runbook"] == f"docs/operations/running.md#{rule['alert'].lower()}"
-        assert len(told["description"]) > 80
-        assert not told["summary"].endswith(".")
+        annotations = rule["annotations"]
+        assert set(annotations) == {"summary", "description", "runbook"}
+        assert annotations["runbook"] == f"docs/operations/running.md#{rule['alert'].lower()}"
+        assert len(annotations["description"]) > 80
+        assert not annotations["summary"].endswith(".")
         seconds(rule["for"])
 
 
@@ -134,9 +134,9 @@ def test_every_agent_alert_has_metric_runbook_and_unit_tests() -> None:
     page = (ROOT / "docs" / "services" / "discovery.md").read_text(encoding="utf-8")
     names = [rule["alert"] for rule in agent_rules()]
     assert re.findall(r"^### (\w+)$", page, re.MULTILINE) == names
-    told = {*AGENT_ROWS, "up"}
+    exported = {*AGENT_ROWS, "up"}
     for rule in agent_rules():
-        assert set(re.findall(r"(\w+)\{", rule["expr"])) <= told
+        assert set(re.findall(r"(\w+)\{", rule["expr"])) <= exported
         assert rule["annotations"]["runbook"] == f"docs/services/discovery.md#{rule['alert'].lower()}"
     tests = yaml.safe_load((RULES.parent / "agent_alerts_test.yml").read_text())["tests"]
     assert [test["name"] for test in tests] == [f"{name} {how}" for name in names for how in ("fires", "does not fire")]
@@ -204,11 +204,11 @@ def test_dockerfile_copies_existing_paths_and_runs_without_root() -> None:
         if word == "COPY" and not rest.startswith("--from"):
             for source in rest.split()[:-1]:
                 assert (ROOT / source).exists(), source
-    told = dict(instructions())
-    assert json.loads(told["ENTRYPOINT"]) == ["kv", "serve"]
-    assert told["USER"].isdigit()
-    assert told["USER"] != "0"
-    assert set(re.findall(r"KV_[A-Z_]*[A-Z]", told["ENV"])) <= VARIABLES
+    dockerfile = dict(instructions())
+    assert json.loads(dockerfile["ENTRYPOINT"]) == ["kv", "serve"]
+    assert dockerfile["USER"].isdigit()
+    assert dockerfile["USER"] != "0"
+    assert set(re.findall(r"KV_[A-Z_]*[A-Z]", dockerfile["ENV"])) <= VARIABLES
     wanted = re.search(r"packages = \[(.*)\]", (ROOT / "pyproject.toml").read_text())
     assert wanted is not None
     copied = {rest.split()[0] for word, rest in instructions() if word == "COPY"}

@@ -84,8 +84,8 @@ class TestWhatItSays:
     def test_level_that_never_had_enough_nodes_is_incomplete(self) -> None:
         found = judged(lived([probe(21, served=False)]))
         assert (found["wrong"], found["untried"], found["verdict"]) == ([], ["quorum"], "incomplete")
-        told = judge([], [], [], [], [found])
-        assert (told.verdict, told.notes) == (
+        overall = judge([], [], [], [], [found])
+        assert (overall.verdict, overall.notes) == (
             "incomplete",
             ["over time, n=3: never enough nodes for quorum"],
         )
@@ -144,9 +144,9 @@ class TestLivingThrough:
         assert found["wrong"] == []
         assert found["failures"] == sum(not change.up for change in draw(lives))
         for level in LEVELS:
-            told = found["levels"][level]
-            assert (told["probes"], told["failover_loss"]) == (2000, 0)
-            assert told["not_served"] == pytest.approx(told["structural"]["unavailability"], abs=0.02)
+            stats = found["levels"][level]
+            assert (stats["probes"], stats["failover_loss"]) == (2000, 0)
+            assert stats["not_served"] == pytest.approx(stats["structural"]["unavailability"], abs=0.02)
 
     def test_store_counting_a_dead_node_is_found(self) -> None:
         found = judged(through(Immediate(too_many=1), LIVES._replace(seconds=1000.0)))
