@@ -58,7 +58,7 @@ async def fixture(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterat
     fixture.gate.close()
 
 
-async def test_an_entry_says_who_what_where_and_what_became_of_it(fixture: Audited) -> None:
+async def test_entry_records_user_operation_target_and_outcome(fixture: Audited) -> None:
     assert (await fixture.of("r-write", "PUT", "/v1/kv/a/9", "X-Request-Id: mine", body=b"MARKER")).status == 200
     assert (await fixture.of("r-write", "PUT", "/v1/kv/b%2F9?level=one", body=b"MARKER")).status == 403
     (allowed, refused) = await fixture.entries()
@@ -85,7 +85,7 @@ async def test_an_entry_says_who_what_where_and_what_became_of_it(fixture: Audit
     assert (refused["keys"], refused["revision"]) == (["b/9"], None)
 
 
-async def test_batches_transactions_ranges_logins_and_unknown_callers(fixture: Audited) -> None:
+async def test_batches_transactions_ranges_logins_and_unknown_callers_are_logged(fixture: Audited) -> None:
     ops = [{"op": "put", "key": "a/5", "value": "MARKER"}, {"op": "delete", "key": "b/1"}]
     await fixture.of("r-write", "POST", "/v1/batch", body=body(ops=ops))
     steps = [{"op": "put", "key": "a/6", "value": "MARKER"}, {"op": "delete_range", "prefix": "a/7"}]
@@ -106,7 +106,7 @@ async def test_batches_transactions_ranges_logins_and_unknown_callers(fixture: A
     assert (unknown["user"], unknown["code"], unknown["what"]) == (None, "unauthenticated", "GET /v1/kv/{key}")
 
 
-async def test_the_redis_door_tells_too(fixture: Audited) -> None:
+async def test_redis_commands_are_logged(fixture: Audited) -> None:
     reader, writer = await asyncio.open_connection(*fixture.redis.address)
     asked = [
         ("GET", "a/1"),
@@ -134,7 +134,7 @@ async def test_the_redis_door_tells_too(fixture: Audited) -> None:
 
 
 @pytest.mark.parametrize("fixture", [AUDIT_DEFAULT, ()], indirect=True, ids=["default", "nothing"])
-async def test_only_what_was_asked_for_is_written(fixture: Audited) -> None:
+async def test_only_configured_kinds_are_logged(fixture: Audited) -> None:
     await fixture.of("root", "GET", "/v1/kv/a/1")
     await fixture.of("root", "PUT", "/v1/kv/a/1", body=b"x")
     await fixture.of("root", "GET", "/v1/auth/users")
@@ -148,7 +148,7 @@ async def test_only_what_was_asked_for_is_written(fixture: Audited) -> None:
     )
 
 
-async def test_without_auth_it_tells_what_was_done_by_nobody(tmp_path: Path) -> None:
+async def test_without_auth_entries_have_no_user(tmp_path: Path) -> None:
     fixture = Audited(tmp_path / "audit.log", AUDIT_DEFAULT)
     await fixture.server.start()
     await fixture.of("root", "POST", "/v1/auth/disable")
@@ -160,7 +160,7 @@ async def test_without_auth_it_tells_what_was_done_by_nobody(tmp_path: Path) -> 
     await fixture.server.close()
 
 
-def test_every_route_has_a_kind_or_is_of_no_interest() -> None:
+def test_every_route_has_an_audit_kind_or_is_exempt() -> None:
     plain = {route.path for route in ROUTES if kind_of(route) is None}
     assert plain == {
         "/v1/receipts/{id}",
@@ -185,7 +185,7 @@ def test_every_route_has_a_kind_or_is_of_no_interest() -> None:
     assert RECORD
 
 
-def test_files_are_turned_over_and_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_are_rotated_and_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "AUDIT_FILE_BYTES_MAX", 400)
     monkeypatch.setattr(limits, "AUDIT_FILES_MAX", 3)
     path = tmp_path / "audit.log"
@@ -204,7 +204,7 @@ def test_files_are_turned_over_and_bounded(tmp_path: Path, monkeypatch: pytest.M
     assert len(path.read_text().splitlines()) >= 1
 
 
-def test_what_finds_no_room_is_counted_and_nothing_waits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overflowing_entries_are_counted_without_blocking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "AUDIT_WAITING_MAX", 5)
     with pytest.raises(IsADirectoryError):  # told before the node serves
         AuditLog(str(tmp_path), AUDIT_KINDS, "n1")

@@ -23,7 +23,7 @@ async def failed(client: AsyncClient, key: bytes) -> type[Exception] | None:
     return None
 
 
-async def test_the_common_name_is_the_user(tmp_path: Path) -> None:
+async def test_common_name_identifies_the_user(tmp_path: Path) -> None:
     pki, store = Pki(tmp_path), MemoryStore()
     for action, *arguments in (
         (ROLE_ADD, "r"),

@@ -51,7 +51,7 @@ async def fixture() -> AsyncIterator[Guarded]:
     fixture.gate.close()
 
 
-async def test_the_body_of_what_is_forbidden_is_let_go(fixture: Guarded) -> None:
+async def test_body_of_forbidden_request_is_freed(fixture: Guarded) -> None:
     wire, token, largest = await fixture.wire(), fixture.token("r-read"), bytes(limits.VALUE_BYTES_MAX)
     with memory_grows_by_at_most(4 * len(largest)):
         for _ in range(20):
@@ -59,7 +59,7 @@ async def test_the_body_of_what_is_forbidden_is_let_go(fixture: Guarded) -> None
             assert refused.status == 403
 
 
-async def test_a_refusal_is_the_same_whether_the_key_is_there_or_not(fixture: Guarded) -> None:
+async def test_refusal_does_not_reveal_whether_the_key_exists(fixture: Guarded) -> None:
     there = await fixture.of("r-read", "GET", "/v1/kv/b/1")
     absent = await fixture.of("r-read", "GET", "/v1/kv/b/2")
     assert (
@@ -70,7 +70,7 @@ async def test_a_refusal_is_the_same_whether_the_key_is_there_or_not(fixture: Gu
     }
 
 
-async def test_a_batch_is_judged_operation_by_operation(fixture: Guarded) -> None:
+async def test_batch_is_authorized_per_operation(fixture: Guarded) -> None:
     ops = [
         {"op": "put", "key": "a/5", "value": "x"},
         {"op": "put", "key": "b/5", "value": "x"},
@@ -87,7 +87,7 @@ async def test_a_batch_is_judged_operation_by_operation(fixture: Guarded) -> Non
     assert set(fixture.store.records) == {b"a/1", b"a/5", b"b/1"}
 
 
-async def test_a_password_is_exchanged_for_a_token_and_a_new_one_makes_it_void(fixture: Guarded) -> None:
+async def test_login_returns_a_token_that_a_password_change_invalidates(fixture: Guarded) -> None:
     login = body(user="root", password=ROOT_PASSWORD)
     wrong = await fixture.ask("POST", "/v1/auth/token", body=body(user="root", password="wrong wrong"))
     nobody = await fixture.ask("POST", "/v1/auth/token", body=body(user="who?", password="wrong wrong"))
@@ -103,9 +103,7 @@ async def test_a_password_is_exchanged_for_a_token_and_a_new_one_makes_it_void(f
     assert (await fixture.ask("POST", "/v1/auth/token", body=body(user="root", password="another one"))).status == 200
 
 
-async def test_a_password_is_not_checked_any_more_when_its_time_is_over(
-    fixture: Guarded, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_password_is_not_verified_after_the_deadline(fixture: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
     busy, checked = threading.Event(), []
 
     def is_of(_record: bytes, password: str) -> bool:
@@ -126,7 +124,7 @@ async def test_a_password_is_not_checked_any_more_when_its_time_is_over(
     assert "too late" not in checked
 
 
-async def test_whoever_tries_passwords_is_slowed_down(fixture: Guarded) -> None:
+async def test_password_guessing_is_throttled(fixture: Guarded) -> None:
     wrong = body(user="root", password="wrong wrong")
     answers = [await fixture.ask("POST", "/v1/auth/token", body=wrong) for _ in range(6)]
     assert [each.status for each in answers] == [401] * 5 + [429]
@@ -134,7 +132,7 @@ async def test_whoever_tries_passwords_is_slowed_down(fixture: Guarded) -> None:
     assert int(answers[-1].headers["Retry-After"]) >= 1
 
 
-async def test_who_has_a_password_may_change_it_and_no_other(fixture: Guarded) -> None:
+async def test_user_may_change_only_their_own_password(fixture: Guarded) -> None:
     async def change(user: str, of: str, password: str | None) -> int:
         return (await fixture.of(user, "PUT", f"/v1/auth/users/{of}/password", body=body(password=password))).status
 
@@ -148,7 +146,7 @@ async def test_who_has_a_password_may_change_it_and_no_other(fixture: Guarded) -
     assert await change("nobody", "nobody", "long enough") == 403
 
 
-async def test_no_password_is_hashed_for_who_may_not_set_it(fixture: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unauthorized_password_change_is_not_hashed(fixture: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
     hashed: list[str] = []
 
     async def record_of(password: str) -> bytes:
@@ -171,7 +169,7 @@ async def test_no_password_is_hashed_for_who_may_not_set_it(fixture: Guarded, mo
     assert len(hashed) == limits.LOGIN_TRIES_MAX
 
 
-async def test_what_is_made_of_values_is_told_to_who_may_read_them_all(fixture: Guarded) -> None:
+async def test_digests_and_alarm_details_need_admin_or_full_read_access(fixture: Guarded) -> None:
     fixture.store.alarms = [Alarm("divergence", "n1", "they differ under the key b'b/1'")._asdict()]
     told = {}
     for user in ("nobody", "r-read", "r-admin", ROOT):
@@ -182,7 +180,7 @@ async def test_what_is_made_of_values_is_told_to_who_may_read_them_all(fixture: 
     assert (await fixture.of("r-read", "GET", "/v1/cluster")).json["members"][0]["digest"]
 
 
-async def test_a_refusal_does_not_tell_when_others_write(fixture: Guarded) -> None:
+async def test_refusal_does_not_reveal_writes_of_other_users(fixture: Guarded) -> None:
     for method, target, data in (
         ("GET", "/v1/kv/b/1", None),
         ("PUT", "/v1/kv/b/1", b"x"),
@@ -208,7 +206,7 @@ async def put_once(
     return got.status, got.json.get("revision") or got.json.get("receipt") or got.json["code"]
 
 
-async def test_names_of_writes_belong_to_their_user(fixture: Guarded) -> None:
+async def test_idempotency_keys_are_scoped_to_their_user(fixture: Guarded) -> None:
     line = "Idempotency-Key: order-66"
     fixture.change(USER_GRANT, "nobody", "write")
     first = await put_once(fixture, "r-write", b"mine", line)
@@ -243,7 +241,7 @@ async def test_names_of_writes_belong_to_their_user(fixture: Guarded) -> None:
             assert b"idempotency" not in told[0].body
 
 
-async def test_a_backup_that_must_not_be_read_any_more_is_closed(fixture: Guarded) -> None:
+async def test_backup_stream_is_closed_when_permission_is_lost(fixture: Guarded) -> None:
     """A node reads a few at a time: one that stays open would take the place of another for ever."""
     fixture.store.gate = asyncio.Event()
     asked = asyncio.ensure_future(fixture.of("r-admin", "GET", "/v1/snapshot"))
@@ -254,7 +252,7 @@ async def test_a_backup_that_must_not_be_read_any_more_is_closed(fixture: Guarde
     assert [backup.open for backup in fixture.store.backups] == [False]
 
 
-async def test_a_fault_while_it_is_found_out_whose_session_it_is_is_told(fixture: Guarded, monkeypatch: Any) -> None:
+async def test_failure_during_session_owner_lookup_returns_500(fixture: Guarded, monkeypatch: Any) -> None:
     async def broken(*_: Any, **__: Any) -> str:
         raise ZeroDivisionError("a fault")
 
@@ -280,7 +278,7 @@ async def test_sessions_belong_to_their_user(fixture: Guarded) -> None:
     assert (await fixture.of("r-admin", "DELETE", f"/v1/sessions/{session}")).status == 200
 
 
-async def test_until_every_member_knows_whose_names_are_they_are_shared(
+async def test_idempotency_keys_are_shared_until_all_members_are_upgraded(
     fixture: Guarded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And what was named so, or before auth was enabled, stays known."""
@@ -312,7 +310,7 @@ async def test_until_every_member_knows_whose_names_are_they_are_shared(
     assert written[0][0] == written[1][0] == 200
 
 
-async def test_a_token_that_is_not_good_is_refused(fixture: Guarded) -> None:
+async def test_invalid_token_is_refused(fixture: Guarded) -> None:
     good = fixture.token("r-read")
     kind, payload, mac = good.split(".")
     for text in (
@@ -328,7 +326,7 @@ async def test_a_token_that_is_not_good_is_refused(fixture: Guarded) -> None:
     assert (await fixture.ask("GET", "/v1/kv/a/1", f"authorization: bearer {good}")).status == 200
 
 
-async def test_what_was_signed_with_a_forgotten_key_is_void(fixture: Guarded) -> None:
+async def test_token_signed_with_a_discarded_key_is_invalid(fixture: Guarded) -> None:
     line = f"Authorization: Bearer {fixture.token('root')}"
     assert (await fixture.ask("POST", "/v1/auth/keys", line, body=body())).status == 200
     assert (await fixture.ask("GET", "/v1/kv/a/1", line)).status == 200
@@ -336,7 +334,7 @@ async def test_what_was_signed_with_a_forgotten_key_is_void(fixture: Guarded) ->
     assert (await fixture.ask("GET", "/v1/kv/a/1", line)).status == 401
 
 
-async def test_a_watch_ends_when_its_user_may_not_watch_any_more(fixture: Guarded) -> None:
+async def test_watch_ends_when_its_user_loses_permission(fixture: Guarded) -> None:
     wire = await fixture.wire()
     line = f"Authorization: Bearer {fixture.token('r-watch')}"
     await wire.send(f"GET /v1/watch?prefix=a/ HTTP/1.1\r\nHost: x\r\n{line}\r\n\r\n".encode())
@@ -351,7 +349,7 @@ async def test_a_watch_ends_when_its_user_may_not_watch_any_more(fixture: Guarde
     assert (await fixture.of("r-watch", "GET", "/v1/watch?prefix=a/")).status == 403
 
 
-async def test_a_watch_ends_when_the_key_of_its_token_is_forgotten(fixture: Guarded) -> None:
+async def test_watch_ends_when_its_token_signing_key_is_discarded(fixture: Guarded) -> None:
     wire = await fixture.wire()
     line = f"Authorization: Bearer {fixture.token('r-watch')}"
     await wire.send(f"GET /v1/watch?prefix=a/ HTTP/1.1\r\nHost: x\r\n{line}\r\n\r\n".encode())
@@ -368,7 +366,7 @@ async def test_a_watch_ends_when_the_key_of_its_token_is_forgotten(fixture: Guar
     ("change", "told"),
     [((USER_REVOKE, "r-lease", "lease"), b'"forbidden"'), ((KEY_ADD, bytes(range(32)), 1), b'"unauthenticated"')],
 )
-async def test_a_stream_of_keepalives_ends_at_once_though_no_line_comes(
+async def test_idle_keepalive_stream_is_ended_immediately(
     fixture: Guarded, change: tuple[Any, ...], told: bytes
 ) -> None:
     wire = await fixture.wire()
@@ -385,9 +383,7 @@ async def test_a_stream_of_keepalives_ends_at_once_though_no_line_comes(
     assert told in await asyncio.wait_for(wire.reader.readuntil(b"0\r\n\r\n"), 3)
 
 
-async def test_a_stream_of_keepalives_ends_when_its_token_has_expired(
-    fixture: Guarded, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_keepalive_stream_ends_when_its_token_expires(fixture: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.01)
     wire = await fixture.wire()
     head = f"Authorization: Bearer {fixture.token('r-lease')}\r\nContent-Type: application/x-ndjson\r\n"
@@ -399,7 +395,7 @@ async def test_a_stream_of_keepalives_ends_when_its_token_has_expired(
     assert b"has expired" in await asyncio.wait_for(wire.reader.readuntil(b"0\r\n\r\n"), 3)
 
 
-async def test_a_stream_of_keepalives_ends_with_the_right_to_it(fixture: Guarded) -> None:
+async def test_keepalive_stream_ends_when_permission_is_revoked(fixture: Guarded) -> None:
     lease = (await fixture.of("r-lease", "POST", "/v1/leases", body=body(ttl_seconds=30))).json["id"]
     wire = await fixture.wire()
     head = f"Authorization: Bearer {fixture.token('r-lease')}\r\nContent-Type: application/x-ndjson\r\n"
@@ -415,7 +411,7 @@ async def test_a_stream_of_keepalives_ends_with_the_right_to_it(fixture: Guarded
     assert b'"forbidden"' in rest
 
 
-async def test_a_lease_shows_only_keys_that_may_be_read_and_ends_only_with_those_that_may_be_deleted(
+async def test_lease_lists_only_readable_keys_and_revoking_needs_delete_permission(
     fixture: Guarded,
 ) -> None:
     fixture.change(ROLE_ADD, "leaser")
@@ -432,7 +428,7 @@ async def test_a_lease_shows_only_keys_that_may_be_read_and_ends_only_with_those
     assert (await fixture.of("root", "DELETE", f"/v1/leases/{lease}")).json["deleted"] == 2
 
 
-async def test_a_write_that_was_checked_before_a_revocation_is_checked_again(fixture: Guarded) -> None:
+async def test_write_authorized_before_a_revocation_is_checked_again(fixture: Guarded) -> None:
     """The revocation comes between the check at the door and the log."""
     fixture.store.gate = asyncio.Event()
     writing = asyncio.create_task(fixture.of("r-write", "PUT", "/v1/kv/a/late", body=b"x"))
@@ -444,7 +440,7 @@ async def test_a_write_that_was_checked_before_a_revocation_is_checked_again(fix
     assert b"a/late" not in fixture.store.records
 
 
-async def test_a_write_that_still_is_allowed_survives_another_change(fixture: Guarded) -> None:
+async def test_still_permitted_write_survives_a_concurrent_auth_change(fixture: Guarded) -> None:
     fixture.store.gate = asyncio.Event()
     writing = asyncio.create_task(fixture.of("r-write", "PUT", "/v1/kv/a/late", body=b"x"))
     await fixture.store.entered.wait()
@@ -454,7 +450,7 @@ async def test_a_write_that_still_is_allowed_survives_another_change(fixture: Gu
     assert fixture.store.records[b"a/late"].version == 1
 
 
-async def test_a_read_that_was_checked_before_a_revocation_tells_nothing(fixture: Guarded) -> None:
+async def test_read_authorized_before_a_revocation_returns_no_data(fixture: Guarded) -> None:
     fixture.store.gate = asyncio.Event()
     reading = asyncio.create_task(fixture.of("r-read", "GET", "/v1/kv/a/1"))
     await fixture.store.entered.wait()
@@ -463,7 +459,7 @@ async def test_a_read_that_was_checked_before_a_revocation_tells_nothing(fixture
     assert (await reading).status == 403
 
 
-async def test_a_write_of_nobody_that_meets_the_enabling_is_not_applied() -> None:
+async def test_anonymous_write_racing_auth_enable_is_not_applied() -> None:
     fixture = HttpFixture()
     await fixture.server.start()
     fixture.store.gate = asyncio.Event()
@@ -479,7 +475,7 @@ async def test_a_write_of_nobody_that_meets_the_enabling_is_not_applied() -> Non
     await fixture.server.close()
 
 
-async def test_what_nobody_asked_before_the_enabling_is_not_told_behind_it() -> None:
+async def test_anonymous_read_racing_auth_enable_returns_no_data() -> None:
     """A node that was behind: it catches up while it answers, and so learns that auth is enabled."""
     asked: list[tuple[str, str, bytes | None]] = [
         ("GET", "/v1/kv/a", None),
@@ -508,7 +504,7 @@ async def test_what_nobody_asked_before_the_enabling_is_not_told_behind_it() -> 
         await fixture.server.close()
 
 
-async def test_streams_that_nobody_opened_end_with_the_enabling() -> None:
+async def test_anonymous_streams_end_when_auth_is_enabled() -> None:
     fixture = HttpFixture()
     await fixture.server.start()
     wire = await fixture.wire()
@@ -522,7 +518,7 @@ async def test_streams_that_nobody_opened_end_with_the_enabling() -> None:
     await fixture.server.close()
 
 
-async def test_it_is_enabled_with_roots_password_and_disabled_by_who_may_admin() -> None:
+async def test_enabling_needs_root_password_and_disabling_needs_admin() -> None:
     fixture = HttpFixture()
     await fixture.server.start()
     assert (await fixture.ask("POST", "/v1/auth/enable", body=b"{}")).json["code"] == "auth_refused"
@@ -549,14 +545,14 @@ async def test_it_is_enabled_with_roots_password_and_disabled_by_who_may_admin()
     await fixture.server.close()
 
 
-async def test_metrics_may_be_closed_too(fixture: Guarded) -> None:
+async def test_metrics_can_require_authentication(fixture: Guarded) -> None:
     assert (await fixture.ask("GET", "/metrics")).status == 200
     fixture.gate.metrics_private = True
     assert (await fixture.ask("GET", "/metrics")).status == 401
     assert (await fixture.of("nobody", "GET", "/metrics")).status == 200
 
 
-async def test_a_lease_that_is_revoked_again_under_its_name_gets_the_first_answer(fixture: Guarded) -> None:
+async def test_lease_revoke_repeated_with_idempotency_key_gets_the_first_response(fixture: Guarded) -> None:
     lease = (await fixture.of("root", "POST", "/v1/leases", body=body(ttl_seconds=30))).json["id"]
     await fixture.of("root", "PUT", f"/v1/kv/a/leased?lease={lease}", body=b"x")
     first, again = [

@@ -70,7 +70,7 @@ async def fixture() -> AsyncIterator[Fixture]:
     fixture.gate.close()
 
 
-async def test_auth_by_password_by_token_and_in_hello(fixture: Fixture) -> None:
+async def test_login_works_by_password_token_and_hello(fixture: Fixture) -> None:
     line = await fixture.line()
     assert str(await line.ask("GET", "a/1")).startswith("NOAUTH")
     assert str(await line.ask("NOSUCH")).startswith("NOAUTH")
@@ -120,13 +120,13 @@ async def test_only_the_first_login_with_a_password_is_hashed(
     assert (await line.ask("AUTH", "r-read", ROOT_PASSWORD)).startswith("WRONGPASS")
 
 
-async def test_passwords_are_not_tried_for_ever(fixture: Fixture) -> None:
+async def test_password_attempts_are_limited(fixture: Fixture) -> None:
     line = await fixture.line()
     said = [str(await line.ask("AUTH", "root", "wrong wrong"))[:5] for _ in range(6)]
     assert said == ["WRONG"] * 5 + ["OVERL"]
 
 
-async def test_a_pipeline_is_cut_where_a_right_ends(fixture: Fixture) -> None:
+async def test_pipeline_is_refused_from_where_permission_ends(fixture: Fixture) -> None:
     line = await fixture.line("r-write")
     for key in ("a/1", "b/1", "a/3"):
         line.writer.write(hiredis.pack_command(("SET", key, "x")))
@@ -138,7 +138,7 @@ async def test_a_pipeline_is_cut_where_a_right_ends(fixture: Fixture) -> None:
     assert [str(await reading.reply())[:6] for _ in range(3)] == ["x", "NOPERM", "x"]
 
 
-async def test_a_transaction_with_what_is_not_allowed_is_discarded(fixture: Fixture) -> None:
+async def test_transaction_with_a_forbidden_command_is_discarded(fixture: Fixture) -> None:
     line = await fixture.line("r-write")
     assert await line.ask("MULTI") == "OK"
     assert await line.ask("SET", "a/2", "x") == "QUEUED"
@@ -147,7 +147,7 @@ async def test_a_transaction_with_what_is_not_allowed_is_discarded(fixture: Fixt
     assert b"a/2" not in fixture.store.records
 
 
-async def test_what_was_queued_is_checked_again_when_it_is_carried_out(fixture: Fixture) -> None:
+async def test_queued_commands_are_authorized_again_at_exec(fixture: Fixture) -> None:
     line = await fixture.line("r-write")
     await line.ask("MULTI")
     await line.ask("SET", "a/2", "x")
@@ -160,7 +160,7 @@ async def test_what_was_queued_is_checked_again_when_it_is_carried_out(fixture: 
 @pytest.mark.parametrize(
     "asked", [["SET", "a/2", "x"], ["DEL", "a/1"], ["SET", "a/2", "x", "NX"], ["SETEX", "a/2", "9", "x"]]
 )
-async def test_a_write_that_meets_a_revocation_is_not_applied(fixture: Fixture, asked: list[str]) -> None:
+async def test_write_racing_a_revocation_is_not_applied(fixture: Fixture, asked: list[str]) -> None:
     fixture.change(ROLE_GRANT, "write", VERBS["delete"], b"a/", prefix_end(b"a/"))
     line = await fixture.line("r-write")
     before = fixture.store.records
@@ -175,7 +175,7 @@ async def test_a_write_that_meets_a_revocation_is_not_applied(fixture: Fixture, 
     assert fixture.store.records == before
 
 
-async def test_a_read_that_meets_a_revocation_tells_nothing(fixture: Fixture) -> None:
+async def test_read_racing_a_revocation_returns_no_data(fixture: Fixture) -> None:
     for asked in (["GET", "a/1"], ["MGET", "a/1"], ["EXISTS", "a/1"], ["KEYS", "a/*"]):
         if "read" not in fixture.store.auth.users["r-read"].roles:
             fixture.change(USER_GRANT, "r-read", "read")
@@ -190,7 +190,7 @@ async def test_a_read_that_meets_a_revocation_tells_nothing(fixture: Fixture) ->
         fixture.store.gate = None
 
 
-async def test_a_subscription_ends_with_the_right_to_it(fixture: Fixture) -> None:
+async def test_subscription_ends_when_permission_is_revoked(fixture: Fixture) -> None:
     line = await fixture.line("r-watch")
     assert (await line.ask("SUBSCRIBE", "__keyspace@0__:a/1"))[0] == "subscribe"
     fixture.change(USER_REVOKE, "r-watch", "watch")
@@ -198,7 +198,7 @@ async def test_a_subscription_ends_with_the_right_to_it(fixture: Fixture) -> Non
     assert await line.reply() is None
 
 
-async def test_what_a_forgotten_key_has_signed_is_void_on_open_connections(fixture: Fixture) -> None:
+async def test_discarded_signing_key_invalidates_tokens_on_open_connections(fixture: Fixture) -> None:
     line, listener, by_password = await fixture.line("root"), await fixture.line("r-watch"), await fixture.line()
     assert await by_password.ask("AUTH", "root", ROOT_PASSWORD) == "OK"
     assert (await listener.ask("SUBSCRIBE", "__keyspace@0__:a/1"))[0] == "subscribe"
@@ -215,7 +215,7 @@ async def test_what_a_forgotten_key_has_signed_is_void_on_open_connections(fixtu
     assert await line.ask("GET", "a/1") == "1"
 
 
-async def test_times_to_live_work_while_auth_is_enabled(fixture: Fixture) -> None:
+async def test_ttls_work_while_auth_is_enabled(fixture: Fixture) -> None:
     line = await fixture.line("root")
     assert await line.ask("SETEX", "a/t", "100", "x") == "OK"
     assert await line.ask("SET", "a/t", "y") == "OK"

@@ -79,7 +79,7 @@ async def test_no_protocol_admits_a_client_before_or_after_the_first_election(st
     assert b" 200 " in await exchange(first, "http", http("GET", "/readyz"))
 
 
-async def test_auth_that_an_administrator_has_disabled_stays_disabled_after_a_restart(start: Start) -> None:
+async def test_auth_disabled_by_an_administrator_stays_disabled_after_restart(start: Start) -> None:
     server = await start("n1")
     async with client_of(server, user="root", password=PASSWORD) as root:
         revision = await root.disable_auth()
@@ -91,7 +91,7 @@ async def test_auth_that_an_administrator_has_disabled_stays_disabled_after_a_re
         assert (await anonymous.auth_status())["auth_revision"] == revision
 
 
-async def test_a_password_that_is_too_short_ends_the_start(start: Start, tmp_path: Path) -> None:
+async def test_short_password_aborts_startup(start: Start, tmp_path: Path) -> None:
     (tmp_path / "password").write_text("short\n")
     with pytest.raises(ConfigError, match="a password has 8 to"):
         await start("n1")

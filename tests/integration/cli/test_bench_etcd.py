@@ -25,7 +25,7 @@ def door(etcd: EtcdFixture) -> str:
     return "{}:{}".format(*etcd.server.address)
 
 
-async def test_operations_are_calls(etcd: EtcdFixture) -> None:
+async def test_operations_map_to_etcd_calls(etcd: EtcdFixture) -> None:
     plan = Plan("put", (), protocol="etcd", etcd_endpoints=(door(etcd),), clients=2, timeout_s=0.5)
     async with open_callers(plan) as (first, second):
         await first.put(b"a", b"1")

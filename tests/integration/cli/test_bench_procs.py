@@ -26,13 +26,13 @@ def test_servers_are_started_measured_killed_and_stopped(tmp_path: Path) -> None
     assert [pid for pid in pids if Path(f"/proc/{pid}").exists()] == []
 
 
-def test_a_server_that_ends_by_itself_is_told_with_its_last_words(tmp_path: Path) -> None:
+def test_server_that_exits_is_reported_with_its_last_output(tmp_path: Path) -> None:
     servers = Servers([["sh", "-c", "echo the disk is full >&2; exit 3"]], tmp_path / "log")
     servers.start()
     with pytest.raises(NotAvailable, match="ended with 3: the disk is full"):
         wait_for("its end", lambda: None if servers.pids else False, 30)
 
 
-def test_waiting_ends() -> None:
+def test_wait_for_times_out() -> None:
     with pytest.raises(NotAvailable, match="an election took longer"):
         wait_for("an election", lambda: None, 0.05)

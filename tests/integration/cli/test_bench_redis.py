@@ -32,7 +32,7 @@ async def test_every_connection_chooses_its_level_and_keeps_it(level: str) -> No
     assert door.commands == [f"KV.LEVEL {level}".encode(), b"SET k v", b"GET k", b"SET a v", b"GET b"]
 
 
-async def test_every_connection_logs_in_where_it_is_told_who_asks() -> None:
+async def test_every_connection_logs_in_when_credentials_are_given() -> None:
     door = Door(OK, OK, OK)
     known = replace(plan("127.0.0.1:1"), credentials=Credentials("a-token"))
     async with door.listening() as address, open_callers(replace(known, redis_endpoints=(address,))) as (caller,):
@@ -40,7 +40,7 @@ async def test_every_connection_logs_in_where_it_is_told_who_asks() -> None:
     assert door.commands == [b"AUTH a-token", b"KV.LEVEL quorum", b"SET k v"]
 
 
-async def test_clients_are_spread_over_the_doors_each_on_a_connection_of_its_own() -> None:
+async def test_clients_are_spread_over_endpoints_with_one_connection_each() -> None:
     doors = [Door(*[OK] * 6), Door(*[OK] * 6)]
     async with (
         doors[0].listening() as one,
@@ -52,7 +52,7 @@ async def test_clients_are_spread_over_the_doors_each_on_a_connection_of_its_own
     assert [door.connections for door in doors] == [3, 2]
 
 
-async def test_of_a_pipeline_each_command_that_failed_is_told_by_its_outcome() -> None:
+async def test_failed_pipeline_commands_are_reported_by_outcome() -> None:
     door = Door(OK, OK, b"-NOQUORUM x\r\n", b"-UNKNOWNOUTCOME x\r\n", b"-NOQUORUM x\r\n", None)
     tally = Tally(["batch"])
     async with door.listening() as address, open_callers(plan(address)) as (caller,):
@@ -67,13 +67,13 @@ async def test_of_a_pipeline_each_command_that_failed_is_told_by_its_outcome() -
     }
 
 
-async def test_a_refusal_is_raised_as_the_error_of_the_http_door() -> None:
+async def test_refusal_raises_the_same_error_as_over_http() -> None:
     async with Door(OK, b"-NOQUORUM x\r\n").listening() as address, open_callers(plan(address)) as (caller,):
         with pytest.raises(NoQuorum):
             await caller.put(b"k", b"v")
 
 
-async def test_another_server_than_this_store_is_not_measured_by_mistake() -> None:
+async def test_foreign_server_is_not_measured_by_mistake() -> None:
     door = Door(b"-ERR unknown command 'KV.LEVEL'\r\n")
     async with door.listening() as address, open_callers(plan(address)) as (caller,):
         with pytest.raises(CannotConnect, match="KV.LEVEL"):

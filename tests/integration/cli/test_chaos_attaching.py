@@ -54,7 +54,7 @@ class Door:
         return web.json_response(self._body, status=self._status, content_type=kind)
 
 
-def test_a_run_against_dead_endpoints_ends_before_it_begins(
+def test_run_against_dead_endpoints_fails_before_it_starts(
     dead: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     begun = time.monotonic()
@@ -65,15 +65,13 @@ def test_a_run_against_dead_endpoints_ends_before_it_begins(
     assert not (tmp_path / "out").exists()
 
 
-async def test_who_accepts_and_says_nothing_is_not_waited_for_long(
-    dead: str, mute: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_silent_endpoint_times_out_quickly(dead: str, mute: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "CHAOS_ATTACH_S_MAX", 0.2)
     with pytest.raises(NobodyThere, match="none of the 2 endpoints answers"):
         await greet({"a": dead, "b": mute}, OPEN)
 
 
-async def test_one_that_answers_is_enough_and_the_others_are_named(dead: str) -> None:
+async def test_one_responding_endpoint_suffices_and_the_others_are_named(dead: str) -> None:
     async with Door(200, {}) as there:
         nodes = {"a": dead, "b": there}
         silent = await greet(nodes, OPEN)
@@ -84,7 +82,7 @@ async def test_one_that_answers_is_enough_and_the_others_are_named(dead: str) ->
     assert f"{dead} does not answer: " in others[0]
 
 
-async def test_who_lets_nobody_in_says_why(dead: str) -> None:
+async def test_authentication_failure_is_raised_with_its_reason(dead: str) -> None:
     problem = {"type": "urn:kvstore:error:unauthenticated", "code": "unauthenticated", "detail": "who are you?"}
     async with Door(401, problem) as there:
         with pytest.raises(Unauthenticated, match="who are you"):

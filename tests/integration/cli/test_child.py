@@ -47,7 +47,7 @@ def ended(pid: Path) -> bool:
     return state(pid) in ("", "Z")
 
 
-async def test_a_command_that_is_begun_while_we_are_told_to_end_does_not_outlive_us(
+async def test_command_started_during_shutdown_does_not_outlive_the_parent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     begin = subprocess.Popen
@@ -63,13 +63,13 @@ async def test_a_command_that_is_begun_while_we_are_told_to_end_does_not_outlive
     assert signal.getsignal(signal.SIGTERM) is before  # giving back what was held is interrupted as ever
 
 
-async def test_the_code_of_the_command_is_passed_on() -> None:
+async def test_exit_code_of_the_command_is_propagated() -> None:
     assert await run("sh", "-c", 'exit "$CODE"', CODE="7") == 7
     assert await run("sh", "-c", "kill -KILL $$") == 128 + signal.SIGKILL
 
 
 @pytest.mark.parametrize("name", ["TERM", "HUP", "INT", "QUIT"])
-async def test_a_signal_is_for_the_command_and_what_it_has_started(name: str, tmp_path: Path) -> None:
+async def test_signal_reaches_the_command_and_its_descendants(name: str, tmp_path: Path) -> None:
     pid = tmp_path / "pid"
     # What a shell starts in the background does not hear SIGINT and SIGQUIT.
     script = f"sleep 600 & echo $! > {pid}; kill -{name} $PPID; wait; exec sleep 600"
@@ -77,14 +77,14 @@ async def test_a_signal_is_for_the_command_and_what_it_has_started(name: str, tm
     assert ended(pid)
 
 
-async def test_a_command_may_take_signals_in_its_own_way() -> None:
+async def test_command_may_handle_signals_itself() -> None:
     # SIGHUP: read the settings again.
     script = "trap 'again=1' HUP; kill -HUP $PPID; while [ -z \"$again\" ]; do sleep 0.01; done; exit 3"
     assert await run("sh", "-c", script) == 3
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGHUP, 128 + signal.SIGHUP), (signal.SIGCONT, 3)])
-async def test_a_command_that_stands_still_hears_what_reaches_us(
+async def test_stopped_command_receives_forwarded_signals(
     number: int, code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Terminal, "ours", lambda: None)
@@ -97,9 +97,7 @@ async def test_a_command_that_stands_still_hears_what_reaches_us(
     assert await running == code
 
 
-async def test_it_is_not_over_before_the_last_of_what_the_command_has_started(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+async def test_run_waits_for_all_descendants_of_the_command(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     gate, done = tmp_path / "gate", tmp_path / "done"
     os.mkfifo(gate)
     running = asyncio.create_task(run("sh", "-c", f"(read line < {gate}; echo $line > {done}) & exit 3"))
@@ -114,7 +112,7 @@ async def test_it_is_not_over_before_the_last_of_what_the_command_has_started(
     assert done.read_text() == "work\n"
 
 
-async def test_what_is_lost_ends_the_command_and_what_it_has_started(
+async def test_losing_the_lease_ends_the_command_and_its_descendants(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Somebody else may have it: the time that there is to tidy up otherwise does not count.
@@ -126,7 +124,7 @@ async def test_what_is_lost_ends_the_command_and_what_it_has_started(
     assert "the lock is lost; terminating sh" in capfd.readouterr().err
 
 
-async def test_the_command_ends_before_somebody_else_can_have_what_is_held() -> None:
+async def test_command_ends_before_the_lease_can_expire() -> None:
     held = Held(10.0, passing=True)
     assert await run("sleep", "600", held=held) == 5
     assert held.remaining_seconds == pytest.approx(2.0)
@@ -151,7 +149,7 @@ def runner(*command: str, held_s: int = 60) -> Sequence[str]:
     return sys.executable, "-c", RUN, str(held_s), *command
 
 
-def test_a_command_is_told_when_we_are_killed() -> None:
+def test_command_is_signalled_when_the_parent_is_killed() -> None:
     script = "trap 'echo told; exit' TERM; echo begun; while :; do sleep 0.01; done"
     with subprocess.Popen(runner("sh", "-c", script), stdout=subprocess.PIPE, text=True) as running:
         assert running.stdout is not None
@@ -160,7 +158,7 @@ def test_a_command_is_told_when_we_are_killed() -> None:
         assert running.stdout.read() == "told\n"
 
 
-def test_on_a_terminal_the_command_reads_stops_and_is_interrupted_as_if_we_were_not_there() -> None:
+def test_terminal_input_suspend_and_interrupt_reach_the_command() -> None:
     with Typist(*runner(sys.executable, "-c", READER)) as typist:
         typist.type("one\n")
         typist.sees("<got one, in the foreground>")
@@ -173,14 +171,14 @@ def test_on_a_terminal_the_command_reads_stops_and_is_interrupted_as_if_we_were_
         typist.sees("<ended 130, the terminal was the job's>")
 
 
-def test_what_we_have_to_say_does_not_stop_us_where_a_terminal_stops_who_writes_from_the_background() -> None:
+def test_background_output_to_a_terminal_does_not_stop_the_parent() -> None:
     with Typist("sh", "-c", 'stty tostop; exec "$@"', "sh", *runner("sleep", "600", held_s=10)) as typist:
         typist.sees("the lock is lost; terminating sleep")
         typist.sees("<ended 5")
         assert "<stopped" not in typist.shown
 
 
-def test_ctrl_c_is_for_the_script_that_called_us_too() -> None:
+def test_ctrl_c_also_reaches_the_calling_script() -> None:
     script = '"$@"; echo went on'
     with Typist("sh", "-c", script, "sh", *runner(sys.executable, "-c", READER)) as typist:
         typist.type("one\n")
@@ -190,7 +188,7 @@ def test_ctrl_c_is_for_the_script_that_called_us_too() -> None:
         assert "went on" not in typist.shown
 
 
-def test_in_a_pipeline_the_terminal_stays_with_whoever_reads_it() -> None:
+def test_in_a_pipeline_the_terminal_stays_with_its_reader() -> None:
     script = '"$@" | (read line < /dev/tty; echo "<read $line>"; cat)'
     with Typist("sh", "-c", script, "sh", *runner("sh", "-c", "echo begun > /dev/tty; exec sleep 600")) as typist:
         typist.sees("begun")

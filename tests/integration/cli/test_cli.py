@@ -94,9 +94,7 @@ def in_process(arguments: list[str]) -> tuple[int, bytes]:
         sys.stdout = stdout
 
 
-async def test_what_each_command_prints_in_each_mode(
-    kv: Kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_output_of_each_command_in_each_mode(kv: Kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("KV_ENDPOINTS", "KV_TIMEOUT", "COLUMNS"):
         monkeypatch.setenv(name, kv.env[name])
     monkeypatch.delenv("KV_OUTPUT", raising=False)
@@ -147,14 +145,14 @@ async def transcript(command: list[str | bytes], code: int = 0) -> str:
     return f"$ kv {words}\n{text}\n"
 
 
-async def test_options_before_the_command_count_too(kv: Kv) -> None:
+async def test_options_before_the_command_also_apply(kv: Kv) -> None:
     await kv("put", "k", "v")
     before, after = await kv("-o", "json", "get", "k"), await kv("get", "k", "-o", "json")
     assert before == after
     assert json.loads(before.out)["value_base64"] == "dg=="
 
 
-async def test_absent_keys_and_conditions_end_with_one(kv: Kv) -> None:
+async def test_absent_keys_and_failed_conditions_exit_with_one(kv: Kv) -> None:
     for arguments in (["get", "nothing"], ["delete", "nothing"], ["put", "k", "v", "--if-revision", "9"]):
         done = await kv(*arguments)
         assert (done.code, done.out) == (1, b""), arguments
@@ -172,7 +170,7 @@ async def test_values_come_from_standard_input_byte_for_byte(kv: Kv, store: Memo
     assert (await kv("get", "k")).out == value
 
 
-async def test_a_refusal_and_an_unknown_outcome_can_be_told_apart(kv: Kv, store: MemoryStore) -> None:
+async def test_refusal_and_unknown_outcome_are_distinguishable(kv: Kv, store: MemoryStore) -> None:
     store.fail = NoQuorum("1 of 3 voters is reachable")
     refused = await kv("put", "k", "v")
     store.fail = DeadlineExceeded("the write was appended but not committed in time")
@@ -183,7 +181,7 @@ async def test_a_refusal_and_an_unknown_outcome_can_be_told_apart(kv: Kv, store:
     assert "kv get k; or repeat the command with --idempotency-key " in unknown.err
 
 
-async def test_an_unknown_outcome_is_found_out_under_the_key_that_is_named(kv: Kv, store: MemoryStore) -> None:
+async def test_unknown_outcome_is_resolved_with_the_printed_idempotency_key(kv: Kv, store: MemoryStore) -> None:
     """What the message says is what has to be typed."""
     judged = store._judged
 
@@ -206,7 +204,7 @@ async def test_an_unknown_outcome_is_found_out_under_the_key_that_is_named(kv: K
     assert all(call[0] == "put" for call in store.calls if call[0] != "get")
 
 
-async def test_level_one_prints_a_receipt_and_says_how_to_go_on(kv: Kv, store: MemoryStore) -> None:
+async def test_level_one_prints_a_receipt_and_the_next_step(kv: Kv, store: MemoryStore) -> None:
     written = await kv("put", "k", "v", "--level", "one")
     assert (written.code, written.out) == (0, b"pending, receipt n1.e1.1\n")
     assert written.err.endswith("To see its outcome: kv receipt n1.e1.1 --wait\n")
@@ -235,7 +233,7 @@ async def test_options_of_reads_reach_the_store(kv: Kv, store: MemoryStore) -> N
     assert store.calls[-2][:5] == ("get", b"k", Level.ONE, 0, 0.3)
 
 
-async def test_a_value_is_read_as_it_was_at_a_time(kv: Kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_historical_value_is_read_by_time(kv: Kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
     await kv("put", "k", "old")
     monkeypatch.setattr(Machine, "revision_at", lambda _, ms: {1_774_630_800_000: 1}[ms])
     done = await kv("get", "k", "--at", "2026-03-27T17:00:00Z")
@@ -246,14 +244,14 @@ async def test_a_value_is_read_as_it_was_at_a_time(kv: Kv, store: MemoryStore, m
     assert (await kv("get", "k", "--at", "now", "--revision", "1")).code == 2
 
 
-async def test_replicas_that_differ_end_a_read_with_eight(kv: Kv, store: MemoryStore) -> None:
+async def test_diverged_replicas_make_a_read_exit_with_eight(kv: Kv, store: MemoryStore) -> None:
     store.fail = Divergence("n1 and n2 hold different values", level="all", read=True)
     done = await kv("get", "k", "--level", "all")
     assert (done.code, done.out) == (8, b"")
     assert "kv doctor" in done.err
 
 
-async def test_a_tree_goes_in_and_comes_out(kv: Kv, store: MemoryStore, tmp_path: Path) -> None:
+async def test_key_tree_round_trips_through_import_and_export(kv: Kv, store: MemoryStore, tmp_path: Path) -> None:
     (tmp_path / "tree" / "sub").mkdir(parents=True)
     (tmp_path / "tree" / "a.py").write_bytes(b"print()\n")
     (tmp_path / "tree" / "sub" / "b.bin").write_bytes(b"\xff\x00")
@@ -282,7 +280,7 @@ async def test_a_tree_goes_in_and_comes_out(kv: Kv, store: MemoryStore, tmp_path
         assert {k: r.value for k, r in store.records.items()} == {k: r.value for k, r in before.items()}
 
 
-async def test_an_import_with_bad_lines_says_which(kv: Kv, store: MemoryStore) -> None:
+async def test_import_names_its_invalid_lines(kv: Kv, store: MemoryStore) -> None:
     done = await kv("import", "-", stdin=b'{"key":"a","value":"1"}\nnonsense\n{"key":"b","value":"2"}\n')
     assert done.code == 7
     assert "not imported: -:2: not JSON" in done.err
@@ -317,9 +315,7 @@ async def test_a_file_is_read_to_its_end_before_anything_is_written(kv: Kv, stor
     assert second.startswith("kv: not imported: data:2 (and 999 more): not JSON")
 
 
-async def test_every_format_of_an_export_can_be_imported_under_another_name(
-    kv: Kv, store: MemoryStore, tmp_path: Path
-) -> None:
+async def test_every_export_format_imports_under_another_name(kv: Kv, store: MemoryStore, tmp_path: Path) -> None:
     values = {b"HOST": b"db1.internal", b"MOTD": "it's\nKäthe $HOME".encode(), b"PORT": b"5432"}
     for key, value in values.items():
         await kv("put", b"app/" + key, "-", stdin=value)
@@ -334,7 +330,7 @@ async def test_every_format_of_an_export_can_be_imported_under_another_name(
     assert "'app/HOST' cannot be written as NAME=VALUE" in variables.err
 
 
-async def test_an_import_outlives_a_cluster_without_quorum(kv: Kv, store: MemoryStore) -> None:
+async def test_import_survives_a_loss_of_quorum(kv: Kv, store: MemoryStore) -> None:
     store.fail = NoQuorum("1 of 3 voters is reachable")
     importing = asyncio.create_task(kv("import", "-", "-o", "json", stdin=b'{"key":"a","value":"1"}\n'))
     while len(store.calls) < 12:
@@ -364,7 +360,7 @@ async def test_an_export_that_fails_leaves_no_file(kv: Kv, store: MemoryStore, t
     assert (tmp_path / "out.ndjson").read_bytes() == b"older"
 
 
-async def test_a_reader_that_leaves_an_export_ends_it_quietly(kv: Kv) -> None:
+async def test_export_ends_quietly_when_its_reader_exits(kv: Kv) -> None:
     await kv("put", "k", "-", stdin=b"x" * 1_000_000)
     read, write = os.pipe()
     os.close(read)
@@ -377,7 +373,7 @@ async def test_a_reader_that_leaves_an_export_ends_it_quietly(kv: Kv) -> None:
 
 
 @pytest.mark.parametrize("mode", ["simple", "table", "json", "raw"])
-async def test_where_the_output_has_no_room_the_exit_code_tells_what_became_of_a_write(
+async def test_exit_code_gives_the_write_outcome_when_output_is_full(
     mode: str, kv: Kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("KV_ENDPOINTS", kv.env["KV_ENDPOINTS"])
@@ -398,7 +394,7 @@ async def test_where_the_output_has_no_room_the_exit_code_tells_what_became_of_a
     assert (code, "does not exist" in said) == (1, True)
 
 
-async def test_all_keys_are_removed_at_once_only_where_nobody_can_be_asked(
+async def test_deleting_all_keys_asks_for_confirmation_when_interactive(
     kv: Kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("KV_ENDPOINTS", kv.env["KV_ENDPOINTS"])
@@ -469,7 +465,7 @@ async def test_bench_watch_counts_every_event_at_every_watch(kv: Kv, store: Memo
     assert not store.records
 
 
-async def test_bench_tells_errors_by_code_and_outcome_and_ends_as_the_last_one(kv: Kv, store: MemoryStore) -> None:
+async def test_bench_reports_errors_by_code_and_exits_with_the_last(kv: Kv, store: MemoryStore) -> None:
     store.fail = NoQuorum("1 of 3 voters is reachable")
     done = await kv("bench", "put", "--protocol", "batch", *BRIEFLY)
     result = json.loads(done.out)
@@ -480,7 +476,7 @@ async def test_bench_tells_errors_by_code_and_outcome_and_ends_as_the_last_one(k
     assert result["keys_left"] in done.err
 
 
-async def test_the_same_seed_asks_the_same(kv: Kv, store: MemoryStore) -> None:
+async def test_same_seed_produces_the_same_requests(kv: Kv, store: MemoryStore) -> None:
     asked = []
     for seed in ("1", "1", "2"):
         before = len(store.calls)

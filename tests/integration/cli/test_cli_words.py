@@ -68,20 +68,20 @@ async def run(tmp_path: Path) -> AsyncIterator[Programs]:
         ("fish", ["plain,config/a", "plain,config/b"]),
     ],
 )
-async def test_the_answer_is_in_the_form_of_each_shell(run: Programs, shell: str, answer: list[str]) -> None:
+async def test_completions_use_the_format_of_each_shell(run: Programs, shell: str, answer: list[str]) -> None:
     words = {"COMP_WORDS": "kv get con", "COMP_CWORD": "con" if shell == "fish" else "2"}
     code, out, err = await run("kv", _KV_COMPLETE=f"{shell}_complete", **words)
     assert (code, err) == (Exit.OK, "")
     assert [line for line in out.splitlines() if line] == answer
 
 
-async def test_a_dead_cluster_completes_nothing_and_says_nothing(run: Programs) -> None:
+async def test_dead_cluster_gives_no_completions_and_no_error(run: Programs) -> None:
     words = {"COMP_WORDS": "kv get con", "COMP_CWORD": "2", "KV_ENDPOINTS": "http://127.0.0.1:1"}
     code, out, err = await run("kv", _KV_COMPLETE="bash_complete", **words)
     assert (code, out.strip(), err) == (Exit.OK, "", "")
 
 
-async def test_no_password_is_asked_for(run: Programs) -> None:
+async def test_completion_never_prompts_for_a_password(run: Programs) -> None:
     words = {"COMP_WORDS": "kv get con", "COMP_CWORD": "2", "KV_USER": "alice"}
     code, out, err = await run("kv", _KV_COMPLETE="bash_complete", **words)
     assert (code, err) == (Exit.OK, "")
@@ -95,7 +95,7 @@ COMP_WORDS=(kv {words}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1)); _kv_completion
 
 
 @pytest.mark.parametrize(("words", "offered"), [("get con", "config/a\nconfig/b"), ("lease gr", "grant")])
-async def test_in_bash(run: Programs, words: str, offered: str) -> None:
+async def test_completion_works_in_bash(run: Programs, words: str, offered: str) -> None:
     if shutil.which("bash") is None:
         pytest.skip("bash is not installed")
     code, out, err = await run("bash", "--norc", "-c", BASH.format(words=words))
@@ -110,7 +110,7 @@ async def test_the_documented_line_for_zsh_registers_completion(run: Programs, t
     assert await run("zsh", "-f", "-c", script, ZDOTDIR=str(tmp_path)) == (0, "_kv_completion\n", "")
 
 
-async def test_the_script_for_fish_can_be_read_by_it(run: Programs) -> None:
+async def test_fish_parses_its_completion_script(run: Programs) -> None:
     if shutil.which("fish") is None:
         pytest.skip("fish is not installed")
     code, out, _ = await run(
@@ -132,7 +132,7 @@ async def test_a_script_stops_at_the_first_line_that_fails(run: Programs) -> Non
     assert (await run("kv", "get", "never"))[0] == Exit.OK
 
 
-async def test_a_shell_on_a_terminal(run: Programs, tmp_path: Path) -> None:
+async def test_interactive_shell_completes_keeps_history_and_exits(run: Programs, tmp_path: Path) -> None:
     """Completes a key with Tab, keeps what may be kept, leaves with Ctrl-D."""
     pytest.importorskip("prompt_toolkit")
     ours, theirs = pty.openpty()

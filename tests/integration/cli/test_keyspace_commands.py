@@ -103,7 +103,7 @@ async def test_get_shows_type_size_and_contents(kv) -> None:
     assert "does not exist" in (await kv("get absent", code=1))[1]
 
 
-async def test_a_list_of_strings_names_the_other_types(kv) -> None:
+async def test_listing_strings_mentions_keys_of_other_types(kv) -> None:
     out, err = await kv("get '' --prefix --keys-only")
     assert (out, "4 collections and 1 stream" in err) == ("plain\nsession\n", True)
     out, _ = await kv("get '' --prefix --all-types --limit 3")
@@ -136,7 +136,7 @@ async def test_importers_that_know_only_strings_refuse_the_new_records(kv) -> No
 
 
 @pytest.mark.parametrize("option", ["--format env", "--strings-only"])
-async def test_a_format_for_strings_warns_and_strict_fails(kv, option: str) -> None:
+async def test_string_only_format_warns_and_fails_with_strict(kv, option: str) -> None:
     out, err = await kv(f"export {option}")
     assert len(out.splitlines()) == 2
     assert "warning: left out 1 stream, 1 list, 1 zset, 1 set and 1 hash" in err
@@ -207,7 +207,7 @@ async def test_a_part_with_an_unknown_outcome_is_not_appended_twice(
     assert (len(calls), len(store.machine.collections.get(b"long"))) == (6, 2_500)
 
 
-async def test_delete_names_what_it_left_and_all_types_deletes_it(
+async def test_delete_reports_skipped_types_and_all_types_deletes_them(
     kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "DELETE_PART_KEYS_MAX", 2)
@@ -349,7 +349,7 @@ async def test_verification_finds_every_kind_of_difference(
     }
 
 
-def test_redis_urls() -> None:
+def test_redis_urls_are_parsed() -> None:
     assert parse_url("redis://old", None) == ("old:6379", 0, (), None)
     assert parse_url("redis://old/3", "secret")[1:3] == (3, (b"secret",))
     assert parse_url("redis://ada:p%40ss@[::1]:7000?db=2", "other")[:3] == ("[::1]:7000", 2, (b"ada", b"p@ss"))

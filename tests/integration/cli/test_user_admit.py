@@ -20,7 +20,7 @@ def kv(
     return Kv([kv_store.environment["KV_ENDPOINTS"]], monkeypatch, capfdbinary)
 
 
-def test_the_profile_takes_and_releases_its_locks_and_nothing_else(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_profile_may_only_take_and_release_its_locks(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
     kv("user", "admit", "shop", "--locks", "locks/shop/")
     monkeypatch.setenv("KV_NEW_PASSWORD", "long enough")
     kv("auth", "enable")
@@ -34,7 +34,7 @@ def test_the_profile_takes_and_releases_its_locks_and_nothing_else(kv: Kv, monke
             shop.put("shop/color", "red")
 
 
-def test_a_repetition_keeps_the_password_and_a_new_user_never_gets_an_old_one(kv: Kv) -> None:
+def test_rerun_keeps_the_password_and_new_user_gets_a_fresh_one(kv: Kv) -> None:
     kv("user", "admit", "shop", "--keys", "shop/")
     first = PASSWORD.read_text()
     kv("user", "admit", "shop", "--read", "flags/")
@@ -49,7 +49,7 @@ def test_a_repetition_keeps_the_password_and_a_new_user_never_gets_an_old_one(kv
     "arguments",
     [("blog",), ("root", "--keys", "a"), ("a/b", "--keys", "a"), ("blog", "--keys", "a", "--out", "shop-credentials")],
 )
-def test_a_request_that_cannot_be_meant_changes_nothing(kv: Kv, arguments: tuple[str, ...]) -> None:
+def test_invalid_request_changes_nothing(kv: Kv, arguments: tuple[str, ...]) -> None:
     kv("user", "admit", "shop", "--redis-db", "1")
     before = kv.json("auth", "status"), PASSWORD.read_text()
     kv("user", "admit", *arguments, code=2)

@@ -57,7 +57,7 @@ def closed_endpoint() -> str:
 
 
 @pytest.mark.parametrize("key", AWKWARD_KEYS)
-async def test_awkward_keys_arrive_as_they_are(client: AsyncClient, store: MemoryStore, key: bytes) -> None:
+async def test_unusual_keys_arrive_unchanged(client: AsyncClient, store: MemoryStore, key: bytes) -> None:
     await client.put(key, b"here")
     assert list(store.records) == [key]
     record = await client.get(key)
@@ -79,14 +79,14 @@ async def test_every_byte_of_a_value_survives(client: AsyncClient) -> None:
     assert await client.get_value(b"k") == value
 
 
-async def test_the_largest_value_and_the_longest_key(client: AsyncClient) -> None:
+async def test_largest_value_and_longest_key_are_accepted(client: AsyncClient) -> None:
     key, value = b"\xff" * 4_096, b"\x00" * (1 << 20)
     await client.put(key, value)
     assert await client.get_value(key) == value
     assert (await client.range(prefix=key)).count == 1
 
 
-async def test_conditions(client: AsyncClient) -> None:
+async def test_conditional_writes_check_their_condition(client: AsyncClient) -> None:
     first = await client.put(b"k", b"1", if_absent=True)
     with pytest.raises(PreconditionFailed):
         await client.put(b"k", b"2", if_absent=True)
@@ -98,7 +98,7 @@ async def test_conditions(client: AsyncClient) -> None:
         await client.delete(b"k")
 
 
-async def test_a_time_to_live_is_a_lease_of_the_key_s_own(endpoint: str, store: MemoryStore) -> None:
+async def test_ttl_gives_the_key_its_own_lease(endpoint: str, store: MemoryStore) -> None:
     for batching in (False, True):
         async with AsyncClient([endpoint], batching=batching) as client:
             await client.put(b"alone", b"v", ttl=1.5, if_absent=not batching)
@@ -118,7 +118,7 @@ async def test_a_time_to_live_is_a_lease_of_the_key_s_own(endpoint: str, store: 
                 await client.put(b"alone", b"v", ttl=5, level="one")
 
 
-async def test_ranges_page_by_page(client: AsyncClient) -> None:
+async def test_ranges_are_paginated(client: AsyncClient) -> None:
     keys = [f"p/{number:04}".encode() for number in range(25)]
     for key in [*keys, b"other"]:
         await client.put(key, key)
@@ -132,7 +132,7 @@ async def test_ranges_page_by_page(client: AsyncClient) -> None:
     assert (await client.range(prefix=b"p/", reverse=True, limit=1)).records[0][0] == keys[-1]
 
 
-async def test_the_cluster_as_a_node_sees_it(client: AsyncClient) -> None:
+async def test_client_returns_the_cluster_view_of_a_node(client: AsyncClient) -> None:
     view = await client.cluster()
     assert (view.leader, view.members[0].role, view.members[0].reachable) == ("n1", "leader", True)
     assert (await client.cluster_document())["cluster_id"] == view.cluster_id
@@ -145,20 +145,20 @@ async def test_errors_come_back_as_the_class_that_the_node_raised(client: AsyncC
     assert (caught.value.outcome, caught.value.missing) == ("not_applied", ("n2", "n3"))
 
 
-async def test_a_dead_endpoint_is_passed_over(endpoint: str) -> None:
+async def test_dead_endpoint_is_skipped(endpoint: str) -> None:
     async with AsyncClient([closed_endpoint(), endpoint]) as client:
         await client.put(b"k", b"v")
         assert await client.get_value(b"k") == b"v"
         assert client.retries == 1
 
 
-async def test_nobody_there() -> None:
+async def test_call_fails_when_no_endpoint_listens() -> None:
     async with AsyncClient([closed_endpoint(), closed_endpoint()]) as client:
         with pytest.raises(CannotConnect, match="connection refused"):
             await client.put(b"k", b"v")
 
 
-async def test_a_write_cut_off_after_it_arrived_is_reported_and_never_sent_again() -> None:
+async def test_write_interrupted_after_arrival_is_reported_and_never_resent() -> None:
     arrived: list[bytes] = []
 
     async def cut(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -170,7 +170,7 @@ async def test_a_write_cut_off_after_it_arrived_is_reported_and_never_sent_again
     assert len(arrived) == 1
 
 
-async def test_a_write_into_a_kept_connection_that_closes_is_never_sent_again() -> None:
+async def test_write_on_a_closing_keepalive_connection_is_never_resent() -> None:
     """HTTP libraries like to send PUT again here by themselves: a condition would then fail against its own write."""
     arrived: list[bytes] = []
 
@@ -188,7 +188,7 @@ async def test_a_write_into_a_kept_connection_that_closes_is_never_sent_again() 
     assert len(arrived) == 2
 
 
-async def test_an_answer_cut_in_the_middle_leaves_a_write_unknown() -> None:
+async def test_truncated_response_gives_a_write_an_unknown_outcome() -> None:
     async def half(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await read_request(reader)
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 100\r\n\r\n{")
@@ -199,7 +199,7 @@ async def test_an_answer_cut_in_the_middle_leaves_a_write_unknown() -> None:
             await client.put(b"k", b"v")
 
 
-async def test_a_read_goes_round_a_node_that_is_silent(endpoint: str, store: MemoryStore) -> None:
+async def test_read_fails_over_from_a_silent_node(endpoint: str, store: MemoryStore) -> None:
     async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await asyncio.Event().wait()
 
@@ -213,7 +213,7 @@ async def test_a_read_goes_round_a_node_that_is_silent(endpoint: str, store: Mem
                 assert await client.get_value(b"k") == b"v"
 
 
-async def test_a_write_to_a_silent_node_ends_at_its_deadline_as_unknown(endpoint: str, store: MemoryStore) -> None:
+async def test_write_to_a_silent_node_times_out_with_unknown_outcome(endpoint: str, store: MemoryStore) -> None:
     async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await asyncio.Event().wait()
 
@@ -248,9 +248,7 @@ async def test_a_redirect_is_not_followed(endpoint: str, store: MemoryStore) -> 
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_increments_through_a_line_that_is_cut_at_random_are_applied_once(
-    endpoint: str, store: MemoryStore, seed: int
-) -> None:
+async def test_increments_over_a_flaky_link_are_applied_once(endpoint: str, store: MemoryStore, seed: int) -> None:
     """Each writer adds one to a counter of its own, on condition of what it has seen: a repetition that was judged
     anew would fail against itself, and one that was applied again would count twice.
     """
@@ -275,7 +273,7 @@ async def test_increments_through_a_line_that_is_cut_at_random_are_applied_once(
     assert store.revision == len(keys) * (increments + 1)
 
 
-async def test_writes_at_level_one_through_such_a_line_are_applied_once(endpoint: str, store: MemoryStore) -> None:
+async def test_level_one_writes_over_a_flaky_link_are_applied_once(endpoint: str, store: MemoryStore) -> None:
     async with cutting(endpoint, random.Random(4), 0.3) as bad, AsyncClient([bad], timeout_s=20) as client:
         results = [await client.put(b"k%d" % number, b"v", level="one") for number in range(100)]
         assert {(result.outcome, result.revision) for result in results} == {("pending", None)}
@@ -303,9 +301,7 @@ async def test_a_pending_write_is_read_at_level_one_without_a_revision(client: A
     assert record.mod_revision == 1
 
 
-async def test_a_session_that_expired_while_its_client_was_idle_is_not_noticed(
-    client: AsyncClient, store: MemoryStore
-) -> None:
+async def test_session_expiry_of_an_idle_client_is_transparent(client: AsyncClient, store: MemoryStore) -> None:
     first = await client.put(b"k", b"1")
     store.let_pass(600_001)
     second = await client.put(b"k", b"2", if_revision=first.revision)
@@ -315,7 +311,7 @@ async def test_a_session_that_expired_while_its_client_was_idle_is_not_noticed(
     assert store.machine.sessions_open == 0
 
 
-async def test_an_explicit_key_may_be_repeated_by_another_client(endpoint: str, store: MemoryStore) -> None:
+async def test_explicit_idempotency_key_can_be_retried_by_another_client(endpoint: str, store: MemoryStore) -> None:
     async with AsyncClient([endpoint]) as one, AsyncClient([endpoint]) as other:
         first = await one.put(b"k", b"v", if_absent=True, idempotency_key="order 66-ü")
         assert await other.put(b"k", b"v", if_absent=True, idempotency_key="order 66-ü") == first
@@ -324,7 +320,7 @@ async def test_an_explicit_key_may_be_repeated_by_another_client(endpoint: str, 
     assert store.revision == 1
 
 
-async def test_more_connections_than_the_server_takes_are_refused_and_waited_out(
+async def test_connections_beyond_the_server_limit_are_refused_and_retried(
     endpoint: str, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", 1)
@@ -339,7 +335,7 @@ async def test_more_connections_than_the_server_takes_are_refused_and_waited_out
     assert len(store.records[b"k"].value) == 1 << 20
 
 
-async def test_a_cancellation_that_comes_with_the_timeout_is_not_lost() -> None:
+async def test_cancellation_coinciding_with_the_timeout_is_not_lost() -> None:
     """Both are due in one turn of the loop, the timeout first."""
     arrived = asyncio.Event()
 

@@ -59,7 +59,7 @@ def public(cls: type) -> dict[str, object]:
     return {name: inspect.getattr_static(cls, name) for name in dir(cls) if not name.startswith("_")}
 
 
-def test_it_has_every_method_of_the_other_client_with_the_same_types() -> None:
+def test_client_has_every_async_client_method_with_the_same_types() -> None:
     methods = {name: method for name, method in public(AsyncClient).items() if callable(method) and name != "close"}
     assert len(methods) >= 24
     assert {name: shape(getattr(Client, name)) for name in methods} == {
@@ -71,7 +71,7 @@ def test_it_has_every_method_of_the_other_client_with_the_same_types() -> None:
     assert known - set(inspect.signature(Client.__init__).parameters) == {"pacing"}
 
 
-def test_its_methods_are_described_and_taken_for_what_they_are() -> None:
+def test_methods_are_documented_and_synchronous() -> None:
     for name, method in public(Client).items():
         if callable(method):
             assert inspect.getdoc(method), name
@@ -81,7 +81,7 @@ def test_its_methods_are_described_and_taken_for_what_they_are() -> None:
     assert get_type_hints(Client.scan)["return"] == Iterator[tuple[bytes, Record]]
 
 
-def test_what_lives_for_a_while_has_every_method_of_its_sister() -> None:
+def test_watch_lease_lock_and_election_match_their_async_versions() -> None:
     for one, other in ((AsyncWatch, Watch), (AsyncLease, Lease), (AsyncLock, Lock), (AsyncElection, Election)):
         methods = {name: method for name, method in public(one).items() if callable(method)}
         assert {name: shape(getattr(other, name)) for name in methods} == {
@@ -91,7 +91,7 @@ def test_what_lives_for_a_while_has_every_method_of_its_sister() -> None:
         assert properties <= public(other).keys()
 
 
-def test_reads_writes_and_errors_are_those_of_the_other_client(served: Served) -> None:
+def test_reads_writes_and_errors_match_the_async_client(served: Served) -> None:
     with Client([served.endpoint]) as client:
         first = client.put(b"k", b"1", if_absent=True)
         with pytest.raises(PreconditionFailed) as refused:
@@ -110,7 +110,7 @@ def test_reads_writes_and_errors_are_those_of_the_other_client(served: Served) -
     assert served.store.machine.sessions_open == 0
 
 
-def test_ranges_are_walked_page_by_page(served: Served) -> None:
+def test_ranges_are_paginated(served: Served) -> None:
     with Client([served.endpoint]) as client:
         keys = [b"k%04d" % number for number in range(2_500)]
         for key in keys[:25]:
@@ -138,7 +138,7 @@ def test_threads_share_one_client(served: Served) -> None:
     assert served.store.revision == 8 * 21
 
 
-def test_a_deadline_holds_while_nobody_answers(silent: str) -> None:
+def test_deadline_holds_when_no_node_responds(silent: str) -> None:
     with Client([silent], timeout_s=0.3, sessions=False) as client:
         begun = time.monotonic()
         with pytest.raises(DeadlineExceeded) as late:
@@ -149,7 +149,7 @@ def test_a_deadline_holds_while_nobody_answers(silent: str) -> None:
         assert time.monotonic() - begun < 3
 
 
-def test_nobody_listens() -> None:
+def test_call_fails_when_no_endpoint_listens() -> None:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
@@ -158,7 +158,7 @@ def test_nobody_listens() -> None:
 
 
 @pytest.mark.skipif(os.name != "posix", reason="sends itself a signal")
-def test_an_interrupt_is_not_held_up_by_a_silent_node(silent: str) -> None:
+def test_interrupt_is_not_delayed_by_a_silent_node(silent: str) -> None:
     before = client_threads()
     with Client([silent], timeout_s=60) as client:
         timer = threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGINT))
@@ -170,7 +170,7 @@ def test_an_interrupt_is_not_held_up_by_a_silent_node(silent: str) -> None:
     assert client_threads() == before
 
 
-def test_closing_ends_what_waits_in_other_threads(silent: str) -> None:
+def test_close_ends_calls_waiting_in_other_threads(silent: str) -> None:
     client = Client([silent], timeout_s=60, sessions=False)
     with ThreadPoolExecutor(2) as pool:
         waiting = [pool.submit(client.put, b"k", b"v"), pool.submit(client.get, b"k")]
@@ -185,7 +185,7 @@ def test_closing_ends_what_waits_in_other_threads(silent: str) -> None:
         client.get(b"k")
 
 
-def test_a_client_that_is_forgotten_takes_its_thread_along(served: Served) -> None:
+def test_garbage_collected_client_stops_its_thread(served: Served) -> None:
     before = set(client_threads())
     client = Client([served.endpoint])
     (thread,) = set(client_threads()) - before
@@ -194,7 +194,7 @@ def test_a_client_that_is_forgotten_takes_its_thread_along(served: Served) -> No
     assert not thread.is_alive()
 
 
-def test_it_does_not_need_the_loop_of_its_caller(served: Served) -> None:
+def test_client_does_not_need_the_callers_event_loop(served: Served) -> None:
     async def inside() -> bytes | None:
         with Client([served.endpoint]) as client:
             client.put(b"k", b"v")

@@ -52,7 +52,7 @@ async def test_long_polls_leave_connections_for_short_requests(
             poll.cancel()
 
 
-async def test_keepalives_pass_a_full_pool_and_share_requests(kv_store: InProcessStore) -> None:
+async def test_keepalives_bypass_a_full_pool_and_share_requests(kv_store: InProcessStore) -> None:
     transport = Recording()
     async with kv_store.async_client(timeout_s=PATIENCE_S, transport=transport) as client:
         ids = [await client.grant(600) for _ in range(5)]
@@ -82,7 +82,7 @@ async def test_waiters_are_served_in_turn_at_constant_cost(kv_store: InProcessSt
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_order_of_arrival_decides_whatever_the_order_of_keys(client: AsyncClient, seed: int) -> None:
+async def test_waiters_are_ordered_by_arrival_not_by_key(client: AsyncClient, seed: int) -> None:
     ids = random.Random(seed).sample(range(1, 100), 12)
     for nested in ("l/0/other", "l/zz", "l/00000000000000040"):
         await client.put(nested, "")
@@ -155,7 +155,9 @@ def test_interrupted_blocking_caller_leaves_no_lock(
     wait_for(lambda: client.leases() == [])
 
 
-def test_release_without_delete_permission_names_it(kv_store: InProcessStore, caplog: pytest.LogCaptureFixture) -> None:
+def test_release_without_delete_permission_names_the_permission(
+    kv_store: InProcessStore, caplog: pytest.LogCaptureFixture
+) -> None:
     root = kv_store.client(timeout_s=PATIENCE_S)
     root.add_role("apps")
     root.grant_permission("apps", ["read", "write", "watch", "lease"], prefix="app/")
@@ -172,7 +174,7 @@ def test_release_without_delete_permission_names_it(kv_store: InProcessStore, ca
     assert ["'delete'" in record.message for record in caplog.records] == [True, True]
 
 
-async def test_frozen_node_is_left_after_a_probe_and_the_write_counts_once(
+async def test_frozen_node_is_abandoned_after_probe_and_write_applies_once(
     kv_store: InProcessStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "CLIENT_PROBE_S_MIN", 0.01)

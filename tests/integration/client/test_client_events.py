@@ -30,7 +30,7 @@ def values(events: list[Event]) -> list[str]:
     return [event.text("n") for event in events]
 
 
-async def test_events_are_read_in_their_order_from_a_place_or_a_time(client: AsyncClient) -> None:
+async def test_events_are_read_in_order_from_a_position_or_time(client: AsyncClient) -> None:
     ids = [await client.publish("orders/eu", {"n": str(number), "raw": b"\xff"}) for number in range(4)]
     found = await client.events("orders/eu")
     assert [event.id for event in found] == ids
@@ -45,7 +45,7 @@ async def test_events_are_read_in_their_order_from_a_place_or_a_time(client: Asy
         await client.publish("orders/eu", {"n": "5"}, event_id="1-1")
 
 
-async def test_who_follows_is_told_what_comes(client: AsyncClient) -> None:
+async def test_follower_receives_new_events(client: AsyncClient) -> None:
     await client.publish("s", {"n": "before"})
     follower = aiter(client.follow("s"))
     next_event = asyncio.ensure_future(anext(follower))
@@ -55,7 +55,7 @@ async def test_who_follows_is_told_what_comes(client: AsyncClient) -> None:
     assert [(await next_event).text("n"), (await anext(follower)).text("n")] == ["0", "1"]
 
 
-async def test_a_group_is_given_each_event_once_and_again_what_was_left(client: AsyncClient) -> None:
+async def test_group_delivers_each_event_once_and_redelivers_unacknowledged_ones(client: AsyncClient) -> None:
     with pytest.raises(StreamNotFound):
         await client.consume("s", "g", "a")
     await client.add_group("s", "g", after="0")
@@ -78,7 +78,7 @@ async def test_a_group_is_given_each_event_once_and_again_what_was_left(client: 
     assert not await client.delete_group("s", "g")
 
 
-async def test_a_full_stream_refuses_and_says_so(client: AsyncClient) -> None:
+async def test_full_stream_refuses_events_with_a_reason(client: AsyncClient) -> None:
     await client.add_group("s", "g")
     await client.bound_stream("s", events=1)
     await client.publish("s", {"n": "0"})
@@ -89,7 +89,7 @@ async def test_a_full_stream_refuses_and_says_so(client: AsyncClient) -> None:
         await client.stream("s")
 
 
-async def test_an_event_is_worked_on_exactly_once_in_a_transaction(client: AsyncClient) -> None:
+async def test_event_is_processed_exactly_once_in_a_transaction(client: AsyncClient) -> None:
     await client.add_group("s", "g")
     await client.txn(then=[txn.Put("order", "new"), txn.Append("s", {"n": "1", "raw": b"\xff"})])
     (event,) = await client.consume("s", "g", "a")
@@ -102,7 +102,7 @@ async def test_an_event_is_worked_on_exactly_once_in_a_transaction(client: Async
     assert values(await client.events("s")) == ["1", "2"]
 
 
-async def test_the_blocking_client_has_the_same(fixture: HttpFixture) -> None:
+async def test_blocking_client_supports_streams(fixture: HttpFixture) -> None:
     def work() -> list[str]:
         host, port = fixture.server.address
         with Client(f"http://{host}:{port}") as client:

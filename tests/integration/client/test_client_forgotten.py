@@ -51,18 +51,18 @@ def program(served: Served, text: str) -> "subprocess.CompletedProcess[str]":
     ],
     ids=["blocking", "made outside", "made inside"],
 )
-def test_a_program_that_forgets_to_close_is_told_so_in_one_sentence(served: Served, text: str) -> None:
+def test_unclosed_client_warns_in_one_sentence(served: Served, text: str) -> None:
     done = program(served, text)
     assert (done.returncode, done.stdout, done.stderr) == (0, "b'v'\n", NOT_CLOSED)
 
 
-def test_closed_clients_and_those_that_asked_nothing_say_nothing(served: Served) -> None:
+def test_closed_and_unused_clients_do_not_warn(served: Served) -> None:
     done = program(served, f"Client(); AsyncClient()\nclient = Client()\n{USED}\nclient.close()")
     assert (done.returncode, done.stdout, done.stderr) == (0, "b'v'\n", "")
 
 
 @pytest.mark.parametrize("options", ["", "batching=True"])
-def test_a_second_event_loop_is_told_that_the_client_is_of_another(served: Served, options: str) -> None:
+def test_use_from_a_second_event_loop_gives_a_clear_error(served: Served, options: str) -> None:
     done = program(served, f"client = AsyncClient({options})\n" + "asyncio.run(client.put('k', 'v'))\n" * 2)
     assert done.returncode == 1
     assert done.stderr.splitlines()[-1].endswith(
@@ -141,7 +141,7 @@ NOT_STARTED = "The mirror is not started in this process. Use 'await' or 'async 
 @pytest.mark.parametrize(
     ("text", "refusals"), [(FORKED, OF_PARENT * 3), (FORKED_ASYNC, OF_PARENT + NOT_STARTED)], ids=["blocking", "async"]
 )
-def test_a_forked_child_reconnects_and_does_its_parent_no_harm(served: Served, text: str, refusals: str) -> None:
+def test_forked_child_reconnects_without_affecting_its_parent(served: Served, text: str, refusals: str) -> None:
     # Python 3.12 and later warn of any fork in a process with threads.
     done = program(served, "import warnings; warnings.filterwarnings('ignore', '.*use of fork')\n" + text)
     assert (done.returncode, done.stdout, done.stderr) == (0, refusals + "wrote 1 v\nb'w' 2 0\n", "")

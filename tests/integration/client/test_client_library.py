@@ -25,7 +25,7 @@ from tests.support.served_store import Served, served
 __all__ = ["kv", "served"]
 
 
-async def test_text_and_json_are_read_back_and_an_absent_key_gives_the_default(kv: AsyncClient) -> None:
+async def test_text_and_json_round_trip_and_absent_key_gives_default(kv: AsyncClient) -> None:
     await kv.put_json("j", {"grüße": [1, None]})
     await kv.put("empty", "")
     await kv.put("binary", b"\xff")
@@ -121,7 +121,7 @@ async def test_concurrent_increments_of_one_client_are_one_write(kv: AsyncClient
     assert await kv.increment("n", -201) == -1
 
 
-async def test_a_counter_keeps_the_lifetime_of_its_first_increment(kv: AsyncClient) -> None:
+async def test_counter_keeps_the_ttl_of_its_first_increment(kv: AsyncClient) -> None:
     await kv.increment("n", ttl=60)
     lease = (await kv.get("n")).lease
     assert await kv.increment("n", ttl=90) == 2
@@ -131,7 +131,7 @@ async def test_a_counter_keeps_the_lifetime_of_its_first_increment(kv: AsyncClie
     assert await kv.increment("n", ttl=60) == 1
 
 
-async def test_an_increment_that_cannot_be_made_changes_nothing(kv: AsyncClient, fixture: HttpFixture) -> None:
+async def test_invalid_increment_changes_nothing(kv: AsyncClient, fixture: HttpFixture) -> None:
     await kv.put("text", "blue")
     with pytest.raises(ValueError, match="The value of 'text' is not an integer. Nothing was changed."):
         await kv.increment("text")
@@ -149,7 +149,7 @@ async def test_an_increment_that_cannot_be_made_changes_nothing(kv: AsyncClient,
 # -- locks
 
 
-async def test_a_lock_that_does_not_wait_names_its_holder(kv: AsyncClient) -> None:
+async def test_failed_nonblocking_acquire_names_the_holder(kv: AsyncClient) -> None:
     async with kv.lock("nightly", value="host-1"):
         for contender in (kv.lock("nightly", wait_s=0), kv.elect("nightly", wait_s=0)):
             with pytest.raises(LockTimeout, match="is held by host-1"):
@@ -158,7 +158,7 @@ async def test_a_lock_that_does_not_wait_names_its_holder(kv: AsyncClient) -> No
         pass
 
 
-async def test_a_run_with_a_label_is_repeated_until_it_has_succeeded_once(kv: AsyncClient) -> None:
+async def test_labelled_run_is_repeated_until_it_succeeds_once(kv: AsyncClient) -> None:
     runs = []
 
     async def run(label, *, fails=False) -> None:

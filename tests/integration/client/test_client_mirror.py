@@ -17,7 +17,7 @@ from tests.support.served_store import Served, served
 __all__ = ["kv", "served"]
 
 
-async def test_it_has_all_keys_and_follows_each_revision_as_a_whole(kv: AsyncClient, monkeypatch) -> None:
+async def test_mirror_has_all_keys_and_applies_revisions_atomically(kv: AsyncClient, monkeypatch) -> None:
     monkeypatch.setattr(limits, "RANGE_LIMIT_DEFAULT", 2)
     await kv.batch([Put(f"config/{name}", "old") for name in "abc"] + [Put("config", "outside")])
     async with kv.mirror("config/") as settings:
@@ -34,7 +34,7 @@ async def test_it_has_all_keys_and_follows_each_revision_as_a_whole(kv: AsyncCli
     assert settings["a"] == "new"
 
 
-async def test_one_that_was_not_awaited_says_so(kv: AsyncClient) -> None:
+async def test_mirror_that_was_not_awaited_gives_a_clear_error(kv: AsyncClient) -> None:
     with pytest.raises(RuntimeError, match="Use 'await' or 'async with'"):
         kv.mirror("config/").get("a")
 
@@ -52,7 +52,7 @@ class HeldWatches(HttpTransport):
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-async def test_a_late_watch_neither_misses_a_change_nor_goes_back(fixture: HttpFixture, compacted: bool) -> None:
+async def test_late_watch_neither_misses_changes_nor_regresses(fixture: HttpFixture, compacted: bool) -> None:
     transport = HeldWatches()
     async with connect(fixture, transport=transport) as kv:
         await kv.put("c/gone", "0")
@@ -77,7 +77,7 @@ async def test_a_late_watch_neither_misses_a_change_nor_goes_back(fixture: HttpF
         assert await asyncio.wait_for(seen.get(), 60) == {"a": "3"}
 
 
-async def test_a_broken_value_or_callback_is_logged_and_does_not_stop_it(kv: AsyncClient, caplog) -> None:
+async def test_broken_value_or_callback_is_logged_and_mirror_continues(kv: AsyncClient, caplog) -> None:
     await kv.put("f/a", "{broken")
     flags = await kv.mirror("f/", decode=json.loads)
     assert (dict(flags), flags.unreadable) == ({}, {"a"})
@@ -92,7 +92,7 @@ async def test_a_broken_value_or_callback_is_logged_and_does_not_stop_it(kv: Asy
     assert "ZeroDivisionError" in caplog.text
 
 
-def test_callbacks_of_the_blocking_client_may_use_it_and_do_not_hold_up_the_mirror(served: Served) -> None:
+def test_blocking_callbacks_may_use_the_client_without_stalling_the_mirror(served: Served) -> None:
     with Client(served.endpoint, timeout_s=60) as kv:
         settings = kv.mirror("config/")
         with pytest.raises(TypeError, match="For a coroutine function use AsyncClient"):

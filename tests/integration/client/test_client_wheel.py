@@ -65,7 +65,7 @@ def test_the_client_wheel_works_alone(served: Served, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_the_two_wheels_share_no_file_and_require_no_name_of_this_project(tmp_path: Path) -> None:
+def test_wheels_share_no_file_and_require_no_project_package(tmp_path: Path) -> None:
     files = []
     for project in (ROOT, ROOT / "client-wheel", ROOT / "testing-wheel"):
         with zipfile.ZipFile(build(project, tmp_path / f"dist-{len(files)}")) as archive:
@@ -117,7 +117,7 @@ def test_uv_switches_between_development_and_production(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_pip_installs_and_removes_them_in_any_order(tmp_path: Path) -> None:
+def test_pip_installs_and_removes_the_wheels_in_any_order(tmp_path: Path) -> None:
     run(tmp_path, sys.executable, "-m", "venv", "--without-pip", ".venv")
     python = tmp_path / ".venv/bin/python"
     pip = (sys.executable, "-m", "pip", "--python", python)

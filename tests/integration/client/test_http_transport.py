@@ -52,7 +52,7 @@ async def send(server: Server, transport: HttpTransport, request: Request = GET,
     return await transport.send(server.endpoint, request, total_s=5.0, idle_s=idle_s)
 
 
-async def test_a_request_says_what_it_was_given_and_nothing_more() -> None:
+async def test_request_contains_only_what_was_given() -> None:
     async with serving(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nKV-Stamp: 1.2.a.3\r\n\r\nok") as (server, transport):
         reply = await send(server, transport)
     host = server.endpoint.removeprefix("http://").encode()
@@ -67,7 +67,7 @@ async def test_a_request_says_what_it_was_given_and_nothing_more() -> None:
         b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\nabcdefg",
     ],
 )
-async def test_connections_are_used_again_after_every_whole_answer(answer: bytes) -> None:
+async def test_connection_is_reused_after_a_complete_response(answer: bytes) -> None:
     async with serving(answer, answer, answer) as (server, transport):
         assert [(await send(server, transport)).body for _ in range(3)] == [b"abcdefg"] * 3
     assert server.connections == 1
@@ -80,13 +80,13 @@ async def test_connections_are_used_again_after_every_whole_answer(answer: bytes
         b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\nok",
     ],
 )
-async def test_a_connection_that_will_close_is_not_used_again(answer: bytes) -> None:
+async def test_closing_connection_is_not_reused(answer: bytes) -> None:
     async with serving(answer, answer) as (server, transport):
         assert [(await send(server, transport)).body for _ in range(2)] == [b"ok", b"ok"]
     assert server.connections == 2
 
 
-async def test_a_body_may_end_with_its_connection() -> None:
+async def test_body_may_be_delimited_by_connection_close() -> None:
     async with serving(b"HTTP/1.0 200 OK\r\n\r\nall of it") as (server, transport):
         assert (await send(server, transport)).body == b"all of it"
 
@@ -100,19 +100,21 @@ async def test_a_body_may_end_with_its_connection() -> None:
         (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 3\r\n\r\nok", Broken, "not HTTP"),
     ],
 )
-async def test_what_is_no_whole_answer_is_told(answer: bytes | None, failure: type[AttemptFailed], words: str) -> None:
+async def test_incomplete_or_malformed_response_is_reported(
+    answer: bytes | None, failure: type[AttemptFailed], words: str
+) -> None:
     async with serving(answer) as (server, transport):
         with pytest.raises(failure, match=words):
             await send(server, transport)
 
 
-async def test_a_silence_ends_an_attempt() -> None:
+async def test_silent_server_times_out_the_attempt() -> None:
     async with serving(b"", b"") as (server, transport):
         with pytest.raises(TimedOut, match="no response in time"):
             await send(server, transport, idle_s=0.05)
 
 
-async def test_bytes_behind_an_answer_are_not_taken_for_the_next_one() -> None:
+async def test_trailing_bytes_are_not_parsed_as_the_next_response() -> None:
     answer = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n"
     async with serving(answer + b"ok" + answer + b"no", answer + b"ok") as (server, transport):
         assert (await send(server, transport)).body == b"ok"
@@ -121,14 +123,14 @@ async def test_bytes_behind_an_answer_are_not_taken_for_the_next_one() -> None:
 
 
 @pytest.mark.parametrize("value", ["a\r\nX-Other: b", "a\nb", "a\0b"])
-async def test_a_header_cannot_begin_another_one(value: str) -> None:
+async def test_header_injection_is_prevented(value: str) -> None:
     async with serving(b"") as (server, transport):
         with pytest.raises(NotSent, match="line end"):
             await send(server, transport, GET._replace(headers={"Authorization": value}))
     assert server.requests == []
 
 
-async def test_an_answer_above_the_bound_is_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_oversized_response_is_not_buffered(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "CLIENT_ANSWER_BYTES_MAX", 1000)
     async with serving(b"HTTP/1.1 200 OK\r\nContent-Length: 1001\r\n\r\n" + b"x" * 1001) as (server, transport):
         with pytest.raises(Broken, match="longer than any response"):

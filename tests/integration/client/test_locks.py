@@ -48,7 +48,7 @@ KINDS = pytest.mark.parametrize("kind", [lock, election])
 
 
 @KINDS
-async def test_what_is_free_is_taken_without_waiting_and_what_is_not_says_who_has_it(
+async def test_free_lock_is_acquired_immediately_and_held_lock_names_holder(
     client: AsyncClient, kind: Callable, fixture: HttpFixture
 ) -> None:
     held, take = kind(client)
@@ -71,7 +71,7 @@ async def test_what_is_free_is_taken_without_waiting_and_what_is_not_says_who_ha
 
 
 @KINDS
-async def test_a_lease_that_ends_before_its_place_is_taken_is_lost(
+async def test_lease_revoked_before_queueing_raises_lease_lost(
     client: AsyncClient, kind: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put = client.put
@@ -89,9 +89,7 @@ async def test_a_lease_that_ends_before_its_place_is_taken_is_lost(
 
 
 @KINDS
-async def test_one_object_is_used_again_and_waits_for_whom_it_is_shared_with(
-    client: AsyncClient, kind: Callable
-) -> None:
+async def test_lock_object_is_reusable_and_excludes_its_other_users(client: AsyncClient, kind: Callable) -> None:
     shared, take = kind(client)
     tokens = []
     for _ in range(2):
@@ -118,9 +116,7 @@ async def test_one_object_is_used_again_and_waits_for_whom_it_is_shared_with(
     assert await client.leases() == []
 
 
-async def test_threads_share_a_lock_as_they_share_one_of_the_standard_library(
-    fixture: HttpFixture, endpoint: str
-) -> None:
+async def test_threads_share_a_lock_like_a_threading_lock(fixture: HttpFixture, endpoint: str) -> None:
     def count() -> int:
         with Client([endpoint], timeout_s=PATIENCE_S) as client, ThreadPoolExecutor(4) as pool:
             shared, together, counter = client.lock("l"), threading.Barrier(4), [0]
@@ -144,7 +140,7 @@ async def test_threads_share_a_lock_as_they_share_one_of_the_standard_library(
     assert await asyncio.to_thread(count) == 12
 
 
-async def test_who_gives_up_while_it_waits_in_the_store_lets_the_next_one_try(client: AsyncClient) -> None:
+async def test_cancelled_waiter_leaves_the_lock_object_usable(client: AsyncClient) -> None:
     shared = client.lock("l")
     async with client.lock("l") as first:
         waiting = asyncio.create_task(shared.acquire())
@@ -158,7 +154,7 @@ async def test_who_gives_up_while_it_waits_in_the_store_lets_the_next_one_try(cl
         assert not shared.lost
 
 
-async def test_a_lease_is_held_once_at_a_time_and_may_begin_again(client: AsyncClient) -> None:
+async def test_lease_is_not_reentrant_but_is_reusable(client: AsyncClient) -> None:
     lease = client.lease(ttl_seconds=30)
     async with lease:
         first = lease.id
@@ -171,7 +167,7 @@ async def test_a_lease_is_held_once_at_a_time_and_may_begin_again(client: AsyncC
     assert await client.leases() == []
 
 
-async def test_a_lease_is_lost_when_a_machine_has_slept_for_too_long(endpoint: str) -> None:
+async def test_lease_is_lost_after_a_long_machine_suspend(endpoint: str) -> None:
     slept_s = 0.0
     pacing = Pacing(lambda: SystemClock().monotonic() + slept_s)
     async with AsyncClient([endpoint], timeout_s=PATIENCE_S, pacing=pacing) as client:
@@ -206,7 +202,7 @@ class Leases:
         return KeptAlive({7: 30.0}, [])
 
 
-async def test_a_lease_is_kept_alive_by_the_same_clock() -> None:
+async def test_keepalives_use_the_same_clock_as_expiry() -> None:
     now_s = 0.0
 
     async def sleep(seconds: float) -> None:

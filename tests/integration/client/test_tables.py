@@ -32,7 +32,7 @@ def table(client: AsyncClient) -> Table[Resource]:
     return Table(client, "resources/", Resource)
 
 
-async def test_a_row_is_inserted_once_and_changed_on_its_revision(table: Table[Resource]) -> None:
+async def test_row_is_inserted_once_and_updated_conditionally_on_its_revision(table: Table[Resource]) -> None:
     revision = await table.insert("db-1", Resource("db"))
     with pytest.raises(PreconditionFailed):
         await table.insert("db-1", Resource("another"))
@@ -49,7 +49,7 @@ async def test_a_row_is_inserted_once_and_changed_on_its_revision(table: Table[R
     assert await table.get("db-1") is None
 
 
-async def test_updates_of_many_at_once_are_all_in_the_row(table: Table[Resource]) -> None:
+async def test_concurrent_updates_all_reach_the_row(table: Table[Resource]) -> None:
     await table.insert("db-1", Resource("db"))
 
     def with_mark(mark: str) -> object:
@@ -62,7 +62,7 @@ async def test_updates_of_many_at_once_are_all_in_the_row(table: Table[Resource]
     assert await table.update("db-2", with_mark("x")) is None
 
 
-async def test_what_is_no_row_is_told_by_its_name(client: AsyncClient, table: Table[Resource]) -> None:
+async def test_invalid_row_is_reported_by_name(client: AsyncClient, table: Table[Resource]) -> None:
     await client.put("resources/odd", '{"status": 3}')
     with pytest.raises(NotARow, match="resources/odd is not a row of this table"):
         await table.get("odd")
@@ -70,7 +70,7 @@ async def test_what_is_no_row_is_told_by_its_name(client: AsyncClient, table: Ta
         assert (list(cache), cache.unreadable) == ([], {"odd"})
 
 
-async def test_a_cache_has_what_was_there_and_what_comes(client: AsyncClient, table: Table[Resource]) -> None:
+async def test_cache_holds_existing_and_new_rows(client: AsyncClient, table: Table[Resource]) -> None:
     await table.insert("a", Resource("a"))
     await client.put("resourcesful", "not of this table")
     told: list[set[str]] = []
@@ -89,7 +89,7 @@ async def test_a_cache_has_what_was_there_and_what_comes(client: AsyncClient, ta
     assert list(cache) == ["b"]  # it stays as it was
 
 
-async def test_a_cache_reads_again_what_the_history_has_lost(
+async def test_cache_reloads_after_history_is_lost(
     client: AsyncClient, table: Table[Resource], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await table.insert("a", Resource("a"))

@@ -71,7 +71,7 @@ async def silent(reader: asyncio.StreamReader) -> bool:
     return True
 
 
-async def test_bytes_and_the_end_pass_in_both_directions(link: Link, door: Door) -> None:
+async def test_data_and_eof_pass_in_both_directions(link: Link, door: Door) -> None:
     reader, writer = await dial(link)
     writer.write(b"hello")
     there_reader, there_writer = await within(door.came.get())
@@ -89,7 +89,7 @@ async def emptied(link: Link) -> bool:
     return True
 
 
-async def test_the_end_of_the_far_side_passes_too(link: Link, door: Door) -> None:
+async def test_eof_from_the_target_is_forwarded(link: Link, door: Door) -> None:
     reader, writer = await dial(link)
     _, there_writer = await within(door.came.get())
     there_writer.close()
@@ -97,7 +97,7 @@ async def test_the_end_of_the_far_side_passes_too(link: Link, door: Door) -> Non
     writer.close()
 
 
-async def test_connections_of_a_throttled_link_share_its_bandwidth_by_turns(link: Link, door: Door) -> None:
+async def test_connections_of_a_throttled_link_share_its_bandwidth(link: Link, door: Door) -> None:
     link.bytes_per_s, now = 4e6, asyncio.get_running_loop().time
     (_, bulk), (bulk_reader, _) = await dial(link), await within(door.came.get())
     (_, small), (small_reader, _) = await dial(link), await within(door.came.get())
@@ -113,7 +113,7 @@ async def test_connections_of_a_throttled_link_share_its_bandwidth_by_turns(link
     small.close()
 
 
-async def test_a_stalled_link_keeps_everything_and_releases_it_in_order(link: Link, door: Door) -> None:
+async def test_stalled_link_buffers_data_and_delivers_it_in_order(link: Link, door: Door) -> None:
     reader, writer = await dial(link)
     there_reader, there_writer = await within(door.came.get())
     link.stall()
@@ -127,7 +127,7 @@ async def test_a_stalled_link_keeps_everything_and_releases_it_in_order(link: Li
     assert await within(reader.readexactly(4)) == b"back"
 
 
-async def test_a_connection_that_ended_while_stalled_still_delivers_and_then_ends(link: Link, door: Door) -> None:
+async def test_connection_closed_while_stalled_delivers_its_data_then_eof(link: Link, door: Door) -> None:
     _, writer = await dial(link)
     there_reader, _ = await within(door.came.get())
     link.stall()
@@ -150,7 +150,7 @@ async def test_a_connection_made_while_stalled_reaches_the_target_after_healing(
     assert await within(there_reader.readexactly(5)) == b"hello"
 
 
-async def test_what_is_kept_is_bounded_and_whole_after_healing(link: Link, door: Door) -> None:
+async def test_stall_buffer_is_bounded_and_data_is_intact_after_healing(link: Link, door: Door) -> None:
     _, writer = await dial(link)
     there_reader, _ = await within(door.came.get())
     link.stall()
@@ -162,7 +162,7 @@ async def test_what_is_kept_is_bounded_and_whole_after_healing(link: Link, door:
     assert await within(there_reader.readexactly(len(sent))) == sent
 
 
-async def test_a_reset_link_cuts_connections_and_refuses_new_ones_until_healed(link: Link, door: Door) -> None:
+async def test_reset_link_drops_and_refuses_connections_until_healed(link: Link, door: Door) -> None:
     reader, writer = await dial(link)
     there_reader, _ = await within(door.came.get())
     link.stall()
@@ -182,7 +182,7 @@ async def test_a_reset_link_cuts_connections_and_refuses_new_ones_until_healed(l
     assert await within(there_reader.readexactly(4)) == b"anew"
 
 
-async def test_a_delayed_link_is_late_and_keeps_the_order(link: Link, door: Door) -> None:
+async def test_delayed_link_adds_latency_and_preserves_order(link: Link, door: Door) -> None:
     _, writer = await dial(link)
     there_reader, _ = await within(door.came.get())
     link.delay(0.15)
@@ -212,7 +212,7 @@ async def test_a_dead_target_ends_the_connection(door: Door) -> None:
     await link.close()
 
 
-async def test_a_side_that_reads_nothing_does_not_fill_the_proxy(link: Link, door: Door) -> None:
+async def test_peer_that_does_not_read_cannot_fill_the_proxy(link: Link, door: Door) -> None:
     sock = socket.socket()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     sock.setblocking(False)
@@ -263,7 +263,7 @@ async def test_a_partition_is_shown_and_healed(topology: Topology) -> None:
     assert await asyncio.to_thread(faulty_links, topology) == []
 
 
-async def test_a_link_leads_to_its_node(topology: Topology) -> None:
+async def test_link_forwards_to_its_node(topology: Topology) -> None:
     door = Door()
     await door.open(topology.node("n3").peer_port)
     port = int(topology.dialed("n1", "n3").rpartition(":")[2])
@@ -274,7 +274,7 @@ async def test_a_link_leads_to_its_node(topology: Topology) -> None:
     door.close()
 
 
-async def test_an_order_that_makes_no_sense_changes_nothing(topology: Topology) -> None:
+async def test_invalid_command_changes_nothing(topology: Topology) -> None:
     with pytest.raises(UnknownNode, match="n4"):
         await asyncio.to_thread(faults.partition, topology, "n1|n4")
     with pytest.raises(BadPartition):
@@ -297,7 +297,7 @@ def test_proxies_that_do_not_run_are_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("there", [0, 1, 4, 9])
-async def test_a_link_that_cuts_passes_so_many_bytes_and_resets_both_ends(door: Door, there: int) -> None:
+async def test_cutting_link_forwards_a_byte_count_then_resets_both_ends(door: Door, there: int) -> None:
     budgets = iter([there, 5])
     proxy = Link((HOST, 0), (HOST, await door.open()), cut_after=lambda: next(budgets))
     await proxy.start()

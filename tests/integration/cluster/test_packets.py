@@ -8,7 +8,7 @@ from kvcluster.privileged import Loss
 from kvjepsen.run.capabilities import no_nft
 
 
-def test_where_all_packets_are_lost_nobody_connects_and_nobody_is_told() -> None:
+def test_total_packet_loss_blocks_connections_silently() -> None:
     if why := no_nft():
         pytest.skip(why)
     with socket.create_server(("127.0.0.1", 0)) as listening:

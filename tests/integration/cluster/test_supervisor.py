@@ -61,7 +61,7 @@ def states(cluster: Cluster) -> list[str]:
     return [cluster.state(name) for name in cluster.topology.names]
 
 
-def test_a_node_runs_in_a_session_of_its_own_and_its_directory(directory: Path) -> None:
+def test_node_runs_in_its_own_session_and_directory(directory: Path) -> None:
     cluster = bring_up(directory, 1)
     process = cluster.process("n1")
     assert process is not None
@@ -69,7 +69,7 @@ def test_a_node_runs_in_a_session_of_its_own_and_its_directory(directory: Path) 
     assert Path(f"/proc/{process.pid}/cwd").readlink() == directory / "n1"
 
 
-def test_the_token_is_no_argument_that_everybody_can_see(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_is_not_on_the_command_line(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = bring_up(directory, 1)
     process, token = cluster.process("n1"), cluster.topology.token
     assert process is not None
@@ -91,7 +91,7 @@ def conditions(cluster: Cluster) -> list[str]:
     return [cluster.condition(name) for name in cluster.topology.names]
 
 
-def test_who_was_asked_to_end_is_stopped_and_who_was_killed_is_dead(directory: Path) -> None:
+def test_terminated_node_is_stopped_and_killed_node_is_dead(directory: Path) -> None:
     cluster = bring_up(directory, 2)
     assert cluster.kill("n1")
     assert conditions(cluster) == ["dead", "running"]
@@ -100,7 +100,7 @@ def test_who_was_asked_to_end_is_stopped_and_who_was_killed_is_dead(directory: P
     assert [node["state"] for node in cluster.status()["nodes"]] == ["dead", "stopped"]
 
 
-def test_down_says_whether_anything_ran_and_wants_all_of_them_stopped(directory: Path) -> None:
+def test_down_stops_all_nodes_and_reports_whether_any_ran(directory: Path) -> None:
     cluster = bring_up(directory, 2)
     cluster.kill("n1")
     cluster.pause("n2")
@@ -110,7 +110,7 @@ def test_down_says_whether_anything_ran_and_wants_all_of_them_stopped(directory:
     assert not lifecycle.purge(cluster)
 
 
-def test_up_again_says_what_is_running_already(directory: Path) -> None:
+def test_second_up_reports_running_nodes(directory: Path) -> None:
     lines: list[str] = []
     cluster = bring_up(directory, 2, progress=lines.append)
     assert not [line for line in lines if "already" in line]
@@ -121,7 +121,7 @@ def test_up_again_says_what_is_running_already(directory: Path) -> None:
     assert "n1 is running already" in lines
 
 
-def test_up_again_starts_only_what_is_dead_on_the_same_ports(directory: Path) -> None:
+def test_second_up_restarts_only_dead_nodes_on_the_same_ports(directory: Path) -> None:
     cluster = bring_up(directory, 2)
     pids = [cluster.process(name) for name in cluster.topology.names]
     assert cluster.kill("n2")
@@ -132,7 +132,7 @@ def test_up_again_starts_only_what_is_dead_on_the_same_ports(directory: Path) ->
     assert states(again) == ["running", "running"]
 
 
-def test_up_again_wakes_what_is_paused(directory: Path) -> None:
+def test_second_up_resumes_paused_nodes(directory: Path) -> None:
     cluster = bring_up(directory, 1)
     assert cluster.pause("n1")
     assert states(cluster) == ["paused"]
@@ -141,13 +141,13 @@ def test_up_again_wakes_what_is_paused(directory: Path) -> None:
     assert states(cluster) == ["running"]
 
 
-def test_up_again_with_another_number_of_nodes_is_refused(directory: Path) -> None:
+def test_second_up_with_another_node_count_is_refused(directory: Path) -> None:
     bring_up(directory, 1)
     with pytest.raises(BadClusterDirectory, match="cluster of 1 nodes, not 3"):
         bring_up(directory, 3)
 
 
-def test_redis_listeners_are_given_at_the_first_start_only(directory: Path) -> None:
+def test_redis_listeners_are_configured_only_at_the_first_start(directory: Path) -> None:
     cluster = bring_up(directory, 1, redis=True)
     assert cluster.topology.node("n1").redis is not None
     assert bring_up(directory, redis=True).topology == cluster.topology
@@ -157,7 +157,7 @@ def test_redis_listeners_are_given_at_the_first_start_only(directory: Path) -> N
         bring_up(directory, redis=True)
 
 
-def test_data_without_a_cluster_file_is_never_started_over(directory: Path) -> None:
+def test_data_without_a_cluster_file_is_never_reinitialized(directory: Path) -> None:
     (directory / "n2").mkdir(parents=True)
     with pytest.raises(BadClusterDirectory, match="holds n2"):
         bring_up(directory, 3)
@@ -183,7 +183,7 @@ def test_a_reused_pid_is_left_alone(directory: Path) -> None:
     cluster.down()
 
 
-def test_a_node_that_ignores_the_request_to_end_is_killed(
+def test_node_that_ignores_termination_is_killed(
     directory: Path, modes: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvcluster.supervisor.STOP_S_MAX", 0.2)
@@ -200,7 +200,7 @@ def test_a_paused_node_is_stopped_too(directory: Path) -> None:
     assert states(cluster) == ["dead"]
 
 
-def test_a_node_that_is_not_ready_in_time_is_named_with_its_reason(directory: Path) -> None:
+def test_node_not_ready_in_time_is_reported_with_the_reason(directory: Path) -> None:
     cluster = bring_up(directory, 2)
     (cluster.topology.home("n2") / "ready").write_text("503")
     with pytest.raises(NotReady, match="n2 no leader is known") as refused:
@@ -210,7 +210,7 @@ def test_a_node_that_is_not_ready_in_time_is_named_with_its_reason(directory: Pa
     assert states(cluster) == ["running", "running"]
 
 
-def test_a_node_that_ends_is_told_at_once_with_the_end_of_its_log(directory: Path, modes: dict[str, str]) -> None:
+def test_node_exit_is_reported_immediately_with_its_log_tail(directory: Path, modes: dict[str, str]) -> None:
     modes["n2"] = "1"
     with pytest.raises(NodeEnded, match=r"(?s)n2 ended with status 1.*cannot trust this file"):
         bring_up(directory, 2, timeout_s=60)
@@ -235,9 +235,7 @@ def choose_once(monkeypatch: pytest.MonkeyPatch, stolen: int) -> None:
     monkeypatch.setattr(Topology, "create", create_once)
 
 
-def test_a_port_taken_before_the_first_start_leads_to_other_ports(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_port_conflict_at_first_start_selects_other_ports(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as thief:
         thief.bind((topology.HOST, 0))
         thief.listen()
@@ -263,7 +261,7 @@ class OfAnotherCluster(http.server.BaseHTTPRequestHandler):
         pass
 
 
-def test_the_node_of_another_cluster_at_a_stolen_port_is_not_taken_for_ours(
+def test_foreign_node_on_a_stolen_port_is_not_mistaken_for_ours(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with http.server.ThreadingHTTPServer((topology.HOST, 0), OfAnotherCluster) as thief:
@@ -283,7 +281,7 @@ def test_the_node_of_another_cluster_at_a_stolen_port_is_not_taken_for_ours(
     assert states(cluster) == ["running", "running"]
 
 
-def test_a_port_taken_later_is_an_error_and_the_ports_stay(directory: Path) -> None:
+def test_later_port_conflict_is_an_error_and_keeps_the_ports(directory: Path) -> None:
     cluster = bring_up(directory, 1)
     cluster.down()
     with socket.socket() as thief:
@@ -295,7 +293,7 @@ def test_a_port_taken_later_is_an_error_and_the_ports_stay(directory: Path) -> N
     assert Topology.load(directory) == cluster.topology
 
 
-def test_purge_deletes_what_belongs_to_the_cluster_and_nothing_else(directory: Path) -> None:
+def test_purge_deletes_only_the_files_of_the_cluster(directory: Path) -> None:
     cluster = bring_up(directory, 2)
     (directory / "notes.txt").write_text("mine")
     lifecycle.purge(cluster)
@@ -308,9 +306,7 @@ def test_purge_of_an_otherwise_empty_directory_removes_it(directory: Path) -> No
     assert not directory.exists()
 
 
-def test_a_node_gets_the_settings_it_was_given_and_no_peers_from_outside(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_node_gets_its_settings_and_no_external_peers(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KV_PEERS", "n9=127.0.0.1:1")
     monkeypatch.setenv("KV_UI_REPORTS_DIR", "reports")
     cluster = bring_up(directory, 1, env={"KV_LOG_LEVEL": "debug"})

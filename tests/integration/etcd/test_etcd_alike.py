@@ -315,15 +315,15 @@ def compare(runner: asyncio.Runner, pair: Pair, sequences: st.SearchStrategy[Any
 
 
 @pytest.mark.parametrize("count", [20, pytest.param(3_000, marks=pytest.mark.long)])
-def test_requests(runner: asyncio.Runner, pair: Pair, count: int) -> None:
+def test_random_requests_match_etcd(runner: asyncio.Runner, pair: Pair, count: int) -> None:
     compare(runner, pair, st.lists(asked, max_size=12), count)
 
 
 @pytest.mark.parametrize("count", [5, pytest.param(500, marks=pytest.mark.long)])
-def test_watches(runner: asyncio.Runner, pair: Pair, count: int) -> None:
+def test_watches_match_etcd(runner: asyncio.Runner, pair: Pair, count: int) -> None:
     compare(runner, pair, st.lists(st.one_of(watches, asked), min_size=3, max_size=12), count)
 
 
-def test_rights(runner: asyncio.Runner, pair: Pair) -> None:
+def test_permissions_match_etcd(runner: asyncio.Runner, pair: Pair) -> None:
     """What this door is held to is what etcd does. Before 3.5.33 it let whoever might watch a key watch all behind."""
     runner.run(check_rights(pair.theirs.stub, [each for each in RIGHTS if each[1][1] != "\0"]))

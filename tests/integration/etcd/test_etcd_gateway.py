@@ -59,7 +59,7 @@ async def told(wire: Wire) -> Any:
 # -- the form of answers
 
 
-async def test_answers_are_those_of_etcd(etcd: EtcdFixture) -> None:
+async def test_responses_match_etcd(etcd: EtcdFixture) -> None:
     header = {"cluster_id": "1571697264543347383", "member_id": "13936761326271140605", "raft_term": "7"}
     assert await etcd.post("kv/range", key=b64("a")) == {"header": header | {"revision": "1"}}  # an empty etcd is at 1
     assert await put(etcd, "a") == {"header": header | {"revision": "2"}}
@@ -79,7 +79,7 @@ async def test_answers_are_those_of_etcd(etcd: EtcdFixture) -> None:
         {"range_end": "AA==", "sort_order": 2, "sort_target": 0, "keys_only": True, "limit": "0", "novelty": [1]},
     ],
 )
-async def test_both_spellings_numbers_of_enums_and_unknown_members_are_taken(
+async def test_both_spellings_numeric_enums_and_unknown_fields_are_accepted(
     etcd: EtcdFixture, members: dict[str, Any]
 ) -> None:
     await put(etcd, "a")
@@ -114,7 +114,7 @@ async def test_every_error_is_an_object(
     assert reply.json["error"] == reply.json["message"] != ""
 
 
-async def test_what_fails_within_the_server_is_an_object_too(etcd: EtcdFixture) -> None:
+async def test_internal_error_is_also_an_object(etcd: EtcdFixture) -> None:
     etcd.store.fail = ZeroDivisionError("a fault")
     reply = await etcd.ask("POST", "/v3/kv/put", body=b'{"key":"YQ=="}')
     assert (reply.status, reply.json["code"]) == (500, 13)
@@ -130,7 +130,7 @@ async def test_what_fails_within_the_server_is_an_object_too(etcd: EtcdFixture) 
         (DeadlineExceeded("nobody answered"), 503, "etcdserver: request timed out"),
     ],
 )
-async def test_where_no_majority_is_clients_go_to_the_next_node(
+async def test_loss_of_quorum_sends_clients_to_the_next_node(
     etcd: EtcdFixture, error: Exception, status: int, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.limits.TIMEOUT_MS_DEFAULT", 100)
@@ -139,7 +139,7 @@ async def test_where_no_majority_is_clients_go_to_the_next_node(
     assert (reply.status, reply.json["code"], reply.json["error"]) == (status, 14, text)
 
 
-async def test_a_connection_is_used_again_and_a_head_that_is_no_http_ends_it(etcd: EtcdFixture) -> None:
+async def test_connection_is_reused_and_closed_on_an_invalid_head(etcd: EtcdFixture) -> None:
     wire = await etcd.wire()
     for _ in range(2):
         assert (await wire.ask("POST", "/v3/kv/range", body=b'{"key":"YQ=="}')).status == 200
@@ -149,7 +149,7 @@ async def test_a_connection_is_used_again_and_a_head_that_is_no_http_ends_it(etc
     assert await wire.closed()
 
 
-async def test_pages_of_other_sites_are_refused(etcd: EtcdFixture) -> None:
+async def test_cross_origin_requests_are_refused(etcd: EtcdFixture) -> None:
     body = b'{"key":"YQ=="}'
     reply = await etcd.ask("POST", "/v3/kv/put", "Sec-Fetch-Site: cross-site", "Origin: http://evil", body=body)
     assert (reply.status, reply.json["code"]) == (403, 7)
@@ -157,7 +157,7 @@ async def test_pages_of_other_sites_are_refused(etcd: EtcdFixture) -> None:
     assert etcd.store.revision == 0
 
 
-async def test_metrics_have_the_names_that_dashboards_of_etcd_query(etcd: EtcdFixture) -> None:
+async def test_metrics_have_the_names_that_etcd_dashboards_query(etcd: EtcdFixture) -> None:
     assert all(name in ROWS or f"{name}_total" in ROWS for name in ALIASES)
     etcd.metrics.watch("kv_raft_has_leader", lambda: 1)
     etcd.metrics.watch("kv_raft_leader_changes_total", lambda: 3)
@@ -177,7 +177,7 @@ async def test_metrics_have_the_names_that_dashboards_of_etcd_query(etcd: EtcdFi
     } <= set(lines)
 
 
-async def test_private_metrics_are_for_users(etcd: EtcdFixture) -> None:
+async def test_private_metrics_require_authentication(etcd: EtcdFixture) -> None:
     await etcd.post("auth/user/add", name="root", password="a long password")
     await etcd.post("auth/enable")
     assert (await etcd.ask("GET", "/metrics")).status == 200
@@ -215,7 +215,7 @@ async def test_a_client_that_connects_while_the_node_starts_is_served() -> None:
         await fixture.server.close()
 
 
-async def test_version_and_health(etcd: EtcdFixture) -> None:
+async def test_version_and_health_are_served(etcd: EtcdFixture) -> None:
     version = (await etcd.ask("GET", "/version")).json
     assert tuple(map(int, version["etcdserver"].split("."))) >= (3, 5, 13)
     assert version["etcdcluster"] == "3.5.0"
@@ -228,7 +228,7 @@ async def test_version_and_health(etcd: EtcdFixture) -> None:
 # -- keys
 
 
-async def test_an_earlier_revision_a_later_one_and_one_that_is_compacted(etcd: EtcdFixture) -> None:
+async def test_reads_at_past_future_and_compacted_revisions(etcd: EtcdFixture) -> None:
     for value in "123":
         await put(etcd, "a", value)
     read = await etcd.post("kv/range", key=b64("a"), revision=3)
@@ -265,7 +265,7 @@ async def test_ranges_are_sorted_filtered_limited_and_counted(etcd: EtcdFixture)
     assert "count" not in empty
 
 
-async def test_a_put_tells_what_was_there_and_keeps_what_it_is_told_to(etcd: EtcdFixture) -> None:
+async def test_put_returns_the_previous_value_and_honours_ignore_options(etcd: EtcdFixture) -> None:
     lease = (await etcd.post("lease/grant", TTL=60))["ID"]
     assert "prev_kv" not in await put(etcd, "a", "1", lease=lease, prev_kv=True)
     assert (await put(etcd, "a", "2", ignore_lease=True, prev_kv=True))["prev_kv"]["value"] == b64("1")
@@ -278,7 +278,7 @@ async def test_a_put_tells_what_was_there_and_keeps_what_it_is_told_to(etcd: Etc
     assert (await put(etcd, "a", "3", ignore_value=True))["error"] == "etcdserver: value is provided"
 
 
-async def test_a_delete_tells_how_many_there_were(etcd: EtcdFixture) -> None:
+async def test_delete_returns_the_number_of_deleted_keys(etcd: EtcdFixture) -> None:
     for key in ("a", "b", "c"):
         await put(etcd, key)
     gone = await etcd.post("kv/deleterange", key=b64("a"), range_end=b64("c"), prev_kv=True)
@@ -288,7 +288,7 @@ async def test_a_delete_tells_how_many_there_were(etcd: EtcdFixture) -> None:
     assert await etcd.post("kv/deleterange", key=b64("a")) == {"header": gone["header"]}
 
 
-async def test_what_is_too_large_is_refused_by_the_text_for_it(etcd: EtcdFixture) -> None:
+async def test_oversized_request_is_refused_with_the_expected_text(etcd: EtcdFixture) -> None:
     too_large = "etcdserver: request is too large"
     assert (await put(etcd, "k" * 4097))["error"] == too_large
     assert (await put(etcd, "k", "v" * ((3 << 19) + 1)))["error"] == too_large
@@ -300,7 +300,7 @@ async def test_what_is_too_large_is_refused_by_the_text_for_it(etcd: EtcdFixture
 # -- leases
 
 
-async def test_a_lease_has_sixteen_digits_and_a_lost_one_is_no_error(etcd: EtcdFixture) -> None:
+async def test_lease_id_has_sixteen_digits_and_lost_lease_is_no_error(etcd: EtcdFixture) -> None:
     granted = await etcd.post("lease/grant", TTL=1)
     assert (f"{int(granted['ID']):x}", granted["TTL"]) == ("1000000000000001", "2")
     await put(etcd, "a", lease=granted["ID"])
@@ -323,7 +323,7 @@ async def test_a_lease_has_sixteen_digits_and_a_lost_one_is_no_error(etcd: EtcdF
 # -- watches
 
 
-async def test_a_watch_tells_changes_from_a_revision_on_and_what_was_before(etcd: EtcdFixture) -> None:
+async def test_watch_reports_changes_from_a_revision_with_previous_values(etcd: EtcdFixture) -> None:
     await put(etcd, "a", "1")
     await put(etcd, "b", "1")
     await put(etcd, "a", "2")
@@ -339,7 +339,7 @@ async def test_a_watch_tells_changes_from_a_revision_on_and_what_was_before(etcd
     assert (deleted["type"], deleted["prev_kv"]["value"]) == ("DELETE", b64("2"))
 
 
-async def test_a_watch_of_a_range_leaves_out_what_is_beside_it(etcd: EtcdFixture) -> None:
+async def test_range_watch_omits_keys_outside_the_range(etcd: EtcdFixture) -> None:
     wire = await begun(etcd, key=b64("ab"), range_end=b64("ad"), filters=["NODELETE"])
     for key in ("aa", "ab", "ad", "ac"):
         await put(etcd, key)
@@ -354,7 +354,7 @@ async def test_a_watch_of_a_range_leaves_out_what_is_beside_it(etcd: EtcdFixture
     assert keys == [b64("ab"), b64("ac"), b64("end")]
 
 
-async def test_a_serializable_read_takes_no_majority(etcd: EtcdFixture) -> None:
+async def test_serializable_read_needs_no_majority(etcd: EtcdFixture) -> None:
     await put(etcd, "a")
     await put(etcd, "a", "2")
     etcd.store.calls.clear()
@@ -364,7 +364,7 @@ async def test_a_serializable_read_takes_no_majority(etcd: EtcdFixture) -> None:
     assert [(call[0], call[2]) for call in etcd.store.calls] == [("get", Level.ONE)] * 2
 
 
-async def test_to_begin_a_watch_takes_no_majority(etcd: EtcdFixture) -> None:
+async def test_creating_a_watch_needs_no_majority(etcd: EtcdFixture) -> None:
     await put(etcd, "a")
     wire = await begun(etcd, key=b64("a"))
     calls = [call[0] for call in etcd.store.calls]
@@ -374,7 +374,7 @@ async def test_to_begin_a_watch_takes_no_majority(etcd: EtcdFixture) -> None:
     assert (await told(wire))["events"][0]["kv"]["value"] == b64("2")
 
 
-async def test_a_watch_can_begin_at_the_revision_that_a_compaction_names(etcd: EtcdFixture) -> None:
+async def test_watch_can_start_at_the_reported_compact_revision(etcd: EtcdFixture) -> None:
     for key in ("a", "b", "a", "b"):
         await put(etcd, key)
     await etcd.post("kv/compaction", revision=4)
@@ -386,7 +386,7 @@ async def test_a_watch_can_begin_at_the_revision_that_a_compaction_names(etcd: E
     assert [event["kv"]["mod_revision"] for event in (await told(wire))["events"]] == ["5"]
 
 
-async def test_who_reads_slowly_is_told_everything_all_the_same(etcd: EtcdFixture, monkeypatch: Any) -> None:
+async def test_slow_watcher_receives_every_event(etcd: EtcdFixture, monkeypatch: Any) -> None:
     monkeypatch.setattr("kvstore.limits.WATCH_QUEUE_CHANGES_MAX", 2)
     wire = await begun(etcd, **ALL)
     for number in range(20):  # at once: the reader has no turn in between, so its queue fills
@@ -397,7 +397,7 @@ async def test_who_reads_slowly_is_told_everything_all_the_same(etcd: EtcdFixtur
     assert seen == list(range(2, 22))
 
 
-async def test_who_reads_slowly_misses_no_delete_that_is_compacted(etcd: EtcdFixture, monkeypatch: Any) -> None:
+async def test_slow_watcher_misses_no_compacted_delete(etcd: EtcdFixture, monkeypatch: Any) -> None:
     monkeypatch.setattr("kvstore.limits.WATCH_QUEUE_CHANGES_MAX", 2)
     await put(etcd, "a")
     wire = await begun(etcd, **ALL)
@@ -413,7 +413,7 @@ async def test_who_reads_slowly_misses_no_delete_that_is_compacted(etcd: EtcdFix
     ]
 
 
-async def test_a_watch_from_the_revision_that_was_compacted_last_tells_all_that_it_has_changed(
+async def test_watch_from_the_compacted_revision_reports_all_its_changes(
     etcd: EtcdFixture,
 ) -> None:
     """So does etcd since 3.4.36 and 3.5.18. Who was cut off right before it has not heard of the compaction."""
@@ -438,7 +438,7 @@ async def test_a_watch_from_the_revision_that_was_compacted_last_tells_all_that_
     assert [event["kv"]["value"] for event in (await told(wire))["events"]] == [b64("again")]
 
 
-async def test_a_watch_from_there_ends_if_it_is_not_known_what_was_deleted(etcd: EtcdFixture) -> None:
+async def test_watch_is_cancelled_if_tombstones_of_its_start_are_lost(etcd: EtcdFixture) -> None:
     etcd.store.machine = small_machine(tombstones_max=1)
     for key in "ab":
         await put(etcd, key)
@@ -451,7 +451,7 @@ async def test_a_watch_from_there_ends_if_it_is_not_known_what_was_deleted(etcd:
     assert (await told(wire))["events"][0]["kv"]["key"] == b64("c")
 
 
-async def test_a_watch_ends_with_its_client_and_with_an_error_when_the_node_stops(etcd: EtcdFixture) -> None:
+async def test_watch_ends_on_disconnect_and_fails_on_node_stop(etcd: EtcdFixture) -> None:
     wire = await begun(etcd, key=b64("a"))
     watches = etcd.store.watches
     assert watches is not None
@@ -465,9 +465,7 @@ async def test_a_watch_ends_with_its_client_and_with_an_error_when_the_node_stop
     assert (error["grpc_code"], error["message"]) == (14, "etcdserver: server stopped")
 
 
-async def test_no_watch_outlives_a_client_who_has_not_read_that_it_has_ended(
-    etcd: EtcdFixture, monkeypatch: Any
-) -> None:
+async def test_cancelled_watch_with_unread_responses_leaks_no_task(etcd: EtcdFixture, monkeypatch: Any) -> None:
     monkeypatch.setattr("kvstore.limits.ETCD_WATCH_RESPONSES_MAX", 1)
     for _ in range(3):
         await put(etcd, "a")
@@ -481,7 +479,7 @@ async def test_no_watch_outlives_a_client_who_has_not_read_that_it_has_ended(
     await eventually(lambda: asyncio.all_tasks() <= before)
 
 
-async def test_who_waits_for_the_first_leader_of_an_election_is_let_go(etcd: EtcdFixture) -> None:
+async def test_disconnected_election_observer_releases_its_watch(etcd: EtcdFixture) -> None:
     wire, body = await etcd.wire(), json.dumps({"name": b64("nobody")}).encode()
     await wire.send(
         b"POST /v3/election/observe HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
@@ -494,7 +492,7 @@ async def test_who_waits_for_the_first_leader_of_an_election_is_let_go(etcd: Etc
 # -- members
 
 
-async def test_the_members_keep_their_addresses_while_they_are_away(etcd: EtcdFixture) -> None:
+async def test_disconnected_members_keep_their_addresses(etcd: EtcdFixture) -> None:
     own = f"http://127.0.0.1:{etcd.server.address[1]}"
     for _ in range(2):
         members = (await etcd.post("cluster/member/list"))["members"]
@@ -513,7 +511,7 @@ async def test_calls_are_counted_by_name_and_code(etcd: EtcdFixture) -> None:
     assert 'kv_etcd_requests_total{code="INVALID_ARGUMENT",method="Put"} 1.0' in lines
 
 
-async def test_what_was_refused_is_let_go(etcd: EtcdFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_refused_request_is_freed(etcd: EtcdFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(etcd.store, "submit", refuse_all)
     value = b64(bytes(500_000))
     with memory_grows_by_at_most(4 * len(value)):
@@ -522,7 +520,7 @@ async def test_what_was_refused_is_let_go(etcd: EtcdFixture, monkeypatch: pytest
             assert refused["message"] == "etcdserver: too many requests"
 
 
-async def test_pages_of_a_range_are_charged_until_sent_and_refused_beyond_the_budget(
+async def test_range_pages_are_charged_until_sent_and_refused_over_budget(
     etcd: EtcdFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)

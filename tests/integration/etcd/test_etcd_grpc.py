@@ -37,14 +37,14 @@ async def stub(etcd: EtcdFixture) -> AsyncIterator[Stub]:
         yield Stub(to_door)
 
 
-async def test_calls_are_answered(stub: Stub) -> None:
+async def test_calls_get_responses(stub: Stub) -> None:
     put = await stub.put(b"a", b"1")
     assert (put.header.revision, put.header.raft_term) == (2, 7)
     found = await stub.range(key=b"a")
     assert [(kv.key, kv.value, kv.version) for kv in found.kvs] == [(b"a", b"1", 1)]
 
 
-async def test_errors_have_the_code_and_text_that_clients_look_for(stub: Stub) -> None:
+async def test_errors_have_the_code_and_text_that_clients_expect(stub: Stub) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await stub.range(key=b"")
     assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
@@ -55,7 +55,7 @@ async def test_errors_have_the_code_and_text_that_clients_look_for(stub: Stub) -
     assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-async def test_calls_for_one_key_are_those_of_the_gateway(etcd: EtcdFixture, stub: Stub) -> None:
+async def test_single_key_calls_match_the_gateway(etcd: EtcdFixture, stub: Stub) -> None:
     """Whether they take the short way, by what they ask for, or the long one."""
     lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=30))).ID
     for key in (b"a", b"\xff" * 200):
@@ -72,7 +72,7 @@ async def test_calls_for_one_key_are_those_of_the_gateway(etcd: EtcdFixture, stu
     assert 'kv_etcd_requests_total{code="OK",method="Range"} 10.0' in etcd.metrics.exposition("")[0].decode()
 
 
-async def test_calls_for_one_key_fail_as_those_of_the_gateway(etcd: EtcdFixture, stub: Stub) -> None:
+async def test_single_key_calls_fail_like_the_gateway(etcd: EtcdFixture, stub: Stub) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await stub.put(b"a", lease=77)
     assert refused.value.code() is grpc.StatusCode.NOT_FOUND
@@ -88,7 +88,7 @@ async def test_calls_for_one_key_fail_as_those_of_the_gateway(etcd: EtcdFixture,
     assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_who_calls_may_do_what_his_roles_say(etcd: EtcdFixture, stub: Stub) -> None:
+async def test_caller_is_authorized_by_its_roles(etcd: EtcdFixture, stub: Stub) -> None:
     await stub.put(b"mine/a")
     for path, members in (
         ("user/add", {"name": "root", "password": "a long password"}),
@@ -118,11 +118,11 @@ async def test_who_calls_may_do_what_his_roles_say(etcd: EtcdFixture, stub: Stub
             assert (refused.value.code(), refused.value.details()) == (code, f"etcdserver: {why}")
 
 
-async def test_a_range_is_read_and_watched_by_whom_the_grants_together_allow_all_of_it(stub: Stub) -> None:
+async def test_range_read_and_watch_need_grants_covering_the_whole_range(stub: Stub) -> None:
     await check_rights(stub)
 
 
-async def test_what_was_asked_before_auth_was_enabled_is_not_told(etcd: EtcdFixture, stub: Stub) -> None:
+async def test_anonymous_read_racing_auth_enable_returns_no_data(etcd: EtcdFixture, stub: Stub) -> None:
     """This node may have been behind: who asks may not be allowed to know."""
     await stub.put(b"a")
     etcd.store.gate, before = asyncio.Event(), len(etcd.store.calls)
@@ -138,13 +138,13 @@ async def test_what_was_asked_before_auth_was_enabled_is_not_told(etcd: EtcdFixt
     assert refused.value.details() == "etcdserver: user name is empty"
 
 
-async def test_health_is_that_of_the_node(etcd: EtcdFixture, stub: Stub) -> None:
+async def test_health_check_reflects_the_node(etcd: EtcdFixture, stub: Stub) -> None:
     assert (await stub.Check(health_pb2.HealthCheckRequest())).status == health_pb2.HealthCheckResponse.SERVING
     etcd.store.not_ready = "no leader"
     assert (await stub.Check(health_pb2.HealthCheckRequest())).status == health_pb2.HealthCheckResponse.NOT_SERVING
 
 
-async def test_an_election_is_waited_for_and_nothing_is_done_twice(etcd: EtcdFixture, stub: Stub) -> None:
+async def test_call_waits_for_an_election_and_is_applied_once(etcd: EtcdFixture, stub: Stub) -> None:
     """As etcd does: its clients give up after many quick refusals."""
     etcd.store.fail = NoLeader("an election")
     calls = [
@@ -166,7 +166,7 @@ async def test_an_election_is_waited_for_and_nothing_is_done_twice(etcd: EtcdFix
         await stub.Put(rpc_pb2.PutRequest(key=b"a"), metadata=(("hasleader", "true"),))
 
 
-async def test_who_wants_a_leader_waits_for_an_election(
+async def test_call_requiring_a_leader_waits_for_an_election(
     etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Clients that watch so (etcdctl, Kubernetes) end with the first "no leader"."""
@@ -188,7 +188,7 @@ async def test_who_wants_a_leader_waits_for_an_election(
         assert error.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_a_call_that_has_to_wait_has_no_more_time_than_before(etcd: EtcdFixture, stub: Stub) -> None:
+async def test_waiting_for_a_leader_does_not_extend_the_deadline(etcd: EtcdFixture, stub: Stub) -> None:
     etcd.store.fail, etcd.store.gate = NoLeader("an election"), asyncio.Event()
 
     def times(kind: str) -> list[Any]:
@@ -209,7 +209,7 @@ async def test_a_call_that_has_to_wait_has_no_more_time_than_before(etcd: EtcdFi
         asked.cancel()
 
 
-async def test_nobody_goes_on_to_wait_for_a_leader_whose_client_has_gone(etcd: EtcdFixture, stub: Stub) -> None:
+async def test_wait_for_a_leader_ends_when_the_client_disconnects(etcd: EtcdFixture, stub: Stub) -> None:
     """Or a client that tries again and again while there is none leaves one waiting each time."""
     etcd.store.fail = NoLeader("an election")
     for name, request in (("Put", rpc_pb2.PutRequest(key=b"a")), ("Range", rpc_pb2.RangeRequest(**ALL))):
@@ -224,7 +224,7 @@ async def test_nobody_goes_on_to_wait_for_a_leader_whose_client_has_gone(etcd: E
 
 
 @pytest.mark.parametrize("name", ["Put", "Range"])
-async def test_a_call_without_a_whole_message_fails_alone(etcd: EtcdFixture, name: str) -> None:
+async def test_incomplete_message_fails_only_its_own_call(etcd: EtcdFixture, name: str) -> None:
     client = Client(server(etcd.server._grpc.serve, KeyCalls(etcd.server.services).begin))
     asks = dict(ASKS) | {":path": f"/etcdserverpb.KV/{name}", "content-type": "application/grpc"}
     for stream, body in ((1, b""), (3, b"\0\0")):
@@ -240,7 +240,7 @@ async def test_values_larger_than_a_window_go_both_ways(stub: Stub) -> None:
         assert {kv.key: kv.value for kv in each.kvs} == values
 
 
-async def test_an_answer_in_parts_is_the_one_that_is_made_whole(
+async def test_response_built_in_parts_equals_one_built_whole(
     etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What does not fit into a page of the store is not put together in memory."""
@@ -271,7 +271,7 @@ async def test_an_answer_in_parts_is_the_one_that_is_made_whole(
     assert etcd.server.budget.used == 0
 
 
-async def test_a_range_is_not_read_to_its_end_for_a_client_who_has_gone(
+async def test_range_read_stops_when_the_client_disconnects(
     etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)
@@ -288,7 +288,7 @@ async def test_a_range_is_not_read_to_its_end_for_a_client_who_has_gone(
     assert len(etcd.store.calls) == 1
 
 
-async def test_an_answer_that_is_too_large_is_refused_in_the_words_of_grpc(
+async def test_oversized_response_is_refused_with_the_grpc_message(
     etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)
@@ -311,7 +311,7 @@ async def test_an_answer_that_is_too_large_is_refused_in_the_words_of_grpc(
     assert (reply.status, reply.json["code"]) == (429, 8)
 
 
-async def test_large_values_are_sent_without_being_held(
+async def test_large_values_are_sent_without_being_retained(
     etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)
@@ -328,7 +328,7 @@ async def test_large_values_are_sent_without_being_held(
         await stub.range(**ALL)
 
 
-async def test_every_kind_of_write_takes_and_returns_a_value_of_one_and_a_half_mib(stub: Stub) -> None:
+async def test_every_write_kind_accepts_and_returns_the_largest_value(stub: Stub) -> None:
     first, second = b"1" * limits.LARGE_VALUE_BYTES_MAX, b"2" * limits.LARGE_VALUE_BYTES_MAX
     with pytest.raises(grpc.aio.AioRpcError, match="key not found"):
         await stub.put(b"k", first, ignore_lease=True)
@@ -415,7 +415,7 @@ async def test_history_outlasts_its_default_bounds_unless_they_were_set(etcd: Et
     assert (await stub.range(key=b"k", revision=first)).kvs[0].value == b"first"
 
 
-async def test_one_stream_has_many_watches(stub: Stub) -> None:
+async def test_one_stream_carries_many_watches(stub: Stub) -> None:
     stream = stub.Watch()
     for key in (b"a", b"b"):
         await stream.write(create(key=key, prev_kv=True))
@@ -437,7 +437,7 @@ async def test_one_stream_has_many_watches(stub: Stub) -> None:
     stream.cancel()
 
 
-async def test_leases_are_kept_by_a_stream(stub: Stub) -> None:
+async def test_keepalive_stream_renews_leases(stub: Stub) -> None:
     lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=30))).ID
     stream = stub.LeaseKeepAlive()
     for asked, ttl in ((lease, 30), (lease, 30), (7, 0)):
@@ -448,7 +448,7 @@ async def test_leases_are_kept_by_a_stream(stub: Stub) -> None:
 
 
 @pytest.mark.parametrize("ends", ["deadline", "cancelled", "cancelled in an election"])
-async def test_who_waits_for_a_lock_no_longer_gives_up_his_place(etcd: EtcdFixture, stub: Stub, ends: str) -> None:
+async def test_cancelled_lock_waiter_leaves_the_queue(etcd: EtcdFixture, stub: Stub, ends: str) -> None:
     held = await stub.Lock(lock_pb2.LockRequest(name=b"name"))
     waiting = stub.Lock(lock_pb2.LockRequest(name=b"name"), timeout=0.2 if ends == "deadline" else None)
     while (await stub.range(**ALL)).count < 2:
@@ -468,9 +468,7 @@ async def test_who_waits_for_a_lock_no_longer_gives_up_his_place(etcd: EtcdFixtu
     assert (await stub.range(**ALL)).kvs[0].key == held.key
 
 
-async def test_who_asks_again_for_the_lock_that_he_holds_does_not_lose_it_by_giving_up(
-    etcd: EtcdFixture, stub: Stub
-) -> None:
+async def test_holder_keeps_the_lock_after_cancelling_a_repeated_request(etcd: EtcdFixture, stub: Stub) -> None:
     lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=60))).ID
     request = lock_pb2.LockRequest(name=b"name", lease=lease)
     held = await stub.Lock(request)
@@ -486,7 +484,7 @@ async def test_who_asks_again_for_the_lock_that_he_holds_does_not_lose_it_by_giv
     assert [kv.key for kv in (await stub.range(**ALL)).kvs] == [held.key]
 
 
-async def test_streams_end_with_an_error_by_which_clients_go_on_elsewhere(etcd: EtcdFixture, stub: Stub) -> None:
+async def test_streams_end_with_an_error_that_makes_clients_fail_over(etcd: EtcdFixture, stub: Stub) -> None:
     watch, keeping = stub.Watch(), stub.LeaseKeepAlive()
     await watch.write(create(key=b"a"))
     await watch.read()
@@ -500,7 +498,7 @@ async def test_streams_end_with_an_error_by_which_clients_go_on_elsewhere(etcd: 
         assert stopped.value.details() == "etcdserver: server stopped"
 
 
-async def test_what_no_client_waits_for_is_let_go(etcd: EtcdFixture, stub: Stub) -> None:
+async def test_abandoned_calls_are_freed(etcd: EtcdFixture, stub: Stub) -> None:
     streams = [stub.Watch() for _ in range(20)]
     for stream in streams:
         await stream.write(create(key=b"a"))
@@ -512,7 +510,7 @@ async def test_what_no_client_waits_for_is_let_go(etcd: EtcdFixture, stub: Stub)
     await eventually(lambda: not grpc_door._lasting)
 
 
-async def test_by_tls_with_a_certificate(tmp_path: Path) -> None:
+async def test_calls_work_over_tls_with_a_certificate(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "pki")
     etcd = EtcdFixture(tls=pki.keeper("n1"))
     await etcd.server.start()
@@ -524,7 +522,7 @@ async def test_by_tls_with_a_certificate(tmp_path: Path) -> None:
     await etcd.server.close()
 
 
-async def test_a_stream_of_thousands_of_messages_leaves_others_their_turn(etcd: EtcdFixture) -> None:
+async def test_message_flood_on_one_stream_does_not_starve_others(etcd: EtcdFixture) -> None:
     """Empty ones have five bytes, and each of them is answered by nothing."""
     client = Client(server(etcd.server._grpc.serve))
     asks = dict(ASKS) | {":path": "/etcdserverpb.Watch/Watch", "content-type": "application/grpc"}

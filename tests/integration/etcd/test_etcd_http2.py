@@ -37,7 +37,7 @@ async def run(*command: str | Path) -> str:
     return out.decode()
 
 
-async def test_curl_has_the_gateway_by_http2(etcd: EtcdFixture) -> None:
+async def test_curl_reaches_the_gateway_over_http2(etcd: EtcdFixture) -> None:
     ask = ("curl", "-sS", "--http2-prior-knowledge", "-w", "\n%{http_version} %{http_code}")
     put = await run(*ask, f"{etcd.server.url}/v3/kv/put", "-d", json.dumps({"key": b64("a"), "value": b64("1")}))
     assert (json.loads(put.splitlines()[0])["header"]["revision"], put.splitlines()[1]) == ("2", "2 200")
@@ -49,7 +49,7 @@ async def test_curl_has_the_gateway_by_http2(etcd: EtcdFixture) -> None:
     assert page.endswith("2 403")
 
 
-async def test_a_watch_by_http2_goes_on_until_its_client_goes(etcd: EtcdFixture) -> None:
+async def test_http2_watch_runs_until_its_client_disconnects(etcd: EtcdFixture) -> None:
     asked = json.dumps({"create_request": {"key": b64("a"), "start_revision": 1}})
     curl = await asyncio.create_subprocess_exec(
         *("curl", "-sSN", "--http2-prior-knowledge", f"{etcd.server.url}/v3/watch", "-d", asked),
@@ -63,7 +63,7 @@ async def test_a_watch_by_http2_goes_on_until_its_client_goes(etcd: EtcdFixture)
     await curl.wait()
 
 
-async def test_tls_agrees_on_http2_and_takes_http1(tmp_path: Path) -> None:
+async def test_tls_negotiates_http2_and_accepts_http1(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "pki")
     etcd = EtcdFixture(tls=pki.keeper("n1"))
     await etcd.server.start()

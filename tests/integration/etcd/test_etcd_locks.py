@@ -39,7 +39,7 @@ async def taken(client: AsyncClient) -> bool:
 
 
 @pytest.mark.skipif(ETCDCTL is None, reason="etcdctl is not here: cluster/install-extras.sh")
-async def test_kv_lock_and_etcdctl_lock(doors: tuple[AsyncClient, str]) -> None:
+async def test_kv_lock_and_etcdctl_lock_exclude_each_other(doors: tuple[AsyncClient, str]) -> None:
     client, door = doors
     ctl = Ctl(door)
     async with client.lock("job"):
@@ -56,7 +56,7 @@ async def test_kv_lock_and_etcdctl_lock(doors: tuple[AsyncClient, str]) -> None:
     assert not await taken(client)
 
 
-async def test_kv_lock_and_the_service(doors: tuple[AsyncClient, str]) -> None:
+async def test_kv_lock_and_the_lock_service_exclude_each_other(doors: tuple[AsyncClient, str]) -> None:
     client, door = doors
     async with channel(door) as to_door:
         stub = Stub(to_door)

@@ -50,7 +50,7 @@ async def write_while_unread(etcd):
     return list(range(2, 50))
 
 
-async def test_progress_follows_the_events_of_all_watches_which_share_one_encoding(etcd, stream):
+async def test_progress_follows_events_of_all_watches_sharing_one_encoding(etcd, stream):
     await create(stream, 200, key=b"k")
     with mock.patch.object(events, "response_of", wraps=events.response_of) as encode, TurnMeter() as meter:
         etcd.store._apply(commands.put(b"k", bytes(50_000)))

@@ -28,7 +28,7 @@ def ctl(etcd: EtcdFixture) -> Ctl:
     return Ctl("{}:{}".format(*etcd.server.address))
 
 
-async def test_keys(ctl: Ctl) -> None:
+async def test_key_commands_work(ctl: Ctl) -> None:
     assert await ctl("put", "a", "1") == "OK\n"
     assert await ctl("put", "ab", "2", "--prev-kv") == "OK\n"
     assert await ctl("get", "a", "--prefix") == "a\n1\nab\n2\n"
@@ -39,14 +39,14 @@ async def test_keys(ctl: Ctl) -> None:
     assert await ctl("del", "a", "--prefix") == "2\n"
 
 
-async def test_errors_are_those_that_it_knows(ctl: Ctl) -> None:
+async def test_etcdctl_recognizes_the_errors(ctl: Ctl) -> None:
     process = await ctl.begin("get", "a", "--rev", "99")
     _, err = await process.communicate()
     assert process.returncode == 1
     assert err.endswith(b"Error: etcdserver: mvcc: required revision is a future revision\n")
 
 
-async def test_watch(ctl: Ctl) -> None:
+async def test_watch_command_works(ctl: Ctl) -> None:
     await ctl("put", "w1", "1")
     watch = await ctl.begin("watch", "w", "--prefix", "--prev-kv", "--rev", "2")
     assert watch.stdout is not None
@@ -59,7 +59,7 @@ async def test_watch(ctl: Ctl) -> None:
     assert b"".join(seen).split() == b"PUT w1 1 PUT w1 1 w1 2 DELETE w1 2 w1".split()
 
 
-async def test_leases(ctl: Ctl) -> None:
+async def test_lease_commands_work(ctl: Ctl) -> None:
     lease = (await ctl("lease", "grant", "60")).split()[1]
     await ctl("put", "a", "1", f"--lease={lease}")
     assert await ctl("lease", "keep-alive", "--once", lease) == f"lease {lease} keepalived with TTL(60)\n"
@@ -68,7 +68,7 @@ async def test_leases(ctl: Ctl) -> None:
     assert await ctl("get", "a") == ""
 
 
-async def test_lock_and_elect(ctl: Ctl) -> None:
+async def test_lock_and_elect_commands_work(ctl: Ctl) -> None:
     first = await ctl.begin("lock", "name")
     assert first.stdout is not None
     assert re.fullmatch(rb"name/[0-9a-f]{16}\n", await first.stdout.readline())
@@ -83,7 +83,7 @@ async def test_lock_and_elect(ctl: Ctl) -> None:
     await asyncio.gather(first.wait(), leader.wait())
 
 
-async def test_auth(ctl: Ctl) -> None:
+async def test_auth_commands_work(ctl: Ctl) -> None:
     await ctl("user", "add", "root:a long password")
     assert await ctl("auth", "enable") == "Authentication Enabled\n"
     refused = await ctl.begin("get", "a")
@@ -93,7 +93,7 @@ async def test_auth(ctl: Ctl) -> None:
     assert await ctl("get", "a") == "a\n1\n"
 
 
-async def test_members_and_their_state(ctl: Ctl) -> None:
+async def test_members_and_their_state_are_shown(ctl: Ctl) -> None:
     assert (await ctl("member", "list")).splitlines()[1].split(", ")[1:] == [
         "started",
         "n2",
@@ -105,7 +105,7 @@ async def test_members_and_their_state(ctl: Ctl) -> None:
     assert shown["Status"]["leader"] == shown["Status"]["header"]["member_id"]
 
 
-async def test_by_tls_with_a_certificate(tmp_path: Path) -> None:
+async def test_etcdctl_connects_over_tls_with_a_certificate(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "pki")
     etcd = EtcdFixture(tls=pki.keeper("n1", client_auth="required"))
     await etcd.server.start()
@@ -117,7 +117,7 @@ async def test_by_tls_with_a_certificate(tmp_path: Path) -> None:
     await etcd.server.close()
 
 
-async def test_a_backup(etcd: EtcdFixture, ctl: Ctl, tmp_path: Path) -> None:
+async def test_backup_is_saved(etcd: EtcdFixture, ctl: Ctl, tmp_path: Path) -> None:
     etcd.store.backup_bytes = bytes(range(256)) * 1_000
     await ctl("snapshot", "save", str(tmp_path / "backup"))
     assert (tmp_path / "backup").read_bytes().startswith(etcd.store.backup_bytes)

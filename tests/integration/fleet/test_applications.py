@@ -44,7 +44,7 @@ async def run(client: AsyncClient, name: str, script: str) -> tuple[int, bytes]:
         return await remote_run.run(client, name, ["sh", "-c", script], output.extend), bytes(output)
 
 
-async def test_the_services_of_an_application_share_code_and_secrets_and_change_together(
+async def test_services_of_an_application_share_code_secrets_and_releases(
     client: AsyncClient, hosts: Callable, fixture: HttpFixture, tmp_path: Path
 ) -> None:
     web, back = await hosts("web", ("shop",)), await hosts("back", ("worker",))
@@ -81,7 +81,7 @@ async def test_the_services_of_an_application_share_code_and_secrets_and_change_
     await eventually(lambda: [len([*(tmp_path / name / "releases").iterdir()]) for name in ("web", "back")] == [1, 1])
 
 
-async def test_a_command_runs_in_the_release_that_serves(
+async def test_one_off_command_runs_in_the_serving_release(
     client: AsyncClient, hosts: Callable, fixture: HttpFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "FLEET_LOG_ASKED_BYTES_MAX", 1_000)
@@ -134,7 +134,7 @@ async def test_bundles_are_removed_with_their_releases(
     assert not [key for key in fixture.store.records if key.startswith(b"fleet/bundle/")]
 
 
-async def test_an_application_stays_whole(client: AsyncClient) -> None:
+async def test_application_cannot_be_split(client: AsyncClient) -> None:
     deployments = Deployments(client)
     await deployments.deploy_application({"shop": SLEEPER, "worker": SLEEPER})
     assert await deployments.configure("worker", {"A": Value("b")}) == (1, 2)

@@ -71,7 +71,7 @@ async def test_workspace_member_gets_its_sibling_its_groups_and_the_locked_versi
 
 @pytest.mark.long
 @pytest.mark.parametrize("installer", [pytest.param("uv", marks=needs_uv), "pip"])
-async def test_requirements_are_read_as_pip_reads_them(tmp_path, index, monkeypatch, installer):
+async def test_requirements_are_parsed_like_pip(tmp_path, index, monkeypatch, installer):
     if installer == "pip":
         monkeypatch.setattr(installers, "uv", lambda: None)
     for name in ("first", "second", "private"):

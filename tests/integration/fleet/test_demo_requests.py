@@ -12,7 +12,7 @@ HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\n"
 
 
 @pytest.mark.parametrize(("kill", "cut", "failed"), [("before", 0, 1), ("during", 1, 0), ("never", 0, 1)])
-async def test_a_broken_response_fails_unless_it_was_under_way_at_the_kill(kill, cut, failed):
+async def test_broken_response_fails_unless_in_flight_at_the_kill(kill, cut, failed):
     broken = False
 
     async def respond(reader, writer):

@@ -69,7 +69,9 @@ from tests.support.steady import eventually
 __all__ = ["client", "hosts"]
 
 
-async def test_a_release_is_replaced_by_the_next_and_a_bad_one_by_none(client: AsyncClient, hosts: Callable) -> None:
+async def test_good_release_replaces_the_current_one_and_bad_release_does_not(
+    client: AsyncClient, hosts: Callable
+) -> None:
     one, other = await hosts("one"), await hosts("other")
     await known(one, other)
     deployments = Deployments(client)
@@ -97,7 +99,7 @@ async def test_a_release_is_replaced_by_the_next_and_a_bad_one_by_none(client: A
     assert [each for each in told if each in ends] == ends
 
 
-async def test_a_release_goes_to_more_hosts_than_one_transaction_takes(
+async def test_release_reaches_more_hosts_than_fit_in_one_transaction(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fleet_limits, "FLEET_CONTROL_S", 0.1)
@@ -121,7 +123,7 @@ def _fields(spec: ServiceSpec) -> dict[str, object]:
     return {name: getattr(spec, name) for name in spec.__struct_fields__}
 
 
-async def test_an_agent_deploys_for_others_only_as_they_may(
+async def test_agent_deploys_only_with_the_callers_permissions(
     client: AsyncClient, hosts: Callable, fixture: HttpFixture
 ) -> None:
     host = await hosts("one")
@@ -170,7 +172,7 @@ async def test_an_agent_deploys_for_others_only_as_they_may(
     assert set(told) == {None}
 
 
-async def test_environments_that_nobody_needs_any_more_are_removed(
+async def test_unused_environments_are_removed(
     client: AsyncClient, hosts: Callable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fleet_limits, "FLEET_ENVIRONMENTS_KEPT", 1)
@@ -191,7 +193,7 @@ async def test_environments_that_nobody_needs_any_more_are_removed(
     assert (len(left), "newest" in left) == (2, True)
 
 
-async def test_what_was_downloaded_makes_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_download_cache_is_deleted_when_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     environments, cache = Environments(tmp_path), tmp_path / "cache-0"
     (cache / "wheels").mkdir(parents=True)
     monkeypatch.setattr(environments, "_free", lambda: 0 if cache.exists() else 1 << 40)
@@ -200,7 +202,7 @@ async def test_what_was_downloaded_makes_room(tmp_path: Path, monkeypatch: pytes
     assert not cache.exists()
 
 
-async def test_what_could_not_be_started_leaves_nothing(
+async def test_failed_start_leaves_nothing_behind(
     client: AsyncClient, hosts: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = await hosts("one")
@@ -212,7 +214,7 @@ async def test_what_could_not_be_started_leaves_nothing(
     await eventually(lambda: not one.agent.instances and not one.runner.problems)
 
 
-def test_a_new_instance_gets_no_port_of_one_that_is_starting_again(
+def test_new_instance_does_not_take_the_port_of_a_restarting_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvfleet.process.ports.free_ports", Mock(side_effect=[[7], [8]]))
@@ -221,7 +223,7 @@ def test_a_new_instance_gets_no_port_of_one_that_is_starting_again(
     assert runner._port("shop-1-1", Assignment("shop", Program()), None, runner.supervisor.status("shop-1-1")) == 8
 
 
-def test_the_key_of_a_host_is_whole_or_made_anew(tmp_path: Path) -> None:
+def test_host_key_is_intact_or_regenerated(tmp_path: Path) -> None:
     path = tmp_path / "key"
     path.touch()  # what a full disk has left
     key = load_or_make(str(path))
@@ -231,20 +233,20 @@ def test_the_key_of_a_host_is_whole_or_made_anew(tmp_path: Path) -> None:
         load_or_make(str(path))
 
 
-def test_an_environment_outlives_a_correction_of_python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_survives_a_python_patch_update(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = Environments(tmp_path).home(Environment("shop==1", None))
     monkeypatch.setattr(sys, "version", f"{sys.version} (another build)")
     assert Environments(tmp_path).home(Environment("shop==1", None)) == before
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can run something as others")
-async def test_an_installer_of_another_user_reads_what_it_is_told() -> None:
+async def test_installer_running_as_another_user_can_read_its_input() -> None:
     """By the name of its input, as `pip install -r /dev/stdin` does."""
     nobody = user_of(Program(user="nobody"), "")
     assert await installers.run(["cat", "/dev/stdin"], "/", stdin="shop==1", user=nobody) == "shop==1"
 
 
-async def test_pip_locks_what_is_in_a_folder_of_wheels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pip_locks_packages_from_a_wheel_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     wheels.shop(tmp_path, "1.0")
     monkeypatch.setattr("kvfleet.build.installers.uv", lambda: None)
     monkeypatch.setenv("PIP_NO_INDEX", "1")
@@ -254,7 +256,7 @@ async def test_pip_locks_what_is_in_a_folder_of_wheels(tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize("package", ["-r x", " -r x", "shop==1\n-r x", ""])
-async def test_a_package_is_no_option_of_the_installer(package: str) -> None:
+async def test_package_name_cannot_inject_installer_options(package: str) -> None:
     with pytest.raises(CannotInstall, match="is not a package"):
         await lock(package)
 
@@ -262,7 +264,7 @@ async def test_a_package_is_no_option_of_the_installer(package: str) -> None:
 SHOWS = "echo $COLOR $PASSWORD; cat $CERTIFICATE; exec sleep 1000"
 
 
-async def test_a_setting_changes_the_newest_release_also_while_it_comes_out(client: AsyncClient) -> None:
+async def test_setting_applies_to_the_newest_release_during_its_rollout(client: AsyncClient) -> None:
     deployments = Deployments(client)
     await deployments.deploy("shop", SLEEPER)
     newer = ServiceSpec(**{**_fields(SLEEPER), "command": "sleep 1001"})
@@ -273,7 +275,7 @@ async def test_a_setting_changes_the_newest_release_also_while_it_comes_out(clie
     assert await deployments.configured("shop") == 1
 
 
-async def test_settings_reach_the_hosts_of_a_service_and_secrets_nobody_else(
+async def test_settings_and_secrets_reach_only_the_hosts_of_a_service(
     client: AsyncClient, hosts: Callable, tmp_path: Path, fixture: HttpFixture
 ) -> None:
     one = await hosts("one", ("shop",))
@@ -339,9 +341,7 @@ async def key_of(client: AsyncClient, name: str, other_than: str = "") -> str:
 PRINTS = msgspec.structs.replace(SLEEPER, command="echo $PASSWORD; exec sleep 1000", replicas=2)
 
 
-async def test_a_host_that_was_installed_anew_reads_secrets_once_somebody_has_said_so(
-    client: AsyncClient, hosts: Callable
-) -> None:
+async def test_reinstalled_host_reads_secrets_only_after_approval(client: AsyncClient, hosts: Callable) -> None:
     one, other = await hosts("one"), await hosts("other")
     await known(one, other)
     deployments = Deployments(client)
@@ -368,7 +368,7 @@ async def test_a_host_that_was_installed_anew_reads_secrets_once_somebody_has_sa
     assert await deployments.changed_hosts("shop") == []
 
 
-async def test_secrets_that_nobody_can_open_any_more_are_given_anew(client: AsyncClient, hosts: Callable) -> None:
+async def test_undecryptable_secrets_can_be_set_again(client: AsyncClient, hosts: Callable) -> None:
     one = await hosts("one")
     deployments, password = Deployments(client), {"PASSWORD": Value("hunter2", encrypted=True)}
     before = await key_of(client, "one")
@@ -388,9 +388,7 @@ async def test_secrets_that_nobody_can_open_any_more_are_given_anew(client: Asyn
     await one.printed(f"shop-{release}-1", b"hunter2")
 
 
-async def test_a_host_with_a_key_that_is_none_keeps_no_secret_from_the_others(
-    client: AsyncClient, hosts: Callable
-) -> None:
+async def test_invalid_host_key_does_not_block_secrets_for_other_hosts(client: AsyncClient, hosts: Callable) -> None:
     await hosts("one")
     await key_of(client, "one")
     for name, public in (("short", "AAAA"), ("zero", "A" * 43 + "="), ("text", "?")):
@@ -401,7 +399,7 @@ async def test_a_host_with_a_key_that_is_none_keeps_no_secret_from_the_others(
     assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
 
 
-async def test_a_service_that_is_removed_leaves_nothing_and_can_be_deployed_anew(
+async def test_removed_service_leaves_nothing_and_can_be_redeployed(
     client: AsyncClient, hosts: Callable, fixture: HttpFixture
 ) -> None:
     one, other = await hosts("one"), await hosts("other")
@@ -435,7 +433,7 @@ async def test_a_service_that_is_removed_leaves_nothing_and_can_be_deployed_anew
         await host.printed(task, b"anew")
 
 
-async def test_the_next_controller_goes_on_with_a_removal(client: AsyncClient, hosts: Callable) -> None:
+async def test_next_controller_resumes_a_removal(client: AsyncClient, hosts: Callable) -> None:
     one = await hosts("one")
     deployments = Deployments(client)
     assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
@@ -455,7 +453,7 @@ async def test_the_next_controller_goes_on_with_a_removal(client: AsyncClient, h
     assert await deployments.deploy("shop", SLEEPER) == 1
 
 
-async def test_a_host_that_was_away_runs_the_new_release_of_an_old_number(client: AsyncClient, hosts: Callable) -> None:
+async def test_returning_host_runs_the_new_release_with_a_reused_number(client: AsyncClient, hosts: Callable) -> None:
     """While it was, its service was removed and deployed anew."""
     one = await hosts("one")
     deployments = Deployments(client)
@@ -469,7 +467,7 @@ async def test_a_host_that_was_away_runs_the_new_release_of_an_old_number(client
     await eventually(lambda: b"anew" in last_lines(one.runner.supervisor.home("shop-1-1"), 1))
 
 
-async def test_an_instance_that_crashes_on_one_host_alone_goes_to_another(
+async def test_instance_crashing_on_only_one_host_moves_to_another(
     client: AsyncClient, hosts: Callable, tmp_path: Path
 ) -> None:
     one, other = await hosts("one"), await hosts("other")
@@ -485,7 +483,7 @@ async def test_an_instance_that_crashes_on_one_host_alone_goes_to_another(
     assert good in other.pids()
 
 
-async def test_a_controller_without_a_store_says_each_thing_once(
+async def test_controller_without_a_store_reports_each_problem_once(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvfleet.controller.controller._RETRY_S", 0.001)
@@ -501,7 +499,7 @@ async def test_a_controller_without_a_store_says_each_thing_once(
     assert [each["problem"] for each in logs[:2]] == ["n0 has no leader", "n1 has no leader"]
 
 
-async def test_a_host_that_is_removed_is_in_no_list_and_what_it_ran_is_elsewhere(
+async def test_removed_host_is_unlisted_and_its_instances_move(
     client: AsyncClient, hosts: Callable, fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fleet_limits, "FLEET_LOST_S", 0.5)
@@ -533,7 +531,7 @@ async def test_a_host_that_is_removed_is_in_no_list_and_what_it_ran_is_elsewhere
     await eventually(lambda: (len(one.pids()), len(again.pids())) == (2, 2))
 
 
-async def test_old_releases_and_settings_go_but_none_that_is_gone_back_to(
+async def test_old_releases_and_settings_are_pruned_except_rollback_targets(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fleet_limits, "FLEET_RELEASES_KEPT", 3)
@@ -559,7 +557,7 @@ async def test_old_releases_and_settings_go_but_none_that_is_gone_back_to(
     assert await deployments.deploy("shop", SLEEPER) == 10
 
 
-async def test_who_waits_for_a_release_hears_that_a_newer_one_was_quicker(client: AsyncClient, hosts: Callable) -> None:
+async def test_waiter_learns_that_its_release_was_superseded(client: AsyncClient, hosts: Callable) -> None:
     deployments = Deployments(client)
     first = await deployments.deploy("shop", SLEEPER)
     await deployments.deploy("shop", SLEEPER)
@@ -569,7 +567,7 @@ async def test_who_waits_for_a_release_hears_that_a_newer_one_was_quicker(client
     assert (told.status, told.reason) == (DeploymentStatus.FAILED, "release 2 came before it had begun")
 
 
-async def test_logs_are_read_from_other_hosts_and_by_nobody_else(
+async def test_logs_are_readable_across_hosts_but_not_by_outsiders(
     client: AsyncClient, hosts: Callable, fixture: HttpFixture
 ) -> None:
     one, other = await hosts("one"), await hosts("other")
@@ -591,7 +589,7 @@ async def test_logs_are_read_from_other_hosts_and_by_nobody_else(
     assert await read_logs(client, "shop", 2, but="one", within_s=0.1) == {"other": None}
 
 
-def test_an_answer_has_room_for_each_instance(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_response_budget_is_shared_among_instances(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fleet_limits, "FLEET_LOG_ASKED_BYTES_MAX", 60)
     found = bounded({"a": ["x" * 20, "y" * 10, "z" * 10], "b": ["\0" * 100]})
     assert found == {"a": ["y" * 10, "z" * 10], "b": ["\0" * 5]}
@@ -603,7 +601,7 @@ async def failures(client: AsyncClient, host: str) -> list[str]:
     return [] if entry is None else [task.problem for task in entry.row.tasks.values() if task.failed]
 
 
-async def test_a_release_gets_no_id_that_the_hosts_own_file_has_given(client: AsyncClient, hosts: Callable) -> None:
+async def test_release_avoids_ids_used_by_the_host_file(client: AsyncClient, hosts: Callable) -> None:
     own = started({"shop-1": OwnService(command="exec sleep 1000")})
     one = await hosts("one", local=own)
     await eventually(lambda: one.pids().get("shop-1-1") is not None)
@@ -621,9 +619,7 @@ async def test_a_release_gets_no_id_that_the_hosts_own_file_has_given(client: As
     assert (await failures(client, "one"))[0].startswith("the host's own file has an instance with this id")
 
 
-async def test_a_service_of_the_hosts_own_file_takes_no_id_that_a_release_has(
-    client: AsyncClient, hosts: Callable
-) -> None:
+async def test_host_file_service_avoids_ids_used_by_a_release(client: AsyncClient, hosts: Callable) -> None:
     one = await hosts("one")
     deployments = Deployments(client)
     assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
@@ -632,7 +628,7 @@ async def test_a_service_of_the_hosts_own_file_takes_no_id_that_a_release_has(
         await hosts("one", local=started({"shop-1": OwnService(command="exec sleep 1000")}))
 
 
-async def test_a_release_that_cannot_be_read_stops_no_other_service(client: AsyncClient, hosts: Callable) -> None:
+async def test_unreadable_release_stops_no_other_service(client: AsyncClient, hosts: Callable) -> None:
     deployments = Deployments(client)
     await deployments.deploy("a", SLEEPER)
     await client.put("fleet/release/a/1", b"?")
@@ -641,7 +637,7 @@ async def test_a_release_that_cannot_be_read_stops_no_other_service(client: Asyn
     assert await outcome(deployments, "a", await deployments.deploy("a", SLEEPER)) is DeploymentStatus.SUCCESS
 
 
-async def test_a_disk_that_is_full_for_a_while_ends_neither_what_runs_nor_who_looks_after_it(
+async def test_temporarily_full_disk_stops_neither_services_nor_their_supervision(
     client: AsyncClient, hosts: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = await hosts("one")
@@ -660,7 +656,7 @@ async def test_a_disk_that_is_full_for_a_while_ends_neither_what_runs_nor_who_lo
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to others")
-def test_a_secret_file_is_its_users_and_the_directory_is_not(tmp_path: Path) -> None:
+def test_service_user_owns_the_secret_file_but_not_its_directory(tmp_path: Path) -> None:
     path = tmp_path / "shop-1-1" / "CERTIFICATE"
     _write_private(path, "x509", User(65534, 65534, ()))
     assert (path.stat().st_uid, path.stat().st_mode & 0o777) == (65534, 0o600)
@@ -681,9 +677,7 @@ async def test_a_host_runs_only_what_its_own_file_allows(client: AsyncClient, ho
     assert (one.pids(), other.pids()) == ({}, {})
 
 
-async def test_an_agent_that_starts_again_refuses_what_it_has_refused_before(
-    client: AsyncClient, hosts: Callable
-) -> None:
+async def test_restarted_agent_still_refuses_what_it_refused_before(client: AsyncClient, hosts: Callable) -> None:
     """It remembers what it was to run, and begins with that before it has asked the store."""
     one = await hosts("one", ("news",))
     await one.controller.end()
@@ -699,7 +693,7 @@ async def test_an_agent_that_starts_again_refuses_what_it_has_refused_before(
     assert again.pids() == {}
 
 
-def test_the_store_names_no_directory_of_a_host_and_no_root() -> None:
+def test_store_cannot_choose_a_host_directory_or_the_root_user() -> None:
     assigned = Assigned("shop", 1)
     assert is_task_id("shop-1-12", assigned)
     assert not [
@@ -724,16 +718,16 @@ def test_the_store_names_no_directory_of_a_host_and_no_root() -> None:
         (ServiceSpec(command="x", check=Check(command=("id",))), "stands in the configuration of the agent"),
     ],
 )
-async def test_what_nobody_could_run_is_refused(client: AsyncClient, spec: ServiceSpec, said: str) -> None:
+async def test_unrunnable_service_is_refused(client: AsyncClient, spec: ServiceSpec, said: str) -> None:
     with pytest.raises(BadRequest, match=said):
         await Deployments(client).deploy("shop", spec)
 
 
-def test_a_service_is_called_like_its_package() -> None:
+def test_service_is_named_after_its_package() -> None:
     assert service_of("My_Shop.web[fast]==1.4") == "my-shop-web"
 
 
-async def test_nothing_is_run_for_a_store_where_everybody_may_write(
+async def test_nothing_runs_for_a_world_writable_store(
     client: AsyncClient, hosts: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its members are not all on this machine, and nobody has to say who he is."""
@@ -747,7 +741,7 @@ async def test_nothing_is_run_for_a_store_where_everybody_may_write(
     assert host.pids() == {}
 
 
-async def test_old_and_new_versions_of_uv_trust_the_certificates_of_the_system(monkeypatch):
+async def test_old_and_new_uv_trust_the_system_certificates(monkeypatch):
     for name in ("UV_SYSTEM_CERTS", "UV_NATIVE_TLS"):
         monkeypatch.delenv(name, raising=False)
     assert (await installers.run(["sh", "-c", "echo $UV_SYSTEM_CERTS $UV_NATIVE_TLS"])).split() == ["1", "1"]

@@ -57,9 +57,7 @@ async def port() -> AsyncIterator[int]:
         yield server.sockets[0].getsockname()[1]
 
 
-async def test_what_is_registered_on_one_host_is_known_on_the_others_once_it_is_healthy(
-    agents: Callable, port: int
-) -> None:
+async def test_registered_instance_is_visible_on_other_hosts_once_healthy(agents: Callable, port: int) -> None:
     one, other = await agents("one"), await agents("other")
     await one.register(instance("shop", port))
     await eventually(lambda: len(other.registry.service("shop").healthy) == 1 and "one" in other.registry.hosts)
@@ -78,7 +76,7 @@ async def test_what_is_registered_on_one_host_is_known_on_the_others_once_it_is_
         await one.deregister(bad.id)
 
 
-async def test_a_service_that_listens_on_loopback_alone_is_told_so(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_service_listening_only_on_loopback_is_reported(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvfleet.registry.checks._LOOPBACK_S_MAX", 60.0)
     checker = Checker()
     elsewhere = msgspec.structs.replace(instance("shop", port), host="127.0.0.2")
@@ -86,7 +84,7 @@ async def test_a_service_that_listens_on_loopback_alone_is_told_so(port: int, mo
     assert await checker.problem(elsewhere) == told
 
 
-async def test_what_becomes_of_instances_is_told_once(agents: Callable, client: AsyncClient) -> None:
+async def test_instance_changes_are_published_once(agents: Callable, client: AsyncClient) -> None:
     one, other = await agents("one"), await agents("other")
     shop = instance("shop", 1, check=Check(ttl_s=60.0, rise=1, fall=1))
     await one.register(shop)
@@ -120,7 +118,7 @@ async def test_what_becomes_of_instances_is_told_once(agents: Callable, client: 
 
 
 @pytest.mark.parametrize("refusal", [Forbidden, UpgradeIncomplete, StreamFull, RouteNotFound])
-async def test_a_store_that_takes_no_events_has_the_registry_all_the_same(
+async def test_registry_works_when_the_store_refuses_events(
     agents: Callable, client: AsyncClient, port: int, monkeypatch: pytest.MonkeyPatch, refusal: type[KvError]
 ) -> None:
     refuses = AsyncMock(side_effect=refusal("no events"))
@@ -133,13 +131,15 @@ async def test_a_store_that_takes_no_events_has_the_registry_all_the_same(
     assert (one.problems, refuses.await_count) == ({}, 1)
 
 
-async def test_more_instances_than_events_go_into_one_write(agents: Callable) -> None:
+async def test_more_instances_than_events_per_write_are_published(agents: Callable) -> None:
     one, other = await agents("one"), await agents("other")
     await asyncio.gather(*(one.register(instance("shop", 1 + each, check=Check())) for each in range(200)))
     await eventually(lambda: len(other.registry.service("shop").healthy) == 200)
 
 
-async def test_a_disk_that_was_full_stops_nothing(agents: Callable, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_temporarily_full_disk_stops_nothing(
+    agents: Callable, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     one, other = await agents("one"), await agents("other")
     shop = await one.register(instance("shop", port))
     await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
@@ -153,9 +153,7 @@ async def test_a_disk_that_was_full_stops_nothing(agents: Callable, port: int, m
     await eventually(lambda: not other.registry.service("shop").instances and not one.problems)
 
 
-async def test_an_agent_that_starts_again_goes_on_and_nobody_notices(
-    agents: Callable, client: AsyncClient, port: int
-) -> None:
+async def test_agent_restart_is_invisible_to_other_hosts(agents: Callable, client: AsyncClient, port: int) -> None:
     one, other = await agents("one"), await agents("other")
     await one.register(instance("shop", port))
     await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
@@ -170,7 +168,9 @@ async def test_an_agent_that_starts_again_goes_on_and_nobody_notices(
     assert (other.registry.index, await client.leases()) == (index, leases)
 
 
-async def test_what_others_deregister_or_maintain_stays_so(agents: Callable, client: AsyncClient, port: int) -> None:
+async def test_deregistration_and_maintenance_by_others_persist(
+    agents: Callable, client: AsyncClient, port: int
+) -> None:
     one = await agents("one")
     await one.register(instance("shop", port))
     await one.register(instance("news", port))
@@ -191,7 +191,7 @@ async def test_what_others_deregister_or_maintain_stays_so(agents: Callable, cli
     await eventually(lambda: len(again.registry.service("news").healthy) == 1)
 
 
-async def test_a_store_that_was_emptied_gets_everything_again(agents: Callable, client: AsyncClient, port: int) -> None:
+async def test_emptied_store_is_repopulated(agents: Callable, client: AsyncClient, port: int) -> None:
     one = await agents("one")
     await one.register(instance("shop", port))
     await eventually(lambda: one.is_published)
@@ -202,7 +202,7 @@ async def test_a_store_that_was_emptied_gets_everything_again(agents: Callable, 
     await eventually(lambda: other.registry.names() == ["shop"] and "one" in other.registry.hosts)
 
 
-async def test_two_agents_of_one_name_do_not_take_turns(
+async def test_second_agent_with_the_same_name_does_not_displace_the_first(
     agents: Callable, client: AsyncClient, tmp_path: Path, port: int
 ) -> None:
     one = await agents("one")
@@ -232,14 +232,14 @@ async def test_two_agents_of_one_name_do_not_take_turns(
         (msgspec.structs.replace(instance("shop", 80), host="a" * 70), "a is not an address of this host"),
     ],
 )
-async def test_what_cannot_be_registered_is_refused(agents: Callable, wrong: ServiceInstance, said: str) -> None:
+async def test_invalid_registration_is_refused(agents: Callable, wrong: ServiceInstance, said: str) -> None:
     agent = await agents("one")
     with pytest.raises(BadRequest, match=said):
         await agent.register(wrong)
     assert agent.instances == []
 
 
-async def test_what_registers_again_stays_in_service(agents: Callable, port: int) -> None:
+async def test_reregistered_instance_stays_in_service(agents: Callable, port: int) -> None:
     one, other = await agents("one"), await agents("other")
     shop = instance("shop", port)
     await one.register(shop)
@@ -262,7 +262,7 @@ async def test_what_registers_again_stays_in_service(agents: Callable, port: int
     await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
 
 
-async def test_a_fault_in_one_task_of_the_agent_is_told_and_ends_nothing(
+async def test_failure_in_one_agent_task_is_reported_and_stops_nothing(
     agents: Callable, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other = await agents("one"), await agents("other")
@@ -284,7 +284,7 @@ async def test_heartbeats_keep_an_instance_healthy_until_they_stop(agents: Calla
     assert agent.instances[0].health_status.error_message == "no heartbeat for 0.3 s"
 
 
-async def test_a_command_says_why(agents: Callable) -> None:
+async def test_failed_check_command_reports_its_exit_code_and_output(agents: Callable) -> None:
     agent = await agents("one")
     check = Check(command=("sh", "-c", "echo full; exit 3"), timeout_s=60.0)
     await agent.register(instance("job", 9, check=check), trusted=True)

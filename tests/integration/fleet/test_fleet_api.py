@@ -76,7 +76,7 @@ async def test_a_program_registers_itself_and_finds_others(at: str, port: int) -
         await eventually(lambda: other.services() == [])
 
 
-async def test_what_is_wrong_is_refused_as_the_store_does(at: str) -> None:
+async def test_invalid_requests_are_refused_like_in_the_store(at: str) -> None:
     async with AgentClient(at) as agent:
         with pytest.raises(BadRequest, match="not the name of a service"):
             await agent.register("a", {"service_name": "A B", "port": 80})
@@ -92,12 +92,12 @@ async def test_what_is_wrong_is_refused_as_the_store_does(at: str) -> None:
     "headers",
     [{"Origin": "http://evil.example"}, {"Sec-Fetch-Site": "cross-site"}, {"Host": "evil.example"}],
 )
-async def test_no_web_page_gets_in(at: str, headers: dict[str, str]) -> None:
+async def test_requests_from_web_pages_are_refused(at: str, headers: dict[str, str]) -> None:
     async with aiohttp.ClientSession() as http, http.get(f"{at}/v1/services", headers=headers) as answer:
         assert (answer.status, (await answer.json(content_type=None))["code"]) == (Forbidden.status, Forbidden.code)
 
 
-async def test_the_next_answer_comes_with_the_next_change(at: str, agent: Agent, port: int) -> None:
+async def test_long_poll_returns_on_the_next_change(at: str, agent: Agent, port: int) -> None:
     async with AgentClient(at) as own, aiohttp.ClientSession() as http:
         async with http.get(f"{at}/v1/services/shop") as answer:
             index = answer.headers["KV-Index"]
@@ -124,7 +124,7 @@ async def _json(http: aiohttp.ClientSession, url: str) -> object:
         return await answer.json()
 
 
-async def test_who_looks_for_consul_finds_services(at: str, agent: Agent, port: int) -> None:
+async def test_consul_clients_find_services(at: str, agent: Agent, port: int) -> None:
     async with AgentClient(at) as own, aiohttp.ClientSession() as http:
         await own.register("a", {"service_name": "shop", "port": port, "tags": ["blue"], "check": {"tcp": True}})
         # The service gets one more index when the store confirms the row, which would end the long poll below.
@@ -157,7 +157,7 @@ async def test_who_looks_for_consul_finds_services(at: str, agent: Agent, port: 
         await server.close()
 
 
-async def test_the_first_instance_ever_is_news_to_who_looks_for_consul(at: str, agent: Agent, port: int) -> None:
+async def test_first_instance_changes_the_consul_index(at: str, agent: Agent, port: int) -> None:
     """Its clients take an answer under the index that they know for the one that they have."""
     server = await _serve(ConsulApi(agent, "dc1").application)
     url = f"http://127.0.0.1:{server.listener.address[1]}/v1/health/service/shop"
@@ -174,25 +174,25 @@ async def test_the_first_instance_ever_is_news_to_who_looks_for_consul(at: str, 
     await server.close()
 
 
-async def test_without_an_agent_it_says_so() -> None:
+async def test_missing_agent_gives_a_clear_error() -> None:
     with pytest.raises(NoAgent, match="start one with 'kv agent'"):
         async with Fleet("http://127.0.0.1:1", timeout_s=0.2):
             pass
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("5m0s", 300), ("1h2m1.5s", 3721.5), ("120000ms", 120), ("30", 30)])
-def test_consul_takes_durations_as_go_writes_them(text: str, seconds: float) -> None:
+def test_consul_api_accepts_go_durations(text: str, seconds: float) -> None:
     assert duration_s(text) == seconds
 
 
-async def test_further_names_of_the_host_can_be_allowed(agent: Agent) -> None:
+async def test_additional_host_names_can_be_allowed(agent: Agent) -> None:
     async with TestClient(TestServer(Api(agent, ["*.internal"]).application)) as http:
         assert (await http.get("/v1/agent", headers={"Host": "web-1.internal:8490"})).status == 200
         refused = await http.get("/v1/agent", headers={"Host": "web-1.example"})
         assert (refused.status, "allowed_hosts" in await refused.text()) == (403, True)
 
 
-async def test_an_agent_that_has_never_reached_the_store_responds_with_errors(
+async def test_agent_that_never_reached_the_store_responds_with_errors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "FLEET_FIRST_CONTACT_S", 0.0)

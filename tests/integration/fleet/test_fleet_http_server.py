@@ -96,7 +96,7 @@ async def test_while_draining_each_connection_gets_one_more_response() -> None:
         await closed
 
 
-async def test_idle_connections_and_endless_requests_do_not_keep_it_from_closing() -> None:
+async def test_idle_connections_and_endless_requests_do_not_block_close() -> None:
     async with serving(drain_s=0, shutdown_s=0.01) as served:
         wires = await served.admitted(), await served.holding()
         await served.server.close()
@@ -104,7 +104,7 @@ async def test_idle_connections_and_endless_requests_do_not_keep_it_from_closing
         await eventually(lambda: served.server.listener.connections == 0)
 
 
-async def test_a_port_in_use_is_an_error_of_start() -> None:
+async def test_port_in_use_fails_the_start() -> None:
     async with serving() as served:
         second = HttpServer(web.Application(), served.server.listener.address)
         with pytest.raises(OSError, match=r"(?i)address already in use"):

@@ -22,7 +22,7 @@ from tests.support.steady import eventually
 __all__ = ["client", "hosts"]
 
 
-async def test_a_stopped_service_stays_stopped_and_starts_with_its_number(client: AsyncClient) -> None:
+async def test_stopped_service_stays_stopped_and_restarts_with_its_replica_count(client: AsyncClient) -> None:
     deployments = Deployments(client)
     await deployments.deploy("shop", replace(SLEEPER, replicas=3, release="migrate"))
     await rollouts_of(client).put("shop", Rollout(1, (Deployment(1, "", DeploymentStatus.SUCCESS, 0, 0),)))
@@ -37,7 +37,7 @@ async def test_a_stopped_service_stays_stopped_and_starts_with_its_number(client
         await deployments.start("shop")
 
 
-async def test_a_scaled_service_starts_with_the_number_that_it_had(client: AsyncClient) -> None:
+async def test_scaled_service_starts_with_its_previous_replica_count(client: AsyncClient) -> None:
     deployments = Deployments(client)
     await deployments.deploy("shop", replace(SLEEPER, replicas=2, scaling=ScalingPolicy(2, 12)))
     await rollouts_of(client).put("shop", Rollout(1, scaled=Scaled(8)))
@@ -52,7 +52,7 @@ async def test_a_scaled_service_starts_with_the_number_that_it_had(client: Async
     ("old", "new"),
     [(ScalingPolicy(2, 12), None), (ScalingPolicy(2, 12), ScalingPolicy(1, 2)), (None, ScalingPolicy(1, 2))],
 )
-async def test_the_range_of_a_release_applies_only_once_it_is_complete(
+async def test_replica_range_applies_only_once_its_release_is_complete(
     client: AsyncClient, old: ScalingPolicy | None, new: ScalingPolicy | None, status: DeploymentStatus
 ) -> None:
     deployments, first = Deployments(client), replace(SLEEPER, replicas=8, scaling=old)

@@ -73,7 +73,7 @@ async def test_a_rollback_changes_the_code_and_keeps_the_settings(client: AsyncC
     assert named.deployed_by
 
 
-async def test_a_rollback_runs_the_release_command_only_of_a_release_that_was_never_complete(
+async def test_rollback_runs_release_command_only_for_a_never_completed_release(
     client: AsyncClient,
 ) -> None:
     deployments, failed = Deployments(client), DeploymentStatus.FAILED
@@ -106,7 +106,7 @@ async def test_a_route_belongs_to_one_service(client: AsyncClient, route: str) -
     await deployments.deploy("blog", replace(SLEEPER, route="shop.example"))
 
 
-async def test_what_an_older_agent_cannot_read_is_refused(client: AsyncClient) -> None:
+async def test_release_unreadable_by_an_older_agent_is_refused(client: AsyncClient) -> None:
     await rows.hosts_of(client).put("old", rows.Host("127.0.0.1", "a", "0.6.0", 0))
     deployments = Deployments(client)
     await deployments.deploy("shop", SLEEPER)
@@ -127,7 +127,7 @@ def test_a_port_is_exact_if_clients_or_the_command_depend_on_it(spec: ServiceSpe
     assert spec.exact_port is exact
 
 
-def test_no_process_is_started_on_a_port_that_is_held(tmp_path) -> None:
+def test_no_process_is_started_on_an_occupied_port(tmp_path) -> None:
     agent = Mock(instances=[], address="127.0.0.1")
     runner = Runner(agent, tmp_path)
     with socket.create_server(("127.0.0.1", free_ports(1)[0])) as held:
@@ -146,7 +146,7 @@ def test_no_process_is_started_on_a_port_that_is_held(tmp_path) -> None:
         assert runner.blocked == {"shop-2-1": "shop-1-1"}
 
 
-def test_the_reason_of_an_unhealthy_instance_is_the_latest() -> None:
+def test_unhealthy_instance_reports_the_latest_reason() -> None:
     health = Health(Check(http="/up"), HealthStatus(), lambda: 1)
     assert health.note("nothing listens at 127.0.0.1:1")
     assert health.note("GET /up: 500 Internal Server Error: no database at 12:00")
@@ -159,7 +159,7 @@ async def test_an_installer_needs_no_memfd(monkeypatch: pytest.MonkeyPatch) -> N
     assert await installers.run(["cat", "/dev/stdin"], stdin="shop==1") == "shop==1"
 
 
-def test_a_version_is_the_one_that_was_locked() -> None:
+def test_reported_version_is_the_locked_one() -> None:
     release = Release(ServiceSpec(package="My_Orders[fast]>=1.0"), 0, "a==2\nmy-orders==1.3 ; os_name == 'posix' \\\n")
     assert release.version == "my-orders==1.3"
 
@@ -185,7 +185,7 @@ async def test_a_full_disk_on_one_host_and_restarts_are_reported(
     assert "'shop' does not run on 'full', which could not prepare it: [Errno 28] full" in findings
 
 
-async def test_after_a_restore_the_newer_release_runs_on_and_is_reported(
+async def test_after_a_restore_the_newer_release_keeps_running_and_is_reported(
     client: AsyncClient, hosts: Callable, fixture: HttpFixture
 ) -> None:
     one = await hosts("one")

@@ -51,7 +51,7 @@ def dues(cron: str, after: str, until: str) -> list[str]:
     return found
 
 
-def test_a_due_time_that_daylight_saving_skips_or_repeats_comes_once() -> None:
+def test_due_time_skipped_or_repeated_by_daylight_saving_fires_once() -> None:
     assert dues("30 2 * * *", "2026-03-28T12:00", "2026-03-30T12:00") == [
         "2026-03-29T03:00:00+02:00",  # there is no half past two
         "2026-03-30T02:30:00+02:00",
@@ -63,7 +63,7 @@ def test_a_due_time_that_daylight_saving_skips_or_repeats_comes_once() -> None:
     assert len(dues("0 * * * *", "2026-10-24T23:00", "2026-10-25T03:00")) == 3  # every hour is every hour
 
 
-def test_of_what_was_missed_the_last_is_begun_unless_it_is_long_ago() -> None:
+def test_only_the_last_missed_run_starts_unless_too_old() -> None:
     schedule = Schedule(cron="*/10 * * * *", stream="s")
     begin = ms("2026-01-01T00:00")
     assert last_due(schedule, begin, ms("2026-01-01T00:35")) == ms("2026-01-01T00:30")
@@ -85,7 +85,7 @@ def test_of_what_was_missed_the_last_is_begun_unless_it_is_long_ago() -> None:
         Schedule(cron="* * * * *", stream="s", retry=-1),
     ],
 )
-def test_what_can_never_be_due_or_does_nothing_is_refused(wrong: Schedule) -> None:
+def test_schedule_that_is_never_due_or_does_nothing_is_refused(wrong: Schedule) -> None:
     with pytest.raises(BadRequest):
         checked(wrong)
 
@@ -122,7 +122,7 @@ async def client(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> Async
         yield client
 
 
-async def test_each_due_time_publishes_one_event_whoever_leads(client: AsyncClient) -> None:
+async def test_each_due_time_publishes_one_event_under_any_leader(client: AsyncClient) -> None:
     clock = Clock()
     await schedules_of(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=clock.now_ms))
     for minute in range(1, 4):
@@ -140,7 +140,7 @@ async def published(client: AsyncClient, count: int) -> bool:
     return len(await client.events("ticks")) >= count
 
 
-async def test_a_command_runs_on_one_host_and_its_end_is_told(client: AsyncClient, tmp_path: Path) -> None:
+async def test_command_runs_on_one_host_and_its_result_is_published(client: AsyncClient, tmp_path: Path) -> None:
     clock = Clock()
     program = Program(command=f"echo $SCHEDULE_DUE >> {tmp_path}/ran; exit 3", user=USER)
     await schedules_of(client).put("backup", Schedule(cron="1 0 * * *", program=program, since_ms=clock.now_ms))
@@ -163,7 +163,7 @@ async def test_a_command_runs_on_one_host_and_its_end_is_told(client: AsyncClien
 
 
 @pytest.mark.parametrize("runs", [False, True])
-async def test_no_command_is_run_for_a_store_where_everybody_may_write(
+async def test_no_command_runs_for_a_world_writable_store(
     client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, runs: bool
 ) -> None:
     """Neither if that was so when the agent was started, nor if it is so since then."""
@@ -191,7 +191,7 @@ async def test_no_command_is_run_for_a_store_where_everybody_may_write(
 
 
 @pytest.mark.parametrize("retry", [0, 1])
-async def test_a_run_whose_host_died_is_reported_and_repeated_only_where_that_is_asked_for(
+async def test_run_on_a_dead_host_is_reported_and_retried_only_if_configured(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch, retry: int
 ) -> None:
     monkeypatch.setattr(limits, "SCHEDULE_LOST_S", 0.05)
@@ -213,7 +213,7 @@ async def test_a_run_whose_host_died_is_reported_and_repeated_only_where_that_is
     assert (entry.row.state, entry.row.attempt) == ((RunState.DUE, 2) if retry else (RunState.LOST, 1))
 
 
-async def test_a_host_whose_clock_is_ahead_keeps_nothing_back(fixture: HttpFixture, client: AsyncClient) -> None:
+async def test_host_with_a_fast_clock_delays_no_run(fixture: HttpFixture, client: AsyncClient) -> None:
     clock = Clock()
     await schedules_of(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=clock.now_ms))
     works = Schedules(client, "h1", clock)
@@ -233,9 +233,7 @@ async def test_a_host_whose_clock_is_ahead_keeps_nothing_back(fixture: HttpFixtu
     assert told.text("due") == "2026-01-01T00:01:00+00:00"
 
 
-async def test_a_schedule_that_cannot_be_used_keeps_back_no_other(
-    client: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unusable_schedule_blocks_no_other(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schedules, "_WRITE_S_MAX", 0.2)
     clock = Clock()
     await client.bound_stream("full", events=1)
@@ -255,7 +253,7 @@ async def test_a_schedule_that_cannot_be_used_keeps_back_no_other(
     await works.end()
 
 
-async def test_a_command_that_no_host_has_begun_when_the_next_is_due_is_told(client: AsyncClient) -> None:
+async def test_command_not_started_by_the_next_due_time_is_reported(client: AsyncClient) -> None:
     clock = Clock()
     schedule = Schedule(cron="* * * * *", program=Program(command="true"), since_ms=clock.now_ms)
     await schedules_of(client).put("backup", schedule)
@@ -274,9 +272,7 @@ async def due_at(client: AsyncClient, due_ms: int) -> bool:
     return entry is not None and entry.row.due_ms == due_ms
 
 
-async def test_a_command_that_no_host_begins_is_not_begun_hours_later(
-    fixture: HttpFixture, client: AsyncClient
-) -> None:
+async def test_unclaimed_command_is_not_started_hours_later(fixture: HttpFixture, client: AsyncClient) -> None:
     clock = Clock()
     schedule = Schedule(cron="0 0 1 1 *", program=Program(command="true"), since_ms=clock.now_ms)
     await schedules_of(client).put("backup", schedule)
@@ -291,7 +287,7 @@ async def test_a_command_that_no_host_begins_is_not_begun_hours_later(
     assert (told.text("type"), told.text("reason")) == ("schedule.lost", "no host has begun it")
 
 
-def test_of_long_output_the_end_is_kept(tmp_path: Path) -> None:
+def test_log_above_its_limit_is_truncated(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_bytes(b"x" * 101)
     with log.open("ab") as output:

@@ -40,7 +40,7 @@ async def test_same_env_file_changes_nothing_and_short_values_are_not_masked(cli
     assert [each for each in (await overview(client)).problems if "secrets" in each.detail] == []
 
 
-async def test_superseded_change_is_followed_into_the_release_that_includes_it(client) -> None:
+async def test_wait_for_a_superseded_change_follows_the_release_including_it(client) -> None:
     deployments = Deployments(client)
     await deployments.deploy("shop", SLEEPER)
     _, first = await deployments.configure("shop", {"A": Value("1")})
@@ -80,7 +80,7 @@ def test_every_status_of_a_deployment_is_published() -> None:
     assert types(rollout("success"), rollout("success")) == []
 
 
-def test_memory_is_counted_where_smaps_may_not_be_read(monkeypatch) -> None:
+def test_memory_is_counted_when_smaps_is_unreadable(monkeypatch) -> None:
     def restricted(path, *arguments):
         if path.endswith("smaps_rollup"):
             raise PermissionError(13, "Permission denied")

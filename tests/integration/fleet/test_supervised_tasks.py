@@ -42,7 +42,7 @@ def start(supervisor: Supervisor, task_id: str, command: str, **more: object) ->
     supervisor.start(task_id, task_of(Program(command=command, **more), {"PORT": "7"}, user=ME))
 
 
-def test_a_process_is_started_again_and_its_output_kept(supervisor: Supervisor) -> None:
+def test_process_is_restarted_and_its_output_kept(supervisor: Supervisor) -> None:
     start(supervisor, "a", "echo port $PORT; exit 3")
     wait_for(lambda: supervisor.status("a").exits >= 2 and len(last_lines(supervisor.home("a"), 100)) >= 4)
     status = supervisor.status("a")
@@ -52,7 +52,7 @@ def test_a_process_is_started_again_and_its_output_kept(supervisor: Supervisor) 
     assert lines[3] == b"[agent] ended with status 3; starts again in 1 s"
 
 
-def test_what_cannot_be_started_says_why(supervisor: Supervisor) -> None:
+def test_failed_start_reports_the_reason(supervisor: Supervisor) -> None:
     start(supervisor, "a", ("/nowhere/program",))
     wait_for(lambda: supervisor.status("a").exits and last_lines(supervisor.home("a"), 1))
     assert (
@@ -60,7 +60,7 @@ def test_what_cannot_be_started_says_why(supervisor: Supervisor) -> None:
     )
 
 
-def test_another_supervisor_finds_it_and_starts_no_second_one(supervisor: Supervisor, tmp_path: Path) -> None:
+def test_new_supervisor_adopts_the_task_without_starting_a_duplicate(supervisor: Supervisor, tmp_path: Path) -> None:
     start(supervisor, "a", "exec sleep 100")
     wait_for(lambda: supervisor.status("a").state == "running")
     pid = supervisor.status("a").pid
@@ -91,9 +91,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 
 @pytest.mark.parametrize("when", ["before it has told everything", "at once"])
-def test_an_agent_that_is_killed_while_it_starts_something_starts_it_once(
-    supervisor: Supervisor, tmp_path: Path, when: str
-) -> None:
+def test_agent_killed_during_a_start_starts_the_task_once(supervisor: Supervisor, tmp_path: Path, when: str) -> None:
     dead = subprocess.run([sys.executable, "-c", DIES, tmp_path / "tasks", ME, when], env=os.environ | PATHS)
     assert dead.returncode == -signal.SIGKILL
     start(supervisor, "a", "echo begins; exec sleep 100")  # by the next one, which cannot know
@@ -102,7 +100,7 @@ def test_an_agent_that_is_killed_while_it_starts_something_starts_it_once(
     assert last_lines(supervisor.home("a"), 9) == [b"begins"]
 
 
-def test_what_a_killed_shim_leaves_behind_is_ended_before_the_next_start(supervisor: Supervisor) -> None:
+def test_orphans_of_a_killed_shim_are_ended_before_the_next_start(supervisor: Supervisor) -> None:
     start(supervisor, "a", "exec sleep 100")
     wait_for(lambda: supervisor.status("a").state == "running")
     pid = supervisor.status("a").pid
@@ -116,7 +114,7 @@ def test_what_a_killed_shim_leaves_behind_is_ended_before_the_next_start(supervi
     assert process is None or processes.state(process) == "dead"
 
 
-def test_no_line_is_lost_when_files_change(supervisor: Supervisor) -> None:
+def test_no_line_is_lost_during_log_rotation(supervisor: Supervisor) -> None:
     count = 60_000
     line = "x" * 60
     loop = f"i=0; while [ $i -lt {count} ]; do echo $i {line}; i=$((i+1)); done; exec sleep 100"
@@ -149,7 +147,7 @@ def test_a_single_file_is_bounded_too(tmp_path: Path) -> None:
     assert int(last_lines(tmp_path, 1)[0]) == 99
 
 
-def test_a_file_that_cannot_be_replaced_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_logging_continues_when_the_file_cannot_be_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = shim.Log(str(tmp_path / "log"), 1000, 5)
     with monkeypatch.context() as full:
         full.setattr(shim.os, "open", Mock(side_effect=OSError))
@@ -161,7 +159,7 @@ def test_a_file_that_cannot_be_replaced_goes_on(tmp_path: Path, monkeypatch: pyt
     assert b"lost" not in b"".join(path.read_bytes() for path in files(tmp_path))
 
 
-def test_limits_of_memory_and_open_files_hold(supervisor: Supervisor) -> None:
+def test_memory_and_open_file_limits_are_enforced(supervisor: Supervisor) -> None:
     hungry = f"{sys.executable} -c 'import time; x = bytearray(200 << 20); time.sleep(100)'"
     start(supervisor, "hungry", hungry, memory_mib=100)
     start(supervisor, "files", "ulimit -n; exec sleep 100", open_files=77)
@@ -174,7 +172,7 @@ def test_limits_of_memory_and_open_files_hold(supervisor: Supervisor) -> None:
     assert supervisor.status("hungry").last == "exceeded its memory limit of 100 MiB"
 
 
-def test_who_does_not_end_when_asked_is_killed_with_all_it_has_started(supervisor: Supervisor) -> None:
+def test_task_ignoring_the_stop_signal_is_killed_with_its_descendants(supervisor: Supervisor) -> None:
     start(supervisor, "a", "trap '' TERM; sleep 300 & echo $!; while :; do sleep 0.1; done", stop_s=0.3)
     child = int(first_line(supervisor, "a"))
     asyncio.run(supervisor.end("a"))
@@ -194,7 +192,7 @@ def test_a_task_with_a_lease_ends_with_it(supervisor: Supervisor) -> None:
     assert supervisor.status("a").last == "this host may not run it any more"
 
 
-def test_a_program_gets_nothing_of_the_agents_own_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_program_inherits_none_of_the_agents_own_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KV_PASSWORD", "secret")
     task = task_of(Program(command="env", env={"A": "b"}), {"PORT": "7"}, user=ME)
     assert "KV_PASSWORD" not in task.env
@@ -202,7 +200,7 @@ def test_a_program_gets_nothing_of_the_agents_own_variables(monkeypatch: pytest.
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can run something as others")
-def test_root_runs_nothing_as_root_unless_told(supervisor: Supervisor) -> None:
+def test_root_agent_runs_nothing_as_root_unless_configured(supervisor: Supervisor) -> None:
     with pytest.raises(BadRequest, match="runs nothing as root unless told"):
         task_of(Program(command="id"), {}, user="")
     start(supervisor, "a", "id -un; id -G; exec sleep 100", user="nobody")
@@ -222,7 +220,7 @@ def test_a_procfile_is_read(tmp_path: Path) -> None:
         procfile(str(path))
 
 
-def test_a_later_version_takes_what_runs_for_what_it_wants(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_digest_is_stable_across_versions(monkeypatch: pytest.MonkeyPatch) -> None:
     """By this digest an agent knows that nothing has changed; another one would restart every service."""
     monkeypatch.setattr("kvfleet.process.program._account", lambda _: pwd.getpwuid(os.geteuid()))
     program = Program(command="exec shop --port $PORT", env={"B": "1", "A": "2"}, memory_mib=300)
@@ -274,7 +272,7 @@ def test_a_program_below_a_shell_receives_the_stop_signal_too(supervisor: Superv
 
 
 @pytest.mark.parametrize("how", ["stopped", "crashed", "shim killed"])
-def test_a_process_with_a_session_of_its_own_ends_with_its_service(supervisor: Supervisor, how: str) -> None:
+def test_process_in_its_own_session_ends_with_its_service(supervisor: Supervisor, how: str) -> None:
     daemon = "setsid sh -c 'trap \"\" TERM; echo $$; exec sleep 300' &"
     start(supervisor, "a", f"{daemon if how == 'shim killed' else f'({daemon});'} exec sleep 300", stop_s=0.1)
     pid = int(first_line(supervisor, "a"))
@@ -299,9 +297,7 @@ def test_processes_are_ended_by_a_python_without_pidfds(
     assert not processes.send(process, signal.SIGTERM)
 
 
-async def test_the_release_line_of_a_procfile_runs_once_with_its_env_file(
-    supervisor: Supervisor, tmp_path: Path
-) -> None:
+async def test_procfile_release_line_runs_once_with_its_env_file(supervisor: Supervisor, tmp_path: Path) -> None:
     (tmp_path / "Procfile").write_text("release: echo $LEVEL >> migrations; echo why; exit $CODE\nweb: x\nmail: y\n")
     (tmp_path / ".env").write_text("LEVEL=debug\nCODE=0\nPORT=5000\n")
     lines = of_commands(str(tmp_path / "Procfile"), ())
@@ -315,6 +311,6 @@ async def test_the_release_line_of_a_procfile_runs_once_with_its_env_file(
     assert (tmp_path / "migrations").read_text() == "debug\n"
 
 
-def test_a_service_without_command_and_port_names_both() -> None:
+def test_error_names_both_missing_command_and_missing_port() -> None:
     with pytest.raises(WrongSettings, match=r"\[service.web\] needs a 'command' to start, or the 'port'"):
         started({"web": OwnService()})

@@ -117,7 +117,7 @@ async def test_events_arrive_in_their_order_as_cloud_events(
     assert headers["webhook-signature"] == expected["webhook-signature"]
 
 
-async def test_what_is_not_taken_is_sent_again_with_its_id_before_what_follows(
+async def test_rejected_event_is_resent_with_its_id_before_later_events(
     client: AsyncClient, receiver: Receiver
 ) -> None:
     receiver.answers = [500, 302, 429, 200]
@@ -130,7 +130,7 @@ async def test_what_is_not_taken_is_sent_again_with_its_id_before_what_follows(
     assert receiver.ids == [ids[0]] * 4 + [ids[1]]
 
 
-async def test_what_is_never_taken_becomes_a_dead_letter_and_can_be_given_again(
+async def test_undeliverable_event_becomes_a_dead_letter_and_can_be_replayed(
     fixture: HttpFixture, client: AsyncClient, receiver: Receiver
 ) -> None:
     receiver.answers = [400, 400, 200]
@@ -153,9 +153,7 @@ async def test_what_is_never_taken_becomes_a_dead_letter_and_can_be_given_again(
     assert receiver.ids[3] == first
 
 
-async def test_an_event_as_large_as_one_may_be_does_not_keep_back_what_follows(
-    client: AsyncClient, receiver: Receiver
-) -> None:
+async def test_largest_event_does_not_block_later_events(client: AsyncClient, receiver: Receiver) -> None:
     receiver.answers = [413, 200]
     large = await client.publish("orders", {"data": "x" * (limits.EVENT_BYTES_MAX - 100)})
     following = await client.publish("orders", {"n": "1"})
@@ -169,12 +167,12 @@ async def test_an_event_as_large_as_one_may_be_does_not_keep_back_what_follows(
     assert (letter.text("deadid"), letter.text("deadreason")) == (large, "answered 413")
 
 
-def test_a_secret_that_could_sign_nothing_is_refused() -> None:
+def test_unusable_signing_secret_is_refused() -> None:
     with pytest.raises(BadRequest, match="goes on in base64"):
         checked(Webhook("orders", "http://host/", secret="whsec_abcde"))
 
 
-async def test_who_goes_on_after_another_begins_with_what_that_left(
+async def test_successor_starts_with_the_pending_events_of_its_predecessor(
     fixture: HttpFixture, client: AsyncClient, receiver: Receiver
 ) -> None:
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(3)]
@@ -188,7 +186,7 @@ async def test_who_goes_on_after_another_begins_with_what_that_left(
     assert receiver.ids == ids
 
 
-async def test_what_another_one_left_comes_before_all_that_follows_however_much_it_is(
+async def test_any_number_of_inherited_pending_events_precede_later_ones(
     fixture: HttpFixture, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(webhooks, "_AT_ONCE", 2)
@@ -204,7 +202,7 @@ async def test_what_another_one_left_comes_before_all_that_follows_however_much_
     assert receiver.ids == ids
 
 
-async def test_events_of_an_answer_that_was_lost_come_before_all_that_follow(
+async def test_events_of_a_lost_response_precede_later_ones(
     client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def lost_first(self: AsyncClient, stream: str, group: str, consumer: str, **how: Any) -> list[Event]:
@@ -224,7 +222,7 @@ async def test_events_of_an_answer_that_was_lost_come_before_all_that_follow(
     assert receiver.ids == ids
 
 
-async def test_events_that_are_asked_for_again_come_while_others_keep_coming(
+async def test_replayed_events_are_delivered_while_new_ones_keep_arriving(
     fixture: HttpFixture, client: AsyncClient, receiver: Receiver
 ) -> None:
     async def publish() -> None:
@@ -245,7 +243,7 @@ async def test_events_that_are_asked_for_again_come_while_others_keep_coming(
     await works.end()
 
 
-async def test_a_letter_without_room_is_kept_and_the_receiver_left_alone(
+async def test_dead_letter_without_room_is_kept_and_not_resent(
     fixture: HttpFixture, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(webhooks, "_BEGIN_AGAIN_S", 0.02)
@@ -267,7 +265,7 @@ async def test_a_letter_without_room_is_kept_and_the_receiver_left_alone(
     assert len(receiver.got) == 1
 
 
-async def test_who_does_not_lead_any_more_sends_nothing(client: AsyncClient, receiver: Receiver) -> None:
+async def test_former_leader_sends_nothing(client: AsyncClient, receiver: Receiver) -> None:
     def lost() -> None:
         raise LeaseLost("it stood still for too long")
 
@@ -281,9 +279,7 @@ async def test_who_does_not_lead_any_more_sends_nothing(client: AsyncClient, rec
     assert receiver.got == []
 
 
-async def test_receivers_that_hang_or_never_stop_to_talk_keep_back_nobody(
-    client: AsyncClient, receiver: Receiver
-) -> None:
+async def test_hanging_or_endless_receivers_block_no_other_webhook(client: AsyncClient, receiver: Receiver) -> None:
     hanging = 101  # more than the library opens by itself
     for number in range(hanging):
         await client.add_group("orders", group_of(f"hangs-{number}"), after="0")
@@ -299,7 +295,7 @@ async def test_receivers_that_hang_or_never_stop_to_talk_keep_back_nobody(
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-async def test_events_go_into_the_networks_that_the_host_allows(
+async def test_events_are_sent_to_networks_that_the_host_allows(
     client: AsyncClient, receiver: Receiver, host: str
 ) -> None:
     await client.publish("orders", {"n": "0"})
@@ -311,7 +307,7 @@ async def test_events_go_into_the_networks_that_the_host_allows(
     assert receiver.got == []
 
 
-def test_without_networks_link_local_addresses_are_left_out() -> None:
+def test_link_local_addresses_are_excluded_by_default() -> None:
     there = Networks()
     assert all(map(there.has, ["127.0.0.1", "10.1.2.3", "::1", "2001:db8::1", "::ffff:10.1.2.3"]))
     assert not any(map(there.has, ["169.254.7.7", "::ffff:169.254.7.7", "fe80::1%eth0", "0.0.0.0", "224.0.0.1"]))
@@ -319,7 +315,7 @@ def test_without_networks_link_local_addresses_are_left_out() -> None:
         Networks(("everywhere",))
 
 
-async def test_a_problem_tells_neither_secret_nor_address(client: AsyncClient) -> None:
+async def test_problem_reveals_neither_secret_nor_address(client: AsyncClient) -> None:
     async def garble(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/9.x nonsense\r\n\r\n")
@@ -341,7 +337,7 @@ async def test_a_problem_tells_neither_secret_nor_address(client: AsyncClient) -
     assert "T0K3N" not in letters[0].text("deadreason") != ""
 
 
-async def test_one_that_is_changed_keeps_its_secret_and_leaves_nothing_behind(client: AsyncClient) -> None:
+async def test_updated_webhook_keeps_its_secret_and_leaves_nothing_behind(client: AsyncClient) -> None:
     await webhooks.set_webhook(client, "billing", Webhook("orders", "http://host/", secret="s"))
     await webhooks.set_webhook(client, "billing", Webhook("paid", "http://host/"), after="0")
     entry = await webhooks_of(client).get("billing")
@@ -351,7 +347,7 @@ async def test_one_that_is_changed_keeps_its_secret_and_leaves_nothing_behind(cl
     assert [group["name"] for group in (await client.stream("paid"))["groups"]] == [group_of("billing")]
 
 
-async def test_one_that_cannot_be_served_is_told_and_the_others_go_on(client: AsyncClient, receiver: Receiver) -> None:
+async def test_unusable_webhook_is_reported_and_the_others_continue(client: AsyncClient, receiver: Receiver) -> None:
     await client.publish("orders", {"data": "[" * 100_000})  # no JSON that anybody could read
     await webhooks_of(client).put("broken", Webhook("orders", "http://[::1", tries=0))
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url, structured=True))
@@ -365,12 +361,12 @@ async def test_one_that_cannot_be_served_is_told_and_the_others_go_on(client: As
 @pytest.mark.parametrize(
     "url", ["http://[::1", "http://x:99999/", "ftp://x", "http://", "http://user:secret@host/", "host:80"]
 )
-def test_what_is_no_url_is_refused(url: str) -> None:
+def test_invalid_url_is_refused(url: str) -> None:
     with pytest.raises(BadRequest):
         checked(Webhook("orders", url))
 
 
-async def test_a_new_secret_is_base64_with_or_without_its_prefix_and_an_old_one_signs_as_before(
+async def test_new_secrets_are_base64_and_old_secrets_sign_as_before(
     client: AsyncClient,
 ) -> None:
     async def stored(name: str, secret: str) -> str:

@@ -70,9 +70,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
         (b"", "info", "timeout"),
     ],
 )
-async def test_a_write_is_ok_fail_or_info_by_what_is_known(
-    reply: bytes | None, outcome: str, error: str | None
-) -> None:
+async def test_write_is_recorded_as_ok_fail_or_info(reply: bytes | None, outcome: str, error: str | None) -> None:
     async with recorded(reply, OK) as told:
         await RedisRegister(told.worker).write(KEY, 1, "quorum")
         assert (told.last().outcome, told.last().error, told.last().revision) == (outcome, error, None)
@@ -82,21 +80,21 @@ async def test_a_write_is_ok_fail_or_info_by_what_is_known(
         assert told.door.commands == [b"SET register/0 1", b"SET register/0 2"]
 
 
-async def test_where_nobody_listens_a_write_failed() -> None:
+async def test_write_fails_when_no_server_listens() -> None:
     async with recorded() as told:
         told.worker.redis = redis.RedisClient("127.0.0.1:1")
         await RedisRegister(told.worker).write(KEY, 1, "quorum")
     assert (told.last().outcome, told.last().error) == ("fail", "CannotConnect")
 
 
-async def test_a_write_at_all_that_was_late_took_effect() -> None:
+async def test_late_write_at_level_all_took_effect() -> None:
     async with recorded(OK, b"-LEVELNOTMET x\r\n", OK) as told:
         await RedisRegister(told.worker).write(KEY, 1, "all")
         assert (told.last().outcome, told.last().error) == ("ok", "timeout")
         assert told.door.commands == [b"KV.LEVEL all", b"SET register/0 1", b"KV.LEVEL quorum"]
 
 
-async def test_a_read_at_one_is_made_by_readonly_and_the_way_back() -> None:
+async def test_level_one_read_is_wrapped_in_readonly_and_readwrite() -> None:
     async with recorded(OK, value(7), OK) as told:
         assert await RedisRegister(told.worker).read(KEY, "one", 5) == Seen(7)
         assert told.door.commands == [b"READONLY", b"GET register/0", b"READWRITE"]
@@ -104,7 +102,7 @@ async def test_a_read_at_one_is_made_by_readonly_and_the_way_back() -> None:
 
 
 @pytest.mark.parametrize("reply", [None, b"", b"-TIMEOUT x\r\n"])
-async def test_a_read_without_an_answer_tells_nothing(reply: bytes | None) -> None:
+async def test_read_without_a_reply_observes_nothing(reply: bytes | None) -> None:
     async with recorded(reply) as told:
         assert await RedisRegister(told.worker).read(KEY, "quorum", 0.3) is None
     assert told.last().outcome == "fail"
@@ -125,7 +123,7 @@ async def test_a_read_without_an_answer_tells_nothing(reply: bytes | None) -> No
         ([OK, value(1), OK, b"-ERR x\r\n", b"-EXECABORT x\r\n"], "fail", "bad_request", b"EXEC"),
     ],
 )
-async def test_compare_and_set_by_watch_and_exec(
+async def test_compare_and_set_uses_watch_and_exec(
     script: list[bytes | None], outcome: str, error: str | None, last: bytes
 ) -> None:
     async with recorded(*script) as told:
@@ -134,7 +132,7 @@ async def test_compare_and_set_by_watch_and_exec(
         assert (told.last().outcome, told.last().error, told.door.commands[-1]) == (outcome, error, last)
 
 
-async def test_a_watch_whose_key_could_not_be_read_is_not_left_behind() -> None:
+async def test_watch_is_cleared_when_its_key_cannot_be_read() -> None:
     async with recorded(OK, b"-TIMEOUT x\r\n", OK, value(1), OK, QUEUED, DONE) as told:
         for key in (KEY, "register/1"):
             await RedisRegister(told.worker).cas(key, Seen(1), 2, "quorum")
@@ -142,7 +140,7 @@ async def test_a_watch_whose_key_could_not_be_read_is_not_left_behind() -> None:
         assert told.door.connections == 2
 
 
-async def test_what_is_absent_is_created_by_set_nx_or_by_watch_and_exec() -> None:
+async def test_absent_key_is_created_by_set_nx_or_watch_and_exec() -> None:
     seen = set()
     for seed in range(8):
         async with recorded(OK, NIL, OK, QUEUED, DONE, seed=seed) as told:
@@ -152,7 +150,7 @@ async def test_what_is_absent_is_created_by_set_nx_or_by_watch_and_exec() -> Non
     assert seen == {b"SET register/0 2 NX", b"WATCH register/0"}
 
 
-async def test_what_was_there_or_absent_after_all_is_an_observation(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unexpectedly_present_or_absent_key_is_an_observation(monkeypatch: pytest.MonkeyPatch) -> None:
     async with recorded(NIL, b":0\r\n") as told:
         monkeypatch.setattr(told.worker.rng, "random", lambda: 0.0)
         await RedisRegister(told.worker).cas(KEY, Seen(None), 2, "quorum")
@@ -163,7 +161,7 @@ async def test_what_was_there_or_absent_after_all_is_an_observation(monkeypatch:
     ]
 
 
-async def test_an_increment_tells_where_the_counter_stands_and_is_not_sent_again() -> None:
+async def test_increment_records_the_counter_value_and_is_not_resent() -> None:
     async with recorded(b":7\r\n", None, b":9\r\n") as told:
         for amount in (1, 2, 1):
             await redis.increment(told.worker, "counter/redis/0", amount)
@@ -222,7 +220,7 @@ async def _count(worker: Worker) -> None:
         (_count, [None, b":2\r\n"], [None, b":3\r\n"], "counter"),
     ],
 )
-async def test_a_door_that_lies_is_found_and_one_that_does_not_is_not(
+async def test_only_a_server_with_wrong_replies_fails_the_check(
     ask: Ask, right: list[bytes | None], lie: list[bytes | None], check: str
 ) -> None:
     workload = "counter" if check == "counter" else "register"

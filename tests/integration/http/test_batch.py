@@ -44,7 +44,7 @@ async def ask(fixture: HttpFixture, ops: list[dict[str, Any]], target: str = "/v
 
 
 class TestDoor:
-    async def test_every_operation_has_the_answer_that_it_has_alone(self, fixture: HttpFixture) -> None:
+    async def test_batched_operation_gets_the_same_result_as_alone(self, fixture: HttpFixture) -> None:
         ops = [
             {"op": "put", "key": "a", "value": "1", "if_absent": True},
             {"op": "put", "key": "a", "value": "2", "if_absent": True},
@@ -78,7 +78,7 @@ class TestDoor:
             wire.writer.close()
         await other.server.close()
 
-    async def test_msgpack_in_and_out(self, fixture: HttpFixture) -> None:
+    async def test_batch_accepts_and_returns_msgpack(self, fixture: HttpFixture) -> None:
         body = msgspec.msgpack.encode(
             {"ops": [{"op": "put", "key": b"\xff", "value": b"\x00"}, {"op": "get", "key_base64": "/w=="}]}
         )
@@ -88,13 +88,13 @@ class TestDoor:
         assert (written["key_base64"], written["revision"]) == ("/w==", 1)
         assert (read["value_base64"], read["mod_revision"]) == ("AA==", 1)
 
-    async def test_the_level_of_the_query_is_that_of_operations_without_one(self, fixture: HttpFixture) -> None:
+    async def test_query_level_is_the_default_for_operations(self, fixture: HttpFixture) -> None:
         ops = [{"op": "put", "key": "a", "value": ""}, {"op": "put", "key": "b", "value": "", "level": "all"}]
         told = await ask(fixture, ops, "/v1/batch?level=one&timeout_ms=900")
         assert [(each["level"], each["outcome"]) for each in told] == [("one", "pending"), ("all", "committed")]
         assert [0 < call[-1] <= 0.9 for call in fixture.store.calls] == [True, True]
 
-    async def test_writes_of_a_session_and_under_keys_are_carried_out_once(self, fixture: HttpFixture) -> None:
+    async def test_writes_with_a_session_or_idempotency_key_are_applied_once(self, fixture: HttpFixture) -> None:
         session = (await fixture.ask("POST", "/v1/sessions")).json["session"]
         ops = [
             {"op": "put", "key": "s", "value": "1", "sequence": 1},
@@ -112,7 +112,7 @@ class TestDoor:
         late = await ask(fixture, [{"op": "put", "key": "s", "value": "2", "sequence": 2}], session=session, floor=2)
         assert (late[0]["code"], late[0]["outcome"]) == ("idempotency_expired", "unknown")
 
-    async def test_what_is_wrong_with_one_operation_is_its_own_problem(self, fixture: HttpFixture) -> None:
+    async def test_invalid_operation_fails_alone(self, fixture: HttpFixture) -> None:
         ops = [
             {"op": "put", "key": "", "value": "x"},
             {"op": "get", "key": ""},
@@ -161,7 +161,7 @@ class TestDoor:
             (b'{"ops": []}', "text/plain"),
         ],
     )
-    async def test_what_is_no_batch_is_refused_whole(
+    async def test_malformed_batch_is_refused_entirely(
         self, fixture: HttpFixture, body: bytes, content_type: str
     ) -> None:
         reply = await fixture.ask("POST", "/v1/batch", f"Content-Type: {content_type}", body=body)
@@ -169,18 +169,18 @@ class TestDoor:
         assert fixture.store.calls == []
 
     @pytest.mark.parametrize("header", ["Idempotency-Key: x", "KV-Session: 1/1/1"])
-    async def test_a_name_for_the_whole_is_refused(self, fixture: HttpFixture, header: str) -> None:
+    async def test_idempotency_header_on_a_whole_batch_is_refused(self, fixture: HttpFixture, header: str) -> None:
         reply = await fixture.ask("POST", "/v1/batch", header, body=b'{"ops":[]}')
         assert reply.status == 400
 
-    async def test_bytes_in_msgpack_that_are_no_text_are_that_operations_problem(self, fixture: HttpFixture) -> None:
+    async def test_invalid_text_in_msgpack_fails_only_its_operation(self, fixture: HttpFixture) -> None:
         ops = [{"op": "put", "key": 7, "value": b"x"}, {"op": "put", "key": b"k", "value": [1]}]
         ops.append({"op": "put", "key_base64": "?", "value": b"x"})
         body = msgspec.msgpack.encode({"ops": ops})
         reply = await fixture.ask("POST", "/v1/batch", f"Content-Type: {MSGPACK}", body=body)
         assert [each["status"] for each in reply.json["results"]] == [400, 400, 400]
 
-    async def test_the_bounds(self, fixture: HttpFixture) -> None:
+    async def test_batch_limits_are_enforced(self, fixture: HttpFixture) -> None:
         most = limits.BATCH_OPS_MAX
         assert len(await ask(fixture, [{"op": "get", "key": "k"}] * most)) == most
         body = json.dumps({"ops": [{"op": "get", "key": "k"}] * (most + 1)}).encode()
@@ -218,7 +218,7 @@ def sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 class TestBatch:
-    async def test_results_are_those_of_single_calls_in_the_order_of_the_operations(self, endpoint: str) -> None:
+    async def test_results_match_single_calls_in_operation_order(self, endpoint: str) -> None:
         async with AsyncClient([endpoint]) as client:
             first = await client.put(b"a", b"1")
             told = await client.batch(
@@ -259,7 +259,9 @@ class TestBatch:
             assert (told[5].outcome, (await client.receipt(told[5].receipt or "")).state) == ("pending", "pending")
             assert await client.batch([]) == []
 
-    async def test_more_than_any_request_takes(self, endpoint: str, store: MemoryStore, sizes: list[int]) -> None:
+    async def test_batch_larger_than_one_request_is_split(
+        self, endpoint: str, store: MemoryStore, sizes: list[int]
+    ) -> None:
         keys = [b"k%05d" % number for number in range(12_000)]
         async with AsyncClient([endpoint], timeout_s=60) as client:
             told = await client.batch([Put(key, key) for key in keys])
@@ -270,7 +272,7 @@ class TestBatch:
         assert max(sizes) <= limits.CLIENT_BATCH_OPS_MAX
         assert store.machine.sessions_open == 0
 
-    async def test_reads_that_have_no_room_in_the_common_answer_are_made_alone(
+    async def test_reads_that_overflow_the_batch_response_are_sent_individually(
         self, endpoint: str, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         async def narrow(_store: Any, ops: Any, *, timeout_s: float) -> list[Any]:
@@ -283,7 +285,7 @@ class TestBatch:
         assert isinstance(record, Record)
         assert (record.value, absent) == (b"v", None)
 
-    async def test_a_key_may_be_repeated_by_another_client(self, endpoint: str, store: MemoryStore) -> None:
+    async def test_idempotency_key_can_be_retried_by_another_client(self, endpoint: str, store: MemoryStore) -> None:
         async with AsyncClient([endpoint]) as one, AsyncClient([endpoint]) as other:
             op = Put(b"k", b"v", if_absent=True, idempotency_key="order 66-ü")
             assert await one.batch([op]) == await other.batch([op])
@@ -299,7 +301,7 @@ class TestBatch:
             assert all(isinstance(each, WriteResult) for each in told)
         assert store.revision == 3
 
-    async def test_without_a_session_a_lost_batch_is_unknown_and_not_sent_again(self) -> None:
+    async def test_lost_batch_without_a_session_is_unknown_and_not_resent(self) -> None:
         arrived = []
 
         async def drop(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -311,7 +313,7 @@ class TestBatch:
         assert len(arrived) == 1
         assert told[0] is not told[1]
 
-    async def test_a_deadline_holds_for_all_and_reads_say_that_nothing_happened(self) -> None:
+    async def test_deadline_covers_all_operations_and_reads_report_no_effect(self) -> None:
         async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await asyncio.Event().wait()
 
@@ -325,7 +327,7 @@ class TestBatch:
         assert isinstance(get, DeadlineExceeded)
         assert (put.outcome, one.outcome, get.outcome) == ("unknown", "unknown", None)
 
-    async def test_a_refusal_of_all_is_waited_out_and_told_to_each(self, endpoint: str, store: MemoryStore) -> None:
+    async def test_refused_batch_is_retried_and_reported_per_operation(self, endpoint: str, store: MemoryStore) -> None:
         async with AsyncClient([endpoint], timeout_s=1) as client:
             await client.put(b"k", b"v")
             store.fail = NoQuorum("lost")
@@ -335,7 +337,9 @@ class TestBatch:
 
 
 class TestAutomatic:
-    async def test_calls_of_one_turn_travel_together(self, endpoint: str, store: MemoryStore, sizes: list[int]) -> None:
+    async def test_calls_in_one_loop_iteration_are_batched(
+        self, endpoint: str, store: MemoryStore, sizes: list[int]
+    ) -> None:
         async with AsyncClient([endpoint], batching=True) as client:
             written = await asyncio.gather(*(client.put(b"k%d" % number, b"v") for number in range(50)))
             assert sorted(each.revision or 0 for each in written) == list(range(1, 51))
@@ -349,7 +353,7 @@ class TestAutomatic:
         # Many reads go in two halves, so that there is always one for the cluster to work for.
         assert sizes[:3] == [50, 25, 26]
 
-    async def test_calls_with_different_deadlines_do_not_share_one(self) -> None:
+    async def test_calls_with_different_deadlines_do_not_share_a_batch(self) -> None:
         async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await asyncio.Event().wait()
 
@@ -365,7 +369,7 @@ class TestAutomatic:
             short, long = await asyncio.gather(took(0.2), took(1.0))
         assert short < 0.9 <= long
 
-    async def test_one_that_is_refused_does_not_touch_the_others(self, endpoint: str, store: MemoryStore) -> None:
+    async def test_refused_call_does_not_affect_the_others(self, endpoint: str, store: MemoryStore) -> None:
         async with AsyncClient([endpoint], batching=True) as client:
             told = await asyncio.gather(
                 client.put(b"", b"v"),
@@ -376,7 +380,7 @@ class TestAutomatic:
             )
         assert [type(each) for each in told] == [BadRequest, BadRequest, TooLarge, WriteResult]
 
-    async def test_a_caller_that_is_cancelled_takes_nobody_along(self, endpoint: str, store: MemoryStore) -> None:
+    async def test_cancelled_caller_does_not_cancel_the_others(self, endpoint: str, store: MemoryStore) -> None:
         store.gate = asyncio.Event()
         async with AsyncClient([endpoint], batching=True, sessions=False) as client:
             first, second = (asyncio.create_task(client.put(key, b"v")) for key in (b"a", b"b"))
@@ -391,7 +395,7 @@ class TestAutomatic:
                 await first
         assert set(store.records) == {b"a", b"b"}
 
-    async def test_closing_ends_what_waits(self, endpoint: str, store: MemoryStore) -> None:
+    async def test_close_ends_waiting_calls(self, endpoint: str, store: MemoryStore) -> None:
         store.gate = asyncio.Event()
         client = AsyncClient([endpoint], batching=True, sessions=False)
         sent = asyncio.create_task(client.put(b"a", b"v"))
@@ -405,7 +409,7 @@ class TestAutomatic:
         store.gate.set()
 
     @pytest.mark.parametrize("seed", range(2))
-    async def test_increments_through_a_line_that_is_cut_at_random_are_applied_once(
+    async def test_increments_over_a_flaky_link_are_applied_once(
         self, endpoint: str, store: MemoryStore, seed: int
     ) -> None:
         rng = random.Random(seed)

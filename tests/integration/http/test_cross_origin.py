@@ -33,7 +33,7 @@ def refusal(guard: CrossOrigin, route: Any, host: str, **headers: str) -> str | 
 
 
 @pytest.mark.parametrize("listen", [LOOPBACK, ELSEWHERE])
-def test_where_a_browser_says_which_site_asks_that_decides(listen: Address) -> None:
+def test_sec_fetch_site_decides_when_present(listen: Address) -> None:
     guard = CrossOrigin(listen, (), ())
     for site, refused in (
         ("same-origin", False),
@@ -50,7 +50,7 @@ def test_where_a_browser_says_which_site_asks_that_decides(listen: Address) -> N
         assert refusal(guard, PAGE, HERE, Sec_Fetch_Site=site) is None
 
 
-def test_a_link_that_somebody_follows_leads_to_any_read_and_to_no_write() -> None:
+def test_link_followed_by_a_user_may_read_but_not_write() -> None:
     guard = CrossOrigin(LOOPBACK, (), ())
     link = {"Sec_Fetch_Site": "cross-site", "Sec_Fetch_Mode": "navigate", "Sec_Fetch_Dest": "document"}
     assert refusal(guard, PAGE, HERE, **link) is None
@@ -81,14 +81,14 @@ def test_a_link_that_somebody_follows_leads_to_any_read_and_to_no_write() -> Non
         (ELSEWHERE, "kv1.example:8480", EVIL, f"--allowed-origins {EVIL}"),
     ],
 )
-def test_else_the_origin_must_be_the_host_and_that_must_lead_here(
+def test_without_sec_fetch_site_origin_must_match_a_valid_host(
     listen: Address, host: str, origin: str, option: str | None
 ) -> None:
     told = refusal(CrossOrigin(listen, (), ()), WRITE, host, Origin=origin)
     assert told is None if option is None else (told or "").endswith(option), told
 
 
-def test_a_page_whose_name_was_turned_to_this_node_reads_nothing() -> None:
+def test_dns_rebinding_page_reads_nothing() -> None:
     """A read of one's own origin comes without an Origin, and by http without a site."""
     guard = CrossOrigin(LOOPBACK, (), ())
     for language in ("en", "*", ""):
@@ -100,7 +100,7 @@ def test_a_page_whose_name_was_turned_to_this_node_reads_nothing() -> None:
     assert refusal(guard, READ, "kv.test", Sec_Fetch_Mode="cors", Accept_Language="*") is None  # fetch of Node.js
 
 
-def test_names_and_origins_that_are_allowed() -> None:
+def test_allowed_names_and_origins_are_accepted() -> None:
     guard = CrossOrigin(LOOPBACK, ("kv.example",), ("http://dash.example:3000",))
     assert refusal(guard, READ, "kv.example") is None
     assert refusal(guard, WRITE, "kv.example:81", Origin="http://kv.example:81") is None
@@ -115,7 +115,7 @@ def test_names_and_origins_that_are_allowed() -> None:
 
 
 @pytest.mark.parametrize("way", ["", "Expect: nothing"], ids=["plain", "aiohttp"])
-async def test_what_a_page_of_another_site_sends_is_not_carried_out(fixture: HttpFixture, way: str) -> None:
+async def test_cross_site_request_is_not_executed(fixture: HttpFixture, way: str) -> None:
     lines = (f"Origin: {EVIL}", *([way] if way else ()))
     for method, target, sent in (
         ("POST", "/v1/txn", b'{"then":[{"op":"put","key":"a","value":"1"}]}'),
@@ -137,7 +137,7 @@ async def test_what_a_page_of_another_site_sends_is_not_carried_out(fixture: Htt
     assert (await wire.reply()).status == 200
 
 
-async def test_a_page_that_is_allowed_may_read_its_answers() -> None:
+async def test_allowed_origin_may_read_its_responses() -> None:
     dash = "https://dash.example"
     fixture = HttpFixture()
     fixture.server = HttpServer(fixture.store, Metrics(), listen=("127.0.0.1", 0), allowed_origins=(dash,))

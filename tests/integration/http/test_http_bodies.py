@@ -25,7 +25,7 @@ async def test_the_largest_value_fits_and_one_byte_more_does_not(fixture: HttpFi
     assert b"b" not in fixture.store.records
 
 
-async def test_a_declared_length_above_the_bound_is_refused_before_the_body(fixture: HttpFixture) -> None:
+async def test_oversized_declared_length_is_refused_before_the_body(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     await wire.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1048577\r\nExpect: 100-continue\r\n\r\n")
     reply = await wire.reply()
@@ -41,7 +41,7 @@ async def test_a_client_that_waits_for_100_continue_gets_it(fixture: HttpFixture
     assert fixture.store.records[b"a"].value == b"abc"
 
 
-async def test_bodies_that_take_too_much_room_together_are_refused_before_they_are_read(
+async def test_bodies_over_the_shared_budget_are_refused_before_being_read(
     fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "BUFFER_SMALL_BYTES", 0)
@@ -66,7 +66,7 @@ async def test_bodies_that_take_too_much_room_together_are_refused_before_they_a
     assert sorted(fixture.store.records) == [b"slow", b"small"]
 
 
-async def test_room_for_bodies_is_given_back_however_a_request_ends(
+async def test_body_budget_is_released_however_a_request_ends(
     fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_READ_S_MAX", 0.05)
@@ -83,7 +83,7 @@ async def test_room_for_bodies_is_given_back_however_a_request_ends(
     assert fixture.server.budget.used == 0
 
 
-async def test_the_body_of_what_was_refused_is_let_go(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_body_of_a_refused_request_is_freed(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fixture.store, "submit", refuse_all)
     wire, largest = await fixture.wire(), bytes(limits.VALUE_BYTES_MAX)
     with memory_grows_by_at_most(4 * len(largest)):
@@ -91,7 +91,7 @@ async def test_the_body_of_what_was_refused_is_let_go(fixture: HttpFixture, monk
             assert (await wire.ask("PUT", "/v1/kv/a", body=largest)).status == 429
 
 
-async def test_a_chunked_body_is_taken_whole(fixture: HttpFixture) -> None:
+async def test_chunked_body_is_reassembled(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     await wire.send(CHUNKED + b"3\r\nabc\r\n")
     await wire.send(b"2\r\nde\r\n0\r\n\r\n")
@@ -110,7 +110,7 @@ async def test_a_chunked_body_above_the_bound_is_refused(fixture: HttpFixture) -
 @pytest.mark.parametrize(
     "begun", [CHUNKED + b"5\r\nab", b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nab"]
 )
-async def test_a_body_that_stops_midway_is_refused_after_a_bound(
+async def test_stalled_body_is_refused_after_a_timeout(
     fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch, begun: bytes
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_READ_S_MAX", 0.05)
@@ -140,12 +140,12 @@ async def test_a_malformed_chunk_is_never_applied(fixture: HttpFixture, monkeypa
     assert fixture.store.calls == []
 
 
-async def test_a_compressed_body_is_stored_as_it_came(fixture: HttpFixture) -> None:
+async def test_compressed_body_is_stored_unchanged(fixture: HttpFixture) -> None:
     await fixture.ask("PUT", "/v1/kv/a", "Content-Encoding: gzip", body=b"not gzip at all")
     assert fixture.store.records[b"a"].value == b"not gzip at all"
 
 
-async def test_the_time_of_a_request_runs_from_its_head_also_while_its_body_comes(fixture: HttpFixture) -> None:
+async def test_request_deadline_includes_the_time_to_receive_the_body(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     await wire.send(b"PUT /v1/kv/late?timeout_ms=50 HTTP/1.1\r\nHost: x\r\nContent-Length: 600\r\n\r\n" + b"x" * 100)
     reply = await wire.reply()
@@ -156,7 +156,7 @@ async def test_the_time_of_a_request_runs_from_its_head_also_while_its_body_come
     assert fixture.store.records == {}
 
 
-async def test_stalled_upload_gives_way_to_another_and_gets_the_reason(fixture: HttpFixture) -> None:
+async def test_stalled_upload_is_evicted_for_another_and_gets_the_reason(fixture: HttpFixture) -> None:
     budget, now = fixture.store.budget, [0.0]
     budget.bytes_max, budget.clock = 3 << 20, lambda: now[0]
     stalled = await fixture.wire()
@@ -169,7 +169,7 @@ async def test_stalled_upload_gives_way_to_another_and_gets_the_reason(fixture: 
     assert "buffer_bytes_max" in refused.json["detail"]
 
 
-async def test_unread_response_is_charged_and_large_reads_are_refused_until_it_is_evicted(fixture: HttpFixture) -> None:
+async def test_unread_response_is_charged_and_blocks_large_reads_until_evicted(fixture: HttpFixture) -> None:
     await fixture.ask("PUT", "/v1/kv/a", body=bytes(1_000_000))
     await fixture.ask("PUT", "/v1/kv/small", body=b"v")
     budget, now = fixture.store.budget, [0.0]
@@ -192,7 +192,7 @@ async def test_unread_response_is_charged_and_large_reads_are_refused_until_it_i
 
 
 @pytest.mark.parametrize("accept", ["application/json", "application/x-ndjson"])
-async def test_large_range_waits_for_room_and_is_refused_only_after_a_while(
+async def test_large_range_waits_for_memory_before_it_is_refused(
     fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch, accept: str
 ) -> None:
     await fixture.ask("PUT", "/v1/kv/a", body=b"x" * 100_000)

@@ -22,7 +22,7 @@ from tests.support.steady import eventually
         b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
     ],
 )
-async def test_garbage_is_answered_and_ends_the_connection(fixture: HttpFixture, garbage: bytes) -> None:
+async def test_garbage_gets_a_response_and_closes_the_connection(fixture: HttpFixture, garbage: bytes) -> None:
     wire = await fixture.wire()
     await wire.send(garbage)
     reply = await wire.reply()
@@ -31,7 +31,7 @@ async def test_garbage_is_answered_and_ends_the_connection(fixture: HttpFixture,
     assert (await fixture.ask("GET", "/livez")).status == 200
 
 
-async def test_a_connection_too_many_is_told_so(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_over_the_limit_gets_an_error(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", 2)
     first, second = await fixture.wire(), await fixture.wire()
     for wire in (first, second):
@@ -59,7 +59,7 @@ async def test_a_connection_too_many_is_told_so(fixture: HttpFixture, monkeypatc
     ],
     ids=["a header too long", "too many headers", "a name too long"],
 )
-async def test_a_head_beyond_its_bounds_is_refused(fixture: HttpFixture, head: bytes) -> None:
+async def test_oversized_head_is_refused(fixture: HttpFixture, head: bytes) -> None:
     wire = await fixture.wire()
     await wire.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n" + head + b"\r\nContent-Length: 1\r\n\r\nx")
     reply = await wire.reply()
@@ -68,9 +68,7 @@ async def test_a_head_beyond_its_bounds_is_refused(fixture: HttpFixture, head: b
     assert fixture.store.calls == []
 
 
-async def test_a_head_that_comes_byte_by_byte_has_its_time_and_no_more(
-    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_head_sent_byte_by_byte_times_out(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(connection._CONNECTION_BOUNDS, "keepalive_timeout", 0.3)
     wire = await fixture.wire()
 
@@ -112,7 +110,7 @@ async def test_one_address_does_not_take_all_connections(fixture: HttpFixture) -
     assert (await fixture.ask("GET", "/livez")).status == 200
 
 
-async def test_refused_connections_are_bounded_too_and_end_by_themselves(
+async def test_refused_connections_are_limited_and_close_automatically(
     fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", 0)
@@ -130,7 +128,7 @@ async def test_refused_connections_are_bounded_too_and_end_by_themselves(
     await eventually(lambda: not listener._rejected)
 
 
-async def test_requests_sent_ahead_are_answered_in_order(fixture: HttpFixture) -> None:
+async def test_pipelined_requests_are_answered_in_order(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     put = "PUT /v1/kv/k{0} HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nX-Request-Id: r{0}\r\n\r\n{0}"
     await wire.send("".join(put.format(i % 10) for i in range(100)).encode())
@@ -148,7 +146,7 @@ async def test_an_old_client_may_keep_its_connection(fixture: HttpFixture) -> No
 
 
 @pytest.mark.parametrize("header", ["", "Expect: nothing\r\n"], ids=["plain", "aiohttp"])
-async def test_a_write_goes_on_when_its_client_goes_away(fixture: HttpFixture, header: str) -> None:
+async def test_write_continues_after_its_client_disconnects(fixture: HttpFixture, header: str) -> None:
     fixture.store.gate = asyncio.Event()
     wire = await fixture.wire()
     await wire.send(f"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n{header}Content-Length: 1\r\n\r\nv".encode())
@@ -179,7 +177,7 @@ async def test_closing_lets_a_request_finish_and_takes_no_new_ones(fixture: Http
     await closing
 
 
-async def test_closing_does_not_wait_for_ever() -> None:
+async def test_close_does_not_wait_forever() -> None:
     fixture = HttpFixture()
     fixture.server = HttpServer(fixture.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=0.05)
     await fixture.server.start()
@@ -192,7 +190,7 @@ async def test_closing_does_not_wait_for_ever() -> None:
     wire.writer.close()
 
 
-async def test_the_address_is_taken_only_once(fixture: HttpFixture) -> None:
+async def test_address_cannot_be_bound_twice(fixture: HttpFixture) -> None:
     second = HttpServer(fixture.store, Metrics(), listen=fixture.server.address)
     with pytest.raises(OSError, match="in use"):
         await second.start()

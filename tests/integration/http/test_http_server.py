@@ -14,7 +14,7 @@ from tests.integration.http_fixture import HttpFixture, golden
 from tests.support.pages import blocks
 
 
-async def test_the_shapes_of_the_answers(fixture: HttpFixture) -> None:
+async def test_responses_have_the_expected_shapes(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     rid = "X-Request-Id: golden-1"
     golden("put", await wire.ask("PUT", "/v1/kv/caf%C3%A9?level=all", rid, body=b"au lait"))
@@ -51,7 +51,7 @@ async def test_the_shapes_of_the_answers(fixture: HttpFixture) -> None:
     golden("problem_level_not_met", await wire.ask("PUT", "/v1/kv/a?level=all", rid, body=b"v"))
 
 
-async def test_a_value_comes_back_as_it_was_put_with_all_headers(fixture: HttpFixture) -> None:
+async def test_value_round_trips_with_all_headers(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     value = bytes(range(256))
     assert (await wire.ask("PUT", "/v1/kv/a", body=b"first")).status == 200
@@ -159,7 +159,7 @@ async def test_keys_survive_the_wire(fixture: HttpFixture, raw: bytes, key: byte
         ("GET", "/livez", ("H: " + "x" * 20_000,), 400, "bad_request"),
     ],
 )
-async def test_a_bad_request_gets_its_problem_and_the_server_goes_on(
+async def test_bad_request_gets_a_problem_response_and_the_server_continues(
     fixture: HttpFixture, method: str, target: str, lines: tuple[str, ...], status: int, code: str
 ) -> None:
     reply = await fixture.ask(method, target, *lines, body=b"v" if method == "PUT" else None)
@@ -188,7 +188,7 @@ async def test_conditions_reach_the_store(fixture: HttpFixture) -> None:
     assert (await wire.ask("DELETE", "/v1/kv/a", 'If-Match: "2"')).status == 200
 
 
-async def test_what_a_client_has_already_is_not_sent_again(fixture: HttpFixture) -> None:
+async def test_unmodified_value_is_not_sent_again(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     for value in (b"1", b"2"):
         await wire.ask("PUT", "/v1/kv/a", body=value)
@@ -212,13 +212,13 @@ async def test_what_a_client_has_already_is_not_sent_again(fixture: HttpFixture)
     assert (await wire.ask("GET", "/v1/kv/none", "If-None-Match: *")).status == 404
 
 
-async def test_a_value_that_is_only_pending_has_no_tag_to_be_known_by(fixture: HttpFixture) -> None:
+async def test_pending_value_has_no_etag(fixture: HttpFixture) -> None:
     await fixture.ask("PUT", "/v1/kv/new?level=one", body=b"soon")
     got = await fixture.ask("GET", "/v1/kv/new?level=one", 'If-None-Match: "0", ""')
     assert (got.status, got.body) == (200, b"soon")
 
 
-async def test_no_cache_keeps_an_answer(fixture: HttpFixture) -> None:
+async def test_responses_are_not_cacheable(fixture: HttpFixture) -> None:
     await fixture.ask("PUT", "/v1/kv/a", body=b"1")
     for target in ("/v1/kv/a", "/v1/kv/none", "/v1/kv", "/v1/cluster", "/v1/leases", "/metrics", "/nowhere", "/readyz"):
         for accept in ("*/*", "application/x-ndjson"):
@@ -240,9 +240,7 @@ async def test_no_cache_keeps_an_answer(fixture: HttpFixture) -> None:
         ("GET", "/v1/kv", 'If-Match: "1"'),
     ],
 )
-async def test_a_condition_that_cannot_be_held_is_refused(
-    fixture: HttpFixture, method: str, target: str, line: str
-) -> None:
+async def test_unsupported_condition_is_refused(fixture: HttpFixture, method: str, target: str, line: str) -> None:
     refused = await fixture.ask(method, target, line, body=b"{}" if method == "POST" else b"v")
     assert (refused.status, refused.json["code"]) == (400, "bad_request")
     assert line.partition(":")[0] in refused.json["detail"]
@@ -266,7 +264,7 @@ async def test_level_deadline_and_min_revision_reach_the_store(fixture: HttpFixt
     ]
 
 
-async def test_a_write_at_level_one_is_taken_and_has_a_receipt(fixture: HttpFixture) -> None:
+async def test_level_one_write_is_accepted_with_a_receipt(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     put = await wire.ask("PUT", "/v1/kv/a?level=one", body=b"v")
     assert (put.status, put.json["outcome"], put.json["revision"], put.json["version"]) == (202, "pending", None, None)
@@ -282,7 +280,7 @@ async def test_a_write_at_level_one_is_taken_and_has_a_receipt(fixture: HttpFixt
     assert (await wire.ask("GET", "/v1/kv/a")).headers["ETag"] == '"1"'
 
 
-async def test_what_is_only_pending_has_nothing_to_condition_on(fixture: HttpFixture) -> None:
+async def test_pending_value_has_no_revision_for_conditions(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     await wire.ask("PUT", "/v1/kv/a?level=one", body=b"soon")
     got = await wire.ask("GET", "/v1/kv/a?level=one")
@@ -294,7 +292,7 @@ async def test_what_is_only_pending_has_nothing_to_condition_on(fixture: HttpFix
     assert (await wire.ask("GET", "/v1/kv/a?level=one")).status == 404
 
 
-async def test_level_one_deletes_what_is_absent_too_and_takes_no_condition_or_session(fixture: HttpFixture) -> None:
+async def test_level_one_deletes_absent_keys_and_refuses_conditions_and_sessions(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     assert (await wire.ask("DELETE", "/v1/kv/none?level=one")).status == 202
     for line in ('If-Match: "1"', "If-None-Match: *", "KV-Session: 1/1/1"):
@@ -303,7 +301,7 @@ async def test_level_one_deletes_what_is_absent_too_and_takes_no_condition_or_se
     assert len(fixture.store.pending) == 1
 
 
-async def test_a_superseded_write_says_so(fixture: HttpFixture) -> None:
+async def test_superseded_write_is_reported(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     receipt = (await wire.ask("PUT", "/v1/kv/a?level=one", body=b"late")).json["receipt"]
     await wire.ask("PUT", "/v1/kv/a", body=b"newer")
@@ -312,7 +310,7 @@ async def test_a_superseded_write_says_so(fixture: HttpFixture) -> None:
     assert (await wire.ask("GET", "/v1/kv/a")).body == b"newer"
 
 
-async def test_an_idempotency_key_gives_the_first_answer_again(fixture: HttpFixture) -> None:
+async def test_repeated_idempotency_key_returns_the_first_response(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     key = "Idempotency-Key: 2b0c-\u00fc"
     first = await wire.ask("PUT", "/v1/kv/a", key, "If-None-Match: *", body=b"v")
@@ -326,14 +324,14 @@ async def test_an_idempotency_key_gives_the_first_answer_again(fixture: HttpFixt
     assert fixture.store.revision == 2
 
 
-async def test_an_idempotency_key_goes_with_level_one(fixture: HttpFixture) -> None:
+async def test_idempotency_key_works_at_level_one(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     replies = [await wire.ask("PUT", "/v1/kv/a?level=one", "Idempotency-Key: k", body=b"v") for _ in range(2)]
     assert replies[0].json == replies[1].json
     assert len(fixture.store.pending) == 1
 
 
-async def test_a_sequence_of_a_session_gives_the_first_answer_again(fixture: HttpFixture) -> None:
+async def test_repeated_session_sequence_returns_the_first_response(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     opened = await wire.ask("POST", "/v1/sessions?timeout_ms=700")
     assert (opened.status, fixture.store.calls) == (201, [("open_session", pytest.approx(0.7, abs=0.7))])
@@ -356,7 +354,7 @@ async def test_a_sequence_of_a_session_gives_the_first_answer_again(fixture: Htt
     assert fixture.store.records[b"a"].value == b"w"
 
 
-async def test_a_stamp_that_a_client_tells_is_heard_by_every_call_on_keys(fixture: HttpFixture) -> None:
+async def test_client_stamp_advances_the_clock_on_every_key_request(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     for counter, method, target in (
         (10, "GET", "/v1/kv/a"),
@@ -386,7 +384,7 @@ async def test_msgpack_has_the_shapes_of_json(fixture: HttpFixture) -> None:
         assert msgspec.msgpack.decode(packed.body) == expected
 
 
-async def test_errors_of_the_store_become_problems(fixture: HttpFixture) -> None:
+async def test_store_errors_become_problem_responses(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     fixture.store.fail = Overloaded("too many writes wait", retry_after_s=0.3)
     reply = await wire.ask("PUT", "/v1/kv/a", body=b"v")
@@ -404,7 +402,7 @@ async def test_errors_of_the_store_become_problems(fixture: HttpFixture) -> None
     assert (reply.status, reply.json["outcome"]) == (504, "unknown")
 
 
-async def test_a_fault_of_the_server_tells_its_request_id_and_no_secrets(fixture: HttpFixture) -> None:
+async def test_internal_error_reports_its_request_id_and_no_secrets(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     fixture.store.fail = RuntimeError("password is hunter2")
     for method, outcome in (("PUT", "unknown"), ("DELETE", "unknown"), ("GET", None)):
@@ -417,7 +415,7 @@ async def test_a_fault_of_the_server_tells_its_request_id_and_no_secrets(fixture
     assert (await wire.ask("PUT", "/v1/kv/a", body=b"v")).status == 200
 
 
-async def test_request_ids_are_echoed_or_made(fixture: HttpFixture) -> None:
+async def test_request_ids_are_echoed_or_generated(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     assert (await wire.ask("GET", "/livez", "X-Request-Id: mine:1/2")).headers["X-Request-Id"] == "mine:1/2"
     made = [
@@ -428,7 +426,7 @@ async def test_request_ids_are_echoed_or_made(fixture: HttpFixture) -> None:
     assert all(re.fullmatch(r"[0-9a-f]{12}-[0-9a-f]+", text) for text in made)
 
 
-async def test_health_and_readiness(fixture: HttpFixture) -> None:
+async def test_health_and_readiness_are_reported(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     assert (await wire.ask("GET", "/livez")).body == b"ok\n"
     assert (await wire.ask("GET", "/readyz")).status == 200
@@ -468,12 +466,12 @@ async def test_metrics_count_by_route_not_by_key(fixture: HttpFixture) -> None:
         ("DELETE", "/v1/leases/7"),
     ],
 )
-async def test_a_lease_that_is_not_there_is_said_to_be_missing(fixture: HttpFixture, method: str, target: str) -> None:
+async def test_unknown_lease_is_reported_as_missing(fixture: HttpFixture, method: str, target: str) -> None:
     reply = await fixture.ask(method, target, body=b"v" if method == "PUT" else None)
     assert (reply.status, reply.json["code"]) == (404, "lease_not_found")
 
 
-async def test_a_lease_through_its_life(fixture: HttpFixture) -> None:
+async def test_lease_lifecycle(fixture: HttpFixture) -> None:
     granted = (await fixture.ask("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')).json
     assert granted == {"id": 1, "ttl_seconds": 30.0}
     assert (await fixture.ask("PUT", "/v1/kv/a?lease=1", body=b"v")).status == 200
@@ -487,7 +485,7 @@ async def test_a_lease_through_its_life(fixture: HttpFixture) -> None:
     assert (await fixture.ask("GET", "/v1/kv/a")).status == 404
 
 
-async def test_a_range_is_counted_first_and_deleted_then(fixture: HttpFixture) -> None:
+async def test_range_is_counted_and_then_deleted(fixture: HttpFixture) -> None:
     for key in ("a/1", "a/2", "b"):
         await fixture.ask("PUT", f"/v1/kv/{key}", body=b"v")
     counted = (await fixture.ask("DELETE", "/v1/kv?prefix=a/&dry_run=true")).json
@@ -496,7 +494,7 @@ async def test_a_range_is_counted_first_and_deleted_then(fixture: HttpFixture) -
     assert list(fixture.store.records) == [b"b"]
 
 
-async def test_the_past_is_read_as_it_was_and_not_beyond_what_is_kept(fixture: HttpFixture) -> None:
+async def test_past_values_are_readable_only_within_the_retained_history(fixture: HttpFixture) -> None:
     for value in (b"1", b"2", b"3"):
         await fixture.ask("PUT", "/v1/kv/k", body=value)
     assert [(await fixture.ask("GET", f"/v1/kv/k?revision={at}")).body for at in (1, 2, 3)] == [b"1", b"2", b"3"]
@@ -506,7 +504,7 @@ async def test_the_past_is_read_as_it_was_and_not_beyond_what_is_kept(fixture: H
     assert (gone.status, gone.json["code"]) == (410, "compacted")
 
 
-async def test_the_first_lines_of_the_page_work_as_they_are_copied(fixture: HttpFixture) -> None:
+async def test_documented_curl_commands_work_verbatim(fixture: HttpFixture) -> None:
     (commands,) = [b.text for b in blocks("docs/reference/http-api.md") if b.language == "sh" and b.reason is None]
     host, port = fixture.server.address
     script = commands.replace("http://127.0.0.1:8480", f"http://{host}:{port}").replace("curl ", "curl -fsS ")

@@ -89,7 +89,7 @@ async def test_an_old_client_gets_a_stream_without_chunks(fixture: HttpFixture) 
     assert body == b'{"key":"a","value":"v"}\n'
 
 
-async def test_pages_stay_at_the_revision_of_the_first(fixture: HttpFixture) -> None:
+async def test_pagination_stays_at_the_revision_of_the_first_page(fixture: HttpFixture) -> None:
     for key in "abcd":
         await fixture.ask("PUT", f"/v1/kv/{key}", body=b"old")
     first = (await fixture.ask("GET", "/v1/kv?limit=2")).json
@@ -102,7 +102,7 @@ async def test_pages_stay_at_the_revision_of_the_first(fixture: HttpFixture) -> 
     assert {each["value_base64"] for each in second["records"]} == {"b2xk"}
 
 
-async def test_a_watch_tells_what_happened_and_ends_where_its_node_knows_no_leader(
+async def test_watch_reports_events_and_ends_when_its_node_has_no_leader(
     fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For a node that is cut off would say for ever that nothing happens."""
@@ -160,7 +160,7 @@ async def test_idle_watch_ends_as_soon_as_its_client_disconnects(
     await eventually(lambda: not fixture.store.watches)
 
 
-async def test_a_backup_is_sent_with_its_length_and_given_back(fixture: HttpFixture) -> None:
+async def test_backup_is_sent_with_its_length_and_then_released(fixture: HttpFixture) -> None:
     fixture.store.backup_bytes = os.urandom(2_500)
     wire = await fixture.wire()
     for target in ("/v1/snapshot", "/v1/snapshot?level=one&timeout_ms=100"):
@@ -182,9 +182,7 @@ async def test_a_backup_is_sent_with_its_length_and_given_back(fixture: HttpFixt
     assert (await fixture.ask("GET", "/v1/snapshot?level=all")).json["code"] == "bad_request"
 
 
-async def test_a_backup_that_cannot_be_read_on_is_a_truncated_body(
-    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_backup_read_error_truncates_the_body(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemoryBackup, "fails_at", 2_000)
     fixture.store.backup_bytes = os.urandom(2_500)
     wire = await fixture.wire()
@@ -197,9 +195,7 @@ async def test_a_backup_that_cannot_be_read_on_is_a_truncated_body(
 
 @pytest.mark.parametrize("header", ["", "Expect: nothing\r\n"], ids=["plain", "aiohttp"])
 @pytest.mark.parametrize("target", ["/v1/watch?prefix=", "/v1/snapshot"])
-async def test_what_a_client_that_has_gone_asked_for_is_not_left_open(
-    fixture: HttpFixture, target: str, header: str
-) -> None:
+async def test_stream_of_a_disconnected_client_is_closed(fixture: HttpFixture, target: str, header: str) -> None:
     fixture.store.gate = asyncio.Event()
     wire = await fixture.wire()
     await wire.send(f"GET {target} HTTP/1.1\r\nHost: x\r\n{header}\r\n".encode())

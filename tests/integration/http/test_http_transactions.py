@@ -14,7 +14,7 @@ TXN = b"""{
 }"""
 
 
-async def test_a_transaction_takes_one_list_or_the_other(fixture: HttpFixture) -> None:
+async def test_transaction_executes_exactly_one_branch(fixture: HttpFixture) -> None:
     await fixture.ask("PUT", "/v1/kv/a", body=b"old")
     first = (await fixture.ask("POST", "/v1/txn", body=TXN)).json
     assert (first["succeeded"], first["revision"], first["outcome"]) == (True, 2, "committed")
@@ -29,7 +29,7 @@ async def test_a_transaction_takes_one_list_or_the_other(fixture: HttpFixture) -
     assert fixture.store.records[b"c"].value == b"\xff"
 
 
-async def test_a_transaction_in_msgpack_is_the_same(fixture: HttpFixture) -> None:
+async def test_msgpack_transaction_matches_json(fixture: HttpFixture) -> None:
     body = msgspec.msgpack.encode(
         {"then": [{"op": "put", "key": b"\xff", "value": b"\x00"}, {"op": "get", "key": "k"}]}
     )
@@ -66,7 +66,7 @@ async def test_a_transaction_in_msgpack_is_the_same(fixture: HttpFixture) -> Non
         b'{"then": [' + b",".join(b'{"op": "get", "key": "%d"}' % number for number in range(129)) + b"]}",
     ],
 )
-async def test_a_transaction_that_cannot_be_one_is_refused_whole(fixture: HttpFixture, body: bytes) -> None:
+async def test_invalid_transaction_is_refused_entirely(fixture: HttpFixture, body: bytes) -> None:
     reply = await fixture.ask("POST", "/v1/txn", body=body)
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (400, "bad_request", "not_applied")
     assert fixture.store.calls == []

@@ -50,7 +50,7 @@ async def test_each_line_is_answered_as_it_comes(fixture: HttpFixture) -> None:
     assert await told(wire) is None
 
 
-async def test_after_a_failure_the_next_line_may_fare_better(fixture: HttpFixture) -> None:
+async def test_line_after_a_failure_can_succeed(fixture: HttpFixture) -> None:
     await fixture.ask("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
     wire = await begun(fixture)
     fixture.store.fail = NoLeader("nobody leads")
@@ -66,7 +66,7 @@ async def test_after_a_failure_the_next_line_may_fare_better(fixture: HttpFixtur
     "line",
     [b"no json\n", b'{"ids": [0]}\n', b'{"ids": ["1"]}\n', b"\xff\n", b"[" * 100_000 + b"\n", b'{"other": []}\n'],
 )
-async def test_what_is_no_line_ends_the_stream_with_its_problem(fixture: HttpFixture, line: bytes) -> None:
+async def test_malformed_line_ends_the_stream_with_a_problem(fixture: HttpFixture, line: bytes) -> None:
     wire = await begun(fixture)
     await say(wire, line)
     assert (await told(wire))["code"] == "bad_request"
@@ -101,7 +101,7 @@ async def test_a_server_that_stops_ends_the_stream_at_once(fixture: HttpFixture)
     await closing
 
 
-async def test_a_client_that_breaks_off_leaves_nothing_open(fixture: HttpFixture) -> None:
+async def test_client_disconnect_leaves_nothing_open(fixture: HttpFixture) -> None:
     wire = await begun(fixture)
     await say(wire, b'{"ids": [')
     wire.writer.transport.abort()

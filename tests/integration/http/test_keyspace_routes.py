@@ -37,7 +37,7 @@ async def page(client: AsyncClient, path: str, **parameters) -> dict:
     return json.loads((await client._send(request, None)).body)
 
 
-async def test_a_large_key_is_dumped_as_it_was_at_its_first_part(store: MemoryStore, client: AsyncClient) -> None:
+async def test_large_key_is_dumped_as_of_its_first_part(store: MemoryStore, client: AsyncClient) -> None:
     fill(store, KeyPart(b"q", "list", ELEMENTS), KeyPart(b"r", "set", [b"x"]))
     parts = []
     async for part in client.dump():

@@ -54,7 +54,7 @@ async def served() -> AsyncIterator[Served]:
     await served.server.close()
 
 
-async def test_every_answer_to_good_and_bad_requests_is_a_documented_one(served: Served, tmp_path: Path) -> None:
+async def test_every_response_to_valid_and_invalid_requests_is_documented(served: Served, tmp_path: Path) -> None:
     # HEAD is GET without a body. The boundary cases of a transaction are most of all there are: here it has random ones
     # only. The long test has all of both.
     for options in (

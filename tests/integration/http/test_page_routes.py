@@ -44,7 +44,7 @@ async def fixture(tmp_path: Path) -> AsyncIterator[HttpFixture]:
     await fixture.server.close()
 
 
-async def test_every_file_of_the_page_is_served_with_its_type_tag_and_policy(fixture: HttpFixture) -> None:
+async def test_every_page_file_is_served_with_type_etag_and_policy(fixture: HttpFixture) -> None:
     assert {"index.html", "style.css", "app.js", "vendor/uPlot.js", "vendor/uPlot.LICENSE.txt"} <= set(ui.files())
     for name, file in ui.files().items():
         got = await fixture.ask("GET", f"/ui/{name}")
@@ -69,12 +69,12 @@ async def test_every_file_of_the_page_is_served_with_its_type_tag_and_policy(fix
 @pytest.mark.parametrize(
     "path", ["../http/ui.py", "%2e%2e/http/ui.py", "..%2f..%2fetc/passwd", "views", "views/", "/index.html", "%00", "x"]
 )
-async def test_nothing_but_its_files_is_served(fixture: HttpFixture, path: str) -> None:
+async def test_only_page_files_are_served(fixture: HttpFixture, path: str) -> None:
     got = await fixture.ask("GET", f"/ui/{path}")
     assert (got.status, got.json["code"]) == (404, "route_not_found")
 
 
-def test_no_file_of_the_page_names_another_place_or_makes_markup_of_text() -> None:
+def test_page_files_use_no_external_urls_or_html_injection() -> None:
     for name, file in ui.files().items():
         if name.startswith("vendor/"):
             continue
@@ -93,7 +93,7 @@ def test_no_file_of_the_page_names_another_place_or_makes_markup_of_text() -> No
     )
 
 
-async def test_odds_are_those_of_the_library(fixture: HttpFixture) -> None:
+async def test_odds_match_the_library(fixture: HttpFixture) -> None:
     told = (await fixture.ask("GET", "/v1/odds?nodes=1,3-5&p=0.1")).json
     assert told == {"p": 0.1, "rows": [availability.odds_row(n, 0.1) for n in (1, 3, 4, 5)]}
     assert len((await fixture.ask("GET", "/v1/odds")).json["rows"]) == 9
@@ -102,7 +102,7 @@ async def test_odds_are_those_of_the_library(fixture: HttpFixture) -> None:
         assert (await fixture.ask("GET", f"/v1/odds?{query}")).status == 400, query
 
 
-async def test_reports_are_listed_the_newest_first(fixture: HttpFixture) -> None:
+async def test_reports_are_listed_newest_first(fixture: HttpFixture) -> None:
     told = (await fixture.ask("GET", "/v1/reports")).json
     assert told["configured"]
     assert [(each["folder"], each["kind"], each["verdict"], each["title"]) for each in told["reports"]] == [
@@ -140,12 +140,12 @@ async def test_a_report_is_served_in_a_sandbox(fixture: HttpFixture) -> None:
         "suite%00/report.html",
     ],
 )
-async def test_nothing_else_below_beside_or_behind_the_directory_is_served(fixture: HttpFixture, path: str) -> None:
+async def test_no_other_path_inside_or_outside_the_directory_is_served(fixture: HttpFixture, path: str) -> None:
     got = await fixture.ask("GET", f"/v1/reports/{path}")
     assert (got.status, got.json["detail"]) == (404, "there is no such report")
 
 
-async def test_a_node_without_a_directory_says_so() -> None:
+async def test_node_without_a_report_directory_says_so() -> None:
     fixture = HttpFixture()
     await fixture.server.start()
     assert (await fixture.ask("GET", "/v1/reports")).json == {"configured": False, "reports": []}

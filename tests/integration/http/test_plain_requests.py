@@ -164,20 +164,20 @@ def no_lingering(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("seed", range(60))
-async def test_the_same_bytes_get_the_same_answers_on_both_ways(seed: int) -> None:
+async def test_plain_and_aiohttp_paths_give_the_same_responses(seed: int) -> None:
     said = conversation(random.Random(seed))
     assert await answers(said, aiohttp=False) == await answers(said, aiohttp=True)
 
 
 @pytest.mark.parametrize("odd", OTHERS + LAST, ids=range(len(OTHERS) + len(LAST)))
 @pytest.mark.parametrize("first", PLAIN[::4], ids=range(len(PLAIN[::4])))
-async def test_a_plain_request_before_an_odd_one(first: bytes, odd: bytes) -> None:
+async def test_plain_request_may_precede_an_unusual_one(first: bytes, odd: bytes) -> None:
     said = [[each.replace(b"%b", b"k")] for each in (first, odd, LAST[0])]
     assert await answers(said, aiohttp=False) == await answers(said, aiohttp=True)
 
 
 @pytest.mark.parametrize(("odd", "status"), [each[1:] for each in ODD], ids=[each[0] for each in ODD])
-async def test_an_odd_request_is_judged_the_same_on_both_ways(odd: bytes, status: int) -> None:
+async def test_unusual_request_is_handled_the_same_on_both_paths(odd: bytes, status: int) -> None:
     said = [[PUT + HOST + V], [odd], [LAST[0].replace(b"%b", b"k")]]
     plain = await answers(said, aiohttp=False)
     assert plain == await answers(said, aiohttp=True)
@@ -236,7 +236,7 @@ BETWEEN: dict[str, tuple[Callable[[Known], Any], list[int], list[int]]] = {
 
 
 @pytest.mark.parametrize("between", BETWEEN)
-async def test_a_token_that_was_good_is_judged_the_same_on_both_ways(between: str, tmp_path: Path) -> None:
+async def test_formerly_valid_token_is_handled_the_same_on_both_paths(between: str, tmp_path: Path) -> None:
     happens, *expected = BETWEEN[between]
     found: list[object] = []
     for way in ("plain", "aiohttp"):
@@ -273,7 +273,7 @@ def plain(fixture: HttpFixture) -> int:
     return len(fixture.server._connections._plain)
 
 
-async def test_plain_requests_stay_and_others_are_handed_over_for_good(fixture: HttpFixture) -> None:
+async def test_non_plain_request_hands_the_connection_to_aiohttp_permanently(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     for _ in range(3):
         assert (await wire.ask("PUT", "/v1/kv/a", body=b"v")).status == 200
@@ -290,13 +290,13 @@ async def test_plain_requests_stay_and_others_are_handed_over_for_good(fixture: 
     assert fixture.server.listener.connections == 1
 
 
-async def test_a_binary_cloud_event_is_taken_from_a_plain_request(fixture: HttpFixture) -> None:
+async def test_binary_cloud_event_is_accepted_in_a_plain_request(fixture: HttpFixture) -> None:
     attributes = ("ce-specversion: 1.0", "CE-Id: 1", "ce-source: shop", "ce-type: ordered")
     assert (await fixture.ask("POST", "/v1/streams/orders", *attributes, body=b"data")).status == 201
     assert plain(fixture) == 1
 
 
-async def test_a_value_that_comes_in_pieces_is_taken_whole(fixture: HttpFixture) -> None:
+async def test_fragmented_value_is_reassembled(fixture: HttpFixture) -> None:
     wire = await fixture.wire()
     await wire.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 6\r\n\r\nabc")
     async with asyncio.timeout(10):
@@ -307,7 +307,7 @@ async def test_a_value_that_comes_in_pieces_is_taken_whole(fixture: HttpFixture)
     assert fixture.store.records[b"a"].value == b"abcdef"
 
 
-async def test_who_sends_ahead_without_end_is_not_read_on(fixture: HttpFixture) -> None:
+async def test_endless_pipelining_gets_backpressure(fixture: HttpFixture) -> None:
     fixture.store.gate = asyncio.Event()
     wire = await fixture.wire()
     request = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\n" + b"v" * 1000
@@ -329,7 +329,9 @@ async def test_who_sends_ahead_without_end_is_not_read_on(fixture: HttpFixture) 
         assert (await wire.reply()).status == 200
 
 
-async def test_who_does_not_read_answers_is_dropped(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_that_does_not_read_responses_is_dropped(
+    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "HTTP_WRITE_S_MAX", 0.05)
     value = b"v" * limits.VALUE_BYTES_MAX
     assert (await fixture.ask("PUT", "/v1/kv/a", body=value)).status == 200

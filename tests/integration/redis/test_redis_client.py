@@ -13,7 +13,7 @@ SET = (b"SET", b"k", b"v")
 GET = (b"GET", b"k")
 
 
-async def test_replies_come_in_the_order_of_the_commands() -> None:
+async def test_replies_come_in_command_order() -> None:
     door = Door(b"+OK\r\n", b"$1\r\nv\r\n", b"$-1\r\n", b":7\r\n", b"*2\r\n+OK\r\n$-1\r\n")
     async with door.open() as client:
         found = await client.request(SET, GET, GET, (b"INCR", b"n"), (b"EXEC",), timeout_s=5)
@@ -21,7 +21,7 @@ async def test_replies_come_in_the_order_of_the_commands() -> None:
     assert (door.connections, door.commands[0]) == (1, b"SET k v")
 
 
-async def test_an_error_stands_in_the_place_of_its_reply() -> None:
+async def test_error_takes_the_position_of_its_reply() -> None:
     door = Door(b"-NOQUORUM none\r\n", b"-UNKNOWNOUTCOME late\r\n", b"-NOQUORUM none\r\n", b"+OK\r\n")
     async with door.open() as client:
         *failed, ok = await client.request(SET, SET, GET, SET, timeout_s=5)
@@ -37,7 +37,7 @@ async def test_an_error_stands_in_the_place_of_its_reply() -> None:
     ("said", "timeout_s", "error"),
     [(None, 5.0, ConnectionLost), (b"", 0.2, DeadlineExceeded), (b"nonsense\r\n", 5.0, ConnectionLost)],
 )
-async def test_what_was_sent_and_not_answered_is_unknown_and_is_not_sent_again(
+async def test_unanswered_command_has_unknown_outcome_and_is_not_resent(
     said: bytes | None, timeout_s: float, error: type[KvError | LocalError]
 ) -> None:
     door = Door(b"+OK\r\n", said, b"+OK\r\n", b"$1\r\nv\r\n")
@@ -51,19 +51,19 @@ async def test_what_was_sent_and_not_answered_is_unknown_and_is_not_sent_again(
     assert door.connections == 2
 
 
-async def test_a_read_that_is_late_has_no_outcome() -> None:
+async def test_timed_out_read_has_no_outcome() -> None:
     async with Door(b"").open() as client:
         with pytest.raises(DeadlineExceeded) as late:
             await client.one(*GET, timeout_s=0.2)
     assert late.value.outcome is None
 
 
-async def test_where_nobody_listens_nothing_was_sent() -> None:
+async def test_nothing_is_sent_when_no_server_listens() -> None:
     async with RedisClient("127.0.0.1:1") as client:
         assert [type(each) for each in await client.request(SET, SET, timeout_s=5)] == [CannotConnect] * 2
 
 
-async def test_every_connection_begins_with_what_it_is_to_begin_with() -> None:
+async def test_every_connection_starts_with_its_setup_commands() -> None:
     door = Door(b"+OK\r\n", None, b"+OK\r\n", b"+OK\r\n")
     async with door.open((b"KV.LEVEL", b"all")) as client:
         assert [type(each) for each in await client.request(SET, timeout_s=5)] == [ConnectionLost]
@@ -71,7 +71,7 @@ async def test_every_connection_begins_with_what_it_is_to_begin_with() -> None:
     assert door.commands == [b"KV.LEVEL all", b"SET k v"] * 2
 
 
-async def test_a_beginning_that_is_refused_sends_nothing_else() -> None:
+async def test_refused_setup_command_prevents_further_commands() -> None:
     door = Door(b"-ERR no\r\n")
     async with door.open((b"KV.LEVEL", b"most")) as client:
         with pytest.raises(CannotConnect, match="ERR no"):
@@ -79,7 +79,7 @@ async def test_a_beginning_that_is_refused_sends_nothing_else() -> None:
     assert door.commands == [b"KV.LEVEL most"]
 
 
-async def test_who_gives_up_waiting_leaves_no_answer_to_the_next() -> None:
+async def test_cancelled_call_leaves_no_reply_for_the_next() -> None:
     door = Door(b"", b"$1\r\nv\r\n")
     async with door.open() as client:
         asking = asyncio.create_task(client.one(b"GET", b"first", timeout_s=60))

@@ -130,7 +130,7 @@ async def test_watch_sees_every_type(server, redis, change):
     assert await redis.transaction("RPUSH q a") == [1]
 
 
-async def test_a_transaction_is_computed_again_if_what_it_has_read_changes(server, redis):
+async def test_transaction_is_recomputed_if_its_reads_change(server, redis):
     await redis("RPUSH q a")
 
     def interfere(op):
@@ -143,7 +143,7 @@ async def test_a_transaction_is_computed_again_if_what_it_has_read_changes(serve
 
 
 @before_and_after_upgrade
-async def test_streams_stand_in_a_transaction(redis):
+async def test_stream_commands_work_in_a_transaction(redis):
     await redis("XGROUP CREATE s g $ MKSTREAM")
     assert await redis.transaction("XADD s 1-1 f v", "XADD s 1-1 f v", "EXPIRE s 100", "TYPE s") == [
         "1-1",
@@ -203,7 +203,7 @@ async def test_set_replaces_a_collection_that_this_node_had_not_seen(server, red
 
 
 @before_and_after_upgrade
-async def test_long_times_to_live_are_kept_and_the_bound_is_named(redis):
+async def test_long_ttls_are_kept_and_the_limit_is_named(redis):
     assert [await redis("SET k v EX 315360000"), await redis("TTL k")] == ["OK", 315_360_000]
     assert "36,600 days at most" in await redis("SET k v EX 31536000000")
     assert [await redis(each) for each in ("EXPIREAT k 1", "SET k v EXAT 1", "EXISTS k")] == [1, "OK", 0]
@@ -277,7 +277,7 @@ async def test_subscribers_are_disconnected_when_a_snapshot_hides_messages(serve
 
 
 @pytest.mark.parametrize("server", [6], indirect=True)
-async def test_a_mixed_cluster_refuses_what_is_new_and_serves_the_rest(server, redis):
+async def test_mixed_version_cluster_refuses_only_new_features(server, redis):
     def older_member(op):
         if required_level(op) > 6:
             raise UpgradeIncomplete("n2 must be upgraded")
@@ -293,7 +293,7 @@ async def test_a_mixed_cluster_refuses_what_is_new_and_serves_the_rest(server, r
     assert [await redis(each) for each in ("PERSIST a", "DEL a b", "XLEN s")] == [1, 1, 1]
 
 
-async def test_a_push_with_an_unknown_outcome_is_repeated_and_applied_once(server, redis):
+async def test_push_with_unknown_outcome_is_retried_and_applied_once(server, redis):
     await redis("RPUSH q a")
 
     def lose_result(op):
@@ -305,7 +305,7 @@ async def test_a_push_with_an_unknown_outcome_is_repeated_and_applied_once(serve
     assert [await redis("RPUSH q b"), await redis("LLEN q")] == [2, 2]
 
 
-async def test_queue_clients_get_failures_in_the_form_that_they_retry(server, redis, monkeypatch):
+async def test_queue_clients_get_errors_that_they_retry(server, redis, monkeypatch):
     await redis("RPUSH q a")
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.01)
     server.store.fail = NoQuorum("no majority")
@@ -358,7 +358,7 @@ async def test_the_counters_of_django_redis_lose_nothing(server, redis):
     assert await redis("GET hits") == "9"
 
 
-async def test_the_indices_of_lpos_count_against_the_bound_on_a_reply(redis, monkeypatch):
+async def test_lpos_indices_count_against_the_reply_limit(redis, monkeypatch):
     monkeypatch.setattr("kvstore.limits.REDIS_REPLY_BYTES_MAX", 40)
     await redis("RPUSH q a a a")
     first, second = await redis.transaction("LPOS q a COUNT 0", "LPOS q a COUNT 0")

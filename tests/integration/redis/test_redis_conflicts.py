@@ -52,7 +52,7 @@ async def distant(server, redis, monkeypatch):
     await other.close()
 
 
-async def test_a_counter_is_one_write_whatever_other_nodes_do(distant):
+async def test_counter_increment_is_one_write_despite_other_nodes(distant):
     await distant("INCRBY n 100")
     assert len(distant.near) == 1
 
@@ -64,7 +64,7 @@ async def test_counters_keep_the_time_to_live_and_report_errors(redis):
     assert errors == ["value", "Operation", "increment"]
 
 
-async def test_a_command_that_keeps_losing_claims_its_key_and_others_go_on_afterwards(server, redis, distant):
+async def test_repeatedly_conflicting_command_claims_its_key_and_others_resume_afterwards(server, redis, distant):
     subscriber = await server.connect()
     await subscriber("PSUBSCRIBE *claims*")
     assert int(await distant("INCRBYFLOAT n 1000")) > 1_000
@@ -96,7 +96,7 @@ async def test_scripts_and_transactions_do_not_copy_large_collections(redis, mon
     assert await redis("EVAL", script, 0) == ["0", 200, ["199", "x"]]
 
 
-async def test_a_script_runs_again_if_a_large_collection_changes_under_it(server, redis, monkeypatch):
+async def test_script_reruns_if_a_large_collection_changes_concurrently(server, redis, monkeypatch):
     pytest.importorskip("lupa")
     await redis("RPUSH", "list", *range(200))
     execute = _ScriptCommands.execute
@@ -112,7 +112,7 @@ async def test_a_script_runs_again_if_a_large_collection_changes_under_it(server
     assert [await redis("EVAL", script, 0), await redis("LLEN list")] == ["149", 50]
 
 
-async def test_the_steps_of_a_loop_are_merged_without_changing_their_order(redis, monkeypatch):
+async def test_loop_steps_are_merged_in_order(redis, monkeypatch):
     pytest.importorskip("lupa")
     monkeypatch.setattr("kvstore.model.steps.RUN_STEPS_MAX", 12)
     script = """for i = 1, 90 do

@@ -89,7 +89,7 @@ LARGE_READS = [
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-async def test_large_replies_are_encoded_in_slices_and_equal_those_built_at_once(server, redis, monkeypatch, protocol):
+async def test_large_replies_encoded_in_slices_equal_unsliced_ones(server, redis, monkeypatch, protocol):
     await fill(redis)
     clients = [await server.connect() for _ in range(3)]
     for client in (redis, *clients):
@@ -107,7 +107,7 @@ async def test_large_replies_are_encoded_in_slices_and_equal_those_built_at_once
     assert server.store.budget.used == 0
 
 
-async def test_large_reply_shows_one_state_although_writes_run_between_its_slices(server, redis, small_slices):
+async def test_large_reply_is_consistent_despite_writes_between_slices(server, redis, small_slices):
     await redis("RPUSH", "list", *NAMES * 5)
     writer = await server.connect()
     redis.write("LRANGE list 0 -1")
@@ -118,7 +118,7 @@ async def test_large_reply_shows_one_state_although_writes_run_between_its_slice
     assert await redis.read() == NAMES * 5
 
 
-async def test_expensive_reads_that_are_ready_together_run_in_separate_turns(server, redis, small_slices):
+async def test_concurrent_expensive_reads_run_in_separate_loop_iterations(server, redis, small_slices):
     await redis("RPUSH", "list", *NAMES * 10)
     with TurnMeter() as one:
         await redis("LPOS list absent")
@@ -128,7 +128,7 @@ async def test_expensive_reads_that_are_ready_together_run_in_separate_turns(ser
     assert limits.TURN_ITEMS_MAX < one.longest <= ten.longest < 2 * one.longest
 
 
-async def test_sliced_reply_above_the_bound_is_an_error_in_its_place(redis, small_slices, monkeypatch):
+async def test_oversized_sliced_reply_is_replaced_by_an_error(redis, small_slices, monkeypatch):
     await redis("RPUSH", "list", *NAMES)
     monkeypatch.setattr(limits, "REDIS_REPLY_BYTES_MAX", COUNT * 13 - 1)
     assert (await redis("LRANGE list 0 -1")).startswith("-TOOLARGE ")
@@ -146,9 +146,7 @@ async def test_large_samples_are_drawn_in_slices(redis, small_slices):
     assert (len(repeated), [name.upper() for name in repeated[::2]]) == (4 * COUNT, repeated[1::2])
 
 
-async def test_transaction_that_only_writes_is_prepared_in_slices_and_applied_at_one_revision(
-    server, redis, small_slices
-):
+async def test_write_only_transaction_is_sliced_and_applied_at_one_revision(server, redis, small_slices):
     with mock.patch.object(View, "run", autospec=True, side_effect=View.run) as run:
         most, before = 0, 0
         writing = asyncio.create_task(redis.transaction(*(f"SET {name} v" for name in NAMES)))
@@ -183,7 +181,7 @@ async def test_scan_cursors_fit_a_double(redis):
 # Blocked clients and subscribers.
 
 
-async def test_blocked_workers_pop_a_few_at_a_time_and_all_get_a_job(server, redis, monkeypatch):
+async def test_blocked_workers_pop_in_small_groups_and_all_get_jobs(server, redis, monkeypatch):
     monkeypatch.setattr(limits, "QUEUE_WOKEN_MAX", 4)
     workers = [await server.blocked("BLPOP jobs 0") for _ in range(30)]
     write, in_flight = server.store.write, []
@@ -202,7 +200,7 @@ async def test_blocked_workers_pop_a_few_at_a_time_and_all_get_a_job(server, red
     assert [await worker.read() for worker in workers] == [["jobs", name] for name in NAMES[:30]]
 
 
-async def test_blocked_worker_keeps_waiting_while_writes_are_refused_and_others_get_loading(server, redis, monkeypatch):
+async def test_refused_writes_keep_workers_blocked_and_give_others_loading(server, redis, monkeypatch):
     await redis("RPUSH jobs a")
     write, refused = server.store.write, []
 
@@ -271,7 +269,7 @@ async def connect_without_reading(server):
     return client
 
 
-async def test_open_transactions_share_the_budget_and_the_largest_gets_the_reason(server, budget):
+async def test_open_transactions_share_the_budget_and_the_largest_is_refused(server, budget):
     clients = [await server.connect() for _ in range(5)]
     for number, client in enumerate(clients):
         await client("MULTI")
@@ -282,7 +280,7 @@ async def test_open_transactions_share_the_budget_and_the_largest_gets_the_reaso
     assert await clients[-1]("EXEC") == ["OK"] * 40
 
 
-async def test_large_argument_waits_for_room_and_is_refused_only_after_a_while(redis, budget):
+async def test_large_argument_waits_for_memory_before_it_is_refused(redis, budget):
     with budget.account("requests") as other:
         other.add(budget.bytes_max // 2)
         redis.write("SET", "k", "x" * 100_000)
@@ -314,7 +312,7 @@ async def test_watched_keys_and_channels_are_charged_until_they_are_released(red
 
 
 @pytest.mark.parametrize("command", ["LRANGE list 0 -1", "GET k"])
-async def test_large_reads_wait_behind_unread_replies_until_those_count_as_stalled(server, redis, budget, command):
+async def test_large_reads_wait_until_unread_replies_count_as_stalled(server, redis, budget, command):
     await redis("RPUSH", "list", *["x" * 1_000] * 1_000)
     await redis("SET", "k", "x" * 1_000_000)
     expected = await redis(command)

@@ -15,7 +15,7 @@ from tests.integration.redis_fixture import RedisFixture, error_text, fixture
 __all__ = ["fixture"]
 
 
-async def test_a_lock_of_redis_py(fixture: RedisFixture) -> None:
+async def test_async_redis_py_lock_works(fixture: RedisFixture) -> None:
     host, port = fixture.server.address
     async with redis.asyncio.Redis(host=host, port=port) as client, redis.asyncio.Redis(host=host, port=port) as other:
         async with client.lock("l", timeout=30) as lock:
@@ -47,12 +47,12 @@ def blocking(fixture: RedisFixture) -> None:
         assert lock.extend(30)
 
 
-async def test_a_lock_of_the_blocking_redis_py(fixture: RedisFixture) -> None:
+async def test_blocking_redis_py_lock_works(fixture: RedisFixture) -> None:
     await asyncio.to_thread(blocking, fixture)
     assert fixture.value(b"l") is None
 
 
-async def test_a_lock_that_is_lost_while_it_is_released_is_left_alone(fixture: RedisFixture) -> None:
+async def test_lock_lost_during_release_is_left_alone(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     await wire.ask("SET", "l", "mine")
     store, judged = fixture.store, fixture.store._judged
@@ -83,7 +83,7 @@ REDLOCK = [
 
 
 @pytest.mark.parametrize(("acquire", "extend", "release"), REDLOCK)
-async def test_the_scripts_of_node_redlock(fixture: RedisFixture, acquire: str, extend: str, release: str) -> None:
+async def test_node_redlock_scripts_work(fixture: RedisFixture, acquire: str, extend: str, release: str) -> None:
     wire = await fixture.wire()
     before = fixture.store.revision
     assert await wire.ask("EVALSHA", acquire, 2, "a", "b", "mine", 30_000) == 2
@@ -99,7 +99,7 @@ async def test_the_scripts_of_node_redlock(fixture: RedisFixture, acquire: str, 
     assert [fixture.value(b"a"), fixture.value(b"b")] == [None, b"theirs"]
 
 
-async def test_the_scripts_of_older_node_redlock(fixture: RedisFixture) -> None:
+async def test_older_node_redlock_scripts_work(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     acquire = "862f31bf38e9b63ce28d6e9e5143551bb34ef981"
     assert await wire.ask("EVALSHA", acquire, 1, "a", "mine", 30_000) == b"OK"

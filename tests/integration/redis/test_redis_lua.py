@@ -65,7 +65,7 @@ async def test_values_are_converted_as_in_redis(redis):
     assert (await redis("SCRIPT", "LOAD", "return (")).startswith("-ERR Error compiling script")
 
 
-async def test_a_failed_call_ends_the_script_although_its_reply_is_not_read(redis):
+async def test_failed_call_ends_the_script_even_if_its_reply_is_unread(redis):
     script = "redis.call('set', 'a', 'x')\nredis.call('incr', 'a')\nredis.call('set', 'b', 1) return redis.call('ping')"
     reply = await redis("EVAL", script, 0)
     assert reply.startswith("-ERR value is not an integer")
@@ -83,7 +83,7 @@ async def test_a_loop_of_lookups_and_writes_needs_few_round_trips(redis, monkeyp
     assert len(sent) < 50
 
 
-async def test_a_script_whose_process_ends_between_two_calls_is_stopped(server, redis, monkeypatch):
+async def test_script_stops_if_its_process_exits_between_calls(server, redis, monkeypatch):
     execute, lua = _ScriptCommands.execute, server.server._services.lua
 
     async def after_the_end(commands, words):
@@ -96,7 +96,7 @@ async def test_a_script_whose_process_ends_between_two_calls_is_stopped(server, 
     assert [await redis("GET k"), await redis("EVAL", "return 1", 0)] == [None, 1]
 
 
-async def test_the_script_that_empties_a_queue_of_rq_runs_in_slices(redis, monkeypatch):
+async def test_rq_script_that_empties_a_queue_runs_in_slices(redis, monkeypatch):
     script = """local prefix = "rq:job:" local q = KEYS[1] local count = 0
         while true do local job_id = redis.call("lpop", q) if job_id == false then break end -- a comment
         redis.call("del", prefix..job_id) redis.call("del", prefix..job_id..":dependents") count = count + 1 end
@@ -145,7 +145,7 @@ async def test_a_script_gets_the_real_ids_of_its_events(redis):
     assert "not allowed" in await redis("EVAL", "return redis.call('xack', 's', 'g', '1-1')", 0)
 
 
-async def test_a_script_reaches_nothing_outside_and_leaves_nothing_behind(server, redis):
+async def test_script_is_sandboxed_and_leaves_no_state(server, redis):
     for name in ("os", "io", "python", "require", "package", "debug", "loadstring", "dofile", "getfenv", "newproxy"):
         assert "nonexistent global variable" in await redis("EVAL", f"return {name}", 0)
     for script in ("return ('').dump", "return getmetatable('')", "return getmetatable(_G)"):
@@ -163,7 +163,7 @@ async def test_a_script_reaches_nothing_outside_and_leaves_nothing_behind(server
         assert next(line for line in bounds.splitlines() if "open files" in line).split()[3:5] == ["0", "0"]
 
 
-async def test_a_runaway_script_is_stopped_without_effect_and_the_next_one_runs(redis, monkeypatch):
+async def test_runaway_script_is_stopped_without_effect_and_the_next_runs(redis, monkeypatch):
     monkeypatch.setattr(limits, "LUA_CPU_S_MAX", 0.2)
     await redis("MULTI")
     await redis("EVAL", "redis.call('set', 'partial', 1) while true do end", 0)

@@ -17,7 +17,7 @@ __all__ = ["fixture"]
 # -- forms that clients rely on
 
 
-async def test_what_a_browser_posts_is_not_carried_out(fixture: RedisFixture) -> None:
+async def test_browser_post_is_not_executed(fixture: RedisFixture) -> None:
     for head in (b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\n", b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n"):
         for body in (b"SET k stolen\r\n", b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$6\r\nstolen\r\n"):
             wire = await fixture.wire()
@@ -28,7 +28,7 @@ async def test_what_a_browser_posts_is_not_carried_out(fixture: RedisFixture) ->
     assert fixture.value(b"k") is None
 
 
-async def test_options_said_twice(fixture: RedisFixture) -> None:
+async def test_repeated_options_are_accepted_and_conflicting_ones_refused(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     assert await wire.ask("SET", "k", "v", "EX", 10, "EX", 20) == b"OK"
     assert await wire.ask("TTL", "k") == 20
@@ -38,7 +38,7 @@ async def test_options_said_twice(fixture: RedisFixture) -> None:
         assert error_text(await wire.ask("SET", "k", "v", *more)) == "ERR syntax error"
 
 
-async def test_times_to_live_that_are_over_or_out_of_range(fixture: RedisFixture) -> None:
+async def test_expired_and_out_of_range_ttls_are_handled(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     await wire.ask("SET", "k", "v")
     lowest = -(1 << 63) + 1
@@ -48,7 +48,7 @@ async def test_times_to_live_that_are_over_or_out_of_range(fixture: RedisFixture
     assert await wire.ask("EXISTS", "k") == 0
 
 
-async def test_too_many_arguments_in_a_transaction(fixture: RedisFixture) -> None:
+async def test_transaction_with_too_many_arguments_is_refused(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     await wire.ask("MULTI")
     assert await wire.ask("PING", "a", "b") == b"QUEUED"
@@ -61,7 +61,7 @@ async def test_too_many_arguments_in_a_transaction(fixture: RedisFixture) -> Non
     assert fixture.value(b"k") is None
 
 
-async def test_what_is_told_of_the_commands(fixture: RedisFixture) -> None:
+async def test_command_introspection_describes_the_commands(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     assert await wire.ask("COMMAND", "LIST", "FILTERBY", "PATTERN", "GETD*") == [b"getdel"]
     assert await wire.ask("COMMAND", "LIST", "FILTERBY", "MODULE", "json") == []
@@ -75,7 +75,7 @@ async def test_what_is_told_of_the_commands(fixture: RedisFixture) -> None:
     assert "no key" in error_text(await wire.ask("COMMAND", "GETKEYS", "PING", "a"))
 
 
-async def test_one_version_and_texts_for_people(fixture: RedisFixture) -> None:
+async def test_hello_and_info_agree_on_version_and_text_is_verbatim(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     hello = await wire.ask("HELLO")
     version = hello[hello.index(b"version") + 1]
@@ -93,7 +93,7 @@ async def test_one_version_and_texts_for_people(fixture: RedisFixture) -> None:
 # -- levels
 
 
-async def test_level_one(fixture: RedisFixture) -> None:
+async def test_commands_work_at_level_one(fixture: RedisFixture) -> None:
     wire, other = await fixture.wire(), await fixture.wire()
     await wire.ask("SET", "k", "old")
     assert await wire.ask("KV.LEVEL") == [b"quorum", b"quorum"]
@@ -165,7 +165,7 @@ async def test_level_all_asks_every_voter(fixture: RedisFixture) -> None:
         (RuntimeError("a fault"), "UNKNOWNOUTCOME", "INTERNAL"),
     ],
 )
-async def test_what_the_store_says_has_a_stable_first_word(
+async def test_store_errors_have_a_stable_prefix(
     fixture: RedisFixture, failed: Exception, write: str | None, read: str | None
 ) -> None:
     wire = await fixture.wire()
@@ -182,7 +182,7 @@ async def test_what_the_store_says_has_a_stable_first_word(
 
 
 @pytest.mark.parametrize("command", ["SET", "MSET", "APPEND"])
-async def test_what_was_refused_is_let_go(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+async def test_refused_command_is_freed(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
     monkeypatch.setattr(fixture.store, "submit", refuse_all)
     wire, value = await fixture.wire(), bytes(500_000)
     with memory_grows_by_at_most(4 * len(value)):
@@ -190,7 +190,7 @@ async def test_what_was_refused_is_let_go(fixture: RedisFixture, monkeypatch: py
             assert error_text(await wire.ask(command, "k", value)).startswith("OVERLOADED")
 
 
-async def test_commands_of_redis_that_are_not_here_say_so_by_name(fixture: RedisFixture) -> None:
+async def test_unsupported_redis_commands_are_refused_by_name(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     assert error_text(await wire.ask("geopos", "a")) == "ERR GEOPOS is not supported: there are no geospatial indexes"
     assert error_text(await wire.ask("CONFIG", "SET", "a", "b")).startswith("ERR CONFIG SET is not supported")

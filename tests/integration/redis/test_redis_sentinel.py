@@ -58,7 +58,7 @@ async def test_the_master_is_the_leader(server, view, client):
     assert (await client("ROLE"))[::2] == ["master", []]
 
 
-async def test_a_node_names_itself_if_the_leader_advertises_no_redis_address(server, view, client):
+async def test_node_names_itself_if_the_leader_advertises_no_redis_address(server, view, client):
     view.addresses["n2"] = ""
     assert await client("SENTINEL get-master-addr-by-name mymaster") == ["127.0.0.1", str(server.server.address[1])]
 
@@ -111,7 +111,7 @@ async def test_a_new_leader_is_published_under_each_name(server, view, client):
     assert (await (await server.connect())("PUBLISH +switch-master elsewhere")).startswith("-ERR only the store")
 
 
-async def test_a_node_that_is_cut_off_closes_connections_except_at_level_one(server, client):
+async def test_partitioned_node_closes_connections_except_at_level_one(server, client):
     blocked, local = await server.blocked("BLPOP queue 0"), await server.connect()
     await local("READONLY")
     server.store.not_ready = "no quorum"
@@ -122,7 +122,7 @@ async def test_a_node_that_is_cut_off_closes_connections_except_at_level_one(ser
     assert await (await server.connect())("SENTINEL get-master-addr-by-name mymaster") is None
 
 
-async def test_a_stopping_node_answers_what_it_has_received_and_sends_no_error(server, client):
+async def test_stopping_node_answers_received_commands_without_errors(server, client):
     blocked, subscriber = await server.blocked("BLPOP queue 0"), await server.connect()
     await subscriber("SUBSCRIBE __keyspace@0__:other")
     server.store.gate = asyncio.Event()
@@ -139,7 +139,7 @@ async def test_a_stopping_node_answers_what_it_has_received_and_sends_no_error(s
     await closing
 
 
-async def test_an_unknown_outcome_closes_the_connection_only_for_commands_on_collections(server, client, monkeypatch):
+async def test_unknown_outcome_closes_the_connection_only_for_collection_commands(server, client, monkeypatch):
     def time_out(_op):
         raise DeadlineExceeded("the leader is gone")
 

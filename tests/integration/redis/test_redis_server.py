@@ -14,7 +14,7 @@ __all__ = ["fixture"]
 # -- the order of a connection
 
 
-async def test_replies_come_in_the_order_of_the_commands(fixture: RedisFixture) -> None:
+async def test_replies_come_in_command_order(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     for number in range(300):
         wire.send("SET", "k", number)
@@ -26,7 +26,7 @@ async def test_replies_come_in_the_order_of_the_commands(fixture: RedisFixture) 
         assert [await wire.reply() for _ in expected] == expected
 
 
-async def test_sets_that_stand_together_are_applied_in_their_order(fixture: RedisFixture) -> None:
+async def test_consecutive_sets_are_applied_in_order(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     for number in range(1_000):
         wire.send("SET", f"k{number % 7}", number)
@@ -34,7 +34,7 @@ async def test_sets_that_stand_together_are_applied_in_their_order(fixture: Redi
     assert {fixture.value(b"k%d" % place) for place in range(7)} == {b"%d" % number for number in range(993, 1_000)}
 
 
-async def test_a_flood_of_one_client_leaves_others_their_turn(fixture: RedisFixture) -> None:
+async def test_flooding_client_does_not_starve_others(fixture: RedisFixture) -> None:
     flood, other = await fixture.wire(), await fixture.wire()
     number = await flood.ask("CLIENT", "ID")
     (connection,) = [each for each in fixture.server._connections if each.session.id == number]
@@ -93,7 +93,7 @@ async def test_bad_bytes_end_the_connection_and_nothing_else(fixture: RedisFixtu
     assert await other.ask("PING") == b"PONG"
 
 
-async def test_a_value_that_is_too_large_is_refused_and_the_connection_goes_on(fixture: RedisFixture) -> None:
+async def test_oversized_value_is_refused_and_the_connection_stays_open(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     large = b"x" * (limits.VALUE_BYTES_MAX + 1)
     assert await wire.ask("SET", "k", large[1:]) == b"OK"
@@ -109,7 +109,7 @@ async def test_a_value_that_is_too_large_is_refused_and_the_connection_goes_on(f
     assert await wire.ask("DBSIZE") == 1
 
 
-async def test_commands_may_arrive_byte_by_byte_and_as_lines(fixture: RedisFixture) -> None:
+async def test_commands_may_arrive_byte_by_byte_and_inline(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     for byte in b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$5\r\n*1\r\nx\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n":
         wire.writer.write(bytes((byte,)))
@@ -122,7 +122,7 @@ async def test_commands_may_arrive_byte_by_byte_and_as_lines(fixture: RedisFixtu
     assert [await wire.reply() for _ in range(4)] == [b"OK", b"two words", b"A\n", b"PONG"]
 
 
-async def test_a_value_that_looks_like_the_protocol(fixture: RedisFixture) -> None:
+async def test_value_that_looks_like_the_protocol_is_stored_intact(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     strange = b"*1000000000\r\n>99999\r\n$5\r\n"
     wire.send("SET", "k", strange)
@@ -130,14 +130,14 @@ async def test_a_value_that_looks_like_the_protocol(fixture: RedisFixture) -> No
     assert [await wire.reply(), await wire.reply()] == [b"OK", strange]
 
 
-async def test_what_is_no_array_is_a_line(fixture: RedisFixture) -> None:
+async def test_non_array_input_is_an_inline_command(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     wire.writer.write(b"*1\r\n$4\r\nPING\r\n>1000000000\r\n")
     assert await wire.reply() == b"PONG"
     assert error_text(await wire.reply()).startswith("ERR unknown command '>1000000000'")
 
 
-async def test_who_sends_much_and_reads_nothing_is_not_read_any_more(fixture: RedisFixture) -> None:
+async def test_client_that_sends_without_reading_gets_backpressure(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     await wire.ask("SET", "k", b"x" * 100_000)
     command = b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n"
@@ -151,7 +151,7 @@ async def test_who_sends_much_and_reads_nothing_is_not_read_any_more(fixture: Re
 
 
 @pytest.mark.parametrize("last", [(), ("QUIT",)])
-async def test_who_does_not_read_is_cut_off(
+async def test_client_that_does_not_read_is_disconnected(
     fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch, last: tuple[str, ...]
 ) -> None:
     monkeypatch.setattr(limits, "REDIS_WRITE_S_MAX", 0.2)
@@ -178,7 +178,7 @@ async def test_a_client_that_hangs_up_is_answered_first(fixture: RedisFixture) -
     assert await wire.closed()
 
 
-async def test_too_many_connections(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_over_the_limit_is_refused(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REDIS_CONNECTIONS_MAX", 2)
     wires = [await fixture.wire() for _ in range(3)]
     assert await wires[0].ask("PING") == b"PONG"
@@ -204,7 +204,7 @@ async def test_one_address_does_not_take_all_connections(fixture: RedisFixture) 
 # -- the connection
 
 
-async def test_protocol_three(fixture: RedisFixture) -> None:
+async def test_resp3_is_supported(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     hello = await wire.ask("HELLO", 3, "SETNAME", "me")
     assert (hello[b"server"], hello[b"proto"], hello[b"role"]) == (b"kvstore", 3, b"master")
@@ -222,7 +222,7 @@ async def test_protocol_three(fixture: RedisFixture) -> None:
     assert await wire.reader.readexactly(5) == b"$-1\r\n"
 
 
-async def test_what_a_client_says_of_itself(fixture: RedisFixture) -> None:
+async def test_client_metadata_is_stored_and_reported(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     assert await wire.ask("CLIENT", "SETINFO", "LIB-NAME", "redis-py") == b"OK"
     assert await wire.ask("CLIENT", "SETNAME", "a b") is not None
@@ -236,7 +236,7 @@ async def test_what_a_client_says_of_itself(fixture: RedisFixture) -> None:
     assert await wire.closed()
 
 
-async def test_info_and_metrics_tell_what_is_true(fixture: RedisFixture) -> None:
+async def test_info_and_metrics_report_true_values(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     await wire.ask("SET", "k", 1)
     await wire.ask("GET", "k")
@@ -270,7 +270,7 @@ async def test_monitoring_commands_report_true_values(fixture: RedisFixture) -> 
     assert own["tot-mem"] == own["qbuf"] > 0
 
 
-async def test_an_ordinary_client_library(fixture: RedisFixture) -> None:
+async def test_ordinary_client_library_works(fixture: RedisFixture) -> None:
     host, port = fixture.server.address
     for protocol in (2, 3):
         async with redis.asyncio.Redis(host=host, port=port, protocol=protocol) as client:

@@ -135,7 +135,7 @@ async def door(store: MemoryStore) -> AsyncIterator[Wire]:
     await server.close()
 
 
-async def test_events_are_appended_with_what_else_a_transaction_writes(door: Wire) -> None:
+async def test_events_are_appended_atomically_with_other_transaction_writes(door: Wire) -> None:
     assert await door.ask("MULTI") == "OK"
     assert await door.ask("SET", "order/7", "paid") == "QUEUED"
     assert await door.ask("XADD", "s", "*", "order", "7") == "QUEUED"
@@ -149,7 +149,7 @@ async def test_events_are_appended_with_what_else_a_transaction_writes(door: Wir
 
 
 @pytest.mark.parametrize("words", ["XGROUP DESTROY s g", "XREAD STREAMS s 0", "XPENDING s g"])
-async def test_other_commands_of_streams_do_not_stand_in_a_transaction(door: Wire, words: str) -> None:
+async def test_other_stream_commands_are_refused_in_a_transaction(door: Wire, words: str) -> None:
     await door.ask("MULTI")
     told = await door.ask(*words.split())
     assert told.startswith(f"error: ERR {words.split()[0]} ")
@@ -157,7 +157,7 @@ async def test_other_commands_of_streams_do_not_stand_in_a_transaction(door: Wir
     assert (await door.ask("EXEC")).startswith("error: EXECABORT")
 
 
-async def test_events_are_acknowledged_with_what_came_of_them(door: Wire) -> None:
+async def test_events_are_acknowledged_atomically_with_other_transaction_writes(door: Wire) -> None:
     ids = [await door.ask("XADD", "s", "*", "n", str(number)) for number in range(3)]
     await door.ask("XGROUP", "CREATE", "s", "g", "0")
     await door.ask("XREADGROUP", "GROUP", "g", "c", "COUNT", "2", "STREAMS", "s", ">")
@@ -176,7 +176,7 @@ async def test_events_are_acknowledged_with_what_came_of_them(door: Wire) -> Non
     assert await door.ask("EXEC") == [0]
 
 
-async def test_an_event_without_room_keeps_back_the_whole_transaction(store: MemoryStore, door: Wire) -> None:
+async def test_event_without_room_fails_the_whole_transaction(store: MemoryStore, door: Wire) -> None:
     store.machine = with_settings(store.machine, streams_bytes_max=1_000)
     await door.ask("MULTI")
     await door.ask("SET", "k", "v")
@@ -217,7 +217,7 @@ async def answers(wire: Wire) -> list[Any]:
     return [[" ".join(words), comparable(words, await wire.ask(*words))] for words in script()]
 
 
-async def test_each_command_is_answered_as_redis_answers_it(door: Wire, tmp_path: Path) -> None:
+async def test_each_command_gets_the_reply_of_redis(door: Wire, tmp_path: Path) -> None:
     if os.environ.get("KV_GOLDEN") == "write":
         async with redis_server(tmp_path) as real:
             lines = [json.dumps(each) for each in await answers(real)]
@@ -265,7 +265,7 @@ def random_command(rng: random.Random) -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
-async def test_any_sequence_of_commands_is_answered_as_redis_answers_it(door: Wire, tmp_path: Path, seed: int) -> None:
+async def test_any_command_sequence_gets_the_replies_of_redis(door: Wire, tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     asked: list[str] = []
     async with redis_server(tmp_path) as real:
@@ -285,7 +285,7 @@ async def test_any_sequence_of_commands_is_answered_as_redis_answers_it(door: Wi
         ("XADD s nomkstream minid 5 * f v", "write delete"),
     ],
 )
-def test_only_who_trims_needs_to_delete(written: str, needs: str) -> None:
+def test_only_trimming_needs_delete_permission(written: str, needs: str) -> None:
     (command,) = (each for each in COMMANDS if each.name == "XADD")
     assert command.needs_for is not None
     assert command.needs_for(written.encode().split()) == needs
@@ -298,7 +298,7 @@ XRANGE s - + | XPENDING s g | MULTI | XACK s g x | EXEC | MULTI | XADD s * n | E
 """
 
 
-async def test_a_transaction_of_redis_server_is_one_here(door: Wire, tmp_path: Path) -> None:
+async def test_transaction_behaves_as_in_redis_server(door: Wire, tmp_path: Path) -> None:
     async def told(wire: Wire) -> list[Any]:
         """Its answers, with the numbers of ids in their place."""
         ids: list[str] = []

@@ -27,7 +27,7 @@ async def test_a_value_is_set_read_and_overwritten(fixture: RedisFixture) -> Non
     assert fixture.value(b"k") == b""
 
 
-async def test_conditions_of_set(fixture: RedisFixture) -> None:
+async def test_set_honours_its_conditions(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     assert await wire.ask("SET", "k", 1, "XX") is None
     assert await wire.ask("SET", "k", 1, "NX") == b"OK"
@@ -44,7 +44,7 @@ async def test_conditions_of_set(fixture: RedisFixture) -> None:
     assert "IFEQ of SET is not supported" in error_text(await wire.ask("SET", "k", 1, "IFEQ", 1))
 
 
-async def test_the_older_ways_to_set(fixture: RedisFixture) -> None:
+async def test_legacy_set_commands_work(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     assert [await wire.ask("SETNX", "k", 1), await wire.ask("SETNX", "k", 2)] == [1, 0]
     assert await wire.ask("GETSET", "k", 3) == b"1"
@@ -55,7 +55,7 @@ async def test_the_older_ways_to_set(fixture: RedisFixture) -> None:
     assert fixture.value(b"k") == b"abcd"
 
 
-async def test_many_keys_at_one_revision(fixture: RedisFixture) -> None:
+async def test_multiple_keys_are_written_at_one_revision(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     before = fixture.store.revision
     assert await wire.ask("MSET", "a", 1, "b", 2, "a", 3) == b"OK"
@@ -71,7 +71,7 @@ async def test_many_keys_at_one_revision(fixture: RedisFixture) -> None:
     assert "wrong number of arguments" in error_text(await wire.ask("MSET", "a", 1, "b"))
 
 
-async def test_numbers_are_those_of_redis(fixture: RedisFixture) -> None:
+async def test_numbers_behave_as_in_redis(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     assert [await wire.ask("INCR", "n"), await wire.ask("INCRBY", "n", 41)] == [1, 42]
     assert [await wire.ask("DECR", "n"), await wire.ask("DECRBY", "n", -9)] == [41, 50]
@@ -85,7 +85,7 @@ async def test_numbers_are_those_of_redis(fixture: RedisFixture) -> None:
     assert error_text(await wire.ask("DECRBY", "n", -(1 << 63))) == "ERR decrement would overflow"
 
 
-async def test_calls_on_one_key_that_wait_together_are_written_together(fixture: RedisFixture) -> None:
+async def test_concurrent_calls_on_one_key_are_written_together(fixture: RedisFixture) -> None:
     wires = [await fixture.wire() for _ in range(20)]
     fixture.store.gate = asyncio.Event()
     first = asyncio.create_task(wires[0].ask("INCR", "n"))
@@ -100,7 +100,7 @@ async def test_calls_on_one_key_that_wait_together_are_written_together(fixture:
     assert fixture.store.revision <= before + 3
 
 
-async def test_a_lost_comparison_is_tried_again_and_an_unknown_outcome_is_not(fixture: RedisFixture) -> None:
+async def test_failed_comparison_is_retried_and_unknown_outcome_is_not(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     await wire.ask("SET", "n", 1)
     store, judged = fixture.store, fixture.store._judged
@@ -149,7 +149,7 @@ async def test_time_to_live_is_a_deadline_in_milliseconds(fixture: RedisFixture)
     assert await wire.ask("EXPIRE", "k", 10) == 0
 
 
-async def test_options_of_expire(fixture: RedisFixture) -> None:
+async def test_expire_honours_its_options(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     await wire.ask("SET", "k", "v")
     assert await wire.ask("EXPIRE", "k", 10, "XX") == 0
@@ -207,7 +207,7 @@ async def test_transaction_reads_the_deadlines_that_its_steps_have_moved(fixture
     assert await wire.ask("EXEC") == [b"OK", b"OK", 4_000, 6_000, 1, 30, 1, -1]
 
 
-async def test_a_lease_of_somebody_else_is_told_and_left_alone(fixture: RedisFixture) -> None:
+async def test_foreign_lease_is_reported_and_left_alone(fixture: RedisFixture) -> None:
     lease = fixture.store._apply(commands.grant(60_000)).revision
     fixture.store._apply(commands.put(b"k", b"v", None, None, lease))
     wire = await fixture.wire()
@@ -261,7 +261,7 @@ async def test_others_are_served_while_many_keys_are_matched(
     assert len(found[1] if asked[0] == "SCAN" else found) == 2_000
 
 
-async def test_matching_has_an_end(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pattern_matching_is_bounded(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(100):
         fixture.store._apply(commands.put(b"a%d" % number, b""))
     monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 1)

@@ -9,7 +9,7 @@ from tests.integration.redis_fixture import RedisFixture, error_text, fixture
 __all__ = ["fixture"]
 
 
-async def test_changes_of_a_key_are_told(fixture: RedisFixture) -> None:
+async def test_key_changes_are_published(fixture: RedisFixture) -> None:
     wire, other = await fixture.wire(), await fixture.wire()
     assert await wire.ask("SUBSCRIBE", "__keyspace@0__:k", "__keyevent@0__:del") == [
         b"subscribe",
@@ -33,7 +33,7 @@ async def test_changes_of_a_key_are_told(fixture: RedisFixture) -> None:
     assert await wire.ask("GET", "l") == b"1"
 
 
-async def test_patterns_and_pushes(fixture: RedisFixture) -> None:
+async def test_pattern_subscriptions_and_push_messages_work(fixture: RedisFixture) -> None:
     wire, other = await fixture.wire(), await fixture.wire()
     await wire.ask("HELLO", 3)
     assert await wire.ask("PSUBSCRIBE", "__keyspace@0__:user:*", "__key*__:*") == [
@@ -58,7 +58,7 @@ async def test_patterns_and_pushes(fixture: RedisFixture) -> None:
     assert (await wire.ask("PUNSUBSCRIBE"))[0] == b"punsubscribe"
 
 
-async def test_nobody_listens_to_what_nobody_tells(fixture: RedisFixture) -> None:
+async def test_unsupported_channels_and_too_many_subscriptions_are_refused(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     assert "is not a keyspace channel" in error_text(
         await wire.ask("SUBSCRIBE", "__keyspace@0__:k", "__keyevent@0__:expired")

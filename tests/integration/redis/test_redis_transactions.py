@@ -13,7 +13,7 @@ from tests.integration.redis_fixture import RedisFixture, error_text, fixture
 __all__ = ["fixture"]
 
 
-async def test_what_is_queued_is_applied_at_one_revision(fixture: RedisFixture) -> None:
+async def test_queued_commands_are_applied_at_one_revision(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     await wire.ask("SET", "n", 5)
     before = fixture.store.revision
@@ -41,7 +41,7 @@ async def test_what_is_queued_is_applied_at_one_revision(fixture: RedisFixture) 
     assert await wire.ask("TTL", "text") == 10
 
 
-async def test_watched_keys(fixture: RedisFixture) -> None:
+async def test_exec_aborts_if_a_watched_key_changed(fixture: RedisFixture) -> None:
     wire, other = await fixture.wire(), await fixture.wire()
     assert await wire.ask("WATCH", "k", "l") == b"OK"
     await other.ask("SET", "l", 1)
@@ -62,7 +62,7 @@ async def test_watched_keys(fixture: RedisFixture) -> None:
     assert await wire.ask("EXEC") is None
 
 
-async def test_a_watched_key_that_came_and_went_has_changed(fixture: RedisFixture) -> None:
+async def test_watched_key_created_and_deleted_counts_as_changed(fixture: RedisFixture) -> None:
     wire, other = await fixture.wire(), await fixture.wire()
     await wire.ask("WATCH", "k")
     await other.ask("SET", "k", 1)
@@ -79,7 +79,9 @@ async def test_a_watched_key_that_came_and_went_has_changed(fixture: RedisFixtur
 
 
 @pytest.mark.parametrize("upgraded", [True, False])
-async def test_a_watched_key_comes_and_goes_before_this_node_hears_of_it(fixture: RedisFixture, upgraded: bool) -> None:
+async def test_watched_key_created_and_deleted_before_this_node_catches_up(
+    fixture: RedisFixture, upgraded: bool
+) -> None:
     wire = await fixture.wire()
     await wire.ask("WATCH", "k")
     await wire.ask("MULTI")
@@ -99,7 +101,7 @@ async def test_a_watched_key_comes_and_goes_before_this_node_hears_of_it(fixture
     assert fixture.value(b"l") is None
 
 
-async def test_watched_keys_while_members_are_older(fixture: RedisFixture) -> None:
+async def test_watch_works_with_older_members(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     judged = fixture.store._judged
 
@@ -115,7 +117,7 @@ async def test_watched_keys_while_members_are_older(fixture: RedisFixture) -> No
     assert await wire.ask("EXEC") == [b"OK"]
 
 
-async def test_refusals_of_transactions(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_invalid_transactions_are_refused(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REDIS_QUEUED_COMMANDS_MAX", 8)
     monkeypatch.setattr(steps, "RUN_STEPS_MAX", 7)
     monkeypatch.setattr(limits, "TXN_OPS_MAX", 7)

@@ -84,7 +84,7 @@ async def test_cheap_commands_on_large_keys_are_not_refused(redis, queued):
     assert len(await redis.transaction(*queued)) == len(queued)
 
 
-async def test_a_script_cannot_catch_the_refusal_and_other_clients_are_not_refused_with_it(server, redis):
+async def test_script_cannot_catch_the_refusal_and_other_clients_are_unaffected(server, redis):
     pytest.importorskip("lupa")
     script = "redis.call('lpush', KEYS[1], 'x') for i = 1, ARGV[1] do redis.pcall('lrem', KEYS[1], 1, 'absent') end"
     clients = [await server.connect() for _ in range(4)]

@@ -81,7 +81,7 @@ async def test_hanging_lookups_do_not_delay_another_name(dns, pair):
     assert {dns.lookups[host] for host in dns.hanging} == {1}
 
 
-async def test_the_result_of_a_slow_lookup_is_used_by_a_later_attempt(dns, pair):
+async def test_slow_lookup_result_is_used_by_a_later_attempt(dns, pair):
     transport, port = pair
     dns.hanging = {"b.test"}
     transport.add_peer("b", ("b.test", port))
@@ -107,7 +107,7 @@ async def test_the_next_address_is_tried_while_the_first_drops_packets(dns, pair
         await eventually(lambda: transport.peer("b"))
 
 
-async def test_addresses_outlast_failing_name_servers_but_not_the_removal_of_the_name(dns, monkeypatch):
+async def test_addresses_survive_dns_failures_but_not_removal_of_the_name(dns, monkeypatch):
     for name in ("PEER_LOOKUP_S_MAX", "PEER_REFRESH_S_MAX"):
         monkeypatch.setattr(limits, name, 60.0)
     connector = NameConnector("b.test", 1)

@@ -42,7 +42,7 @@ async def test_requests_are_drained_before_the_peers_are_disconnected(
     assert (set(closed[:2]), closed[2:]) == ({HttpServer, RedisServer}, [PeerTransport])
 
 
-async def test_a_member_with_a_redis_port_starts_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_member_with_a_redis_port_restarts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its Sentinel asks whether the node is ready before that has a transport."""
     monkeypatch.setattr(Server, "_set_up_process", lambda _: None)
     peers = {name: f"127.0.0.1:{port}" for name, port in zip(("n1", "n2"), free_ports(2), strict=True)}

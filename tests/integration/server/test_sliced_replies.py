@@ -63,20 +63,20 @@ async def sliced(request, *, atomic=0):
         ("application/x-ndjson", lambda body: map(json.loads, body.splitlines())),
     ],
 )
-async def test_http_range(fixture, accept, records_of):
+async def test_large_http_range_is_sliced(fixture, accept, records_of):
     fill(fixture.store)
     reply = await sliced(lambda: fixture.ask("GET", "/v1/kv?prefix=k", f"Accept: {accept}"), atomic=len(KEYS))
     assert [record["key"].encode() for record in records_of(reply.body)] == KEYS
 
 
-async def test_http_transaction(fixture):
+async def test_large_http_transaction_is_sliced(fixture):
     fill(fixture.store)
     body = json.dumps({"then": [{"op": "range", "prefix": "k", "limit": len(KEYS)}]}).encode()
     reply = await sliced(lambda: fixture.ask("POST", "/v1/txn", "Content-Type: application/json", body=body))
     assert [record["key"].encode() for record in reply.json["results"][0]["records"]] == KEYS
 
 
-async def test_etcd_range_over_grpc_and_json(etcd):
+async def test_large_etcd_range_is_sliced_over_grpc_and_json(etcd):
     assert [kv.key for kv in (await sliced(lambda: etcd.stub.range(**ALL))).kvs] == KEYS
     document = await sliced(lambda: etcd.post("kv/range", key="aw==", range_end="bA=="))
     assert [b64decode(kv["key"]) for kv in document["kvs"]] == KEYS
@@ -90,7 +90,7 @@ async def test_sorted_etcd_range_is_stable(etcd, limit):
     assert (response.count, response.more) == (len(KEYS), 0 < limit < len(KEYS))
 
 
-async def test_etcd_transaction(etcd):
+async def test_large_etcd_transaction_is_sliced(etcd):
     request = TxnRequest(success=[RequestOp(request_range=RangeRequest(**ALL))])
 
     async def transact():

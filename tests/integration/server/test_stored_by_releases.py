@@ -156,7 +156,9 @@ def marked(stored: Path) -> Any:
 
 
 @pytest.mark.parametrize("stored", [marked(path) for path in DIRECTORIES], ids=named)
-async def test_a_directory_holds_what_it_held(stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_old_data_directory_keeps_its_contents(
+    stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     told = told_of(stored)
     home = unpacked(stored, tmp_path)
     begin_at(told["now_ms"], monkeypatch)
@@ -180,7 +182,9 @@ async def test_a_directory_holds_what_it_held(stored: Path, tmp_path: Path, monk
 
 
 @pytest.mark.parametrize("stored", [path for path in DIRECTORIES if path.name == "snapshot"], ids=named)
-async def test_a_directory_holds_it_years_later(stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_old_data_directory_keeps_its_contents_years_later(
+    stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     told = told_of(stored)
     begin_at(told["now_ms"] + YEARS_MS, monkeypatch)
 
@@ -197,7 +201,7 @@ async def test_a_directory_holds_it_years_later(stored: Path, tmp_path: Path, mo
 
 @pytest.mark.parametrize("stored", [path for path in DIRECTORIES if path.name == "encrypted-rotated"], ids=named)
 @pytest.mark.parametrize("number", ["1", "2"])
-async def test_a_directory_by_two_keys_needs_both(stored: Path, number: str, tmp_path: Path) -> None:
+async def test_directory_encrypted_with_two_keys_needs_both(stored: Path, number: str, tmp_path: Path) -> None:
     keys = key_file(stored.parent, tmp_path, number)
     with pytest.raises(WrongKey):
         async with served(unpacked(stored, tmp_path), encryption_key_file=keys):

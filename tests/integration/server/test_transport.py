@@ -57,7 +57,7 @@ class _Held:
 
 
 @on_every_loop
-async def test_both_directions_come_up_and_tell_who_is_there() -> None:
+async def test_both_directions_connect_and_identify_the_peer() -> None:
     a, b = Node("a", incarnation=3), Node("b", incarnation=4)
     transport: Transport = a.transport
     assert transport.peer("b") is None
@@ -80,7 +80,7 @@ async def test_both_directions_come_up_and_tell_who_is_there() -> None:
 
 
 @on_every_loop
-async def test_messages_of_all_sizes_arrive_in_the_order_in_which_they_were_sent() -> None:
+async def test_messages_of_all_sizes_arrive_in_order() -> None:
     a, b = Node("a"), Node("b")
     sizes = (0, 1, 100, limits.FRAME_COMPRESS_BYTES_MIN + 1, 300_000, 3_000_000)
     sent: list[Message] = []
@@ -97,7 +97,7 @@ async def test_messages_of_all_sizes_arrive_in_the_order_in_which_they_were_sent
 
 
 @on_every_loop
-async def test_a_peer_that_was_down_is_dialed_until_it_is_there() -> None:
+async def test_unreachable_peer_is_redialed_until_it_is_up() -> None:
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
         address = reserved.getsockname()
@@ -144,7 +144,7 @@ async def test_nothing_that_was_sent_before_a_reconnect_arrives_after_it() -> No
 
 
 @on_every_loop
-async def test_a_dialer_of_another_cluster_an_unknown_name_or_an_unwanted_identity_is_refused_with_the_reason() -> None:
+async def test_wrong_cluster_name_or_identity_is_refused_with_the_reason() -> None:
     a = Node("a", peers={"b": ("127.0.0.1", 1)}, authorise=lambda peer: None if peer.identity == "id-b" else "wiped")
     cases: list[tuple[dict[str, Any], str]] = [
         ({"name": "b", "cluster_id": "c2"}, connection.ANOTHER_CLUSTER),
@@ -172,7 +172,7 @@ async def test_a_dialer_of_another_cluster_an_unknown_name_or_an_unwanted_identi
 
 
 @on_every_loop
-async def test_a_refused_dialer_goes_on_dialing_and_is_let_in_when_the_reason_is_gone() -> None:
+async def test_refused_dialer_retries_and_is_accepted_once_the_cause_is_gone() -> None:
     answers = iter(("not yet", "not yet", "not yet"))
     a, b = Node("a"), Node("b", authorise=lambda peer: next(answers, None))
     async with started(a, b):
@@ -189,7 +189,7 @@ async def test_a_refused_dialer_goes_on_dialing_and_is_let_in_when_the_reason_is
 
 
 @on_every_loop
-async def test_a_dialer_refuses_whoever_is_not_the_one_it_dialed() -> None:
+async def test_dialer_refuses_an_unexpected_peer() -> None:
     a = Node("a", peers={"c": ("127.0.0.1", 1)}, authorise=lambda peer: None if peer.identity == "id-b" else "wiped")
     async with raw_listener() as (address, accepted), started(a):
         a.transport.add_peer("b", address)
@@ -231,7 +231,7 @@ async def test_garbage_on_the_port_ends_that_connection_and_no_other() -> None:
 
 
 @on_every_loop
-async def test_an_oversized_a_damaged_or_an_unknown_frame_after_the_handshake_ends_the_connection() -> None:
+async def test_oversized_damaged_or_unknown_frame_ends_the_connection() -> None:
     damaged = bytearray(messages.encode_message(TimeoutNow(1)))
     damaged[-1] ^= 1
     oversized = (limits.FRAME_BYTES_MAX + 1).to_bytes(4, "big") + bytes(4)
@@ -251,7 +251,7 @@ async def test_an_oversized_a_damaged_or_an_unknown_frame_after_the_handshake_en
 
 
 @on_every_loop
-async def test_an_acceptor_that_says_more_than_its_hello_is_cut() -> None:
+async def test_acceptor_sending_more_than_its_hello_is_disconnected() -> None:
     a = Node("a")
     async with raw_listener() as (address, accepted), started(a):
         a.transport.add_peer("b", address)
@@ -265,7 +265,7 @@ async def test_an_acceptor_that_says_more_than_its_hello_is_cut() -> None:
 
 
 @on_every_loop
-async def test_whoever_does_not_finish_the_handshake_in_time_is_cut() -> None:
+async def test_slow_handshake_is_disconnected() -> None:
     timers = HeldTimers()
     a = Node("a", call_later=timers)
     async with raw_listener() as (address, accepted), started(a):
@@ -289,7 +289,7 @@ async def test_whoever_does_not_finish_the_handshake_in_time_is_cut() -> None:
 
 
 @on_every_loop
-async def test_a_crowd_of_strangers_does_not_keep_a_peer_out() -> None:
+async def test_flood_of_unknown_connections_does_not_block_a_peer() -> None:
     a = Node("a", peers={"b": ("127.0.0.1", 1)})
     async with started(a):
         crowd = [await RawPeer.dial(a.address) for _ in range(limits.HANDSHAKES_PENDING_MAX + 5)]
@@ -302,7 +302,7 @@ async def test_a_crowd_of_strangers_does_not_keep_a_peer_out() -> None:
             await one.close()
 
 
-def test_a_peer_that_does_not_read_is_cut_when_the_buffer_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_that_does_not_read_is_disconnected_on_full_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PEER_BUFFER_BYTES_MAX", 1 << 20)
 
     async def scenario() -> None:
@@ -362,7 +362,7 @@ async def test_a_new_connection_of_a_peer_replaces_its_former_one() -> None:
 
 
 @on_every_loop
-async def test_a_stalled_former_connection_delivers_nothing_after_the_new_ones_first_frame() -> None:
+async def test_stalled_old_connection_delivers_nothing_after_its_replacement_does() -> None:
     a = Node("a", peers={"b": ("127.0.0.1", 1)})
     async with started(a):
         former = await RawPeer.dial(a.address)
@@ -385,7 +385,7 @@ async def test_a_stalled_former_connection_delivers_nothing_after_the_new_ones_f
 
 
 @on_every_loop
-async def test_peer_lost_is_told_when_the_other_side_closes_or_resets() -> None:
+async def test_peer_lost_is_reported_on_remote_close_or_reset() -> None:
     a = Node("a", peers={"b": ("127.0.0.1", 1)})
     async with started(a):
         for number, reset in enumerate((False, True)):
@@ -403,7 +403,7 @@ async def test_peer_lost_is_told_when_the_other_side_closes_or_resets() -> None:
 
 
 @on_every_loop
-async def test_a_dropped_peer_is_cut_in_both_directions_and_let_in_no_more() -> None:
+async def test_dropped_peer_is_disconnected_both_ways_and_refused_afterwards() -> None:
     a, b = Node("a"), Node("b")
     async with started(a, b):
         await pair(a, b)
@@ -450,7 +450,7 @@ async def test_a_peer_may_be_dropped_while_its_messages_are_delivered() -> None:
 
 
 @on_every_loop
-async def test_close_tells_nothing_more_and_may_come_at_any_moment() -> None:
+async def test_close_is_safe_at_any_time_and_stops_callbacks() -> None:
     a, b = Node("a"), Node("b")
     async with started(a, b):
         await pair(a, b)
@@ -500,7 +500,7 @@ async def test_a_node_without_a_port_dials_and_sends() -> None:
 
 
 @on_every_loop
-async def test_a_message_too_long_for_any_peer_raises_and_harms_nothing() -> None:
+async def test_oversized_message_raises_without_side_effects() -> None:
     a, b = Node("a"), Node("b")
     async with started(a, b):
         await pair(a, b)
@@ -511,7 +511,7 @@ async def test_a_message_too_long_for_any_peer_raises_and_harms_nothing() -> Non
 
 
 @on_every_loop
-async def test_a_port_that_is_taken_is_an_os_error() -> None:
+async def test_port_in_use_raises_os_error() -> None:
     a = Node("a")
     async with started(a):
         second = Node("b", listen=a.address)
@@ -520,7 +520,7 @@ async def test_a_port_that_is_taken_is_an_os_error() -> None:
         await second.transport.close()
 
 
-def test_a_node_is_not_its_own_peer_and_its_hello_is_checked_at_once() -> None:
+def test_node_cannot_be_its_own_peer_and_hello_is_validated_early() -> None:
     with pytest.raises(ValueError, match="itself"):
         Node("a", peers={"a": ("127.0.0.1", 1)})
     with pytest.raises(ValueError, match="length"):
@@ -528,7 +528,7 @@ def test_a_node_is_not_its_own_peer_and_its_hello_is_checked_at_once() -> None:
 
 
 @on_every_loop
-async def test_while_a_later_start_of_a_directory_is_connected_an_earlier_one_is_refused_and_told_so() -> None:
+async def test_earlier_incarnation_is_refused_while_a_later_one_is_connected() -> None:
     a = Node("a", peers={"b": ("127.0.0.1", 1)})
     async with started(a):
         earlier, later, again = [await RawPeer.dial(a.address) for _ in range(3)]

@@ -32,7 +32,7 @@ async def greet(port: int, name: str) -> messages.Greeting:
     return messages.decode_greeting(payload)
 
 
-async def test_whoever_comes_under_the_nodes_own_name_is_refused_and_counted() -> None:
+async def test_peer_using_the_nodes_own_name_is_refused_and_counted() -> None:
     loop = asyncio.get_running_loop()
     failures: list[dict[str, Any]] = []
     loop.set_exception_handler(lambda _loop, context: failures.append(context))

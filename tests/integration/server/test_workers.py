@@ -114,7 +114,7 @@ async def redis(wire: Wire, *command: str) -> bytes:
     return await wire.reader.readline()
 
 
-async def test_every_protocol_is_served_by_the_worker_from_the_first_connection_on(start) -> None:
+async def test_worker_serves_every_protocol_from_the_first_connection(start) -> None:
     node = await start(wait=False)
     http, by_redis, etcd = [await node.connect(protocol) for protocol in ("http", "redis", "etcd")]
     assert (await http.ask("GET", "/livez")).status == 200
@@ -135,7 +135,7 @@ async def test_the_redis_connections_of_one_address_stay_in_one_process(start) -
     assert node.counts("redis") == (3, 0)
 
 
-async def test_the_limit_for_an_address_is_that_of_the_node(start) -> None:
+async def test_per_address_limit_is_node_wide(start) -> None:
     node = await start(connections_per_address=2)
     in_worker, _ = await node.both()
     assert (await (await node.connect()).ask("GET", "/livez")).status == 429
@@ -145,7 +145,7 @@ async def test_the_limit_for_an_address_is_that_of_the_node(start) -> None:
     assert node.counts() == (1, 1)
 
 
-async def test_metrics_are_those_of_the_node_and_outlive_a_worker(start) -> None:
+async def test_metrics_are_node_wide_and_outlive_a_worker(start) -> None:
     node, puts = await start(), 'kv_http_requests_total{method="PUT",route="/v1/kv/{key}",status="200"}'
     wires = await node.both()
     for wire in wires:

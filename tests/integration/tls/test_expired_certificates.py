@@ -21,7 +21,7 @@ def expected(cert):
     return f"the certificate of n2 expired on {date:%Y-%m-%d %H:%M} UTC; renew it with 'kv cert node n2 "
 
 
-async def test_a_client_names_the_certificate_and_not_the_ca(tmp_path, monkeypatch):
+async def test_client_error_names_the_certificate_and_not_the_ca(tmp_path, monkeypatch):
     monkeypatch.setattr("kvstore.limits.CONNECT_S_MAX", 60.0)
     pki = Pki(tmp_path)
     cert, key = pki.node("n2", age_days=400)
@@ -48,7 +48,7 @@ def test_a_start_is_refused_with_the_same_message(tmp_path):
     assert expected(cert) in str(refused.value)
 
 
-def test_a_running_node_raises_an_alarm_until_it_is_renewed():
+def test_running_node_raises_an_alarm_until_the_certificate_is_renewed():
     node = SimpleNamespace(name="n2", alarms=Alarms())
     monitor = Monitor(node, SimpleNamespace(time=lambda: 0.0))
     monitor._check_certificate(86_400.0)

@@ -92,7 +92,7 @@ def said(logs: list[Any], door: str, reason: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("door", DOORS)
-def test_whoever_trusts_the_ca_is_served_with_a_certificate_or_without(
+def test_client_trusting_the_ca_is_served_with_or_without_certificate(
     door: str, run: Callable[[Any], None], tmp_path: Path
 ) -> None:
     pki = Pki(tmp_path)
@@ -109,7 +109,7 @@ def test_whoever_trusts_the_ca_is_served_with_a_certificate_or_without(
 
 
 @pytest.mark.parametrize("door", DOORS)
-def test_each_bad_client_is_refused_with_its_reason_and_a_good_one_served_after_them(
+def test_bad_clients_are_refused_with_reasons_and_good_ones_served(
     door: str, run: Callable[[Any], None], tmp_path: Path
 ) -> None:
     pki, stranger = Pki(tmp_path / "a"), Pki(tmp_path / "b")
@@ -154,7 +154,7 @@ def test_a_client_that_does_not_trust_the_node_is_counted_as_such(
 
 
 @pytest.mark.parametrize("door", DOORS)
-def test_a_plain_connection_is_told_in_its_own_language_that_this_port_speaks_tls(
+def test_plaintext_client_gets_a_tls_hint_in_its_own_protocol(
     door: str, run: Callable[[Any], None], tmp_path: Path
 ) -> None:
     pki = Pki(tmp_path)
@@ -176,7 +176,7 @@ def test_a_plain_connection_is_told_in_its_own_language_that_this_port_speaks_tl
 
 
 @pytest.mark.parametrize("door", DOORS)
-def test_an_older_version_is_spoken_where_it_is_allowed(door: str, run: Callable[[Any], None], tmp_path: Path) -> None:
+def test_older_tls_version_is_accepted_when_allowed(door: str, run: Callable[[Any], None], tmp_path: Path) -> None:
     pki = Pki(tmp_path)
 
     async def main() -> None:
@@ -190,9 +190,7 @@ def test_an_older_version_is_spoken_where_it_is_allowed(door: str, run: Callable
     run(main())
 
 
-def test_the_redis_client_of_the_bench_speaks_tls_and_says_why_when_it_cannot(
-    run: Callable[[Any], None], tmp_path: Path
-) -> None:
+def test_bench_redis_client_supports_tls_and_explains_failures(run: Callable[[Any], None], tmp_path: Path) -> None:
     pki, stranger = Pki(tmp_path / "a"), Pki(tmp_path / "b")
 
     async def main() -> None:
@@ -209,7 +207,7 @@ def test_the_redis_client_of_the_bench_speaks_tls_and_says_why_when_it_cannot(
     run(main())
 
 
-def test_a_refusal_is_said_once_and_counted_every_time(run: Callable[[Any], None], tmp_path: Path) -> None:
+def test_refusal_is_logged_once_and_counted_every_time(run: Callable[[Any], None], tmp_path: Path) -> None:
     pki = Pki(tmp_path)
 
     async def main() -> None:
@@ -226,7 +224,7 @@ def test_a_refusal_is_said_once_and_counted_every_time(run: Callable[[Any], None
     run(main())
 
 
-def test_whoever_is_slow_is_cut_and_a_crowd_of_them_keeps_nobody_out(
+def test_slow_handshakes_are_dropped_and_do_not_block_other_clients(
     run: Callable[[Any], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pki = Pki(tmp_path)
@@ -255,7 +253,7 @@ def test_whoever_is_slow_is_cut_and_a_crowd_of_them_keeps_nobody_out(
 
 
 @pytest.mark.parametrize("door", DOORS)
-def test_a_connection_too_many_is_told_so_by_tls(
+def test_connection_over_the_limit_gets_its_error_over_tls(
     door: str, run: Callable[[Any], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pki = Pki(tmp_path)
@@ -271,7 +269,7 @@ def test_a_connection_too_many_is_told_so_by_tls(
     run(main())
 
 
-def test_what_is_no_handshake_behind_its_first_byte_is_garbled(run: Callable[[Any], None], tmp_path: Path) -> None:
+def test_invalid_handshake_after_the_first_byte_counts_as_garbled(run: Callable[[Any], None], tmp_path: Path) -> None:
     pki = Pki(tmp_path)
 
     async def main() -> None:
@@ -285,7 +283,7 @@ def test_what_is_no_handshake_behind_its_first_byte_is_garbled(run: Callable[[An
     run(main())
 
 
-def test_large_values_and_pipelined_commands_pass_and_the_end_of_the_input_is_not_the_end_of_the_answers(
+def test_large_values_and_pipelines_pass_and_replies_follow_half_close(
     run: Callable[[Any], None], tmp_path: Path
 ) -> None:
     pki = Pki(tmp_path)

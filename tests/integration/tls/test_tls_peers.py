@@ -56,7 +56,7 @@ async def scene() -> AsyncIterator[Scene]:
 
 
 @on_every_loop
-async def test_peers_with_certificates_talk_and_large_messages_arrive_whole() -> None:
+async def test_peers_with_certificates_connect_and_large_messages_arrive_intact() -> None:
     async with scene() as t:
         a, b = t.node("a"), t.node("b")
         sent = [Append(n, 1, 1, 1, 1, False, False, [(1, os.urandom(700_000))]) for n in range(20)]
@@ -90,7 +90,7 @@ async def test_a_dialer_with_the_certificate_of_another_name_is_refused() -> Non
 
 
 @on_every_loop
-async def test_a_dialer_says_nothing_to_whoever_is_not_the_one_it_dialed() -> None:
+async def test_dialer_sends_nothing_to_an_unexpected_peer() -> None:
     async with scene() as t:
         a, c = t.node("a"), t.node("c", peers={"a": ("127.0.0.1", 1)})
         async with started(a, c):
@@ -101,7 +101,7 @@ async def test_a_dialer_says_nothing_to_whoever_is_not_the_one_it_dialed() -> No
 
 
 @on_every_loop
-async def test_a_peer_of_another_ca_or_with_an_expired_certificate_or_that_of_a_client_is_refused() -> None:
+async def test_foreign_expired_or_client_certificate_is_refused_for_peers() -> None:
     async with scene() as t:
         pki = t.pki
         cases: dict[str, ssl.SSLContext] = {
@@ -130,7 +130,7 @@ async def test_a_peer_of_another_ca_or_with_an_expired_certificate_or_that_of_a_
 
 
 @on_every_loop
-async def test_each_side_says_why_when_certificates_are_of_different_cas() -> None:
+async def test_both_sides_report_a_ca_mismatch() -> None:
     async with scene() as t:
         a, b = t.node("a"), t.node("b", t.stranger.keeper("b"))
         async with started(a, b):
@@ -140,7 +140,7 @@ async def test_each_side_says_why_when_certificates_are_of_different_cas() -> No
 
 
 @on_every_loop
-async def test_a_dialer_learns_that_its_certificate_is_refused_although_its_own_handshake_was_over() -> None:
+async def test_dialer_learns_of_certificate_refusal_after_its_handshake_completes() -> None:
     async with scene() as t:
         # b trusts both CAs, a only one: b's certificate, of the other one, is judged by a after b's part is done.
         a = t.node("a", peers={"b": ("127.0.0.1", 1)})
@@ -173,7 +173,7 @@ async def test_plain_and_tls_do_not_mix() -> None:
 
 
 @on_every_loop
-async def test_garbage_a_cut_flight_and_a_replayed_one_are_counted_and_dropped() -> None:
+async def test_garbage_truncated_and_replayed_handshakes_are_counted_and_dropped() -> None:
     async with scene() as t:
         a, b = t.node("a"), t.node("b")
         async with started(a, b):
@@ -223,7 +223,7 @@ async def test_garbage_a_cut_flight_and_a_replayed_one_are_counted_and_dropped()
 
 
 @on_every_loop
-async def test_a_directory_that_was_put_back_is_let_in_and_a_frame_that_was_cut_is_counted() -> None:
+async def test_restored_directory_is_accepted_and_truncated_frame_is_counted() -> None:
     a = Node("a", peers={"b": ("127.0.0.1", 1)})
     async with started(a):
         for incarnation in (5, 4, 6):
@@ -250,7 +250,7 @@ async def test_a_directory_that_was_put_back_is_let_in_and_a_frame_that_was_cut_
 
 
 @on_every_loop
-async def test_a_peer_that_hangs_in_the_handshake_is_given_up_and_dialed_again() -> None:
+async def test_peer_hanging_in_the_handshake_is_dropped_and_redialed() -> None:
     was, limits.TLS_HANDSHAKE_S_MAX = limits.TLS_HANDSHAKE_S_MAX, 0.1  # type: ignore[misc]
     try:
         async with scene() as t:
@@ -265,7 +265,7 @@ async def test_a_peer_that_hangs_in_the_handshake_is_given_up_and_dialed_again()
 
 
 @on_every_loop
-async def test_closing_within_handshakes_leaves_nothing() -> None:
+async def test_close_during_handshakes_leaks_nothing() -> None:
     async with scene() as t:
         for turns in (0, 1, 2, 5, 20):
             a, b = t.node("a"), t.node("b")

@@ -83,7 +83,7 @@ async def serial(port: str, context: ssl.SSLContext) -> str:
     return str(shown)
 
 
-async def test_new_handshakes_use_the_new_certificate_and_old_connections_go_on(tmp_path: Path) -> None:
+async def test_new_handshakes_use_the_new_certificate_and_old_connections_continue(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "ca")
     files = Files(tmp_path / "n1", pki, "n1")
     context = pki.context(pki.client())
@@ -106,9 +106,7 @@ async def test_new_handshakes_use_the_new_certificate_and_old_connections_go_on(
     "damage",
     ["garbage", "key of another", "missing", "expired", "another name", "own CA not trusted"],
 )
-async def test_what_cannot_be_used_is_said_and_counted_once_and_the_former_ones_stay(
-    damage: str, tmp_path: Path
-) -> None:
+async def test_unusable_files_are_reported_once_and_old_certificates_kept(damage: str, tmp_path: Path) -> None:
     pki, other = Pki(tmp_path / "ca"), Pki(tmp_path / "other")
     files = Files(tmp_path / "n1", pki, "n1")
     good = tmp_path / "good"
@@ -150,7 +148,7 @@ async def test_what_cannot_be_used_is_said_and_counted_once_and_the_former_ones_
         assert alarm[-1] is None
 
 
-async def test_files_that_are_replaced_one_after_the_other_are_no_complaint(tmp_path: Path) -> None:
+async def test_files_replaced_in_sequence_reload_without_warning(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "ca")
     files = Files(tmp_path / "n1", pki, "n1")
     keeper = CertificateReloader(files.server, "n1", check_s=60.0, settle_s=0.3)
@@ -165,7 +163,7 @@ async def test_files_that_are_replaced_one_after_the_other_are_no_complaint(tmp_
     assert all(line["log_level"] == "info" for line in logs)
 
 
-async def test_asked_to_look_it_looks_at_once(tmp_path: Path) -> None:
+async def test_refresh_now_reloads_immediately(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "ca")
     files = Files(tmp_path / "n1", pki, "n1")
     keeper = CertificateReloader(files.server, "n1", check_s=3_600.0)
@@ -176,9 +174,7 @@ async def test_asked_to_look_it_looks_at_once(tmp_path: Path) -> None:
     await keeper.close()
 
 
-async def test_a_client_outlives_a_change_of_the_ca_by_way_of_a_bundle(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_client_survives_ca_rotation_through_a_bundle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "TLS_FILES_CHECK_S", 0.0)
     old, new = Pki(tmp_path / "old"), Pki(tmp_path / "new")
     files, mine = Files(tmp_path / "n1", old, "n1"), Files(tmp_path / "me", old, "me")
@@ -233,7 +229,7 @@ async def test_a_client_whose_certificate_changes_closes_its_connections(
         await eventually(lambda: "kv_http_connections 1.0" in metrics.exposition("")[0].decode())
 
 
-async def test_a_client_says_of_every_refusal_that_nothing_was_sent(tmp_path: Path) -> None:
+async def test_client_reports_every_tls_refusal_as_not_sent(tmp_path: Path) -> None:
     pki, stranger = Pki(tmp_path / "ca"), Pki(tmp_path / "stranger")
     files = Files(tmp_path / "n1", pki, "n1")
     async with opened(keeper_of(files)) as (endpoint, _):
@@ -256,7 +252,7 @@ async def test_a_client_says_of_every_refusal_that_nothing_was_sent(tmp_path: Pa
             await client.put(b"k", b"v")
 
 
-def test_a_node_does_not_start_with_files_that_are_of_no_use(tmp_path: Path) -> None:
+def test_node_does_not_start_with_unusable_files(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "ca")
     files = Files(tmp_path / "n1", pki, "n1")
     with pytest.raises(BadCertificates, match="this node is n2"):

@@ -85,7 +85,7 @@ async def served(above: Recorded, talk: Talk) -> None:
 
 
 @on_every_loop
-async def test_who_does_not_read_holds_the_writer_back_and_gets_everything_in_the_end() -> None:
+async def test_slow_reader_applies_backpressure_and_receives_everything() -> None:
     async def talk(above: Recorded, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         above.transport.set_write_buffer_limits(high=100_000)
         above.transport.write(MUCH)
@@ -99,7 +99,7 @@ async def test_who_does_not_read_holds_the_writer_back_and_gets_everything_in_th
 
 
 @on_every_loop
-async def test_reading_can_be_held_back_and_nothing_is_lost_by_it() -> None:
+async def test_pausing_reads_loses_no_data() -> None:
     async def talk(above: Recorded, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"first")
         await above.until(lambda: above.data == b"first")
@@ -118,7 +118,7 @@ async def test_reading_can_be_held_back_and_nothing_is_lost_by_it() -> None:
 
 
 @on_every_loop
-async def test_closing_sends_what_is_left_and_then_the_end() -> None:
+async def test_close_flushes_buffered_data_before_eof() -> None:
     async def talk(above: Recorded, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         above.transport.write(MUCH)
         above.transport.close()
@@ -133,7 +133,7 @@ async def test_closing_sends_what_is_left_and_then_the_end() -> None:
 
 
 @on_every_loop
-async def test_the_end_of_the_other_side_is_told_and_ends_this_one_unless_it_wants_to_go_on() -> None:
+async def test_remote_eof_is_reported_and_closes_unless_kept_open() -> None:
     async def end(above: Recorded, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"last")
         writer.close()
@@ -150,7 +150,7 @@ async def test_the_end_of_the_other_side_is_told_and_ends_this_one_unless_it_wan
 
 
 @on_every_loop
-async def test_two_streams_talk_and_either_may_stop_sending_first() -> None:
+async def test_either_stream_may_half_close_first() -> None:
     with TemporaryDirectory() as directory:
         pki = Pki(Path(directory))
         near_side, far_side = pki.keeper("a"), pki.keeper("b")
@@ -180,7 +180,7 @@ async def test_two_streams_talk_and_either_may_stop_sending_first() -> None:
 
 
 @on_every_loop
-async def test_what_comes_behind_the_last_of_a_handshake_does_not_count_as_a_part_of_it() -> None:
+async def test_data_after_the_handshake_does_not_count_toward_its_limit() -> None:
     was, limits.TLS_HANDSHAKE_BYTES_MAX = limits.TLS_HANDSHAKE_BYTES_MAX, 2_000  # type: ignore[misc]
     try:
         with TemporaryDirectory() as directory:
@@ -220,7 +220,7 @@ async def test_what_comes_behind_the_last_of_a_handshake_does_not_count_as_a_par
 
 
 @on_every_loop
-async def test_a_record_that_was_changed_on_its_way_ends_the_connection() -> None:
+async def test_tampered_record_ends_the_connection() -> None:
     with TemporaryDirectory() as directory:
         pki = Pki(Path(directory))
         keeper = pki.keeper("n1")
