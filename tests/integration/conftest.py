@@ -1,4 +1,4 @@
-"""Fixtures of these tests."""
+"""Fixtures of the integration tests."""
 
 from collections.abc import AsyncIterator
 

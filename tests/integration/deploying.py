@@ -35,7 +35,7 @@ NEVER_HEALTHY = Check(tcp=True)
 
 
 class Host:
-    """An agent with all that it runs."""
+    """An agent with everything that it runs."""
 
     def __init__(self, client: AsyncClient, directory: Path, name: str, services: tuple[str, ...]) -> None:
         self.agent = Agent(client, directory / name, name=name, address="127.0.0.1")

@@ -1,4 +1,4 @@
-"""The etcd door with a store in memory behind it."""
+"""An etcd server with a store in memory."""
 
 import base64
 import json
@@ -15,7 +15,7 @@ from tests.integration.http_fixture import HttpFixture
 
 
 class Alone:
-    """What consensus tells of a cluster of three, of which one other is connected."""
+    """The consensus status of a three-member cluster in which one other member is connected."""
 
     name = "n1"
     term = 7
@@ -35,7 +35,7 @@ class Alone:
 
 
 class EtcdFixture(HttpFixture):
-    """Answers are those of the JSON gateway."""
+    """Responses come from the JSON gateway."""
 
     server: EtcdServer
 
@@ -54,7 +54,7 @@ class EtcdFixture(HttpFixture):
         )
 
     async def post(self, path: str, *lines: str, **members: Any) -> Any:
-        """What a POST of these members is answered with."""
+        """POSTs these fields and returns the response."""
         return (await self.ask("POST", f"/v3/{path}", *lines, body=json.dumps(members).encode())).json
 
 

@@ -1,4 +1,4 @@
-"""The HTTP door with a store in memory behind it, and raw connections to it."""
+"""An HTTP server with a store in memory, and raw connections to it."""
 
 import asyncio
 import json
@@ -26,7 +26,7 @@ class Reply(NamedTuple):
 
 
 class Wire:
-    """One raw connection, so that every byte of a request is the test's own."""
+    """One raw connection, so that the test controls every byte of a request."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -61,7 +61,7 @@ class Wire:
     async def closed(self) -> bool:
         try:
             return await asyncio.wait_for(self.reader.read(), 10) == b""
-        except ConnectionResetError:  # it was closed while something was on its way to it
+        except ConnectionResetError:  # the server closed it while data was in flight
             return True
 
 
@@ -90,7 +90,7 @@ def golden(name: str, reply: Reply) -> None:
         path.write_text(json.dumps(seen, indent=2) + "\n")
     expected = json.loads(path.read_text())
     assert seen == expected
-    # Equal dictionaries may differ in order, and people read answers in order.
+    # Equal dictionaries may differ in order, and the order matters to people who read responses.
     assert list(seen["body"]) == list(expected["body"])
 
 

@@ -53,7 +53,7 @@ _PUTS = (commands.OP_PUT, commands.OP_PUT_LEASED, commands.OP_PUT_TTL)
 
 
 class MemoryBackup:
-    """Some bytes, a thousand at a time. `fails_at`: where reading fails."""
+    """Backup bytes, read a thousand at a time. Reading fails at `fails_at`."""
 
     index = 7
     fails_at: int | None = None
@@ -110,7 +110,7 @@ class MemoryStore:
 
     @property
     def records(self) -> dict[bytes, Record]:
-        """What is committed."""
+        """The committed records."""
         return dict(self.machine.range(b"", None, limit=1_000_000, bytes_max=1 << 40)[0])
 
     def clear(self) -> None:
@@ -118,7 +118,7 @@ class MemoryStore:
             self._apply(commands.delete(key))
 
     def hand_over(self) -> None:
-        """Commit what is pending, as if there were a leader again."""
+        """Commit the pending writes, as if there were a leader again."""
         pending, self.pending = self.pending, []
         if pending:
             origin = Origin(self.name, EPOCH, 0, self.handed_over + 1)
@@ -126,7 +126,7 @@ class MemoryStore:
             self._next(Command(commands.KIND_INTENTS, pending, self._tick(), origin=origin))
 
     def let_pass(self, ms: int) -> None:
-        """Log time goes on by so much, with the next entry."""
+        """Advance log time by this much, with the next entry."""
         self._next(Command(commands.KIND_OPS, [], self.machine.last_stamp._replace(ms=self.machine.last_stamp.ms + ms)))
 
     # -- NodeStore
@@ -309,7 +309,7 @@ class MemoryStore:
         if stamp.ms <= MS:
             self.counter = max(self.counter, stamp.counter)
 
-    # -- within
+    # -- internals
 
     async def _enter(self, *call: object) -> None:
         self.calls.append(call)
@@ -343,7 +343,7 @@ class MemoryStore:
         return self._next(Command(commands.KIND_OPS, [op], self._tick(), clock=clock))[0]
 
     def _judged(self, op: Op) -> OpResult:
-        """Applies what was submitted. Tests replace it to interfere."""
+        """Applies a submitted operation. Tests replace this method to interfere."""
         return self._apply(op)
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:

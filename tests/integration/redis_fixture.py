@@ -14,7 +14,7 @@ from tests.integration.memory_store import MemoryStore
 
 
 class Wire:
-    """One raw connection, so that every byte of a command is the test's own."""
+    """One raw connection, so that the test controls every byte of a command."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader

@@ -1,4 +1,4 @@
-"""The audit log: who did what at both doors, no values and no secrets, bounded, and never in the way."""
+"""The audit log over HTTP and Redis: records who did what, omits values and secrets, is bounded, and never blocks."""
 
 import asyncio
 import json
@@ -27,19 +27,19 @@ from tests.support.pages import blocks
 
 
 class Audited(Guarded):
-    """With a log of everything, and a Redis door."""
+    """Adds an audit log that records everything, and a Redis server."""
 
     def __init__(self, path: Path, kinds: tuple[str, ...]) -> None:
         super().__init__()
         self.path = path
         self.audit = AuditLog(str(path), kinds, "n1")
         self.gate = Authenticator(self.store, audit=self.audit)
-        how: dict[str, Any] = {"listen": ("127.0.0.1", 0), "shutdown_s": 2.0, "gate": self.gate}
-        self.server = HttpServer(self.store, Metrics(), **how)
-        self.redis = RedisServer(self.store, Metrics(), drain_s=0.1, **how)
+        options: dict[str, Any] = {"listen": ("127.0.0.1", 0), "shutdown_s": 2.0, "gate": self.gate}
+        self.server = HttpServer(self.store, Metrics(), **options)
+        self.redis = RedisServer(self.store, Metrics(), drain_s=0.1, **options)
 
     async def entries(self) -> list[dict[str, Any]]:
-        """All that is written, once nothing waits any more."""
+        """All entries, read once the queue is empty."""
         await asyncio.to_thread(self.audit.close)
         return [json.loads(line) for line in self.path.read_text().splitlines()]
 
@@ -62,8 +62,10 @@ async def test_entry_records_user_operation_target_and_outcome(fixture: Audited)
     assert (await fixture.of("r-write", "PUT", "/v1/kv/a/9", "X-Request-Id: mine", body=b"MARKER")).status == 200
     assert (await fixture.of("r-write", "PUT", "/v1/kv/b%2F9?level=one", body=b"MARKER")).status == 403
     (allowed, refused) = await fixture.entries()
-    (shown,) = (json.loads(block.text) for block in blocks("docs/operations/security.md") if block.language == "json")
-    assert set(shown) == set(refused)
+    (documented,) = (
+        json.loads(block.text) for block in blocks("docs/operations/security.md") if block.language == "json"
+    )
+    assert set(documented) == set(refused)
     assert allowed.pop("time").startswith("20")
     assert allowed == {
         "node": "n1",
@@ -108,7 +110,7 @@ async def test_batches_transactions_ranges_logins_and_unknown_callers_are_logged
 
 async def test_redis_commands_are_logged(fixture: Audited) -> None:
     reader, writer = await asyncio.open_connection(*fixture.redis.address)
-    asked = [
+    requests = [
         ("GET", "a/1"),
         ("AUTH", fixture.token("r-write")),
         ("SET", "a/1", "MARKER"),
@@ -118,13 +120,13 @@ async def test_redis_commands_are_logged(fixture: Audited) -> None:
         ("EXEC",),
     ]
     replies = hiredis.Reader()
-    for words in asked:
+    for words in requests:
         writer.write(hiredis.pack_command(words))
         while replies.gets() is False:
             replies.feed(await asyncio.wait_for(reader.read(4_096), 5))
     writer.close()
-    told = [(each["what"], each["user"], each["code"], each.get("keys")) for each in await fixture.entries()]
-    assert told == [
+    logged = [(each["what"], each["user"], each["code"], each.get("keys")) for each in await fixture.entries()]
+    assert logged == [
         ("GET", None, "NOAUTH", ["a/1"]),
         ("SET", "r-write", None, ["a/1"]),
         ("SET", "r-write", "NOPERM", ["b/1"]),
@@ -140,8 +142,8 @@ async def test_only_configured_kinds_are_logged(fixture: Audited) -> None:
     await fixture.of("root", "GET", "/v1/auth/users")
     await fixture.of("r-write", "GET", "/v1/kv/a/1")
     await fixture.of("root", "GET", "/livez")
-    told = [(each["what"], each["status"]) for each in await fixture.entries()]
-    assert told == (
+    logged = [(each["what"], each["status"]) for each in await fixture.entries()]
+    assert logged == (
         [("PUT /v1/kv/{key}", 200), ("GET /v1/auth/users", 200), ("GET /v1/kv/{key}", 403)]
         if fixture.audit.kinds
         else []
@@ -206,17 +208,17 @@ def test_files_are_rotated_and_bounded(tmp_path: Path, monkeypatch: pytest.Monke
 
 def test_overflowing_entries_are_counted_without_blocking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "AUDIT_WAITING_MAX", 5)
-    with pytest.raises(IsADirectoryError):  # told before the node serves
+    with pytest.raises(IsADirectoryError):  # reported before the node serves
         AuditLog(str(tmp_path), AUDIT_KINDS, "n1")
     log = AuditLog(str(tmp_path / "audit.log"), AUDIT_KINDS, "n1")
-    log._file.close()  # what is written fails from now on, once
+    log._file.close()  # makes the next write fail, once
     log.note(number=0)
     until = time.monotonic() + 5.0
     while not log.lost_total and time.monotonic() < until:
-        time.sleep(0.001)  # the thread tells nobody
+        time.sleep(0.001)  # the thread sends no notification
     log.note(number=1)
     log.close()
     assert (log.lost_total, log.written_total) == (1, 1)
-    for number in range(20):  # nobody writes any more
+    for number in range(20):  # the writer thread has stopped
         log.note(number=number)
     assert log.lost_total == 1 + 15

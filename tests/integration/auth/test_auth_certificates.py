@@ -1,4 +1,4 @@
-"""A client certificate says who asks, at both doors, where no token does."""
+"""A client certificate identifies the user over HTTP and Redis when the request has no token."""
 
 import asyncio
 from pathlib import Path
@@ -34,9 +34,13 @@ async def test_common_name_identifies_the_user(tmp_path: Path) -> None:
     ):
         op = commands.checked(commands.auth(action, *arguments), store.auth.revision)  # type: ignore[arg-type]
         assert store._apply(op).status == 0
-    keeper, gate = pki.keeper("n1"), Authenticator(store)
-    http = HttpServer(store, Metrics(), listen=("127.0.0.1", 0), tls=keeper, gate=gate, shutdown_s=1.0, drain_s=0.05)
-    redis = RedisServer(store, Metrics(), listen=("127.0.0.1", 0), tls=keeper, gate=gate, shutdown_s=1.0, drain_s=0.05)
+    reloader, authenticator = pki.keeper("n1"), Authenticator(store)
+    http = HttpServer(
+        store, Metrics(), listen=("127.0.0.1", 0), tls=reloader, gate=authenticator, shutdown_s=1.0, drain_s=0.05
+    )
+    redis = RedisServer(
+        store, Metrics(), listen=("127.0.0.1", 0), tls=reloader, gate=authenticator, shutdown_s=1.0, drain_s=0.05
+    )
     await http.start()
     await redis.start()
     url = f"https://127.0.0.1:{http.address[1]}"
@@ -47,11 +51,11 @@ async def test_common_name_identifies_the_user(tmp_path: Path) -> None:
         context = pki.context(None if name is None else pki.client(name))
         reader, writer = await asyncio.open_connection(*redis.address, ssl=context)
         writer.write(b"GET a\r\nGET b\r\n")
-        told = b""
-        while told.count(b"\r\n") < 2:
-            told += await asyncio.wait_for(reader.read(4_096), 5)
+        received = b""
+        while received.count(b"\r\n") < 2:
+            received += await asyncio.wait_for(reader.read(4_096), 5)
         writer.transport.abort()
-        first, second = told.splitlines()[:2]
+        first, second = received.splitlines()[:2]
         assert first == (b"$-1" if name == "alice" else b"-NOAUTH Authentication required.")
         assert second.startswith(b"-NOPERM" if name == "alice" else b"-NOAUTH")
     assert found == {
@@ -61,4 +65,4 @@ async def test_common_name_identifies_the_user(tmp_path: Path) -> None:
     }
     await http.close()
     await redis.close()
-    gate.close()
+    authenticator.close()

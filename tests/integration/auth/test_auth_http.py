@@ -60,12 +60,14 @@ async def test_body_of_forbidden_request_is_freed(fixture: Guarded) -> None:
 
 
 async def test_refusal_does_not_reveal_whether_the_key_exists(fixture: Guarded) -> None:
-    there = await fixture.of("r-read", "GET", "/v1/kv/b/1")
+    present = await fixture.of("r-read", "GET", "/v1/kv/b/1")
     absent = await fixture.of("r-read", "GET", "/v1/kv/b/2")
     assert (
-        there.json["detail"].replace("b/1", "b/2") == absent.json["detail"] == ("read is not allowed on the key 'b/2'")
+        present.json["detail"].replace("b/1", "b/2")
+        == absent.json["detail"]
+        == ("read is not allowed on the key 'b/2'")
     )
-    assert {key: there.json[key] for key in there.json if key not in ("detail", "request_id")} == {
+    assert {key: present.json[key] for key in present.json if key not in ("detail", "request_id")} == {
         key: absent.json[key] for key in absent.json if key not in ("detail", "request_id")
     }
 
@@ -89,13 +91,13 @@ async def test_batch_is_authorized_per_operation(fixture: Guarded) -> None:
 
 async def test_login_returns_a_token_that_a_password_change_invalidates(fixture: Guarded) -> None:
     login = body(user="root", password=ROOT_PASSWORD)
-    wrong = await fixture.ask("POST", "/v1/auth/token", body=body(user="root", password="wrong wrong"))
-    nobody = await fixture.ask("POST", "/v1/auth/token", body=body(user="who?", password="wrong wrong"))
-    assert wrong.status == nobody.status == 401
-    assert wrong.json["detail"] == nobody.json["detail"]
-    told = (await fixture.ask("POST", "/v1/auth/token", body=login)).json
-    assert (told["user"], told["expires_seconds"]) == ("root", 900)
-    line = f"Authorization: Bearer {told['token']}"
+    wrong_password = await fixture.ask("POST", "/v1/auth/token", body=body(user="root", password="wrong wrong"))
+    unknown_user = await fixture.ask("POST", "/v1/auth/token", body=body(user="who?", password="wrong wrong"))
+    assert wrong_password.status == unknown_user.status == 401
+    assert wrong_password.json["detail"] == unknown_user.json["detail"]
+    response = (await fixture.ask("POST", "/v1/auth/token", body=login)).json
+    assert (response["user"], response["expires_seconds"]) == ("root", 900)
+    line = f"Authorization: Bearer {response['token']}"
     assert (await fixture.ask("GET", "/v1/kv/b/1", line)).body == b"theirs"
     changed = await fixture.ask("PUT", f"/v1/auth/users/{ROOT}/password", line, body=body(password="another one"))
     assert changed.status == 200
@@ -111,22 +113,22 @@ async def test_password_is_not_verified_after_the_deadline(fixture: Guarded, mon
         return busy.wait(10)
 
     monkeypatch.setattr(passwords, "is_of", is_of)
-    begun = [
+    attempts = [
         asyncio.create_task(fixture.gate.login("root", f"worker {number}", f"10.0.0.{number}", 10))
         for number in range(limits.PASSWORD_WORKERS_MAX)
     ]
-    await eventually(lambda: len(checked) == len(begun))
+    await eventually(lambda: len(checked) == len(attempts))
     late = body(user="root", password="too late")
     answer = await fixture.ask("POST", "/v1/auth/token?timeout_ms=50", body=late)
     assert (answer.status, answer.json["code"]) == (429, "overloaded")
     busy.set()
-    await asyncio.gather(*begun)
+    await asyncio.gather(*attempts)
     assert "too late" not in checked
 
 
 async def test_password_guessing_is_throttled(fixture: Guarded) -> None:
-    wrong = body(user="root", password="wrong wrong")
-    answers = [await fixture.ask("POST", "/v1/auth/token", body=wrong) for _ in range(6)]
+    wrong_password = body(user="root", password="wrong wrong")
+    answers = [await fixture.ask("POST", "/v1/auth/token", body=wrong_password) for _ in range(6)]
     assert [each.status for each in answers] == [401] * 5 + [429]
     assert answers[-1].json["code"] == "too_many_tries"
     assert int(answers[-1].headers["Retry-After"]) >= 1
@@ -136,7 +138,7 @@ async def test_user_may_change_only_their_own_password(fixture: Guarded) -> None
     async def change(user: str, of: str, password: str | None) -> int:
         return (await fixture.of(user, "PUT", f"/v1/auth/users/{of}/password", body=body(password=password))).status
 
-    # Who is known by a certificate or by tokens of others alone has none: it would outlive them.
+    # A user known only by certificate or external token may not set a password: it would outlive those credentials.
     assert await change("nobody", "nobody", "long enough") == 403
     assert await change("r-admin", "nobody", "long enough") == 200
     assert await change("nobody", "nobody", "longer still") == 200
@@ -164,18 +166,20 @@ async def test_unauthorized_password_change_is_not_hashed(fixture: Guarded, monk
         assert (await fixture.of("nobody", method, target, body=data)).status == 403, target
     assert not hashed
     fixture.change(USER_PASSWORD, "nobody", RECORD)
-    told = [(await fixture.of("nobody", "PUT", "/v1/auth/users/nobody/password", body=new)).status for _ in range(6)]
-    assert told == [200] * limits.LOGIN_TRIES_MAX + [429]
+    statuses = [
+        (await fixture.of("nobody", "PUT", "/v1/auth/users/nobody/password", body=new)).status for _ in range(6)
+    ]
+    assert statuses == [200] * limits.LOGIN_TRIES_MAX + [429]
     assert len(hashed) == limits.LOGIN_TRIES_MAX
 
 
 async def test_digests_and_alarm_details_need_admin_or_full_read_access(fixture: Guarded) -> None:
     fixture.store.alarms = [Alarm("divergence", "n1", "they differ under the key b'b/1'")._asdict()]
-    told = {}
+    visible = {}
     for user in ("nobody", "r-read", "r-admin", ROOT):
         view = (await fixture.of(user, "GET", "/v1/cluster")).json
-        told[user] = (view["members"][0]["digest"] is not None, "b/1" in view["alarms"][0]["detail"])
-    assert told == {"nobody": (False,) * 2, "r-read": (False,) * 2, "r-admin": (True,) * 2, ROOT: (True,) * 2}
+        visible[user] = (view["members"][0]["digest"] is not None, "b/1" in view["alarms"][0]["detail"])
+    assert visible == {"nobody": (False,) * 2, "r-read": (False,) * 2, "r-admin": (True,) * 2, ROOT: (True,) * 2}
     fixture.change(ROLE_GRANT, "read", READ, b"", None)
     assert (await fixture.of("r-read", "GET", "/v1/cluster")).json["members"][0]["digest"]
 
@@ -215,14 +219,14 @@ async def test_idempotency_keys_are_scoped_to_their_user(fixture: Guarded) -> No
     assert await put_once(fixture, "r-write", b"mine", line) == first
     assert await put_once(fixture, "nobody", b"theirs", line) == other
     assert await put_once(fixture, "nobody", b"mine", line) == (409, "idempotency_conflict")
-    # The same at level ONE, in batches, transactions, deletes of ranges, and for leases.
+    # The same holds at level ONE, and for batches, transactions, range deletes and leases.
     one = "/v1/kv/a/9?level=one"
-    told = [
+    responses = [
         await put_once(fixture, user, user.encode(), "Idempotency-Key: one", target=one)
         for user in ("r-write", "nobody")
     ]
-    assert [status for status, _ in told] == [202, 202]
-    assert told[0][1] != told[1][1]
+    assert [status for status, _ in responses] == [202, 202]
+    assert responses[0][1] != responses[1][1]
     fixture.change(ROLE_GRANT, "write", DELETE | LEASE, b"a/", prefix_end(b"a/"))
     for target, method, datas in (
         (
@@ -235,20 +239,20 @@ async def test_idempotency_keys_are_scoped_to_their_user(fixture: Guarded) -> No
     ):
         lines = [] if target == "/v1/batch" else [f"Idempotency-Key: {target}"]
         for user, data in zip(("r-write", "nobody"), datas, strict=True):
-            told = [await fixture.of(user, method, target, *lines, body=data) for _ in range(2)]
-            assert told[0].status in (200, 201), (target, told)
-            assert told[0].body == told[1].body
-            assert b"idempotency" not in told[0].body
+            responses = [await fixture.of(user, method, target, *lines, body=data) for _ in range(2)]
+            assert responses[0].status in (200, 201), (target, responses)
+            assert responses[0].body == responses[1].body
+            assert b"idempotency" not in responses[0].body
 
 
 async def test_backup_stream_is_closed_when_permission_is_lost(fixture: Guarded) -> None:
-    """A node reads a few at a time: one that stays open would take the place of another for ever."""
+    """A node serves only a few backups at a time, so one left open would occupy a slot forever."""
     fixture.store.gate = asyncio.Event()
-    asked = asyncio.ensure_future(fixture.of("r-admin", "GET", "/v1/snapshot"))
+    pending = asyncio.ensure_future(fixture.of("r-admin", "GET", "/v1/snapshot"))
     await eventually(lambda: ("backup",) in [call[:1] for call in fixture.store.calls])
     fixture.change(USER_REVOKE, "r-admin", "admin")
     fixture.store.gate.set()
-    assert (await asked).status == 403
+    assert (await pending).status == 403
     assert [backup.open for backup in fixture.store.backups] == [False]
 
 
@@ -266,7 +270,7 @@ async def test_sessions_belong_to_their_user(fixture: Guarded) -> None:
     session = (await fixture.of("r-write", "POST", "/v1/sessions")).json["session"]
     first = await put_once(fixture, "r-write", b"v", f"KV-Session: {session}/1/1")
     assert first[0] == 200
-    # Whoever raised the floor, or took a sequence, would take writes from its user.
+    # Another user who raised the floor or used a sequence number would make the owner lose writes.
     assert await put_once(fixture, "nobody", b"v", f"KV-Session: {session}/9/9") == (403, "forbidden")
     ops = body(ops=[{"op": "put", "key": "a/8", "value": "x", "sequence": 2}], session=session, floor=2)
     assert (await fixture.of("nobody", "POST", "/v1/batch", body=ops)).status == 403
@@ -281,7 +285,7 @@ async def test_sessions_belong_to_their_user(fixture: Guarded) -> None:
 async def test_idempotency_keys_are_shared_until_all_members_are_upgraded(
     fixture: Guarded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And what was named so, or before auth was enabled, stays known."""
+    """Keys that were used while shared, or before auth was enabled, are still recognized afterwards."""
     older = {"older": True}
     judged = fixture.store._judged
 
@@ -354,7 +358,7 @@ async def test_watch_ends_when_its_token_signing_key_is_discarded(fixture: Guard
     line = f"Authorization: Bearer {fixture.token('r-watch')}"
     await wire.send(f"GET /v1/watch?prefix=a/ HTTP/1.1\r\nHost: x\r\n{line}\r\n\r\n".encode())
     await wire.reader.readuntil(b"\n\n")
-    fixture.change(KEY_ADD, bytes(range(32)), 0)  # what the key before it has signed stays good
+    fixture.change(KEY_ADD, bytes(range(32)), 0)  # tokens signed with the previous key stay valid
     assert (await fixture.of("r-write", "PUT", "/v1/kv/a/7", body=b"seen")).status == 200
     await wire.reader.readuntil(b"event: put")
     fixture.change(KEY_ADD, bytes(range(1, 33)), 1)
@@ -366,7 +370,7 @@ async def test_watch_ends_when_its_token_signing_key_is_discarded(fixture: Guard
     ("change", "told"),
     [((USER_REVOKE, "r-lease", "lease"), b'"forbidden"'), ((KEY_ADD, bytes(range(32)), 1), b'"unauthenticated"')],
 )
-async def test_idle_keepalive_stream_is_ended_immediately(
+async def test_idle_keepalive_stream_ends_immediately_when_access_is_lost(
     fixture: Guarded, change: tuple[Any, ...], told: bytes
 ) -> None:
     wire = await fixture.wire()
@@ -376,7 +380,7 @@ async def test_idle_keepalive_stream_is_ended_immediately(
     )
     await wire.send(b'b\r\n{"ids":[1]}\r\n1\r\n\n\r\n')
     await wire.reader.readuntil(b'"gone":[1]}')
-    fixture.change(USER_GRANT, "r-lease", "read")  # whoever still may goes on
+    fixture.change(USER_GRANT, "r-lease", "read")  # the stream continues while it is still permitted
     await wire.send(b'b\r\n{"ids":[2]}\r\n1\r\n\n\r\n')
     await wire.reader.readuntil(b'"gone":[2]}')
     fixture.change(*change)
@@ -429,7 +433,7 @@ async def test_lease_lists_only_readable_keys_and_revoking_needs_delete_permissi
 
 
 async def test_write_authorized_before_a_revocation_is_checked_again(fixture: Guarded) -> None:
-    """The revocation comes between the check at the door and the log."""
+    """The revocation arrives after the server's permission check and before the write reaches the log."""
     fixture.store.gate = asyncio.Event()
     writing = asyncio.create_task(fixture.of("r-write", "PUT", "/v1/kv/a/late", body=b"x"))
     await fixture.store.entered.wait()
@@ -476,15 +480,15 @@ async def test_anonymous_write_racing_auth_enable_is_not_applied() -> None:
 
 
 async def test_anonymous_read_racing_auth_enable_returns_no_data() -> None:
-    """A node that was behind: it catches up while it answers, and so learns that auth is enabled."""
-    asked: list[tuple[str, str, bytes | None]] = [
+    """A lagging node catches up while it serves the read, and so learns that auth is enabled."""
+    requests: list[tuple[str, str, bytes | None]] = [
         ("GET", "/v1/kv/a", None),
         ("GET", "/v1/kv?prefix=", None),
         ("GET", "/v1/watch?prefix=", None),
         ("GET", "/v1/snapshot", None),
         ("POST", "/v1/batch", body(ops=[{"op": "get", "key": "a"}])),
     ]
-    for method, target, data in asked:
+    for method, target, data in requests:
         fixture = HttpFixture()
         await fixture.server.start()
         fixture.store._apply(commands.put(b"a", b"MARKER"))

@@ -37,7 +37,7 @@ class Line:
 
 
 def plain(reply: Any) -> Any:
-    """Text instead of bytes and errors."""
+    """Converts bytes and errors to text."""
     if isinstance(reply, list):
         return [plain(each) for each in reply]
     return reply.decode() if isinstance(reply, bytes) else str(reply) if isinstance(reply, Exception) else reply
@@ -82,8 +82,8 @@ async def test_login_works_by_password_token_and_hello(fixture: Fixture) -> None
     assert await line.ask("GET", "b/1") == "theirs"
     assert await line.ask("RESET") == "RESET"
     assert str(await line.ask("GET", "b/1")).startswith("NOAUTH")
-    told = await line.ask("HELLO", "2", "AUTH", "root", ROOT_PASSWORD, "SETNAME", "me")
-    assert told[:2] == ["server", "kvstore"]
+    hello = await line.ask("HELLO", "2", "AUTH", "root", ROOT_PASSWORD, "SETNAME", "me")
+    assert hello[:2] == ["server", "kvstore"]
     assert await line.ask("GET", "b/1") == "theirs"
     assert await (await fixture.line()).ask("AUTH", "r-read", fixture.token("r-read")) == "OK"
 
@@ -122,11 +122,11 @@ async def test_only_the_first_login_with_a_password_is_hashed(
 
 async def test_password_attempts_are_limited(fixture: Fixture) -> None:
     line = await fixture.line()
-    said = [str(await line.ask("AUTH", "root", "wrong wrong"))[:5] for _ in range(6)]
-    assert said == ["WRONG"] * 5 + ["OVERL"]
+    replies = [str(await line.ask("AUTH", "root", "wrong wrong"))[:5] for _ in range(6)]
+    assert replies == ["WRONG"] * 5 + ["OVERL"]
 
 
-async def test_pipeline_is_refused_from_where_permission_ends(fixture: Fixture) -> None:
+async def test_only_the_forbidden_commands_of_a_pipeline_are_refused(fixture: Fixture) -> None:
     line = await fixture.line("r-write")
     for key in ("a/1", "b/1", "a/3"):
         line.writer.write(hiredis.pack_command(("SET", key, "x")))
@@ -168,7 +168,7 @@ async def test_write_racing_a_revocation_is_not_applied(fixture: Fixture, asked:
     writing = asyncio.create_task(line.ask(*asked))
     await fixture.store.entered.wait()
     fixture.store.entered.clear()
-    # The operation is on its way with the auth revision at which it was checked.
+    # The operation is in flight, with the auth revision at which it was checked.
     fixture.change(USER_REVOKE, "r-write", "write")
     fixture.store.gate.set()
     assert str(await writing).startswith(("NOPERM", "AUTHCHANGED"))
@@ -176,17 +176,17 @@ async def test_write_racing_a_revocation_is_not_applied(fixture: Fixture, asked:
 
 
 async def test_read_racing_a_revocation_returns_no_data(fixture: Fixture) -> None:
-    for asked in (["GET", "a/1"], ["MGET", "a/1"], ["EXISTS", "a/1"], ["KEYS", "a/*"]):
+    for command in (["GET", "a/1"], ["MGET", "a/1"], ["EXISTS", "a/1"], ["KEYS", "a/*"]):
         if "read" not in fixture.store.auth.users["r-read"].roles:
             fixture.change(USER_GRANT, "r-read", "read")
         line = await fixture.line("r-read")
         fixture.store.gate = asyncio.Event()
         fixture.store.entered.clear()
-        reading = asyncio.create_task(line.ask(*asked))
+        reading = asyncio.create_task(line.ask(*command))
         await fixture.store.entered.wait()
         fixture.change(USER_REVOKE, "r-read", "read")
         fixture.store.gate.set()
-        assert str(await reading).startswith("NOPERM"), asked
+        assert str(await reading).startswith("NOPERM"), command
         fixture.store.gate = None
 
 
@@ -202,13 +202,13 @@ async def test_discarded_signing_key_invalidates_tokens_on_open_connections(fixt
     line, listener, by_password = await fixture.line("root"), await fixture.line("r-watch"), await fixture.line()
     assert await by_password.ask("AUTH", "root", ROOT_PASSWORD) == "OK"
     assert (await listener.ask("SUBSCRIBE", "__keyspace@0__:a/1"))[0] == "subscribe"
-    fixture.change(KEY_ADD, bytes(range(32)), 0)  # what the key before it has signed stays good
+    fixture.change(KEY_ADD, bytes(range(32)), 0)  # tokens signed with the previous key stay valid
     assert await line.ask("GET", "a/1") == "1"
     fixture.change(KEY_ADD, bytes(range(1, 33)), 1)
     assert str(await listener.reply()).startswith("NOAUTH the key that signed the token has been removed")
     assert await listener.reply() is None
-    for asked in (["GET", "a/1"], ["SET", "a/1", "x"], ["KEYS", "a/*"], ["INCR", "a/1"], ["PING"]):
-        assert str(await line.ask(*asked)).startswith("NOAUTH"), asked
+    for command in (["GET", "a/1"], ["SET", "a/1", "x"], ["KEYS", "a/*"], ["INCR", "a/1"], ["PING"]):
+        assert str(await line.ask(*command)).startswith("NOAUTH"), command
     assert fixture.store.records[b"a/1"].value == b"1"
     assert await by_password.ask("GET", "a/1") == "1"
     assert await line.ask("AUTH", fixture.token("root")) == "OK"

@@ -20,7 +20,7 @@ Start = Callable[..., Awaitable[Server]]
 
 @pytest.fixture
 async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Start]:
-    monkeypatch.setattr(Server, "_set_up_process", lambda _: None)  # signals and the collector stay the test run's
+    monkeypatch.setattr(Server, "_set_up_process", lambda _: None)  # leave pytest's signals and GC alone
     (tmp_path / "password").write_text(f"{PASSWORD}\n")
     servers: list[Server] = []
 

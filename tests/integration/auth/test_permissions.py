@@ -108,7 +108,7 @@ def etcd_server(accounts: Accounts) -> EtcdServer:
 
 
 def etcd_verdict(text: str) -> str:
-    """The text is that of an error, or of a response: a watch is refused in one."""
+    """Classifies the text of an error or of a response, since a watch is refused in a response."""
     return FORBIDDEN if PERMISSION_DENIED[1] in text else UNAUTHENTICATED if USER_EMPTY[1] in text else ALLOWED
 
 
@@ -153,7 +153,7 @@ def protocols(request: Http | Redis | Etcd) -> list[Any]:
 
 
 def roles(operation: Operation) -> Iterator[tuple[set[str], str]]:
-    """(verbs, prefix): too little in every way that there is, and then exactly enough."""
+    """(verbs, prefix) pairs: every kind of insufficient grant, and then an exactly sufficient one."""
     needed, prefix = set(operation.needs.split()), "a/" if operation.prefix is None else operation.prefix
     for verb in needed:
         yield set(VERBS) - {verb, operation.instead}, ""

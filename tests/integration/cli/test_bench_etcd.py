@@ -1,4 +1,4 @@
-"""`kv bench --protocol etcd` and the client that it uses: what is asked, and what becomes of it."""
+"""`kv bench --protocol etcd` and its client: the calls that it sends, and their outcomes."""
 
 from collections.abc import AsyncIterator
 
@@ -51,6 +51,6 @@ async def test_errors_say_whether_the_call_took_effect(etcd: EtcdFixture) -> Non
         with pytest.raises(DeadlineExceeded) as raised:
             await client.call("Range", RangeRequest(key=b"a"), timeout_s=1, read=True)
         assert raised.value.outcome is None
-    (nobody,) = free_ports(1)
-    async with EtcdClient(f"{HOST}:{nobody}") as client:
+    (dead_port,) = free_ports(1)
+    async with EtcdClient(f"{HOST}:{dead_port}") as client:
         assert await ask(client, PutRequest(key=b"a")) == (CannotConnect, None)

@@ -1,4 +1,4 @@
-"""`kv bench --protocol redis` against doors that follow a script: what is asked, and what counts as an error."""
+"""`kv bench --protocol redis` against scripted servers: the commands that it sends, and what counts as an error."""
 
 from dataclasses import replace
 
@@ -26,36 +26,36 @@ async def use(caller: Caller) -> None:
 
 @pytest.mark.parametrize("level", ["one", "quorum", "all"])
 async def test_every_connection_chooses_its_level_and_keeps_it(level: str) -> None:
-    door = Door(OK, OK, VALUE, OK, VALUE)
-    async with door.listening() as address, open_callers(plan(address, level=level)) as (caller,):
+    server = Door(OK, OK, VALUE, OK, VALUE)
+    async with server.listening() as address, open_callers(plan(address, level=level)) as (caller,):
         await use(caller)
-    assert door.commands == [f"KV.LEVEL {level}".encode(), b"SET k v", b"GET k", b"SET a v", b"GET b"]
+    assert server.commands == [f"KV.LEVEL {level}".encode(), b"SET k v", b"GET k", b"SET a v", b"GET b"]
 
 
 async def test_every_connection_logs_in_when_credentials_are_given() -> None:
-    door = Door(OK, OK, OK)
+    server = Door(OK, OK, OK)
     known = replace(plan("127.0.0.1:1"), credentials=Credentials("a-token"))
-    async with door.listening() as address, open_callers(replace(known, redis_endpoints=(address,))) as (caller,):
+    async with server.listening() as address, open_callers(replace(known, redis_endpoints=(address,))) as (caller,):
         await caller.put(b"k", b"v")
-    assert door.commands == [b"AUTH a-token", b"KV.LEVEL quorum", b"SET k v"]
+    assert server.commands == [b"AUTH a-token", b"KV.LEVEL quorum", b"SET k v"]
 
 
 async def test_clients_are_spread_over_endpoints_with_one_connection_each() -> None:
-    doors = [Door(*[OK] * 6), Door(*[OK] * 6)]
+    servers = [Door(*[OK] * 6), Door(*[OK] * 6)]
     async with (
-        doors[0].listening() as one,
-        doors[1].listening() as other,
+        servers[0].listening() as one,
+        servers[1].listening() as other,
         open_callers(plan(one, other, clients=5)) as callers,
     ):
         for caller in callers:
             await caller.put(b"k", b"v")
-    assert [door.connections for door in doors] == [3, 2]
+    assert [server.connections for server in servers] == [3, 2]
 
 
 async def test_failed_pipeline_commands_are_reported_by_outcome() -> None:
-    door = Door(OK, OK, b"-NOQUORUM x\r\n", b"-UNKNOWNOUTCOME x\r\n", b"-NOQUORUM x\r\n", None)
+    server = Door(OK, OK, b"-NOQUORUM x\r\n", b"-UNKNOWNOUTCOME x\r\n", b"-NOQUORUM x\r\n", None)
     tally = Tally(["batch"])
-    async with door.listening() as address, open_callers(plan(address)) as (caller,):
+    async with server.listening() as address, open_callers(plan(address)) as (caller,):
         operations = [("put", b"a"), ("put", b"b"), ("put", b"c"), ("get", b"d"), ("put", b"e")]
         for error in await caller.batch(operations, b"v"):  # type: ignore[arg-type]
             tally.failed(error)
@@ -74,8 +74,8 @@ async def test_refusal_raises_the_same_error_as_over_http() -> None:
 
 
 async def test_foreign_server_is_not_measured_by_mistake() -> None:
-    door = Door(b"-ERR unknown command 'KV.LEVEL'\r\n")
-    async with door.listening() as address, open_callers(plan(address)) as (caller,):
+    server = Door(b"-ERR unknown command 'KV.LEVEL'\r\n")
+    async with server.listening() as address, open_callers(plan(address)) as (caller,):
         with pytest.raises(CannotConnect, match="KV.LEVEL"):
             await caller.put(b"k", b"v")
-    assert door.commands == [b"KV.LEVEL quorum"]
+    assert server.commands == [b"KV.LEVEL quorum"]

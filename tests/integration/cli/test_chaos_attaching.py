@@ -1,4 +1,4 @@
-"""Before a run against a cluster of others: whether anybody answers there, and what is said."""
+"""The check before a chaos run against an external cluster: which endpoints respond, and what is reported."""
 
 import socket
 import time
@@ -18,7 +18,7 @@ from kvstore.errors import Unauthenticated
 
 @pytest.fixture
 def dead() -> str:
-    """Where nobody listens."""
+    """An endpoint where nothing listens."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         return f"http://127.0.0.1:{free.getsockname()[1]}"
@@ -26,13 +26,13 @@ def dead() -> str:
 
 @pytest.fixture
 def mute() -> Iterator[str]:
-    """Who accepts connections and never says a word."""
+    """An endpoint that accepts connections and never responds."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         yield f"http://127.0.0.1:{listening.getsockname()[1]}"
 
 
 class Door:
-    """A node's answer to GET /v1/cluster."""
+    """A server that responds to GET /v1/cluster as a node does."""
 
     def __init__(self, status: int, body: dict[str, str]) -> None:
         self._status, self._body = status, body
@@ -57,11 +57,11 @@ class Door:
 def test_run_against_dead_endpoints_fails_before_it_starts(
     dead: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    begun = time.monotonic()
+    started = time.monotonic()
     assert main.run(["chaos", "run", "--endpoints", dead, "--out", str(tmp_path / "out")]) == 3
-    assert time.monotonic() - begun < 2 * limits.CHAOS_ATTACH_S_MAX
-    said = capsys.readouterr().err
-    assert f"the endpoint does not answer ({dead}: connection refused). Nothing was written" in said
+    assert time.monotonic() - started < 2 * limits.CHAOS_ATTACH_S_MAX
+    stderr = capsys.readouterr().err
+    assert f"the endpoint does not answer ({dead}: connection refused). Nothing was written" in stderr
     assert not (tmp_path / "out").exists()
 
 
@@ -72,8 +72,8 @@ async def test_silent_endpoint_times_out_quickly(dead: str, mute: str, monkeypat
 
 
 async def test_one_responding_endpoint_suffices_and_the_others_are_named(dead: str) -> None:
-    async with Door(200, {}) as there:
-        nodes = {"a": dead, "b": there}
+    async with Door(200, {}) as endpoint:
+        nodes = {"a": dead, "b": endpoint}
         silent = await greet(nodes, OPEN)
     assert [each.url for each in silent] == [dead]
     first, *others = announced(Plan(workloads=("register", "set")), nodes, silent)
@@ -84,6 +84,6 @@ async def test_one_responding_endpoint_suffices_and_the_others_are_named(dead: s
 
 async def test_authentication_failure_is_raised_with_its_reason(dead: str) -> None:
     problem = {"type": "urn:kvstore:error:unauthenticated", "code": "unauthenticated", "detail": "who are you?"}
-    async with Door(401, problem) as there:
+    async with Door(401, problem) as endpoint:
         with pytest.raises(Unauthenticated, match="who are you"):
-            await greet({"a": dead, "b": there}, OPEN)
+            await greet({"a": dead, "b": endpoint}, OPEN)

@@ -1,4 +1,4 @@
-"""A command that runs while something is held: its group, signals, loss, and the terminal."""
+"""A child command that runs while a lock is held: its process group, signals, loss of the lock, and the terminal."""
 
 import asyncio
 import os
@@ -21,7 +21,7 @@ PATIENCE_S = 30.0
 
 @pytest.fixture(autouse=True)
 def signals_as_on_a_terminal() -> Iterator[None]:
-    """Who is started in the background by a script ignores these two, and so would all that is started here."""
+    """A process started in the background by a script ignores these two signals, and the children here would too."""
     before = {number: signal.signal(number, signal.SIG_DFL) for number in (signal.SIGQUIT, signal.SIGTSTP)}
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         before[signal.SIGINT] = signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -35,7 +35,7 @@ async def run(*command: str, held: Held | None = None, **environment: str) -> in
 
 
 def state(pid: Path) -> str:
-    """Of the process whose number the file has; nothing if there is none."""
+    """The state of the process whose pid is in the file; empty if there is no such process."""
     try:
         return Path(f"/proc/{pid.read_text().strip()}/stat").read_text().rpartition(")")[2].split()[0]
     except FileNotFoundError:
@@ -43,7 +43,7 @@ def state(pid: Path) -> str:
 
 
 def ended(pid: Path) -> bool:
-    """Whether it is gone, or only its entry is left."""
+    """Whether the process is gone or a zombie."""
     return state(pid) in ("", "Z")
 
 
@@ -54,13 +54,13 @@ async def test_command_started_during_shutdown_does_not_outlive_the_parent(
 
     def late(*arguments: Any, **options: Any) -> "subprocess.Popen[bytes]":
         child = begin(*arguments, **options)
-        os.kill(os.getpid(), signal.SIGTERM)  # the child runs, and nobody has it in hand yet
+        os.kill(os.getpid(), signal.SIGTERM)  # the child runs, but the parent has no handle on it yet
         return child
 
     monkeypatch.setattr(subprocess, "Popen", late)
     before = signal.getsignal(signal.SIGTERM)
     assert await run("sleep", "600") == 128 + signal.SIGTERM
-    assert signal.getsignal(signal.SIGTERM) is before  # giving back what was held is interrupted as ever
+    assert signal.getsignal(signal.SIGTERM) is before  # so the release can be interrupted as usual
 
 
 async def test_exit_code_of_the_command_is_propagated() -> None:
@@ -71,7 +71,7 @@ async def test_exit_code_of_the_command_is_propagated() -> None:
 @pytest.mark.parametrize("name", ["TERM", "HUP", "INT", "QUIT"])
 async def test_signal_reaches_the_command_and_its_descendants(name: str, tmp_path: Path) -> None:
     pid = tmp_path / "pid"
-    # What a shell starts in the background does not hear SIGINT and SIGQUIT.
+    # A shell's background processes ignore SIGINT and SIGQUIT.
     script = f"sleep 600 & echo $! > {pid}; kill -{name} $PPID; wait; exec sleep 600"
     assert await run("sh", "-c", script) == 128 + signal.Signals[f"SIG{name}"]
     assert ended(pid)
@@ -101,24 +101,24 @@ async def test_run_waits_for_all_descendants_of_the_command(tmp_path: Path, capf
     gate, done = tmp_path / "gate", tmp_path / "done"
     os.mkfifo(gate)
     running = asyncio.create_task(run("sh", "-c", f"(read line < {gate}; echo $line > {done}) & exit 3"))
-    said = ""
+    output = ""
     async with asyncio.timeout(PATIENCE_S):
-        while "sh has exited; the lock is held until its child processes exit" not in said:
+        while "sh has exited; the lock is held until its child processes exit" not in output:
             await asyncio.sleep(0.01)
-            said += capfd.readouterr().err
-            assert not running.done(), (running.result(), said)
+            output += capfd.readouterr().err
+            assert not running.done(), (running.result(), output)
     gate.write_text("work\n")
     assert await running == 3
     assert done.read_text() == "work\n"
 
 
-async def test_losing_the_lease_ends_the_command_and_its_descendants(
+async def test_losing_the_lock_ends_the_command_and_its_descendants(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Somebody else may have it: the time that there is to tidy up otherwise does not count.
+    # Another client may hold the lock already, so the usual grace period does not apply.
     monkeypatch.setattr("kvcli.process.child.CHILD_GRACE_S_MAX", 600.0)
     pid, held = tmp_path / "pid", Held(0.0)
-    script = f"trap '' TERM; sleep 600 & echo $! > {pid}; wait"  # deaf to SIGTERM, both of them
+    script = f"trap '' TERM; sleep 600 & echo $! > {pid}; wait"  # both processes ignore SIGTERM
     assert await run("sh", "-c", script, held=held) == 5
     assert ended(pid)
     assert "the lock is lost; terminating sh" in capfd.readouterr().err

@@ -1,4 +1,4 @@
-"""`kv` as a process, against the HTTP door with a store in memory: what people and scripts see."""
+"""The output and exit codes of the `kv` process, against an HTTP server with a store in memory."""
 
 import asyncio
 import io
@@ -119,16 +119,16 @@ async def test_output_of_each_command_in_each_mode(kv: Kv, store: MemoryStore, m
         ["delete", "gone", "--level", "one"],
         ["receipt", "n1.e1.1"],
     ]
-    shown = [await transcript(command) for command in in_each_mode(commands) + once]
-    shown += [await transcript(command) for command in in_each_mode(at_level_one)]
+    transcripts = [await transcript(command) for command in in_each_mode(commands) + once]
+    transcripts += [await transcript(command) for command in in_each_mode(at_level_one)]
     store.alarms.append({"code": "clock_drift", "node": "n1", "detail": "the clock of n1 is +2500 ms from the median"})
     for command in ["status"], ["doctor"]:
-        shown.append(await transcript(command, code=1 if command == ["doctor"] else 0))
+        transcripts.append(await transcript(command, code=1 if command == ["doctor"] else 0))
     store.hand_over()
     for command in in_each_mode([["receipt", "n1.e1.1"]]):
-        shown.append(await transcript(command))
-    shown.append(await transcript(["receipt", "n1.e1.99"], code=5))
-    golden("outputs", "".join(shown))
+        transcripts.append(await transcript(command))
+    transcripts.append(await transcript(["receipt", "n1.e1.99"], code=5))
+    golden("outputs", "".join(transcripts))
 
 
 def in_each_mode(commands: list[list[str | bytes]]) -> list[list[str | bytes]]:
@@ -140,7 +140,7 @@ async def transcript(command: list[str | bytes], code: int = 0) -> str:
     ended, out = await asyncio.to_thread(in_process, [os.fsdecode(word) for word in command])
     assert ended == code, command
     words = " ".join(printable(os.fsencode(word)) or "''" for word in command)
-    # How many files this process has open, and may open, is its own affair.
+    # The number of open files and its limit depend on the process, so they are masked.
     text = re.sub(r"n1 [\d,]+ of [\d,]+ *", "n1 some of many", out.decode("utf-8", "backslashreplace"))
     return f"$ kv {words}\n{text}\n"
 
@@ -182,7 +182,7 @@ async def test_refusal_and_unknown_outcome_are_distinguishable(kv: Kv, store: Me
 
 
 async def test_unknown_outcome_is_resolved_with_the_printed_idempotency_key(kv: Kv, store: MemoryStore) -> None:
-    """What the message says is what has to be typed."""
+    """The error message contains exactly what the user has to type."""
     judged = store._judged
 
     def lost(op: Op) -> OpResult:
@@ -294,7 +294,7 @@ async def test_a_watch_runs_a_command_on_each_change(kv: Kv, store: MemoryStore)
     tell = ["sh", "-c", 'echo "$KV_WATCH_REVISION $KV_WATCH_EVENT $KV_WATCH_KEY [$(cat)]"']
     done = await kv("watch", "--prefix", "", "--from", "1", "--limit", "3", "--", *tell)
     assert (done.code, done.out.decode()) == (0, "1 put a [1 ]\n2 put -b [2]\n3 delete a []\n")
-    # What stands behind -- where nothing is before it is a key, as ever.
+    # If no key precedes --, the argument after it is the key, as usual.
     assert (await kv("watch", "--from", "1", "--limit", "1", "--", "-b")).out == b"2\tput\t-b\t2\n"
     event = await kv("watch", "-o", "json", "--from", "1", "--limit", "1", "--", "-b", "--", "cat")
     assert (json.loads(event.out)["key"], json.loads(event.out)["event"]) == ("-b", "put")
@@ -390,8 +390,8 @@ async def test_exit_code_gives_the_write_outcome_when_output_is_full(
     assert await into_full("get", "k") == (8, f"{no_room}\n")
     assert await into_full("get", "", "--prefix") == (8, f"{no_room}\n")
     assert (await into_full("delete", "k"))[0] == 0
-    code, said = await into_full("delete", "k")
-    assert (code, "does not exist" in said) == (1, True)
+    code, stderr = await into_full("delete", "k")
+    assert (code, "does not exist" in stderr) == (1, True)
 
 
 async def test_deleting_all_keys_asks_for_confirmation_when_interactive(
@@ -410,12 +410,12 @@ async def test_deleting_all_keys_asks_for_confirmation_when_interactive(
         await kv("put", key, "v")
     everything = ("--prefix", "")
     for no in "n\n", "\n", "":
-        code, said = await typed(no, *everything)
-        assert (code, "delete all 2 keys?" in said, len(store.records)) == (4, True, 2)
+        code, stderr = await typed(no, *everything)
+        assert (code, "delete all 2 keys?" in stderr, len(store.records)) == (4, True, 2)
     assert await typed("", *everything, "--dry-run") == (0, "")
     assert await typed("", "--prefix", "a") == (0, "")
-    code, said = await typed("y\n", "--start", "")
-    assert (code, "delete the only key?" in said, len(store.records)) == (0, True, 0)
+    code, stderr = await typed("y\n", "--start", "")
+    assert (code, "delete the only key?" in stderr, len(store.records)) == (0, True, 0)
     await kv("put", "a", "v")
     assert await typed("", *everything, "--yes") == (0, "")
     assert not store.records
@@ -477,10 +477,10 @@ async def test_bench_reports_errors_by_code_and_exits_with_the_last(kv: Kv, stor
 
 
 async def test_same_seed_produces_the_same_requests(kv: Kv, store: MemoryStore) -> None:
-    asked = []
+    requests = []
     for seed in ("1", "1", "2"):
         before = len(store.calls)
         await kv("bench", "mixed", "--seed", seed, "--clients", "1", "--count", "40", "--warmup", "0", "--keys", "9")
         done = [call for call in store.calls[before:] if call[0] in ("put", "get")]
-        asked.append([(call[0], bytes(call[1]).rsplit(b"/")[-1]) for call in done])
-    assert asked[0] == asked[1] != asked[2]
+        requests.append([(call[0], bytes(call[1]).rsplit(b"/")[-1]) for call in done])
+    assert requests[0] == requests[1] != requests[2]

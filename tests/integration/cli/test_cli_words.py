@@ -1,6 +1,4 @@
-"""Completion as shells ask for it, and `kv shell` as people and scripts use it, against the HTTP door with a store in
-memory.
-"""
+"""Shell completion, and `kv shell` in interactive and scripted use, against an HTTP server with a store in memory."""
 
 import asyncio
 import os
@@ -23,7 +21,7 @@ PATIENCE_S = 60.0
 
 
 class Programs:
-    """Starts programs in an environment in which `kv` is the one of this source tree, at the server."""
+    """Starts programs in an environment where `kv` comes from this source tree and connects to the test server."""
 
     def __init__(self, endpoint: str, directory: Path) -> None:
         self.env = {
@@ -85,7 +83,7 @@ async def test_completion_never_prompts_for_a_password(run: Programs) -> None:
     words = {"COMP_WORDS": "kv get con", "COMP_CWORD": "2", "KV_USER": "alice"}
     code, out, err = await run("kv", _KV_COMPLETE="bash_complete", **words)
     assert (code, err) == (Exit.OK, "")
-    assert "config/a" in out  # auth is not enabled here: who asks without a name may read
+    assert "config/a" in out  # auth is not enabled here, so anonymous clients may read
 
 
 BASH = """
@@ -133,7 +131,7 @@ async def test_a_script_stops_at_the_first_line_that_fails(run: Programs) -> Non
 
 
 async def test_interactive_shell_completes_keeps_history_and_exits(run: Programs, tmp_path: Path) -> None:
-    """Completes a key with Tab, keeps what may be kept, leaves with Ctrl-D."""
+    """Tab completes a key, the history keeps the lines that may be saved, and Ctrl-D exits."""
     pytest.importorskip("prompt_toolkit")
     ours, theirs = pty.openpty()
     process = await asyncio.create_subprocess_exec(
@@ -150,7 +148,7 @@ async def test_interactive_shell_completes_keeps_history_and_exits(run: Programs
         except OSError:  # the other side is closed
             loop.remove_reader(ours)
         if b"\x1b[6n" in seen:
-            os.write(ours, b"\x1b[1;1R")  # where the cursor is, which it asks a terminal
+            os.write(ours, b"\x1b[1;1R")  # the reply to its query for the cursor position
             seen[:] = seen.replace(b"\x1b[6n", b"")
         more.set()
 
@@ -177,7 +175,7 @@ async def test_interactive_shell_completes_keeps_history_and_exits(run: Programs
         await until(b"kv>")
         os.write(ours, b"half a li\x03")
         await until(b"kv>")
-        # The prompt that was seen may be the old one, drawn again: on its line Ctrl-D does nothing, so it comes again.
+        # The prompt may be a redraw of the old one, where Ctrl-D does nothing, so Ctrl-D is sent repeatedly.
         ended = asyncio.ensure_future(process.wait())
         async with asyncio.timeout(PATIENCE_S):
             while not ended.done():

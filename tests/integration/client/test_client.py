@@ -1,4 +1,4 @@
-"""The client over real sockets: against the HTTP door with a store in memory, and against servers that misbehave."""
+"""The client over real sockets: against an HTTP server with a store in memory, and against servers that misbehave."""
 
 import asyncio
 import random
@@ -50,7 +50,7 @@ async def client(endpoint: str) -> AsyncIterator[AsyncClient]:
 
 
 def closed_endpoint() -> str:
-    """An address at which nobody listens: bound once, and free again."""
+    """An address where nothing listens: it was bound once and is free again."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return f"http://127.0.0.1:{probe.getsockname()[1]}"
@@ -102,8 +102,8 @@ async def test_ttl_gives_the_key_its_own_lease(endpoint: str, store: MemoryStore
     for batching in (False, True):
         async with AsyncClient([endpoint], batching=batching) as client:
             await client.put(b"alone", b"v", ttl=1.5, if_absent=not batching)
-            told = await client.batch([Put(b"together", b"v", ttl=30), Put(b"for good", b"v")])
-            assert [type(each) for each in told] == [WriteResult, WriteResult]
+            results = await client.batch([Put(b"together", b"v", ttl=30), Put(b"for good", b"v")])
+            assert [type(each) for each in results] == [WriteResult, WriteResult]
             leases = await client.leases()
             assert [store.machine.leases.ttl_ms(lease) for lease in leases] == [1_500, 30_000]
             record = await client.get(b"alone")
@@ -171,7 +171,7 @@ async def test_write_interrupted_after_arrival_is_reported_and_never_resent() ->
 
 
 async def test_write_on_a_closing_keepalive_connection_is_never_resent() -> None:
-    """HTTP libraries like to send PUT again here by themselves: a condition would then fail against its own write."""
+    """HTTP libraries tend to resend a PUT here automatically; a condition would then fail against its own write."""
     arrived: list[bytes] = []
 
     async def answer_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -208,7 +208,7 @@ async def test_read_fails_over_from_a_silent_node(endpoint: str, store: MemorySt
         async with AsyncClient([paused, endpoint]) as client:
             assert await client.get_value(b"k") == b"v"
             assert client.retries == 1
-            # The silent node is not asked again: this takes no second more.
+            # The silent node is not tried again, so this does not take another second.
             async with asyncio.timeout(0.5):
                 assert await client.get_value(b"k") == b"v"
 
@@ -229,7 +229,7 @@ async def test_write_to_a_silent_node_times_out_with_unknown_outcome(endpoint: s
         with pytest.raises(DeadlineExceeded) as caught:
             await client.put(b"k", b"v", idempotency_key="mine")
         assert caught.value.outcome == "unknown"
-        # Nobody opened a session, so the write itself was never sent.
+        # No session was opened, so the write itself was never sent.
         with pytest.raises(Unavailable) as refused:
             await client.put(b"k", b"v")
         assert refused.value.outcome == "not_applied"
@@ -249,8 +249,8 @@ async def test_a_redirect_is_not_followed(endpoint: str, store: MemoryStore) -> 
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_increments_over_a_flaky_link_are_applied_once(endpoint: str, store: MemoryStore, seed: int) -> None:
-    """Each writer adds one to a counter of its own, on condition of what it has seen: a repetition that was judged
-    anew would fail against itself, and one that was applied again would count twice.
+    """Each writer increments its own counter, conditional on the revision that it last saw. A retry that was evaluated
+    again would fail against its own write, and one that was applied again would count twice.
     """
     rng = random.Random(seed)
     increments = 60
@@ -336,7 +336,7 @@ async def test_connections_beyond_the_server_limit_are_refused_and_retried(
 
 
 async def test_cancellation_coinciding_with_the_timeout_is_not_lost() -> None:
-    """Both are due in one turn of the loop, the timeout first."""
+    """Both fire in the same iteration of the event loop, the timeout first."""
     arrived = asyncio.Event()
 
     async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -1,4 +1,4 @@
-"""The blocking client over real sockets: the same as AsyncClient, from threads, with deadlines, interrupted, closed."""
+"""The blocking client over real sockets: parity with AsyncClient, threads, deadlines, interrupts and closing."""
 
 import asyncio
 import inspect
@@ -35,7 +35,7 @@ __all__ = ["served"]
 
 @pytest.fixture
 def silent() -> Iterator[str]:
-    """Accepts connections and says nothing."""
+    """A server that accepts connections and never responds."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
@@ -49,13 +49,13 @@ def client_threads() -> list[threading.Thread]:
 def shape(method: object) -> tuple[object, ...]:
     signature = inspect.signature(method)  # type: ignore[arg-type]
     returned = str(signature.return_annotation).replace("collections.abc.", "")
-    # What lives for a while has a blocking sister: AsyncWatch, Watch.
+    # Each long-lived async object has a blocking counterpart: AsyncWatch and Watch, for example.
     returned = re.sub(r"kvstore\.client\.\w+\.", "", returned).replace("Async", "")
     return tuple(map(str, signature.parameters.values())), returned
 
 
 def public(cls: type) -> dict[str, object]:
-    """What a class has, from its bases too."""
+    """The public members of a class, including inherited ones."""
     return {name: inspect.getattr_static(cls, name) for name in dir(cls) if not name.startswith("_")}
 
 
@@ -140,13 +140,13 @@ def test_threads_share_one_client(served: Served) -> None:
 
 def test_deadline_holds_when_no_node_responds(silent: str) -> None:
     with Client([silent], timeout_s=0.3, sessions=False) as client:
-        begun = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(DeadlineExceeded) as late:
             client.put(b"k", b"v")
         assert late.value.outcome == "unknown"
         with pytest.raises(DeadlineExceeded):
             client.get(b"k", timeout_s=0.2)
-        assert time.monotonic() - begun < 3
+        assert time.monotonic() - started < 3
 
 
 def test_call_fails_when_no_endpoint_listens() -> None:
@@ -163,10 +163,10 @@ def test_interrupt_is_not_delayed_by_a_silent_node(silent: str) -> None:
     with Client([silent], timeout_s=60) as client:
         timer = threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGINT))
         timer.start()
-        begun = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(KeyboardInterrupt):
             client.get(b"k")
-        assert time.monotonic() - begun < 10
+        assert time.monotonic() - started < 10
     assert client_threads() == before
 
 

@@ -1,4 +1,4 @@
-"""One client under the habits of real applications: many waiters, cancellation, missing permissions, frozen nodes."""
+"""One client under realistic usage: many waiters, cancellation, missing permissions, frozen nodes."""
 
 import asyncio
 import random

@@ -1,4 +1,4 @@
-"""Streams through the clients: the HTTP door with a store in memory behind it."""
+"""Streams through both clients, against an HTTP server with a store in memory."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""Clients that are not closed, or used where they do not belong: one sentence says so, and nobody else suffers."""
+"""Clients left open, or used in another loop or process: a one-sentence message, and no harm to other clients."""
 
 import subprocess
 import sys
@@ -31,7 +31,7 @@ asyncio.run(main())
 
 
 def program(served: Served, text: str) -> "subprocess.CompletedProcess[str]":
-    """A program of somebody's, with a client's first lines."""
+    """Runs a user's program, prefixed with the imports of the clients."""
     return subprocess.run(
         [sys.executable, "-c", "import asyncio, os, sys\nfrom kvstore.client import AsyncClient, Client\n" + text],
         env=environment() | {"KV_ENDPOINTS": served.endpoint},
@@ -70,7 +70,7 @@ def test_use_from_a_second_event_loop_gives_a_clear_error(served: Served, option
     )
     assert done.stderr.count("Traceback") == 1
     assert "aiohttp" not in done.stderr
-    # To close it there is no mistake, and then it can be used anew.
+    # Closing the client from another loop is allowed, and it can be used again afterwards.
     done = program(
         served,
         f"client = AsyncClient({options})\n{USED_ASYNC}" + "asyncio.run(use())\nasyncio.run(client.close())\n" * 2,

@@ -1,4 +1,4 @@
-"""The client's own HTTP: what it makes of answers that a node would not give, but that something in between might."""
+"""The client's HTTP implementation, given responses that a node would not send but an intermediary might."""
 
 import asyncio
 import contextlib
@@ -14,7 +14,7 @@ GET = Request("GET", "/v1/kv/a", "level=one", {"Accept": "*/*"}, None, write=Fal
 
 
 class Server:
-    """Answers each request with the next of `answers`; None closes the connection. Keeps what it was sent."""
+    """Responds to each request with the next of `answers`; None closes the connection. Records the requests."""
 
     def __init__(self, *answers: bytes | None) -> None:
         self.answers = list(answers)
@@ -147,7 +147,7 @@ async def test_a_stream_is_read_at_the_speed_of_its_reader(monkeypatch: pytest.M
         while part := await stream.read():
             read, longest = read + len(part), max(longest, len(part))
         assert (read, await stream.read()) == (size, b"")
-        # What one read of the socket brings may come on top.
+        # One read from the socket may exceed the limit.
         assert longest <= (64 << 10) + (256 << 10)
         stream.close()
 

@@ -1,4 +1,4 @@
-"""Locks, elections and leases of both clients, against the real door: turns, reuse, sharing, time."""
+"""Locks, elections and leases of both clients, against the real HTTP server: ordering, reuse, sharing and time."""
 
 import asyncio
 import threading
@@ -62,7 +62,7 @@ async def test_free_lock_is_acquired_immediately_and_held_lock_names_holder(
     assert f"is held by me (token {held.token}, key {held.key.decode()}, since 2023-11-14 22:13:20 UTC)" in str(
         late.value
     )
-    assert len(await client.leases()) == 1  # who gave up has left the queue
+    assert len(await client.leases()) == 1  # the waiter that gave up has left the queue
     with pytest.raises(LockTimeout):
         await take(wait_s=0.01)
     await held.__aexit__(None, None, None)
@@ -103,7 +103,7 @@ async def test_lock_object_is_reusable_and_excludes_its_other_users(client: Asyn
             await take(wait_s=0.01)
         second = asyncio.create_task(take())
         third = asyncio.create_task(take())
-        # Neither has taken anything from the first.
+        # Neither waiter has affected the first holder.
         assert (await client.txn([shared.guard], [Put(b"k", b"v")])).succeeded
         third.cancel()
         assert not second.done()
@@ -132,7 +132,7 @@ async def test_threads_share_a_lock_like_a_threading_lock(fixture: HttpFixture, 
             for each in [pool.submit(work) for _ in range(4)]:
                 each.result(PATIENCE_S)
             shared.acquire()
-            pool.submit(shared.release).result(PATIENCE_S)  # by another thread, as there
+            pool.submit(shared.release).result(PATIENCE_S)  # by another thread, as threading.Lock allows
             shared.acquire(wait_s=0)
             shared.release()
             return counter[0]
@@ -145,7 +145,7 @@ async def test_cancelled_waiter_leaves_the_lock_object_usable(client: AsyncClien
     async with client.lock("l") as first:
         waiting = asyncio.create_task(shared.acquire())
         async with client.watch(prefix=b"l/", start=first.token + 1) as watch:
-            await asyncio.wait_for(anext(watch), PATIENCE_S)  # it has its place
+            await asyncio.wait_for(anext(watch), PATIENCE_S)  # it has joined the queue
         await shared.release()  # holds nothing yet: nothing happens
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -181,11 +181,11 @@ async def test_lease_is_lost_after_a_long_machine_suspend(endpoint: str) -> None
             lock.check()
         assert await lock.wait_lost(PATIENCE_S)
         await lock.release()
-        assert lock.lost  # and never found again
+        assert lock.lost  # and it stays lost
 
 
 class Leases:
-    """A cluster that answers at once."""
+    """A fake cluster that responds immediately."""
 
     def __init__(self, pacing: Pacing) -> None:
         self.pacing = pacing
@@ -207,7 +207,7 @@ async def test_keepalives_use_the_same_clock_as_expiry() -> None:
 
     async def sleep(seconds: float) -> None:
         nonlocal now_s
-        assert seconds <= 1  # a sleep stands still with the machine: a long one would end late
+        assert seconds <= 1  # a sleep pauses while the machine is suspended, so a long one would end late
         before = now_s
         await asyncio.sleep(0)
         now_s = max(now_s, before + seconds)

@@ -1,4 +1,4 @@
-"""Typed collections on the store, and their caches, against the real door."""
+"""Typed collections on the store, and their caches, against the real HTTP server."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -73,14 +73,14 @@ async def test_invalid_row_is_reported_by_name(client: AsyncClient, table: Table
 async def test_cache_holds_existing_and_new_rows(client: AsyncClient, table: Table[Resource]) -> None:
     await table.insert("a", Resource("a"))
     await client.put("resourcesful", "not of this table")
-    told: list[set[str]] = []
+    notifications: list[set[str]] = []
     async with table.cache() as cache:
-        cache.on_change(told.append)
+        cache.on_change(notifications.append)
         assert [entry.row.name for entry in cache.values()] == ["a"]
         await table.insert("b", Resource("b"))
         await table.delete("a")
         await eventually(lambda: list(cache) == ["b"])
-        assert told == [{"b"}, {"a"}]
+        assert notifications == [{"b"}, {"a"}]
         entry = cache["b"]
         assert isinstance(entry, Entry)
         assert await table.get("b") == entry
@@ -94,16 +94,16 @@ async def test_cache_reloads_after_history_is_lost(
 ) -> None:
     await table.insert("a", Resource("a"))
     await client.compact(await table.insert("b", Resource("b")))
-    begun: list[int] = []
+    starts: list[int] = []
     watch = client.watch
 
     def late(*, prefix: str, start: int) -> AsyncWatch:
-        """As if the first one had been silent since before the history began."""
-        begun.append(start)
-        return watch(prefix=prefix, start=start if len(begun) > 1 else 1)
+        """Starts the first watch before the retained history, as if it had been silent since then."""
+        starts.append(start)
+        return watch(prefix=prefix, start=start if len(starts) > 1 else 1)
 
     monkeypatch.setattr(client, "watch", late)
     async with table.cache() as cache:
-        await eventually(lambda: len(begun) == 2)
+        await eventually(lambda: len(starts) == 2)
         await table.delete("a")
         await eventually(lambda: list(cache) == ["b"])

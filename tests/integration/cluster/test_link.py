@@ -1,4 +1,4 @@
-"""Link proxies over real sockets: what passes, what is kept, what is cut, and the orders that say so."""
+"""Link proxies over real sockets: forwarding, buffering, cutting, and the commands that control them."""
 
 import asyncio
 import socket
@@ -20,7 +20,7 @@ PATIENCE_S = 10.0
 
 
 class Door:
-    """A listener; `came` gets the streams of each connection."""
+    """A listener; `came` receives the streams of each accepted connection."""
 
     def __init__(self) -> None:
         self.came: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
@@ -64,7 +64,7 @@ async def within(awaitable: Any) -> Any:
 
 
 async def silent(reader: asyncio.StreamReader) -> bool:
-    """Nothing comes for a while, not even an end. That nothing happens has no event to wait for."""
+    """Nothing arrives for a while, not even EOF. There is no event to wait for, so this waits a fixed time."""
     with suppress(TimeoutError):
         await asyncio.wait_for(reader.read(1), SOON_S)
         return False
@@ -187,17 +187,17 @@ async def test_delayed_link_adds_latency_and_preserves_order(link: Link, door: D
     there_reader, _ = await within(door.came.get())
     link.delay(0.15)
     loop = asyncio.get_running_loop()
-    begun = loop.time()
+    started = loop.time()
     writer.write(b"one")
     await asyncio.sleep(0.02)
     writer.write(b"two")
     assert await within(there_reader.readexactly(6)) == b"onetwo"
-    assert loop.time() - begun >= 0.15
+    assert loop.time() - started >= 0.15
     link.heal()
-    begun = loop.time()
+    started = loop.time()
     writer.write(b"soon")
     assert await within(there_reader.readexactly(4)) == b"soon"
-    assert loop.time() - begun < 0.15
+    assert loop.time() - started < 0.15
 
 
 async def test_a_dead_target_ends_the_connection(door: Door) -> None:
@@ -226,7 +226,7 @@ async def test_peer_that_does_not_read_cannot_fill_the_proxy(link: Link, door: D
     assert await within(emptied(link))
 
 
-# The process with all links of a cluster, and the orders that it takes.
+# The process that runs all links of a cluster, and the commands that it accepts.
 
 
 @pytest.fixture
@@ -264,14 +264,14 @@ async def test_a_partition_is_shown_and_healed(topology: Topology) -> None:
 
 
 async def test_link_forwards_to_its_node(topology: Topology) -> None:
-    door = Door()
-    await door.open(topology.node("n3").peer_port)
+    listener = Door()
+    await listener.open(topology.node("n3").peer_port)
     port = int(topology.dialed("n1", "n3").rpartition(":")[2])
     _, writer = await asyncio.open_connection(HOST, port)
     writer.write(b"hello")
-    there_reader, _ = await within(door.came.get())
+    there_reader, _ = await within(listener.came.get())
     assert await within(there_reader.readexactly(5)) == b"hello"
-    door.close()
+    listener.close()
 
 
 async def test_invalid_command_changes_nothing(topology: Topology) -> None:

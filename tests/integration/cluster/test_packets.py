@@ -1,4 +1,4 @@
-"""Packets that vanish in the kernel; needs root and nftables, and says so where they cannot be had."""
+"""Packet loss in the kernel. Needs root and nftables, and gives that as the reason where they are unavailable."""
 
 import socket
 

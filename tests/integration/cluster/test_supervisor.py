@@ -1,4 +1,4 @@
-"""The supervisor and real processes; a stand-in for the node shows what a real one cannot be made to do on demand."""
+"""The supervisor with real processes. A stand-in node produces failures that a real node cannot on demand."""
 
 import http.server
 import json
@@ -36,7 +36,7 @@ http.server.HTTPServer(("127.0.0.1", port), Handler).serve_forever()
 
 @pytest.fixture
 def modes(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """What is wrong with the stand-in for each node; empty for nothing."""
+    """The failure mode of each node's stand-in; empty for none."""
     chosen: dict[str, str] = {}
 
     def command(cluster: Cluster, name: str) -> list[str]:
@@ -75,7 +75,7 @@ def test_token_is_not_on_the_command_line(directory: Path, monkeypatch: pytest.M
     assert process is not None
     assert f"KV_CLUSTER_TOKEN={token}\0".encode() in Path(f"/proc/{process.pid}/environ").read_bytes()
     assert (directory / FILE_NAME).stat().st_mode & 0o077 == 0
-    monkeypatch.undo()  # of the stand-in
+    monkeypatch.undo()  # removes the stand-in
     assert token not in " ".join(cluster._command("n1"))
 
 
@@ -224,7 +224,7 @@ def test_a_node_with_corrupt_data_gives_exit_code_7(directory: Path, modes: dict
 
 
 def choose_once(monkeypatch: pytest.MonkeyPatch, stolen: int) -> None:
-    """The first topology that is made has the port `stolen` for n2; later ones are as ever."""
+    """The first topology gives n2 the port `stolen`; later ones are chosen normally."""
     create = Topology.create
 
     def create_once(path: Path, count: int, **options: bool) -> Topology:
@@ -250,7 +250,7 @@ def test_port_conflict_at_first_start_selects_other_ports(directory: Path, monke
 
 
 class OfAnotherCluster(http.server.BaseHTTPRequestHandler):
-    """A node that is ready, at a port that was to be another one's."""
+    """A ready node of another cluster, listening on a port that was meant for one of ours."""
 
     def do_GET(self) -> None:
         self.send_response(200)
@@ -270,7 +270,7 @@ def test_foreign_node_on_a_stolen_port_is_not_mistaken_for_ours(
         stolen = thief.server_address[1]
 
         choose_once(monkeypatch, stolen)
-        # Its port was free when it was looked at, and is another one's when it is listened to.
+        # Its port was free when checked, but another process holds it by the time the node listens.
         monkeypatch.setattr(Cluster, "_wait_for_ports", lambda cluster, name: None)
         try:
             cluster = bring_up(directory, 2)

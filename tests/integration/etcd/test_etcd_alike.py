@@ -1,6 +1,7 @@
-"""The same requests, drawn at random, at this door and at etcd itself: their answers must be the same.
+"""The same random requests go to this server and to etcd, and the responses must be equal.
 
-Revisions are told from where a sequence began, and leases by their turn. Ids of clusters and members are left out.
+Revisions are relative to the start of a sequence, and leases are numbered in the order granted. Cluster and member ids
+are ignored.
 """
 
 import asyncio
@@ -30,22 +31,22 @@ KEYS = [b"a", b"aa", b"ab", b"b", b"c"]
 
 
 class Revision(NamedTuple):
-    """Behind the beginning of the sequence."""
+    """A revision, as an offset from the start of the sequence."""
 
     behind: int
 
 
 class Lease(NamedTuple):
-    """One of those that were granted, if any was."""
+    """One of the granted leases, if there are any."""
 
     turn: int
 
 
-# What is asked.
+# The requests.
 
 
 def some(**members: Any) -> st.SearchStrategy[dict[str, Any]]:
-    """Any of these members."""
+    """Any subset of these fields."""
     return st.fixed_dictionaries({}, optional=members)
 
 
@@ -91,8 +92,8 @@ compares = st.one_of(
 )
 
 
-# A transaction within another deletes nothing here that the other one does. And etcd does not see that a delete to the
-# end of all keys meets a put in the same list.
+# Here a nested transaction deletes nothing that the outer one deletes. Also, etcd does not detect that a delete to the
+# end of the keyspace overlaps a put in the same list.
 bounded_deletes = sure({"key": keys}, range_end=st.sampled_from(bounds), prev_kv=yes)
 
 
@@ -122,7 +123,7 @@ watches = st.tuples(
 )
 
 
-# Who is asked.
+# The servers.
 
 _REVISIONS = {"revision", "create_revision", "mod_revision", "compact_revision"}
 _LEASES = {"lease", "ID"}
@@ -130,7 +131,7 @@ _NO_LEASE = 77
 
 
 class Side:
-    """One of the two, from the beginning of a sequence on."""
+    """One of the two servers, and its state since the start of a sequence."""
 
     def __init__(self, stub: Stub) -> None:
         self.stub = stub
@@ -138,7 +139,7 @@ class Side:
         self.leases: list[int] = []
         self.stream: Any = None
         self.events: dict[int, list[Any]] = {}
-        """What the watches have told, by their numbers."""
+        """The events that each watch has delivered, by watch id."""
         self.compacted = 0
 
     async def begin(self) -> None:
@@ -154,7 +155,7 @@ class Side:
         self.stream, self.events, self.compacted = None, {}, 0
 
     def meant(self, asked: Any) -> Any:
-        """A request with this side's numbers."""
+        """Translates a request to this server's revisions and lease ids."""
         if isinstance(asked, Revision):
             return self.began + asked.behind
         if isinstance(asked, Lease):
@@ -164,7 +165,7 @@ class Side:
         return [self.meant(each) for each in asked] if isinstance(asked, list) else asked
 
     def told(self, answer: Any, name: str = "") -> Any:
-        """An answer without them."""
+        """Normalizes a response by removing this server's revisions and lease ids."""
         if isinstance(answer, Message):
             return self.told(MessageToDict(answer, preserving_proto_field_name=True))
         if isinstance(answer, dict):
@@ -193,14 +194,14 @@ class Side:
         elif method == "Compact":
             self.compacted = request.revision
         elif method == "LeaseLeases":
-            answer.leases.sort(key=lambda lease: self.leases.index(lease.ID))  # etcd has who ends first in front
+            answer.leases.sort(key=lambda lease: self.leases.index(lease.ID))  # etcd sorts them by expiry
         elif method == "LeaseTimeToLive" and answer.TTL > 0:
             assert answer.grantedTTL - 5 <= answer.TTL <= answer.grantedTTL
             answer.TTL = answer.grantedTTL
         return self.told(answer)
 
     async def watch(self, fields: dict[str, Any]) -> Any:
-        """Begins one more, on the same stream."""
+        """Creates another watch on the same stream."""
         if self.stream is None:
             self.stream = self.stub.Watch()
         await self.stream.write(rpc_pb2.WatchRequest(create_request=self.meant(fields)))
@@ -215,15 +216,15 @@ class Side:
             answer = await self.stream.read()
         if not answer.created:
             events = self.events[answer.watch_id]
-            # What the revision that is compacted has deleted etcd tells since 3.4.36 and 3.5.18 alone.
-            told = [each for each in answer.events if not (each.type and each.kv.mod_revision == self.compacted)]
-            events += [self.told(event) for event in told]
+            # Only since 3.4.36 and 3.5.18 does etcd report the deletes of the compacted revision.
+            comparable = [each for each in answer.events if not (each.type and each.kv.mod_revision == self.compacted)]
+            events += [self.told(event) for event in comparable]
             if answer.canceled:
                 events.append({"ended": self.told(answer.compact_revision, "compact_revision")})
         return answer
 
     async def until(self, last: dict[int, tuple[str, int]]) -> dict[int, list[Any]]:
-        """What the watches have told, up to the `last` event of each: a key, and the revision at which it changed."""
+        """The events of each watch, up to its `last` one: a key, and the revision at which it changed."""
         for number, event in last.items():
             while not any("ended" in each or _changed(each["kv"]) == event for each in self.events[number]):
                 await self._next()
@@ -235,7 +236,7 @@ def _changed(kv: dict[str, Any]) -> tuple[str, int]:
 
 
 class Pair:
-    """etcd, and this door."""
+    """etcd and this project's etcd server."""
 
     def __init__(self, theirs: Side, ours: Side) -> None:
         self.theirs = theirs
@@ -252,7 +253,7 @@ class Pair:
                         self._watches[number] = fields
                     continue
                 if method == "Compact":
-                    await self.watches_are_told()  # or it would be chance whether they still learn of what is forgotten
+                    await self.watches_are_told()  # or receiving the compacted events would be a race
                 await self.same("ask", method, fields)
             await self.watches_are_told()
         finally:
@@ -261,12 +262,12 @@ class Pair:
             self.ours.end()
 
     async def same(self, call: str, *asked: Any) -> Any:
-        expected, told = await asyncio.gather(getattr(self.theirs, call)(*asked), getattr(self.ours, call)(*asked))
-        assert told == expected, f"{asked}: {told} and not {expected}"
-        return told
+        expected, actual = await asyncio.gather(getattr(self.theirs, call)(*asked), getattr(self.ours, call)(*asked))
+        assert actual == expected, f"{asked}: {actual} and not {expected}"
+        return actual
 
     async def watches_are_told(self) -> None:
-        """Changes every key twice, so that all of them have something to tell, and looks whether they told the same."""
+        """Changes every key twice, so that every watch has events, and checks that both servers delivered the same."""
         if not self._watches:
             return
         puts = {
@@ -274,11 +275,11 @@ class Pair:
         }
         deleted = (await self.same("ask", "DeleteRange", ALL))["header"]["revision"]
         last = {}
-        for number, asked in self._watches.items():
-            covered = [key for key in KEYS if inside(key, span(asked["key"], asked.get("range_end", b"")))]
+        for number, request in self._watches.items():
+            covered = [key for key in KEYS if inside(key, span(request["key"], request.get("range_end", b"")))]
             if covered:
-                revision = puts[covered[-1]] if asked.get("filters") == [1] else deleted
-                if asked.get("start_revision", Revision(0)).behind <= revision:
+                revision = puts[covered[-1]] if request.get("filters") == [1] else deleted
+                if request.get("start_revision", Revision(0)).behind <= revision:
                     last[number] = base64.b64encode(covered[-1]).decode(), revision
         await self.same("until", last)
 
@@ -325,5 +326,5 @@ def test_watches_match_etcd(runner: asyncio.Runner, pair: Pair, count: int) -> N
 
 
 def test_permissions_match_etcd(runner: asyncio.Runner, pair: Pair) -> None:
-    """What this door is held to is what etcd does. Before 3.5.33 it let whoever might watch a key watch all behind."""
+    """etcd's behaviour is the reference. Before 3.5.33, a user who could watch a key could watch all later keys too."""
     runner.run(check_rights(pair.theirs.stub, [each for each in RIGHTS if each[1][1] != "\0"]))

@@ -41,7 +41,7 @@ async def put(etcd: EtcdFixture, key: str, value: str = "v", **more: Any) -> Any
 
 
 async def begun(etcd: EtcdFixture, **asked: Any) -> Wire:
-    """A connection on which a watch was created."""
+    """Opens a connection and creates a watch on it."""
     wire = await etcd.wire()
     body = json.dumps({"create_request": asked}).encode()
     await wire.send(b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
@@ -51,12 +51,12 @@ async def begun(etcd: EtcdFixture, **asked: Any) -> Wire:
 
 
 async def told(wire: Wire) -> Any:
-    """The next answer of a stream."""
+    """The next response of a stream."""
     size = int(await wire.reader.readline(), 16)
     return json.loads((await wire.reader.readexactly(size + 2))[:-2])["result"]
 
 
-# -- the form of answers
+# -- the form of responses
 
 
 async def test_responses_match_etcd(etcd: EtcdFixture) -> None:
@@ -239,8 +239,8 @@ async def test_reads_at_past_future_and_compacted_revisions(etcd: EtcdFixture) -
     assert "error" not in await etcd.post("kv/compaction", revision="3")
     assert (await etcd.post("kv/range", **two))["error"].endswith("required revision has been compacted")
     assert (await etcd.post("kv/range", key=b64("a"), revision=3))["kvs"][0]["value"] == b64("2")
-    for path, asked in (("kv/range", {"key": b64("a"), "revision": 2}), ("kv/compaction", {"revision": 3})):
-        assert (await etcd.post(path, **asked))["error"].endswith("required revision has been compacted")
+    for path, request in (("kv/range", {"key": b64("a"), "revision": 2}), ("kv/compaction", {"revision": 3})):
+        assert (await etcd.post(path, **request))["error"].endswith("required revision has been compacted")
     assert (await etcd.post("kv/compaction", revision="9"))["error"].endswith("is a future revision")
 
 
@@ -272,8 +272,8 @@ async def test_put_returns_the_previous_value_and_honours_ignore_options(etcd: E
     await etcd.post("kv/put", key=b64("a"), ignore_value=True)
     (record,) = (await etcd.post("kv/range", key=b64("a")))["kvs"]
     assert (record["value"], record["version"], "lease" in record) == (b64("2"), "3", False)
-    for how in ("ignore_value", "ignore_lease"):
-        refused = await etcd.post("kv/put", key=b64("absent"), **{how: True})
+    for option in ("ignore_value", "ignore_lease"):
+        refused = await etcd.post("kv/put", key=b64("absent"), **{option: True})
         assert refused["error"] == "etcdserver: key not found"
     assert (await put(etcd, "a", "3", ignore_value=True))["error"] == "etcdserver: value is provided"
 
@@ -284,7 +284,7 @@ async def test_delete_returns_the_number_of_deleted_keys(etcd: EtcdFixture) -> N
     gone = await etcd.post("kv/deleterange", key=b64("a"), range_end=b64("c"), prev_kv=True)
     assert (gone["deleted"], [kv["key"] for kv in gone["prev_kvs"]]) == ("2", [b64("a"), b64("b")])
     assert gone["header"]["revision"] == "5"
-    # Nothing was there: no number, and no new revision.
+    # Nothing was deleted: no count, and no new revision.
     assert await etcd.post("kv/deleterange", key=b64("a")) == {"header": gone["header"]}
 
 
@@ -389,7 +389,7 @@ async def test_watch_can_start_at_the_reported_compact_revision(etcd: EtcdFixtur
 async def test_slow_watcher_receives_every_event(etcd: EtcdFixture, monkeypatch: Any) -> None:
     monkeypatch.setattr("kvstore.limits.WATCH_QUEUE_CHANGES_MAX", 2)
     wire = await begun(etcd, **ALL)
-    for number in range(20):  # at once: the reader has no turn in between, so its queue fills
+    for number in range(20):  # without yielding to the reader, so its queue fills
         etcd.store._apply(commands.put(b"%d" % number, b""))
     seen: list[int] = []
     while len(seen) < 20:
@@ -416,7 +416,7 @@ async def test_slow_watcher_misses_no_compacted_delete(etcd: EtcdFixture, monkey
 async def test_watch_from_the_compacted_revision_reports_all_its_changes(
     etcd: EtcdFixture,
 ) -> None:
-    """So does etcd since 3.4.36 and 3.5.18. Who was cut off right before it has not heard of the compaction."""
+    """As in etcd since 3.4.36 and 3.5.18. A client disconnected just before that revision missed the compaction."""
     for key in "abcd":
         await put(etcd, key)
     requests = [
@@ -472,7 +472,7 @@ async def test_cancelled_watch_with_unread_responses_leaks_no_task(etcd: EtcdFix
     await etcd.post("kv/compaction", revision=4)
     before = asyncio.all_tasks()
     stream = _Stream(etcd.server.services, Call("here"))
-    await stream._create(WatchCreateRequest(key=b"a", start_revision=1))  # nobody reads that it is there
+    await stream._create(WatchCreateRequest(key=b"a", start_revision=1))  # its "created" response is never read
     await asyncio.sleep(0.01)
     assert len(asyncio.all_tasks() - before) == 1
     stream.close()
@@ -526,9 +526,9 @@ async def test_range_pages_are_charged_until_sent_and_refused_over_budget(
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)
     for number in range(10):
         await put(etcd, f"k{number}", "v" * 100)
-    budget, asked = etcd.server.budget, {"key": b64("k"), "range_end": b64("l")}
-    assert len((await etcd.post("kv/range", **asked))["kvs"]) == 10
+    budget, request = etcd.server.budget, {"key": b64("k"), "range_end": b64("l")}
+    assert len((await etcd.post("kv/range", **request))["kvs"]) == 10
     await eventually(lambda: budget.used == 0)
     budget.bytes_max = 500
-    assert (await etcd.post("kv/range", **asked))["error"] == "etcdserver: too many requests"
+    assert (await etcd.post("kv/range", **request))["error"] == "etcdserver: too many requests"
     assert (budget.used, budget.evictions["responses"]) == (0, 1)

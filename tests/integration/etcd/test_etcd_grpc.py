@@ -1,4 +1,4 @@
-"""The gRPC door with gRPC's own library as its client: calls, streams, errors, time, and how it ends."""
+"""The gRPC server with the gRPC library as its client: calls, streams, errors, deadlines and shutdown."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -56,7 +56,7 @@ async def test_errors_have_the_code_and_text_that_clients_expect(stub: Stub) -> 
 
 
 async def test_single_key_calls_match_the_gateway(etcd: EtcdFixture, stub: Stub) -> None:
-    """Whether they take the short way, by what they ask for, or the long one."""
+    """This holds whether the request takes the fast path or the general one."""
     lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=30))).ID
     for key in (b"a", b"\xff" * 200):
         await stub.put(key, b"1", lease=lease)
@@ -81,8 +81,8 @@ async def test_single_key_calls_fail_like_the_gateway(etcd: EtcdFixture, stub: S
         etcd.store.fail = DeadlineExceeded("no majority in time") if len(value) == 1 else None
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await stub.put(b"a", value)
-        told = "request timed out" if len(value) == 1 else "request is too large"
-        assert refused.value.details() == f"etcdserver: {told}"
+        expected = "request timed out" if len(value) == 1 else "request is too large"
+        assert refused.value.details() == f"etcdserver: {expected}"
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await stub.range(key=b"a")
     assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
@@ -100,22 +100,22 @@ async def test_caller_is_authorized_by_its_roles(etcd: EtcdFixture, stub: Stub) 
     ):
         assert "error" not in await etcd.post(f"auth/{path}", **members), path
     token = (await etcd.post("auth/authenticate", name="alice", password="a long password"))["token"]
-    alice, nobody = (("token", token),), (("token", "nobody"),)
-    # A key that is longer takes the long way, and comes to the same.
+    alice, invalid_token = (("token", token),), (("token", "nobody"),)
+    # A longer key takes the general path, with the same result.
     for key in (b"a", b"a" * 200):
         await stub.Put(rpc_pb2.PutRequest(key=b"mine/" + key, value=b"1"), metadata=alice)
         found = await stub.Range(rpc_pb2.RangeRequest(key=b"mine/" + key), metadata=alice)
         assert found.kvs[0].value == b"1"
-        for message, who, code, why in (
+        for message, metadata, code, details in (
             (rpc_pb2.RangeRequest(key=key), alice, grpc.StatusCode.PERMISSION_DENIED, "permission denied"),
             (rpc_pb2.PutRequest(key=key), alice, grpc.StatusCode.PERMISSION_DENIED, "permission denied"),
-            (rpc_pb2.RangeRequest(key=key), nobody, grpc.StatusCode.UNAUTHENTICATED, "invalid auth token"),
+            (rpc_pb2.RangeRequest(key=key), invalid_token, grpc.StatusCode.UNAUTHENTICATED, "invalid auth token"),
             (rpc_pb2.PutRequest(key=key), (), grpc.StatusCode.INVALID_ARGUMENT, "user name is empty"),
         ):
             call = stub.Range if isinstance(message, rpc_pb2.RangeRequest) else stub.Put
             with pytest.raises(grpc.aio.AioRpcError) as refused:
-                await call(message, metadata=who)
-            assert (refused.value.code(), refused.value.details()) == (code, f"etcdserver: {why}")
+                await call(message, metadata=metadata)
+            assert (refused.value.code(), refused.value.details()) == (code, f"etcdserver: {details}")
 
 
 async def test_range_read_and_watch_need_grants_covering_the_whole_range(stub: Stub) -> None:
@@ -123,15 +123,15 @@ async def test_range_read_and_watch_need_grants_covering_the_whole_range(stub: S
 
 
 async def test_anonymous_read_racing_auth_enable_returns_no_data(etcd: EtcdFixture, stub: Stub) -> None:
-    """This node may have been behind: who asks may not be allowed to know."""
+    """This node may have been lagging, and the caller may lack permission to see the result."""
     await stub.put(b"a")
     etcd.store.gate, before = asyncio.Event(), len(etcd.store.calls)
-    asked = asyncio.ensure_future(stub.range(key=b"a"))
+    pending = asyncio.ensure_future(stub.range(key=b"a"))
     await eventually(lambda: len(etcd.store.calls) > before)
     etcd.server.services.gate.enabled = True
     etcd.store.gate.set()
     with pytest.raises(grpc.aio.AioRpcError) as refused:
-        await asked
+        await pending
     assert refused.value.details() == "etcdserver: request timed out"
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await stub.range(key=b"a")
@@ -145,7 +145,7 @@ async def test_health_check_reflects_the_node(etcd: EtcdFixture, stub: Stub) -> 
 
 
 async def test_call_waits_for_an_election_and_is_applied_once(etcd: EtcdFixture, stub: Stub) -> None:
-    """As etcd does: its clients give up after many quick refusals."""
+    """etcd waits too: its clients give up after many quick refusals."""
     etcd.store.fail = NoLeader("an election")
     calls = [
         asyncio.ensure_future(call)
@@ -169,16 +169,16 @@ async def test_call_waits_for_an_election_and_is_applied_once(etcd: EtcdFixture,
 async def test_call_requiring_a_leader_waits_for_an_election(
     etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Clients that watch so (etcdctl, Kubernetes) end with the first "no leader"."""
+    """Clients that watch this way (etcdctl, Kubernetes) stop at the first "no leader"."""
     wanted = (("hasleader", "true"),)
     etcd.consensus.leader = None
     watch = stub.Watch(metadata=wanted)
     await watch.write(create(key=b"a"))
-    told = asyncio.ensure_future(watch.read())
-    await asyncio.wait([told], timeout=0.1)
-    assert not told.done()
+    next_response = asyncio.ensure_future(watch.read())
+    await asyncio.wait([next_response], timeout=0.1)
+    assert not next_response.done()
     etcd.consensus.leader = "n1"
-    assert (await told).created
+    assert (await next_response).created
     watch.cancel()
     etcd.consensus.leader = None
     monkeypatch.setattr(limits, "ETCD_WITHOUT_LEADER_S_MAX", 0.05)
@@ -192,12 +192,12 @@ async def test_waiting_for_a_leader_does_not_extend_the_deadline(etcd: EtcdFixtu
     etcd.store.fail, etcd.store.gate = NoLeader("an election"), asyncio.Event()
 
     def times(kind: str) -> list[Any]:
-        """Those that the calls of one kind had; the one that was given up may still be asking."""
+        """The timeouts of the store calls of one kind; an abandoned call may still be retrying."""
         return [each[-1] for each in etcd.store.calls if each[0] == kind]
 
     for kind, call in (("put", stub.put(b"a")), ("get", stub.range(key=b"a"))):
         etcd.store.gate.clear()
-        asked = asyncio.ensure_future(call)
+        pending = asyncio.ensure_future(call)
         await eventually(lambda kind=kind: bool(times(kind)))
         await asyncio.sleep(0.05)
         etcd.store.gate.set()
@@ -206,11 +206,11 @@ async def test_waiting_for_a_leader_does_not_extend_the_deadline(etcd: EtcdFixtu
         assert isinstance(first, float)
         assert isinstance(second, float)
         assert second <= first - 0.05
-        asked.cancel()
+        pending.cancel()
 
 
 async def test_wait_for_a_leader_ends_when_the_client_disconnects(etcd: EtcdFixture, stub: Stub) -> None:
-    """Or a client that tries again and again while there is none leaves one waiting each time."""
+    """Otherwise a client that keeps retrying while there is no leader would leak a waiting call each time."""
     etcd.store.fail = NoLeader("an election")
     for name, request in (("Put", rpc_pb2.PutRequest(key=b"a")), ("Range", rpc_pb2.RangeRequest(**ALL))):
         etcd.store.calls.clear()
@@ -243,10 +243,10 @@ async def test_values_larger_than_a_window_go_both_ways(stub: Stub) -> None:
 async def test_response_built_in_parts_equals_one_built_whole(
     etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What does not fit into a page of the store is not put together in memory."""
+    """A response larger than one page of the store is not assembled in memory."""
     for key in (b"a", b"b", b"c", b"d", b"e", b"f", b"g"):
         await stub.put(key, key * 10)
-    for asked in (
+    for request in (
         {},
         {"limit": 5},
         {"limit": 7},
@@ -261,12 +261,12 @@ async def test_response_built_in_parts_equals_one_built_whole(
         {"min_mod_revision": 4, "limit": 3},
         {"max_mod_revision": 7, "limit": 6},
     ):
-        whole = await stub.range(**ALL, **asked)
-        as_json = await etcd.post("kv/range", key="AA==", range_end="AA==", **asked)
+        whole = await stub.range(**ALL, **request)
+        as_json = await etcd.post("kv/range", key="AA==", range_end="AA==", **request)
         with monkeypatch.context() as small:
             small.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 2)
-            assert await stub.range(**ALL, **asked) == whole
-            assert await etcd.post("kv/range", key="AA==", range_end="AA==", **asked) == as_json
+            assert await stub.range(**ALL, **request) == whole
+            assert await etcd.post("kv/range", key="AA==", range_end="AA==", **request) == as_json
     assert etcd.server._http2 is not None
     assert etcd.server.budget.used == 0
 
@@ -295,11 +295,11 @@ async def test_oversized_response_is_refused_with_the_grpc_message(
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_BYTES_MAX", 2_500)
     for key in (b"a", b"b", b"c", b"d"):
         await stub.put(key, bytes(1_000))
-    for asked, told in (({}, "(3045 vs. 2500)"), ({"sort_target": "MOD"}, "(4050 vs. 2500)")):
+    for request, expected in (({}, "(3045 vs. 2500)"), ({"sort_target": "MOD"}, "(4050 vs. 2500)")):
         with pytest.raises(grpc.aio.AioRpcError) as refused:
-            await stub.range(**ALL, **asked)
+            await stub.range(**ALL, **request)
         assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-        assert refused.value.details() == f"grpc: trying to send message larger than max {told}"
+        assert refused.value.details() == f"grpc: trying to send message larger than max {expected}"
     assert len((await stub.range(**ALL, limit=2)).kvs) == 2
     shortened = await stub.range(**ALL, limit=10)
     assert ([kv.key for kv in shortened.kvs], shortened.more, shortened.count) == ([b"a", b"b", b"c"], True, 4)
@@ -423,8 +423,8 @@ async def test_one_stream_carries_many_watches(stub: Stub) -> None:
     await stub.put(b"b", b"1")
     await stub.put(b"a", b"1")
     await stub.put(b"b", b"2")
-    told = [await stream.read() for _ in range(3)]
-    assert [(each.watch_id, each.events[0].kv.key, each.events[0].prev_kv.value) for each in told] == [
+    responses = [await stream.read() for _ in range(3)]
+    assert [(each.watch_id, each.events[0].kv.key, each.events[0].prev_kv.value) for each in responses] == [
         (1, b"b", b""),
         (0, b"a", b""),
         (1, b"b", b"1"),
@@ -440,8 +440,8 @@ async def test_one_stream_carries_many_watches(stub: Stub) -> None:
 async def test_keepalive_stream_renews_leases(stub: Stub) -> None:
     lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=30))).ID
     stream = stub.LeaseKeepAlive()
-    for asked, ttl in ((lease, 30), (lease, 30), (7, 0)):
-        await stream.write(rpc_pb2.LeaseKeepAliveRequest(ID=asked))
+    for lease_id, ttl in ((lease, 30), (lease, 30), (7, 0)):
+        await stream.write(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
         assert ttl == (await stream.read()).TTL
     await stream.done_writing()
     assert await stream.read() is grpc.aio.EOF
@@ -498,7 +498,7 @@ async def test_streams_end_with_an_error_that_makes_clients_fail_over(etcd: Etcd
         assert stopped.value.details() == "etcdserver: server stopped"
 
 
-async def test_abandoned_calls_are_freed(etcd: EtcdFixture, stub: Stub) -> None:
+async def test_cancelled_streams_are_freed(etcd: EtcdFixture, stub: Stub) -> None:
     streams = [stub.Watch() for _ in range(20)]
     for stream in streams:
         await stream.write(create(key=b"a"))
@@ -523,7 +523,7 @@ async def test_calls_work_over_tls_with_a_certificate(tmp_path: Path) -> None:
 
 
 async def test_message_flood_on_one_stream_does_not_starve_others(etcd: EtcdFixture) -> None:
-    """Empty ones have five bytes, and each of them is answered by nothing."""
+    """An empty message has five bytes and gets no response."""
     client = Client(server(etcd.server._grpc.serve))
     asks = dict(ASKS) | {":path": "/etcdserverpb.Watch/Watch", "content-type": "application/grpc"}
     client.say(client.headers(1, asks=asks.items()), data(1, bytes(15_000)))

@@ -1,4 +1,4 @@
-"""Other people's clients of HTTP/2 at the etcd door: curl, nghttp and h2load, and the JSON gateway over it."""
+"""Third-party HTTP/2 clients (curl, nghttp, h2load) against the etcd server, including its JSON gateway."""
 
 import asyncio
 import json
@@ -27,7 +27,7 @@ async def etcd() -> AsyncIterator[EtcdFixture]:
 
 
 async def run(*command: str | Path) -> str:
-    """What it prints."""
+    """Runs a program and returns its output."""
     process = await asyncio.create_subprocess_exec(
         *map(str, command), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )
@@ -50,9 +50,9 @@ async def test_curl_reaches_the_gateway_over_http2(etcd: EtcdFixture) -> None:
 
 
 async def test_http2_watch_runs_until_its_client_disconnects(etcd: EtcdFixture) -> None:
-    asked = json.dumps({"create_request": {"key": b64("a"), "start_revision": 1}})
+    request = json.dumps({"create_request": {"key": b64("a"), "start_revision": 1}})
     curl = await asyncio.create_subprocess_exec(
-        *("curl", "-sSN", "--http2-prior-knowledge", f"{etcd.server.url}/v3/watch", "-d", asked),
+        *("curl", "-sSN", "--http2-prior-knowledge", f"{etcd.server.url}/v3/watch", "-d", request),
         stdout=asyncio.subprocess.PIPE,
     )
     assert curl.stdout is not None
@@ -89,8 +89,8 @@ async def test_nghttp_sends_padding_long_headers_and_large_bodies(etcd: EtcdFixt
     body.write_text(json.dumps({"key": b64("a"), "value": b64(bytes(600_000))}))
     url = f"{etcd.server.url}/v3/kv/put"
     many = [f"-Hx-{number}: {'y' * 1_000}" for number in range(12)]
-    said = await run("nghttp", "-nv", "--no-dep", "--padding=64", *many, "-m", "5", "-d", body, url)
-    assert len(re.findall(r":status: 200", said)) == 5
+    output = await run("nghttp", "-nv", "--no-dep", "--padding=64", *many, "-m", "5", "-d", body, url)
+    assert len(re.findall(r":status: 200", output)) == 5
     assert (await etcd.post("kv/range", key=b64("a")))["kvs"][0]["version"] == "5"
 
 
@@ -102,5 +102,5 @@ async def test_h2load_calls_grpc(etcd: EtcdFixture, tmp_path: Path, message: Ran
     name = type(message).__name__.removesuffix("Request")
     load = ("h2load", "-n", "500", "-c", "4", "-m", "16", "-d", tmp_path / "body")
     fields = ("-H", "content-type: application/grpc", "-H", "te: trailers")
-    told = await run(*load, *fields, f"{etcd.server.url}/etcdserverpb.KV/{name}")
-    assert "500 succeeded, 0 failed, 0 errored, 0 timeout" in told
+    output = await run(*load, *fields, f"{etcd.server.url}/etcdserverpb.KV/{name}")
+    assert "500 succeeded, 0 failed, 0 errored, 0 timeout" in output

@@ -1,4 +1,4 @@
-"""One queue for a lock's name: the store's own clients, etcdctl and the service Lock keep each other out."""
+"""Each lock name has one queue: the store's own clients, etcdctl and the Lock service exclude each other."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -16,7 +16,7 @@ from tests.support.programs.etcdctl import ETCDCTL, Ctl
 
 @pytest.fixture
 async def doors() -> AsyncIterator[tuple[AsyncClient, str]]:
-    """A client of the HTTP door, and the address of the etcd door, of one store."""
+    """An HTTP client and the etcd server's address, both for the same store."""
     fixture = EtcdFixture()
     http = HttpServer(fixture.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=1.0)
     await fixture.server.start()
@@ -28,7 +28,7 @@ async def doors() -> AsyncIterator[tuple[AsyncClient, str]]:
 
 
 async def taken(client: AsyncClient) -> bool:
-    """Whether somebody else has the lock."""
+    """Whether another client holds the lock."""
     mine = client.lock("job")
     try:
         await mine.acquire(0)
@@ -40,8 +40,8 @@ async def taken(client: AsyncClient) -> bool:
 
 @pytest.mark.skipif(ETCDCTL is None, reason="etcdctl is not here: cluster/install-extras.sh")
 async def test_kv_lock_and_etcdctl_lock_exclude_each_other(doors: tuple[AsyncClient, str]) -> None:
-    client, door = doors
-    ctl = Ctl(door)
+    client, etcd_address = doors
+    ctl = Ctl(etcd_address)
     async with client.lock("job"):
         waiting = asyncio.create_task(ctl("lock", "job", "echo", "mine"))
         await asyncio.wait([waiting], timeout=0.3)
@@ -57,8 +57,8 @@ async def test_kv_lock_and_etcdctl_lock_exclude_each_other(doors: tuple[AsyncCli
 
 
 async def test_kv_lock_and_the_lock_service_exclude_each_other(doors: tuple[AsyncClient, str]) -> None:
-    client, door = doors
-    async with channel(door) as to_door:
+    client, etcd_address = doors
+    async with channel(etcd_address) as to_door:
         stub = Stub(to_door)
         async with client.lock("job"):
             waiting = asyncio.ensure_future(stub.Lock(lock_pb2.LockRequest(name=b"job")))

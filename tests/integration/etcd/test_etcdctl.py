@@ -1,4 +1,4 @@
-"""etcdctl, the client that etcd's own operators have in their fingers, at the gRPC door."""
+"""etcdctl, the standard client of etcd's operators, against the gRPC server."""
 
 import asyncio
 import json

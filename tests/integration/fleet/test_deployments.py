@@ -1,4 +1,4 @@
-"""Deployments from the wish in the store to processes that run, on hosts that share this process."""
+"""Deployments, from the desired state in the store to running processes, on hosts that share this process."""
 
 import asyncio
 import errno
@@ -94,9 +94,9 @@ async def test_good_release_replaces_the_current_one_and_bad_release_does_not(
     await eventually(lambda: [*one.pids(), *other.pids()] == ["shop-3-1", "shop-3-2"])
     await deployments.scale("shop", 3)
     await eventually(lambda: len(one.pids() | other.pids()) == 3)
-    told = [(event.text("type"), event.text("release")) for event in await client.events("deployments", after="0")]
-    ends = [(f"deployment.{how}", str(number)) for how, number in (("success", 1), ("failed", 2), ("success", 3))]
-    assert [each for each in told if each in ends] == ends
+    published = [(event.text("type"), event.text("release")) for event in await client.events("deployments", after="0")]
+    ends = [(f"deployment.{result}", str(number)) for result, number in (("success", 1), ("failed", 2), ("success", 3))]
+    assert [each for each in published if each in ends] == ends
 
 
 async def test_release_reaches_more_hosts_than_fit_in_one_transaction(
@@ -129,10 +129,10 @@ async def test_agent_deploys_only_with_the_callers_permissions(
     host = await hosts("one")
     endpoint = client.endpoints[0]
     application = Api(host.agent).application
-    told: list[str | None] = []
+    reported: list[str | None] = []
 
     def client_of(token: str | None) -> AsyncClient:
-        told.append(token)
+        reported.append(token)
         return AsyncClient([endpoint], token=token)
 
     DeployApi(host.runner, host.assignments, ME, client_of).add_to(application)
@@ -169,7 +169,7 @@ async def test_agent_deploys_only_with_the_callers_permissions(
             await agent.ask("POST", "/v1/deployments/shop", {"comand": "x"})
         with pytest.raises(NotFound):
             await agent.ask("POST", "/v1/deployments/news/rollback")
-    assert set(told) == {None}
+    assert set(reported) == {None}
 
 
 async def test_unused_environments_are_removed(
@@ -179,17 +179,17 @@ async def test_unused_environments_are_removed(
     monkeypatch.setattr(
         Environments, "_install", AsyncMock(side_effect=lambda home, *_: (home / "bin").mkdir(parents=True))
     )
-    there = tmp_path / "one" / "environments"
+    directory = tmp_path / "one" / "environments"
     for age, name in enumerate(("newest", "older", "oldest")):
-        (there / name).mkdir(parents=True)
-        (there / name / "ready").touch()
-        os.utime(there / name / "ready", (1000 - age, 1000 - age))
-    (there / "begun" / "bin").mkdir(parents=True)  # by an agent that was killed
+        (directory / name).mkdir(parents=True)
+        (directory / name / "ready").touch()
+        os.utime(directory / name / "ready", (1000 - age, 1000 - age))
+    (directory / "begun" / "bin").mkdir(parents=True)  # by an agent that was killed
     await hosts("one")
     deployments = Deployments(client)
     number = await deployments.deploy("shop", SLEEPER, requirements="shop==1 --hash=sha256:00")
     assert await outcome(deployments, "shop", number) is DeploymentStatus.SUCCESS
-    left = {path.name for path in there.iterdir()}
+    left = {path.name for path in directory.iterdir()}
     assert (len(left), "newest" in left) == (2, True)
 
 
@@ -225,7 +225,7 @@ def test_new_instance_does_not_take_the_port_of_a_restarting_one(
 
 def test_host_key_is_intact_or_regenerated(tmp_path: Path) -> None:
     path = tmp_path / "key"
-    path.touch()  # what a full disk has left
+    path.touch()  # left behind by a full disk
     key = load_or_make(str(path))
     assert load_or_make(str(path)).public == key.public
     path.write_bytes(b"?")
@@ -241,7 +241,7 @@ def test_environment_survives_a_python_patch_update(tmp_path: Path, monkeypatch:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can run something as others")
 async def test_installer_running_as_another_user_can_read_its_input() -> None:
-    """By the name of its input, as `pip install -r /dev/stdin` does."""
+    """The installer opens its standard input by name, as `pip install -r /dev/stdin` does."""
     nobody = user_of(Program(user="nobody"), "")
     assert await installers.run(["cat", "/dev/stdin"], "/", stdin="shop==1", user=nobody) == "shop==1"
 
@@ -292,7 +292,7 @@ async def test_settings_and_secrets_reach_only_the_hosts_of_a_service(
     lines = b"blue hunter2-hunter2", b"x509-x509"
     await one.printed(f"shop-{release}-1", *lines)
 
-    # One that comes later gets the key from the first, with the next release.
+    # A host that joins later gets the key from the first host, with the next release.
     other = await hosts("other", ("shop",))
     await known(one, other, outsider)
     release = await deployments.deploy("shop", msgspec.structs.replace(spec, replicas=2))
@@ -300,7 +300,7 @@ async def test_settings_and_secrets_reach_only_the_hosts_of_a_service(
     (task,) = other.pids()
     await other.printed(task, *lines)
 
-    # A service that prints its secrets when it fails prints them on its own host alone.
+    # Secrets that a failing service prints stay on its own host.
     broken = msgspec.structs.replace(spec, command="echo $PASSWORD >&2; exit 1", check=NEVER_HEALTHY)
     bad = await deployments.deploy("shop", broken)
     assert await outcome(deployments, "shop", bad) is DeploymentStatus.FAILED
@@ -315,13 +315,13 @@ async def test_settings_and_secrets_reach_only_the_hosts_of_a_service(
     assert (b"hunter2" in stored + kept, b"x509" in stored + kept) == (False, False)
     assert outsider.pids() == {}
 
-    # An agent that has just started has not opened the secrets of what still ends.
+    # A freshly started agent has not decrypted the secrets of instances that are still stopping.
     one.assignments._preparer._settings.clear()
     assert one.assignments._preparer.redact(f"shop/{release}", "hunter2") == "***"
 
 
 async def reinstalled(client: AsyncClient, hosts: Callable, host: Host) -> Host:
-    """The same name, with nothing on its disk, once nobody takes the one before to be alive."""
+    """Starts a host with the same name and an empty disk, once the previous one no longer counts as alive."""
     name, home = host.agent.name, host.runner.supervisor.home("x").parents[1]
     await host.stack.aclose()
     await asyncio.gather(*(host.runner.supervisor.end(task) for task in host.pids()))
@@ -331,7 +331,7 @@ async def reinstalled(client: AsyncClient, hosts: Callable, host: Host) -> Host:
 
 
 async def key_of(client: AsyncClient, name: str, other_than: str = "") -> str:
-    """The public key that a host has told."""
+    """The public key that a host has published."""
     async with asyncio.timeout(60):
         while (entry := await statuses_of(client).get(name)) is None or entry.row.public_key == other_than:
             await asyncio.sleep(0.02)
@@ -440,7 +440,7 @@ async def test_next_controller_resumes_a_removal(client: AsyncClient, hosts: Cal
     await one.controller.end()
     waits = asyncio.create_task(outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)))
     await deployments.remove("shop")
-    await deployments.remove("shop")  # again, because the answer was lost
+    await deployments.remove("shop")  # a retry after a lost response
     with pytest.raises(PreconditionFailed, match="shop was removed, and its instances are still ending"):
         await deployments.deploy("shop", SLEEPER)
     assert [*one.pids()] == ["shop-1-1"]
@@ -454,7 +454,7 @@ async def test_next_controller_resumes_a_removal(client: AsyncClient, hosts: Cal
 
 
 async def test_returning_host_runs_the_new_release_with_a_reused_number(client: AsyncClient, hosts: Callable) -> None:
-    """While it was, its service was removed and deployed anew."""
+    """While the host was away, its service was removed and deployed again."""
     one = await hosts("one")
     deployments = Deployments(client)
     assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
@@ -493,7 +493,7 @@ async def test_controller_without_a_store_reports_each_problem_once(
     with capture_logs() as logs:
         await controller.begin()
         await eventually(lambda: tries.call_count > 10)
-        monkeypatch.setattr("kvfleet.elected._WELL_S", 0.0)  # it was well for a while
+        monkeypatch.setattr("kvfleet.elected._WELL_S", 0.0)  # as if it had been healthy for a while
         await eventually(lambda: len(logs) > 2)
         await controller.end()
     assert [each["problem"] for each in logs[:2]] == ["n0 has no leader", "n1 has no leader"]
@@ -523,7 +523,7 @@ async def test_removed_host_is_unlisted_and_its_instances_move(
     with pytest.raises(NotFound, match="no host 'other' is known"):
         await remove_host(client, "other")
 
-    again = await hosts("other")  # it comes back all the same
+    again = await hosts("other")  # it can still come back
     await eventually(lambda: not again.pids())
     await known(one, again)
     assert len(one.pids()) == 2
@@ -563,11 +563,11 @@ async def test_waiter_learns_that_its_release_was_superseded(client: AsyncClient
     await deployments.deploy("shop", SLEEPER)
     await hosts("one")
     async with asyncio.timeout(60):
-        (told,) = [each async for each in deployments.follow("shop", first)]
-    assert (told.status, told.reason) == (DeploymentStatus.FAILED, "release 2 came before it had begun")
+        (update,) = [each async for each in deployments.follow("shop", first)]
+    assert (update.status, update.reason) == (DeploymentStatus.FAILED, "release 2 came before it had begun")
 
 
-async def test_logs_are_readable_across_hosts_but_not_by_outsiders(
+async def test_logs_are_read_across_hosts_without_plaintext_in_the_store(
     client: AsyncClient, hosts: Callable, fixture: HttpFixture
 ) -> None:
     one, other = await hosts("one"), await hosts("other")
@@ -585,7 +585,7 @@ async def test_logs_are_readable_across_hosts_but_not_by_outsiders(
     assert await read_logs(client, "news", 2) == {}
     found = await read_logs(client, "shop", 1, within_s=60)
     assert found == {"one": {mine: [f"from {mine}"]}, "other": {theirs: [f"from {theirs}"]}}
-    await other.stack.aclose()  # its agent is silent, not yet known to be gone
+    await other.stack.aclose()  # its agent is silent, but not yet known to be gone
     assert await read_logs(client, "shop", 2, but="one", within_s=0.1) == {"other": None}
 
 
@@ -610,7 +610,7 @@ async def test_release_avoids_ids_used_by_the_host_file(client: AsyncClient, hos
     deployments = Deployments(client)
     assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
     assert [*one.pids()] == ["shop-1-1", "shop-1-2"]
-    # A controller that did not know yet.
+    # A controller with outdated information.
     await one.controller.end()
     await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
     await eventually(lambda: [*one.pids()] == ["shop-1-1"])
@@ -666,7 +666,7 @@ def test_service_user_owns_the_secret_file_but_not_its_directory(tmp_path: Path)
 async def test_a_host_runs_only_what_its_own_file_allows(client: AsyncClient, hosts: Callable) -> None:
     one, other = await hosts("one", ("news",)), await hosts("other", ())
     for host in (one, other):
-        await host.controller.end()  # it would take back what it has not placed itself
+        await host.controller.end()  # it would remove assignments that it did not make
     deployments = Deployments(client)
     await deployments.deploy("shop", SLEEPER)
     await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
@@ -678,7 +678,7 @@ async def test_a_host_runs_only_what_its_own_file_allows(client: AsyncClient, ho
 
 
 async def test_restarted_agent_still_refuses_what_it_refused_before(client: AsyncClient, hosts: Callable) -> None:
-    """It remembers what it was to run, and begins with that before it has asked the store."""
+    """The agent remembers its assignments and starts them before it has queried the store."""
     one = await hosts("one", ("news",))
     await one.controller.end()
     await Deployments(client).deploy("shop", SLEEPER)
@@ -730,7 +730,7 @@ def test_service_is_named_after_its_package() -> None:
 async def test_nothing_runs_for_a_world_writable_store(
     client: AsyncClient, hosts: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its members are not all on this machine, and nobody has to say who he is."""
+    """The store's members are not all on this machine, and it requires no authentication."""
     members = {"members": [{"http": "http://127.0.0.1:8480", "peer": "192.0.2.7:8481"}]}
     monkeypatch.setattr(AsyncClient, "cluster_document", AsyncMock(return_value=members))
     host = await hosts("one")

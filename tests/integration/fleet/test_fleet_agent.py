@@ -1,4 +1,4 @@
-"""Agents of hosts, their checks, and the registry that each of them has in memory, against the real HTTP server."""
+"""Host agents, their health checks and their in-memory registries, against the real HTTP server."""
 
 import asyncio
 import errno
@@ -64,7 +64,7 @@ async def test_registered_instance_is_visible_on_other_hosts_once_healthy(agents
     (found,) = other.registry.service("shop").healthy
     assert (found.host_name, found.connected, found.instance.port) == ("one", True, port)
     assert other.registry.names() == ["shop"]
-    await one.register(instance("shop", 1))  # where nobody listens
+    await one.register(instance("shop", 1))  # nothing listens there
     await eventually(lambda: len(other.registry.service("shop").instances) == 2)
     assert [each.instance.port for each in other.registry.service("shop").healthy] == [port]
     bad = next(each.instance for each in other.registry.service("shop").instances if each.instance.port == 1)
@@ -80,8 +80,8 @@ async def test_service_listening_only_on_loopback_is_reported(port: int, monkeyp
     monkeypatch.setattr("kvfleet.registry.checks._LOOPBACK_S_MAX", 60.0)
     checker = Checker()
     elsewhere = msgspec.structs.replace(instance("shop", port), host="127.0.0.2")
-    told = f"listens at 127.0.0.1:{port} alone, which other hosts do not reach, and not at 127.0.0.2:{port}"
-    assert await checker.problem(elsewhere) == told
+    expected = f"listens at 127.0.0.1:{port} alone, which other hosts do not reach, and not at 127.0.0.2:{port}"
+    assert await checker.problem(elsewhere) == expected
 
 
 async def test_instance_changes_are_published_once(agents: Callable, client: AsyncClient) -> None:
@@ -91,7 +91,7 @@ async def test_instance_changes_are_published_once(agents: Callable, client: Asy
     for problem, healthy in ((None, 1), ("full", 0), (None, 1)):
         one.beat(shop.id, problem)
         await eventually(lambda healthy=healthy: len(other.registry.service("shop").healthy) == healthy)
-    await one.maintain(shop.id, "moving")  # no news of its health
+    await one.maintain(shop.id, "moving")  # not a health event
     await eventually(lambda: other.registry.service("shop").healthy == ())
     await one.register(shop)  # nor is this
     await one.end()
@@ -103,8 +103,8 @@ async def test_instance_changes_are_published_once(agents: Callable, client: Asy
     await again.deregister(shop.id)
     await eventually(lambda: other.registry.names() == [])
     events = await client.events("services", after="0")
-    told = [(event.text("instance"), event.text("type"), event.text("reason")) for event in events]
-    assert told == [
+    published = [(event.text("instance"), event.text("type"), event.text("reason")) for event in events]
+    assert published == [
         ("shop-1", "service.registered", "none"),
         ("shop-1", "service.healthy", "none"),
         ("shop-1", "service.unhealthy", "full"),
@@ -244,18 +244,18 @@ async def test_reregistered_instance_stays_in_service(agents: Callable, port: in
     shop = instance("shop", port)
     await one.register(shop)
     await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
-    told: list[int] = []
-    other._placed.on_change(lambda _: told.append(len(other.registry.service("shop").healthy)))
+    healthy_counts: list[int] = []
+    other._placed.on_change(lambda _: healthy_counts.append(len(other.registry.service("shop").healthy)))
     for tags in (("blue",), ("green",)):
         await one.register(msgspec.structs.replace(shop, tags=tags, metadata={"route": "/"}, weight=7))
         await eventually(lambda tags=tags: other.registry.service("shop").instances[0].instance.tags == tags)
-    # Another check, which has not said anything yet, and then that all is well.
+    # A different check, which has no result at first and then passes.
     await one.register(msgspec.structs.replace(shop, check=Check(ttl_s=60.0)))
     await eventually(lambda: other.registry.service("shop").instances[0].instance.check.kind == "ttl")
     one.beat(shop.id)
     assert one.instances[0].health_status.status is HealthState.HEALTHY
-    assert set(told) == {1}
-    # One that says that nothing is well takes it out as any check does, and a right one brings it back at once.
+    assert set(healthy_counts) == {1}
+    # A failing check takes the instance out of service as usual, and a passing one restores it immediately.
     await one.register(msgspec.structs.replace(shop, check=Check(http="/nowhere", interval_s=0.1, fall=2)))
     await eventually(lambda: other.registry.service("shop").healthy == ())
     await one.register(msgspec.structs.replace(shop, check=Check(tcp=True, interval_s=60.0, rise=5)))
@@ -266,8 +266,8 @@ async def test_failure_in_one_agent_task_is_reported_and_stops_nothing(
     agents: Callable, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other = await agents("one"), await agents("other")
-    with monkeypatch.context() as broken:
-        broken.setattr(one, "_row", Mock(side_effect=ZeroDivisionError))
+    with monkeypatch.context() as patch:
+        patch.setattr(one, "_row", Mock(side_effect=ZeroDivisionError))
         await one.register(instance("shop", port))
         await eventually(lambda: one.problems.get("_publish") == "a fault of the agent: ZeroDivisionError")
     await one.register(instance("news", port))

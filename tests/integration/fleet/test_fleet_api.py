@@ -43,7 +43,7 @@ async def _serve(application: web.Application) -> HttpServer:
 
 @pytest.fixture
 async def at(agent: Agent) -> AsyncIterator[str]:
-    """The address of its API."""
+    """The address of the agent's API."""
     server = await _serve(Api(agent).application)
     yield f"http://127.0.0.1:{server.listener.address[1]}"
     await server.close()
@@ -55,7 +55,7 @@ async def _up(_request: web.Request) -> web.Response:
 
 @pytest.fixture
 async def port() -> AsyncIterator[int]:
-    """Of a service that is well."""
+    """The port of a healthy service."""
     application = web.Application()
     application.add_routes([web.get("/up", _up)])
     runner = web.AppRunner(application)
@@ -145,20 +145,20 @@ async def test_consul_clients_find_services(at: str, agent: Agent, port: int) ->
         assert (state["ServiceID"], state["Output"]) == ("a", "disk")
         for zone, services in (("a", {"shop": ["blue"]}), ("b", {})):
             assert await _json(http, f"{consul}/catalog/services?node-meta=zone:{zone}&wait=5m0s") == services
-        for wrong in (
+        for invalid in (
             "catalog/nodes?filter=Node==a",
             "health/service/shop?passing=maybe",
             "health/service/shop?dc=dc2",
             "health/service/shop?wait=soon",
             "health/state/odd",
         ):
-            async with http.get(f"{consul}/{wrong}") as answer:
+            async with http.get(f"{consul}/{invalid}") as answer:
                 assert answer.status == 400
         await server.close()
 
 
 async def test_first_instance_changes_the_consul_index(at: str, agent: Agent, port: int) -> None:
-    """Its clients take an answer under the index that they know for the one that they have."""
+    """Consul clients treat a response with an index that they already know as unchanged."""
     server = await _serve(ConsulApi(agent, "dc1").application)
     url = f"http://127.0.0.1:{server.listener.address[1]}/v1/health/service/shop"
     async with AgentClient(at) as own, aiohttp.ClientSession() as http:
@@ -196,7 +196,7 @@ async def test_agent_that_never_reached_the_store_responds_with_errors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "FLEET_FIRST_CONTACT_S", 0.0)
-    agent = Agent(AsyncClient(["http://127.0.0.1:1"]), tmp_path, name="one", address="127.0.0.1")  # never begun
+    agent = Agent(AsyncClient(["http://127.0.0.1:1"]), tmp_path, name="one", address="127.0.0.1")  # never started
     async with TestClient(TestServer(Api(agent).application)) as http:
         for path in ("targets", "services", "services/shop"):
             assert (await http.get(f"/v1/{path}")).status == 503

@@ -79,7 +79,7 @@ async def test_rollback_runs_release_command_only_for_a_never_completed_release(
     deployments, failed = Deployments(client), DeploymentStatus.FAILED
     for number in range(1, 7):
         await deployments.deploy("shop", replace(SLEEPER, command=f"v{number}", release="migrate"))
-    history = {2: SUCCESS, 3: failed, 5: SUCCESS, 6: failed}  # 1 is too old for it, and 4 never began
+    history = {2: SUCCESS, 3: failed, 5: SUCCESS, 6: failed}  # 1 is older than the history; 4 never started
     await rollouts_of(client).put("shop", Rollout(5, tuple(Deployment(n, "", s, 0, 0) for n, s in history.items())))
     again = {n: await deployments._store.release("shop", await deployments.rollback("shop", n)) for n in range(1, 7)}
     assert [number for number, release in again.items() if not release.repeated] == [3, 4, 6]

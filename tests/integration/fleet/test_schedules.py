@@ -1,4 +1,4 @@
-"""Schedules: their due times, and that each is begun once; against the HTTP server on a store in memory."""
+"""Schedules: their due times, and that each run starts once; against the HTTP server with a store in memory."""
 
 import asyncio
 import os
@@ -43,7 +43,7 @@ def ms(text: str, zone: str = "UTC") -> int:
 
 
 def dues(cron: str, after: str, until: str) -> list[str]:
-    """As clocks in Berlin show them, with their distance from UTC."""
+    """The due times in Berlin local time, with their UTC offset."""
     schedule, at, end = Schedule(cron=cron, timezone="Europe/Berlin", stream="s"), ms(after), ms(until)
     found = []
     while (at := due_after(schedule, at)) < end:
@@ -60,7 +60,7 @@ def test_due_time_skipped_or_repeated_by_daylight_saving_fires_once() -> None:
         "2026-10-25T02:30:00+02:00",
         "2026-10-26T02:30:00+01:00",
     ]
-    assert len(dues("0 * * * *", "2026-10-24T23:00", "2026-10-25T03:00")) == 3  # every hour is every hour
+    assert len(dues("0 * * * *", "2026-10-24T23:00", "2026-10-25T03:00")) == 3  # hourly runs are unaffected
 
 
 def test_only_the_last_missed_run_starts_unless_too_old() -> None:
@@ -94,7 +94,7 @@ START_MS = ms("2026-01-01T00:00:30")
 
 
 class Clock:
-    """Hosts look at their own; these agree."""
+    """A manual clock. Each host reads its own clock; here they all share this one."""
 
     def __init__(self) -> None:
         self.now_ms = START_MS
@@ -126,11 +126,11 @@ async def test_each_due_time_publishes_one_event_under_any_leader(client: AsyncC
     clock = Clock()
     await schedules_of(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=clock.now_ms))
     for minute in range(1, 4):
-        works = Schedules(client, f"h{minute}", clock)
-        await works.begin()
+        scheduler = Schedules(client, f"h{minute}", clock)
+        await scheduler.begin()
         clock.now_ms += 60_000
         await eventually(lambda count=minute: published(client, count))
-        await works.end()
+        await scheduler.end()
     assert [event.text("due") for event in await client.events("ticks")] == [
         f"2026-01-01T00:0{minute}:00+00:00" for minute in range(1, 4)
     ]
@@ -155,10 +155,10 @@ async def test_command_runs_on_one_host_and_its_result_is_published(client: Asyn
     await eventually(lambda: client.events(SCHEDULES))
     for each in (leader, *hosts):
         await each.end()
-    (told,) = await client.events(SCHEDULES)
-    assert (told.text("type"), told.text("subject")) == ("schedule.failed", "backup")
-    assert told.text("reason") == "ended with exit code 3"
-    assert told.text("host") in ("h1", "h2")
+    (event,) = await client.events(SCHEDULES)
+    assert (event.text("type"), event.text("subject")) == ("schedule.failed", "backup")
+    assert event.text("reason") == "ended with exit code 3"
+    assert event.text("host") in ("h1", "h2")
     assert (tmp_path / "ran").read_text() == "2026-01-01T00:01:00+00:00\n"
 
 
@@ -166,9 +166,9 @@ async def test_command_runs_on_one_host_and_its_result_is_published(client: Asyn
 async def test_no_command_runs_for_a_world_writable_store(
     client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, runs: bool
 ) -> None:
-    """Neither if that was so when the agent was started, nor if it is so since then."""
+    """This holds whether the store was writable by all when the agent started or became so later."""
     members = {"members": [{"http": "http://127.0.0.1:8480", "peer": "192.0.2.7:8481"}]}
-    asked = AsyncMock(return_value=members)
+    cluster_mock = AsyncMock(return_value=members)
     program = Program(command=f"touch {tmp_path}/ran")
     await schedules_of(client).put("backup", Schedule(cron="* * * * *", program=program))
     host = ScheduledRuns(client, "h1", lambda: "agent", ("*",), tmp_path / "h1", USER)
@@ -177,12 +177,12 @@ async def test_no_command_runs_for_a_world_writable_store(
         async with asyncio.timeout(60):
             while not host._runs.revision:
                 await asyncio.sleep(0.01)
-    monkeypatch.setattr(AsyncClient, "cluster_document", asked)
+    monkeypatch.setattr(AsyncClient, "cluster_document", cluster_mock)
     await runs_of(client).put("backup", Run(1))
     if not runs:
         await host.begin()
     async with asyncio.timeout(60):
-        while asked.await_count < 3:
+        while cluster_mock.await_count < 3:
             await asyncio.sleep(0.01)
     await host.end()
     entry = await runs_of(client).get("backup")
@@ -201,13 +201,13 @@ async def test_run_on_a_dead_host_is_reported_and_retried_only_if_configured(
     run = Run(clock.now_ms, RunState.RUNNING, host="dead", agent="a", changed_at_ms=clock.now_ms)
     await runs_of(client).put("backup", run)
     await hosts_of(client).put("h1", Host("127.0.0.1", "b", "1", 0))
-    works = Schedules(client, "h1", clock)
-    await works.begin()
+    scheduler = Schedules(client, "h1", clock)
+    await scheduler.begin()
     await eventually(lambda: client.events(SCHEDULES))
     await asyncio.sleep(0.2)
-    await works.end()
-    (told,) = await client.events(SCHEDULES)
-    assert (told.text("type"), told.text("reason")) == ("schedule.lost", "dead is silent")
+    await scheduler.end()
+    (event,) = await client.events(SCHEDULES)
+    assert (event.text("type"), event.text("reason")) == ("schedule.lost", "dead is silent")
     entry = await runs_of(client).get("backup")
     assert entry is not None
     assert (entry.row.state, entry.row.attempt) == ((RunState.DUE, 2) if retry else (RunState.LOST, 1))
@@ -216,21 +216,21 @@ async def test_run_on_a_dead_host_is_reported_and_retried_only_if_configured(
 async def test_host_with_a_fast_clock_delays_no_run(fixture: HttpFixture, client: AsyncClient) -> None:
     clock = Clock()
     await schedules_of(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=clock.now_ms))
-    works = Schedules(client, "h1", clock)
-    await works.begin()
+    scheduler = Schedules(client, "h1", clock)
+    await scheduler.begin()
     async with asyncio.timeout(60):
-        while not works.leads:
+        while not scheduler.leads:
             await asyncio.sleep(0.01)
     clock.now_ms += 3_600_000
     async with asyncio.timeout(60):
-        while "ahead of the store's" not in works.problem:
+        while "ahead of the store's" not in scheduler.problem:
             await asyncio.sleep(0.01)
     assert await client.events("ticks") == []
     clock.now_ms = START_MS + 60_000
     await eventually(lambda: published(client, 1))
-    await works.end()
-    (told,) = await client.events("ticks")
-    assert told.text("due") == "2026-01-01T00:01:00+00:00"
+    await scheduler.end()
+    (event,) = await client.events("ticks")
+    assert event.text("due") == "2026-01-01T00:01:00+00:00"
 
 
 async def test_unusable_schedule_blocks_no_other(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -243,28 +243,28 @@ async def test_unusable_schedule_blocks_no_other(client: AsyncClient, monkeypatc
     await schedules_of(client).put("a", each)
     await schedules_of(client).put("b", msgspec.structs.replace(each, since_ms=1 << 62))
     await schedules_of(client).put("tick", msgspec.structs.replace(each, stream="ticks"))
-    works = Schedules(client, "h1", clock)
-    await works.begin()
+    scheduler = Schedules(client, "h1", clock)
+    await scheduler.begin()
     clock.now_ms += 60_000
     await eventually(lambda: published(client, 1))
     async with asyncio.timeout(60):
-        while "schedule a: the stream is full" not in works.problem or "schedule b: " not in works.problem:
+        while "schedule a: the stream is full" not in scheduler.problem or "schedule b: " not in scheduler.problem:
             await asyncio.sleep(0.01)
-    await works.end()
+    await scheduler.end()
 
 
 async def test_command_not_started_by_the_next_due_time_is_reported(client: AsyncClient) -> None:
     clock = Clock()
     schedule = Schedule(cron="* * * * *", program=Program(command="true"), since_ms=clock.now_ms)
     await schedules_of(client).put("backup", schedule)
-    works = Schedules(client, "h1", clock)
-    await works.begin()
+    scheduler = Schedules(client, "h1", clock)
+    await scheduler.begin()
     for _ in range(2):
         clock.now_ms += 60_000
         await eventually(lambda: due_at(client, clock.now_ms - 30_000))
-    await works.end()
-    (told,) = await client.events(SCHEDULES)
-    assert (told.text("type"), told.text("due")) == ("schedule.lost", "2026-01-01T00:01:00+00:00")
+    await scheduler.end()
+    (event,) = await client.events(SCHEDULES)
+    assert (event.text("type"), event.text("due")) == ("schedule.lost", "2026-01-01T00:01:00+00:00")
 
 
 async def due_at(client: AsyncClient, due_ms: int) -> bool:
@@ -279,12 +279,12 @@ async def test_unclaimed_command_is_not_started_hours_later(fixture: HttpFixture
     await runs_of(client).put("backup", Run(clock.now_ms, changed_at_ms=clock.now_ms))
     clock.now_ms += 3_601_000
     fixture.store.let_pass(3_601_000)
-    works = Schedules(client, "h1", clock)
-    await works.begin()
+    scheduler = Schedules(client, "h1", clock)
+    await scheduler.begin()
     await eventually(lambda: client.events(SCHEDULES))
-    await works.end()
-    (told,) = await client.events(SCHEDULES)
-    assert (told.text("type"), told.text("reason")) == ("schedule.lost", "no host has begun it")
+    await scheduler.end()
+    (event,) = await client.events(SCHEDULES)
+    assert (event.text("type"), event.text("reason")) == ("schedule.lost", "no host has begun it")
 
 
 def test_log_above_its_limit_is_truncated(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Supervised tasks: real shims and processes, and agents of theirs that come and go."""
+"""Supervised tasks: real shims and processes, with agents that stop and restart."""
 
 import asyncio
 import os
@@ -66,7 +66,7 @@ def test_new_supervisor_adopts_the_task_without_starting_a_duplicate(supervisor:
     pid = supervisor.status("a").pid
     again = Supervisor(tmp_path / "tasks")
     assert again.status("a") == supervisor.status("a")
-    start(again, "a", "exec sleep 200")  # by an agent that does not know
+    start(again, "a", "exec sleep 200")  # by an agent unaware of the running task
     wait_for(lambda: not again._children or again._children["a"].poll() is not None)
     assert again.status("a").pid == pid
     asyncio.run(again.end("a"))
@@ -94,9 +94,9 @@ os.kill(os.getpid(), signal.SIGKILL)
 def test_agent_killed_during_a_start_starts_the_task_once(supervisor: Supervisor, tmp_path: Path, when: str) -> None:
     dead = subprocess.run([sys.executable, "-c", DIES, tmp_path / "tasks", ME, when], env=os.environ | PATHS)
     assert dead.returncode == -signal.SIGKILL
-    start(supervisor, "a", "echo begins; exec sleep 100")  # by the next one, which cannot know
+    start(supervisor, "a", "echo begins; exec sleep 100")  # by the next agent, which cannot know of it
     wait_for(lambda: supervisor.status("a").state == "running" and last_lines(supervisor.home("a"), 9))
-    time.sleep(0.1)  # for another one, if there were one
+    time.sleep(0.1)  # time for a duplicate to appear
     assert last_lines(supervisor.home("a"), 9) == [b"begins"]
 
 
@@ -167,8 +167,8 @@ def test_memory_and_open_file_limits_are_enforced(supervisor: Supervisor) -> Non
         lambda: supervisor.status("files").state == "running" and last_lines(supervisor.home("files"), 1) == [b"77"]
     )
     wait_for(lambda: supervisor.status("hungry").exits)
-    said = last_lines(supervisor.home("hungry"), 9)[0]
-    assert said.endswith(b"MiB of memory, more than 100: it is ended, and starts again")
+    output = last_lines(supervisor.home("hungry"), 9)[0]
+    assert output.endswith(b"MiB of memory, more than 100: it is ended, and starts again")
     assert supervisor.status("hungry").last == "exceeded its memory limit of 100 MiB"
 
 
@@ -221,7 +221,7 @@ def test_a_procfile_is_read(tmp_path: Path) -> None:
 
 
 def test_task_digest_is_stable_across_versions(monkeypatch: pytest.MonkeyPatch) -> None:
-    """By this digest an agent knows that nothing has changed; another one would restart every service."""
+    """An agent uses this digest to see that nothing has changed; a different digest would restart every service."""
     monkeypatch.setattr("kvfleet.process.program._account", lambda _: pwd.getpwuid(os.geteuid()))
     program = Program(command="exec shop --port $PORT", env={"B": "1", "A": "2"}, memory_mib=300)
     task = task_of(program, {"PORT": "8000", "SERVICE_ID": "shop-1"}, user="www", version="shop/3")

@@ -1,4 +1,4 @@
-"""Webhooks: events of a stream at a receiver, whatever that answers; the HTTP door with a store in memory behind it."""
+"""Webhooks: delivery of a stream's events, whatever the receiver responds; an HTTP server with a store in memory."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ from tests.support.store.machines import with_settings
 
 
 class Receiver:
-    """`answers`: the status for each request, the last one for all that follow."""
+    """`answers` holds the status for each request; the last one repeats."""
 
     def __init__(self) -> None:
         self.answers = [204]
@@ -42,7 +42,7 @@ class Receiver:
         raise AssertionError("nobody waited so long")
 
     async def talk(self, request: web.Request) -> web.StreamResponse:
-        """An answer without an end."""
+        """Sends an endless response."""
         self.got.append((dict(request.headers), await request.read()))
         answer = web.StreamResponse()
         await answer.prepare(request)
@@ -101,15 +101,19 @@ async def test_events_arrive_in_their_order_as_cloud_events(
 ) -> None:
     ids = [await client.publish("orders", {"type": "order.created", "data": f'{{"n": {n}}}'}) for n in range(3)]
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url, structured, "whsec_c2VjcmV0"))
-    works = Webhooks(client, "h1")
-    await works.begin()
+    sender = Webhooks(client, "h1")
+    await sender.begin()
     await eventually(lambda: len(receiver.got) == 3)
-    await works.end()
+    await sender.end()
     headers, body = receiver.got[0]
     if structured:
-        told = [json.loads(body) for _, body in receiver.got]
-        assert [each["id"] for each in told] == ids
-        assert (told[0]["type"], told[2]["data"], told[0]["source"]) == ("order.created", {"n": 2}, "/streams/orders")
+        bodies = [json.loads(body) for _, body in receiver.got]
+        assert [each["id"] for each in bodies] == ids
+        assert (bodies[0]["type"], bodies[2]["data"], bodies[0]["source"]) == (
+            "order.created",
+            {"n": 2},
+            "/streams/orders",
+        )
     else:
         assert (receiver.ids, body) == (ids, b'{"n": 0}')
         assert (headers["ce-type"], headers["Content-Type"]) == ("order.created", "application/json")
@@ -123,10 +127,10 @@ async def test_rejected_event_is_resent_with_its_id_before_later_events(
     receiver.answers = [500, 302, 429, 200]
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
-    works = Webhooks(client, "h1")
-    await works.begin()
+    sender = Webhooks(client, "h1")
+    await sender.begin()
     await eventually(lambda: len(receiver.got) == 5)
-    await works.end()
+    await sender.end()
     assert receiver.ids == [ids[0]] * 4 + [ids[1]]
 
 
@@ -136,8 +140,8 @@ async def test_undeliverable_event_becomes_a_dead_letter_and_can_be_replayed(
     receiver.answers = [400, 400, 200]
     first, second = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=2))
-    works = Webhooks(client, "h1")
-    await works.begin()
+    sender = Webhooks(client, "h1")
+    await sender.begin()
     await eventually(lambda: len(receiver.got) == 3)
     assert receiver.ids == [first, first, second]
     (letter,) = await client.events("orders.dead")
@@ -149,7 +153,7 @@ async def test_undeliverable_event_becomes_a_dead_letter_and_can_be_replayed(
     await client.consume("orders", group_of("billing"), "replay", ids=[first])
     fixture.store.let_pass(10)
     await eventually(lambda: len(receiver.got) == 4)
-    await works.end()
+    await sender.end()
     assert receiver.ids[3] == first
 
 
@@ -158,10 +162,10 @@ async def test_largest_event_does_not_block_later_events(client: AsyncClient, re
     large = await client.publish("orders", {"data": "x" * (limits.EVENT_BYTES_MAX - 100)})
     following = await client.publish("orders", {"n": "1"})
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=1))
-    works = Webhooks(client, "h1")
-    await works.begin()
+    sender = Webhooks(client, "h1")
+    await sender.begin()
     await eventually(lambda: len(receiver.got) == 2)
-    await works.end()
+    await sender.end()
     assert receiver.ids == [large, following]
     (letter,) = await client.events("orders.dead")
     assert (letter.text("deadid"), letter.text("deadreason")) == (large, "answered 413")
@@ -179,10 +183,10 @@ async def test_successor_starts_with_the_pending_events_of_its_predecessor(
     await client.consume("orders", group_of("billing"), "dead-host", limit=2)
     fixture.store.let_pass(10)
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
-    works = Webhooks(client, "h2")
-    await works.begin()
+    sender = Webhooks(client, "h2")
+    await sender.begin()
     await eventually(lambda: len(receiver.got) == 3)
-    await works.end()
+    await sender.end()
     assert receiver.ids == ids
 
 
@@ -195,10 +199,10 @@ async def test_any_number_of_inherited_pending_events_precede_later_ones(
     fixture.store.let_pass(10)
     ids.append(await client.publish("orders", {"n": "5"}))
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
-    works = Webhooks(client, "h2")
-    await works.begin()
+    sender = Webhooks(client, "h2")
+    await sender.begin()
     await eventually(lambda: len(receiver.got) == 6)
-    await works.end()
+    await sender.end()
     assert receiver.ids == ids
 
 
@@ -206,7 +210,7 @@ async def test_events_of_a_lost_response_precede_later_ones(
     client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def lost_first(self: AsyncClient, stream: str, group: str, consumer: str, **how: Any) -> list[Event]:
-        """The request was sent twice, and the first one was carried out late."""
+        """Simulates a request that was sent twice, where the first copy was executed late."""
         monkeypatch.setattr(AsyncClient, "consume", consume)
         await self.consume(stream, group, consumer, limit=1)
         return await self.consume(stream, group, consumer, limit=1)
@@ -215,10 +219,10 @@ async def test_events_of_a_lost_response_precede_later_ones(
     consume = AsyncClient.consume
     monkeypatch.setattr(AsyncClient, "consume", lost_first)
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
-    works = Webhooks(client, "h1")
-    await works.begin()
+    sender = Webhooks(client, "h1")
+    await sender.begin()
     await eventually(lambda: len(receiver.got) == 3)
-    await works.end()
+    await sender.end()
     assert receiver.ids == ids
 
 
@@ -231,8 +235,8 @@ async def test_replayed_events_are_delivered_while_new_ones_keep_arriving(
 
     first = await client.publish("orders", {"n": "0"})
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
-    works = Webhooks(client, "h1")
-    await works.begin()
+    sender = Webhooks(client, "h1")
+    await sender.begin()
     await eventually(lambda: receiver.got)
     await acknowledged(client)
     publishing = asyncio.create_task(publish())
@@ -240,7 +244,7 @@ async def test_replayed_events_are_delivered_while_new_ones_keep_arriving(
     fixture.store.let_pass(10)
     await eventually(lambda: receiver.ids.count(first) == 2)
     publishing.cancel()
-    await works.end()
+    await sender.end()
 
 
 async def test_dead_letter_without_room_is_kept_and_not_resent(
@@ -253,15 +257,15 @@ async def test_dead_letter_without_room_is_kept_and_not_resent(
     host, port = fixture.server.address
     async with AsyncClient(f"http://{host}:{port}", timeout_s=0.2) as impatient:
         await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=1))
-        works = Webhooks(impatient, "h1")
-        await works.begin()
-        await eventually(lambda: "no room for its dead letter" in works.problem)
+        sender = Webhooks(impatient, "h1")
+        await sender.begin()
+        await eventually(lambda: "no room for its dead letter" in sender.problem)
         await asyncio.sleep(0.5)
         fixture.store.machine = with_settings(fixture.store.machine, streams_bytes_max=1 << 20)
         async with asyncio.timeout(10):
             while not await client.events("orders.dead"):
                 await asyncio.sleep(0.01)
-        await works.end()
+        await sender.end()
     assert len(receiver.got) == 1
 
 
@@ -280,17 +284,17 @@ async def test_former_leader_sends_nothing(client: AsyncClient, receiver: Receiv
 
 
 async def test_hanging_or_endless_receivers_block_no_other_webhook(client: AsyncClient, receiver: Receiver) -> None:
-    hanging = 101  # more than the library opens by itself
+    hanging = 101  # more connections than the library opens by default
     for number in range(hanging):
         await client.add_group("orders", group_of(f"hangs-{number}"), after="0")
         await webhooks_of(client).put(f"hangs-{number}", Webhook("orders", receiver.url.replace("/hook", "/hang")))
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
-    works = Webhooks(client, "h1")
-    await works.begin()
+    sender = Webhooks(client, "h1")
+    await sender.begin()
     await eventually(lambda: receiver.hanging == hanging)
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url.replace("/hook", "/talk")))
     await eventually(lambda: len(receiver.got) == 2)
-    await works.end()
+    await sender.end()
     assert receiver.ids == ids
 
 
@@ -300,17 +304,17 @@ async def test_events_are_sent_to_networks_that_the_host_allows(
 ) -> None:
     await client.publish("orders", {"n": "0"})
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url.replace("127.0.0.1", host)))
-    works = Webhooks(client, "h1", Networks(("10.0.0.0/8", "fd00::/8")))
-    await works.begin()
-    await eventually(lambda: "sends no events to" in works.problem)
-    await works.end()
+    sender = Webhooks(client, "h1", Networks(("10.0.0.0/8", "fd00::/8")))
+    await sender.begin()
+    await eventually(lambda: "sends no events to" in sender.problem)
+    await sender.end()
     assert receiver.got == []
 
 
 def test_link_local_addresses_are_excluded_by_default() -> None:
-    there = Networks()
-    assert all(map(there.has, ["127.0.0.1", "10.1.2.3", "::1", "2001:db8::1", "::ffff:10.1.2.3"]))
-    assert not any(map(there.has, ["169.254.7.7", "::ffff:169.254.7.7", "fe80::1%eth0", "0.0.0.0", "224.0.0.1"]))
+    networks = Networks()
+    assert all(map(networks.has, ["127.0.0.1", "10.1.2.3", "::1", "2001:db8::1", "::ffff:10.1.2.3"]))
+    assert not any(map(networks.has, ["169.254.7.7", "::ffff:169.254.7.7", "fe80::1%eth0", "0.0.0.0", "224.0.0.1"]))
     with pytest.raises(ValueError, match="does not appear to be"):
         Networks(("everywhere",))
 
@@ -327,12 +331,12 @@ async def test_problem_reveals_neither_secret_nor_address(client: AsyncClient) -
     assert "S3CR3T" not in repr(webhook)
     await client.publish("orders", {"n": "0"})
     await webhooks_of(client).put("billing", webhook)
-    works = Webhooks(client, "h1")
-    await works.begin()
+    sender = Webhooks(client, "h1")
+    await sender.begin()
     async with asyncio.timeout(10):
         while not (letters := await client.events("orders.dead")):
             await asyncio.sleep(0.01)
-    await works.end()
+    await sender.end()
     server.close()
     assert "T0K3N" not in letters[0].text("deadreason") != ""
 
@@ -348,14 +352,14 @@ async def test_updated_webhook_keeps_its_secret_and_leaves_nothing_behind(client
 
 
 async def test_unusable_webhook_is_reported_and_the_others_continue(client: AsyncClient, receiver: Receiver) -> None:
-    await client.publish("orders", {"data": "[" * 100_000})  # no JSON that anybody could read
+    await client.publish("orders", {"data": "[" * 100_000})  # JSON that cannot be parsed
     await webhooks_of(client).put("broken", Webhook("orders", "http://[::1", tries=0))
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url, structured=True))
-    works = Webhooks(client, "h1")
-    await works.begin()
+    sender = Webhooks(client, "h1")
+    await sender.begin()
     await eventually(lambda: receiver.got)
-    assert works.problem.startswith("webhook broken: the URL")
-    await works.end()
+    assert sender.problem.startswith("webhook broken: the URL")
+    await sender.end()
 
 
 @pytest.mark.parametrize(
@@ -400,13 +404,13 @@ async def test_after_410_nothing_is_sent_until_the_webhook_is_added_again(
     ids = [await client.publish("orders", {"n": str(n)}) for n in range(3)]
     receiver.answers = [204, 410, 204]
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
-    works = Webhooks(client, "h1")
-    await works.begin()
-    await eventually(lambda: "410 (Gone)" in works.problem)
+    sender = Webhooks(client, "h1")
+    await sender.begin()
+    await eventually(lambda: "410 (Gone)" in sender.problem)
     assert receiver.ids == ids[:2]
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
     await eventually(lambda: len(receiver.got) == 4)
-    await works.end()
+    await sender.end()
     assert receiver.ids == [*ids[:2], *ids[1:]]
 
 
@@ -424,10 +428,10 @@ async def test_retry_after_of_the_last_attempt_delays_the_next_event(
     ids = [await client.publish("orders", {"n": str(n)}) for n in range(2)]
     receiver.answers, receiver.headers = [429, 204], {"Retry-After": "500"}
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=1))
-    works = Webhooks(client, "h1")
-    await works.begin()
+    sender = Webhooks(client, "h1")
+    await sender.begin()
     await eventually(lambda: receiver.ids == ids)
-    await works.end()
+    await sender.end()
     assert requests_before_pause == [1]
 
 

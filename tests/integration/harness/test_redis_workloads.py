@@ -1,4 +1,4 @@
-"""What the harness writes into a history of what a Redis door has answered: no more, and no less, than is known."""
+"""The harness records Redis replies in a history: no more and no less than is known."""
 
 import asyncio
 import io
@@ -45,11 +45,11 @@ class Recorded:
 
 @asynccontextmanager
 async def recorded(*script: bytes | None, seed: int = 0) -> AsyncIterator[Recorded]:
-    """A worker at a door that answers like this."""
-    sink, door = io.BytesIO(), Door(*script)
+    """A worker connected to a server that sends these replies."""
+    sink, server = io.BytesIO(), Door(*script)
     arena = Arena(Recorder(sink), {"n1": "http://127.0.0.1:1"}, seed, asyncio.Event(), doors=("redis",))
-    async with door.open() as client, AsyncClient(["http://127.0.0.1:1"]) as http:
-        yield Recorded(door, Worker(arena, "register-0", "n1", http, random.Random(seed), client), sink)
+    async with server.open() as client, AsyncClient(["http://127.0.0.1:1"]) as http:
+        yield Recorded(server, Worker(arena, "register-0", "n1", http, random.Random(seed), client), sink)
 
 
 @pytest.fixture(autouse=True)
@@ -71,41 +71,41 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 async def test_write_is_recorded_as_ok_fail_or_info(reply: bytes | None, outcome: str, error: str | None) -> None:
-    async with recorded(reply, OK) as told:
-        await RedisRegister(told.worker).write(KEY, 1, "quorum")
-        assert (told.last().outcome, told.last().error, told.last().revision) == (outcome, error, None)
-        await RedisRegister(told.worker).write(KEY, 2, "quorum")
-        first, second = told.history().operations
+    async with recorded(reply, OK) as recording:
+        await RedisRegister(recording.worker).write(KEY, 1, "quorum")
+        assert (recording.last().outcome, recording.last().error, recording.last().revision) == (outcome, error, None)
+        await RedisRegister(recording.worker).write(KEY, 2, "quorum")
+        first, second = recording.history().operations
         assert (first.process == second.process) is (outcome != "info")
-        assert told.door.commands == [b"SET register/0 1", b"SET register/0 2"]
+        assert recording.door.commands == [b"SET register/0 1", b"SET register/0 2"]
 
 
 async def test_write_fails_when_no_server_listens() -> None:
-    async with recorded() as told:
-        told.worker.redis = redis.RedisClient("127.0.0.1:1")
-        await RedisRegister(told.worker).write(KEY, 1, "quorum")
-    assert (told.last().outcome, told.last().error) == ("fail", "CannotConnect")
+    async with recorded() as recording:
+        recording.worker.redis = redis.RedisClient("127.0.0.1:1")
+        await RedisRegister(recording.worker).write(KEY, 1, "quorum")
+    assert (recording.last().outcome, recording.last().error) == ("fail", "CannotConnect")
 
 
 async def test_late_write_at_level_all_took_effect() -> None:
-    async with recorded(OK, b"-LEVELNOTMET x\r\n", OK) as told:
-        await RedisRegister(told.worker).write(KEY, 1, "all")
-        assert (told.last().outcome, told.last().error) == ("ok", "timeout")
-        assert told.door.commands == [b"KV.LEVEL all", b"SET register/0 1", b"KV.LEVEL quorum"]
+    async with recorded(OK, b"-LEVELNOTMET x\r\n", OK) as recording:
+        await RedisRegister(recording.worker).write(KEY, 1, "all")
+        assert (recording.last().outcome, recording.last().error) == ("ok", "timeout")
+        assert recording.door.commands == [b"KV.LEVEL all", b"SET register/0 1", b"KV.LEVEL quorum"]
 
 
 async def test_level_one_read_is_wrapped_in_readonly_and_readwrite() -> None:
-    async with recorded(OK, value(7), OK) as told:
-        assert await RedisRegister(told.worker).read(KEY, "one", 5) == Seen(7)
-        assert told.door.commands == [b"READONLY", b"GET register/0", b"READWRITE"]
-        assert (told.last().level, told.last().shown) == ("one", 7)
+    async with recorded(OK, value(7), OK) as recording:
+        assert await RedisRegister(recording.worker).read(KEY, "one", 5) == Seen(7)
+        assert recording.door.commands == [b"READONLY", b"GET register/0", b"READWRITE"]
+        assert (recording.last().level, recording.last().shown) == ("one", 7)
 
 
 @pytest.mark.parametrize("reply", [None, b"", b"-TIMEOUT x\r\n"])
 async def test_read_without_a_reply_observes_nothing(reply: bytes | None) -> None:
-    async with recorded(reply) as told:
-        assert await RedisRegister(told.worker).read(KEY, "quorum", 0.3) is None
-    assert told.last().outcome == "fail"
+    async with recorded(reply) as recording:
+        assert await RedisRegister(recording.worker).read(KEY, "quorum", 0.3) is None
+    assert recording.last().outcome == "fail"
 
 
 @pytest.mark.parametrize(
@@ -126,51 +126,51 @@ async def test_read_without_a_reply_observes_nothing(reply: bytes | None) -> Non
 async def test_compare_and_set_uses_watch_and_exec(
     script: list[bytes | None], outcome: str, error: str | None, last: bytes
 ) -> None:
-    async with recorded(*script) as told:
-        await RedisRegister(told.worker).cas(KEY, Seen(1), 2, "quorum")
-        assert (told.last().f, told.last().value) == ("cas", [1, 2])
-        assert (told.last().outcome, told.last().error, told.door.commands[-1]) == (outcome, error, last)
+    async with recorded(*script) as recording:
+        await RedisRegister(recording.worker).cas(KEY, Seen(1), 2, "quorum")
+        assert (recording.last().f, recording.last().value) == ("cas", [1, 2])
+        assert (recording.last().outcome, recording.last().error, recording.door.commands[-1]) == (outcome, error, last)
 
 
 async def test_watch_is_cleared_when_its_key_cannot_be_read() -> None:
-    async with recorded(OK, b"-TIMEOUT x\r\n", OK, value(1), OK, QUEUED, DONE) as told:
+    async with recorded(OK, b"-TIMEOUT x\r\n", OK, value(1), OK, QUEUED, DONE) as recording:
         for key in (KEY, "register/1"):
-            await RedisRegister(told.worker).cas(key, Seen(1), 2, "quorum")
-        assert [op.outcome for op in told.history().operations] == ["fail", "ok"]
-        assert told.door.connections == 2
+            await RedisRegister(recording.worker).cas(key, Seen(1), 2, "quorum")
+        assert [op.outcome for op in recording.history().operations] == ["fail", "ok"]
+        assert recording.door.connections == 2
 
 
 async def test_absent_key_is_created_by_set_nx_or_watch_and_exec() -> None:
     seen = set()
     for seed in range(8):
-        async with recorded(OK, NIL, OK, QUEUED, DONE, seed=seed) as told:
-            await RedisRegister(told.worker).cas(KEY, Seen(None), 2, "quorum")
-            assert told.last().outcome == "ok"
-            seen.add(told.door.commands[0])
+        async with recorded(OK, NIL, OK, QUEUED, DONE, seed=seed) as recording:
+            await RedisRegister(recording.worker).cas(KEY, Seen(None), 2, "quorum")
+            assert recording.last().outcome == "ok"
+            seen.add(recording.door.commands[0])
     assert seen == {b"SET register/0 2 NX", b"WATCH register/0"}
 
 
 async def test_unexpectedly_present_or_absent_key_is_an_observation(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with recorded(NIL, b":0\r\n") as told:
-        monkeypatch.setattr(told.worker.rng, "random", lambda: 0.0)
-        await RedisRegister(told.worker).cas(KEY, Seen(None), 2, "quorum")
-        await RedisRegister(told.worker).delete(KEY, "quorum")
-    assert [(op.f, op.outcome, op.error) for op in told.history().operations] == [
+    async with recorded(NIL, b":0\r\n") as recording:
+        monkeypatch.setattr(recording.worker.rng, "random", lambda: 0.0)
+        await RedisRegister(recording.worker).cas(KEY, Seen(None), 2, "quorum")
+        await RedisRegister(recording.worker).delete(KEY, "quorum")
+    assert [(op.f, op.outcome, op.error) for op in recording.history().operations] == [
         ("cas", "fail", UNMET),
         ("delete", "fail", ABSENT),
     ]
 
 
 async def test_increment_records_the_counter_value_and_is_not_resent() -> None:
-    async with recorded(b":7\r\n", None, b":9\r\n") as told:
+    async with recorded(b":7\r\n", None, b":9\r\n") as recording:
         for amount in (1, 2, 1):
-            await redis.increment(told.worker, "counter/redis/0", amount)
-        assert [(op.outcome, op.value, op.shown) for op in told.history().operations] == [
+            await redis.increment(recording.worker, "counter/redis/0", amount)
+        assert [(op.outcome, op.value, op.shown) for op in recording.history().operations] == [
             ("ok", 1, {"stands": 7}),
             ("info", 2, 2),
             ("ok", 1, {"stands": 9}),
         ]
-        assert told.door.commands == [
+        assert recording.door.commands == [
             b"INCR counter/redis/0",
             b"INCRBY counter/redis/0 2",
             b"INCR counter/redis/0",
@@ -225,6 +225,6 @@ async def test_only_a_server_with_wrong_replies_fails_the_check(
 ) -> None:
     workload = "counter" if check == "counter" else "register"
     for script, expected in ((right, set()), (lie, {check})):
-        async with recorded(*script) as told:
-            await ask(told.worker)
-        assert wrong(told.history(), workload) == expected
+        async with recorded(*script) as recording:
+            await ask(recording.worker)
+        assert wrong(recording.history(), workload) == expected

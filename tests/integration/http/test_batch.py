@@ -1,4 +1,4 @@
-"""Batches: over the HTTP door as raw requests, and from the client library."""
+"""Batches: as raw HTTP requests, and from the client library."""
 
 import asyncio
 import contextlib
@@ -90,8 +90,8 @@ class TestDoor:
 
     async def test_query_level_is_the_default_for_operations(self, fixture: HttpFixture) -> None:
         ops = [{"op": "put", "key": "a", "value": ""}, {"op": "put", "key": "b", "value": "", "level": "all"}]
-        told = await ask(fixture, ops, "/v1/batch?level=one&timeout_ms=900")
-        assert [(each["level"], each["outcome"]) for each in told] == [("one", "pending"), ("all", "committed")]
+        results = await ask(fixture, ops, "/v1/batch?level=one&timeout_ms=900")
+        assert [(each["level"], each["outcome"]) for each in results] == [("one", "pending"), ("all", "committed")]
         assert [0 < call[-1] <= 0.9 for call in fixture.store.calls] == [True, True]
 
     async def test_writes_with_a_session_or_idempotency_key_are_applied_once(self, fixture: HttpFixture) -> None:
@@ -106,9 +106,9 @@ class TestDoor:
         assert fixture.store.revision == 3
         ops[2]["value"] = "other"
         ops[1]["sequence"] = 3
-        told = await ask(fixture, ops, session=session, floor=3)
-        # The first sequence is below the floor; such a floor is refused as what it is, a mistake.
-        assert [each.get("code") for each in told] == ["bad_request", None, "idempotency_conflict"]
+        results = await ask(fixture, ops, session=session, floor=3)
+        # The first sequence is below the floor, which is refused as a bad request.
+        assert [each.get("code") for each in results] == ["bad_request", None, "idempotency_conflict"]
         late = await ask(fixture, [{"op": "put", "key": "s", "value": "2", "sequence": 2}], session=session, floor=2)
         assert (late[0]["code"], late[0]["outcome"]) == ("idempotency_expired", "unknown")
 
@@ -126,8 +126,8 @@ class TestDoor:
             {"op": "put", "key": "k", "value": "x", "idempotency_key": ""},
             {"op": "put", "key": "good", "value": "x"},
         ]
-        told = await ask(fixture, ops)
-        assert [(each.get("status"), each.get("outcome")) for each in told] == [
+        results = await ask(fixture, ops)
+        assert [(each.get("status"), each.get("outcome")) for each in results] == [
             (400, "not_applied"),
             (400, None),
             (414, "not_applied"),
@@ -221,7 +221,7 @@ class TestBatch:
     async def test_results_match_single_calls_in_operation_order(self, endpoint: str) -> None:
         async with AsyncClient([endpoint]) as client:
             first = await client.put(b"a", b"1")
-            told = await client.batch(
+            results = await client.batch(
                 [
                     Get(b"a"),
                     Put(b"a", b"2", if_revision=first.revision),
@@ -238,7 +238,7 @@ class TestBatch:
                     Put(b"k", b"v", idempotency_key=" "),
                 ]
             )
-            assert [type(each) for each in told] == [
+            assert [type(each) for each in results] == [
                 Record,
                 WriteResult,
                 PreconditionFailed,
@@ -253,10 +253,13 @@ class TestBatch:
                 BadRequest,
                 BadRequest,
             ]
-            assert isinstance(told[0], Record)
-            assert told[0].value in (b"1", b"2")
-            assert isinstance(told[5], WriteResult)
-            assert (told[5].outcome, (await client.receipt(told[5].receipt or "")).state) == ("pending", "pending")
+            assert isinstance(results[0], Record)
+            assert results[0].value in (b"1", b"2")
+            assert isinstance(results[5], WriteResult)
+            assert (results[5].outcome, (await client.receipt(results[5].receipt or "")).state) == (
+                "pending",
+                "pending",
+            )
             assert await client.batch([]) == []
 
     async def test_batch_larger_than_one_request_is_split(
@@ -264,8 +267,8 @@ class TestBatch:
     ) -> None:
         keys = [b"k%05d" % number for number in range(12_000)]
         async with AsyncClient([endpoint], timeout_s=60) as client:
-            told = await client.batch([Put(key, key) for key in keys])
-            assert all(isinstance(each, WriteResult) for each in told)
+            results = await client.batch([Put(key, key) for key in keys])
+            assert all(isinstance(each, WriteResult) for each in results)
             found = await client.batch([Get(key) for key in keys])
             assert [each.value for each in found if isinstance(each, Record)] == keys
         assert store.revision == 12_000
@@ -297,8 +300,8 @@ class TestBatch:
         async with AsyncClient([endpoint]) as client:
             await client.batch([Put(b"k", b"1")])
             store.let_pass(600_001)
-            told = await client.batch([Put(b"k", b"2"), Put(b"l", b"2")])
-            assert all(isinstance(each, WriteResult) for each in told)
+            results = await client.batch([Put(b"k", b"2"), Put(b"l", b"2")])
+            assert all(isinstance(each, WriteResult) for each in results)
         assert store.revision == 3
 
     async def test_lost_batch_without_a_session_is_unknown_and_not_resent(self) -> None:
@@ -308,10 +311,10 @@ class TestBatch:
             arrived.append(await read_request(reader))
 
         async with misbehaving(drop) as endpoint, AsyncClient([endpoint], sessions=False) as client:
-            told = await client.batch([Put(b"a", b"1"), Put(b"b", b"1")])
-        assert [type(each) for each in told] == [ConnectionLost, ConnectionLost]
+            results = await client.batch([Put(b"a", b"1"), Put(b"b", b"1")])
+        assert [type(each) for each in results] == [ConnectionLost, ConnectionLost]
         assert len(arrived) == 1
-        assert told[0] is not told[1]
+        assert results[0] is not results[1]
 
     async def test_deadline_covers_all_operations_and_reads_report_no_effect(self) -> None:
         async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -331,9 +334,9 @@ class TestBatch:
         async with AsyncClient([endpoint], timeout_s=1) as client:
             await client.put(b"k", b"v")
             store.fail = NoQuorum("lost")
-            told = await client.batch([Put(b"a", b"1"), Get(b"k")])
-        assert all(isinstance(each, NoQuorum) for each in told)
-        assert [each.outcome for each in told if isinstance(each, KvError)] == ["not_applied", None]
+            results = await client.batch([Put(b"a", b"1"), Get(b"k")])
+        assert all(isinstance(each, NoQuorum) for each in results)
+        assert [each.outcome for each in results if isinstance(each, KvError)] == ["not_applied", None]
 
 
 class TestAutomatic:
@@ -350,35 +353,35 @@ class TestAutomatic:
             assert gone.revision == 51
             with pytest.raises(PreconditionFailed):
                 await client.put(b"k0", b"w", if_absent=True)
-        # Many reads go in two halves, so that there is always one for the cluster to work for.
+        # Many reads are sent in two halves, so that the cluster always has a batch to work on.
         assert sizes[:3] == [50, 25, 26]
 
-    async def test_calls_with_different_deadlines_do_not_share_a_batch(self) -> None:
+    async def test_batched_calls_keep_their_own_deadlines(self) -> None:
         async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await asyncio.Event().wait()
 
         async with misbehaving(silent) as endpoint, AsyncClient([endpoint], batching=True, sessions=False) as client:
             loop = asyncio.get_running_loop()
-            begun = loop.time()
+            started = loop.time()
 
             async def took(timeout_s: float) -> float:
                 with pytest.raises(DeadlineExceeded):
                     await client.put(b"k", b"v", timeout_s=timeout_s)
-                return loop.time() - begun
+                return loop.time() - started
 
             short, long = await asyncio.gather(took(0.2), took(1.0))
         assert short < 0.9 <= long
 
     async def test_refused_call_does_not_affect_the_others(self, endpoint: str, store: MemoryStore) -> None:
         async with AsyncClient([endpoint], batching=True) as client:
-            told = await asyncio.gather(
+            results = await asyncio.gather(
                 client.put(b"", b"v"),
                 client.put(b"k", b"v", if_revision=0),
                 client.put(b"k", bytes(limits.VALUE_BYTES_MAX + 1)),
                 client.put(b"k", b"v"),
                 return_exceptions=True,
             )
-        assert [type(each) for each in told] == [BadRequest, BadRequest, TooLarge, WriteResult]
+        assert [type(each) for each in results] == [BadRequest, BadRequest, TooLarge, WriteResult]
 
     async def test_cancelled_caller_does_not_cancel_the_others(self, endpoint: str, store: MemoryStore) -> None:
         store.gate = asyncio.Event()

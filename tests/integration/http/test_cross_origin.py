@@ -1,4 +1,4 @@
-"""Pages of other sites: what browsers say when one of them asks this node for something, and what becomes of it."""
+"""Cross-origin requests: the headers that browsers send for pages of other sites, and how the node responds."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -44,9 +44,9 @@ def test_sec_fetch_site_decides_when_present(listen: Address) -> None:
     ):
         for route in (READ, WRITE, ROUTE["POST /v1/auth/token"], ROUTE["POST /v1/auth/enable"]):
             # Behind a proxy Origin and Host are not the same.
-            told = refusal(guard, route, HERE, Sec_Fetch_Site=site, Origin="https://kv.example")
-            assert (told is not None) == refused, site
-            assert told is None or "--allowed-origins https://kv.example" in told
+            reason = refusal(guard, route, HERE, Sec_Fetch_Site=site, Origin="https://kv.example")
+            assert (reason is not None) == refused, site
+            assert reason is None or "--allowed-origins https://kv.example" in reason
         assert refusal(guard, PAGE, HERE, Sec_Fetch_Site=site) is None
 
 
@@ -73,7 +73,7 @@ def test_link_followed_by_a_user_may_read_but_not_write() -> None:
         (LOOPBACK, HERE, "null", "--allowed-origins ORIGIN"),
         (LOOPBACK, "", "null", "--allowed-origins ORIGIN"),
         (LOOPBACK, HERE, "http://$(evil)", "--allowed-origins ORIGIN"),
-        # Its name leads to 127.0.0.1 by now.
+        # Its name now resolves to 127.0.0.1.
         (LOOPBACK, "evil.example:8480", "http://evil.example:8480", "--allowed-hosts evil.example"),
         (LOOPBACK, "localhost.evil.example", "http://localhost.evil.example", "--allowed-hosts localhost.evil.example"),
         (LOOPBACK, "127.0.0.1.evil.example", "http://127.0.0.1.evil.example", "--allowed-hosts 127.0.0.1.evil.example"),
@@ -84,17 +84,17 @@ def test_link_followed_by_a_user_may_read_but_not_write() -> None:
 def test_without_sec_fetch_site_origin_must_match_a_valid_host(
     listen: Address, host: str, origin: str, option: str | None
 ) -> None:
-    told = refusal(CrossOrigin(listen, (), ()), WRITE, host, Origin=origin)
-    assert told is None if option is None else (told or "").endswith(option), told
+    reason = refusal(CrossOrigin(listen, (), ()), WRITE, host, Origin=origin)
+    assert reason is None if option is None else (reason or "").endswith(option), reason
 
 
 def test_dns_rebinding_page_reads_nothing() -> None:
-    """A read of one's own origin comes without an Origin, and by http without a site."""
+    """A same-origin read has no Origin header, and over plain http no Sec-Fetch-Site either."""
     guard = CrossOrigin(LOOPBACK, (), ())
     for language in ("en", "*", ""):
-        told = refusal(guard, READ, "evil.example:8480", Accept_Language=language)
-        assert told is not None
-        assert told.endswith("--allowed-hosts evil.example")
+        reason = refusal(guard, READ, "evil.example:8480", Accept_Language=language)
+        assert reason is not None
+        assert reason.endswith("--allowed-hosts evil.example")
     assert refusal(guard, READ, HERE) is None
     assert refusal(CrossOrigin(ELSEWHERE, (), ()), READ, "kv1.example") is None
     assert refusal(guard, READ, "kv.test", Sec_Fetch_Mode="cors", Accept_Language="*") is None  # fetch of Node.js
@@ -105,7 +105,7 @@ def test_allowed_names_and_origins_are_accepted() -> None:
     assert refusal(guard, READ, "kv.example") is None
     assert refusal(guard, WRITE, "kv.example:81", Origin="http://kv.example:81") is None
     assert refusal(guard, WRITE, HERE, Origin="http://Dash.example:3000", Sec_Fetch_Site="cross-site") is None
-    # The node's own page behind a proxy, which passes its name on or does not.
+    # The node's own page behind a proxy, which may or may not forward the host name.
     assert refusal(guard, WRITE, HERE, Origin="http://dash.example:3000") is None
     assert refusal(guard, READ, "dash.example:3000") is None
     assert refusal(guard, WRITE, HERE, Origin="http://dash.example") is not None

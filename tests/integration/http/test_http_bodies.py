@@ -1,4 +1,4 @@
-"""Bodies on their way in: how they come, how large they may be, how long they may take."""
+"""Request bodies: their encodings, size limits and time limits."""
 
 import asyncio
 import os
@@ -58,7 +58,7 @@ async def test_bodies_over_the_shared_budget_are_refused_before_being_read(
         assert refused.json["retry_safe"]
         assert int(refused.headers["Retry-After"]) >= 1
         assert await wire.closed()
-    # What is small enough still comes through, and all room is given back.
+    # A small enough body still gets through, and the whole budget is released.
     assert (await fixture.ask("PUT", "/v1/kv/small", body=b"z" * 300)).status == 200
     await slow.send(b"x" * 500)
     assert (await slow.reply()).status == 200
@@ -70,10 +70,10 @@ async def test_body_budget_is_released_however_a_request_ends(
     fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_READ_S_MAX", 0.05)
-    begun = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 600\r\n\r\nx"
+    partial = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 600\r\n\r\nx"
     stops, leaves = await fixture.wire(), await fixture.wire()
-    await stops.send(begun)
-    await leaves.send(begun)
+    await stops.send(partial)
+    await leaves.send(partial)
     await eventually(lambda: fixture.server.budget.used == 1_200)
     leaves.writer.transport.abort()
     assert (await stops.reply()).status == 400
@@ -123,9 +123,9 @@ async def test_stalled_body_is_refused_after_a_timeout(
 
 
 async def test_a_body_cut_off_by_its_client_is_never_applied(fixture: HttpFixture) -> None:
-    for begun in (CHUNKED + b"5\r\nab", b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nab"):
+    for partial in (CHUNKED + b"5\r\nab", b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nab"):
         wire = await fixture.wire()
-        await wire.send(begun)
+        await wire.send(partial)
         wire.writer.close()
     await eventually(lambda: '_total{method="PUT",route="/v1/kv/{key}",status="400"} 2.0' in exposition(fixture))
     assert fixture.store.calls == []
@@ -151,8 +151,8 @@ async def test_request_deadline_includes_the_time_to_receive_the_body(fixture: H
     reply = await wire.reply()
     assert reply.status == 429
     assert reply.headers["Retry-After"] == "1"
-    told = reply.json
-    assert (told["code"], told["outcome"], told["retry_safe"]) == ("overloaded", "not_applied", True)
+    problem = reply.json
+    assert (problem["code"], problem["outcome"], problem["retry_safe"]) == ("overloaded", "not_applied", True)
     assert fixture.store.records == {}
 
 

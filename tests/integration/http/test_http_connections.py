@@ -1,4 +1,4 @@
-"""Connections to the HTTP door: how many, for how long, and how they end."""
+"""Connections to the HTTP server: their number, their lifetime, and how they end."""
 
 import asyncio
 
@@ -78,20 +78,20 @@ async def test_head_sent_byte_by_byte_times_out(fixture: HttpFixture, monkeypatc
             await asyncio.sleep(0.02)
 
     dribbling = asyncio.create_task(dribble())
-    begun = asyncio.get_running_loop().time()
+    started = asyncio.get_running_loop().time()
     assert await wire.closed()
-    assert asyncio.get_running_loop().time() - begun < 5
+    assert asyncio.get_running_loop().time() - started < 5
     dribbling.cancel()
     await asyncio.gather(dribbling, return_exceptions=True)
     assert (await fixture.ask("GET", "/livez")).status == 200
 
 
 async def test_one_address_does_not_take_all_connections(fixture: HttpFixture) -> None:
-    """From wherever it comes: 127.0.0.2 is another address."""
+    """The limit is per source address; 127.0.0.2 counts as another address."""
     listener = fixture.server.listener
     listener.per_address = 2
     first, second = await fixture.wire(), await fixture.wire()
-    # aiohttp takes it over: it still counts.
+    # A connection that aiohttp takes over still counts.
     await second.send(CHUNKED + b"1\r\nx\r\n0\r\n\r\n")
     assert (await second.reply()).status == 200
     third = await fixture.wire()
@@ -124,7 +124,7 @@ async def test_refused_connections_are_limited_and_close_automatically(
     assert (await beyond.reply()).status == 429
     assert await beyond.closed()
     assert len(listener._rejected) <= 1
-    # Neither ever says that it has read its answer.
+    # Neither client ever signals that it has read its response.
     await eventually(lambda: not listener._rejected)
 
 

@@ -475,8 +475,8 @@ async def test_lease_lifecycle(fixture: HttpFixture) -> None:
     granted = (await fixture.ask("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')).json
     assert granted == {"id": 1, "ttl_seconds": 30.0}
     assert (await fixture.ask("PUT", "/v1/kv/a?lease=1", body=b"v")).status == 200
-    told = (await fixture.ask("GET", "/v1/leases/1")).json
-    assert (told["id"], told["ttl_seconds"], told["keys"]) == (1, 30.0, [{"key": "a"}])
+    response = (await fixture.ask("GET", "/v1/leases/1")).json
+    assert (response["id"], response["ttl_seconds"], response["keys"]) == (1, 30.0, [{"key": "a"}])
     assert (await fixture.ask("GET", "/v1/leases")).json == {"leases": [1]}
     kept = await fixture.ask("POST", "/v1/leases/keepalive", body=b'{"ids": [1, 9]}')
     assert kept.json == {"leases": [{"id": 1, "ttl_seconds": 30.0}], "gone": [9]}
@@ -509,8 +509,8 @@ async def test_documented_curl_commands_work_verbatim(fixture: HttpFixture) -> N
     host, port = fixture.server.address
     script = commands.replace("http://127.0.0.1:8480", f"http://{host}:{port}").replace("curl ", "curl -fsS ")
     shell = await asyncio.create_subprocess_exec("bash", "-ec", script, stdout=PIPE, stderr=STDOUT)
-    said = (await asyncio.wait_for(shell.communicate(), 60))[0].decode()
-    assert shell.returncode == 0, said
-    assert "red" in said
-    assert '"succeeded":true' in said
+    output = (await asyncio.wait_for(shell.communicate(), 60))[0].decode()
+    assert shell.returncode == 0, output
+    assert "red" in output
+    assert '"succeeded":true' in output
     assert sorted(fixture.store.records) == [b"a", b"b", b"hosts/a", b"shape"]

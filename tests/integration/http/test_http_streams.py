@@ -1,4 +1,4 @@
-"""Answers that are sent piece by piece: pages, lines, watches, backups."""
+"""Responses that are sent in parts: pages, lines, watches, backups."""
 
 import asyncio
 import json
@@ -105,7 +105,7 @@ async def test_pagination_stays_at_the_revision_of_the_first_page(fixture: HttpF
 async def test_watch_reports_events_and_ends_when_its_node_has_no_leader(
     fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """For a node that is cut off would say for ever that nothing happens."""
+    """Otherwise a partitioned node would report forever that nothing changes."""
     monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.05)
     for value in (b"1", b"2"):
         await fixture.ask("PUT", "/v1/kv/k", body=value)
@@ -118,7 +118,7 @@ async def test_watch_reports_events_and_ends_when_its_node_has_no_leader(
     begins, *blocks = [
         dict(line.split(": ", 1) for line in block.splitlines()) for block in reply.body.decode().split("\n\n")[:-1]
     ]
-    # What a browser says when it connects again by itself is the last id, also that of a block which is no event.
+    # A browser that reconnects sends the last id that it saw, even from a block that is not an event.
     assert begins == {"": "from revision 2 on", "id": "1"}
     assert [(block.get("id"), block["event"]) for block in blocks] == [
         ("2", "put"),
@@ -140,7 +140,7 @@ async def test_a_server_that_stops_ends_its_watches_at_once(fixture: HttpFixture
     await fixture.server.close()
     reply = await wire.reply()
     body = reply.body
-    assert reply.headers["Connection"] == "close"  # else it would wait for clients that keep theirs
+    assert reply.headers["Connection"] == "close"  # or shutdown would wait for keep-alive clients
     assert b"event: put" in body
     assert body.endswith(b'id: 1\nevent: closed\ndata: {"revision":2}\n\n')
     assert asyncio.get_running_loop().time() - began < limits.HTTP_SHUTDOWN_S_MAX

@@ -1,4 +1,4 @@
-"""Transactions over the HTTP door: both lists, both forms, and what is no transaction."""
+"""Transactions over HTTP: both branches, both encodings, and invalid transactions."""
 
 import msgspec
 import pytest

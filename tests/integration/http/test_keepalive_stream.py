@@ -97,7 +97,7 @@ async def test_a_server_that_stops_ends_the_stream_at_once(fixture: HttpFixture)
     await say(wire, b'{"ids": [1]}\n')
     assert await told(wire) is not None
     closing = asyncio.create_task(fixture.server.close())
-    assert await told(wire) is None  # a whole end, and not a connection that was cut
+    assert await told(wire) is None  # a clean end of the stream, not a dropped connection
     await closing
 
 

@@ -1,4 +1,4 @@
-"""Requests made from /openapi.json, good and bad, over a real socket: every answer is one that it documents."""
+"""Valid and invalid requests generated from /openapi.json, over a real socket: every response is a documented one."""
 
 import asyncio
 import json
@@ -17,7 +17,7 @@ from tests.support.api_fuzz import fuzz
 
 KEYS = 20
 ENABLE = "/v1/auth/enable"
-# Nobody has a password, there is no directory of reports, and few names meet those of a stream and its group.
+# No user has a password, there is no report directory, and few generated names match a stream and its group.
 OF_A_GROUP = tuple(f"/v1/streams/{{stream}}/{each}" for each in ("groups", "consume", "acknowledge"))
 NOTHING_THERE = ("/v1/auth/token", "/v1/reports/{path}", *OF_A_GROUP)
 
@@ -34,7 +34,7 @@ class Served:
         return f"http://{host}:{port}"
 
     def answered(self) -> dict[tuple[str, str], set[int]]:
-        """Method and path to the statuses that were answered."""
+        """Maps method and path to the statuses that were returned."""
         found: dict[tuple[str, str], set[int]] = {}
         sample = r'^kv_http_requests_total\{method="(\w+)",route="([^"]+)",status="(\d+)"\}'
         for method, path, status in re.findall(sample, self.metrics.exposition("")[0].decode(), re.MULTILINE):
@@ -45,7 +45,7 @@ class Served:
 @pytest.fixture
 async def served() -> AsyncIterator[Served]:
     served = Served()
-    # Leases and keys whose ids and revisions are small numbers, so that some requests meet them.
+    # Leases and keys with small ids and revisions, so that some generated requests hit them.
     for number in range(KEYS):
         served.store._apply(commands.grant(60_000, None))
         served.store._apply(commands.put(b"%d" % number, b"v"))
@@ -55,8 +55,8 @@ async def served() -> AsyncIterator[Served]:
 
 
 async def test_every_response_to_valid_and_invalid_requests_is_documented(served: Served, tmp_path: Path) -> None:
-    # HEAD is GET without a body. The boundary cases of a transaction are most of all there are: here it has random ones
-    # only. The long test has all of both.
+    # HEAD is GET without a body. Transactions account for most boundary cases, so here they get only random cases.
+    # The long test covers both in full.
     for options in (
         (
             "--phases",
@@ -71,7 +71,7 @@ async def test_every_response_to_valid_and_invalid_requests_is_documented(served
             ENABLE,
         ),
         ("--phases", "fuzzing", "--max-examples", "50", "--include-path", "/v1/txn"),
-        # From then on all is refused but what says who sends it (tests/integration/auth/test_auth_http.py).
+        # After this, unauthenticated requests are refused (tests/integration/auth/test_auth_http.py).
         ("--phases", "coverage,fuzzing", "--max-examples", "3", "--include-path", ENABLE),
     ):
         ran = await asyncio.to_thread(fuzz, served.endpoint, tmp_path, *options, seed=1, bound_s=300)

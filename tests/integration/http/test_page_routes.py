@@ -17,7 +17,7 @@ REPORT = "<!doctype html><title>run</title><script>1</script>"
 
 @pytest.fixture
 async def fixture(tmp_path: Path) -> AsyncIterator[HttpFixture]:
-    """With a directory of reports in which there is more than may be shown."""
+    """A server whose report directory also contains files that must not be served."""
     reports = tmp_path / "reports"
     run = reports / "suite" / "kill-7"
     run.mkdir(parents=True)
@@ -82,10 +82,10 @@ def test_page_files_use_no_external_urls_or_html_injection() -> None:
         for word in ("innerHTML", "outerHTML", "insertAdjacentHTML", "eval(", "new Function", "style="):
             assert word not in text, (name, word)
         assert ("document.write" in text) == (name == "frame.js")
-        assert "://" not in text.replace("http://www.w3.org/2000/svg", ""), name  # the name space of pictures
+        assert "://" not in text.replace("http://www.w3.org/2000/svg", ""), name  # the SVG namespace
     index = ui.files()["index.html"].body.decode()
     assert "<style" not in index
-    # Each script has its src: none stands in the page itself.
+    # Every script has a src: none is inline.
     assert (
         index.count("<script")
         == index.count("</script>")
@@ -94,8 +94,8 @@ def test_page_files_use_no_external_urls_or_html_injection() -> None:
 
 
 async def test_odds_match_the_library(fixture: HttpFixture) -> None:
-    told = (await fixture.ask("GET", "/v1/odds?nodes=1,3-5&p=0.1")).json
-    assert told == {"p": 0.1, "rows": [availability.odds_row(n, 0.1) for n in (1, 3, 4, 5)]}
+    response = (await fixture.ask("GET", "/v1/odds?nodes=1,3-5&p=0.1")).json
+    assert response == {"p": 0.1, "rows": [availability.odds_row(n, 0.1) for n in (1, 3, 4, 5)]}
     assert len((await fixture.ask("GET", "/v1/odds")).json["rows"]) == 9
     assert (await fixture.ask("GET", "/v1/odds?nodes=3&p=0")).json["rows"][0]["nines"]["quorum"] is None
     for query in ("nodes=0", "nodes=100", "nodes=1-99", "nodes=5-3", "nodes=3&p=2", "p=-1", "p=nan", "p=1e-3", "n=3"):
@@ -103,14 +103,14 @@ async def test_odds_match_the_library(fixture: HttpFixture) -> None:
 
 
 async def test_reports_are_listed_newest_first(fixture: HttpFixture) -> None:
-    told = (await fixture.ask("GET", "/v1/reports")).json
-    assert told["configured"]
-    assert [(each["folder"], each["kind"], each["verdict"], each["title"]) for each in told["reports"]] == [
+    response = (await fixture.ask("GET", "/v1/reports")).json
+    assert response["configured"]
+    assert [(each["folder"], each["kind"], each["verdict"], each["title"]) for each in response["reports"]] == [
         ("suite/kill-7", "chaos", "passed", "kill"),
         ("odds-1", "odds", None, "odds-1"),
     ]
-    assert told["reports"][0]["size_bytes"] == len(REPORT)
-    assert told["reports"][1]["time_ms"] == 1_000
+    assert response["reports"][0]["size_bytes"] == len(REPORT)
+    assert response["reports"][1]["time_ms"] == 1_000
 
 
 async def test_a_report_is_served_in_a_sandbox(fixture: HttpFixture) -> None:

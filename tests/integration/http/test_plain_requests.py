@@ -1,5 +1,5 @@
-"""Plain requests are answered as aiohttp's are: the same bytes, sent so that the one or the other has them,
-get the same answers.
+"""The plain-request fast path and aiohttp give the same responses to the same bytes. The tests select the path by how
+they send the bytes.
 """
 
 import asyncio
@@ -64,7 +64,7 @@ OTHERS = [
     b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Content-Length: 1\r\n\r\nv",
     b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"If-Match: *\r\nIf-Match: *\r\nContent-Length: 1\r\n\r\nv",
 ]
-LAST = [  # behind these the connection ends
+LAST = [  # the connection closes after these
     b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Connection: close\r\n\r\n",
     b"GET /v1/kv/%b HTTP/1.0\r\nHost: x\r\n" + RID + b"\r\n",
     b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nvv",
@@ -80,7 +80,7 @@ PUT = b"PUT /v1/kv/k HTTP/1.1\r\n"
 GET = b"GET /v1/kv/k HTTP/1.1\r\n"
 HOST = b"Host: x\r\n" + RID
 V = b"Content-Length: 1\r\n\r\nv"
-# What it is, the request, and its status; the key has revision 1.
+# Description, request and expected status; the key has revision 1.
 ODD = [
     ("no host", GET + RID + b"\r\n", 400),
     ("no host, as it may be then", b"GET /v1/kv/k HTTP/1.0\r\n" + RID + b"\r\n", 200),
@@ -112,15 +112,15 @@ KEYS = [b"a", b"a%2Fb", b"caf%C3%A9", b"%ff%00", b"a//../b", b"b", b"c" * 300]
 
 
 async def answers(said: list[list[bytes]], *, aiohttp: bool) -> list[object]:
-    """What each request got, without what is different each time. Those of one list are sent at once, and answered
-    before the next are sent.
+    """The response to each request, without the parts that vary. The requests of one list are sent together, and
+    answered before the next list is sent.
     """
     fixture = HttpFixture()
     await fixture.server.start()
     found: list[object] = []
     try:
         wire = await fixture.wire()
-        if aiohttp:  # a request that has not come whole
+        if aiohttp:  # an incomplete request
             await wire.send(said[0][0][:1])
             connections = fixture.server._connections
             assert connections is not None
@@ -132,7 +132,7 @@ async def answers(said: list[list[bytes]], *, aiohttp: bool) -> list[object]:
             for each in together:
                 status, headers, body = await wire.reply("HEAD" if each.startswith(b"HEAD") else "GET")
                 made = headers["X-Request-Id"] != "r"
-                headers = {name: told for name, told in headers.items() if name not in ("Date", "X-Request-Id")}
+                headers = {name: value for name, value in headers.items() if name not in ("Date", "X-Request-Id")}
                 found.append((status, made, headers, re.sub(rb'"request_id":"[0-9a-f]+-[0-9a-f]+"', b"", body)))
                 if headers.get("Connection") == "close":
                     break
@@ -148,14 +148,14 @@ async def answers(said: list[list[bytes]], *, aiohttp: bool) -> list[object]:
 
 def conversation(chance: random.Random) -> list[list[bytes]]:
     kinds = PLAIN if chance.random() < 0.6 else PLAIN + OTHERS
-    said: list[list[bytes]] = []
+    requests: list[list[bytes]] = []
     for each in [chance.choice(kinds) for _ in range(chance.randint(0, 8))] + [chance.choice(LAST)]:
         request = each.replace(b"%b", chance.choice(KEYS)).replace(RID, chance.choice([RID, b""]))
-        if said and chance.random() < 0.4:
-            said[-1].append(request)
+        if requests and chance.random() < 0.4:
+            requests[-1].append(request)
         else:
-            said.append([request])
-    return said
+            requests.append([request])
+    return requests
 
 
 @pytest.fixture(autouse=True)
@@ -165,22 +165,22 @@ def no_lingering(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("seed", range(60))
 async def test_plain_and_aiohttp_paths_give_the_same_responses(seed: int) -> None:
-    said = conversation(random.Random(seed))
-    assert await answers(said, aiohttp=False) == await answers(said, aiohttp=True)
+    requests = conversation(random.Random(seed))
+    assert await answers(requests, aiohttp=False) == await answers(requests, aiohttp=True)
 
 
 @pytest.mark.parametrize("odd", OTHERS + LAST, ids=range(len(OTHERS) + len(LAST)))
 @pytest.mark.parametrize("first", PLAIN[::4], ids=range(len(PLAIN[::4])))
 async def test_plain_request_may_precede_an_unusual_one(first: bytes, odd: bytes) -> None:
-    said = [[each.replace(b"%b", b"k")] for each in (first, odd, LAST[0])]
-    assert await answers(said, aiohttp=False) == await answers(said, aiohttp=True)
+    requests = [[each.replace(b"%b", b"k")] for each in (first, odd, LAST[0])]
+    assert await answers(requests, aiohttp=False) == await answers(requests, aiohttp=True)
 
 
 @pytest.mark.parametrize(("odd", "status"), [each[1:] for each in ODD], ids=[each[0] for each in ODD])
 async def test_unusual_request_is_handled_the_same_on_both_paths(odd: bytes, status: int) -> None:
-    said = [[PUT + HOST + V], [odd], [LAST[0].replace(b"%b", b"k")]]
-    plain = await answers(said, aiohttp=False)
-    assert plain == await answers(said, aiohttp=True)
+    requests = [[PUT + HOST + V], [odd], [LAST[0].replace(b"%b", b"k")]]
+    plain = await answers(requests, aiohttp=False)
+    assert plain == await answers(requests, aiohttp=True)
     assert [each if each is True else each[0] for each in plain] == [
         200,
         status,
@@ -190,7 +190,7 @@ async def test_unusual_request_is_handled_the_same_on_both_paths(odd: bytes, sta
 
 
 class Known(Guarded):
-    """With tokens of others, clocks that are moved by hand, and an audit log."""
+    """Adds external tokens, manual clocks and an audit log."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__()
@@ -219,8 +219,8 @@ def enable_again(fixture: Known) -> None:
 
 
 PASSING = ("time", "request_id")
-# What happens between two requests, and what those behind it get, with a token of ours and one of others: the first one
-# asks for what is no key.
+# An event between two requests, and the statuses of the later requests with our token and with an external one.
+# The first of those requests has an invalid key.
 BETWEEN: dict[str, tuple[Callable[[Known], Any], list[int], list[int]]] = {
     "nothing": (lambda fixture: None, [400, 200, 200], [400, 200, 200]),
     "it expires": (lambda fixture: setattr(fixture.clocks, "s", 1_070.0), [401, 401, 401], [400, 200, 200]),
@@ -252,8 +252,8 @@ async def test_formerly_valid_token_is_handled_the_same_on_both_paths(between: s
                 assert (await wires[0].ask("GET", "/v1/kv/a/1", line)).status == 200
             happens(fixture)
             for line, statuses in zip(lines, expected, strict=True):
-                asked = zip((*wires, wires[0]), ("%zz", "a/1", "a/1"), strict=True)
-                replies = [await wire.ask("GET", f"/v1/kv/{key}", line) for wire, key in asked]
+                requests = zip((*wires, wires[0]), ("%zz", "a/1", "a/1"), strict=True)
+                replies = [await wire.ask("GET", f"/v1/kv/{key}", line) for wire, key in requests]
                 assert [each.status for each in replies] == statuses
                 found.append([(sorted(each.headers), each.status > 200 and each.json["detail"]) for each in replies])
         finally:
@@ -263,7 +263,7 @@ async def test_formerly_valid_token_is_handled_the_same_on_both_paths(between: s
             fixture.gate.close()
             await asyncio.to_thread(fixture.audit.close)
         entries = [json.loads(line) for line in fixture.log.read_text().splitlines()]
-        found.append([{name: told for name, told in each.items() if name not in PASSING} for each in entries])
+        found.append([{name: value for name, value in each.items() if name not in PASSING} for each in entries])
         found.append(fixture.gate.denied_total)
     assert found[: len(found) // 2] == found[len(found) // 2 :]
 
@@ -325,7 +325,7 @@ async def test_endless_pipelining_gets_backpressure(fixture: HttpFixture) -> Non
             stuck = True
     assert len(connection._unread) < limits.HTTP_READ_BUFFER_BYTES + (512 << 10)
     fixture.store.gate.set()
-    for _ in range(ahead + 1):  # the last one lies in the buffer on this side
+    for _ in range(ahead + 1):  # the last one is still in the client's buffer
         assert (await wire.reply()).status == 200
 
 

@@ -1,4 +1,4 @@
-"""A cache beside a queue and a lock, on a real node: times to live, and the bound of its database."""
+"""A cache that shares a real node with a queue and a lock: times to live, and the size limit of its database."""
 
 import pytest
 from redis import Redis, ResponseError

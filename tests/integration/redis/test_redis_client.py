@@ -1,4 +1,4 @@
-"""The client of the Redis door against a door that hangs up, falls silent or talks nonsense: nothing is sent twice."""
+"""The Redis client against a server that disconnects, goes silent or sends garbage: nothing is sent twice."""
 
 import asyncio
 import re
@@ -14,23 +14,23 @@ GET = (b"GET", b"k")
 
 
 async def test_replies_come_in_command_order() -> None:
-    door = Door(b"+OK\r\n", b"$1\r\nv\r\n", b"$-1\r\n", b":7\r\n", b"*2\r\n+OK\r\n$-1\r\n")
-    async with door.open() as client:
+    server = Door(b"+OK\r\n", b"$1\r\nv\r\n", b"$-1\r\n", b":7\r\n", b"*2\r\n+OK\r\n$-1\r\n")
+    async with server.open() as client:
         found = await client.request(SET, GET, GET, (b"INCR", b"n"), (b"EXEC",), timeout_s=5)
     assert found == [b"OK", b"v", None, 7, [b"OK", None]]
-    assert (door.connections, door.commands[0]) == (1, b"SET k v")
+    assert (server.connections, server.commands[0]) == (1, b"SET k v")
 
 
 async def test_error_takes_the_position_of_its_reply() -> None:
-    door = Door(b"-NOQUORUM none\r\n", b"-UNKNOWNOUTCOME late\r\n", b"-NOQUORUM none\r\n", b"+OK\r\n")
-    async with door.open() as client:
+    server = Door(b"-NOQUORUM none\r\n", b"-UNKNOWNOUTCOME late\r\n", b"-NOQUORUM none\r\n", b"+OK\r\n")
+    async with server.open() as client:
         *failed, ok = await client.request(SET, SET, GET, SET, timeout_s=5)
     assert [(error.code, error.outcome) for error in failed] == [
         ("no_quorum", "not_applied"),
         ("timeout", "unknown"),
         ("no_quorum", None),
     ]
-    assert (ok, door.connections) == (b"OK", 1)
+    assert (ok, server.connections) == (b"OK", 1)
 
 
 @pytest.mark.parametrize(
@@ -40,15 +40,15 @@ async def test_error_takes_the_position_of_its_reply() -> None:
 async def test_unanswered_command_has_unknown_outcome_and_is_not_resent(
     said: bytes | None, timeout_s: float, error: type[KvError | LocalError]
 ) -> None:
-    door = Door(b"+OK\r\n", said, b"+OK\r\n", b"$1\r\nv\r\n")
-    async with door.open() as client:
+    server = Door(b"+OK\r\n", said, b"+OK\r\n", b"$1\r\nv\r\n")
+    async with server.open() as client:
         done, *lost = await client.request(SET, (b"SET", b"k", b"2"), timeout_s=timeout_s)
         assert (done, [type(each) for each in lost]) == (b"OK", [error])
         assert getattr(lost[0], "outcome", "unknown") == "unknown"
-        # What comes next comes on a new connection: no late answer is taken for its own.
+        # The next command uses a new connection, so a late reply cannot be mistaken for its reply.
         assert await client.request((b"SET", b"k", b"3"), GET, timeout_s=5) == [b"OK", b"v"]
-    assert door.commands == [b"SET k v", b"SET k 2", b"SET k 3", b"GET k"]
-    assert door.connections == 2
+    assert server.commands == [b"SET k v", b"SET k 2", b"SET k 3", b"GET k"]
+    assert server.connections == 2
 
 
 async def test_timed_out_read_has_no_outcome() -> None:
@@ -64,32 +64,32 @@ async def test_nothing_is_sent_when_no_server_listens() -> None:
 
 
 async def test_every_connection_starts_with_its_setup_commands() -> None:
-    door = Door(b"+OK\r\n", None, b"+OK\r\n", b"+OK\r\n")
-    async with door.open((b"KV.LEVEL", b"all")) as client:
+    server = Door(b"+OK\r\n", None, b"+OK\r\n", b"+OK\r\n")
+    async with server.open((b"KV.LEVEL", b"all")) as client:
         assert [type(each) for each in await client.request(SET, timeout_s=5)] == [ConnectionLost]
         assert await client.one(*SET, timeout_s=5) == b"OK"
-    assert door.commands == [b"KV.LEVEL all", b"SET k v"] * 2
+    assert server.commands == [b"KV.LEVEL all", b"SET k v"] * 2
 
 
 async def test_refused_setup_command_prevents_further_commands() -> None:
-    door = Door(b"-ERR no\r\n")
-    async with door.open((b"KV.LEVEL", b"most")) as client:
+    server = Door(b"-ERR no\r\n")
+    async with server.open((b"KV.LEVEL", b"most")) as client:
         with pytest.raises(CannotConnect, match="ERR no"):
             await client.one(*SET, timeout_s=5)
-    assert door.commands == [b"KV.LEVEL most"]
+    assert server.commands == [b"KV.LEVEL most"]
 
 
 async def test_cancelled_call_leaves_no_reply_for_the_next() -> None:
-    door = Door(b"", b"$1\r\nv\r\n")
-    async with door.open() as client:
-        asking = asyncio.create_task(client.one(b"GET", b"first", timeout_s=60))
-        while not door.commands:
+    server = Door(b"", b"$1\r\nv\r\n")
+    async with server.open() as client:
+        pending = asyncio.create_task(client.one(b"GET", b"first", timeout_s=60))
+        while not server.commands:
             await asyncio.sleep(0)
-        asking.cancel()
+        pending.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await asking
+            await pending
         assert await client.one(*GET, timeout_s=5) == b"v"
-    assert door.connections == 2
+    assert server.connections == 2
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", ":6379", "host:0", "host:65536", "host:x", ""])

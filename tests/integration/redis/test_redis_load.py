@@ -243,7 +243,7 @@ async def test_messages_reach_many_subscribers_in_slices_and_in_order(server, re
 
 @pytest.fixture
 def budget(server, monkeypatch):
-    """Of 8 MiB, with a clock that the test advances, and the most that was in use after any charge."""
+    """A budget of 8 MiB with a clock that the test advances. It records the peak usage after any charge."""
     budget = server.store.budget
     budget.bytes_max, budget.now, budget.peak = 8 * MIB, 0.0, 0
     budget.clock = lambda: budget.now

@@ -67,7 +67,7 @@ async def test_lock_lost_during_release_is_left_alone(fixture: RedisFixture) -> 
     assert fixture.value(b"l") == b"theirs"
 
 
-# The scripts of node-redlock 5 and 4.2: to take locks, to make them last longer, to give them back.
+# The scripts of node-redlock 5 and 4.2 that acquire, extend and release locks.
 REDLOCK = [
     (
         "96da70f7716f27d278a5218544df37fd8b0a5e4c",
@@ -121,8 +121,8 @@ async def test_without_lua_other_scripts_are_refused(fixture: RedisFixture, monk
     assert await wire.ask("SCRIPT", "EXISTS", release, "0" * 40, release.upper()) == [1, 0, 1]
     assert await wire.ask("SCRIPT", "FLUSH", "ASYNC") == b"OK"
     assert "SYNC|ASYNC" in error_text(await wire.ask("SCRIPT", "FLUSH", "NOW"))
-    for count, said in (("x", "not an integer"), (-1, "negative"), (3, "greater than"), (0, "keys"), (2, "behind")):
-        assert said in error_text(await wire.ask("EVALSHA", release, count, "k", "mine")), count
+    for count, expected in (("x", "not an integer"), (-1, "negative"), (3, "greater than"), (0, "keys"), (2, "behind")):
+        assert expected in error_text(await wire.ask("EVALSHA", release, count, "k", "mine")), count
     await wire.ask("MULTI")
     assert await wire.ask("EVALSHA", release, 1, "k", "mine") == b"QUEUED"
     assert await wire.ask("EVAL", mine, 0) == b"QUEUED"

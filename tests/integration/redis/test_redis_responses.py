@@ -48,7 +48,7 @@ async def test_expired_and_out_of_range_ttls_are_handled(fixture: RedisFixture) 
     assert await wire.ask("EXISTS", "k") == 0
 
 
-async def test_transaction_with_too_many_arguments_is_refused(fixture: RedisFixture) -> None:
+async def test_excess_arguments_in_a_transaction_give_an_error(fixture: RedisFixture) -> None:
     wire = await fixture.wire()
     await wire.ask("MULTI")
     assert await wire.ask("PING", "a", "b") == b"QUEUED"
@@ -68,8 +68,8 @@ async def test_command_introspection_describes_the_commands(fixture: RedisFixtur
     reading = await wire.ask("COMMAND", "LIST", "filterby", "aclcat", "read")
     assert b"get" in reading
     assert b"set" not in reading
-    for wrong in (("x",), ("FILTERBY", "PATTERN"), ("FILTERBY", "NAME", "x")):
-        assert error_text(await wire.ask("COMMAND", "LIST", *wrong)) == "ERR syntax error"
+    for invalid in (("x",), ("FILTERBY", "PATTERN"), ("FILTERBY", "NAME", "x")):
+        assert error_text(await wire.ask("COMMAND", "LIST", *invalid)) == "ERR syntax error"
     assert await wire.ask("COMMAND", "GETKEYS", "MSET", "a", 1, "b", 2) == [b"a", b"b"]
     assert await wire.ask("COMMAND", "GETKEYS", "EVAL", Lock.LUA_RELEASE_SCRIPT, 1, "l", "x") == [b"l"]
     assert "no key" in error_text(await wire.ask("COMMAND", "GETKEYS", "PING", "a"))

@@ -61,7 +61,7 @@ async def test_one_failed_command_does_not_stop_the_next(fixture: RedisFixture) 
     assert await wire.reply() == b"OK"
 
 
-# -- bytes that are no commands
+# -- invalid input
 
 
 @pytest.mark.parametrize(
@@ -246,14 +246,14 @@ async def test_info_and_metrics_report_true_values(fixture: RedisFixture) -> Non
     assert "kv_leader:n1\r\n" in text
     assert "connected_clients:1\r\n" in text
     assert (await wire.ask("INFO", "keyspace")).decode() == "# Keyspace\r\ndb0:keys=1,expires=0\r\n"
-    shown = fixture.metrics.exposition("")[0].decode()
-    assert 'kv_redis_commands_total{command="SET",outcome="ok"} 1.0' in shown
-    assert 'kv_redis_commands_total{command="other",outcome="ERR"} 1.0' in shown
-    assert 'kv_redis_wait_seconds_count{kind="write",level="quorum"} 1.0' in shown
-    assert "kv_redis_connections 1.0" in shown
+    exposition = fixture.metrics.exposition("")[0].decode()
+    assert 'kv_redis_commands_total{command="SET",outcome="ok"} 1.0' in exposition
+    assert 'kv_redis_commands_total{command="other",outcome="ERR"} 1.0' in exposition
+    assert 'kv_redis_wait_seconds_count{kind="write",level="quorum"} 1.0' in exposition
+    assert "kv_redis_connections 1.0" in exposition
 
 
-# -- the end
+# -- shutdown
 
 
 async def test_monitoring_commands_report_true_values(fixture: RedisFixture) -> None:

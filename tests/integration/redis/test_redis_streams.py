@@ -1,7 +1,7 @@
-"""Streams at the Redis door, compared with what redis-server answers: what it said to each command of the script is
-kept in tests/golden/redis_streams.json, and, with the program at hand, any sequence of commands.
+"""Redis stream commands, compared with redis-server. Its replies to a fixed script are kept in
+tests/golden/redis_streams.json; if the program is installed, random command sequences are compared too.
 
-To ask it anew: KV_GOLDEN=write pytest tests/integration/redis/test_redis_streams.py
+To record the replies again: KV_GOLDEN=write pytest tests/integration/redis/test_redis_streams.py
 """
 
 import asyncio
@@ -81,7 +81,7 @@ class Wire:
 
 
 def plain(reply: Any) -> Any:
-    """As JSON has it."""
+    """Converts a reply to JSON types."""
     if isinstance(reply, ReplyError):
         return f"error: {reply}"
     if isinstance(reply, bytes):
@@ -90,11 +90,11 @@ def plain(reply: Any) -> Any:
 
 
 def comparable(words: list[str], reply: Any) -> Any:
-    """Without what is time, or how Redis keeps its streams."""
+    """The reply without times and without details of how Redis stores streams."""
     if not isinstance(reply, list):
         return reply
     if words[0] == "XPENDING" and len(words) > 3:
-        return [[event, who, times] for event, who, _, times in reply]
+        return [[event, consumer, times] for event, consumer, _, times in reply]
     if words[0] == "XINFO":
         return without(reply)
     return reply
@@ -151,9 +151,9 @@ async def test_events_are_appended_atomically_with_other_transaction_writes(door
 @pytest.mark.parametrize("words", ["XGROUP DESTROY s g", "XREAD STREAMS s 0", "XPENDING s g"])
 async def test_other_stream_commands_are_refused_in_a_transaction(door: Wire, words: str) -> None:
     await door.ask("MULTI")
-    told = await door.ask(*words.split())
-    assert told.startswith(f"error: ERR {words.split()[0]} ")
-    assert "between MULTI and EXEC" in told
+    reply = await door.ask(*words.split())
+    assert reply.startswith(f"error: ERR {words.split()[0]} ")
+    assert "between MULTI and EXEC" in reply
     assert (await door.ask("EXEC")).startswith("error: EXECABORT")
 
 
@@ -196,7 +196,7 @@ async def redis_server(folder: Path) -> AsyncIterator[Wire]:
     try:
         async with asyncio.timeout(30):
             while True:
-                try:  # the path is there a moment before anybody listens
+                try:  # the path exists shortly before the server listens
                     wire = Wire(*await asyncio.open_unix_connection(str(path)))
                 except OSError:
                     await asyncio.sleep(0.02)
@@ -223,13 +223,13 @@ async def test_each_command_gets_the_reply_of_redis(door: Wire, tmp_path: Path) 
             lines = [json.dumps(each) for each in await answers(real)]
         GOLDEN.write_text("[\n" + ",\n".join(lines) + "\n]\n", encoding="utf-8")
     expected = json.loads(GOLDEN.read_text(encoding="utf-8"))
-    for (command, reply), told in zip(expected, await answers(door), strict=True):
-        assert told == [command, reply]
+    for (command, reply), actual in zip(expected, await answers(door), strict=True):
+        assert actual == [command, reply]
 
 
 def random_command(rng: random.Random) -> list[str]:
-    """Few ids, so that commands meet; every answer is one that both servers have to give."""
-    name, group, who = rng.choice(["s", "s", "t"]), rng.choice(["g", "g", "h"]), rng.choice(["x", "y"])
+    """Uses few ids, so that commands interact. Both servers must give the same reply to each."""
+    name, group, consumer = rng.choice(["s", "s", "t"]), rng.choice(["g", "g", "h"]), rng.choice(["x", "y"])
     event, other = (f"{rng.randint(0, 30)}-{rng.randint(0, 2)}" for _ in range(2))
     some = rng.choice([[], ["COUNT", str(rng.randint(1, 4))]])
     return rng.choice(
@@ -245,17 +245,25 @@ def random_command(rng: random.Random) -> list[str]:
             ["XREAD", *some, "STREAMS", "s", "t", event, other],
             ["XGROUP", "CREATE", name, group, rng.choice(["$", "0", event]), *rng.choice([[], ["MKSTREAM"]])],
             ["XGROUP", "SETID", name, group, rng.choice(["$", "0", event])],
-            ["XGROUP", rng.choice(["CREATECONSUMER", "DELCONSUMER"]), name, group, who],
+            ["XGROUP", rng.choice(["CREATECONSUMER", "DELCONSUMER"]), name, group, consumer],
             ["XGROUP", "DESTROY", name, rng.choice(["h", "h", "g"])],
-            ["XREADGROUP", "GROUP", group, who, *some, *rng.choice([[], [], ["NOACK"]]), "STREAMS", name, ">"],
-            ["XREADGROUP", "GROUP", group, who, *some, "STREAMS", name, event],
-            ["XREADGROUP", "GROUP", group, who, *some, "STREAMS", "s", "t", ">", ">"],
+            ["XREADGROUP", "GROUP", group, consumer, *some, *rng.choice([[], [], ["NOACK"]]), "STREAMS", name, ">"],
+            ["XREADGROUP", "GROUP", group, consumer, *some, "STREAMS", name, event],
+            ["XREADGROUP", "GROUP", group, consumer, *some, "STREAMS", "s", "t", ">", ">"],
             ["XACK", name, group, event, other],
             ["XPENDING", name, group],
-            ["XPENDING", name, group, "-", "+", "9", *rng.choice([[], [who]])],
-            ["XCLAIM", name, group, who, rng.choice(["0", "90000"]), event, *rng.choice([[], ["FORCE"], ["JUSTID"]])],
-            ["XCLAIM", name, group, who, "0", event, other, "RETRYCOUNT", "3", "LASTID", event],
-            ["XAUTOCLAIM", name, group, who, "0", event, *some, *rng.choice([[], ["JUSTID"]])],
+            ["XPENDING", name, group, "-", "+", "9", *rng.choice([[], [consumer]])],
+            [
+                "XCLAIM",
+                name,
+                group,
+                consumer,
+                rng.choice(["0", "90000"]),
+                event,
+                *rng.choice([[], ["FORCE"], ["JUSTID"]]),
+            ],
+            ["XCLAIM", name, group, consumer, "0", event, other, "RETRYCOUNT", "3", "LASTID", event],
+            ["XAUTOCLAIM", name, group, consumer, "0", event, *some, *rng.choice([[], ["JUSTID"]])],
             ["XINFO", "STREAM", name, *rng.choice([[], ["FULL"]])],
             ["XINFO", "GROUPS", name],
             ["XINFO", "CONSUMERS", name, group],
@@ -267,13 +275,13 @@ def random_command(rng: random.Random) -> list[str]:
 @pytest.mark.parametrize("seed", range(20))
 async def test_any_command_sequence_gets_the_replies_of_redis(door: Wire, tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
-    asked: list[str] = []
+    sent: list[str] = []
     async with redis_server(tmp_path) as real:
         for _ in range(2_000):
             words = random_command(rng)
-            asked.append(" ".join(words))
-            expected, told = [comparable(words, await wire.ask(*words)) for wire in (real, door)]
-            assert told == expected, asked[-30:]
+            sent.append(" ".join(words))
+            expected, actual = [comparable(words, await wire.ask(*words)) for wire in (real, door)]
+            assert actual == expected, sent[-30:]
 
 
 @pytest.mark.parametrize(
@@ -300,7 +308,7 @@ XRANGE s - + | XPENDING s g | MULTI | XACK s g x | EXEC | MULTI | XADD s * n | E
 
 async def test_transaction_behaves_as_in_redis_server(door: Wire, tmp_path: Path) -> None:
     async def told(wire: Wire) -> list[Any]:
-        """Its answers, with the numbers of ids in their place."""
+        """The server's replies, with ids replaced by their ordinal numbers."""
         ids: list[str] = []
 
         def without_ids(reply: Any) -> Any:

@@ -92,7 +92,7 @@ async def test_concurrent_calls_on_one_key_are_written_together(fixture: RedisFi
     await fixture.store.entered.wait()
     rest = [asyncio.create_task(wire.ask("INCR", "n")) for wire in wires[1:]]
     other = await fixture.wire()
-    await other.ask("PING")  # what was sent before has arrived
+    await other.ask("PING")  # the earlier commands have arrived
     before = fixture.store.revision
     fixture.store.gate.set()
     assert sorted(await asyncio.gather(first, *rest)) == list(range(1, 21))
@@ -218,7 +218,7 @@ async def test_foreign_lease_is_reported_and_left_alone(fixture: RedisFixture) -
     assert lease in fixture.store.machine.leases
 
 
-# -- walking over keys
+# -- scanning keys
 
 
 async def test_scan_sees_every_key_once_from_any_connection(fixture: RedisFixture) -> None:

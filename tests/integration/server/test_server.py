@@ -19,7 +19,7 @@ from tests.support.steady import eventually
 
 @pytest.fixture
 async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Server:
-    monkeypatch.setattr(Server, "_set_up_process", lambda _: None)  # signals and the collector stay the test run's
+    monkeypatch.setattr(Server, "_set_up_process", lambda _: None)  # leave pytest's signals and GC alone
     listeners = ("listen", "listen_peer", "listen_redis", "listen_etcd")
     addresses = {name: f"127.0.0.1:{port}" for name, port in zip(listeners, free_ports(4), strict=True)}
     return Server(load({"name": "n1", "data_dir": str(tmp_path), **addresses}))
@@ -28,7 +28,7 @@ async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Server:
 async def test_requests_are_drained_before_the_peers_are_disconnected(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A follower forwards what it still serves."""
+    """A follower must still forward the requests that it is serving."""
     closed: list[type] = []
     for part in (HttpServer, RedisServer, PeerTransport):
 
@@ -43,7 +43,7 @@ async def test_requests_are_drained_before_the_peers_are_disconnected(
 
 
 async def test_member_with_a_redis_port_restarts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its Sentinel asks whether the node is ready before that has a transport."""
+    """Its Sentinel checks readiness before the node has a transport."""
     monkeypatch.setattr(Server, "_set_up_process", lambda _: None)
     peers = {name: f"127.0.0.1:{port}" for name, port in zip(("n1", "n2"), free_ports(2), strict=True)}
     common = {"listen": "127.0.0.1:0", "listen_redis": "127.0.0.1:0", "peers": [*map("=".join, peers.items())]}

@@ -1,4 +1,4 @@
-"""Large replies of HTTP and etcd that are ready together are built in slices, and say the same as small ones."""
+"""Large concurrent HTTP and etcd responses are built in slices, with the same content as small ones."""
 
 import asyncio
 import json

@@ -1,5 +1,5 @@
-"""What earlier releases have stored opens whole: data directories and backups that they made, compared with what they
-said was in them (tests/golden/releases/make.py).
+"""Data directories and backups of earlier releases open intact. Their contents are compared with what each release
+recorded (tests/golden/releases/make.py).
 """
 
 import asyncio
@@ -35,13 +35,13 @@ def named(path: Path) -> str:
 
 
 def told_of(path: Path) -> dict[str, Any]:
-    """What the release said."""
+    """The contents that the release recorded."""
     return json.loads(path.with_name(f"{path.name}.json").read_bytes())
 
 
 @pytest.fixture(autouse=True)
 def _process_as_it_was() -> Iterator[None]:
-    """A node takes its process for its own."""
+    """Restores the process-wide settings that a node changes."""
     threshold, interval = gc.get_threshold(), sys.getswitchinterval()
     silence_logs()
     yield
@@ -51,7 +51,7 @@ def _process_as_it_was() -> Iterator[None]:
 
 
 def begin_at(now_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nodes that are started now take it for `now_ms`: names of writes are forgotten after some time."""
+    """Sets the clock of nodes started from now on to `now_ms`, because idempotency keys expire."""
     behind_ms = SystemClock().wall_ms() - now_ms
 
     class Clock(SystemClock):
@@ -62,7 +62,7 @@ def begin_at(now_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def key_file(release: Path, home: Path, *numbers: str) -> str:
-    """The keys of that release, or those with these numbers, as a node wants them."""
+    """A node's key file with the keys of that release, or only those with these numbers."""
     path = home / KEYS
     lines = (release / KEYS).read_text().splitlines(keepends=True)
     path.write_text("".join(line for line in lines if not numbers or line.split()[0] in numbers))
@@ -72,7 +72,7 @@ def key_file(release: Path, home: Path, *numbers: str) -> str:
 
 @asynccontextmanager
 async def served(home: Path, **settings: Any) -> AsyncIterator[list[Door]]:
-    """The nodes whose directories are in `home`, in this process, once all are ready."""
+    """Runs the nodes whose directories are in `home` in this process, and yields once all are ready."""
     names = sorted(path.name for path in home.iterdir() if path.is_dir())
     ports = free_ports(2 * len(names))
     peers = {name: f"127.0.0.1:{port}" for name, port in zip(names, ports, strict=False)}
@@ -83,13 +83,13 @@ async def served(home: Path, **settings: Any) -> AsyncIterator[list[Door]]:
             server = Server(load({"name": name, "data_dir": str(home / name), **at, **settings}))
             running.push_async_callback(server.close)
             await server.start()
-        doors = [Door(f"http://127.0.0.1:{port}") for port in ports[len(names) :]]
-        await asyncio.to_thread(until, lambda: all(door.ready() for door in doors), "a node is not ready")
-        yield doors
+        servers = [Door(f"http://127.0.0.1:{port}") for port in ports[len(names) :]]
+        await asyncio.to_thread(until, lambda: all(node.ready() for node in servers), "a node is not ready")
+        yield servers
 
 
 def assert_holds(found: Any, wanted: Any, at: str = "") -> None:
-    """Everything of `wanted` is in `found`; objects may have got more members."""
+    """Everything in `wanted` is in `found`; objects may have gained fields."""
     if isinstance(wanted, dict):
         assert wanted.keys() <= found.keys(), at
         for name, value in wanted.items():
@@ -111,7 +111,7 @@ def assert_contents(found: dict[str, Any], stored: dict[str, Any]) -> None:
 
 
 def assert_repeated(door: Door, told: dict[str, Any]) -> None:
-    """Each named write, sent again, gets the answer that it got then, and is not carried out again."""
+    """Each idempotent write, when resent, gets its original response and is not applied again."""
     for method, path, body, headers, status, answer in told["repeats"]:
         now, found = door.ask(method, path, base64.b64decode(body), headers)
         assert now == status, found
@@ -119,7 +119,7 @@ def assert_repeated(door: Door, told: dict[str, Any]) -> None:
 
 
 def assert_arrived(door: Door, told: dict[str, Any]) -> None:
-    """What one node had acknowledged at level ONE, and no leader had."""
+    """Writes that one node acknowledged at level ONE, and that had reached no leader, get committed."""
     wanted = {}
     for key, value, receipt in told["pending"]:
         until(lambda at=receipt: door("GET", f"/v1/receipts/{at}")["state"] != "pending", receipt)
@@ -159,23 +159,23 @@ def marked(stored: Path) -> Any:
 async def test_old_data_directory_keeps_its_contents(
     stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told = told_of(stored)
+    recorded = told_of(stored)
     home = unpacked(stored, tmp_path)
-    begin_at(told["now_ms"], monkeypatch)
+    begin_at(recorded["now_ms"], monkeypatch)
     (redis_port,) = free_ports(1)
-    listen = {"listen_redis": f"127.0.0.1:{redis_port}"} if "redis" in told else {}
+    listen = {"listen_redis": f"127.0.0.1:{redis_port}"} if "redis" in recorded else {}
 
     def compare(doors: list[Door]) -> None:
-        for door in doors:
-            door.token = told.get("token")  # signed by the release
-            assert_arrived(door, told)
-            found = contents(door, told["compacted"], told["revision"], receipts=told["receipts"])
-            assert_contents(found, told["contents"])
-            assert_repeated(door, told)
+        for server in doors:
+            server.token = recorded.get("token")  # signed by the release
+            assert_arrived(server, recorded)
+            found = contents(server, recorded["compacted"], recorded["revision"], receipts=recorded["receipts"])
+            assert_contents(found, recorded["contents"])
+            assert_repeated(server, recorded)
         if listen:  # last, because EXPIRE raises the feature level, which turns leases into deadlines
-            assert redis(redis_port, [command for command, _ in told["redis"]]) == told["redis"]
+            assert redis(redis_port, [command for command, _ in recorded["redis"]]) == recorded["redis"]
         written = doors[0]("PUT", "/v1/kv/next", b"goes on")
-        assert written["revision"] == told["revision"] + len(told["pending"]) + 1
+        assert written["revision"] == recorded["revision"] + len(recorded["pending"]) + 1
 
     async with served(home, **keys_for(stored, tmp_path), **listen) as doors:
         await asyncio.to_thread(compare, doors)
@@ -185,15 +185,15 @@ async def test_old_data_directory_keeps_its_contents(
 async def test_old_data_directory_keeps_its_contents_years_later(
     stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told = told_of(stored)
-    begin_at(told["now_ms"] + YEARS_MS, monkeypatch)
+    recorded = told_of(stored)
+    begin_at(recorded["now_ms"] + YEARS_MS, monkeypatch)
 
     def compare(doors: list[Door]) -> None:
-        (door,) = doors
-        assert door.ask("GET", "/v1/leases")[0] == 401
-        door.log_in()
-        found = contents(door, told["compacted"], told["revision"], receipts=told["receipts"])
-        assert_contents(found, told["contents"])
+        (server,) = doors
+        assert server.ask("GET", "/v1/leases")[0] == 401
+        server.log_in()
+        found = contents(server, recorded["compacted"], recorded["revision"], receipts=recorded["receipts"])
+        assert_contents(found, recorded["contents"])
 
     async with served(unpacked(stored, tmp_path)) as doors:
         await asyncio.to_thread(compare, doors)
@@ -212,24 +212,24 @@ async def test_directory_encrypted_with_two_keys_needs_both(stored: Path, number
 async def test_a_backup_is_verified_and_restored(
     backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    told = told_of(backup)
+    recorded = told_of(backup)
     keys = keys_for(backup, tmp_path)
     options = [f"--encryption-key-file={path}" for path in keys.values()]
     assert run(["snapshot", "verify", str(backup), *options, "-o", "json"]) == 0
     verified = json.loads(capfd.readouterr().out)
-    if "collections" not in told["verified"]:  # before 0.11.0, `keys` counted strings only
+    if "collections" not in recorded["verified"]:  # before 0.11.0, `keys` counted strings only
         verified["keys"] -= verified["collections"] + verified["streams"]
-    assert_holds(verified, told["verified"])
+    assert_holds(verified, recorded["verified"])
     home = tmp_path / "nodes"
     home.mkdir()
     assert run(["snapshot", "restore", str(backup), f"--data-dir={home / 'n1'}", *options]) == 0
-    begin_at(told["now_ms"], monkeypatch)
+    begin_at(recorded["now_ms"], monkeypatch)
 
     def compare(doors: list[Door]) -> None:
-        (door,) = doors
-        found = contents(door, 0, 0, history=False, receipts=told["receipts"])
-        assert_contents(found, {name: value for name, value in told["contents"].items() if name in found})
-        assert_repeated(door, told)
+        (server,) = doors
+        found = contents(server, 0, 0, history=False, receipts=recorded["receipts"])
+        assert_contents(found, {name: value for name, value in recorded["contents"].items() if name in found})
+        assert_repeated(server, recorded)
 
     async with served(home, **keys) as doors:
         await asyncio.to_thread(compare, doors)
@@ -237,22 +237,22 @@ async def test_a_backup_is_verified_and_restored(
 
 @pytest.mark.parametrize("stored", [path for path in (*DIRECTORIES, *BACKUPS) if "expiring" in path.name], ids=named)
 async def test_running_times_to_live_are_kept_and_become_deadlines(stored, tmp_path, monkeypatch):
-    told = told_of(stored)
+    recorded = told_of(stored)
     if stored in BACKUPS:
         home = tmp_path / "nodes"
         home.mkdir()
         assert run(["snapshot", "restore", str(stored), f"--data-dir={home / 'n1'}"]) == 0
     else:
         home = unpacked(stored, tmp_path)
-    begin_at(told["now_ms"], monkeypatch)
+    begin_at(recorded["now_ms"], monkeypatch)
     (port,) = free_ports(1)
     parts = "1" if stored in BACKUPS else "12"
     # A release with leases restarts them; one with deadlines continues from the last entry.
     slack_ms = (AGE_S + 1) * 1_000 if stored.parent.name == "0.10.0" else 1_000
 
     def check_times():
-        replies = redis(port, [command for command, _ in told["pttls"]])
-        for (command, reply), (_, before) in zip(replies, told["pttls"], strict=True):
+        replies = redis(port, [command for command, _ in recorded["pttls"]])
+        for (command, reply), (_, before) in zip(replies, recorded["pttls"], strict=True):
             if command.startswith("PTTL"):
                 assert int(before[1:]) - 120_000 < int(reply[1:]) < int(before[1:]) + slack_ms, command
 

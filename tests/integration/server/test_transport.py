@@ -40,7 +40,7 @@ class HeldTimers:
         return self.handshakes[-1]
 
     def fire(self) -> int:
-        """Let every deadline pass that was not called off. How many those were."""
+        """Fire every deadline that was not cancelled, and return their number."""
         due = [held for held in self.handshakes if not held.cancelled]
         self.handshakes.clear()
         for held in due:
@@ -129,7 +129,7 @@ async def test_nothing_that_was_sent_before_a_reconnect_arrives_after_it() -> No
         first = await accepted.get()
         first.say("b")
         await a.events.until("connected", "b")
-        for number in range(40):  # more than the kernel takes: some of it waits in the transport
+        for number in range(40):  # more than the kernel buffers: some wait in the transport
             assert a.transport.send("b", Append(number, 1, 1, 1, 1, False, False, [(1, os.urandom(500_000))]))
         first.writer.transport.abort()
         await a.events.until("disconnected", "b")
@@ -153,9 +153,9 @@ async def test_wrong_cluster_name_or_identity_is_refused_with_the_reason() -> No
         ({"name": "b", "identity": "new"}, "wiped"),
     ]
     async with started(a):
-        for said, reason in cases:
+        for hello, reason in cases:
             stranger = await RawPeer.dial(a.address)
-            stranger.say(**said)
+            stranger.say(**hello)
             assert await stranger.hear() == messages.Refusal(reason)
             stranger.writer.write(messages.encode_message(TimeoutNow(1)))
             assert await stranger.rest() == b""
@@ -193,11 +193,15 @@ async def test_dialer_refuses_an_unexpected_peer() -> None:
     a = Node("a", peers={"c": ("127.0.0.1", 1)}, authorise=lambda peer: None if peer.identity == "id-b" else "wiped")
     async with raw_listener() as (address, accepted), started(a):
         a.transport.add_peer("b", address)
-        wrong: list[dict[str, Any]] = [{"name": "c"}, {"name": "b", "cluster_id": "c2"}, {"name": "b", "identity": "x"}]
-        for number, said in enumerate(wrong):
+        wrong_hellos: list[dict[str, Any]] = [
+            {"name": "c"},
+            {"name": "b", "cluster_id": "c2"},
+            {"name": "b", "identity": "x"},
+        ]
+        for number, hello in enumerate(wrong_hellos):
             there = await accepted.get()
             assert isinstance(await there.hear(), messages.Hello)
-            there.say(**said)
+            there.say(**hello)
             assert await there.rest() == b""
             assert a.transport.stats.handshakes_refused == number + 1
         assert a.events.seen == []
@@ -246,7 +250,7 @@ async def test_oversized_damaged_or_unknown_frame_ends_the_connection() -> None:
             assert await b.rest() == b""
             await b.close()
             assert a.transport.stats.bad_frames == number + 1
-        # What came before the bad frame was delivered, nothing after it; and it was this side that ended it.
+        # Frames before the bad one were delivered and none after it, and this side closed the connection.
         assert a.events.seen == [("message", "b", ReadRound(1, number)) for number in range(3)]
 
 
@@ -255,10 +259,10 @@ async def test_acceptor_sending_more_than_its_hello_is_disconnected() -> None:
     a = Node("a")
     async with raw_listener() as (address, accepted), started(a):
         a.transport.add_peer("b", address)
-        there = await accepted.get()
-        there.say("b")
+        peer = await accepted.get()
+        peer.say("b")
         await a.events.until("connected", "b")
-        there.writer.write(messages.encode_message(TimeoutNow(1)))
+        peer.writer.write(messages.encode_message(TimeoutNow(1)))
         await a.events.until("disconnected", "b")
         assert a.transport.stats.bad_frames == 1
         assert a.events.messages() == []
@@ -309,15 +313,15 @@ def test_peer_that_does_not_read_is_disconnected_on_full_buffer(monkeypatch: pyt
         a = Node("a")
         async with raw_listener(small_buffer=True) as (address, accepted), started(a):
             a.transport.add_peer("b", address)
-            there = await accepted.get()
-            there.say("b")
+            peer = await accepted.get()
+            peer.say("b")
             await a.events.until("connected", "b")
             sent = 0
             message = Append(1, 1, 1, 1, 1, False, False, [(1, os.urandom(100_000))])
             while a.transport.send("b", message):
                 sent += 1
                 assert sent < 1_000
-            # Found inside send: the connection is gone at once, its owner hears of it from the loop.
+            # Detected inside send: the connection closes immediately, and the loop notifies its owner later.
             assert a.transport.peer("b") is None
             assert a.transport.send("b", message) is False
             assert a.events.seen == [("connected", "b")]
@@ -369,7 +373,7 @@ async def test_stalled_old_connection_delivers_nothing_after_its_replacement_doe
         former.say("b")
         assert isinstance(await former.hear(), messages.Hello)
         present = await RawPeer.dial(a.address)
-        # Both have frames on the way in the same turn of the loop.
+        # Both have frames in flight in the same iteration of the loop.
         present.say("b")
         for number in range(200):
             former.writer.write(messages.encode_message(ReadRound(1, number)))

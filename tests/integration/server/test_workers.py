@@ -44,7 +44,7 @@ class InThisProcess:
                 await server.listener.close()
 
     def kill(self) -> None:
-        """It ends by itself once its link is closed."""
+        """The worker exits by itself once its link is closed."""
 
     def poll(self) -> int | None:
         return self._task.result() or 0 if self._task.done() else None
@@ -78,7 +78,7 @@ class Node:
 @pytest.fixture
 async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable[..., Any]]:
     monkeypatch.setattr(pool, "subprocess", SimpleNamespace(Popen=InThisProcess, DEVNULL=None))
-    monkeypatch.setattr(Server, "_set_up_process", lambda _: None)  # signals and the collector stay the test run's
+    monkeypatch.setattr(Server, "_set_up_process", lambda _: None)  # leave pytest's signals and GC alone
     monkeypatch.setattr(process._Process, "_set_up_process", lambda *_: None)
     monkeypatch.setattr(process, "set_up_logging", lambda **_: None)
     monkeypatch.setattr(passwords, "_LOG2_N", 4)

@@ -98,12 +98,12 @@ def test_client_trusting_the_ca_is_served_with_or_without_certificate(
     pki = Pki(tmp_path)
 
     async def main() -> None:
-        keeper = pki.keeper("n1")
-        async with opened(door, keeper) as address:
+        reloader = pki.keeper("n1")
+        async with opened(door, reloader) as address:
             assert await pinged(door, address, pki.context())
             assert await pinged(door, address, pki.context(pki.client()))
-            assert keeper.counts.handshakes[door] == 2
-        assert keeper.counts.refused == {}
+            assert reloader.counts.handshakes[door] == 2
+        assert reloader.counts.refused == {}
 
     run(main())
 
@@ -113,7 +113,7 @@ def test_bad_clients_are_refused_with_reasons_and_good_ones_served(
     door: str, run: Callable[[Any], None], tmp_path: Path
 ) -> None:
     pki, stranger = Pki(tmp_path / "a"), Pki(tmp_path / "b")
-    # A client of its own CA that yet trusts this node.
+    # A client with a certificate from its own CA, which still trusts this node.
     foreign = pki.context(stranger.client())
     cases: dict[str, ssl.SSLContext] = {
         "no_certificate": pki.context(),
@@ -123,16 +123,16 @@ def test_bad_clients_are_refused_with_reasons_and_good_ones_served(
     }
 
     async def main() -> None:
-        keeper = pki.keeper("n1", client_auth="required")
+        reloader = pki.keeper("n1", client_auth="required")
         with capture_logs() as logs:
-            async with opened(door, keeper) as address:
+            async with opened(door, reloader) as address:
                 for reason, context in cases.items():
                     assert not await pinged(door, address, context), reason
-                    await refused(keeper, door, reason)
+                    await refused(reloader, door, reason)
                     assert len(said(logs, door, reason)) == 1
                 assert await pinged(door, address, pki.context(pki.client()))
-        assert keeper.counts.refused == {(door, reason): 1 for reason in cases}
-        assert keeper.counts.pending[door] == 0
+        assert reloader.counts.refused == {(door, reason): 1 for reason in cases}
+        assert reloader.counts.pending[door] == 0
 
     run(main())
 
@@ -144,11 +144,11 @@ def test_a_client_that_does_not_trust_the_node_is_counted_as_such(
     pki, stranger = Pki(tmp_path / "a"), Pki(tmp_path / "b")
 
     async def main() -> None:
-        keeper = pki.keeper("n1")
-        async with opened(door, keeper) as address:
+        reloader = pki.keeper("n1")
+        async with opened(door, reloader) as address:
             assert not await pinged(door, address, stranger.context())
-            # asyncio's client ends the connection without a word; others send an alert, which is "rejected".
-            await refused(keeper, door, "closed")
+            # asyncio's client closes the connection silently; others send an alert, which counts as "rejected".
+            await refused(reloader, door, "closed")
 
     run(main())
 
@@ -160,16 +160,16 @@ def test_plaintext_client_gets_a_tls_hint_in_its_own_protocol(
     pki = Pki(tmp_path)
 
     async def main() -> None:
-        keeper = pki.keeper("n1")
+        reloader = pki.keeper("n1")
         with capture_logs() as logs:
-            async with opened(door, keeper) as address:
+            async with opened(door, reloader) as address:
                 reader, writer = await asyncio.open_connection(*address)
                 writer.write(PING[door])
-                told = await reader.read()
-                assert told.startswith(b"HTTP/1.1 400" if door == "http" else b"-ERR")
-                assert b"this port speaks TLS" in told
+                response = await reader.read()
+                assert response.startswith(b"HTTP/1.1 400" if door == "http" else b"-ERR")
+                assert b"this port speaks TLS" in response
                 writer.close()
-                await refused(keeper, door, "not_tls")
+                await refused(reloader, door, "not_tls")
         assert len(said(logs, door, "not_tls")) == 1
 
     run(main())
@@ -180,12 +180,12 @@ def test_older_tls_version_is_accepted_when_allowed(door: str, run: Callable[[An
     pki = Pki(tmp_path)
 
     async def main() -> None:
-        keeper = pki.keeper("n1", client_auth="required", version_min="1.2")
-        async with opened(door, keeper) as address:
+        reloader = pki.keeper("n1", client_auth="required", version_min="1.2")
+        async with opened(door, reloader) as address:
             for version_max in ("1.2", None):
                 assert await pinged(door, address, pki.context(pki.client(), version_max=version_max))
             assert not await pinged(door, address, pki.context(version_max="1.2"))
-            await refused(keeper, door, "no_certificate")
+            await refused(reloader, door, "no_certificate")
 
     run(main())
 
@@ -211,14 +211,14 @@ def test_refusal_is_logged_once_and_counted_every_time(run: Callable[[Any], None
     pki = Pki(tmp_path)
 
     async def main() -> None:
-        keeper = pki.keeper("n1")
+        reloader = pki.keeper("n1")
         with capture_logs() as logs:
-            async with opened("http", keeper) as address:
+            async with opened("http", reloader) as address:
                 for _ in range(20):
                     _, writer = await asyncio.open_connection(*address)
                     writer.write(b"nonsense")
                     writer.close()
-                await refused(keeper, "http", "not_tls", times=20)
+                await refused(reloader, "http", "not_tls", times=20)
         assert len(said(logs, "http", "not_tls")) == 1
 
     run(main())
@@ -232,17 +232,17 @@ def test_slow_handshakes_are_dropped_and_do_not_block_other_clients(
     monkeypatch.setattr(limits, "TLS_HANDSHAKE_S_MAX", 0.5)
 
     async def main() -> None:
-        keeper = pki.keeper("n1")
-        async with opened("http", keeper) as address:
-            # The beginning of a handshake record that never goes on: slow-loris.
+        reloader = pki.keeper("n1")
+        async with opened("http", reloader) as address:
+            # The start of a handshake record that is never completed: slow-loris.
             slow = [await asyncio.open_connection(*address) for _ in range(12)]
             for _, writer in slow:
                 writer.write(b"\x16\x03\x01")
-            await refused(keeper, "http", "crowded", times=8)
-            assert keeper.counts.pending["http"] <= 4
-            assert await pinged("http", address, pki.context())  # which makes a place for itself
-            await refused(keeper, "http", "timeout", times=3)
-            while keeper.counts.pending["http"]:
+            await refused(reloader, "http", "crowded", times=8)
+            assert reloader.counts.pending["http"] <= 4
+            assert await pinged("http", address, pki.context())  # evicts a slow client
+            await refused(reloader, "http", "timeout", times=3)
+            while reloader.counts.pending["http"]:
                 await asyncio.sleep(0.005)
             for reader, writer in slow:
                 with suppress(ConnectionError):
@@ -273,11 +273,11 @@ def test_invalid_handshake_after_the_first_byte_counts_as_garbled(run: Callable[
     pki = Pki(tmp_path)
 
     async def main() -> None:
-        keeper = pki.keeper("n1")
-        async with opened("http", keeper) as address:
+        reloader = pki.keeper("n1")
+        async with opened("http", reloader) as address:
             _, writer = await asyncio.open_connection(*address)
             writer.write(b"\x16\x03\x01\x00\x10" + b"\xff" * 16)
-            await refused(keeper, "http", "garbled")
+            await refused(reloader, "http", "garbled")
             writer.close()
 
     run(main())
@@ -289,9 +289,9 @@ def test_large_values_and_pipelines_pass_and_replies_follow_half_close(
     pki = Pki(tmp_path)
 
     async def main() -> None:
-        keeper = pki.keeper("n1")
+        reloader = pki.keeper("n1")
         value = bytes(range(256)) * 4_000
-        async with opened("redis", keeper) as address:
+        async with opened("redis", reloader) as address:
             reader, writer = await asyncio.open_connection(*address, ssl=pki.context())
             writer.write(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$%d\r\n%b\r\n" % (len(value), value))
             writer.write(b"GET k\r\n" * 20)
@@ -299,12 +299,12 @@ def test_large_values_and_pipelines_pass_and_replies_follow_half_close(
             assert await reader.readexactly(len(expected)) == expected
             writer.close()
             await writer.wait_closed()
-        async with opened("http", keeper) as address:
+        async with opened("http", reloader) as address:
             reader, writer = await asyncio.open_connection(*address, ssl=pki.context())
             writer.write(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(value) + value)
             assert b"200 OK" in await reader.readuntil(b"\r\n\r\n")
             await reader.readuntil(b"}")
-            # A whole request in one piece, larger than a record of TLS: still one that the fast path takes.
+            # A whole request in one write, larger than a TLS record, still takes the fast path.
             small = value[:20_000]
             writer.write(b"PUT /v1/kv/s HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(small) + small)
             await reader.readuntil(b"}")

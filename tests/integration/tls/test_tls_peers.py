@@ -1,4 +1,4 @@
-"""Mutual TLS between peers, over real sockets and on both loops: who passes for whom, and what is dropped."""
+"""Mutual TLS between peers, over real sockets and on both loops: peer identity, and which connections are dropped."""
 
 import asyncio
 import os
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableException
 
 
 class Scene:
-    """A CA of the test's own, and nodes with certificates of it."""
+    """A test CA, and nodes with certificates that it issued."""
 
     def __init__(self, directory: Path) -> None:
         self.pki = Pki(directory / "ours")
@@ -36,8 +36,8 @@ class Scene:
         return Node(name, tls=PeerTls(keeper), **settings)
 
     def disguised(self, name: str, real: str) -> CertificateReloader:
-        """A keeper with the certificate of `real`, for a node that says that it is `name`. A node refuses to start
-        with it; whoever has stolen a certificate has no such scruples.
+        """A certificate reloader with the certificate of `real`, for a node that claims to be `name`. A real node
+        refuses to start like this, but an attacker with a stolen certificate would not.
         """
         return self.pki.keeper(real)
 
@@ -117,16 +117,16 @@ async def test_foreign_expired_or_client_certificate_is_refused_for_peers() -> N
                 for reason, context in cases.items():
                     context.check_hostname = False
                     with suppress(OSError, ssl.SSLError):
-                        there = RawPeer(*await asyncio.open_connection(*a.address, ssl=context))
-                        there.say("b")
+                        peer = RawPeer(*await asyncio.open_connection(*a.address, ssl=context))
+                        peer.say("b")
                         with suppress(ssl.SSLError):
-                            said = await there.hear()
-                            assert said is None or isinstance(said, messages.Refusal)
-                        there.writer.transport.abort()
+                            reply = await peer.hear()
+                            assert reply is None or isinstance(reply, messages.Refusal)
+                        peer.writer.transport.abort()
                     await t.until_refused("a", "peer", reason)
         assert a.events.seen == []
-        told = {line["reason"]: line["detail"] for line in logs if line["event"] == "tls_refused"}
-        assert told.keys() == cases.keys()
+        details = {line["reason"]: line["detail"] for line in logs if line["event"] == "tls_refused"}
+        assert details.keys() == cases.keys()
 
 
 @on_every_loop
@@ -142,7 +142,7 @@ async def test_both_sides_report_a_ca_mismatch() -> None:
 @on_every_loop
 async def test_dialer_learns_of_certificate_refusal_after_its_handshake_completes() -> None:
     async with scene() as t:
-        # b trusts both CAs, a only one: b's certificate, of the other one, is judged by a after b's part is done.
+        # b trusts both CAs and a only one. b's certificate is from the other; a checks it after b has finished.
         a = t.node("a", peers={"b": ("127.0.0.1", 1)})
         cert, key = t.stranger.node("b")
         both = t.stranger.directory / "both.pem"
@@ -164,7 +164,7 @@ async def test_plain_and_tls_do_not_mix() -> None:
             plain.transport.add_peer("a", a.address)
             a.transport.add_peer("b", plain.address)
             await t.until_refused("a", "peer", "not_tls")
-            while not sum(n for (door, _), n in t.keepers["a"].counts.refused.items() if door == "peer_dial"):
+            while not sum(n for (listener, _), n in t.keepers["a"].counts.refused.items() if listener == "peer_dial"):
                 await asyncio.sleep(0.005)
             while plain.transport.stats.bad_frames == 0:
                 await asyncio.sleep(0.005)
@@ -178,7 +178,7 @@ async def test_garbage_truncated_and_replayed_handshakes_are_counted_and_dropped
         a, b = t.node("a"), t.node("b")
         async with started(a, b):
             a.transport.add_peer("b", b.address)
-            # What b says to a passes through here, and is kept.
+            # Relays and records the bytes that b sends to a.
             recorded = bytearray()
             relays: list[asyncio.Task[Any] | None] = []
 
@@ -227,25 +227,25 @@ async def test_restored_directory_is_accepted_and_truncated_frame_is_counted() -
     a = Node("a", peers={"b": ("127.0.0.1", 1)})
     async with started(a):
         for incarnation in (5, 4, 6):
-            there = await RawPeer.dial(a.address)
+            peer = await RawPeer.dial(a.address)
             hello = messages.Hello(1, CLUSTER, "b", "id-b", incarnation, "http://b")
-            there.writer.write(messages.encode_greeting(hello))
-            assert isinstance(await there.hear(), messages.Hello)
-            await there.close()
+            peer.writer.write(messages.encode_greeting(hello))
+            assert isinstance(await peer.hear(), messages.Hello)
+            await peer.close()
         assert a.transport.stats.handshakes_refused == 0
-        there = await RawPeer.dial(a.address)
-        there.say("b", identity="id-b2")
-        assert isinstance(await there.hear(), messages.Hello)  # another directory counts its starts anew
-        there.writer.write(messages.encode_message(TimeoutNow(1))[:-1])
-        await there.close()
+        peer = await RawPeer.dial(a.address)
+        peer.say("b", identity="id-b2")
+        assert isinstance(await peer.hear(), messages.Hello)  # another directory has its own incarnations
+        peer.writer.write(messages.encode_message(TimeoutNow(1))[:-1])
+        await peer.close()
         while a.transport.stats.truncated_frames == 0:
             await asyncio.sleep(0.005)
         assert a.events.messages() == []
-        # Messages without a hello before them, as of a recorded conversation: no greeting.
-        there = await RawPeer.dial(a.address)
-        there.writer.write(messages.encode_message(TimeoutNow(1)))
-        assert await there.rest() == b""
-        await there.close()
+        # Messages without a preceding hello, as from a recorded conversation, get no greeting.
+        peer = await RawPeer.dial(a.address)
+        peer.writer.write(messages.encode_message(TimeoutNow(1)))
+        assert await peer.rest() == b""
+        await peer.close()
         assert a.transport.stats.bad_frames == 1
 
 

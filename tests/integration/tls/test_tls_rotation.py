@@ -1,4 +1,4 @@
-"""Certificates that change while a node runs, and clients that outlive theirs."""
+"""Certificates that change while a node runs, and clients that outlive their certificates."""
 
 import asyncio
 import os
@@ -50,15 +50,15 @@ class Files:
 
 
 def _replace(path: Path, content: bytes) -> None:
-    beside = path.with_suffix(".new")
-    beside.write_bytes(content)
-    beside.chmod(0o600)
-    os.replace(beside, path)
+    temporary = path.with_suffix(".new")
+    temporary.write_bytes(content)
+    temporary.chmod(0o600)
+    os.replace(temporary, path)
 
 
 @asynccontextmanager
 async def opened(keeper: CertificateReloader, metrics: Metrics | None = None) -> AsyncIterator[tuple[str, str]]:
-    """A door, its URL and what is shown there."""
+    """Runs an HTTP server with TLS, and yields its URL and port."""
     server = HttpServer(
         MemoryStore(), metrics or Metrics(), listen=("127.0.0.1", 0), tls=keeper, shutdown_s=1.0, drain_s=0.05
     )
@@ -76,30 +76,30 @@ def keeper_of(files: Files) -> CertificateReloader:
 
 
 async def serial(port: str, context: ssl.SSLContext) -> str:
-    """Which certificate a new connection is shown."""
+    """The serial number of the certificate that a new connection is shown."""
     _, writer = await asyncio.open_connection("127.0.0.1", int(port), ssl=context)
-    shown = writer.get_extra_info("peercert")["serialNumber"]
+    serial_number = writer.get_extra_info("peercert")["serialNumber"]
     writer.transport.abort()
-    return str(shown)
+    return str(serial_number)
 
 
 async def test_new_handshakes_use_the_new_certificate_and_old_connections_continue(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "ca")
     files = Files(tmp_path / "n1", pki, "n1")
     context = pki.context(pki.client())
-    keeper = keeper_of(files)
-    async with opened(keeper) as (_, port):
+    reloader = keeper_of(files)
+    async with opened(reloader) as (_, port):
         first = await serial(port, context)
         reader, writer = await asyncio.open_connection("127.0.0.1", int(port), ssl=context)
         with capture_logs() as logs:
             files.show(*pki.node("n1"))
-            await eventually(lambda: keeper.counts.reloads["ok"] >= 1)
+            await eventually(lambda: reloader.counts.reloads["ok"] >= 1)
         assert [line["event"] for line in logs if line["log_level"] != "info"] == []
         assert await serial(port, context) != first
         writer.write(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
         assert b"200 OK" in await reader.read(1_000)
         writer.close()
-        assert keeper.counts.reloads["failed"] == 0
+        assert reloader.counts.reloads["failed"] == 0
 
 
 @pytest.mark.parametrize(
@@ -112,10 +112,10 @@ async def test_unusable_files_are_reported_once_and_old_certificates_kept(damage
     good = tmp_path / "good"
     shutil.copytree(tmp_path / "n1", good)
     context = pki.context(pki.client())
-    keeper = keeper_of(files)
+    reloader = keeper_of(files)
     alarm: list[str | None] = []
-    keeper.on_problem = alarm.append
-    async with opened(keeper) as (_, port):
+    reloader.on_problem = alarm.append
+    async with opened(reloader) as (_, port):
         first = await serial(port, context)
         with capture_logs() as logs:
             if damage == "garbage":
@@ -130,20 +130,20 @@ async def test_unusable_files_are_reported_once_and_old_certificates_kept(damage
                 files.show(*pki.node("n2"))
             else:
                 files.trust(other)
-            await eventually(lambda: keeper.counts.reloads["failed"] == 1)
+            await eventually(lambda: reloader.counts.reloads["failed"] == 1)
             for _ in range(3):
-                await keeper.refresh()
-        said = [line for line in logs if line["event"] == "certificates_not_reloaded"]
-        assert len(said) == 1
-        assert str(tmp_path / "n1") in said[0]["problem"]
+                await reloader.refresh()
+        complaints = [line for line in logs if line["event"] == "certificates_not_reloaded"]
+        assert len(complaints) == 1
+        assert str(tmp_path / "n1") in complaints[0]["problem"]
         assert len(alarm) == 1
-        assert said[0]["problem"] in str(alarm[0])
+        assert complaints[0]["problem"] in str(alarm[0])
         assert await serial(port, context) == first
-        # Once it is put right, it is used.
+        # Once the files are fixed, they are used.
         for name in ("cert.pem", "key.pem", "ca.pem"):
             _replace(tmp_path / "n1" / name, (good / name).read_bytes())
         files.show(*pki.node("n1"))
-        await eventually(lambda: keeper.counts.reloads["ok"] >= 1)
+        await eventually(lambda: reloader.counts.reloads["ok"] >= 1)
         assert await serial(port, context) != first
         assert alarm[-1] is None
 
@@ -151,27 +151,27 @@ async def test_unusable_files_are_reported_once_and_old_certificates_kept(damage
 async def test_files_replaced_in_sequence_reload_without_warning(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "ca")
     files = Files(tmp_path / "n1", pki, "n1")
-    keeper = CertificateReloader(files.server, "n1", check_s=60.0, settle_s=0.3)
+    reloader = CertificateReloader(files.server, "n1", check_s=60.0, settle_s=0.3)
     cert, key = pki.node("n1")
     with capture_logs() as logs:
         _replace(files.cert, cert.read_bytes())
-        looking = asyncio.ensure_future(keeper.refresh())
+        refreshing = asyncio.ensure_future(reloader.refresh())
         await asyncio.sleep(0.1)  # within settle_s
         _replace(files.key, key.read_bytes())
-        await looking
-    assert keeper.counts.reloads == {"ok": 1, "failed": 0}
+        await refreshing
+    assert reloader.counts.reloads == {"ok": 1, "failed": 0}
     assert all(line["log_level"] == "info" for line in logs)
 
 
 async def test_refresh_now_reloads_immediately(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "ca")
     files = Files(tmp_path / "n1", pki, "n1")
-    keeper = CertificateReloader(files.server, "n1", check_s=3_600.0)
-    keeper.start()
+    reloader = CertificateReloader(files.server, "n1", check_s=3_600.0)
+    reloader.start()
     files.show(*pki.node("n1"))
-    keeper.refresh_now()
-    await eventually(lambda: keeper.counts.reloads["ok"] == 1)
-    await keeper.close()
+    reloader.refresh_now()
+    await eventually(lambda: reloader.counts.reloads["ok"] == 1)
+    await reloader.close()
 
 
 async def test_client_survives_ca_rotation_through_a_bundle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -179,8 +179,8 @@ async def test_client_survives_ca_rotation_through_a_bundle(tmp_path: Path, monk
     old, new = Pki(tmp_path / "old"), Pki(tmp_path / "new")
     files, mine = Files(tmp_path / "n1", old, "n1"), Files(tmp_path / "me", old, "me")
     mine.show(*old.client())
-    keeper = keeper_of(files)
-    async with opened(keeper) as (endpoint, _), AsyncClient([endpoint], tls=mine.tls) as client:
+    reloader = keeper_of(files)
+    async with opened(reloader) as (endpoint, _), AsyncClient([endpoint], tls=mine.tls) as client:
 
         async def served() -> None:
             await client.put(b"k", b"v")
@@ -188,7 +188,7 @@ async def test_client_survives_ca_rotation_through_a_bundle(tmp_path: Path, monk
                 await another.put(b"k", b"v")
 
         async def stepped(step: int) -> None:
-            await eventually(lambda: keeper.counts.reloads["ok"] >= step)
+            await eventually(lambda: reloader.counts.reloads["ok"] >= step)
             await served()
 
         await served()
@@ -205,7 +205,7 @@ async def test_client_survives_ca_rotation_through_a_bundle(tmp_path: Path, monk
         mine.trust(new)
         await served()
         assert client.retries == 0
-        # What is of the old CA alone is out now.
+        # Anything that relies only on the old CA is now refused.
         with pytest.raises(CannotConnect, match="does not accept the certificate"):
             async with AsyncClient([endpoint], tls=Tls(str(new.ca), *map(str, old.client())), timeout_s=1.0) as late:
                 await late.put(b"k", b"v")

@@ -1,4 +1,4 @@
-"""TLS over a stream, against the standard library's own: whole data, back pressure, and every way to end."""
+"""TLS over a stream, against the standard library's TLS: data integrity, backpressure, and every way to close."""
 
 import asyncio
 import os
@@ -17,7 +17,7 @@ MUCH = os.urandom(1 << 20) * 12
 
 
 class Recorded(asyncio.Protocol):
-    """What a protocol above sees, and its transport."""
+    """The protocol above TLS: records what it receives, and its transport."""
 
     def __init__(self, *, half_close: bool = False) -> None:
         self.half_close = half_close
@@ -63,12 +63,12 @@ Talk = Callable[[Recorded, asyncio.StreamReader, asyncio.StreamWriter], Awaitabl
 
 
 async def served(above: Recorded, talk: Talk) -> None:
-    """`above` behind a gate; `talk` with it, by the loop's own TLS at the other end."""
+    """Serves `above` behind a TLS listener, and runs `talk` as a client that uses the event loop's own TLS."""
     with TemporaryDirectory() as directory:
         pki = Pki(Path(directory))
-        keeper = pki.keeper("n1")
-        gate = TlsListener("http", keeper.clients, lambda: above, keeper.counts)
-        server = await asyncio.get_running_loop().create_server(gate, "127.0.0.1", 0)
+        reloader = pki.keeper("n1")
+        listener = TlsListener("http", reloader.clients, lambda: above, reloader.counts)
+        server = await asyncio.get_running_loop().create_server(listener, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=pki.context())
         await above.made.wait()
@@ -81,7 +81,7 @@ async def served(above: Recorded, talk: Talk) -> None:
             await above.lost.wait()
             server.close()
             await server.wait_closed()
-            await gate.close()
+            await listener.close()
 
 
 @on_every_loop
@@ -109,7 +109,7 @@ async def test_pausing_reads_loses_no_data() -> None:
         for _ in range(50):
             await asyncio.sleep(0)
         held = len(above.data)
-        assert held < 1 << 20  # at most what was on its way up already
+        assert held < 1 << 20  # at most the data that was already being delivered
         above.transport.resume_reading()
         await above.until(lambda: len(above.data) == 5 + len(MUCH))
         assert above.data[5:] == MUCH
@@ -156,8 +156,8 @@ async def test_either_stream_may_half_close_first() -> None:
         near_side, far_side = pki.keeper("a"), pki.keeper("b")
         near, far = Recorded(half_close=True), Recorded(half_close=True)
         loop = asyncio.get_running_loop()
-        gate = TlsListener("peer", far_side.peers, lambda: far, TlsCounts())
-        server = await loop.create_server(gate, "127.0.0.1", 0)
+        listener = TlsListener("peer", far_side.peers, lambda: far, TlsCounts())
+        server = await loop.create_server(listener, "127.0.0.1", 0)
         dialing = Dialing(near_side.dialing, lambda: near)
         await loop.create_connection(lambda: dialing.stream, *server.sockets[0].getsockname()[:2])
         await dialing.shaken()
@@ -185,9 +185,9 @@ async def test_data_after_the_handshake_does_not_count_toward_its_limit() -> Non
     try:
         with TemporaryDirectory() as directory:
             pki = Pki(Path(directory))
-            keeper, above = pki.keeper("n1"), Recorded()
-            gate = TlsListener("http", keeper.clients, lambda: above, keeper.counts)
-            server = await asyncio.get_running_loop().create_server(gate, "127.0.0.1", 0)
+            reloader, above = pki.keeper("n1"), Recorded()
+            listener = TlsListener("http", reloader.clients, lambda: above, reloader.counts)
+            server = await asyncio.get_running_loop().create_server(listener, "127.0.0.1", 0)
             address = server.sockets[0].getsockname()[:2]
             reader, writer = await asyncio.open_connection(*address)
             into, out = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -201,20 +201,20 @@ async def test_data_after_the_handshake_does_not_count_toward_its_limit() -> Non
                     into.write(await reader.read(65_536))
             for start in range(0, 1 << 19, 1 << 14):
                 client.write(MUCH[start : start + (1 << 14)])
-            writer.write(out.read())  # the last of the handshake and half a MiB behind it, at once
+            writer.write(out.read())  # the end of the handshake and half a MiB of data, in one write
             await above.until(lambda: len(above.data) == 1 << 19)
             assert above.data == MUCH[: 1 << 19]
             writer.close()
             await above.lost.wait()
-            # An endless handshake is none.
+            # An endless handshake is refused as garbled.
             reader, writer = await asyncio.open_connection(*address)
             writer.write(b"\x16\x03\x01\x3f\xff\x01\x00\xff\xff" + bytes(4_000))
             assert await reader.read() == b""
-            assert keeper.counts.refused == {("http", "garbled"): 1}
+            assert reloader.counts.refused == {("http", "garbled"): 1}
             writer.close()
             server.close()
             await server.wait_closed()
-            await gate.close()
+            await listener.close()
     finally:
         limits.TLS_HANDSHAKE_BYTES_MAX = was  # type: ignore[misc]
 
@@ -223,11 +223,11 @@ async def test_data_after_the_handshake_does_not_count_toward_its_limit() -> Non
 async def test_tampered_record_ends_the_connection() -> None:
     with TemporaryDirectory() as directory:
         pki = Pki(Path(directory))
-        keeper = pki.keeper("n1")
+        reloader = pki.keeper("n1")
         above = Recorded()
-        gate = TlsListener("http", keeper.clients, lambda: above, keeper.counts)
+        listener = TlsListener("http", reloader.clients, lambda: above, reloader.counts)
         loop = asyncio.get_running_loop()
-        server = await loop.create_server(gate, "127.0.0.1", 0)
+        server = await loop.create_server(listener, "127.0.0.1", 0)
         _, writer = await asyncio.open_connection(*server.sockets[0].getsockname()[:2], ssl=pki.context())
         await above.made.wait()
         writer.write(b"good")
