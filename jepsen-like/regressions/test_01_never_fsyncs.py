@@ -19,7 +19,7 @@ from tests.support.store.crash_disk import LOST, CrashFile
 from tests.support.store.lab import Lab
 
 
-def test_the_published_engine_acknowledges_what_nobody_synced(tmp_path: Path) -> None:
+def test_published_engine_acknowledges_unsynced_entries(tmp_path: Path) -> None:
     found = published("never_fsyncs", tmp_path)
     assert found["acknowledged"]
     assert found["on_every_node"]
@@ -27,7 +27,7 @@ def test_the_published_engine_acknowledges_what_nobody_synced(tmp_path: Path) ->
     assert found["synced_at_an_orderly_end"] != [], "the counting does not work: the test shows nothing"
 
 
-def test_here_nothing_is_acknowledged_before_it_is_synced(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kvstore_acknowledges_nothing_before_it_is_synced(monkeypatch: pytest.MonkeyPatch) -> None:
     syncs: list[CrashFile] = []
     sync = CrashFile.sync
 
@@ -65,18 +65,18 @@ def asked_twice(lab: Lab) -> list[int]:
     return votes
 
 
-def test_here_a_vote_outlives_a_loss_of_power() -> None:
+def test_kvstore_vote_survives_power_loss() -> None:
     assert asked_twice(Lab("a", "b", "c")) == [1, 0]
 
 
-def test_the_published_engine_outlives_a_kill_by_now(tmp_path: Path) -> None:
+def test_published_engine_now_survives_a_kill(tmp_path: Path) -> None:
     found = published("forgets_vote", tmp_path)
     assert found == {"version": "0.3.17", "first_vote": 1, "term_after_restart": 5, "second_vote_in_the_same_term": 0}
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("version", ["0.3.14", "0.3.15"])
-def test_the_published_engine_before_that_votes_twice_in_a_term(tmp_path: Path, version: str) -> None:
+def test_earlier_published_engine_votes_twice_in_a_term(tmp_path: Path, version: str) -> None:
     environment = tmp_path / "environment"
     subprocess.run([sys.executable, "-m", "venv", str(environment)], check=True)
     python = str(environment / "bin" / "python")

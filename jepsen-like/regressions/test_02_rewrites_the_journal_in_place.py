@@ -42,7 +42,7 @@ def compacted(disk: CrashDisk, crash_after: int | None) -> bool:
     return False
 
 
-def test_here_a_crash_at_any_moment_of_it_loses_nothing() -> None:
+def test_kvstore_loses_nothing_in_a_crash_at_any_point() -> None:
     whole = CrashDisk()
     assert not compacted(whole, None)
     assert Journal.open(whole, "/journal", segment_bytes=SEGMENT_BYTES).entries[0][1] > 1, "nothing was cut"

@@ -13,14 +13,14 @@ from regressions.schedules import followers
 from tests.support.store.lab import Lab
 
 
-def test_the_published_engine_loses_what_it_acknowledged_and_cuts_what_it_applied(tmp_path: Path) -> None:
+def test_published_engine_truncates_acknowledged_and_applied_entries(tmp_path: Path) -> None:
     found = published("truncates", tmp_path)
     assert found["acknowledged"] == 5
     assert found["lost"] == 2
     assert found["last_index"] < found["applied_index"]
 
 
-def test_here_late_acknowledgements_make_nothing_be_sent_again() -> None:
+def test_kvstore_resends_nothing_after_late_acknowledgements() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     follower = followers(lab, leader)[0]
@@ -41,7 +41,7 @@ def test_here_late_acknowledgements_make_nothing_be_sent_again() -> None:
         assert follower.journal.durable_index == complete[-1][1]
 
 
-def test_here_an_append_that_comes_again_cuts_nothing() -> None:
+def test_kvstore_truncates_nothing_on_a_duplicate_append() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     follower = followers(lab, leader)[0]

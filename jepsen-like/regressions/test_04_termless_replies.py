@@ -12,7 +12,7 @@ from regressions.schedules import advance, elect, settle
 from tests.support.store.lab import Lab
 
 
-def test_the_published_engine_acknowledges_what_the_leader_alone_holds(tmp_path: Path) -> None:
+def test_published_engine_acknowledges_entries_that_only_the_leader_holds(tmp_path: Path) -> None:
     found = published("stale_replies", tmp_path)
     assert found["logs_were_equal"]
     assert min(found["late_answers_say"]) >= found["index"]
@@ -20,7 +20,7 @@ def test_the_published_engine_acknowledges_what_the_leader_alone_holds(tmp_path:
     assert found["holders"] == ["a"]
 
 
-def test_here_they_count_for_nothing() -> None:
+def test_kvstore_drops_replies_from_earlier_terms() -> None:
     lab = Lab("a", "b", "c", "d", "e")
     a = lab.nodes["a"]
     stalled: set[tuple[str, str]] = set()

@@ -28,7 +28,7 @@ def test_a_published_node_that_comes_back_deposes_the_leader(observed: dict[str,
     assert isolated["terms_raised_alone"] >= 2
 
 
-def test_here_it_raises_no_term_and_the_leader_stays() -> None:
+def test_kvstore_rejoining_node_keeps_the_term_and_the_leader() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     term = leader.member.term
@@ -38,14 +38,14 @@ def test_here_it_raises_no_term_and_the_leader_stays() -> None:
     assert {node.member.term for node in lab.nodes.values()} == {term}
 
 
-def test_a_published_leader_alone_goes_on_for_30_s_and_reads_stale_values(
+def test_isolated_published_leader_serves_stale_reads_for_30_s(
     observed: dict[str, dict[str, object]],
 ) -> None:
     assert observed["alone_25_s"] == {"leads": True, "newer_acknowledged": True, "reads": "old"}
     assert not observed["alone_35_s"]["leads"]
 
 
-def test_here_it_steps_down_within_one_election_timeout_and_confirms_no_read() -> None:
+def test_kvstore_isolated_leader_steps_down_and_confirms_no_read() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     refused: list[bool] = []
@@ -57,7 +57,7 @@ def test_here_it_steps_down_within_one_election_timeout_and_confirms_no_read() -
     assert refused == [True, True]
 
 
-def test_a_published_candidate_is_elected_by_one_stranger(observed: dict[str, dict[str, object]]) -> None:
+def test_published_candidate_is_elected_by_one_nonmember(observed: dict[str, dict[str, object]]) -> None:
     assert observed["votes"]["leads_by_one_stranger"]
 
 
@@ -78,7 +78,7 @@ def answer(lab: Lab, *voters: str, term: int, pre: bool) -> None:
         lab.nodes["a"].run()
 
 
-def test_here_one_voice_counts_once_and_a_stranger_not_at_all() -> None:
+def test_kvstore_counts_each_vote_once_and_ignores_nonmembers() -> None:
     lab = Lab("a", "b", "c", "d", "e")
     candidate = lab.nodes["a"].member
     term = asking(lab, pre=True)
@@ -92,11 +92,11 @@ def test_here_one_voice_counts_once_and_a_stranger_not_at_all() -> None:
     assert candidate.leads
 
 
-def test_a_published_leader_is_not_told_of_a_higher_term(observed: dict[str, dict[str, object]]) -> None:
+def test_published_leader_does_not_learn_of_a_higher_term(observed: dict[str, dict[str, object]]) -> None:
     assert observed["higher_term"] == {"term_of_leader": 1, "term_of_follower": 9}
 
 
-def test_here_any_reply_of_a_higher_term_ends_a_leadership() -> None:
+def test_kvstore_leader_steps_down_on_any_higher_term_reply() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     follower = followers(lab, leader)[0]

@@ -38,7 +38,7 @@ def test_the_published_engine_runs_code_from_the_network_and_from_its_log(tmp_pa
     assert ran == dict.fromkeys(["frame", "kind-0", "kind-2", "kind-3", "transmission"], True)
 
 
-def test_here_a_pickle_is_no_message(tmp_path: Path) -> None:
+def test_kvstore_rejects_a_pickle_as_a_message(tmp_path: Path) -> None:
     data = pickle.dumps(Payload(tmp_path / "ran"), 2)
     decoder = FrameDecoder()
     decoder.feed(encode_frame(data))
@@ -62,7 +62,7 @@ def no_pickle(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("no_pickle")
-def test_here_pickled_kinds_of_entries_are_refused_and_what_a_client_wrote_stays_bytes(tmp_path: Path) -> None:
+def test_kvstore_refuses_pickled_entries_and_keeps_client_data_as_bytes(tmp_path: Path) -> None:
     data = pickle.dumps(Payload(tmp_path / "ran"), 2)
     lab = Lab("a", "b", "c")
     leader = lab.elect()

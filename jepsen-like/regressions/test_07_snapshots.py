@@ -44,7 +44,7 @@ class NotedDisk(CrashDisk):
         super().take_step(operation)
 
 
-def test_here_it_is_synced_before_it_gets_its_name_and_nothing_forks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kvstore_syncs_a_snapshot_before_renaming_and_never_forks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fork", lambda: pytest.fail("a fork"))
     disk = NotedDisk()
     node = directories.opened(disk)
@@ -59,7 +59,7 @@ def test_here_it_is_synced_before_it_gets_its_name_and_nothing_forks(monkeypatch
     assert again.machine.applied_index == 20
 
 
-def test_here_a_damaged_one_stops_the_start() -> None:
+def test_kvstore_refuses_to_start_on_a_damaged_snapshot() -> None:
     disk = CrashDisk()
     node = directories.opened(disk)
     directories.write(node, 20)

@@ -29,7 +29,7 @@ def test_the_published_engine_reads_an_altered_value(tmp_path: Path) -> None:
     assert found["reads"] == "a value that was ccknowledged"
 
 
-def test_here_an_altered_entry_stops_the_start() -> None:
+def test_kvstore_refuses_to_start_on_an_altered_entry() -> None:
     disk = CrashDisk()
     node = directories.opened(disk)
     directories.write(node, 10, b"a value that was acknowledged")
@@ -68,7 +68,7 @@ def test_the_published_engine_dies_of_a_full_disk(tmp_path: Path) -> None:
     assert len(ended.stdout.splitlines()) > 1, "it died before it had acknowledged anything"
 
 
-def test_here_a_full_disk_refuses_writes_and_loses_nothing(tmp_path: Path) -> None:
+def test_kvstore_refuses_writes_on_a_full_disk_and_loses_nothing(tmp_path: Path) -> None:
     ended = on_a_tiny_disk("regressions.full_disk", tmp_path)
     assert ended.returncode == 0, ended.stderr
     found = json.loads(ended.stdout)

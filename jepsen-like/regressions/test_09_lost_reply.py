@@ -19,7 +19,7 @@ from regressions.published import published
 TIMEOUT_S = 3.0
 
 
-def test_the_published_engine_applies_it_and_never_answers(tmp_path: Path) -> None:
+def test_published_engine_applies_the_command_and_never_replies(tmp_path: Path) -> None:
     found = published("lost_reply", tmp_path)
     assert found["lost"] == ["apply_command_response"]
     assert found["applied_by"] == ["a", "b", "c"]
@@ -32,7 +32,7 @@ async def write(node: SimNode) -> WriteAnswer:
 
 
 @pytest.mark.parametrize("reset", [False, True])
-def test_here_the_outcome_is_told_as_unknown_in_time(reset: bool) -> None:
+def test_kvstore_reports_an_unknown_outcome_in_time(reset: bool) -> None:
     cluster = SimCluster(["a", "b", "c"], seed=9)
     try:
         cluster.start_all()

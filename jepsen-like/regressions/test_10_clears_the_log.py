@@ -13,7 +13,7 @@ from regressions.published import published
 from tests.support.store.crash_disk import KEPT, LOST, CrashDisk, Fate
 
 
-def test_the_published_engine_loses_what_was_acknowledged_since(tmp_path: Path) -> None:
+def test_published_engine_loses_entries_acknowledged_after_the_snapshot(tmp_path: Path) -> None:
     found = published("cleared_log", tmp_path)
     assert found["acknowledged"] == 10
     assert found["last_index_in_the_journal"] == found["last_index_when_killed"]
@@ -22,7 +22,7 @@ def test_the_published_engine_loses_what_was_acknowledged_since(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("fate", [LOST, KEPT])
-def test_here_everything_is_there(fate: Fate) -> None:
+def test_kvstore_keeps_every_acknowledged_entry(fate: Fate) -> None:
     disk = CrashDisk()
     node = directories.opened(disk)
     directories.write(node, 10)

@@ -36,7 +36,7 @@ def test_a_published_node_starts_without_its_dump_and_has_nothing(observed: dict
     assert case["keys"] == 0
 
 
-def test_here_a_late_snapshot_is_answered_and_ignored() -> None:
+def test_kvstore_answers_and_ignores_a_late_snapshot() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     follower = followers(lab, leader)[0]
@@ -59,7 +59,7 @@ def test_here_a_late_snapshot_is_answered_and_ignored() -> None:
     assert (follower.journal.entries, follower.member.applied_index, follower.log) == before
 
 
-def test_here_a_missing_one_stops_the_start() -> None:
+def test_kvstore_refuses_to_start_without_its_snapshot() -> None:
     disk = CrashDisk()
     node = directories.opened(disk)
     directories.write(node, 50, bytes(1_000))

@@ -15,7 +15,7 @@ from tests.support.store.lab import Lab
 SEGMENT_BYTES = 16 << 10
 
 
-def test_the_published_engine_sends_all_for_a_lag_of_three_entries(tmp_path: Path) -> None:
+def test_published_engine_sends_a_snapshot_for_three_missing_entries(tmp_path: Path) -> None:
     found = published("no_tail", tmp_path)
     assert found["lag_in_entries"] == 3
     assert found["entries_left_in_the_leaders_log"] == 2
@@ -23,7 +23,7 @@ def test_the_published_engine_sends_all_for_a_lag_of_three_entries(tmp_path: Pat
     assert found["caught_up"]
 
 
-def test_here_it_gets_the_entries() -> None:
+def test_kvstore_sends_a_lagging_follower_the_entries() -> None:
     lab = Lab("a", "b", "c", segment_bytes=SEGMENT_BYTES)
     leader = lab.elect()
     behind = followers(lab, leader)[0]

@@ -22,7 +22,7 @@ def test_a_published_follower_raises_out_of_its_tick(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [k * BATCH_BYTES - short for k in (1, 2, 3) for short in (64, 24, 1, 0)])
-def test_here_such_a_command_is_one_like_any_other(size: int) -> None:
+def test_kvstore_replicates_a_command_near_the_batch_size_multiple(size: int) -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     command = bytes(size)

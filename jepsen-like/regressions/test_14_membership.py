@@ -35,7 +35,7 @@ def with_learner(node: LabNode, name: str) -> str | None:
     return None if why_not is None else str(why_not)
 
 
-def test_here_the_second_is_refused_until_the_first_is_committed() -> None:
+def test_kvstore_refuses_a_second_change_until_the_first_commits() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     lab.advance(0.1)
@@ -47,7 +47,7 @@ def test_here_the_second_is_refused_until_the_first_is_committed() -> None:
     assert with_learner(leader, "e") is None
 
 
-def test_here_two_voters_are_never_changed_at_once() -> None:
+def test_kvstore_never_changes_two_voters_at_once() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     lab.advance(0.1)
@@ -55,7 +55,7 @@ def test_here_two_voters_are_never_changed_at_once() -> None:
     assert "only one voter" in str(leader.member.change(voters, lambda _result, _index, _error: None))
 
 
-def test_here_a_restarted_node_goes_by_what_its_log_says() -> None:
+def test_kvstore_restarted_node_uses_the_membership_in_its_log() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     lab.advance(0.1)

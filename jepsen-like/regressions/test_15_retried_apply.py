@@ -21,7 +21,7 @@ from regressions.published import published
 from tests.support.store.lab import Lab
 
 
-def test_the_published_engine_tries_again_for_ever_and_goes_on_leading(tmp_path: Path) -> None:
+def test_published_engine_retries_forever_and_stays_leader(tmp_path: Path) -> None:
     found = published("retried_apply", tmp_path)
     assert found["attempts"] > 50
     assert found["still_leads"]
@@ -29,7 +29,7 @@ def test_the_published_engine_tries_again_for_ever_and_goes_on_leading(tmp_path:
     assert found["answers"] == found["answers_to_the_next_write"] == []
 
 
-def test_here_the_member_stops_at_the_first_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kvstore_member_stops_at_the_first_failed_apply(monkeypatch: pytest.MonkeyPatch) -> None:
     lab = Lab("a")
     node = lab.elect()
     attempts: list[int] = []
@@ -53,7 +53,7 @@ async def write(node: SimNode) -> WriteAnswer:
     return await node.put(b"poison", b"v", level=Level.QUORUM, condition=None, timeout_s=3.0)
 
 
-def test_here_the_node_says_which_entry_and_command(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kvstore_names_the_failing_entry_and_command(monkeypatch: pytest.MonkeyPatch) -> None:
     apply = Machine.apply
 
     def fail(machine: Machine, index: int, term: int, command: commands.Command) -> Any:

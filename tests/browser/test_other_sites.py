@@ -51,7 +51,7 @@ def site() -> Iterator[str]:
     server.server_close()
 
 
-def test_they_write_nothing_and_read_nothing(browser: Any, cluster: Cluster, kv: Client, site: str) -> None:
+def test_other_sites_cannot_read_or_write(browser: Any, cluster: Cluster, kv: Client, site: str) -> None:
     node = cluster.endpoints[0]
     page = browser.new_page()
     page.goto(site)
@@ -71,7 +71,7 @@ def test_they_write_nothing_and_read_nothing(browser: Any, cluster: Cluster, kv:
     page.close()
 
 
-def test_a_name_that_is_turned_to_the_node_opens_nothing(browser: Any, cluster: Cluster, kv: Client) -> None:
+def test_dns_rebinding_gives_no_access(browser: Any, cluster: Cluster, kv: Client) -> None:
     kv.put(b"secret", b"1")
     page = browser.new_page()
     page.goto(cluster.endpoints[0].replace("127.0.0.1", "evil.example") + "/ui")

@@ -247,7 +247,7 @@ def test_a_watch_shows_changes_as_they_happen(page: Watched, kv: Client) -> None
     shown.get_by_text("Stopped.").wait_for()
 
 
-def test_streams_are_shown_with_what_their_groups_have_before_them(page: Watched, kv: Client) -> None:
+def test_streams_are_shown_with_their_group_backlogs(page: Watched, kv: Client) -> None:
     kv.add_group("orders/new", "billing", after="0")
     for number in range(3):
         kv.publish("orders/new", {"n": str(number)})
@@ -292,7 +292,7 @@ def test_a_lease_is_granted_kept_alive_and_revoked(page: Watched, kv: Client) ->
     assert kv.get(b"leased") is None
 
 
-def test_the_calculator_tells_what_the_library_computes(page: Watched) -> None:
+def test_calculator_matches_the_library(page: Watched) -> None:
     shown = page.go("odds")
     shown.get_by_label("Numbers of nodes", exact=True).fill("3,4")
     shown.get_by_label("Down, % of the time", exact=True).fill("10")
@@ -345,7 +345,7 @@ def test_charts_are_drawn_from_the_metrics(page: Watched, kv: Client) -> None:
     assert shown.locator("canvas").count() == 9
 
 
-def test_charts_have_a_past_from_before_the_page_was_opened(page: Watched) -> None:
+def test_charts_include_history_from_before_the_page_was_opened(page: Watched) -> None:
     asked: list[str] = []
     page.page.on("request", lambda request: asked.append(request.url))
     minute = [
@@ -428,7 +428,7 @@ def test_axe_finds_no_serious_violation(browser: Any, cluster: Cluster, kv: Clie
     watched.close()
 
 
-def test_the_overview_tells_who_is_away_and_the_page_that_its_node_is(page: Watched, cluster: Cluster) -> None:
+def test_overview_shows_down_members_and_loss_of_its_own_node(page: Watched, cluster: Cluster) -> None:
     shown = page.go()
     shown.get_by_text("The cluster can lose 1 node.").wait_for()
     leader = cluster.wait_leader()

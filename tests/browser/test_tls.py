@@ -10,7 +10,7 @@ from tests.support.web_page import VIEWS, Watched
 
 
 @pytest.mark.long
-def test_every_view_is_there_over_tls_and_a_watch_tells(browser: Any, tmp_path: Path) -> None:
+def test_every_view_and_watches_work_over_tls(browser: Any, tmp_path: Path) -> None:
     cluster = bring_up(tmp_path / "cluster", 3, tls=True)
     try:
         endpoint = cluster.endpoints[0]

@@ -52,7 +52,7 @@ def inside(key: bytes, span: tuple[bytes, bytes | None]) -> bool:
 
 @FEW
 @given(st.lists(st.tuples(VERBSETS, RANGES), max_size=8), VERB, RANGES)
-def test_rights_are_what_asking_every_key_gives(
+def test_rights_match_a_key_by_key_check(
     permissions: list[tuple[int, tuple[bytes, bytes | None]]], verb: int, asked: tuple[bytes, bytes | None]
 ) -> None:
     rights = Rights((verbs, *span) for verbs, span in permissions)
@@ -239,7 +239,7 @@ def test_junk_is_no_key_set(data: bytes) -> None:
         },
     )
 )
-def test_a_certificate_names_a_user_or_nobody(certificate: Any) -> None:
+def test_certificate_names_a_user_or_none(certificate: Any) -> None:
     named = user_of(certificate)
     assert named is None or (named and commands.auth(USER_ADD, named, b"")[2][0] == named)
 

@@ -48,14 +48,18 @@ class TestSurvival:
         assert raft_survival(n, p) + raft_failure(n, p) == pytest.approx(1, abs=ROUNDING)
 
     @given(LEVELS, NODES, CHANCES, CLIENTS)
-    def test_so_it_is_for_levels(self, level: str, n: int, p: float, client: Client) -> None:
+    def test_level_availability_and_its_complement_sum_to_one(
+        self, level: str, n: int, p: float, client: Client
+    ) -> None:
         served, lost = level_availability(level, n, p, client), level_unavailability(level, n, p, client)
         assert served + lost == pytest.approx(1, abs=ROUNDING)
         assert 0 <= served <= 1 + ROUNDING
         assert 0 <= lost <= 1 + ROUNDING
 
     @given(LEVELS, NODES, CHANCES, CHANCES, CLIENTS)
-    def test_worse_nodes_never_make_it_better(self, level: str, n: int, p: float, q: float, client: Client) -> None:
+    def test_less_reliable_nodes_never_raise_availability(
+        self, level: str, n: int, p: float, q: float, client: Client
+    ) -> None:
         low, high = sorted((p, q))
         assert level_unavailability(level, n, low, client) <= level_unavailability(level, n, high, client) * (
             1 + ROUNDING
@@ -63,7 +67,7 @@ class TestSurvival:
         assert documented_failure(n, low) <= documented_failure(n, high) * (1 + ROUNDING)
 
     @given(NODES, CHANCES)
-    def test_levels_that_need_more_are_served_less(self, n: int, p: float) -> None:
+    def test_stricter_levels_are_less_available(self, n: int, p: float) -> None:
         for client in Client:
             one, quorum, all_ = (level_unavailability(level, n, p, client) for level in ("one", "quorum", "all"))
             assert one * (1 - ROUNDING) <= quorum * (1 + ROUNDING)
@@ -115,13 +119,13 @@ class TestPercentiles:
         assert documented_percentile(sample, q) == sorted(sample)[index]
 
     @given(SAMPLES, PERCENTILES)
-    def test_nearest_rank_is_the_smallest_that_enough_do_not_exceed(self, sample: list[float], q: float) -> None:
+    def test_nearest_rank_matches_its_definition(self, sample: list[float], q: float) -> None:
         wanted = Fraction(str(q)) * len(sample)
         enough = [x for x in sample if 100 * sum(y <= x for y in sample) >= wanted]
         assert nearest_rank_percentile(sample, q) == min(enough)
 
     @given(SAMPLES, PERCENTILES, PERCENTILES)
-    def test_both_rise_with_q_and_stay_within_the_sample(self, sample: list[float], q: float, r: float) -> None:
+    def test_quantiles_rise_with_q_and_stay_within_the_sample(self, sample: list[float], q: float, r: float) -> None:
         for rule in (documented_percentile, nearest_rank_percentile):
             assert rule(sample, min(q, r)) <= rule(sample, max(q, r))
             assert (rule(sample, 0), rule(sample, 100)) == (min(sample), max(sample))
@@ -129,7 +133,9 @@ class TestPercentiles:
 
 class TestIntervals:
     @given(st.integers(0, 400), st.integers(0, 400), CONFIDENCES)
-    def test_they_hold_the_share_and_mirror(self, successes: int, others: int, confidence: float) -> None:
+    def test_intervals_contain_the_proportion_and_are_symmetric(
+        self, successes: int, others: int, confidence: float
+    ) -> None:
         trials = successes + others
         for interval in (clopper_pearson, wilson):
             low, high = interval(successes, trials, confidence)
@@ -138,7 +144,7 @@ class TestIntervals:
             assert (1 - mirrored.high, 1 - mirrored.low) == pytest.approx((low, high), abs=1e-12)
 
     @given(st.integers(0, 200), st.integers(1, 200))
-    def test_more_confidence_is_wider(self, successes: int, others: int) -> None:
+    def test_higher_confidence_widens_the_interval(self, successes: int, others: int) -> None:
         for interval in (clopper_pearson, wilson):
             narrow, wide = (interval(successes, successes + others, c) for c in (0.9, 0.99))
             assert wide.low <= narrow.low
@@ -166,7 +172,7 @@ class TestIntervals:
         assert min(covered) < 0.9
 
     @given(st.integers(0, 300), st.integers(0, 300), st.floats(0.001, 0.999), CONFIDENCES)
-    def test_a_p_value_and_the_exact_interval_say_the_same(
+    def test_p_value_agrees_with_the_exact_interval(
         self, successes: int, others: int, p: float, confidence: float
     ) -> None:
         assume(successes + others)
@@ -187,5 +193,5 @@ class TestIntervals:
 
 class TestMajority:
     @given(NODES)
-    def test_two_majorities_meet_and_nothing_smaller_does(self, n: int) -> None:
+    def test_majorities_intersect_and_smaller_sets_need_not(self, n: int) -> None:
         assert 2 * majority(n) > n >= 2 * (majority(n) - 1)

@@ -71,7 +71,7 @@ def test_round_robin_gives_each_candidate_the_same(nodes: list[Node], rounds: in
     assert turns(RoundRobin(), nodes, rounds * len(places)) == places * rounds
 
 
-def test_round_robin_goes_on_where_it_was_when_a_node_fails_and_returns() -> None:
+def test_round_robin_keeps_its_position_across_a_node_failure() -> None:
     """A counter taken modulo the number of nodes would begin anew, or skip one."""
     balancer = RoundRobin()
     nodes = [Node(name) for name in "abcd"]
@@ -94,7 +94,7 @@ def test_smooth_weighted_is_exact_over_every_period(nodes: list[Node], periods: 
 
 
 @given(nodes=clusters(weight_min=1))
-def test_smooth_weighted_lets_no_node_get_a_whole_turn_ahead_of_its_share(nodes: list[Node]) -> None:
+def test_smooth_weighted_keeps_nodes_within_one_turn_of_their_share(nodes: list[Node]) -> None:
     """At no moment, so that heavy nodes do not have their turns all at once. Who is chosen has a positive credit, and
     pays the sum of all weights: no credit ever falls to minus that sum, which is what a whole turn ahead would be.
     """
@@ -108,9 +108,7 @@ def test_smooth_weighted_lets_no_node_get_a_whole_turn_ahead_of_its_share(nodes:
 
 @settings(max_examples=30, deadline=None)
 @given(histories=st.lists(clusters(weight_min=1), min_size=1, max_size=10), nodes=clusters(weight_min=1))
-def test_smooth_weighted_finds_back_to_the_weights_after_any_changes(
-    histories: list[list[Node]], nodes: list[Node]
-) -> None:
+def test_smooth_weighted_converges_to_the_weights_after_changes(histories: list[list[Node]], nodes: list[Node]) -> None:
     balancer = SmoothWeighted()
     for before in histories:
         balancer.choose(before)
@@ -142,9 +140,7 @@ def test_least_connections_takes_turns_while_all_are_idle() -> None:
 
 
 @given(nodes=clusters(), newcomer=st.text(min_size=7, max_size=9), addresses=st.lists(st.binary(), max_size=40))
-def test_rendezvous_moves_nothing_but_to_a_node_that_comes(
-    nodes: list[Node], newcomer: str, addresses: list[bytes]
-) -> None:
+def test_rendezvous_moves_keys_only_to_an_added_node(nodes: list[Node], newcomer: str, addresses: list[bytes]) -> None:
     nodes = [node._replace(alive=True, weight=max(node.weight, 1)) for node in nodes]
     grown = [Node(newcomer, 2), *nodes]
     for address in addresses:
@@ -153,9 +149,7 @@ def test_rendezvous_moves_nothing_but_to_a_node_that_comes(
 
 
 @given(nodes=clusters(weight_min=1), gone=st.integers(0, 6), addresses=st.lists(st.binary(), max_size=40))
-def test_rendezvous_moves_nothing_but_from_a_node_that_goes(
-    nodes: list[Node], gone: int, addresses: list[bytes]
-) -> None:
+def test_rendezvous_moves_keys_only_from_a_removed_node(nodes: list[Node], gone: int, addresses: list[bytes]) -> None:
     nodes = alive(nodes)
     gone %= len(nodes)
     dead = [node._replace(alive=place != gone) for place, node in enumerate(nodes)]

@@ -104,7 +104,7 @@ def test_a_run_replays_from_its_seed() -> None:
     assert [str(op) for op in run(7).operations] == [str(op) for op in run(7).operations]
 
 
-def test_a_store_without_a_bug_is_never_accused() -> None:
+def test_correct_store_has_no_violations() -> None:
     never_accused(SEEDS[:20])
 
 
@@ -118,7 +118,7 @@ def test_a_bug_is_caught_by_the_right_checker(bug: str) -> None:
 
 
 @pytest.mark.long
-def test_a_store_without_a_bug_is_never_accused_over_many_seeds() -> None:
+def test_correct_store_has_no_violations_over_many_seeds() -> None:
     never_accused(MANY_SEEDS)
 
 

@@ -71,7 +71,7 @@ def plainly(calls: list[Call]) -> bool:
 
 @settings(max_examples=200, deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(5, 13), st.booleans())
-def test_what_keeps_the_search_small_loses_nothing(chance: random.Random, ops_max: int, versions: bool) -> None:
+def test_search_pruning_does_not_change_the_verdict(chance: random.Random, ops_max: int, versions: bool) -> None:
     operations = random_history(chance, ops_max=ops_max, versions=versions)
     calls = calls_of(operations, KV)
     expected = Verdict.VALID if plainly(calls) else Verdict.INVALID
@@ -89,7 +89,7 @@ def test_the_two_checkers_agree(chance: random.Random, ops_max: int) -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(st.randoms(use_true_random=False), st.booleans())
-def test_a_window_fails_by_itself_and_nothing_can_be_left_out(chance: random.Random, versions: bool) -> None:
+def test_violation_window_fails_alone_and_is_minimal(chance: random.Random, versions: bool) -> None:
     operations = random_history(chance, ops_max=12, versions=versions)
     calls = calls_of(operations, KV)
     outcome = search(calls)
@@ -115,7 +115,7 @@ def test_a_window_fails_by_itself_and_nothing_can_be_left_out(chance: random.Ran
 
 @settings(max_examples=200, deadline=None)
 @given(st.randoms(use_true_random=False), st.booleans())
-def test_knowing_less_never_convicts(chance: random.Random, versions: bool) -> None:
+def test_less_information_never_creates_a_violation(chance: random.Random, versions: bool) -> None:
     """A history that is linearizable stays so when an answer is forgotten, or the end of it cut off."""
     operations = random_history(chance, ops_max=12, versions=versions)
     if search(calls_of(operations, KV)).verdict is Verdict.INVALID:

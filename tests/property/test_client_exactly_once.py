@@ -357,7 +357,7 @@ def run(faults: list[str], seed: int, *, keyed: bool = False, batching: bool = F
 
 @settings(max_examples=250, deadline=None)
 @given(st.lists(st.sampled_from(FAULTS), max_size=150), st.integers(0, 1 << 32), st.booleans(), st.booleans())
-def test_every_write_is_applied_as_often_as_its_client_was_told(
+def test_every_write_is_applied_as_often_as_its_outcome_says(
     faults: list[str], seed: int, keyed: bool, batching: bool
 ) -> None:
     run(faults, seed, keyed=keyed, batching=batching)
@@ -368,7 +368,7 @@ def many_faults(seed: int) -> list[str]:
 
 
 @pytest.mark.parametrize("batching", [False, True])
-def test_the_runs_meet_every_fault_and_end_in_every_way(batching: bool) -> None:
+def test_runs_cover_every_fault_and_every_outcome(batching: bool) -> None:
     met: Counter[str] = Counter()
     ends: Counter[str] = Counter()
     for seed in range(60):

@@ -362,7 +362,7 @@ TestIntentLogOnABadDisk = IntentLogOnABadDisk.TestCase
 
 
 @pytest.mark.long
-def test_fifty_thousand_steps() -> None:
+def test_hint_log_matches_the_model_for_fifty_thousand_steps() -> None:
     before = IntentLogOnABadDisk.steps
     run_state_machine_as_test(
         IntentLogOnABadDisk,

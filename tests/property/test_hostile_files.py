@@ -156,7 +156,7 @@ def test_a_changed_snapshot_is_read_or_refused(how: str, seed: int) -> None:
 
 @EXAMPLES
 @given(st.sampled_from([b"kvjrnl\r\n", b"kvsnap\r\n", b"kvseal\r\n", b""]), st.binary(max_size=400), HOW)
-def test_bytes_of_nobody_are_refused(magic: bytes, rest: bytes, how: str) -> None:
+def test_arbitrary_bytes_are_refused(magic: bytes, rest: bytes, how: str) -> None:
     for read in (read_segment, read_snapshot):
         with little_memory(), pytest.raises((CorruptData, WrongKey)):
             read(magic + rest, KEYS[how])
@@ -179,14 +179,14 @@ def headers() -> Iterator[tuple[Callable[[bytes, Vault], None], bytes]]:
             )
 
 
-def test_heads_that_fit_their_checksums_and_make_no_sense_are_refused() -> None:
+def test_invalid_headers_with_valid_checksums_are_refused() -> None:
     for read, data in headers():
         survives(read, data, NO_KEYS)
 
 
 @pytest.mark.parametrize("how", sorted(KEYS))
 @pytest.mark.parametrize("mark", [8193, 1 << 40, (1 << 64) - 1])
-def test_a_group_that_calls_durable_what_comes_behind_it_is_refused(how: str, mark: int) -> None:
+def test_group_that_marks_later_data_durable_is_refused(how: str, mark: int) -> None:
     data = segment(how)
     group = bytearray(data[8192 : 8192 + 33])
     group[25:33] = struct.pack("<Q", mark)
@@ -252,7 +252,7 @@ def test_a_backup_with_right_checksums_and_wrong_contents_is_refused(seed: int, 
             verify(OsDisk(), path)
 
 
-def test_what_the_mutations_begin_with_is_sound(tmp_path: Path) -> None:
+def test_mutation_seeds_are_valid(tmp_path: Path) -> None:
     for how, keys in KEYS.items():
         read_segment(segment(how), keys)
         read_snapshot(snapshot(how), keys)

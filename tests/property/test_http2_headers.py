@@ -22,7 +22,7 @@ requests = st.lists(st.tuples(names, values), max_size=6, unique_by=lambda field
     st.sampled_from([0, 4_096]),
 )
 @example([([], False, 100), ([], False, 0), ([(b"grpc-timeout", b"1S")], False, 100), ([], False, 100)], 0)
-def test_a_block_means_the_same_remembered_or_not(told, first_size):
+def test_block_decodes_the_same_with_and_without_the_cache(told, first_size):
     cache = HeaderCache()
     for _ in range(2):  # two connections that share what is remembered
         encoder, ours, library = Encoder(), HeaderDecoder(cache), Decoder()
@@ -64,5 +64,5 @@ def test_any_bytes_are_headers_or_an_error(parts):
 
 @settings(max_examples=50, deadline=None)
 @given(st.lists(st.tuples(st.binary(min_size=1, max_size=300), st.binary(max_size=40_000)), max_size=4))
-def test_what_is_made_here_is_read_by_the_library(fields):
+def test_encoded_headers_are_decoded_by_the_library(fields):
     assert list(Decoder(1 << 20).decode(encoded(fields), raw=True)) == fields

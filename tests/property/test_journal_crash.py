@@ -29,7 +29,7 @@ OPERATIONS = run_until_crash(None)[0].operations
 
 
 @pytest.mark.parametrize("crash_at", range(1, OPERATIONS + 2))
-def test_power_lost_before_any_one_disk_operation_loses_nothing_that_was_promised(crash_at: int) -> None:
+def test_power_loss_at_any_disk_operation_loses_nothing_acknowledged(crash_at: int) -> None:
     disk, promise = run_until_crash(crash_at)
     if promise is None:
         for fate in fates():
@@ -47,7 +47,7 @@ def test_power_lost_before_any_one_disk_operation_loses_nothing_that_was_promise
 
 
 @pytest.mark.parametrize("crash_at", range(1, OPERATIONS + 2))
-def test_what_is_found_after_a_killed_process_survives_the_loss_of_power_that_follows(crash_at: int) -> None:
+def test_data_recovered_after_a_kill_survives_later_power_loss(crash_at: int) -> None:
     disk, promise = run_until_crash(crash_at)
     disk.crash_at = None
     if promise is None:

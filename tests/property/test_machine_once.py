@@ -632,7 +632,7 @@ TestMachineOnce = MachineOnce.TestCase
 
 
 @pytest.mark.long
-def test_two_hundred_thousand_steps() -> None:
+def test_machine_matches_the_model_for_two_hundred_thousand_steps() -> None:
     before = MachineOnce.steps
     run_state_machine_as_test(
         MachineOnce, settings=settings(max_examples=2_200, stateful_step_count=100, deadline=None, database=None)

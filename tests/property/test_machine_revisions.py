@@ -439,7 +439,7 @@ MachineAgainstStates.TestCase.settings = settings(max_examples=80, stateful_step
 TestMachineAgainstStates = MachineAgainstStates.TestCase
 
 
-def test_a_machine_of_its_own_is_what_a_snapshot_is_loaded_into() -> None:
+def test_machines_loaded_from_one_snapshot_share_no_state() -> None:
     """Two machines that came from one snapshot do not share anything."""
     machine = Machine()
     apply(machine, grant(5), put(b"k", b"v", lease=1))
@@ -449,7 +449,7 @@ def test_a_machine_of_its_own_is_what_a_snapshot_is_loaded_into() -> None:
     assert (one.get(b"k"), two.leases.keys(1)) == (None, [b"k"])
 
 
-def test_a_lease_that_a_put_made_ends_with_its_last_key_and_a_granted_one_stays() -> None:
+def test_implicit_lease_ends_with_its_last_key_but_granted_one_stays() -> None:
     machine = Machine()
     apply(machine, grant(5), put(b"k", b"v", lease=1), put(b"k", b"v", ttl_ms=7))
     assert (list(machine.leases), machine.leases.keys(2)) == ([1, 2], [b"k"])
@@ -461,7 +461,7 @@ def test_a_lease_that_a_put_made_ends_with_its_last_key_and_a_granted_one_stays(
     assert list(machine.leases) == [1]
 
 
-def test_a_snapshot_without_such_leases_is_one_that_older_versions_read() -> None:
+def test_snapshot_without_implicit_leases_is_readable_by_older_versions() -> None:
     machine = Machine()
     apply(machine, grant(5), put(b"k", b"v", ttl_ms=7), delete(b"k"))
     assert contents_of(machine.snapshot())["leases"] == [[1, 5]]

@@ -109,7 +109,7 @@ def test_a_transaction_does_what_its_commands_do(before: list[list[bytes]], comm
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(commands_of(st.just(b"a")), min_size=1, max_size=10))
-def test_calls_on_one_key_at_the_same_time_do_what_they_do_one_by_one(commands: list[list[bytes]]) -> None:
+def test_concurrent_calls_on_one_key_match_sequential_execution(commands: list[list[bytes]]) -> None:
     async def check() -> None:
         apart, replies = await one_by_one(commands)
         fixture = Fixture()

@@ -142,7 +142,7 @@ def test_no_damaged_greeting_gets_past_the_handshake(
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
 )
 @given(st.binary(min_size=1, max_size=400), st.lists(st.integers(0, 400), max_size=5))
-def test_what_is_no_tls_is_told_so(context: ssl.SSLContext, data: bytes, cuts: list[int]) -> None:
+def test_non_tls_input_is_reported_as_such(context: ssl.SSLContext, data: bytes, cuts: list[int]) -> None:
     told, raw = asyncio.run(hear(context, pieces_of(data, cuts)))
     assert told.finished == 0
     if data[0] != 0x16:
@@ -150,7 +150,7 @@ def test_what_is_no_tls_is_told_so(context: ssl.SSLContext, data: bytes, cuts: l
         assert raw.sent == b"this is TLS"
 
 
-def test_more_than_a_handshake_may_have_is_refused(context: ssl.SSLContext) -> None:
+def test_oversized_handshake_is_refused(context: ssl.SSLContext) -> None:
     record = b"\x16\x03\x01\x40\x00" + b"\x01\xff\xff\xff" + bytes(16_380)
     told, _ = asyncio.run(hear(context, [record] * (limits.TLS_HANDSHAKE_BYTES_MAX // len(record) + 2)))
     assert told.finished == 0

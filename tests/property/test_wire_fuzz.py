@@ -141,7 +141,7 @@ def test_a_damaged_payload_under_a_right_checksum_raises_nothing_else(
 @example(b"\x94\x0a\x01\xa1m" + b"\xdd\xff\xff\xff\xff" * 30)
 @example(b"\x94\x0a\x01\xa1m\x91\xc6\xff\xff\xff\xff")
 @settings(deadline=None)
-def test_what_arrives_allocates_in_proportion_to_its_length(tail: bytes) -> None:
+def test_allocation_is_proportional_to_input_length(tail: bytes) -> None:
     for payload in (tail, b"\x94\x0a\x01\xa1m" + tail, b"\x98\x01\x01\x01\x01\x01\x01\xc2" + tail):
         stream = [frame(payload, 0), tail]
         tracemalloc.start()

@@ -48,7 +48,7 @@ def bench(cluster: Cluster, *arguments: str) -> Any:
     return told
 
 
-def test_a_shell_is_told_of_all_protocols(cluster: Cluster) -> None:
+def test_shell_environment_has_endpoints_of_all_protocols(cluster: Cluster) -> None:
     given = json.loads(kv("cluster", "env", "--dir", str(cluster.topology.directory), "-o", "json").stdout)
     redis, etcd = ([str(getattr(node, protocol)) for node in cluster.topology.nodes] for protocol in ("redis", "etcd"))
     assert given["KV_REDIS_ENDPOINTS"].split(",") == redis
@@ -58,7 +58,7 @@ def test_a_shell_is_told_of_all_protocols(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 @pytest.mark.parametrize("workload", ["put", "get", "mixed"])
-def test_each_load_by_each_protocol(cluster: Cluster, workload: str, protocol: str) -> None:
+def test_each_workload_runs_over_each_protocol(cluster: Cluster, workload: str, protocol: str) -> None:
     told = bench(cluster, workload, "--protocol", protocol, "--clients", "32")
     assert (told["workload"], told["protocol"], told["clients"]) == (workload, protocol, 32)
     assert sum(told["rate"]["operations_per_second"]) > 0

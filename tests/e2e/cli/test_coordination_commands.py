@@ -11,7 +11,9 @@ from kvcluster.pytest_plugin import ClusterFactory
 from tests.support.kv_command import Captured, Kv
 
 
-def test_data_commands(kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch, capfdbinary: Captured) -> None:
+def test_data_commands_work_against_a_cluster(
+    kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch, capfdbinary: Captured
+) -> None:
     cluster = kv_cluster(3)
     kv = Kv(cluster.topology.endpoints, monkeypatch, capfdbinary)
     kv("put", "color", "red", "--if-exists", code=1)

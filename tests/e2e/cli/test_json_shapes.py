@@ -48,7 +48,7 @@ class Kv:
         return Ran(documents)
 
 
-def test_every_document_has_the_members_that_are_told(
+def test_json_documents_have_the_documented_fields(
     kv_cluster: ClusterFactory,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -49,7 +49,7 @@ def test_python_libraries_at_every_node(kv_cluster: ClusterFactory, etcd_clients
             assert done.returncode == 0, f"{library}: {done.stderr[-2000:]}"
 
 
-def test_what_was_written_here_is_read_here_without_a_majority(kv_cluster: ClusterFactory) -> None:
+def test_local_writes_are_readable_locally_without_a_majority(kv_cluster: ClusterFactory) -> None:
     """etcd's nodes answer a write when they have applied it themselves, and some clients never read otherwise."""
 
     async def write_and_read(door: str) -> None:
@@ -104,7 +104,7 @@ def leader_of(endpoints: list[str]) -> str:
     return wait_for(lambda: etcdctl(endpoints, *first).stdout.strip(), within_s=30)
 
 
-def test_the_keys_of_a_running_etcd_come_along(
+def test_keys_are_imported_from_a_running_etcd(
     kv_cluster: ClusterFactory, etcd_clients: Clients, tmp_path: Path
 ) -> None:
     cluster = kv_cluster(1, etcd=True)

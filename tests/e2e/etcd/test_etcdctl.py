@@ -67,7 +67,7 @@ def test_a_watch_misses_nothing_when_its_node_dies(cluster: Cluster) -> None:
     assert told[told.index("begun") :] == ["begun", *map(str, range(1, 30))]
 
 
-def test_a_lock_is_held_by_one_while_nodes_die(cluster: Cluster, tmp_path: Path) -> None:
+def test_lock_has_one_holder_while_nodes_die(cluster: Cluster, tmp_path: Path) -> None:
     """Each writes that it begins, and that it ends, into one file: never two at once."""
     ends, log = doors(cluster), tmp_path / "log"
     hold = f"echo in >> {log}; sleep 0.3; echo out >> {log}"

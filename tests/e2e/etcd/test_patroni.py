@@ -42,7 +42,7 @@ def with_a_password(cluster: Cluster, directory: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_primary_is_elected_replaced_and_kept_and_nothing_acknowledged_is_lost(
+def test_primary_failover_loses_no_acknowledged_write(
     kv_cluster: ClusterFactory,
     etcd_clients: Clients,
     open_directory: Path,

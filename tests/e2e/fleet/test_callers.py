@@ -96,14 +96,14 @@ def check_identities(host: ProxiedHost, pki: Pki) -> None:
     assert host.curl("users", "/", *certificate(Pki(host.directory / "other"), "billing"), tls=True)[0] in (0, 403)
 
 
-def test_only_callers_get_in_and_services_learn_nothing_but_their_names(tmp_path: Path) -> None:
+def test_only_allowed_callers_connect_and_services_see_only_their_names(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "pki")
     with haproxy_with_callers(tmp_path, pki, "nothing is left out") as host:
         check_identities(host, pki)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_that_check_finds_each_mutant(tmp_path: Path, mutant: str) -> None:
+def test_access_check_detects_each_mutant(tmp_path: Path, mutant: str) -> None:
     pki = Pki(tmp_path / "pki")
     with haproxy_with_callers(tmp_path, pki, MUTANTS[mutant]) as host, pytest.raises(AssertionError):
         check_identities(host, pki)
@@ -116,7 +116,7 @@ def get(host: Host, url: str, *options: str) -> int:
 
 
 @pytest.mark.root
-def test_the_firewall_closes_the_way_around_haproxy(open_directory: Path) -> None:
+def test_firewall_blocks_bypassing_haproxy(open_directory: Path) -> None:
     if why := missing() or ("" if shutil.which("nft", path="/usr/sbin:/sbin") else "needs nftables"):
         pytest.skip(why)
     with Network(open_directory, ["web", "lb", "other"]) as hosts:

@@ -24,7 +24,7 @@ def shares(host: ProxiedHost, results: list[tuple[float, int, str]]) -> dict[str
     return {release: count / 1_000 for release, count in counts.items()}
 
 
-def test_a_faulty_canary_is_taken_back_and_good_releases_are_promoted(
+def test_faulty_canary_is_rolled_back_and_good_releases_are_promoted(
     kv_cluster: ClusterFactory, tmp_path: Path
 ) -> None:
     with proxied_host(tmp_path, kv_cluster(1).endpoints[0]) as host:

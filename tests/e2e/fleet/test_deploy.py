@@ -119,7 +119,7 @@ async def test_ten_updates_under_load_fail_no_request(fixture: Fixture) -> None:
     wait_for(lambda: [name.rpartition("-")[0] for name in fixture.tasks()] == ["shop-11"] * 2)
 
 
-async def test_releases_that_are_no_good_change_nothing(fixture: Fixture) -> None:
+async def test_bad_releases_change_nothing(fixture: Fixture) -> None:
     directory = fixture.directory / "wheels"
     wheels.shop(directory, "1.0")
     wheels.shop(directory, "1.1", before="print('no licence'); sys.exit(3)")
@@ -154,7 +154,7 @@ async def test_releases_that_are_no_good_change_nothing(fixture: Fixture) -> Non
     assert {name.rpartition("-")[0] for name in fixture.tasks()} >= {"shop-4"}
 
 
-def test_settings_are_changed_compared_and_taken_back(fixture: Fixture) -> None:
+def test_settings_are_changed_compared_and_rolled_back(fixture: Fixture) -> None:
     def told(*arguments: str, code: int = 0) -> Any:
         document = json.loads(fixture.kv(*arguments, "-o", "json", code=code))
         shape = ELSEWHERE[" ".join(arguments[:2])].partition(" or ")[0]
@@ -181,7 +181,7 @@ def test_settings_are_changed_compared_and_taken_back(fixture: Fixture) -> None:
     assert json.loads(fixture.kv("scale", "shop", "0", "-o", "json")) == {"service": "shop", "replicas": 0}
 
 
-def test_logs_are_read_from_whichever_host(fixture: Fixture) -> None:
+def test_logs_are_read_from_any_host(fixture: Fixture) -> None:
     (fixture.directory / "second.toml").write_text(
         '[agent]\nname = "second"\nlisten = "127.0.0.1:0"\naddress = "127.0.0.1"\ndata_dir = "second"\n'
         f'services = ["*"]\nuser = "{"root" if os.geteuid() == 0 else ""}"\n'
@@ -205,7 +205,7 @@ def test_logs_are_read_from_whichever_host(fixture: Fixture) -> None:
         second.wait()
 
 
-async def test_a_killed_instance_costs_only_what_it_had_begun(fixture: Fixture) -> None:
+async def test_killed_instance_fails_only_its_requests_in_flight(fixture: Fixture) -> None:
     wheels.shop(fixture.directory / "wheels", "1.0")
     fixture.kv("deploy", "shop==1.0", *COMMAND)
 
@@ -226,7 +226,7 @@ async def test_a_killed_instance_costs_only_what_it_had_begun(fixture: Fixture) 
     fixture.agent = fixture.start()
 
 
-async def test_an_update_goes_on_whatever_is_killed(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
+async def test_update_continues_whichever_process_is_killed(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     """The agent, which is the controller, too, every second or so; then the store, which comes back."""
     cluster = kv_cluster(1)
     fixture = Fixture(tmp_path, ",".join(cluster.endpoints))
@@ -278,7 +278,7 @@ def test_the_demo_fails_no_request_and_leaves_nothing(tmp_path: Path) -> None:
     assert list(tmp_path.glob("kv-demo-*")) == []
 
 
-def test_the_commands_of_a_night_on_call(fixture: Fixture) -> None:
+def test_on_call_commands_work(fixture: Fixture) -> None:
     def document(*arguments: str, command: str = "") -> Any:
         printed = json.loads(fixture.kv(*arguments, "-o", "json"))
         assert shape_of(printed) == ELSEWHERE[command or " ".join(arguments[:2])]

@@ -73,9 +73,7 @@ KEYS = [
 ]
 
 
-async def test_nobody_without_the_role_for_a_service_makes_a_host_run_anything(
-    kv_cluster: ClusterFactory, tmp_path: Path
-) -> None:
+async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     endpoints = kv_cluster(1).endpoints
     async with AsyncClient(endpoints) as anybody:
         await anybody.enable_auth(ROOT)

@@ -23,7 +23,7 @@ print(urllib.request.urlopen(f"http://{sys.argv[1]}:8500/v1/health/service/shop?
 """
 
 
-def test_no_request_fails_while_hosts_and_the_store_do(fleet: Fleet) -> None:
+def test_no_request_fails_during_host_and_store_failures(fleet: Fleet) -> None:
     command = ["--command", "LISTEN=0.0.0.0 exec python -m shop", "--health", "/up", "--route", "/", "--replicas", "3"]
     fleet.deploy("deploy", "wheels/shop-1.0-py3-none-any.whl", *command)
     fleet.deploy("config", "set", "shop", "--secret", "TOKEN", told="correct horse")

@@ -128,7 +128,9 @@ def follows(shop: Shop, found: Callable[[], str]) -> None:
 
 
 @pytest.mark.parametrize("name", ["prometheus", "vmagent"])
-def test_monitoring_scrapes_what_there_is(extras: Path, agent: Host, shop: Shop, tmp_path: Path, name: str) -> None:
+def test_monitoring_scrapes_the_registered_instances(
+    extras: Path, agent: Host, shop: Shop, tmp_path: Path, name: str
+) -> None:
     (port,) = free_ports(1)
     discovery = (
         f"http_sd_configs: [{{url: '{agent.http}/v1/targets?service=shop', refresh_interval: 1s}}]"
@@ -159,7 +161,9 @@ def test_monitoring_scrapes_what_there_is(extras: Path, agent: Host, shop: Shop,
         follows(shop, scraped)
 
 
-def test_haproxy_sends_requests_where_the_service_is(extras: Path, agent: Host, shop: Shop, tmp_path: Path) -> None:
+def test_haproxy_routes_requests_to_the_service_instances(
+    extras: Path, agent: Host, shop: Shop, tmp_path: Path
+) -> None:
     (port,) = free_ports(1)
     (tmp_path / "haproxy.cfg").write_text(f"""
 defaults

@@ -97,7 +97,7 @@ def test_a_service_is_found_from_another_host_until_it_is_gone(
     assert "start one with 'kv agent'" in other.kv("list").stderr
 
 
-def test_what_the_page_shows_works(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_documented_commands_work(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     (table,) = (block.text for block in blocks("docs/services/discovery.md") if block.language == "toml")
     (tmp_path / "shown.toml").write_text(table)
     settings, services = load(str(tmp_path / "shown.toml"), {})

@@ -63,7 +63,7 @@ def host(tmp_path: Path) -> Iterator[Host]:
 
 
 @pytest.mark.long
-def test_an_agent_that_is_killed_at_any_moment_loses_no_line_and_starts_nothing_twice(host: Host) -> None:
+def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: Host) -> None:
     """Each agent has one instance more to start, and is killed about when it does: before, during or after the fork."""
     chance, rounds = random.Random(7), 20
     for number in range(1, rounds + 1):
@@ -89,7 +89,7 @@ def test_an_agent_that_is_killed_at_any_moment_loses_no_line_and_starts_nothing_
 
 
 @pytest.mark.long
-def test_what_the_page_shows_works(host: Host) -> None:
+def test_documented_commands_work(host: Host) -> None:
     """Nobody waits between the lines but for what they need."""
     pages = (*blocks("docs/services/processes.md"), *blocks("docs/services/deploy.md"))
     table, shown, agent = (block.text for block in pages if block.reason is None)

@@ -16,7 +16,7 @@ from kvjepsen.run.runner import HISTORY, RESULTS, run
 from kvjepsen.workloads import WORKLOADS
 
 
-def test_a_run_with_every_workload_passes_and_tells_of_everything(tmp_path: Path) -> None:
+def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -> None:
     """The sample of every run of the tests: a power loss, clients that are cut off, two faults at once, a partition;
     every other client of registers and counters speaks Redis. The scenarios have each of them under more faults.
     """
@@ -85,7 +85,7 @@ def test_transactions_watches_locks_and_leases_under_many_faults(scenario: str, 
 
 @pytest.mark.long
 @pytest.mark.parametrize("scenario", ["redis-door", "redis-power", "both-doors", "etcd-door", "jobs"])
-def test_the_other_doors_keep_their_promises_under_many_faults(scenario: str, tmp_path: Path) -> None:
+def test_other_protocols_keep_their_guarantees_under_many_faults(scenario: str, tmp_path: Path) -> None:
     told = run(read_scenario(scenario, {}), tmp_path / "out", say=print)
     assert (told.verdict, told.document["vacuous"], told.document["problem"]) == ("passed", [], None)
 
@@ -103,7 +103,7 @@ def test_a_power_loss_of_all_nodes_loses_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("scenario", ["members", "damaged-disks", "two-at-once", "power-loss-held"])
-def test_what_is_done_to_members_disks_and_two_things_at_once_breaks_no_promise(scenario: str, tmp_path: Path) -> None:
+def test_membership_disk_and_combined_faults_violate_no_guarantee(scenario: str, tmp_path: Path) -> None:
     plan = read_scenario(scenario, {})
     told = run(plan, tmp_path / "out", say=print)
     assert (told.verdict, told.document["vacuous"], told.document["problem"]) == ("passed", [], None)
@@ -112,7 +112,7 @@ def test_what_is_done_to_members_disks_and_two_things_at_once_breaks_no_promise(
     assert wanted & {injury["fault"] for injury in told.document["faults"]}
 
 
-def test_a_cluster_of_others_is_put_under_load_and_left_alone(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_external_cluster_gets_load_but_no_faults(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     cluster = kv_cluster(3)
     before = [cluster.process(name) for name in cluster.topology.names]
     ended = subprocess.run(

@@ -45,7 +45,7 @@ def odds(*arguments: str) -> Result:
     return CliRunner().invoke(cli, ["chaos", "odds", *arguments], standalone_mode=False)
 
 
-def test_every_subset_of_two_though_the_budget_of_the_first_run_ends_too_early(
+def test_all_subsets_of_two_are_covered_despite_an_exhausted_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What is not reached is listed, no process is left, and the next run makes the rest of it, and nothing again."""
@@ -67,7 +67,7 @@ def test_every_subset_of_two_though_the_budget_of_the_first_run_ends_too_early(
     ("nodes", "fault"),
     [("1,2", "kill"), *((nodes, fault) for fault in ("kill", "pause", "isolate") for nodes in "34"), ("5", "kill")],
 )
-def test_every_subset_shows_what_the_number_of_nodes_says(nodes: str, fault: str, tmp_path: Path) -> None:
+def test_every_subset_matches_the_prediction_for_its_node_count(nodes: str, fault: str, tmp_path: Path) -> None:
     """And a second run finds everything done."""
     arguments = ["--nodes", nodes, "--fault", fault, "--out", str(tmp_path)]
     confirmed(odds(*arguments, "--budget", "600", "-o", "json"), tmp_path, nodes)
@@ -90,7 +90,7 @@ def confirmed(done: Result, folder: Path, nodes: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("budget_s", [4, 7, 9])
-def test_a_run_that_is_cut_off_leaves_no_process(budget_s: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_run_leaves_no_process(budget_s: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Wherever the budget ends: in a trial, while nodes are being started again."""
     monkeypatch.setenv(MARK, str(os.getpid()))
     done = odds("--nodes", "3", "--exhaustive", "--budget", str(budget_s), "-o", "json")

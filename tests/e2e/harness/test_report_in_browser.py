@@ -40,7 +40,7 @@ def test_a_browser_shows_the_page(tmp_path: Path, kind: str) -> None:
 
 
 @pytest.mark.parametrize("scheme", [0, 1], ids=["dark", "light"])
-def test_a_picture_of_it_is_not_blank(tmp_path: Path, scheme: int) -> None:
+def test_report_screenshot_is_not_blank(tmp_path: Path, scheme: int) -> None:
     page = report.write(write_run(tmp_path, "stale"))
     picture = tmp_path / "page.png"
     size = "--window-size=1280,3000"

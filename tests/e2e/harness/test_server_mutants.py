@@ -31,7 +31,7 @@ def hunted(mutant: str, seed: int, seconds: float, out: Path, *, held_disks: boo
 
 
 @pytest.mark.parametrize("mutant", ["condition-ignored", "watch-ignored"])
-def test_a_compare_and_set_that_does_not_compare_is_found_by_each_door(mutant: str, tmp_path: Path) -> None:
+def test_broken_compare_and_set_is_detected_through_each_protocol(mutant: str, tmp_path: Path) -> None:
     assert hunted(mutant, SEEDS[0], 6, tmp_path / "out") == "failed"
 
 

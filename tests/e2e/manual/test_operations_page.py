@@ -72,7 +72,7 @@ kv() {
 
 @pytest.mark.long
 @pytest.mark.parametrize("about_tls", [False, True])
-def test_each_command_is_killed_in_the_middle_given_again_and_done_twice(about_tls: bool, tmp_path: Path) -> None:
+def test_each_command_survives_a_kill_a_retry_and_a_repeat(about_tls: bool, tmp_path: Path) -> None:
     """Whatever was reached by then: what the page promises at its end holds."""
     (tmp_path / "unlucky.sh").write_text(UNLUCKY)
     parts = run_commands(

@@ -26,7 +26,7 @@ def test_the_commands_of_the_page_run_from_top_to_bottom(tmp_path: Path) -> None
     assert b"correct horse" not in (tmp_path / "n1.log").read_bytes()
 
 
-def test_whoever_is_interrupted_begins_again_and_nothing_is_lost(tmp_path: Path) -> None:
+def test_interrupted_procedure_can_be_repeated_without_loss(tmp_path: Path) -> None:
     """Half of the commands that make users, then all of them, then all of them again: the application that they are for
     is let in all the time. Certificates and keys that are there stay.
     """

@@ -11,7 +11,7 @@ from tests.alerts.rules import rules
 
 @pytest.mark.long
 @pytest.mark.skipif(prometheus.BINARY is None, reason="prometheus is not here: cluster/install-extras.sh")
-def test_every_alert_fires_by_its_fault_and_ends_with_it(tmp_path: Path) -> None:
+def test_every_alert_fires_on_its_fault_and_clears_afterwards(tmp_path: Path) -> None:
     outcomes = run(tmp_path / "alerts", FACTOR)
     assert [outcome for outcome in outcomes if outcome.fired_s is None or outcome.resolved_s is None] == []
     assert sorted(outcome.alert for outcome in outcomes) == sorted(rule["alert"] for rule in rules())

@@ -134,7 +134,7 @@ async def test_a_backup_under_load_restores_to_the_state_at_its_revision(
         }
 
 
-def test_what_is_saved_verified_and_restored_by_hand(
+def test_manual_backup_is_saved_verified_and_restored(
     steady_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: Captured
 ) -> None:
     cluster = steady_cluster(3)
@@ -179,7 +179,7 @@ def test_what_is_saved_verified_and_restored_by_hand(
         kv("snapshot", "restore", str(tmp_path / "a"), "--data-dir", str(new.topology.data_dir("n1")), code=7)
 
 
-def test_what_one_member_has_left_becomes_a_cluster_that_others_join(
+def test_surviving_member_becomes_a_cluster_that_others_join(
     steady_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: Captured
 ) -> None:
     cluster = steady_cluster(3)
@@ -222,7 +222,7 @@ def test_what_one_member_has_left_becomes_a_cluster_that_others_join(
         joiners.stop()
 
 
-def test_backups_that_nodes_make_by_themselves(steady_cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_nodes_make_scheduled_backups(steady_cluster: ClusterFactory, tmp_path: Path) -> None:
     target = tmp_path / "backups"
     env = {"KV_BACKUP_DIR": str(target), "KV_BACKUP_EVERY_S": "1", "KV_BACKUP_KEEP": "2"}
     cluster = steady_cluster(3, env=env)
@@ -247,7 +247,7 @@ def test_backups_that_nodes_make_by_themselves(steady_cluster: ClusterFactory, t
             assert verify(OsDisk(), str(path))[0].keys == 1
 
 
-def test_a_backup_that_cannot_be_made_is_an_alarm(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_failed_backup_raises_an_alarm(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("not a directory")
     cluster = kv_cluster(1, env={"KV_BACKUP_DIR": str(tmp_path / "file" / "backups"), "KV_BACKUP_EVERY_S": "1"})
     with Client(cluster.endpoints) as client:

@@ -112,9 +112,7 @@ def test_the_ca_is_replaced_while_the_nodes_run(nodes: Nodes, tmp_path: Path) ->
     nodes.wait_until_healthy()
 
 
-def test_an_application_may_use_what_it_was_admitted_to_and_no_more(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_application_gets_only_the_access_it_was_granted(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     kv = nodes.kv
     admitted = kv.json("user", "admit", "shop", "--keys", "shop/", "--locks", "locks/shop/", "--redis-db", "1")
     assert shape_of(admitted) == ELSEWHERE["user admit"]

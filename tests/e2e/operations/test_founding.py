@@ -53,7 +53,7 @@ async def test_two_of_three_that_lost_their_disks_wait_for_the_log_of_the_third(
         assert record.value == b"1"
 
 
-async def test_a_new_cluster_says_whom_it_waits_for_and_goes_on_without_when_told(kv_cluster: ClusterFactory) -> None:
+async def test_new_cluster_names_missing_members_and_can_proceed_without_them(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(3)
     *present, missing = cluster.topology.names
     lose_disks(cluster, *cluster.topology.names)

@@ -67,7 +67,7 @@ async def test_a_full_majority_refuses_puts_only_and_recovers_without_a_restart(
 
 
 @pytest.mark.parametrize("victim_leads", [True, False])
-async def test_one_full_disk_stops_nobody(kv_cluster: ClusterFactory, victim_leads: bool) -> None:
+async def test_one_full_disk_does_not_stop_the_cluster(kv_cluster: ClusterFactory, victim_leads: bool) -> None:
     cluster = kv_cluster(3)
     leader = cluster.wait_leader()
     victim = next(name for name in cluster.topology.names if (name == leader) is victim_leads)

@@ -51,7 +51,7 @@ def voters(view: dict[str, Any]) -> list[str]:
     return [member["name"] for member in view["members"] if member["voter"]]
 
 
-async def test_three_nodes_become_five_and_three_again_under_load_with_a_kill_in_the_middle(
+async def test_cluster_grows_and_shrinks_under_load_despite_a_kill(
     steady_cluster: ClusterFactory, joiners: Joiners
 ) -> None:
     cluster = steady_cluster(3)
@@ -81,7 +81,7 @@ async def test_three_nodes_become_five_and_three_again_under_load_with_a_kill_in
     assert found.findings == []
 
 
-async def test_a_node_that_was_started_alone_takes_in_another_without_a_restart(joiners: Joiners) -> None:
+async def test_single_node_adds_a_member_without_a_restart(joiners: Joiners) -> None:
     joiners.choose("n1")
     joiners.start("n1")
     async with AsyncClient([joiners.http["n1"]], timeout_s=20) as client:

@@ -21,7 +21,7 @@ needs_a_network = pytest.mark.skipif(
 @needs_a_network
 @pytest.mark.long
 @pytest.mark.parametrize("file", ["docker/compose.yml", "kubernetes/statefulset.yml"])
-def test_the_nodes_of_a_deployment_find_each_other_by_name_and_outlive_their_leader(file: str, tmp_path: Path) -> None:
+def test_nodes_find_each_other_by_name_and_survive_leader_loss(file: str, tmp_path: Path) -> None:
     done = subprocess.run(
         ["unshare", "--net", "--mount", sys.executable, "-m", "tests.support.named_nodes", DEPLOY / file, tmp_path],
         cwd=ROOT,

@@ -57,7 +57,7 @@ def test_a_node_exports_every_metric_of_the_table_and_no_other(tmp_path: Path) -
             assert labels == set(row.labels), (name, sample)
 
 
-def test_a_slow_request_is_told_by_its_id_on_the_node_asked_and_on_the_leader(tmp_path: Path) -> None:
+def test_slow_request_id_is_logged_by_receiving_node_and_leader(tmp_path: Path) -> None:
     cluster = bring_up(tmp_path / "c", 3, env={**STEADY, "KV_SLOW_REQUEST_MS": "40"}, program=fault_agent.PROGRAM)
     try:
         leader = cluster.wait_leader()
@@ -83,7 +83,7 @@ def lines(cluster: Cluster, name: str, event: str, request_id: str) -> list[dict
     return [line for line in found if (line["event"], line.get("request_id")) == (event, request_id)]
 
 
-def test_the_trace_tells_of_a_leader_that_was_killed_and_of_the_votes_for_the_next(
+def test_trace_records_a_killed_leader_and_the_next_election(
     steady_cluster: ClusterFactory,
 ) -> None:
     cluster = steady_cluster(3)

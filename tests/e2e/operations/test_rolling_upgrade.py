@@ -153,7 +153,7 @@ async def until_all_are_connected(set_at: Callable[[str], Awaitable[int]]) -> in
 
 @pytest.mark.long
 @pytest.mark.parametrize("wheels", [RELEASE], indirect=True)
-def test_names_and_sessions_of_users_go_on_through_an_upgrade(tmp_path: Path, wheels: tuple[str, str]) -> None:
+def test_user_names_and_sessions_survive_an_upgrade(tmp_path: Path, wheels: tuple[str, str]) -> None:
     topology = Topology.create(tmp_path / "cluster", 3)
     topology.directory.mkdir()
     topology.save()
@@ -203,7 +203,7 @@ def test_names_and_sessions_of_users_go_on_through_an_upgrade(tmp_path: Path, wh
 
 @pytest.mark.long
 @pytest.mark.parametrize("wheels", [RELEASE, RELEASE_2], indirect=True)
-def test_streams_are_there_once_every_node_knows_them(tmp_path: Path, wheels: tuple[str, str]) -> None:
+def test_streams_become_available_once_every_node_supports_them(tmp_path: Path, wheels: tuple[str, str]) -> None:
     topology = Topology.create(tmp_path / "cluster", 3)
     topology.directory.mkdir()
     topology.save()

@@ -14,7 +14,7 @@ from tests.support.commands import environment
 from tests.support.logs import until_log
 
 
-async def test_a_node_without_certificates_and_keys_outlives_a_reload(kv_cluster: ClusterFactory) -> None:
+async def test_node_without_certificates_and_keys_survives_a_reload(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1)
     process = cluster.process("n1")
     assert process is not None

@@ -125,7 +125,7 @@ class Nemesis:
         self.wait(2)
 
 
-def test_every_acknowledged_job_runs_and_each_repetition_has_a_fault_as_its_cause(cluster, apps, tmp_path):
+def test_acknowledged_jobs_run_and_repeat_only_after_faults(cluster, apps, tmp_path):
     nemesis = Nemesis(cluster, apps)
     for app in apps.values():
         app.produce("result")
@@ -164,7 +164,7 @@ def test_every_acknowledged_job_runs_and_each_repetition_has_a_fault_as_its_caus
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
 @pytest.mark.parametrize(("library", "place"), [("huey", "in-job"), ("celery", "on-receipt")])
-def test_what_a_library_loses_it_loses_with_redis_too(library, place, programs, tmp_path):
+def test_jobs_that_a_library_loses_are_lost_with_redis_too(library, place, programs, tmp_path):
     """When the worker stops there, Redis has no copy of its job."""
     socket = tmp_path / "socket"
     command = ["redis-server", "--port", "0", "--unixsocket", socket, "--save", ""]

@@ -110,7 +110,7 @@ async def test_counters_are_exact_from_all_nodes_at_once(cluster: Cluster) -> No
         await client.aclose()
 
 
-async def test_a_hot_key_of_one_node_is_not_closed_to_the_others(cluster: Cluster) -> None:
+async def test_hot_key_on_one_node_does_not_starve_other_nodes(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     other = next(name for name in cluster.topology.names if name != leader)
     counted = 0
@@ -135,7 +135,7 @@ async def test_a_hot_key_of_one_node_is_not_closed_to_the_others(cluster: Cluste
     assert counted > 10
 
 
-def test_a_time_to_live_ends(cluster: Cluster) -> None:
+def test_key_expires_after_its_ttl(cluster: Cluster) -> None:
     client, other = connect(cluster, "n1"), connect(cluster, "n3")
     listening = other.pubsub()
     listening.subscribe("__keyspace@0__:short")
@@ -155,7 +155,7 @@ def test_a_time_to_live_ends(cluster: Cluster) -> None:
     listening.close()
 
 
-def test_changes_at_any_node_are_told_at_any_other(cluster: Cluster) -> None:
+def test_changes_on_one_node_are_published_on_all_others(cluster: Cluster) -> None:
     listening = connect(cluster, "n3", protocol=3).pubsub()
     listening.psubscribe("__keyspace@0__:told:*")
     assert listening.get_message(timeout=30) is not None
@@ -173,7 +173,7 @@ def test_changes_at_any_node_are_told_at_any_other(cluster: Cluster) -> None:
     listening.close()
 
 
-def test_walking_over_keys(cluster: Cluster) -> None:
+def test_keys_can_be_scanned(cluster: Cluster) -> None:
     client = connect(cluster, "n1")
     with client.pipeline(transaction=False) as pipe:
         for number in range(300):
@@ -219,7 +219,7 @@ def test_redis_benchmark(cluster: Cluster) -> None:
     assert "CONFIG" not in done.stderr
 
 
-def test_many_connections_and_half_sent_commands_harm_nobody(cluster: Cluster) -> None:
+def test_many_connections_and_partial_commands_do_no_harm(cluster: Cluster) -> None:
     where = address(cluster, "n2")
     ends = [socket.create_connection(where) for _ in range(300)]
     for number, end in enumerate(ends):
@@ -243,7 +243,7 @@ def test_many_connections_and_half_sent_commands_harm_nobody(cluster: Cluster) -
         end.close()
 
 
-def test_the_door_is_where_the_cluster_says(cluster: Cluster) -> None:
+def test_redis_port_is_at_the_advertised_address(cluster: Cluster) -> None:
     for node in cluster.describe()["nodes"]:
         host, port = node["redis"].split(":")
         assert redis.Redis(host=host, port=int(port)).ping()
@@ -331,7 +331,7 @@ def test_nothing_acknowledged_is_lost_when_the_leader_is_killed(cluster: Cluster
         assert added[prefix] <= counted <= added[prefix] + unknown[prefix]
 
 
-def test_without_a_majority_the_first_word_says_so_and_level_one_goes_on(cluster: Cluster) -> None:
+def test_lost_majority_gives_an_error_prefix_and_level_one_continues(cluster: Cluster) -> None:
     last = connect(cluster, "n1", socket_timeout=20)
     assert last.set("k", 1)
     cluster.kill("n2")

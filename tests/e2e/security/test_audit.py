@@ -44,13 +44,13 @@ def kinds(audit: Audit) -> dict[bytes, str]:
     return {finding.key: finding.kind for finding in audit.findings}
 
 
-async def test_what_was_acknowledged_is_found_at_every_level(cluster: Cluster) -> None:
+async def test_acknowledged_writes_are_found_at_every_level(cluster: Cluster) -> None:
     for done in await both(cluster, await written(cluster)):
         assert done.findings == []
         assert done.reads == 2 * len(KEYS)
 
 
-async def test_changes_behind_the_ledgers_back_are_found(cluster: Cluster) -> None:
+async def test_changes_that_bypass_the_ledger_are_detected(cluster: Cluster) -> None:
     ledger = await written(cluster)
     async with AsyncClient(cluster.topology.endpoints) as client:
         await client.delete(KEYS[3])
@@ -61,7 +61,7 @@ async def test_changes_behind_the_ledgers_back_are_found(cluster: Cluster) -> No
     assert kinds(by_range) == {KEYS[3]: "lost", KEYS[5]: "altered", b"audit/stranger": "invented"}
 
 
-async def test_a_node_that_lost_its_data_is_found_out(cluster: Cluster) -> None:
+async def test_node_that_lost_its_data_is_detected(cluster: Cluster) -> None:
     ledger = await written(cluster)
     cluster.kill("n1")
     shutil.rmtree(cluster.topology.data_dir("n1"))
@@ -70,7 +70,7 @@ async def test_a_node_that_lost_its_data_is_found_out(cluster: Cluster) -> None:
         assert kinds(done) == dict.fromkeys(KEYS[:-1], "lost")
 
 
-async def test_a_node_that_does_not_answer_has_not_passed(cluster: Cluster) -> None:
+async def test_unresponsive_node_fails_the_audit(cluster: Cluster) -> None:
     ledger = await written(cluster)
     cluster.kill("n1")
     one_by_one, by_range = await both(cluster, ledger)

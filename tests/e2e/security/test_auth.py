@@ -24,7 +24,7 @@ ROOT_PASSWORD = "MARKER-root-password-5f1c"
 APP_PASSWORD = "MARKER-app-password-77aa"
 
 
-def test_a_cluster_is_closed_used_and_opened_again(
+def test_auth_is_enabled_used_and_disabled(
     steady_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: Captured
 ) -> None:
     cluster = steady_cluster(3, env={"KV_AUDIT_LOG": str(tmp_path / "audit.log"), "KV_LOG_LEVEL": "debug"})
@@ -148,7 +148,7 @@ def all_that_is_shown(cluster: Cluster, token: str) -> list[bytes]:
     return shown
 
 
-async def test_a_revocation_is_not_outrun_by_writes_at_any_node(steady_cluster: ClusterFactory) -> None:
+async def test_no_write_on_any_node_overtakes_a_revocation(steady_cluster: ClusterFactory) -> None:
     """Writers at every node write as fast as they can; once the revocation is acknowledged, nothing of theirs is
     applied above the revision that the store had then.
     """

@@ -61,7 +61,7 @@ def users(cluster: Cluster) -> dict[str, str]:
 REFUSED_ONLY = {"members", "users", "auth"}
 
 
-def test_every_role_gets_exactly_what_it_may_at_every_node(steady_cluster: ClusterFactory) -> None:
+def test_every_role_gets_exactly_its_permissions_on_every_node(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
     tokens = users(cluster)
     walked = 0

@@ -64,7 +64,7 @@ async def put_until(client: AsyncClient, stop: asyncio.Event) -> int:
     return number
 
 
-async def test_keys_are_rotated_under_load_and_nothing_readable_is_ever_on_a_disk(
+async def test_key_rotation_under_load_never_leaves_plaintext_on_disk(
     steady_cluster: ClusterFactory, keys: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: Captured, tmp_path: Path
 ) -> None:
     cluster = steady_cluster(3, env={"KV_ENCRYPTION_KEY_FILE": str(keys)})
@@ -110,7 +110,7 @@ async def test_keys_are_rotated_under_load_and_nothing_readable_is_ever_on_a_dis
     assert files_with(directory, MARKER) == []
 
 
-async def test_a_node_without_its_key_or_with_a_wrong_one_refuses_to_start_and_changes_nothing(
+async def test_missing_or_wrong_key_stops_the_start_and_changes_nothing(
     kv_cluster: ClusterFactory, keys: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     cluster = kv_cluster(1, env={"KV_ENCRYPTION_KEY_FILE": str(keys)})

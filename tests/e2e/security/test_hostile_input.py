@@ -42,7 +42,7 @@ def cluster(steady_cluster: ClusterFactory) -> Cluster:
     return steady_cluster(3)
 
 
-def test_every_malformed_request_gets_its_documented_answer_and_the_cluster_goes_on(cluster: Cluster) -> None:
+def test_malformed_requests_get_documented_responses_and_the_cluster_survives(cluster: Cluster) -> None:
     node = cluster.topology.nodes[0]
     store = f"{node.http}/v1/kv"
     for url, method, body, wanted in (
@@ -73,7 +73,7 @@ def test_every_malformed_request_gets_its_documented_answer_and_the_cluster_goes
     assert ask(f"{store}/largest", body=b"x" * (1 << 20))[0] == 200
 
 
-def test_garbage_on_the_peer_port_is_counted_and_the_node_goes_on(cluster: Cluster) -> None:
+def test_garbage_on_the_peer_port_is_counted_and_survived(cluster: Cluster) -> None:
     node = cluster.topology.nodes[0]
     for data in (
         b"GET / HTTP/1.1\r\n\r\n",

@@ -78,7 +78,7 @@ def set_trap(directory: Path) -> dict[str, str]:
         "from pysyncobj.serializer import pickle; pickle.load(file)",
     ],
 )
-def test_the_trap_catches(tmp_path: Path, unpickling: str) -> None:
+def test_trap_detects_use_of_pickle(tmp_path: Path, unpickling: str) -> None:
     environment = os.environ | set_trap(tmp_path / "trap")
     program = f"import io; data = b'I1\\n.'; file = io.BytesIO(data); {unpickling}; print('unpickled')"
     ended = subprocess.run(
@@ -98,7 +98,7 @@ async def first_segment_is_gone(cluster: Cluster, name: str) -> None:
         await asyncio.sleep(0.05)
 
 
-async def test_writes_a_membership_change_a_snapshot_install_and_a_restart(
+async def test_writes_membership_snapshots_and_restart_never_use_pickle(
     steady_cluster: ClusterFactory, tmp_path: Path
 ) -> None:
     trap = tmp_path / "trap"

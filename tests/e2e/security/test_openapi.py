@@ -22,7 +22,7 @@ def test_every_node_serves_the_document(kv_cluster: ClusterFactory) -> None:
 
 
 @pytest.mark.long
-def test_whatever_is_asked_of_a_cluster_it_answers_as_documented_and_goes_on(
+def test_fuzzed_requests_get_documented_responses_and_the_cluster_survives(
     kv_cluster: ClusterFactory, tmp_path: Path
 ) -> None:
     nodes = kv_cluster(3).topology.nodes

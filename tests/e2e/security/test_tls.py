@@ -63,9 +63,7 @@ def test_up_with_tls_makes_its_certificates_and_every_command_works_with_them(di
 
 
 @pytest.mark.long
-def test_a_running_node_says_and_counts_whom_it_refuses_at_each_port(
-    kv_cluster: ClusterFactory, tmp_path: Path
-) -> None:
+def test_node_logs_and_counts_refused_connections_on_each_port(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     cluster = kv_cluster(2, tls=True, redis=True, env={"KV_TLS_CLIENT_AUTH": "required"})
     node = cluster.topology.node("n1")
     ours, stranger = Pki.__new__(Pki), Pki(tmp_path / "stranger")

@@ -88,7 +88,7 @@ async def value_at(cluster: Cluster, name: str, key: bytes, level: str) -> bytes
         return await client.get_value(key, level=level)
 
 
-async def test_a_key_altered_on_one_replica_is_an_alarm_and_never_an_answer(steady_cluster: ClusterFactory) -> None:
+async def test_altered_replica_raises_an_alarm_and_is_never_served(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3, program=PROGRAM)
     leader = cluster.leader()
     follower = next(name for name in cluster.topology.names if name != leader)

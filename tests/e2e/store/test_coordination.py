@@ -165,7 +165,7 @@ async def test_a_watch_a_lease_and_a_lock_outlive_leaders(kv_cluster: ClusterFac
         assert [event.revision for event in seen] == revisions
 
 
-async def test_a_stream_of_keepalives_goes_on_over_the_end_of_leaders(steady_cluster: ClusterFactory) -> None:
+async def test_keepalive_stream_survives_leader_failures(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
     node = next(node for node in cluster.topology.nodes if node.name != cluster.leader())
     async with AsyncClient([node.http], timeout_s=PATIENCE_S) as client:
@@ -212,7 +212,7 @@ async def test_unread_watch_continues_from_the_history(steady_cluster: ClusterFa
         assert found == revisions
 
 
-async def test_a_lock_goes_round_in_the_order_of_coming_and_past_one_who_died(kv_cluster: ClusterFactory) -> None:
+async def test_lock_is_granted_in_order_and_skips_dead_waiters(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(3)
     endpoints = cluster.topology.endpoints
     order: list[int] = []

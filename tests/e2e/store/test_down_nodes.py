@@ -11,7 +11,7 @@ from kvcluster.pytest_plugin import ClusterFactory
 pytestmark = pytest.mark.long
 
 
-def test_who_is_down_is_told_with_a_refusal(
+def test_refusal_names_the_down_nodes(
     kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     cluster = kv_cluster(3)

@@ -56,7 +56,7 @@ def endpoints(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[str]:
     host.end()
 
 
-def test_the_page_does_what_it_says(endpoints: str, hook: str, tmp_path: Path) -> None:
+def test_documented_commands_work(endpoints: str, hook: str, tmp_path: Path) -> None:
     environment = {**os.environ, "KV_ENDPOINTS": endpoints, "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}
     (tmp_path / "backup.sh").write_text("#!/bin/sh\necho done\n")
     (tmp_path / "backup.sh").chmod(0o755)

@@ -408,7 +408,7 @@ async def test_every_method_of_the_asynchronous_client(steady_cluster: ClusterFa
 KEYS = 5_000
 
 
-async def test_an_import_and_a_scan_go_on_over_the_end_of_leaders(
+async def test_import_and_scan_survive_leader_failures(
     kv_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: Captured
 ) -> None:
     cluster = kv_cluster(3)

@@ -91,9 +91,7 @@ class Hanging:
 
 
 @pytest.mark.parametrize("times", [4, pytest.param(200, marks=pytest.mark.long)])
-async def test_a_batch_or_its_answer_lost_on_its_way_is_sent_again_and_applied_once(
-    kv_cluster: ClusterFactory, times: int
-) -> None:
+async def test_lost_batch_or_reply_is_retried_and_applied_once(kv_cluster: ClusterFactory, times: int) -> None:
     cluster = kv_cluster(3, proxy=True)
     leader = cluster.wait_leader()
     follower = next(name for name in cluster.topology.names if name != leader)
@@ -120,7 +118,7 @@ async def drained(cluster: Cluster, key: bytes) -> None:
 
 
 @pytest.mark.parametrize("times", [2, pytest.param(20, marks=pytest.mark.long)])
-async def test_a_data_directory_put_back_from_a_copy_doubles_nothing_and_its_new_writes_count(
+async def test_restored_data_directory_duplicates_nothing_and_accepts_new_writes(
     steady_cluster: ClusterFactory, times: int
 ) -> None:
     """Each time the restored node makes an epoch that may be above or below the one that it has forgotten: a coin."""

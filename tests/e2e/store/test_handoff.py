@@ -114,7 +114,7 @@ class LastNode:
 
 
 @pytest.mark.parametrize("kills", [3, pytest.param(100, marks=pytest.mark.long)])
-async def test_the_last_node_alive_killed_after_its_202_loses_and_doubles_nothing(
+async def test_killing_the_last_node_after_202_loses_and_duplicates_nothing(
     kv_cluster: ClusterFactory, kills: int
 ) -> None:
     cluster = kv_cluster(3, env=SETTINGS)

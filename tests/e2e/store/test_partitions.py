@@ -100,7 +100,7 @@ async def test_a_leader_cut_off_is_replaced_and_refuses_until_it_is_back(kv_clus
     await whole(cluster, ledger)
 
 
-async def test_one_way_cuts_end_in_one_leader_that_all_obey(steady_cluster: ClusterFactory) -> None:
+async def test_one_way_partitions_converge_on_one_leader(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3, proxy=True)
     ledger = Ledger()
     async with load(cluster.topology.endpoints, ledger, seed=4, keys_per_writer=20):
@@ -156,7 +156,7 @@ async def term_at(cluster: Cluster, name: str) -> int:
         return int((await client.cluster_document())["term"])
 
 
-def test_the_commands_and_the_process_behind_them(tmp_path: Path) -> None:
+def test_partition_commands_control_their_background_process(tmp_path: Path) -> None:
     directory = tmp_path / "cluster"
     try:
         assert kv("cluster", "up", "--proxy", "--dir", str(directory)).returncode == 0

@@ -42,7 +42,7 @@ class TestPlan:
         assert all(key.startswith(one.stem.encode()) for key in one.key_names())
 
     @pytest.mark.parametrize("share", [0, 30, 100])
-    def test_gets_have_their_share(self, share: int) -> None:
+    def test_gets_make_up_the_configured_share(self, share: int) -> None:
         operation = Plan("batch", ENDPOINT, reads_percent=share).operations(0)
         gets = Counter(operation() for _ in range(10_000))["get"]
         assert gets == pytest.approx(share * 100, abs=0 if share in (0, 100) else 250)
@@ -51,7 +51,7 @@ class TestPlan:
         number = Plan("put", ENDPOINT, keys=7).key_numbers(3)
         assert {number() for _ in range(500)} == set(range(7))
 
-    def test_what_is_remembered_is_bounded(self) -> None:
+    def test_retained_samples_are_bounded(self) -> None:
         assert Plan("put", ENDPOINT).calls_max == limits.BENCH_CALLS_MAX
         assert Plan("put", ENDPOINT, count=3).calls_max == 3
         assert Plan("watch", ENDPOINT, watches=100).calls_max * 100 <= limits.BENCH_CALLS_MAX
@@ -64,20 +64,20 @@ class TestTally:
         assert percentiles_ms(array("d", [0.002])) == dict.fromkeys(told, 2.0)
         assert percentiles_ms(array("d")) == dict.fromkeys(told)
 
-    def test_the_rate_is_told_for_intervals_that_are_over(self) -> None:
+    def test_rate_is_reported_for_completed_intervals(self) -> None:
         tally = Tally(["put"])
         for ended in (0.05, 0.06, 0.15, 0.25, 0.32):
             tally.done("put", 0.0, ended)
         tally.seconds = 0.35
         assert tally.rate() == (0.1, [20.0, 10.0, 10.0])
 
-    def test_a_time_without_any_operation_is_in_the_rate(self) -> None:
+    def test_idle_intervals_appear_in_the_rate(self) -> None:
         tally = Tally(["put"])
         tally.done("put", 0.0, 0.05)
         tally.seconds = 0.5
         assert tally.rate() == (0.1, [10.0, 0.0, 0.0, 0.0, 0.0])
 
-    def test_a_long_time_is_told_in_few_points_that_add_up(self) -> None:
+    def test_long_run_is_summarized_in_few_points_that_add_up(self) -> None:
         tally = Tally(["put"])
         for number in range(6_000):
             tally.done("put", 0.0, number / 10 + 0.05, operations=2)
@@ -136,14 +136,14 @@ def golden(name: str, text: str) -> None:
 
 
 class TestOutput:
-    def test_the_document(self) -> None:
+    def test_json_report_matches_the_golden_file(self) -> None:
         golden("bench_json", json.dumps(document.document(made_up()), indent=1) + "\n")
 
-    def test_the_page_that_documents_the_document_names_every_member(self) -> None:
+    def test_manual_names_every_field_of_the_json_report(self) -> None:
         page = (Path(__file__).parents[3] / "docs/reference/benchmarks.md").read_text(encoding="utf-8")
         assert [name for name in document.document(made_up()) if f"`{name}`" not in page] == []
 
-    def test_for_people(self, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+    def test_text_report_matches_the_golden_file(self, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
         write_rows(["what", "value"], document.rows(document.document(made_up())), Mode.SIMPLE)
         golden("bench", capfdbinary.readouterr().out.decode())
 
@@ -157,13 +157,13 @@ class TestOutput:
         assert ["errors: no_quorum", "1, outcome not_applied"] in document.rows(told)
 
     @pytest.mark.parametrize(("cpu_s", "limit"), [(1.79, False), (1.81, True)])
-    def test_it_says_when_this_process_was_the_limit(self, cpu_s: float, limit: bool) -> None:
+    def test_report_warns_when_the_generator_was_the_bottleneck(self, cpu_s: float, limit: bool) -> None:
         told = document.document(made_up(cpu_s))
         assert told["client"]["bottleneck"] is limit
         assert (document.bottleneck(told) is not None) is limit
         assert document.rows(told)[-1][1].endswith("(the bottleneck)") is limit
 
-    def test_news_are_of_what_came_since_the_last_ones(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_progress_covers_only_the_time_since_the_last_update(self, monkeypatch: pytest.MonkeyPatch) -> None:
         now = 100.0
         monkeypatch.setattr("kvcli.bench.live.time.monotonic", lambda: now)
         live, tally = Live(Plan("put", ENDPOINT)), Tally(["put"])
@@ -197,7 +197,7 @@ class TestCommand:
             (["batch", "--protocol", "http"], "not one of"),
         ],
     )
-    def test_a_load_without_bounds_is_wrong_usage(
+    def test_unbounded_load_is_a_usage_error(
         self, arguments: list[str], says: str, capsys: pytest.CaptureFixture[str]
     ) -> None:
         assert kv(["bench", *arguments]) == Exit.USAGE

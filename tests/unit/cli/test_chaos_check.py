@@ -55,30 +55,30 @@ def bad(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_window_for_people(bad: Path) -> None:
+def test_violation_window_is_printed_as_text(bad: Path) -> None:
     done = kv("chaos", "check", str(bad))
     assert (done.returncode, done.stdout) == (1, "not-linearizable\n")
     golden("chaos_check", done.stderr)
 
 
-def test_a_table(bad: Path) -> None:
+def test_table_output(bad: Path) -> None:
     done = kv("chaos", "check", str(bad), "-o", "table")
     assert done.returncode == 1
     golden("chaos_check_table", done.stdout)
 
 
-def test_a_document(bad: Path) -> None:
+def test_json_output(bad: Path) -> None:
     done = kv("chaos", "check", str(bad), "-o", "json", "--model", "register")
     assert (done.returncode, done.stderr) == (1, "")
     golden("chaos_check_json", done.stdout)
 
 
-def test_a_word_and_nothing_else(bad: Path) -> None:
+def test_quiet_output_is_only_the_verdict(bad: Path) -> None:
     done = kv("chaos", "check", str(bad), "-o", "raw")
     assert (done.returncode, done.stdout, done.stderr) == (1, "not-linearizable\n", "")
 
 
-def test_a_good_history(tmp_path: Path) -> None:
+def test_linearizable_history_passes(tmp_path: Path) -> None:
     path = tmp_path / "good.jsonl"
     with path.open("wb") as sink:
         recorder = Recorder(sink)
@@ -89,7 +89,7 @@ def test_a_good_history(tmp_path: Path) -> None:
     assert document == {"verdict": "linearizable", "model": "kv", "keys": 1, "ops": 1, "witness": None}
 
 
-def test_a_key_that_takes_too_long(tmp_path: Path) -> None:
+def test_key_that_exceeds_the_time_limit_gives_unknown(tmp_path: Path) -> None:
     path = tmp_path / "hard.jsonl"
     with path.open("wb") as sink:
         recorder = Recorder(sink)
@@ -134,7 +134,7 @@ def test_a_key_that_takes_too_long(tmp_path: Path) -> None:
         ([], 2, "Missing argument 'HISTORY'"),
     ],
 )
-def test_what_cannot_be_checked(arguments: list[str], code: int, says: str) -> None:
+def test_uncheckable_input_gives_a_message_and_no_traceback(arguments: list[str], code: int, says: str) -> None:
     done = kv("chaos", "check", *arguments)
     assert (done.returncode, done.stdout) == (code, "")
     assert says in done.stderr
@@ -152,7 +152,7 @@ class TestWindow:
         notes = windows.explain(made, result).notes
         assert (len(notes), notes[0], notes[-1]) == (11, "key k0: too much", "12 of 30 keys are undecided")
 
-    def test_nothing_unprintable_leaves(self) -> None:
+    def test_unprintable_characters_are_escaped(self) -> None:
         key = b"\xff\n".decode("utf-8", "surrogateescape")
         made = history(op("read", "\x1b[31m" + "x" * 100, (0, 1), key=key))
         result = check(made)

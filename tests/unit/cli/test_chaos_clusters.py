@@ -50,7 +50,7 @@ def run(*words: str) -> int:
         ("--endpoints", THERE, "chaos", "run"),
     ],
 )
-def test_a_run_attaches_where_the_line_says_so(
+def test_run_attaches_to_endpoints_on_the_command_line(
     words: tuple[str, ...], asked: list[tuple[str, ...]], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main.run(words) == 2
@@ -60,7 +60,7 @@ def test_a_run_attaches_where_the_line_says_so(
 
 @pytest.mark.parametrize("command", ["run", "suite", "odds"])
 @pytest.mark.parametrize("source", ["KV_ENDPOINTS", "kv.toml: client.endpoints"])
-def test_what_the_environment_names_is_left_alone_and_that_is_said(
+def test_cluster_in_the_environment_is_ignored_with_a_notice(
     command: str,
     source: str,
     asked: list[tuple[str, ...]],
@@ -81,7 +81,7 @@ def test_what_the_environment_names_is_left_alone_and_that_is_said(
 
 
 @pytest.mark.parametrize("command", ["run", "suite", "odds"])
-def test_where_nothing_names_a_cluster_nothing_is_said_of_it(
+def test_no_notice_without_a_configured_cluster(
     command: str, asked: list[tuple[str, ...]], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(command) == 2
@@ -90,7 +90,7 @@ def test_where_nothing_names_a_cluster_nothing_is_said_of_it(
 
 
 @pytest.mark.parametrize("command", ["suite", "odds"])
-def test_what_only_starts_clusters_of_its_own_takes_no_endpoints(
+def test_commands_that_start_their_own_clusters_refuse_endpoints(
     command: str, asked: list[tuple[str, ...]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(command, "--endpoints", THERE) == 2
@@ -99,7 +99,7 @@ def test_what_only_starts_clusters_of_its_own_takes_no_endpoints(
     assert not list(tmp_path.iterdir())
 
 
-def test_the_endpoints_of_a_shell_are_not_those_of_the_line(
+def test_shell_endpoints_do_not_count_as_command_line_endpoints(
     asked: list[tuple[str, ...]], capsys: pytest.CaptureFixture[str]
 ) -> None:
     with keep_open():

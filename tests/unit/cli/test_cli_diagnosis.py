@@ -21,7 +21,7 @@ def view(node: str, leader: str | None, up: str, *, names: str = "n1 n2 n3", ter
     return ClusterView("c", node, leader, term, 9, 8, members, [])
 
 
-def test_a_lost_majority_is_told_by_name() -> None:
+def test_lost_majority_names_the_down_members() -> None:
     assert describe([view("n1", None, "n1")]) == [
         "no leader: 2 of 3 nodes are down: n2, n3 (as n1 sees it)",
         "start 1 of them again: 2 of 3 voters must be running. Until then only --level one works",
@@ -43,12 +43,12 @@ def test_members_that_refuse_a_node_are_not_called_down() -> None:
     assert "level one" not in remedy
 
 
-def test_a_node_that_another_one_reaches_is_not_down() -> None:
+def test_node_reachable_from_a_peer_is_not_down() -> None:
     views = [view("n1", None, "n1"), view("n2", None, "n2 n3")]
     assert describe(views) == ["no leader; an election is in progress: try again in a moment"]
 
 
-def test_all_that_are_down_are_needed() -> None:
+def test_diagnosis_says_how_many_nodes_must_restart() -> None:
     names = "n1 n2 n3 n4 n5"
     found = describe([view("n1", None, "n1", names=names), view("n2", None, "n1 n2", names=names)])
     assert found == [
@@ -59,7 +59,7 @@ def test_all_that_are_down_are_needed() -> None:
     assert describe([view("n1", None, "n1", names="n1 n2 n3 n4")])[1].startswith("start 2 of them again: 3 of 4")
 
 
-def test_a_minority_that_is_down_is_told_beside_the_leader() -> None:
+def test_down_minority_is_reported_with_the_leader() -> None:
     assert describe([view("n2", "n1", "n1 n2")]) == ["n1 is the leader; 1 of 3 nodes is down: n3"]
     assert describe([view("n2", "n3", "n1 n2")]) == [
         "no leader: 1 of 3 nodes is down: n3; an election is in progress: try again in a moment"
@@ -72,18 +72,18 @@ def test_a_learner_that_is_down_is_no_lost_vote() -> None:
     ]
 
 
-def test_where_nothing_is_down_nothing_is_said() -> None:
+def test_no_diagnosis_when_all_nodes_are_up() -> None:
     assert describe([view("n1", "n1", "n1 n2 n3")]) == []
     assert describe([]) == []
 
 
 @pytest.mark.parametrize("error", [errors.NotFound("x"), errors.BadRequest("x"), errors.CannotConnect("x")])
-async def test_nobody_is_asked_where_it_cannot_be_the_reason(error: errors.KvError | errors.LocalError) -> None:
+async def test_unrelated_errors_trigger_no_diagnosis(error: errors.KvError | errors.LocalError) -> None:
     await diagnose(error, Settings(("http://127.0.0.1:1",), None, 1.0), Credentials())
     assert diagnosis_of(error) == []
 
 
-async def test_a_majority_that_is_back_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_recovered_majority_suggests_a_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     async def asked(*_: object) -> dict[str, ClusterView | Exception]:
         return {"http://127.0.0.1:1": view("n2", "n1", "n1 n2 n3"), "http://127.0.0.1:2": errors.CannotConnect("x")}
 
@@ -93,14 +93,14 @@ async def test_a_majority_that_is_back_is_told(monkeypatch: pytest.MonkeyPatch) 
     assert diagnosis_of(error) == ["all nodes are up now, and n1 is the leader: try again"]
 
 
-async def test_who_cannot_be_asked_adds_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_status_query_adds_no_diagnosis(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvcli.limits.SITUATION_ASK_S_MAX", 0.05)
     error = errors.NoQuorum("1 of 3 voters is reachable")
     await diagnose(error, Settings(("http://127.0.0.1:1",), None, 1.0), Credentials())
     assert diagnosis_of(error) == []
 
 
-async def test_kv_status_does_not_show_the_old_world_of_a_removed_member(
+async def test_status_ignores_the_stale_view_of_a_removed_member(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def told_by(node: str, leader: str | None, names: str) -> dict[str, Any]:

@@ -38,7 +38,7 @@ def help_of(path: str) -> str:
 
 class TestEveryCommand:
     @pytest.mark.parametrize("path", TREE)
-    def test_its_help_fits_a_screen(self, path: str) -> None:
+    def test_command_help_fits_a_screen(self, path: str) -> None:
         shown = help_of(path)
         lines = shown.splitlines()
         assert max(map(len, lines)) <= COLUMNS
@@ -46,7 +46,7 @@ class TestEveryCommand:
         golden(f"help_{(path or 'kv').replace(' ', '_')}", shown)
 
     @pytest.mark.parametrize("path", TREE)
-    def test_its_help_begins_with_examples(self, path: str) -> None:
+    def test_command_help_begins_with_examples(self, path: str) -> None:
         assert 1 <= len(EXAMPLES[path]) <= 3
         lines = help_of(path).splitlines()
         at = lines.index("Examples:")
@@ -54,7 +54,7 @@ class TestEveryCommand:
         assert all(line.startswith(("Usage:", " ")) or not line for line in lines[:at])
 
     @pytest.mark.parametrize(("path", "text"), [(p, each.command) for p, rows in EXAMPLES.items() for each in rows])
-    def test_its_examples_can_be_typed(
+    def test_help_examples_are_valid_command_lines(
         self, path: str, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Read by the commands themselves, up to where they would begin to do something."""
@@ -74,13 +74,13 @@ class TestEveryCommand:
         assert sorted(groups, key=groups.index) == groups  # each group stands together
 
     @pytest.mark.parametrize("name", COMMANDS)
-    def test_the_list_says_what_the_command_says(self, name: str) -> None:
+    def test_command_list_matches_each_command_summary(self, name: str) -> None:
         """`kv --help` prints the table without importing the commands; the two must not drift apart."""
         command = TREE[name]
         assert (command.name, command.short_help) == (name, COMMANDS[name].help)
 
     @pytest.mark.parametrize("path", [path for path, command in TREE.items() if not isinstance(command, Group)])
-    def test_its_json_is_told_or_why_there_is_none(self, path: str) -> None:
+    def test_help_documents_json_output_or_explains_its_absence(self, path: str) -> None:
         told = [name for name in (*SHAPES, *ELSEWHERE) if name == path or name.startswith(f"{path} --")]
         assert bool(told) != (path in WITHOUT)
         if told:
@@ -118,13 +118,13 @@ def parsed(words: list[str]) -> str:
 
 class TestTopics:
     @pytest.mark.parametrize("topic", ["options", "exit-codes", "levels", "output"])
-    def test_a_topic(self, topic: str) -> None:
+    def test_help_topic_is_printed(self, topic: str) -> None:
         code, shown = kv("help", topic)
         assert code == Exit.OK
         assert max(map(len, shown.splitlines())) <= COLUMNS
         golden(f"help_topic_{topic}", shown)
 
-    def test_settings_are_told_in_full(self) -> None:
+    def test_settings_topic_lists_every_setting(self) -> None:
         from kvstore.config import SETTINGS
 
         code, shown = kv("help", "settings")
@@ -137,11 +137,11 @@ class TestTopics:
     def test_every_exit_code_has_its_meaning(self) -> None:
         assert list(MEANINGS) == list(Exit)
 
-    def test_help_of_a_command_is_its_help(self) -> None:
+    def test_kv_help_command_equals_the_help_flag(self) -> None:
         assert kv("help", "lease", "grant") == kv("lease", "grant", "--help")
         assert kv("help") == kv("--help")
 
-    def test_a_slip_is_told(self, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_typo_suggests_command(self, capsys: pytest.CaptureFixture[str]) -> None:
         assert kv("help", "pt")[0] == Exit.USAGE
         assert "Did you mean 'put'" in capsys.readouterr().err
 
@@ -159,14 +159,14 @@ class TestSlips:
             (["completion", "bsh"], "'bash'"),
         ],
     )
-    def test_what_was_meant_is_named(
+    def test_error_suggests_the_intended_name(
         self, arguments: list[str], meant: str, capsys: pytest.CaptureFixture[str]
     ) -> None:
         assert main.run(arguments) == Exit.USAGE
         said = capsys.readouterr().err
         assert f"Did you mean {meant}" in said
 
-    def test_a_setting_of_the_file(
+    def test_typo_in_the_config_file_suggests_the_setting(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
     ) -> None:
         (tmp_path / "kv.toml").write_text("[client]\nendpoint = 'x'\n")
@@ -174,14 +174,14 @@ class TestSlips:
         assert main.run(["get", "k"]) == Exit.USAGE
         assert "Did you mean 'endpoints'?" in capsys.readouterr().err
 
-    def test_nothing_is_named_that_is_far_away(self) -> None:
+    def test_dissimilar_names_are_not_suggested(self) -> None:
         assert near("xyzzy", COMMANDS) == []
         assert did_you_mean("xyzzy", COMMANDS) == ""
         assert near("mem", COMMANDS) == ["member"]
         assert near("GET", COMMANDS) == ["get"]
 
 
-def test_the_page_is_what_the_commands_say() -> None:
+def test_reference_page_matches_the_commands() -> None:
     """docs/reference/cli.md: python -m kvcli.reference > docs/reference/cli.md"""
     assert (ROOT / "docs/reference/cli.md").read_text(encoding="utf-8") == reference.page()
 

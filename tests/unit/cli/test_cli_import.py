@@ -86,7 +86,7 @@ def items(count: int) -> list[Item]:
     return [Item(f"k{number}".encode(), f"v{number}".encode(), f"f:{number}") for number in range(count)]
 
 
-async def test_everything_is_written_in_batches_with_several_requests_at_a_time() -> None:
+async def test_import_writes_concurrent_batches() -> None:
     client = FakeClient()
     summary, progress = await run(client, *items(5_000))
     assert client.stored == {item.key: item.value for item in items(5_000)}
@@ -96,14 +96,14 @@ async def test_everything_is_written_in_batches_with_several_requests_at_a_time(
     assert (progress.keys, progress.bytes) == (5_000, sum(len(item.value) for item in items(5_000)))
 
 
-async def test_large_values_go_in_requests_of_their_own_and_no_more_of_them_than_allowed() -> None:
+async def test_large_values_get_separate_requests_with_bounded_concurrency() -> None:
     client = FakeClient()
     value = bytes(cli_limits.IMPORT_BATCH_BYTES_MAX)
     summary, _ = await run(client, *[Item(f"k{number}".encode(), value, "f") for number in range(20)], in_flight=8)
     assert (set(client.batches), client.most_requests, summary.keys) == ({1}, 8, 20)
 
 
-async def test_what_comes_little_by_little_is_written_as_it_comes() -> None:
+async def test_slow_input_is_written_as_it_arrives() -> None:
     client = FakeClient()
 
     async def slowly() -> AsyncIterator[Item | Problem]:
@@ -143,26 +143,26 @@ async def test_a_key_that_comes_twice_keeps_its_last_value() -> None:
     assert summary.keys == 20
 
 
-async def test_a_write_that_is_refused_for_good_is_listed_and_the_rest_goes_on() -> None:
+async def test_permanently_refused_write_is_listed_and_import_continues() -> None:
     client = FakeClient(lambda key, number: BadRequest("no") if key == b"k3" else None)
     summary, _ = await run(client, *items(10))
     assert (summary.keys, client.tries[b"k3"], summary.exit_code) == (9, 1, Exit.INVALID)
     assert summary.to_json()["failed"] == [{"where": "f:3", "reason": "no"}]
 
 
-async def test_what_a_rule_skips_is_no_failure() -> None:
+async def test_items_skipped_by_a_rule_are_not_failures() -> None:
     summary, _ = await run(FakeClient(), Problem("link", "a symbolic link", by_rule=True), *items(1))
     assert (summary.exit_code, summary.to_json()["complete"]) == (Exit.OK, True)
     assert summary.to_json()["skipped"] == [{"where": "link", "reason": "a symbolic link"}]
 
 
-async def test_what_could_not_be_read_makes_the_import_incomplete() -> None:
+async def test_unreadable_input_makes_the_import_incomplete() -> None:
     summary, _ = await run(FakeClient(), Problem("file", "no permission", by_rule=False), *items(1))
     assert (summary.keys, summary.exit_code, summary.to_json()["complete"]) == (1, Exit.INVALID, False)
 
 
 @pytest.mark.parametrize("error", [NoQuorum("lost"), CannotConnect("refused"), ConnectionLost("reset")])
-async def test_it_gives_up_with_the_code_of_what_stopped_it(error: KvError | LocalError) -> None:
+async def test_aborted_import_exits_with_the_code_of_its_cause(error: KvError | LocalError) -> None:
     client = FakeClient(lambda key, number: error if int(key[1:]) >= 50 else None)
     async with asyncio.timeout(5):
         summary, _ = await run(client, *items(1_000), give_up_s=0.0)
@@ -172,7 +172,7 @@ async def test_it_gives_up_with_the_code_of_what_stopped_it(error: KvError | Loc
     assert len(client.tries) <= limits.CLIENT_SESSION_WRITES_MAX
 
 
-async def test_a_full_disk_is_told_at_once_and_what_does_not_pass_in_the_end(
+async def test_full_disk_is_reported_once_and_import_resumes(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """Once, however many writes it holds up; the import goes on when there is room."""
@@ -199,7 +199,7 @@ async def test_a_source_that_breaks_ends_the_import_with_its_own_error() -> None
         await importer.run(broken())
 
 
-async def test_an_import_that_is_cancelled_knows_what_was_written(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancelled_import_reports_completed_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is under way may end, but for what takes too long; nothing more is begun."""
     monkeypatch.setattr(importer_module, "_LAST_S", 60.0)
     client = FakeClient(slow=0.001)
@@ -215,7 +215,7 @@ async def test_an_import_that_is_cancelled_knows_what_was_written(monkeypatch: p
     assert (summary.exit_code, summary.to_json()["complete"]) == (Exit.INTERRUPTED, False)
 
 
-async def test_writes_without_an_answer_count_as_unknown_when_it_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancellation_counts_unanswered_writes_as_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importer_module, "_LAST_S", 0.01)
     client = FakeClient(slow=60.0)
     importer = Importer(client, level="quorum", in_flight=8, give_up_s=60.0, progress=Progress("imported"))  # type: ignore[arg-type]

@@ -37,7 +37,7 @@ def kv(*arguments: str) -> tuple[int, str, str]:
         sys.stdout, sys.stderr = stdout, stderr
 
 
-def test_what_it_prints_in_each_mode() -> None:
+def test_output_in_each_mode() -> None:
     shown = []
     for arguments in (
         "--nodes 1-9 --p 0.01",
@@ -78,7 +78,7 @@ def test_the_document_has_the_exact_odds() -> None:
             assert row["downtime_s_per_year"][name] == pytest.approx(float(1 - chance) * YEAR_S, rel=1e-12)
 
 
-def test_what_is_never_lost_has_no_nines() -> None:
+def test_zero_loss_has_no_nines() -> None:
     (row,) = json.loads(kv("--nodes", "3", "--p", "0", "-o", "json")[1])["rows"]
     assert set(row["nines"].values()) == {None}
     assert set(row["downtime_s_per_year"].values()) == {0}
@@ -96,7 +96,7 @@ def test_lines_fit_into_eighty_columns(mode: str, p: str) -> None:
     ("given", "nodes"),
     [("3", [3]), ("1-4", [1, 2, 3, 4]), ("7,3,5", [3, 5, 7]), ("1-3,2-4, 9", [1, 2, 3, 4, 9]), ("5-5", [5])],
 )
-def test_nodes(given: str, nodes: list[int]) -> None:
+def test_nodes_option_selects_the_cluster_sizes(given: str, nodes: list[int]) -> None:
     rows = json.loads(kv("--nodes", given, "-o", "json")[1])["rows"]
     assert [row["n"] for row in rows] == nodes
 
@@ -120,7 +120,7 @@ def test_nodes(given: str, nodes: list[int]) -> None:
         (["--p", "0", "--plot", "odds.png"], "with p = 0 some of these clusters practically never fail"),
     ],
 )
-def test_what_cannot_be_used_is_told(
+def test_invalid_arguments_are_reported(
     arguments: list[str], said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -142,7 +142,7 @@ class TestTarget:
             assert kv("--nodes", "1", "--p", p, "--target", missed)[0] == 1
         assert kv("--nodes", "3", "--p", "0.1", "--target", "97.2%")[0] == 0
 
-    def test_one_that_is_out_of_reach_ends_with_one(self) -> None:
+    def test_unreachable_target_exits_with_1(self) -> None:
         code, out, err = kv("--nodes", "1-9", "--p", "0.3", "--target", "99.99%")
         assert (code, err.splitlines()[-1]) == (1, "kv: 99.99% at QUORUM is not reached by any of these cluster sizes")
         assert len(out.splitlines()) == 10
@@ -163,7 +163,7 @@ class TestCells:
             (1e-120, 1.0, "<0.00001%"),
         ],
     )
-    def test_a_chance_keeps_what_matters(self, chance: float, loss: float, shown: str) -> None:
+    def test_percentages_keep_their_significant_digits(self, chance: float, loss: float, shown: str) -> None:
         assert _percent(chance, loss) == shown
 
     @pytest.mark.parametrize(
@@ -185,7 +185,7 @@ class TestCells:
 
 
 class TestPicture:
-    def test_the_curves_are_the_odds(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_plotted_curves_match_the_odds(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         drawn: list[Figure] = []
         save = Figure.savefig
 
@@ -215,12 +215,12 @@ class TestPicture:
         assert shares == downtimes
 
     @pytest.mark.parametrize("nodes", ["4", "3,5", "1-60"])
-    def test_both_formats(self, nodes: str, tmp_path: Path) -> None:
+    def test_plot_is_written_in_both_formats(self, nodes: str, tmp_path: Path) -> None:
         for name, start in (("odds.png", b"\x89PNG"), ("odds.SVG", b"<?xml")):
             assert kv("--nodes", nodes, "--plot", str(tmp_path / name))[0] == 0
             assert (tmp_path / name).read_bytes().startswith(start)
 
-    def test_one_command_draws_one_picture(self, tmp_path: Path) -> None:
+    def test_same_command_draws_the_same_picture(self, tmp_path: Path) -> None:
         for name in ("a.svg", "b.svg"):
             kv("--plot", str(tmp_path / name))
         assert (tmp_path / "a.svg").read_bytes() == (tmp_path / "b.svg").read_bytes()
@@ -233,7 +233,7 @@ class TestPicture:
         monkeypatch.undo()
         assert kv("--nodes", "3")[0] == 0
 
-    def test_a_folder_that_is_not_there_is_told(self, tmp_path: Path) -> None:
+    def test_missing_folder_is_reported(self, tmp_path: Path) -> None:
         code, _, err = kv("--plot", str(tmp_path / "no" / "odds.png"))
         assert code == 8
         assert "No such file or directory" in err

@@ -84,15 +84,15 @@ class TestOptions:
             group.main(list(arguments), standalone_mode=False)
         return tuple(seen)
 
-    def test_defaults(self) -> None:
+    def test_global_options_have_defaults(self) -> None:
         assert self.resolve("command") == (("http://127.0.0.1:8480",), "simple", 5.0)
 
-    def test_before_and_after_the_command(self) -> None:
+    def test_global_options_work_before_and_after_the_command(self) -> None:
         before = self.resolve("--endpoints", "a:1,b:2", "-o", "json", "--timeout", "2", "command")
         after = self.resolve("command", "--endpoints", "a:1,b:2", "-o", "json", "--timeout", "2")
         assert before == after == (("http://a:1", "http://b:2"), "json", 2.0)
 
-    def test_the_one_nearest_to_the_command_wins(self) -> None:
+    def test_option_nearest_to_the_command_wins(self) -> None:
         assert self.resolve("-o", "json", "command", "-o", "raw", KV_OUTPUT="table")[1] == "raw"
 
     def test_a_flag_before_the_command_wins_over_the_variable(self) -> None:
@@ -108,11 +108,11 @@ class TestOptions:
     @pytest.mark.parametrize(
         "flag", [["--timeout", "0"], ["-o", "xml"], ["--endpoints", "ftp://a"], ["--timeout", "nan"]]
     )
-    def test_what_cannot_be_used_is_wrong_usage(self, flag: list[str]) -> None:
+    def test_invalid_option_is_a_usage_error(self, flag: list[str]) -> None:
         with pytest.raises(click.BadParameter):
             self.resolve("command", *flag)
 
-    def test_a_variable_that_cannot_be_used_is_named(self) -> None:
+    def test_invalid_variable_is_named(self) -> None:
         with pytest.raises(click.UsageError, match="KV_TIMEOUT"):
             self.resolve("command", KV_TIMEOUT="soon")
 
@@ -157,14 +157,16 @@ class TestExitCodes:
         assert done.returncode == Exit.INVALID
         assert b"1,048,577 bytes" in done.stderr
 
-    def test_a_fault_of_ours_never_looks_like_an_absent_key(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_internal_error_never_looks_like_an_absent_key(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def fails(*_: object, **__: object) -> None:
             raise ZeroDivisionError("a bug")
 
         monkeypatch.setattr(main.cli, "make_context", fails)
         assert main.run(["get", "k"]) == Exit.INTERNAL
 
-    def test_interrupted(self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_interrupted_write_may_have_taken_effect(
+        self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    ) -> None:
         def interrupted(*_: object, **__: object) -> None:
             raise KeyboardInterrupt
 
@@ -177,7 +179,7 @@ class TestExitCodes:
             assert exit_codes.exit_code(error) == type(error).exit_code
             assert Exit(exit_codes.exit_code(error))
 
-    def test_the_reader_of_the_output_may_leave(self) -> None:
+    def test_closed_output_pipe_is_tolerated(self) -> None:
         arguments = [sys.executable, "-m", "kvcli.main", "--help"]
         env = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'cli'}"}
         read, write = os.pipe()
@@ -207,7 +209,7 @@ class TestExitCodes:
         assert bool(done.stderr) == bool(err)
 
 
-def test_what_is_taken_in_parts_is_written_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partial_writes_are_continued_until_complete(monkeypatch: pytest.MonkeyPatch) -> None:
     taken = bytearray()
 
     class Slow(io.RawIOBase):
@@ -223,7 +225,7 @@ def test_what_is_taken_in_parts_is_written_whole(monkeypatch: pytest.MonkeyPatch
     assert taken == b"0123456789"
 
 
-def test_what_changes_something_is_a_command() -> None:
+def test_every_listed_mutating_command_exists() -> None:
     assert {path for path, _, _ in reference.walk()} >= CHANGES
 
 
@@ -237,7 +239,7 @@ def told(error: E, level: str = "quorum") -> E:
     return error
 
 
-def test_an_interrupted_write_says_how_to_find_out(
+def test_interrupted_write_explains_how_to_check_its_outcome(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def interrupted(*_: object) -> None:
@@ -255,7 +257,7 @@ def test_each_call_has_an_idempotency_key_of_its_own() -> None:
         assert first != second
 
 
-def test_messages() -> None:
+def test_error_messages_match_the_golden_file() -> None:
     """Each says what happened, whether it took effect, and what to do."""
     samples: list[errors.KvError | errors.LocalError] = [
         errors.CannotConnect("http://127.0.0.1:8480: connection refused"),
@@ -288,12 +290,12 @@ def test_messages() -> None:
 
 
 @pytest.mark.parametrize("error", [errors.NoQuorum, errors.MembersUnreachable])
-def test_where_too_few_can_be_reached_it_is_not_the_moment_that_helps(error: type[errors.KvError]) -> None:
+def test_unreachable_majority_does_not_suggest_an_immediate_retry(error: type[errors.KvError]) -> None:
     assert explain(error("2 of 3 voters cannot be reached")).endswith("reached. Nothing was applied.")
     assert explain(error("2 of 3 voters cannot be reached", read=True, retry_after_s=1.0)).endswith("be reached.")
 
 
-def test_a_lock_that_is_lost_and_a_vacuous_run_are_among_the_exit_codes() -> None:
+def test_lost_lock_and_vacuous_run_have_exit_codes() -> None:
     assert errors.LeaseLost.exit_code == Exit.UNKNOWN
     assert "lock" in exit_codes.MEANINGS[Exit.UNKNOWN]
     assert "vacuous" in exit_codes.MEANINGS[Exit.UNKNOWN]
@@ -326,7 +328,7 @@ class TestValues:
         ("data", "shown"),
         [(b"plain", "plain"), (b"\xff\n", "\\xff\\n"), ("Tür\t".encode(), "Tür\\t"), (b"\x1b[31m", "\\x1b[31m")],
     )
-    def test_nothing_unprintable_leaves_as_it_is(self, data: bytes, shown: str) -> None:
+    def test_unprintable_characters_are_escaped(self, data: bytes, shown: str) -> None:
         assert printable(data) == shown
 
     def test_long_values_are_cut(self) -> None:
@@ -352,7 +354,7 @@ class TestValues:
         assert stdout.buffer.getvalue() == printed
 
     @pytest.mark.parametrize("terminal", [True, False])
-    def test_what_controls_a_terminal_does_not_reach_one(self, monkeypatch: pytest.MonkeyPatch, terminal: bool) -> None:
+    def test_control_sequences_do_not_reach_a_terminal(self, monkeypatch: pytest.MonkeyPatch, terminal: bool) -> None:
         odd = "a\x7f\x9b2J\x1b[31m\b\rü\r\n\tb"
         shown = "a\\x7f\\x9b2J\\x1b[31m\\x08\\rü\r\n\tb"
         stdout, stderr = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8", newline="") for _ in range(2))
@@ -380,7 +382,7 @@ class TestValues:
         output.write_rows(["key"], [["a\x9b\x1b]"]], Mode.TABLE)
         assert r"a\x9b\x1b]" in printed(stdout)
 
-    def test_sizes(self) -> None:
+    def test_sizes_are_formatted(self) -> None:
         assert [human_bytes(size) for size in (0, 1_023, 1_536, 5 << 20, 3 << 30)] == [
             "0 B",
             "1023 B",
@@ -389,7 +391,7 @@ class TestValues:
             "3.0 GiB",
         ]
 
-    def test_progress_off_a_terminal_is_a_line_now_and_then(
+    def test_progress_without_a_terminal_prints_periodic_lines(
         self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
     ) -> None:
         now = 0.0

@@ -25,7 +25,7 @@ print(gc.get_threshold() == usual, gc.callbacks, file=sys.stderr)
 """
 
 
-def test_a_short_command_runs_without_a_collection_and_a_long_one_with_the_usual_ones() -> None:
+def test_garbage_collection_runs_only_for_long_commands() -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], env=environment(), capture_output=True, text=True, timeout=120, check=False
     )

@@ -34,9 +34,7 @@ def chosen(*arguments: str) -> Settings:
     return seen[0]
 
 
-def test_a_flag_goes_before_a_variable_and_that_before_the_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_flag_overrides_variable_and_variable_overrides_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "kv.toml"
     file.write_text(
         '[serve]\nname = "n1"\n[client]\nendpoints = ["https://a:1", "https://b:2"]\n'
@@ -53,7 +51,7 @@ def test_a_flag_goes_before_a_variable_and_that_before_the_file(
     assert chosen("--endpoints", "https://c:3").endpoints == ("https://c:3",)
 
 
-def test_endpoints_of_the_file_are_given_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endpoints_from_the_file_count_as_explicit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "kv.toml"
     file.write_text('[client]\nendpoints = ["https://a:1"]\n')
     with click.Context(click.Command("x")):

@@ -47,7 +47,7 @@ def made(directory: Path, *, running: tuple[str, ...] = ()) -> Topology:
     return topology
 
 
-def test_without_any_endpoint_named_it_is_how_to_start_a_cluster() -> None:
+def test_default_endpoint_advice_explains_how_to_start_a_cluster() -> None:
     assert advice(DEFAULT) == [
         'kv cluster up --nodes 3 --dir ./demo starts a cluster; then: eval "$(kv cluster env --dir ./demo)"',
         "For a single node, run 'kv serve'. For remote nodes, set --endpoints or KV_ENDPOINTS.",
@@ -55,12 +55,12 @@ def test_without_any_endpoint_named_it_is_how_to_start_a_cluster() -> None:
     assert advice(("https://127.0.0.1:8480",)) == advice(DEFAULT)
 
 
-def test_strangers_that_were_named_may_be_single_nodes() -> None:
+def test_unknown_explicit_endpoints_suggest_kv_serve() -> None:
     (line,) = advice(("http://db.example:8480", "http://127.0.0.1:1"))
     assert line.startswith("Is a node running there? Start one with 'kv serve'")
 
 
-def test_a_cluster_that_is_not_running_is_named_whoever_named_its_endpoints(place: Path) -> None:
+def test_stopped_cluster_is_named_however_its_endpoints_were_given(place: Path) -> None:
     topology = made(place / "a b")
     assert advice(topology.endpoints) == [
         f"The cluster in {place}/a b is not running: kv cluster up --dir '{place}/a b'"
@@ -68,9 +68,7 @@ def test_a_cluster_that_is_not_running_is_named_whoever_named_its_endpoints(plac
     assert advice([topology.endpoints[0].replace("127.0.0.1", "localhost")]) == advice(topology.endpoints)
 
 
-def test_without_the_notes_of_ports_the_variable_tells_which_cluster_it_is(
-    place: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_variable_identifies_the_cluster_without_port_records(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     topology = made(place / "c")
     monkeypatch.setattr(tempfile, "tempdir", str(place / "c"))
     assert "kv serve" in advice(topology.endpoints)[0]
@@ -78,7 +76,7 @@ def test_without_the_notes_of_ports_the_variable_tells_which_cluster_it_is(
     assert advice(topology.endpoints)[0].startswith(f"The cluster in {place}/c is not running")
 
 
-def test_notes_that_are_not_ours_are_not_believed(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_foreign_port_records_are_ignored(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     topology = made(place / "c")
     uid = os.getuid()
     (place / "notes" / f"kv-ports-{uid}").rename(place / "notes" / f"kv-ports-{uid + 1}")
@@ -86,7 +84,7 @@ def test_notes_that_are_not_ours_are_not_believed(place: Path, monkeypatch: pyte
     assert "kv serve" in advice(topology.endpoints)[0]
 
 
-def test_one_node_that_is_down_is_told_by_name(place: Path) -> None:
+def test_single_down_node_is_named(place: Path) -> None:
     topology = made(place / "c", running=("n1", "n3"))
     assert advice(topology.endpoints[1:2]) == [
         f"n2 of the cluster in {place}/c is not running: kv cluster up --dir {place}/c"
@@ -96,7 +94,7 @@ def test_one_node_that_is_down_is_told_by_name(place: Path) -> None:
     ]
 
 
-def test_a_node_that_is_paused_is_to_be_resumed(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paused_node_suggests_resume(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     topology = made(place / "c", running=("n1", "n2"))
     monkeypatch.setattr(processes, "state", lambda process: "paused" if process.pid == os.getpid() else "dead")
     assert advice(topology.endpoints[:2]) == [
@@ -104,7 +102,7 @@ def test_a_node_that_is_paused_is_to_be_resumed(place: Path, monkeypatch: pytest
     ]
 
 
-def test_a_directory_that_is_named_without_its_endpoints(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_directory_without_endpoints_gets_advice_for_its_state(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KV_CLUSTER_DIR", "c")
     then = 'eval "$(kv cluster env --dir c)"'
     assert advice(DEFAULT) == [f"There is no cluster in c: kv cluster up --dir c; then: {then}"]
@@ -115,12 +113,12 @@ def test_a_directory_that_is_named_without_its_endpoints(place: Path, monkeypatc
     assert advice(DEFAULT) == [f"The cluster in c is running, and has other endpoints: {then}"]
 
 
-def test_the_directory_that_kv_cluster_takes_by_itself_is_looked_at(place: Path) -> None:
+def test_default_cluster_directory_is_inspected(place: Path) -> None:
     made(place / "kv-cluster")
     assert advice(DEFAULT)[0].startswith("The cluster in kv-cluster is not running: kv cluster up --dir kv-cluster")
 
 
-def test_variables_of_a_cluster_that_was_deleted(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_variables_of_a_deleted_cluster_are_explained(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KV_CLUSTER_DIR", f"{place}/gone")
     monkeypatch.setenv("KV_ENDPOINTS", "127.0.0.1:41001,127.0.0.1:41002")
     assert advice(("http://127.0.0.1:41001", "http://127.0.0.1:41002"))[0].startswith(f"There is no cluster in {place}")
@@ -128,14 +126,14 @@ def test_variables_of_a_cluster_that_was_deleted(place: Path, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("spoilt", [FILE_NAME, "n1/pid"])
-def test_a_directory_that_cannot_be_read_is_no_failure_of_its_own(place: Path, spoilt: str) -> None:
+def test_unreadable_directory_causes_no_further_error(place: Path, spoilt: str) -> None:
     topology = made(place / "c")
     text = (place / "c" / FILE_NAME).read_text()
     (place / "c" / spoilt).write_text(f"[{text}")
     assert advice(topology.endpoints)[0].startswith("Is a node running there?")
 
 
-def test_it_goes_with_that_failure_alone() -> None:
+def test_advice_accompanies_only_connection_failures() -> None:
     nobody, refused = errors.CannotConnect("x"), errors.NotFound("x")
     for error in (nobody, refused):
         advise(error, DEFAULT)
@@ -143,7 +141,7 @@ def test_it_goes_with_that_failure_alone() -> None:
     assert diagnosis_of(refused) == []
 
 
-async def test_kv_doctor_gives_it_for_each_endpoint_that_does_not_answer(place: Path) -> None:
+async def test_doctor_gives_advice_for_each_unreachable_endpoint(place: Path) -> None:
     topology = made(place / "c", running=("n1",))
     evidence = await gather(Settings(tuple(topology.endpoints[1:]), None, 1.0))
     assert evidence.todos == {
@@ -152,7 +150,7 @@ async def test_kv_doctor_gives_it_for_each_endpoint_that_does_not_answer(place: 
     }
 
 
-def test_who_answers_but_wants_something_else_is_not_to_be_started() -> None:
+def test_responding_node_is_not_advised_to_start() -> None:
     url = "http://127.0.0.1:1"
     assert "kv serve" in remedy_for(errors.CannotConnect("x"), url)
     assert "--user" in remedy_for(errors.Unauthenticated("auth is enabled", read=True), url)
@@ -165,7 +163,7 @@ def test_who_answers_but_wants_something_else_is_not_to_be_started() -> None:
 
 
 @pytest.mark.parametrize("line", ["get a", "bench put --clients 1", "bench watch --watches 1", "status"])
-def test_every_command_says_it_once(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_command_prints_the_advice_once(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     (port,) = free_ports(1)
     assert main.run([*line.split(), "--endpoints", f"http://127.0.0.1:{port}"]) == Exit.CANNOT_CONNECT
     _, *lines = capsys.readouterr().err.splitlines()

@@ -23,7 +23,7 @@ Captured = pytest.CaptureFixture[str]
         ("lease grant 0.01", "'0.01' is not a number from 1 to 31,622,400"),
     ],
 )
-def test_a_number_that_is_none_is_told_with_what_may_stand_there(arguments: str, told: str, capsys: Captured) -> None:
+def test_invalid_number_error_lists_the_valid_values(arguments: str, told: str, capsys: Captured) -> None:
     assert main.run(arguments.split()) == Exit.USAGE
     assert capsys.readouterr().err.splitlines()[-1].endswith(f": {told}")
 
@@ -38,7 +38,7 @@ def test_a_number_that_is_none_is_told_with_what_may_stand_there(arguments: str,
         (click.FloatRange(0.5, max_open=True, max=1), "1", "'1' is not a number of at least 0.5 and below 1"),
     ],
 )
-def test_bounds_in_words(kind: click.ParamType, given: str, told: str) -> None:
+def test_bounds_are_described_in_words(kind: click.ParamType, given: str, told: str) -> None:
     option = click.Option(["--n"], type=kind)
     with pytest.raises(click.BadParameter) as wrong:
         kind.convert(given, option, None)
@@ -47,7 +47,7 @@ def test_bounds_in_words(kind: click.ParamType, given: str, told: str) -> None:
     assert "--n" in found.format_message()
 
 
-def test_what_a_command_says_itself_stays_as_it_is() -> None:
+def test_usage_errors_raised_by_commands_are_unchanged() -> None:
     wrong = click.BadParameter("5 is no prime", param=click.Option(["--n"], type=int))
     assert restated(wrong) is wrong
 
@@ -56,7 +56,7 @@ def test_what_a_command_says_itself_stays_as_it_is() -> None:
     ("line", "typed"),
     [("nonsense", "help"), ("put", "help put"), ("cluster upp", "help cluster"), ("get k --limt 1", "help get")],
 )
-def test_in_a_shell_help_is_named_as_it_is_typed_there(line: str, typed: str, capsys: Captured) -> None:
+def test_shell_errors_name_help_in_shell_syntax(line: str, typed: str, capsys: Captured) -> None:
     with keep_open():
         assert main.run(line.split()) == Exit.USAGE
     said = capsys.readouterr().err
@@ -92,7 +92,7 @@ KEY = "-----BEGIN PRIVATE KEY-----\nMIGHunter2\n-----END PRIVATE KEY-----"
         (["hunter2 --rest"], "No such command."),
     ],
 )
-def test_no_message_tells_a_value(arguments: list[str], told: str, capsys: Captured) -> None:
+def test_error_messages_never_reveal_a_value(arguments: list[str], told: str, capsys: Captured) -> None:
     assert main.run(arguments) == Exit.USAGE
     said = capsys.readouterr().err
     assert told in said
@@ -135,12 +135,12 @@ def test_no_message_tells_a_value(arguments: list[str], told: str, capsys: Captu
         ("status n1", "One argument too many: kv status takes options only."),
     ],
 )
-def test_what_other_tools_call_otherwise_and_what_is_left_out(line: str, meant: str, capsys: Captured) -> None:
+def test_foreign_syntax_and_omitted_arguments_get_hints(line: str, meant: str, capsys: Captured) -> None:
     assert main.run(line.split()) == Exit.USAGE
     assert meant in capsys.readouterr().err.splitlines()[-1]
 
 
-def test_every_hint_names_what_there_is() -> None:
+def test_hints_name_only_existing_commands_and_options() -> None:
     tree = {path: command for path, command, _ in reference.walk()}
     names = {word for path in tree for word in path.split()}
     for meant in {each for several in CALLED_ELSEWHERE.values() for each in several}:

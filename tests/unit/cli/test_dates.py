@@ -41,19 +41,19 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("2026-03-27T17:00:00Z", "2026-03-27T18:00:00+01:00"),
     ],
 )
-def test_what_people_write(text: str, means: str) -> None:
+def test_common_date_formats_are_parsed(text: str, means: str) -> None:
     assert parse_past(text, NOW).isoformat() == means
 
 
 @pytest.mark.parametrize(
     "text", ["", "17", "25:00", "yesterday 17:61", "13pm", "soon", "27.03.2026", "99999999999999 w"]
 )
-def test_what_cannot_be_told_says_how_to_write_it(text: str) -> None:
+def test_unparsable_date_error_shows_the_accepted_formats(text: str) -> None:
     with pytest.raises(ValueError, match="is not a time; write 'yesterday 17:00'"):
         parse_past(text, NOW)
 
 
 @pytest.mark.parametrize("text", ["17:00", "2026-12-24"])
-def test_what_is_still_to_come_is_no_past(text: str) -> None:
+def test_future_date_is_refused_as_a_past_time(text: str) -> None:
     with pytest.raises(ValueError, match="in the future"):
         parse_past(text, NOW)

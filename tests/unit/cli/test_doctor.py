@@ -116,13 +116,13 @@ def test_a_healthy_cluster_is_fine() -> None:
     assert [result.name for result in report.results] == list(CHECKS)
 
 
-def test_nobody_answers() -> None:
+def test_no_endpoint_responds() -> None:
     report = look(silent())
     assert (report.exit_code, codes(report)) == (Exit.CANNOT_CONNECT, ["endpoint_unreachable"])
     assert [result.verdict for result in report.results].count("skipped") == len(CHECKS) - 1
 
 
-def test_what_to_do_about_an_endpoint_is_what_was_found_out_about_it() -> None:
+def test_endpoint_remedy_comes_from_its_diagnosis() -> None:
     known = {"http://e:1": "kv cluster up --dir ./demo"}
     report = examine(Evidence([silent(), silent("http://f:1")], {}, 1, NOW_S, known))
     assert [finding.todo for finding in report.findings] == [
@@ -174,7 +174,7 @@ class TestCluster:
             ["endpoint_unreachable", "member_unreachable", "no_margin"],
         )
 
-    def test_a_member_that_runs_is_not_to_be_started(self) -> None:
+    def test_running_member_is_not_advised_to_start(self) -> None:
         def found(refusal: str | None, own: ClusterView | None, theirs: str | None = None) -> Any:
             members = [member("n1", "leader"), member("n2"), member("n3", reachable=False)._replace(refusal=refusal)]
             if own is not None:
@@ -201,13 +201,13 @@ class TestCluster:
         assert "start" not in found("the certificate is for n9", None).todo.partition("; n3 runs")[0]
         assert "--listen-peer" in found(None, view("n3", None, [])).todo
 
-    def test_a_member_that_was_removed_and_runs_on(self) -> None:
+    def test_removed_member_that_still_runs_is_reported(self) -> None:
         two = [member("n1", "leader"), member("n2")]
         report = look(told(view("n3", None, THREE)), *[told(view(name, "n1", two)) for name in ("n1", "n2")])
         assert codes(report)[0] == "no_member"
         assert "leader_not_agreed" not in codes(report)
 
-    def test_a_member_that_nobody_asked_for_and_that_cannot_be_reached_from_here_is_advice(self) -> None:
+    def test_unreachable_member_outside_the_given_endpoints_is_advice(self) -> None:
         report = look(cluster()[0], silent(given=False))
         assert (report.exit_code, codes(report)) == (Exit.OK, ["nodes_unseen"])
         assert "n2, n3" in report.findings[0].detail
@@ -247,7 +247,7 @@ class TestCluster:
         report = look(*cluster()[::2], told(view("n2", "n1", THREE, cluster_id="c2")))
         assert (report.exit_code, codes(report)) == (Exit.ABSENT, ["different_clusters"])
 
-    def test_writes_that_wait_to_be_handed_over_are_advice(self) -> None:
+    def test_pending_handoff_writes_are_advice(self) -> None:
         members = [member("n1", "leader"), member("n2")._replace(intents_pending=1_200), member("n3")]
         report = look(*cluster(members=members))
         assert (report.exit_code, codes(report)) == (Exit.OK, ["writes_pending"])
@@ -261,7 +261,7 @@ class TestCluster:
         assert (report.exit_code, codes(report)) == (expected, ["alarm"])
         assert report.findings[0].todo
 
-    def test_a_member_that_lags(self) -> None:
+    def test_lagging_member_is_reported(self) -> None:
         members = [member("n1", "leader")._replace(applied_index=50_000), member("n2"), member("n3")]
         behind = [members[0], members[1]._replace(applied_index=10), members[2]._replace(applied_index=49_999)]
         report = look(*[told(view(name, "n1", behind, commit_index=50_000)) for name in NAMES])
@@ -292,7 +292,9 @@ class TestNodes:
             ({"kv_journal_since_snapshot_bytes": 100.0 * (32 << 20)}, "log_uncovered", Exit.ABSENT),
         ],
     )
-    def test_what_one_node_tells(self, changes: dict[str, Any], code: str, expected: Exit) -> None:
+    def test_finding_of_a_single_node_has_code_and_remedy(
+        self, changes: dict[str, Any], code: str, expected: Exit
+    ) -> None:
         report = look(*cluster({"n2": metrics(**changes)}))
         assert (report.exit_code, codes(report)) == (expected, [code])
         (found,) = report.findings
@@ -312,7 +314,7 @@ class TestNodes:
         assert (report.exit_code, codes(report)) == (Exit.OK, ["metrics_unreadable"])
         assert "token" in report.findings[0].todo
 
-    def test_what_an_older_node_does_not_tell_is_skipped(self) -> None:
+    def test_data_missing_from_an_older_node_is_skipped(self) -> None:
         old = read("# TYPE kv_raft_term gauge\nkv_raft_term 3\n")
         report = look(*cluster(dict.fromkeys(NAMES, old)))
         assert (report.exit_code, codes(report)) == (Exit.OK, [])
@@ -333,7 +335,7 @@ class TestNodes:
         }
 
 
-def test_the_document() -> None:
+def test_json_report() -> None:
     members = [*THREE, member("n4")._replace(intents_pending=3)]
     alarms = [
         {"code": "clock_drift", "node": "n2", "detail": "the clock of n2 is +2500 ms from the median"},

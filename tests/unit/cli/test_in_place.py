@@ -16,7 +16,7 @@ def write(file: Path | str, data: bytes = b"new", *, private: bool = False) -> N
         target.file.write(data)
 
 
-def test_a_link_stays_and_what_it_points_to_is_written(tmp_path: Path) -> None:
+def test_symlink_is_kept_and_its_target_is_written(tmp_path: Path) -> None:
     (tmp_path / "big").mkdir()
     for name in ("there", "not there yet"):
         (tmp_path / name).symlink_to(tmp_path / "big" / name)
@@ -45,7 +45,7 @@ def test_a_file_keeps_its_mode_unless_it_is_private(tmp_path: Path) -> None:
     assert file.stat().st_mode & 0o777 == 0o600
 
 
-def test_what_fails_leaves_the_old_file_and_nothing_else(tmp_path: Path) -> None:
+def test_failed_write_leaves_only_the_old_file(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"old")
     with pytest.raises(TypeError):
         write(tmp_path / "file", "no bytes")  # type: ignore[arg-type]
@@ -53,7 +53,7 @@ def test_what_fails_leaves_the_old_file_and_nothing_else(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("name", ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1", "link"])
-def test_standard_output_is_written_behind_what_is_there(name: str, tmp_path: Path) -> None:
+def test_standard_output_is_appended_to(name: str, tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("/dev/stdout")
     code = "import sys; from kvcli.transfer.data_files import in_place\n"
     code += "with in_place(sys.argv[1]) as t: t.file.write(b'new')"
@@ -64,7 +64,7 @@ def test_standard_output_is_written_behind_what_is_there(name: str, tmp_path: Pa
     assert (tmp_path / "link").is_symlink()
 
 
-def test_pipes_are_written_as_it_comes(tmp_path: Path) -> None:
+def test_pipes_are_written_incrementally(tmp_path: Path) -> None:
     read, sink = os.pipe()
     write(f"/dev/fd/{sink}")
     os.close(sink)

@@ -50,7 +50,7 @@ def script(session: Session, monkeypatch: pytest.MonkeyPatch) -> Script:
 
 
 class TestScripts:
-    def test_words_are_those_of_a_shell(self, script: Script) -> None:
+    def test_lines_are_split_like_shell_words(self, script: Script) -> None:
         assert script("put 'a b' \"c d\"\n\n# nothing\nkv get 'a b'  # read it\n") == Exit.OK
         assert script.ran == [["put", "a b", "c d"], ["get", "a b"]]
 
@@ -72,12 +72,12 @@ class TestScripts:
         assert script(f"{line}\nget k\n") == Exit.OK
         assert script.ran == [["put", "k", word], ["get", "k"]]
 
-    def test_the_first_line_that_fails_ends_it(self, script: Script, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_script_stops_at_the_first_failing_line(self, script: Script, capsys: pytest.CaptureFixture[str]) -> None:
         assert script("get a\nget false\nget b\n") == 4
         assert len(script.ran) == 2
         assert "line 2 failed with exit code 4" in capsys.readouterr().err
 
-    def test_it_goes_on_if_that_is_wanted_and_ends_as_the_first_that_failed(self, script: Script) -> None:
+    def test_continuing_script_exits_with_the_first_failure_code(self, script: Script) -> None:
         assert script(".continue on\nget false\nnonsense 'quote\nget b\n") == 4
         assert script.ran[-1] == ["get", "b"]
 
@@ -85,28 +85,26 @@ class TestScripts:
         assert script("put k -\nget k\n") == Exit.OK
         assert script.read == [b"", b""]
 
-    def test_what_a_command_reads_stands_between_lines(self, script: Script) -> None:
+    def test_here_document_becomes_the_standard_input_of_a_command(self, script: Script) -> None:
         assert script("txn <<END\nvalue('a') = 'b'\n\nEND\nget k\n") == Exit.OK
         assert script.ran == [["txn"], ["get", "k"]]
         assert script.read[0] == b"value('a') = 'b'\n\n"
 
-    def test_where_the_end_of_it_is_missing_that_is_told(
-        self, script: Script, capsys: pytest.CaptureFixture[str]
-    ) -> None:
+    def test_unterminated_here_document_is_reported(self, script: Script, capsys: pytest.CaptureFixture[str]) -> None:
         assert script("txn <<END\n\nput a b") == Exit.OK
         assert script.read == [b"\nput a b\n"]
         assert "add a line with only END" in capsys.readouterr().err
 
-    def test_leaving_ends_it(self, script: Script) -> None:
+    def test_leaving_the_shell_ends_the_script(self, script: Script) -> None:
         assert script("get a\n.exit\nget b\n") == Exit.OK
         assert len(script.ran) == 1
 
-    def test_a_line_without_end_is_not_read_into_memory(self, script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_endless_line_is_not_read_into_memory(self, script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(limits, "SHELL_LINE_BYTES_MAX", 100)
         assert script("get a\nput k " + "x" * 500) == Exit.INVALID
         assert len(script.ran) == 1
 
-    def test_a_quote_that_is_not_closed(self, script: Script, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_unclosed_quote_is_an_error(self, script: Script, capsys: pytest.CaptureFixture[str]) -> None:
         assert script("get 'a\n") == Exit.USAGE
         assert "quote as in a shell" in capsys.readouterr().err
 
@@ -128,7 +126,7 @@ class TestDots:
         session.run(".endpoints a:1,b:2")
         assert session.arguments() == ["--endpoints", "http://a:1,http://b:2", "-o", Mode.JSON]
 
-    def test_timing(self, script: Script, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_timing_prints_milliseconds(self, script: Script, capsys: pytest.CaptureFixture[str]) -> None:
         script(".timing on\nget k\n")
         assert " ms\n" in capsys.readouterr().err
 
@@ -143,19 +141,19 @@ class TestDots:
             ("shell", "already in a shell"),
         ],
     )
-    def test_what_is_wrong_is_told(
+    def test_invalid_builtin_use_is_reported(
         self, line: str, says: str, session: Session, capsys: pytest.CaptureFixture[str]
     ) -> None:
         assert session.run(line) == Exit.USAGE
         assert says in capsys.readouterr().err
 
-    def test_help_lists_all_of_them(self, session: Session, capsysbinary: pytest.CaptureFixture[bytes]) -> None:
+    def test_help_lists_all_builtins(self, session: Session, capsysbinary: pytest.CaptureFixture[bytes]) -> None:
         assert session.run(".help") == Exit.OK
         shown = capsysbinary.readouterr().out.decode()
         assert all(name in shown for name in session.dots)
 
     @pytest.mark.parametrize("line", [".exit", "exit", "quit"])
-    def test_leaving(self, line: str, session: Session) -> None:
+    def test_exit_commands_leave_the_shell(self, line: str, session: Session) -> None:
         with pytest.raises(Leave):
             session.run(line)
 
@@ -185,10 +183,10 @@ class TestHistory:
             ("put app/SECRET x", False),
         ],
     )
-    def test_which_lines_are_kept(self, line: str, kept: bool) -> None:
+    def test_history_filters_lines(self, line: str, kept: bool) -> None:
         assert history.worth_keeping(line) is kept
 
-    def test_its_file_is_its_owners_only_and_bounded(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_history_file_is_private_and_bounded(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
         monkeypatch.setattr(limits, "SHELL_HISTORY_LINES_MAX", 3)
         file = history.path()
@@ -200,7 +198,7 @@ class TestHistory:
         assert stat.S_IMODE(file.stat().st_mode) == 0o600
         assert file.read_text() == "+3\n+4\n"
 
-    def test_a_relative_place_is_not_taken(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_relative_history_path_is_ignored(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("XDG_STATE_HOME", "somewhere")
         assert history.path() == Path.home() / ".local/state/kv/history"
 
@@ -221,10 +219,10 @@ class TestCompletion:
             (".exit now", []),
         ],
     )
-    def test_what_is_offered(self, line: str, offered: list[str], session: Session) -> None:
+    def test_completion_offers_candidates(self, line: str, offered: list[str], session: Session) -> None:
         assert [item.value for item in complete(session, line)[1]] == offered
 
-    def test_a_cluster_that_does_not_answer_offers_nothing_and_says_nothing(
+    def test_completion_is_silent_when_the_cluster_is_unreachable(
         self, session: Session, capsys: pytest.CaptureFixture[str]
     ) -> None:
         assert complete(session, "get ")[1] == []
@@ -238,7 +236,7 @@ def test_without_its_library_it_says_what_to_install(monkeypatch: pytest.MonkeyP
         importlib.import_module("kvcli.shell.typed")
 
 
-def test_no_colour_where_none_is_wanted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_colour_can_be_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     from kvcli import output
 
     monkeypatch.setattr("sys.stdout", os.fdopen(os.dup(1), "w"))

@@ -158,7 +158,7 @@ async def test_sources_are_read_in_pieces_of_any_size(source: str, monkeypatch: 
         (b"kvsnap\r\n\x00\x00", "1: is a backup"),
     ],
 )
-async def test_what_can_be_read_in_two_ways_or_in_none_is_named_once(data: bytes | str, says: str) -> None:
+async def test_ambiguous_or_unreadable_source_is_reported_once(data: bytes | str, says: str) -> None:
     _, problems = await read(data)
     assert len(problems) == 1
     assert problems[0].startswith(f"f:{says}")
@@ -175,12 +175,12 @@ async def test_what_can_be_read_in_two_ways_or_in_none_is_named_once(data: bytes
         [encoded(b"a b"), "plain"],
     ],
 )
-async def test_what_looks_encoded_by_chance_is_text(values: list[str]) -> None:
+async def test_text_that_only_looks_encoded_stays_text(values: list[str]) -> None:
     rows = [{"key": f"k{number}", "value": value} for number, value in enumerate(values)]
     assert await read(lines(rows)) == ({row["key"].encode(): row["value"].encode() for row in rows}, [])
 
 
-async def test_a_format_that_is_given_counts() -> None:
+async def test_explicit_format_is_honoured() -> None:
     bare = lines([{"key": encoded(key), "value": encoded(value)} for key, value in KEYS.items()])
     assert await read(bare, "etcd") == (KEYS, [])
     assert (await read(bare, "ndjson"))[0][encoded(b"shop/port").encode()] == encoded(b"5432").encode()
@@ -191,7 +191,7 @@ async def test_a_format_that_is_given_counts() -> None:
     )
 
 
-async def test_damaged_sources_are_told_whatever_is_wrong_with_them() -> None:
+async def test_every_kind_of_damaged_source_is_reported() -> None:
     rng = random.Random(7)
     pieces_of = [
         b'"',
@@ -228,7 +228,7 @@ async def test_keys_are_renamed() -> None:
     assert keys == {b"copy/" + key.removeprefix(b"shop/"): value for key, value in KEYS.items()}
 
 
-async def test_keys_that_were_to_end_with_a_lease_are_known_or_skipped() -> None:
+async def test_leased_keys_are_marked_or_skipped() -> None:
     leased = {"key": "YQ==", "value": "MQ==", "create_revision": 2, "mod_revision": 2, "version": 1, "lease": 7}
     data = json.dumps({"header": {}, "kvs": [leased, leased | {"key": "Yg==", "lease": 0}], "count": 2}).encode()
     found = [item async for item in from_file(io.BytesIO(data), "f")]
@@ -268,7 +268,7 @@ async def test_variables_have_the_values_that_containers_give_them(line: str, va
 @pytest.mark.parametrize(
     "value", ["", "plain", "two words", "it's", "a\nb", 'it\'s "so"\n$HOME `x` \\n', "ä#b # c", "\r\n"]
 )
-async def test_written_variables_come_back(value: str) -> None:
+async def test_variables_round_trip(value: str) -> None:
     assert await read(env_files.shell_assignment("A", value) + "B=1\n") == ({b"A": value.encode(), b"B": b"1"}, [])
 
 
@@ -290,7 +290,7 @@ class TestNdjson:
     @pytest.mark.parametrize(
         "data", [b"", b"text", b"\xff\xfe", b"\x00" * 100, "Tür\n".encode(), bytes(range(256)) * 8, b"dGVzdA=="]
     )
-    def test_lines_come_back(self, data: bytes) -> None:
+    def test_lines_round_trip(self, data: bytes) -> None:
         line = encode_line(data or b"k", data)
         assert line.count(b"\n") == 1
         assert decode_item(json.loads(line)) == (data or b"k", data)
@@ -306,7 +306,7 @@ class TestNdjson:
         assert record.get("value") == (None if value == b"\xff" else value.decode())
         assert await read(json.dumps(RECORDS | {"count": 1, "records": [record]}).encode()) == ({b"k": value}, [])
 
-    async def test_an_export_of_nothing_but_base64_is_not_taken_for_one_of_etcd(self) -> None:
+    async def test_base64_only_export_is_not_mistaken_for_etcd(self) -> None:
         key, value = encoded(b"shop/host").encode(), encoded(b"db1").encode()
         assert await read(encode_line(key, value)) == ({key: value}, [])
         assert await read(encode_line(b"a", value) + encode_line(b"b", value)) == ({b"a": value, b"b": value}, [])
@@ -334,13 +334,13 @@ class TestNdjson:
             _, problems = await read(before + line + b"\n")
             assert re.search(re.escape(problem), problems[0])
 
-    async def test_bad_lines_are_told_with_their_number_and_the_rest_is_read(self) -> None:
+    async def test_bad_lines_are_reported_by_number_and_reading_continues(self) -> None:
         source = io.BytesIO(b'{"key":"a","value":"1"}\n\nnonsense\n{"key":"","value":"1"}\n{"key":"b","value":"2"}')
         found = [item async for item in from_file(source, "f")]
         assert [item.where for item in found] == ["f:1", "f:3", "f:4", "f:5"]
         assert [isinstance(item, Item) for item in found] == [True, False, False, True]
 
-    async def test_a_line_without_end_is_not_read_into_memory(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test_endless_line_is_not_read_into_memory(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(cli_limits, "IMPORT_LINE_BYTES_MAX", 1_000)
         source = io.BytesIO(b'{"key":"a","value":"1"}\n' + b"x" * 5_000 + b'\n{"key":"b","value":"2"}\n')
         found = [item async for item in from_file(source, "f")]
@@ -411,7 +411,7 @@ class TestTree:
         found = [item async for item in Tree(str(tmp_path), (), False).items(b"p/", b"a/")]
         assert [item.key for item in found if isinstance(item, Item)] == [b"p/x"]
 
-    async def test_links_are_skipped_and_told(self, tmp_path: Path) -> None:
+    async def test_links_are_skipped_and_reported(self, tmp_path: Path) -> None:
         (tmp_path / "real").write_bytes(b"1")
         (tmp_path / "link").symlink_to("real")
         (tmp_path / "loop").symlink_to(tmp_path)

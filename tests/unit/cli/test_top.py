@@ -70,7 +70,7 @@ def shown() -> Frame:
     return frame([*now, Scrape("http://n3:1", None, refused, refused)], before)
 
 
-def test_rates_are_those_between_the_rounds(shown: Frame) -> None:
+def test_rates_are_computed_between_rounds(shown: Frame) -> None:
     assert shown.seconds == 2.0
     by_kind = {(load.kind, load.level): load for load in shown.loads}
     assert by_kind["read", "one"].hz == 110.0
@@ -80,11 +80,11 @@ def test_rates_are_those_between_the_rounds(shown: Frame) -> None:
     assert [node.errors_hz for node in shown.nodes] == [2.0, 0.0, None]
 
 
-def test_what_asks_about_the_nodes_is_no_load(shown: Frame) -> None:
+def test_monitoring_requests_do_not_count_as_load(shown: Frame) -> None:
     assert sum(load.hz for load in shown.loads) == pytest.approx(162.0)
 
 
-def test_latencies_are_those_of_the_requests_between(shown: Frame) -> None:
+def test_latencies_cover_only_requests_between_rounds(shown: Frame) -> None:
     by_kind = {load.kind: load for load in shown.loads}
     p50, p99 = by_kind["read"].p50_s, by_kind["read"].p99_s
     assert p50 is not None
@@ -94,7 +94,7 @@ def test_latencies_are_those_of_the_requests_between(shown: Frame) -> None:
     assert shown.nodes[0].sync_p99_s == pytest.approx(0.00099)
 
 
-def test_outcomes_are_told_where_the_nodes_tell_them() -> None:
+def test_outcomes_are_shown_when_nodes_report_them() -> None:
     def told_outcomes(ok: int, refused: int) -> Samples:
         lines = ["# TYPE kv_request_seconds histogram"]
         for outcome, count in (("ok", ok), ("not_applied", refused)):
@@ -150,7 +150,7 @@ def test_redis_and_etcd_requests_count() -> None:
     assert (found.nodes[0].requests_hz, found.nodes[0].errors_hz) == (132, 9)
 
 
-def test_lag_and_what_is_down(shown: Frame) -> None:
+def test_lag_and_down_nodes_are_shown(shown: Frame) -> None:
     assert [(node.name, node.reachable, node.lag) for node in shown.nodes] == [
         ("n1", True, 0),
         ("n2", True, 10),
@@ -164,7 +164,7 @@ def test_a_first_frame_has_no_rates() -> None:
     assert (found.seconds, list(found.loads), found.nodes[0].requests_hz) == (0.0, [], None)
 
 
-def test_a_node_that_was_started_again_counts_from_nothing() -> None:
+def test_restarted_node_counts_from_zero() -> None:
     found = frame([told("n1", 12.0, metrics(10, 0))], [told("n1", 10.0, metrics(1_000, 50))])
     assert found.nodes[0].requests_hz == 5.0
     assert all(load.hz >= 0 for load in found.loads)
@@ -198,7 +198,7 @@ class TestBuckets:
         assert Buckets(()).quantile(0.5) is None
         assert Buckets(((1.0, 0.0),)).quantile(0.5) is None
 
-    def test_together(self) -> None:
+    def test_histograms_are_merged(self) -> None:
         both = Buckets(((1.0, 1.0), (2.0, 3.0))).plus(Buckets(((1.0, 4.0), (2.0, 4.0))))
         assert both.counts == ((1.0, 5.0), (2.0, 7.0))
 

@@ -28,11 +28,11 @@ STEPS = st.lists(st.one_of(PLAIN, st.builds(Txn, st.lists(COMPARISONS), st.lists
 
 
 @given(st.lists(COMPARISONS, max_size=3), STEPS, STEPS)
-def test_what_is_written_as_json_is_read_as_the_same(compare, then, otherwise) -> None:
+def test_json_form_round_trips(compare, then, otherwise) -> None:
     assert parse_steps(json.loads(body(compare, then, otherwise))) == (compare, then, otherwise)
 
 
-def test_three_blocks() -> None:
+def test_three_blocks_are_parsed() -> None:
     compare, then, otherwise = parse(
         """# who may paint
 value("color") = "dark blue"
@@ -80,7 +80,7 @@ get owner
         (r'"it\'s"', rb"it\'s"),
     ],
 )
-def test_what_a_value_is(written: str, meant: bytes) -> None:
+def test_value_syntax(written: str, meant: bytes) -> None:
     assert parse(f"value(k) = {written} \r\n\r\nput k {written}\r\nget k\r\n") == (
         [value(b"k") == meant],
         [Put(b"k", meant), Get(b"k")],
@@ -88,7 +88,7 @@ def test_what_a_value_is(written: str, meant: bytes) -> None:
     )
 
 
-def test_two_signs_of_equality_are_one_if_a_blank_follows() -> None:
+def test_double_equals_before_a_space_means_equals() -> None:
     assert parse('value(k) == "v"\nversion(k) == 0')[0] == [value(b"k") == b"v", txn.version(b"k") == 0]
     assert parse("value(k) ==v\nvalue(k) <=v\nvalue(k) !==v\nvalue(k)=v")[0] == [
         value(b"k") == b"=v",
@@ -98,7 +98,7 @@ def test_two_signs_of_equality_are_one_if_a_blank_follows() -> None:
     ]
 
 
-def test_a_comparison_may_hold_what_looks_like_its_end() -> None:
+def test_comparison_may_contain_its_own_delimiters() -> None:
     assert parse('value("k") = "x) = y"')[0] == [value(b"k") == b"x) = y"]
     assert parse("""val("a) = 'b") != c\nm(a)b) > 5""")[0] == [value(b"a) = 'b") != b"c", txn.mod_revision(b"a)b") > 5]
 
@@ -128,13 +128,13 @@ def test_an_empty_line_is_an_empty_block() -> None:
         ("\nget a --lease=x", "line 2: a lease is a whole number"),
     ],
 )
-def test_what_is_wrong_is_told_with_its_line(text: str, said: str) -> None:
+def test_syntax_error_names_its_line(text: str, said: str) -> None:
     with pytest.raises(ValueError, match=f"^{said}"):
         parse(text)
 
 
 @pytest.mark.parametrize("text", ["value(k) = hunter2 x", "value(k hunter2", "\nput k hunter2 x", "\nput k 'hunter2"])
-def test_no_message_tells_a_value(text: str) -> None:
+def test_error_messages_never_reveal_a_value(text: str) -> None:
     with pytest.raises(ValueError, match="line") as wrong:
         parse(text)
     assert "hunter2" not in str(wrong.value)

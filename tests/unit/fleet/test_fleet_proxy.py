@@ -67,7 +67,7 @@ def checked_by(route: str, path: str = "/up", timeout_s: float = 2.0, port: int 
     return ServiceInstance(f"shop-{port}", "shop", "127.0.0.1", port, 0, metadata={"route": route}, check=check)
 
 
-def test_servers_keep_their_places_and_new_ones_take_those_that_were_free() -> None:
+def test_servers_keep_their_slots_and_new_ones_fill_free_slots() -> None:
     free = Server()
     places = fill_slots([free] * 3, {A.address: A, B.address: B})
     assert places == [A, B, free]
@@ -78,7 +78,7 @@ def test_servers_keep_their_places_and_new_ones_take_those_that_were_free() -> N
     assert len(places) > 4
 
 
-def test_requests_go_to_healthy_instances_and_no_new_ones_to_those_that_end() -> None:
+def test_new_requests_go_only_to_healthy_instances_not_draining() -> None:
     found = wanted_servers(service(instance(1), instance(2, maintenance="ends"), instance(3, HealthState.UNHEALTHY)))
     assert {port: server.state for (_, port), server in found.items()} == {1: "ready", 2: "drain"}
 
@@ -89,7 +89,7 @@ def test_where_every_check_fails_the_last_instances_stay() -> None:
     assert {port: server.state for (_, port), server in found.items()} == {1: "ready"}
 
 
-def test_the_newest_route_counts_and_what_is_none_is_left_out() -> None:
+def test_newest_route_wins_and_invalid_routes_are_dropped() -> None:
     assert registered_route(service(instance(1, route="a.example"), instance(2, route="B.example/x"))) == (
         Route((("b.example", "/x"),))
     )
@@ -106,7 +106,7 @@ def test_the_newest_route_counts_and_what_is_none_is_left_out() -> None:
         {"metadata": {"route": "/it's"}},
     ],
 )
-def test_what_another_host_writes_is_no_line_of_the_configuration(wrong: dict[str, Any]) -> None:
+def test_another_host_cannot_inject_configuration_lines(wrong: dict[str, Any]) -> None:
     good = instance(1, route="/")
     bad = Placed(msgspec.structs.replace(good.instance, id="bad", **wrong), "b", True)
     assert registered_route(service(bad)) is None
@@ -114,7 +114,7 @@ def test_what_another_host_writes_is_no_line_of_the_configuration(wrong: dict[st
         assert [*wanted_servers(service(good, bad))] == [("10.0.0.1", 1)]
 
 
-def test_the_route_of_the_path_with_every_character_is_one() -> None:
+def test_path_with_every_allowed_character_is_a_valid_route() -> None:
     found = registered_route(service(instance(1, route=f"odd.example{ODD}")))
     assert found is not None
     assert found.patterns == (("odd.example", ODD),)
@@ -160,7 +160,7 @@ def test_haproxy_takes_every_kind_of_route(tmp_path: Path) -> None:
     assert (checked.returncode, "ALERT" in checked.stderr, "WARNING" in checked.stderr) == (0, False, False), checked
 
 
-async def test_that_haproxy_does_not_run_is_no_news_while_it_is_started(
+async def test_haproxy_not_running_is_not_logged_during_startup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvfleet.proxy.proxy.program", lambda: "haproxy")
@@ -209,7 +209,7 @@ async def test_the_agent_sends_the_same_check_as_haproxy() -> None:
     assert common_probe([good]) == probe_of(good)
 
 
-def test_instances_with_different_checks_are_only_connected_to() -> None:
+def test_instances_with_different_checks_get_only_a_connect_check() -> None:
     assert common_probe([checked_by("a"), checked_by("a", timeout_s=5.0)]) == Probe("/up", "a", 5.0)
     assert common_probe([checked_by("a"), checked_by("a", "/health")]).path == ""
     assert common_probe([checked_by("a"), checked_by("b")]).path == ""
@@ -271,7 +271,7 @@ def test_the_route_of_a_deployed_service_is_that_of_its_last_complete_release() 
     assert current_route(registered, deployed(1, ServiceSpec())) is None
 
 
-def test_a_sticky_route_keeps_no_client_on_an_instance_that_ends() -> None:
+def test_sticky_route_keeps_no_client_on_a_draining_instance() -> None:
     ending = service(instance(1), instance(2, maintenance="ends"))
     assert {each.state for each in members_of(ending, ANY._replace(sticky=True), str)} == {"ready", "maint"}
 

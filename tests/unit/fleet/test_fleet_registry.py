@@ -53,7 +53,7 @@ class Fleet:
         return [each.host_name for each in self.registry.service("shop").healthy]
 
 
-def test_an_instance_is_told_while_it_is_healthy_and_its_host_is_heard() -> None:
+def test_instance_is_listed_while_healthy_and_its_host_reports() -> None:
     fleet = Fleet(4)
     assert fleet.healthy() == ["h1", "h2", "h3", "h4"]
     fleet.placed["h2"] = HostInstances((instance(2, UNHEALTHY),))
@@ -68,7 +68,7 @@ def test_an_instance_is_told_while_it_is_healthy_and_its_host_is_heard() -> None
     assert fleet.healthy() == ["h1", "h4"]
 
 
-def test_silent_agents_take_no_more_than_half_of_a_service_away() -> None:
+def test_silent_agents_remove_at_most_half_of_a_service() -> None:
     fleet = Fleet(9)
     for number in range(3, 10):
         fleet.placed[f"h{number}"] = HostInstances(())
@@ -80,7 +80,7 @@ def test_silent_agents_take_no_more_than_half_of_a_service_away() -> None:
     assert [each.connected for each in fleet.registry.service("shop").healthy] == [False, False]
 
 
-def test_when_a_third_of_the_hosts_are_silent_nothing_is_taken_away_or_forgotten() -> None:
+def test_nothing_is_removed_when_a_third_of_hosts_are_silent() -> None:
     fleet = Fleet(6)
     fleet.silence(1)
     assert (fleet.healthy(), fleet.registry.widespread) == (["h2", "h3", "h4", "h5", "h6"], False)
@@ -94,7 +94,7 @@ def test_when_a_third_of_the_hosts_are_silent_nothing_is_taken_away_or_forgotten
     assert [each.host_name for each in fleet.registry.service("shop").instances] == ["h2", "h3", "h4", "h5", "h6"]
 
 
-async def test_who_waits_is_told_of_the_service_it_waits_for() -> None:
+async def test_waiter_wakes_only_for_its_own_service() -> None:
     fleet = Fleet(3)
     index = fleet.registry.service("shop").index
     shop = asyncio.create_task(fleet.registry.wait("shop", index, 60))
@@ -117,7 +117,7 @@ def ask(names: Names, name: str, kind: str, *, udp: bool = True, edns: int = 0) 
     return DNSRecord.parse(answer)
 
 
-def test_dns_tells_addresses_and_ports_in_any_order_and_never_for_long() -> None:
+def test_dns_returns_shuffled_addresses_and_ports_with_short_ttl() -> None:
     names = Names(Fleet(4).registry, "consul")
     seen = set()
     for _ in range(50):
@@ -135,7 +135,7 @@ def test_dns_tells_addresses_and_ports_in_any_order_and_never_for_long() -> None
     assert str(ask(names, "h3.node.consul", "A").rr[0].rdata) == "10.0.0.3"
 
 
-def test_dns_tells_what_is_not_there_and_what_is_not_its_own() -> None:
+def test_dns_distinguishes_missing_names_from_foreign_names() -> None:
     fleet = Fleet(1)
     names = Names(fleet.registry, "consul")
     assert ask(names, "news.service.consul", "A").header.rcode == RCODE.NXDOMAIN
@@ -148,7 +148,7 @@ def test_dns_tells_what_is_not_there_and_what_is_not_its_own() -> None:
     assert (none.header.rcode, none.rr) == (RCODE.NOERROR, [])
 
 
-def test_dns_cuts_what_does_not_fit_and_gives_it_by_tcp() -> None:
+def test_dns_truncates_large_replies_and_serves_them_over_tcp() -> None:
     fleet = Fleet(1)
     fleet.placed["h1"] = HostInstances(tuple(instance(number) for number in range(1, 101)))
     fleet.tell("h1")
@@ -167,7 +167,7 @@ def test_dns_cuts_what_does_not_fit_and_gives_it_by_tcp() -> None:
 
 
 @pytest.mark.parametrize("packet", [b"", b"\0", b"\xff" * 600, bytes(12)])
-def test_dns_says_nothing_to_what_is_no_question(packet: bytes) -> None:
+def test_dns_ignores_packets_that_are_not_queries(packet: bytes) -> None:
     assert Names(Fleet(1).registry, "consul").answer(packet, udp=True) is None
 
 

@@ -131,7 +131,7 @@ def test_scaling_is_an_autoscaler_that_owns_the_number_of_replicas() -> None:
     assert list(objects(scaling=scaling | {"dry_run": True})) == ["Deployment"]
 
 
-def test_callers_are_a_network_policy_with_no_ingress_beside_it() -> None:
+def test_callers_become_a_network_policy_without_an_ingress() -> None:
     restricted = objects(route="shop.example", callers=["web"])
     assert list(restricted) == ["Deployment", "Service", "NetworkPolicy"]
     web = {"podSelector": {"matchLabels": {"app.kubernetes.io/name": "web"}}}
@@ -141,7 +141,7 @@ def test_callers_are_a_network_policy_with_no_ingress_beside_it() -> None:
     assert "NetworkPolicy" not in objects(route="shop.example", callers=["web"], callers_dry_run=True)
 
 
-def test_what_no_pod_could_run_is_refused() -> None:
+def test_service_that_no_pod_could_run_is_refused() -> None:
     with pytest.raises(BadRequest, match="cannot install 'file:///shop.whl'"):
         objects("shop @ file:///shop.whl --hash=sha256:00\n")
     with pytest.raises(BadRequest, match="command"):

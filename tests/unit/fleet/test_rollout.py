@@ -49,7 +49,9 @@ def test_ten_updates_in_a_row_never_have_too_few_ready(seed: int, surge: tuple[i
     ],
 )
 @pytest.mark.parametrize("seed", range(4))
-def test_a_bad_release_costs_nothing_and_goes(behaviour: str, reason: str, log: tuple[str, ...], seed: int) -> None:
+def test_bad_release_is_removed_without_losing_capacity(
+    behaviour: str, reason: str, log: tuple[str, ...], seed: int
+) -> None:
     fleet = Fleet(["a", "b"], ServiceSpec(command="x", replicas=3), seed)
     fleet.deploy()
     fleet.run()
@@ -65,7 +67,7 @@ def test_a_bad_release_costs_nothing_and_goes(behaviour: str, reason: str, log: 
     assert fleet.run() is SUCCESS
 
 
-def test_who_waits_is_told_in_time_that_the_old_release_is_not_complete_either() -> None:
+def test_deadline_failure_reports_that_the_old_release_is_incomplete_too() -> None:
     """What both need may be gone."""
     fleet = Fleet(["a"], ServiceSpec(command="x", replicas=2))
     fleet.deploy()
@@ -94,7 +96,7 @@ def test_a_first_release_that_fails_leaves_nothing() -> None:
     assert fleet.runs["a"].tasks == {}
 
 
-def test_a_release_that_fails_half_way_gives_back_what_it_took() -> None:
+def test_release_that_fails_halfway_restores_the_old_instances() -> None:
     fleet = Fleet(["a", "b"], ServiceSpec(command="x", replicas=6), 3)
     fleet.deploy()
     fleet.run()
@@ -111,7 +113,7 @@ def test_a_release_that_fails_half_way_gives_back_what_it_took() -> None:
 
 
 @pytest.mark.parametrize(("before", "after"), [(4, 1), (1, 4)])
-def test_a_release_with_another_number_of_instances_takes_nothing_before_it_is_ready(before: int, after: int) -> None:
+def test_resized_release_replaces_nothing_before_it_is_ready(before: int, after: int) -> None:
     fleet = Fleet(["a", "b"], ServiceSpec(command="x", replicas=before), 2)
     fleet.deploy()
     fleet.run()
@@ -136,7 +138,7 @@ def test_an_old_release_that_is_broken_does_not_block_the_next() -> None:
     assert fleet.run() is SUCCESS
 
 
-def test_what_a_lost_host_ran_is_replaced_and_ends_when_it_is_back() -> None:
+def test_instances_of_a_lost_host_are_replaced_and_later_stopped() -> None:
     fleet = Fleet(["a", "b", "c"], ServiceSpec(command="x", replicas=3))
     fleet.deploy()
     fleet.run()
@@ -155,7 +157,7 @@ def test_what_a_lost_host_ran_is_replaced_and_ends_when_it_is_back() -> None:
 
 
 @pytest.mark.parametrize("behaviour", ["crashes", "never ready", ""])
-def test_what_silent_hosts_run_is_not_ended_before_others_are_ready(behaviour: str) -> None:
+def test_instances_on_silent_hosts_stay_until_replacements_are_ready(behaviour: str) -> None:
     """They go on answering, though their agents are not there."""
     fleet = Fleet(["a", "b", "c", "d"], ServiceSpec(command="x", replicas=3))
     fleet.deploy()
@@ -175,7 +177,7 @@ def test_what_silent_hosts_run_is_not_ended_before_others_are_ready(behaviour: s
             assert fleet.ready() + unheard >= 3
 
 
-def test_what_a_host_does_not_run_any_more_goes_to_one_that_does() -> None:
+def test_instances_move_off_a_host_that_no_longer_serves_them() -> None:
     """Its file names other services now, or it was installed anew and cannot read the secrets."""
     fleet = Fleet(["a", "b"], ServiceSpec(command="x", replicas=4))
     fleet.deploy()
@@ -191,7 +193,7 @@ def test_what_a_host_does_not_run_any_more_goes_to_one_that_does() -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("surge", [(1, 0), (0, 1)])
-def test_what_crashes_on_one_host_alone_goes_to_another(seed: int, surge: tuple[int, int]) -> None:
+def test_instance_that_crashes_on_one_host_moves_to_another(seed: int, surge: tuple[int, int]) -> None:
     strategy = DeploymentStrategy(max_surge=surge[0], max_unavailable=surge[1])
     fleet = Fleet(["a", "b", "c", "d"], ServiceSpec(command="x", replicas=3, strategy=strategy), seed)
     fleet.deploy()
@@ -205,7 +207,7 @@ def test_what_crashes_on_one_host_alone_goes_to_another(seed: int, surge: tuple[
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_what_crashes_everywhere_does_not_go_round_in_circles(seed: int) -> None:
+def test_instance_that_crashes_everywhere_is_not_moved_endlessly(seed: int) -> None:
     fleet = Fleet(["a", "b", "c", "d"], ServiceSpec(command="x", replicas=seed % 3 + 1), seed)
     fleet.deploy()
     fleet.run()
@@ -227,7 +229,7 @@ def test_what_crashes_everywhere_does_not_go_round_in_circles(seed: int) -> None
     assert fleet.ready() == fleet.service.replicas
 
 
-def test_a_host_where_everything_crashes_ends_no_deployment() -> None:
+def test_host_where_everything_crashes_does_not_fail_a_deployment() -> None:
     fleet = Fleet(["a", "b", "c"], ServiceSpec(command="x", replicas=3))
     fleet.bad = {"c"}
     fleet.deploy()
@@ -235,7 +237,7 @@ def test_a_host_where_everything_crashes_ends_no_deployment() -> None:
     assert len(fleet.runs["c"].tasks) == 0
 
 
-def test_of_a_single_service_there_are_never_two() -> None:
+def test_singleton_service_never_has_two_instances() -> None:
     fleet = Fleet(["a", "b"], ServiceSpec(command="x", single=True), 5)
     fleet.deploy()
     fleet.run()
@@ -266,7 +268,7 @@ def test_of_a_single_service_there_are_never_two() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_nor_are_there_two_when_it_stops_and_starts_or_has_to_move(seed: int) -> None:
+def test_singleton_stays_single_across_restarts_and_moves(seed: int) -> None:
     fleet = Fleet(["a", "b"], ServiceSpec(command="x", single=True), seed)
     fleet.deploy()
     fleet.run()
@@ -306,7 +308,7 @@ def test_recreate_ends_the_old_release_first_and_scale_changes_the_number() -> N
         assert sum(len(run.tasks) for run in fleet.runs.values()) == replicas
 
 
-def test_only_hosts_that_may_run_it_do() -> None:
+def test_instances_run_only_on_eligible_hosts() -> None:
     fleet = Fleet(["a", "b", "c"], ServiceSpec(command="x", replicas=2, labels={"disk": "ssd"}))
     fleet.statuses["b"] = HostStatus(services=("sh*",), labels={"disk": "ssd"})
     fleet.statuses["c"] = HostStatus(services=("news",), labels={"disk": "ssd"})
@@ -328,7 +330,7 @@ def deployed(names: str, **spec: object) -> Fleet:
 
 
 @pytest.mark.parametrize(("replicas", "spread"), [(2, [0, 1, 1]), (3, [1, 1, 1]), (7, [2, 2, 3])])
-def test_the_surplus_ends_where_most_instances_run(replicas: int, spread: list[int]) -> None:
+def test_surplus_instances_stop_on_the_fullest_host(replicas: int, spread: list[int]) -> None:
     fleet = deployed("abc", replicas=10)
     fleet.service = Service(1, replicas)
     fleet.run()
@@ -397,7 +399,7 @@ def test_instances_that_need_the_same_port_are_replaced_one_at_a_time(names: str
         assert (fleet.ready(), max(fleet.spread())) == (fleet.spec.replicas, 1)
 
 
-def test_nothing_old_ends_before_haproxy_finds_the_new_instance_healthy() -> None:
+def test_old_instances_stay_until_haproxy_finds_the_new_one_healthy() -> None:
     fleet = deployed("a", route="/")
     fleet.names.append("proxy")
     fleet.runs["proxy"] = HostRun()
@@ -428,7 +430,7 @@ def job_hosts(fleet: Fleet) -> list[str]:
     return [name for name in fleet.names if fleet.runs[name].jobs]
 
 
-def test_a_release_command_runs_on_one_host_and_not_beside_an_earlier_one() -> None:
+def test_release_command_runs_on_one_host_and_never_concurrently() -> None:
     fleet = Fleet(["a", "b"], ServiceSpec(command="x", replicas=2, release="migrate"))
     fleet.statuses["b"] = HostStatus(("*",), jobs={"shop/7": JobStatus(), "shop/run-1": JobStatus()})
     fleet.deploy()
@@ -473,7 +475,7 @@ def test_the_only_host_keeps_its_instances_when_it_is_drained() -> None:
     assert [*fleet.runs["a"].tasks] == fleet.started
 
 
-def test_a_complete_service_follows_another_of_its_application_back_at_any_time() -> None:
+def test_complete_service_rolls_back_with_its_application_at_any_time() -> None:
     fleet = deployed("a")
     fleet.deploy()
     fleet.run()

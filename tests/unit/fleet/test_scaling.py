@@ -50,20 +50,20 @@ def steps(
     return made
 
 
-def test_upwards_to_the_maximum() -> None:
+def test_scales_up_to_the_maximum() -> None:
     assert steps(2, lambda n: Load(n, 1.0)) == [(0, 3), (30, 5), (60, 8), (90, 10)]
     assert more(replace(POLICY, max_replicas=20, scale_up_factor=1.1), 10) == 11
 
 
-def test_downwards_to_the_minimum_after_five_minutes_whatever_the_memory() -> None:
+def test_scales_down_after_five_minutes_regardless_of_memory() -> None:
     assert steps(10, lambda n: Load(n, 0.0, 79.0)) == [(300, 7), (330, 5), (360, 4), (390, 3), (420, 2)]
 
 
-def test_a_steady_load_finds_its_number_and_keeps_it() -> None:
+def test_steady_load_converges_on_a_stable_instance_count() -> None:
     assert steps(2, lambda n: Load(n, min(1.0, 3.5 / n))) == [(0, 3), (30, 5)]
 
 
-def test_unknown_instances_are_idle_upwards_and_busy_downwards() -> None:
+def test_unknown_instances_count_as_idle_upwards_and_busy_downwards() -> None:
     assert steps(4, lambda _: Load(2, 1.0)) == []
     assert steps(10, lambda _: Load(2, 0.0)) == []
 
@@ -77,7 +77,7 @@ def test_a_step_that_served_more_requests_is_repeated() -> None:
     assert [n for _, n in steps(2, lambda n: Load(n, 0.1, 0.0, 3000.0, 10.0 * n))] == [3, 5, 8, 10]
 
 
-def test_a_dry_run_says_once_what_it_would_do() -> None:
+def test_dry_run_reports_each_decision_once() -> None:
     assert steps(2, lambda n: Load(n, 1.0), policy=replace(POLICY, dry_run=True)) == [(0, 3)]
     service = Service(1, 2, 0, 2, 10)
     (event,) = scaling_events("shop", service, Rollout(), Rollout(scaled=Scaled(2, 1, "cpu 1 of 0.8", would=3)))
@@ -91,7 +91,7 @@ def test_a_gap_in_the_observations_starts_the_five_minutes_again() -> None:
 
 
 @pytest.mark.parametrize("hindrance", ["", "frozen", "deployment", "silent proxy", "no response time"])
-def test_what_keeps_the_number_from_falling(hindrance: str) -> None:
+def test_some_conditions_block_scaling_down(hindrance: str) -> None:
     status = DeploymentStatus.IN_PROGRESS if hindrance == "deployment" else DeploymentStatus.SUCCESS
     rollout, autoscaler = Rollout(1, (Deployment(1, "", status, 0, 0),)), Autoscaler()
     load = Load(4, 0.0, response_ms=None if hindrance == "no response time" else 0.0)
@@ -123,7 +123,7 @@ def test_a_policy_that_cannot_work_is_refused(wrong: dict[str, float]) -> None:
         checked_spec("shop", ServiceSpec(command="true", route="/", scaling=replace(POLICY, **wrong)))
 
 
-def test_a_host_reports_after_30_s_and_then_only_what_has_moved() -> None:
+def test_host_reports_after_30_s_and_then_only_changes() -> None:
     instance, cpu_s = Mock(healthy=True, service_name="shop", metadata={}), 0.0
     runner = Mock(tasks=lambda: {"shop-1-1": (Status("running", pid=7), instance)})
     service = Deployed(Service(1, 2, 0, 2, 10), Rollout(1), {1: Release(ServiceSpec(), 0)})

@@ -56,7 +56,9 @@ def test_no_cookie_keeps_a_client_on_a_rejected_release() -> None:
     ("new", "old", "rejected"),
     [((4, 4), (0, 0), False), ((25, 5), (0, 0), True), ((1000, 10), (9000, 0), False), ((100, 20), (900, 90), False)],
 )
-def test_verdict(new: tuple[int, int], old: tuple[int, int], rejected: bool) -> None:
+def test_verdict_compares_the_new_release_with_the_old(
+    new: tuple[int, int], old: tuple[int, int], rejected: bool
+) -> None:
     assert bool(verdict(Tally(*new), Tally(*old))) is rejected
 
 
@@ -126,7 +128,7 @@ def test_the_old_release_stays_whole_for_a_watch_that_is_longer_than_the_deadlin
 
 
 @pytest.mark.parametrize("strategy", [CANARY, BLUE_GREEN])
-def test_a_verdict_takes_the_release_back_without_starting_anything(strategy: StrategyType) -> None:
+def test_rejection_rolls_back_without_starting_instances(strategy: StrategyType) -> None:
     fleet = Watched(strategy)
     started = len(fleet.started)
     fleet.add_proxy(shop=Trial(2, "5 of 25"))
@@ -142,7 +144,7 @@ def test_promote_ends_the_watch() -> None:
     assert (fleet.run(90), fleet.rollout.latest.reason) == (DeploymentStatus.SUCCESS, "")
 
 
-def test_the_watch_stands_still_while_a_proxy_is_silent_until_the_deadline() -> None:
+def test_watch_pauses_until_the_deadline_while_a_proxy_is_silent() -> None:
     fleet = Watched(CANARY)
     fleet.add_proxy()
     fleet.away["lb"] = fleet.now_s
@@ -156,7 +158,7 @@ def test_the_watch_stands_still_while_a_proxy_is_silent_until_the_deadline() -> 
 
 
 @pytest.mark.parametrize("strategy", [CANARY, BLUE_GREEN])
-def test_a_third_release_takes_the_place_of_the_one_on_trial(strategy: StrategyType) -> None:
+def test_third_release_replaces_the_canary(strategy: StrategyType) -> None:
     fleet = Watched(strategy)
     fleet.deploy()
     fleet.run(1)

@@ -17,5 +17,5 @@ from kvstore.node.context import odd_ones
         ({"n1": "a", "n2": "b", "n3": "a", "n4": "a"}, ["n2"]),
     ],
 )
-def test_who_holds_something_else_than_most_is_named(held: dict[str, str], odd: list[str]) -> None:
+def test_members_that_differ_from_the_majority_are_named(held: dict[str, str], odd: list[str]) -> None:
     assert odd_ones(held, "n2") == odd

@@ -5,7 +5,7 @@ import asyncio
 from kvstore.node.context import AppliedWaits
 
 
-async def test_waits_that_were_given_up_never_pile_up() -> None:
+async def test_abandoned_waits_do_not_accumulate() -> None:
     waits = AppliedWaits()
     loop = asyncio.get_running_loop()
     kept: asyncio.Future[None] = loop.create_future()

@@ -33,7 +33,7 @@ class _Broken:
         raise ZeroDivisionError("a fault")
 
 
-async def test_who_waits_for_a_snapshot_is_told_of_a_fault_and_begins_no_other_one() -> None:
+async def test_snapshot_waiter_gets_the_error_and_starts_no_second_snapshot() -> None:
     loop, snapshots = asyncio.get_running_loop(), _Broken()
     journal: Any = SimpleNamespace(entries=[(b"", 1, 0)], bytes_since=lambda _: 0)
     compaction = Compaction(

@@ -22,7 +22,7 @@ def failure_times(*deadlines_s: float) -> list[float]:
     return [failed_s[future] for future in futures]
 
 
-def test_each_waiter_fails_within_one_bucket_of_its_deadline_in_whatever_order_they_began() -> None:
+def test_each_waiter_fails_within_one_bucket_of_its_deadline() -> None:
     deadlines_s = (70.0, 10.52, 12.3, 10.11, 10.52)
     for at, failed_s in zip(deadlines_s, failure_times(*deadlines_s), strict=True):
         assert at <= failed_s < at + 0.06

@@ -44,7 +44,7 @@ def features(machine: Machine, **peers: int | None) -> Features:
 SET: Op = set_setting("history_revisions_max", 500)
 
 
-def test_the_level_rises_with_the_first_operation_that_needs_it_and_then_nobody_is_asked() -> None:
+def test_first_operation_that_needs_a_level_raises_it_once() -> None:
     machine = Machine()
     assert machine.feature_level == 1
     assert features(machine, n2=2, n3=LEVEL).before(put(b"k", b"v")) is None
@@ -55,7 +55,7 @@ def test_the_level_rises_with_the_first_operation_that_needs_it_and_then_nobody_
     assert features(machine, n2=1, n3=None).before(SET) is None
 
 
-def test_a_comparison_may_need_a_level_wherever_it_stands() -> None:
+def test_comparison_in_any_position_may_require_a_level() -> None:
     old, new = (TARGET_MOD_REVISION, b"k", EQUAL, 0), (TARGET_CHANGE, b"k", LESS, 1)
     assert required_level(transaction([old], [(OP_DELETE, b"k")], ())) == 1
     assert required_level(transaction([old, new], (), ())) == 4
@@ -72,7 +72,7 @@ def test_an_old_or_silent_member_is_named(peers: dict[str, int | None], missing:
     assert isinstance(from_problem(refused.value.to_problem()), UpgradeIncomplete)
 
 
-def test_with_users_comes_what_belongs_to_them_as_soon_as_everybody_knows_it() -> None:
+def test_user_operations_raise_the_level_once_all_members_support_it() -> None:
     machine, grant, owned = (
         Machine(),
         checked(auth(USER_ADD, "ann", b""), 1),
@@ -90,14 +90,14 @@ def test_with_users_comes_what_belongs_to_them_as_soon_as_everybody_knows_it() -
     features(machine, n2=None).check_leader("n2", owned)  # it is known to know it
 
 
-def test_an_old_leader_is_not_sent_what_it_does_not_know() -> None:
+def test_old_leader_is_not_sent_unsupported_operations() -> None:
     mixed = features(Machine(), n2=1)
     mixed.check_leader("n2", put(b"k", b"v"))
     with pytest.raises(UpgradeIncomplete, match="n2 must be upgraded"):
         mixed.check_leader("n2", SET)
 
 
-def test_the_level_never_falls_and_one_above_this_build_stops_it() -> None:
+def test_level_never_falls_and_an_unsupported_level_stops_the_node() -> None:
     machine = Machine()
     apply(machine, set_setting(FEATURE_LEVEL, 2), set_setting(FEATURE_LEVEL, 1))
     assert machine.feature_level == 2
@@ -106,7 +106,7 @@ def test_the_level_never_falls_and_one_above_this_build_stops_it() -> None:
     assert load(machine.snapshot()).feature_level == 2
 
 
-def test_every_changeable_setting_is_one_and_its_default_is_within_its_bounds() -> None:
+def test_changeable_settings_exist_and_have_defaults_within_bounds() -> None:
     defaults = with_defaults(default_settings())
     for name, bounds in CHANGEABLE.items():
         assert bounds.least <= defaults[name] <= bounds.most
@@ -140,7 +140,7 @@ def test_a_handshake_without_a_level_is_that_of_an_old_version() -> None:
     assert messages.decode_greeting(told).features == LEVEL  # type: ignore[union-attr]
 
 
-def test_a_put_with_a_time_to_live_needs_level_4_also_where_auth_is_enabled() -> None:
+def test_put_with_ttl_needs_level_4_even_with_auth() -> None:
     op = put(b"k", b"v", ttl_ms=1_000)
     for asked in (op, checked(op, 7)):
         with pytest.raises(UpgradeIncomplete, match="n2 must be upgraded"):

@@ -58,7 +58,7 @@ def test_a_full_leader_hands_over_to_one_with_room(lab: Lab) -> None:
     assert len(new.log) >= 55, "only what waited at the moment of the change may be missing"
 
 
-def test_without_room_on_a_majority_only_deletes_go_on_until_there_is_room_again(lab: Lab) -> None:
+def test_full_majority_accepts_only_deletes_until_space_returns(lab: Lab) -> None:
     leader = lab.elect()
     for node in others(lab, leader):
         fill(node)
@@ -93,7 +93,7 @@ def refused(outcome: list[object]) -> bool:
     return len(outcome) == 1 and isinstance(outcome[0], StorageFull)
 
 
-def test_a_lone_node_whose_reserve_is_used_up_refuses_deletes_serves_reads_and_goes_on_with_room() -> None:
+def test_single_node_without_reserve_serves_only_reads_until_space_returns() -> None:
     alone = Lab("n1", segment_bytes=SEGMENT_BYTES)
     node = alone.elect()
     fill(node)
@@ -116,7 +116,7 @@ def used_up(lab: Lab, delete: bytes = DELETE) -> None:
     assert refused(write(lab, 400_000 // len(delete), delete)[-1])
 
 
-def test_elections_and_reads_go_on_when_all_disks_are_full_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_elections_and_reads_continue_when_all_disks_stay_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.limits.ENTRY_BYTES_MAX", 900)  # small deletes use up all that they may
     lab = Lab("n1", "n2", "n3", segment_bytes=SEGMENT_BYTES)
     used_up(lab, b"delete" + bytes(800))
@@ -139,7 +139,7 @@ def test_elections_and_reads_go_on_when_all_disks_are_full_for_good(monkeypatch:
     assert logs[0] == logs[1] == logs[2]
 
 
-def test_when_what_is_kept_for_elections_is_used_up_too_they_wait_for_room(lab: Lab) -> None:
+def test_elections_wait_for_space_once_their_reserve_is_exhausted(lab: Lab) -> None:
     used_up(lab)
     stalled = False
     for _ in range(200):
@@ -156,7 +156,7 @@ def test_when_what_is_kept_for_elections_is_used_up_too_they_wait_for_room(lab: 
     assert write(lab, 1) == [[PUT]]
 
 
-def test_a_follower_whose_reserve_is_used_up_keeps_no_delete_waiting(lab: Lab) -> None:
+def test_follower_with_an_exhausted_reserve_does_not_block_deletes(lab: Lab) -> None:
     leader = lab.elect()
     for node in others(lab, leader):
         fill(node)
@@ -205,7 +205,7 @@ def test_followers_that_refuse_entries_get_them_again_at_heartbeats_only(
     assert len(leader.log) == 1
 
 
-def test_a_follower_without_room_for_a_snapshot_says_so_and_answers_all_else_of_that_step(lab: Lab) -> None:
+def test_follower_without_snapshot_space_refuses_it_and_sends_other_replies(lab: Lab) -> None:
     leader = lab.elect()
     write(lab, 1)
     follower = others(lab, leader)[0]
@@ -244,7 +244,7 @@ def test_equal_disks_that_fill_up_together_keep_their_leader_and_take_deletes(
     assert write(lab, 5, b"delete") == [[b"delete"]] * 5
 
 
-def test_more_puts_under_way_than_the_reserve_holds_stall_nobody(lab: Lab) -> None:
+def test_puts_in_flight_beyond_the_reserve_cause_no_stall(lab: Lab) -> None:
     leader = lab.elect()
     for node in others(lab, leader):
         fill(node)

@@ -26,7 +26,7 @@ def fill(disk: CrashDisk) -> None:
 # -- acknowledging
 
 
-def test_nobody_is_told_before_the_fsync_and_one_fsync_serves_all_of_a_turn() -> None:
+def test_acknowledgements_wait_for_one_shared_fsync_per_turn() -> None:
     disk = node_disk()
     opened = OpenLog(disk, segment_bytes=64_000)
     opened.add(b"first")
@@ -43,7 +43,7 @@ def test_nobody_is_told_before_the_fsync_and_one_fsync_serves_all_of_a_turn() ->
 
 
 @pytest.mark.parametrize("fate", [LOST, KEPT])
-def test_a_restart_finds_all_that_was_acknowledged_in_its_order_with_its_stamps(fate) -> None:
+def test_restart_recovers_acknowledged_hints_with_order_and_stamps(fate) -> None:
     disk = node_disk()
     first = OpenLog(disk)
     acknowledged = [first.add(b"k%d" % (number % 3), b"%d" % number, b"once%d" % number) for number in range(8)]
@@ -56,7 +56,7 @@ def test_a_restart_finds_all_that_was_acknowledged_in_its_order_with_its_stamps(
     assert again.log.is_pending(*acknowledged[3][1:3])
 
 
-def test_epochs_rise_with_every_start_even_of_a_directory_that_was_put_back() -> None:
+def test_epoch_rises_at_every_start_even_after_a_directory_restore() -> None:
     disk = node_disk()
     epochs = []
     for start in range(1, 6):
@@ -78,7 +78,7 @@ def test_two_copies_that_start_alike_take_different_epochs() -> None:
     assert one >> 32 == other >> 32
 
 
-def test_the_clock_goes_on_above_the_last_stamp_although_the_wall_clock_went_back() -> None:
+def test_clock_stays_above_the_last_stamp_after_wall_clock_regression() -> None:
     disk = node_disk()
     last = OpenLog(disk, HandClock(5_000)).add(b"k")
     again = OpenLog(disk.after_crash(LOST), HandClock(10), incarnation=2)
@@ -88,7 +88,7 @@ def test_the_clock_goes_on_above_the_last_stamp_although_the_wall_clock_went_bac
 # -- refusing
 
 
-def test_more_than_may_wait_is_refused_with_429_and_nothing_of_it_is_kept(monkeypatch) -> None:
+def test_hints_beyond_the_count_limit_get_429_and_are_dropped(monkeypatch) -> None:
     monkeypatch.setattr(limits, "INTENTS_PENDING_MAX", 3)
     disk = node_disk()
     opened = OpenLog(disk)
@@ -106,7 +106,7 @@ def test_more_than_may_wait_is_refused_with_429_and_nothing_of_it_is_kept(monkey
     assert opened.add(b"k").sequence == 4, "no number was used up"
 
 
-def test_so_is_more_than_may_wait_in_bytes_and_settling_makes_room_again(monkeypatch) -> None:
+def test_hints_beyond_the_byte_limit_are_refused_until_some_settle(monkeypatch) -> None:
     monkeypatch.setattr(limits, "INTENTS_PENDING_BYTES_MAX", 3_000)
     opened = OpenLog(node_disk())
     opened.add(b"k", bytes(2_000))
@@ -137,7 +137,7 @@ def test_a_disk_without_room_gives_507_and_nothing_is_kept() -> None:
     assert opened.add(b"k").sequence == taken + 1
 
 
-def test_if_the_room_that_was_promised_is_gone_at_the_fsync_all_who_wait_are_told_507(monkeypatch) -> None:
+def test_disk_full_at_fsync_gives_507_to_all_waiters(monkeypatch) -> None:
     disk = node_disk()
     opened = OpenLog(disk)
     kept = opened.add(b"kept")
@@ -169,7 +169,7 @@ def test_a_failed_fsync_acknowledges_nothing_and_stops_the_node() -> None:
 # -- idempotency keys
 
 
-def test_a_repetition_under_a_pending_key_gets_the_first_receipt_and_another_request_a_conflict() -> None:
+def test_pending_key_returns_its_receipt_or_conflicts_with_another_request() -> None:
     opened = OpenLog(node_disk())
     first = opened.add(b"k", b"v", b"once")
     assert opened.ask(b"k", b"v", b"once").result() is first
@@ -180,7 +180,7 @@ def test_a_repetition_under_a_pending_key_gets_the_first_receipt_and_another_req
     assert opened.add(b"k", b"v", b"another").sequence == 2
 
 
-def test_a_pending_key_is_known_again_after_a_restart_and_forgotten_once_it_was_applied() -> None:
+def test_pending_key_survives_restart_and_is_forgotten_once_applied() -> None:
     disk = node_disk()
     deleted = OpenLog(disk).add(b"k", None, b"once")
     again = OpenLog(disk.after_crash(LOST), incarnation=2)
@@ -246,7 +246,7 @@ def test_settling_prunes_exactly_what_is_covered_and_the_overlay_follows(covered
     assert opened.pending() == left
 
 
-def test_what_was_settled_is_not_pending_after_a_clean_restart() -> None:
+def test_settled_hints_are_not_pending_after_a_clean_restart() -> None:
     disk = node_disk()
     opened = OpenLog(disk)
     intents = [opened.add(b"k%d" % number) for number in range(6)]
@@ -255,7 +255,7 @@ def test_what_was_settled_is_not_pending_after_a_clean_restart() -> None:
     assert OpenLog(disk, incarnation=2).pending() == intents[4:]
 
 
-def test_the_last_position_is_that_of_an_intent_which_a_drain_waits_for(monkeypatch) -> None:
+def test_drain_waits_for_the_last_hint_not_a_clock_record(monkeypatch) -> None:
     """A record of the clock is no write: nobody could wait until it is applied."""
     monkeypatch.setattr(limits, "INTENT_SEGMENT_BYTES", 500)
     opened = OpenLog(node_disk())
@@ -270,7 +270,7 @@ def test_the_last_position_is_that_of_an_intent_which_a_drain_waits_for(monkeypa
 # -- compaction
 
 
-def test_files_and_memory_stay_bounded_however_much_passes_through(monkeypatch) -> None:
+def test_files_and_memory_stay_bounded_under_sustained_writes(monkeypatch) -> None:
     monkeypatch.setattr(limits, "INTENT_SEGMENT_BYTES", 8_000)
     disk = node_disk()
     opened = OpenLog(disk, segment_bytes=32_000)
@@ -335,7 +335,7 @@ def test_without_room_for_the_clock_nothing_is_compacted_and_nothing_fails(monke
     assert opened.add(b"k").sequence == 2
 
 
-def test_that_a_member_has_retired_outlives_restarts_and_compaction_until_it_goes_back_to_work(monkeypatch) -> None:
+def test_retirement_survives_restarts_and_compaction_until_revoked(monkeypatch) -> None:
     monkeypatch.setattr(limits, "INTENT_SEGMENT_BYTES", 1_000)
     disk = node_disk()
     opened = OpenLog(disk)
@@ -354,7 +354,7 @@ def test_that_a_member_has_retired_outlives_restarts_and_compaction_until_it_goe
     assert not OpenLog(again_disk.after_crash(LOST), incarnation=3).log.retired
 
 
-def test_a_member_that_cannot_write_down_that_it_retires_says_so_and_takes_nothing_until_it_ends() -> None:
+def test_failure_to_persist_retirement_is_reported_and_blocks_writes() -> None:
     disk = node_disk()
     opened = OpenLog(disk)
     fill(disk)
@@ -390,7 +390,7 @@ def copied() -> tuple[OpenLog, list, list, int]:
     return copy, before, after, foreign
 
 
-def test_a_copy_moves_what_it_acknowledged_itself_above_the_epoch_of_the_other_process() -> None:
+def test_copy_moves_its_own_hints_above_the_other_process_epoch() -> None:
     copy, before, after, foreign = copied()
     asked = copy.ask(b"unsynced", b"v")
     copy.settle(foreign, 3)
@@ -410,7 +410,7 @@ def test_a_copy_moves_what_it_acknowledged_itself_above_the_epoch_of_the_other_p
     assert copy.add(b"next").sequence == 5
 
 
-def test_what_was_moved_is_durable_and_moved_once() -> None:
+def test_moved_hints_are_durable_and_moved_once() -> None:
     disk = node_disk()
     copy = OpenLog(disk)
     acknowledged = [copy.add(b"%d" % number) for number in range(3)]
@@ -443,14 +443,14 @@ def test_the_same_epoch_or_a_lower_one_in_the_state_moves_nothing() -> None:
     assert copy.pending() == after[1:]
 
 
-def test_what_was_applied_under_its_old_name_is_not_moved() -> None:
+def test_hint_applied_under_its_old_id_is_not_moved() -> None:
     copy, _, after, foreign = copied()
     copy.machine.applied.add((after[0].epoch, after[0].sequence))
     copy.settle(foreign, 3)
     assert [what(intent.op) for intent in copy.pending()] == [what(intent.op) for intent in after[1:]]
 
 
-def test_a_node_that_the_cluster_has_forgotten_begins_anew_with_what_is_pending() -> None:
+def test_forgotten_node_starts_anew_with_its_pending_hints() -> None:
     opened = OpenLog(node_disk())
     acknowledged = [opened.add(b"%d" % number) for number in range(4)]
     opened.settle(acknowledged[0].epoch, 2)
@@ -462,7 +462,7 @@ def test_a_node_that_the_cluster_has_forgotten_begins_anew_with_what_is_pending(
     assert moved[0].epoch > acknowledged[0].epoch
 
 
-def test_a_restart_finds_pending_what_it_might_not_find_applied() -> None:
+def test_restart_keeps_hints_pending_if_their_application_may_be_lost() -> None:
     disk = node_disk()
     opened = OpenLog(disk)
     acknowledged = [opened.add(b"%d" % number) for number in range(4)]
@@ -473,7 +473,7 @@ def test_a_restart_finds_pending_what_it_might_not_find_applied() -> None:
     assert again.pending() == acknowledged
 
 
-def test_a_repetition_of_what_the_state_remembers_is_not_shown() -> None:
+def test_duplicate_of_a_remembered_write_is_not_visible() -> None:
     opened = OpenLog(node_disk())
     opened.machine.keys.add(b"once")
     opened.add(b"k", b"again", b"once")
@@ -523,7 +523,7 @@ def record(disk: CrashDisk, *contents: object) -> CrashDisk:
         [-1, 0],
     ],
 )
-def test_a_record_that_this_build_does_not_know_stops_the_start_with_exit_code_7(content) -> None:
+def test_unknown_record_stops_the_start_with_exit_code_7(content) -> None:
     disk = record(node_disk(), [1 << 32, 1, [OP_PUT, b"k", b"v", 5, 0, None]], content)
     with pytest.raises(CorruptData) as refused:
         OpenLog(disk, incarnation=2)

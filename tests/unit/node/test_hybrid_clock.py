@@ -16,14 +16,14 @@ def make(wall: int = 1_000) -> tuple[HybridClock, HandClock]:
     return HybridClock(hand, "n1", lambda: DRIFT_MS), hand
 
 
-def test_it_runs_with_the_wall_clock_and_counts_within_a_millisecond() -> None:
+def test_clock_follows_wall_time_and_counts_within_a_millisecond() -> None:
     clock, wall = make()
     assert [clock.next(), clock.next(7)] == [Stamp(1_000, 0, "n1", 0), Stamp(1_000, 1, "n1", 7)]
     wall.wall = 1_001
     assert clock.next(8) == Stamp(1_001, 0, "n1", 8)
 
 
-def test_a_wall_clock_that_goes_back_does_not_take_it_along() -> None:
+def test_clock_does_not_follow_wall_time_backwards() -> None:
     clock, wall = make()
     clock.next()
     wall.wall = 1
@@ -31,7 +31,7 @@ def test_a_wall_clock_that_goes_back_does_not_take_it_along() -> None:
     assert clock.highest() == Stamp(1_000, 1, "n1", 0)
 
 
-def test_what_was_applied_is_passed_however_far_ahead_it_is() -> None:
+def test_clock_passes_applied_stamps_however_far_ahead() -> None:
     clock, _ = make()
     clock.resume(1_000_000, 5)
     assert clock.next() == Stamp(1_000_000, 6, "n1", 0)
@@ -39,7 +39,7 @@ def test_what_was_applied_is_passed_however_far_ahead_it_is() -> None:
     assert clock.next() == Stamp(1_000_000, 7, "n1", 0)
 
 
-def test_what_others_tell_is_followed_up_to_the_drift_and_not_a_millisecond_further() -> None:
+def test_remote_stamps_are_followed_only_up_to_the_drift_limit() -> None:
     clock, _ = make()
     clock.observe(Stamp(1_000 + DRIFT_MS + 1, 0, "n9", 0))
     assert clock.next() == Stamp(1_000, 0, "n1", 0)
@@ -47,7 +47,7 @@ def test_what_others_tell_is_followed_up_to_the_drift_and_not_a_millisecond_furt
     assert clock.next() == Stamp(1_000 + DRIFT_MS, 4, "n1", 0)
 
 
-def test_the_drift_is_asked_for_each_time_because_it_is_replicated() -> None:
+def test_replicated_drift_limit_is_read_on_every_use() -> None:
     drift = [0]
     clock = HybridClock(HandClock(1_000), "n1", lambda: drift[0])
     clock.observe(Stamp(1_050, 0, "n9", 0))
@@ -68,7 +68,7 @@ STEPS = st.lists(
 
 
 @given(steps=STEPS)
-def test_every_stamp_is_above_all_that_it_gave_out_or_took_notice_of(steps: list[tuple[Any, ...]]) -> None:
+def test_every_stamp_exceeds_all_issued_and_observed_stamps(steps: list[tuple[Any, ...]]) -> None:
     clock, wall = make()
     below = (0, 0)
     given_out = []

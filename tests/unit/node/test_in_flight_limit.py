@@ -21,7 +21,7 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
-async def test_who_does_not_fit_waits_in_turn_and_small_ones_do_not_overtake() -> None:
+async def test_waiters_are_admitted_in_order_regardless_of_size() -> None:
     bounded, loop = window(10)
     at = loop.time() + 60
     await bounded.enter(6, at)
@@ -43,7 +43,7 @@ async def test_who_does_not_fit_waits_in_turn_and_small_ones_do_not_overtake() -
     assert bounded.used == 3
 
 
-async def test_one_that_is_larger_than_the_bound_goes_alone() -> None:
+async def test_oversized_request_is_admitted_alone() -> None:
     bounded, loop = window(10)
     await bounded.enter(99, loop.time() + 60)
     with pytest.raises(Expired):
@@ -53,7 +53,7 @@ async def test_one_that_is_larger_than_the_bound_goes_alone() -> None:
     assert bounded.used == 1
 
 
-async def test_who_gives_up_leaves_no_hole_and_takes_nobodys_turn() -> None:
+async def test_cancelled_waiter_does_not_block_or_displace_others() -> None:
     bounded, loop = window(10)
     await bounded.enter(10, loop.time() + 60)
     gone = asyncio.create_task(bounded.enter(10, loop.time() + 60))
@@ -68,7 +68,7 @@ async def test_who_gives_up_leaves_no_hole_and_takes_nobodys_turn() -> None:
     assert bounded.used == 4
 
 
-async def test_a_turn_that_came_as_its_owner_was_cancelled_is_given_back() -> None:
+async def test_slot_granted_to_a_cancelled_waiter_is_released() -> None:
     bounded, loop = window(10)
     await bounded.enter(10, loop.time() + 60)
     waiting = asyncio.create_task(bounded.enter(10, loop.time() + 60))

@@ -88,7 +88,7 @@ async def test_new_leader_starts_timers_in_slices() -> None:
     assert sorted(due) == list(machine.leases)
 
 
-async def test_a_keepalive_leaves_a_turn_to_what_is_told_of_the_end_that_it_waited_for() -> None:
+async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
     """Or it would ask for ever, and nobody else would have a turn."""
     loop, machine = asyncio.get_running_loop(), Machine()
     asked = 0

@@ -58,7 +58,7 @@ def made(path: str, target: Path, name: str = "n1", seed: int = 1, token: str = 
     restore(OsDisk(), path, str(target), Bootstrap(name, MEMBERS, token), random.Random(seed))
 
 
-def test_a_backup_tells_what_is_in_it(tmp_path: Path) -> None:
+def test_backup_describes_its_contents(tmp_path: Path) -> None:
     machine = busy_machine()
     path = write(machine, tmp_path / "snapshots")
     backup, state = verify(OsDisk(), path)
@@ -70,7 +70,7 @@ def test_a_backup_tells_what_is_in_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("more", range(0, 512, 73))
-def test_a_backup_that_etcdctl_has_saved_is_one(tmp_path: Path, more: int) -> None:
+def test_backup_saved_by_etcdctl_is_accepted(tmp_path: Path, more: int) -> None:
     machine = busy_machine()
     apply(machine, put(b"long", random.Random(1).randbytes(more)), at=3_004)
     path = Path(write(machine, tmp_path / "snapshots"))
@@ -84,7 +84,7 @@ def test_a_backup_that_etcdctl_has_saved_is_one(tmp_path: Path, more: int) -> No
     assert verify(BackupDisk(), str(path))[0] == inspect(BackupDisk(), str(path)) == plain
 
 
-def test_the_new_cluster_has_the_state_and_goes_on_far_above(tmp_path: Path) -> None:
+def test_restored_cluster_keeps_the_state_and_skips_far_ahead(tmp_path: Path) -> None:
     machine = busy_machine()
     made(write(machine, tmp_path / "snapshots"), tmp_path / "new")
     state = opened(tmp_path / "new", "n1").machine
@@ -101,7 +101,7 @@ def test_the_new_cluster_has_the_state_and_goes_on_far_above(tmp_path: Path) -> 
     assert state.remembers(b"name")
 
 
-def test_streams_go_on_where_they_were(tmp_path: Path) -> None:
+def test_streams_resume_at_their_positions(tmp_path: Path) -> None:
     machine = Machine()
     apply(machine, stream(STREAM_BOUND, b"s", 100, 0, 0, 0), stream(GROUP_CREATE, b"s", b"g", FIRST_ID, -1, 1))
     add = stream(STREAM_ADD, b"s", b"", pack_fields([b"f", b"v"]), None, 0)
@@ -122,7 +122,7 @@ def test_streams_go_on_where_they_were(tmp_path: Path) -> None:
     assert unpack_delivered(new.detail).events[1].revision > machine.revision + REVISIONS_SKIPPED - 1
 
 
-def test_what_is_given_out_after_the_backup_is_never_given_out_again(tmp_path: Path) -> None:
+def test_identifiers_issued_after_the_backup_are_never_reissued(tmp_path: Path) -> None:
     machine = busy_machine()
     path = write(machine, tmp_path / "snapshots")
     later = load(machine.snapshot())
@@ -134,7 +134,7 @@ def test_what_is_given_out_after_the_backup_is_never_given_out_again(tmp_path: P
     assert new_session > session + 1_000_000
 
 
-def test_the_log_goes_on_in_a_term_that_is_not_below_the_last_entrys(tmp_path: Path) -> None:
+def test_restored_log_term_is_at_least_the_last_entry_term(tmp_path: Path) -> None:
     made(write(busy_machine(), tmp_path / "snapshots"), tmp_path / "new")
     journal = opened(tmp_path / "new", "n1").journal
     assert journal.term == journal.entries[-1][2] == 4
@@ -158,7 +158,7 @@ def test_members_of_one_restore_agree_on_a_new_cluster(tmp_path: Path) -> None:
     assert opened(tmp_path / "other", "n1").identity.cluster_id != found[0].identity.cluster_id
 
 
-def test_a_directory_with_something_in_it_is_left_alone(tmp_path: Path) -> None:
+def test_nonempty_directory_is_left_alone(tmp_path: Path) -> None:
     path = write(busy_machine(), tmp_path / "snapshots")
     (tmp_path / "new").mkdir()
     (tmp_path / "new" / "mine").write_text("precious")
@@ -170,7 +170,7 @@ def test_a_directory_with_something_in_it_is_left_alone(tmp_path: Path) -> None:
     assert [entry.name for entry in (tmp_path / "new").iterdir()] == ["mine"]
 
 
-def test_an_empty_volume_is_a_place_to_restore_to(tmp_path: Path) -> None:
+def test_empty_volume_is_a_valid_restore_target(tmp_path: Path) -> None:
     path = write(busy_machine(), tmp_path / "snapshots")
     (tmp_path / "empty" / "lost+found").mkdir(parents=True)
     there = (tmp_path / "empty").stat().st_ino
@@ -193,7 +193,7 @@ class FullDisk(OsDisk):
         return super().open(path, create=create)
 
 
-def test_no_node_starts_before_a_restore_is_complete_and_the_same_command_goes_on(tmp_path: Path) -> None:
+def test_incomplete_restore_blocks_startup_and_can_be_resumed(tmp_path: Path) -> None:
     machine = busy_machine()
     path, new, bootstrap = write(machine, tmp_path / "snapshots"), tmp_path / "new", Bootstrap("n1", MEMBERS, "token")
     attempts = 0
@@ -210,7 +210,7 @@ def test_no_node_starts_before_a_restore_is_complete_and_the_same_command_goes_o
     assert opened(new, "n1").machine.digest == machine.digest
 
 
-def test_what_may_not_be_written_to_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_only_source_can_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Root may write to every file but those of a read-only file system, which is what this pretends."""
     path = write(busy_machine(), tmp_path / "snapshots")
     old_member(tmp_path / "old")
@@ -274,7 +274,7 @@ def old_member(directory: Path) -> None:
     journal.close()
 
 
-def test_a_member_that_is_left_is_examined_and_recovered_with_all_that_it_has(tmp_path: Path) -> None:
+def test_surviving_member_is_inspected_and_recovered_with_all_its_data(tmp_path: Path) -> None:
     old_member(tmp_path / "old")
     alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
     left = examine(OsDisk(), str(tmp_path / "old"), alone, random.Random(1))
@@ -293,7 +293,7 @@ def test_a_member_that_is_left_is_examined_and_recovered_with_all_that_it_has(tm
     assert len(found.intents.entries) == 3
 
 
-def test_a_recovery_in_vain_changes_nothing(tmp_path: Path) -> None:
+def test_failed_recovery_changes_nothing(tmp_path: Path) -> None:
     alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
     (tmp_path / "nobody").mkdir()
     with pytest.raises(CorruptData, match="not the data directory of a node"):

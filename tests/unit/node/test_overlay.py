@@ -35,7 +35,7 @@ def test_an_applied_write_uncovers_nothing_while_a_newer_one_of_its_key_is_pendi
     assert len(overlay) == 0
 
 
-def test_a_pending_write_below_the_stamp_of_the_record_is_not_shown() -> None:
+def test_pending_write_older_than_the_record_is_hidden() -> None:
     overlay, machine = Overlay(), Machine()
     apply(machine, put(b"k", b"theirs"), at=50)
     overlay.add(b"k", pending(2, 49))
@@ -44,7 +44,7 @@ def test_a_pending_write_below_the_stamp_of_the_record_is_not_shown() -> None:
     assert overlay.over(machine, b"k").value == b"mine"
 
 
-def test_nor_is_one_below_the_stamp_of_a_tombstone() -> None:
+def test_pending_write_older_than_a_tombstone_is_hidden() -> None:
     overlay, machine = Overlay(), Machine()
     apply(machine, put(b"k", b"theirs"), at=50)
     apply(machine, delete(b"k"), at=60)
@@ -52,7 +52,7 @@ def test_nor_is_one_below_the_stamp_of_a_tombstone() -> None:
     assert overlay.over(machine, b"k") is None
 
 
-def test_nor_is_one_below_the_floor_that_a_dropped_tombstone_left() -> None:
+def test_pending_write_below_the_tombstone_floor_is_hidden() -> None:
     overlay, machine = Overlay(), small_machine(tombstones_max=1)
     apply(machine, put(b"a", b"1"), put(b"b", b"1"), at=50)
     apply(machine, delete(b"a"), at=60)
@@ -64,7 +64,7 @@ def test_nor_is_one_below_the_floor_that_a_dropped_tombstone_left() -> None:
     assert [overlay.over(machine, key) is not None for key in (b"a", b"never there", b"later")] == [False, False, True]
 
 
-def test_the_very_stamp_of_the_record_is_still_shown_as_the_state_machine_would_apply_it() -> None:
+def test_pending_write_with_the_same_stamp_as_the_record_is_shown() -> None:
     """Rule 8 supersedes what is below. The forecast and the rule must agree where both are equal, too."""
     machine, overlay = Machine(), Overlay()
     apply_intents(machine, Origin("n1", 1, 0, 1), intent_put(b"k", b"applied", 10), at=20)
@@ -76,7 +76,7 @@ def test_the_very_stamp_of_the_record_is_still_shown_as_the_state_machine_would_
     assert overlay.over(machine, b"k") is None
 
 
-def test_a_copy_under_a_key_that_another_nodes_copy_has_decided_lies_over_nothing() -> None:
+def test_duplicate_of_a_write_applied_by_another_node_is_hidden() -> None:
     """n2's deletion was applied, so that of n1 under the same idempotency key changes nothing, and its put is next."""
     machine, overlay = Machine(), Overlay()
     overlay.add(b"k", pending(2, 10, b"mine"))
@@ -101,7 +101,7 @@ def test_a_copy_under_a_key_that_another_nodes_copy_has_decided_lies_over_nothin
         (b"e", None, []),
     ],
 )
-def test_a_range_shows_those_within_its_bounds_in_order_without_those_that_would_lose(start, end, expected) -> None:
+def test_range_shows_winning_pending_writes_in_order_within_bounds(start, end, expected) -> None:
     overlay, machine = Overlay(), Machine()
     apply(machine, put(b"c", b"theirs"), at=50)
     for position, key in enumerate((b"d", b"b", b"c", b"a")):

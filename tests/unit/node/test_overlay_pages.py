@@ -81,7 +81,7 @@ def within(merged: dict[bytes, bytes], start: bytes, end: bytes | None, reverse:
     after=st.none() | BOUND | KEY,
     reverse=st.booleans(),
 )
-def test_a_page_is_that_of_a_plain_merge_of_both(
+def test_page_equals_a_plain_merge_of_state_and_overlay(
     case: Case, start: bytes, end: bytes | None, limit: int, after: bytes | None, reverse: bool
 ) -> None:
     whole = within(case.merged, start, end, reverse)
@@ -100,7 +100,7 @@ def test_a_page_is_that_of_a_plain_merge_of_both(
     bytes_max=st.integers(1, 12),
     reverse=st.booleans(),
 )
-def test_a_walk_from_page_to_page_visits_every_key_once_also_where_bytes_bound_the_pages(
+def test_paging_visits_every_key_once_even_with_byte_limits(
     case: Case, start: bytes, end: bytes | None, limit: int, bytes_max: int, reverse: bool
 ) -> None:
     visited: list[tuple[bytes, bytes]] = []
@@ -119,7 +119,7 @@ def test_a_walk_from_page_to_page_visits_every_key_once_also_where_bytes_bound_t
 
 
 @given(case=cases())
-def test_what_is_pending_has_no_revision_and_what_is_applied_keeps_its_record(case: Case) -> None:
+def test_pending_writes_have_no_revision_and_applied_ones_keep_records(case: Case) -> None:
     page, _, _ = with_overlay(case.machine, case.overlay, b"", None, 100, None, False)
     for key, record in page:
         shown = case.overlay.over(case.machine, key)

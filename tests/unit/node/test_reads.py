@@ -51,7 +51,7 @@ async def reads() -> Reads:
 
 
 @pytest.mark.parametrize("level", [Level.QUORUM, Level.ALL])
-async def test_a_fault_of_the_node_is_told_to_who_reads(reads: Reads, level: Level) -> None:
+async def test_node_failure_is_reported_to_readers(reads: Reads, level: Level) -> None:
     loop = asyncio.get_running_loop()
     waiting = [Fresh(loop) for _ in range(3)]
     for each in waiting:

@@ -60,14 +60,14 @@ def test_the_id_of_an_intent_names_its_node_epoch_and_sequence() -> None:
         "n1" * 40 + ".1.1",
     ],
 )
-def test_anything_else_is_refused(text: str) -> None:
+def test_malformed_id_is_refused(text: str) -> None:
     with pytest.raises(BadRequest) as refused:
         parse_receipt_id(text)
     assert refused.value.outcome is None, "asking changes nothing"
 
 
 @given(text=st.text(max_size=30) | st.from_regex(r"[n.0-9a-fx_ ]{1,20}"))
-def test_what_is_read_is_written_back_as_it_was(text: str) -> None:
+def test_parsed_id_formats_to_the_same_text(text: str) -> None:
     try:
         found = parse_receipt_id(text)
     except BadRequest:

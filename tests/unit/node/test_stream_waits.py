@@ -25,7 +25,7 @@ async def waiting(count: int) -> tuple[Machine, StreamWaits, list[asyncio.Future
     return machine, keeper, asked
 
 
-async def test_a_new_event_wakes_one_of_them() -> None:
+async def test_new_event_wakes_one_waiter() -> None:
     machine, keeper, asked = await waiting(3)
     apply(machine, stream(STREAM_ADD, S, b"", pack_fields([b"f", b"v"]), None, 0))
     keeper.applied()
@@ -37,7 +37,7 @@ async def test_a_new_event_wakes_one_of_them() -> None:
 
 
 @pytest.mark.parametrize("end", [stream(GROUP_DESTROY, S, b"g"), stream(STREAM_REMOVE, S)])
-async def test_all_of_them_are_told_at_once_that_their_group_is_gone(end: Op) -> None:
+async def test_group_deletion_wakes_all_waiters(end: Op) -> None:
     machine, keeper, asked = await waiting(5)
     apply(machine, end)
     keeper.applied()

@@ -8,7 +8,7 @@ import pytest
 from kvjepsen.run.observer import in_thread
 
 
-async def test_what_is_cancelled_waits_for_its_thread() -> None:
+async def test_cancelled_call_waits_for_its_thread() -> None:
     begun, may_end, ended = threading.Event(), threading.Event(), threading.Event()
 
     def work() -> None:
@@ -25,7 +25,7 @@ async def test_what_is_cancelled_waits_for_its_thread() -> None:
     assert ended.is_set()
 
 
-async def test_results_and_errors_come_through() -> None:
+async def test_results_and_errors_propagate() -> None:
     assert await in_thread(int, "7") == 7
     with pytest.raises(ValueError, match="seven"):
         await in_thread(int, "seven")

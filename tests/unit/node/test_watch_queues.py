@@ -20,7 +20,7 @@ def watches_of(machine: Machine) -> Watches:
     return Watches(Deadlines(loop, bucket_s=0.001), MemoryBudget(loop.time), lambda: machine)
 
 
-async def test_who_asks_while_the_history_is_read_is_told_how_far_it_has_come() -> None:
+async def test_progress_request_during_catch_up_reports_the_revision_reached() -> None:
     machine = Machine()
     for _ in range(10):
         apply(machine, put(b"other", b""))
@@ -33,7 +33,7 @@ async def test_who_asks_while_the_history_is_read_is_told_how_far_it_has_come() 
     assert watch.revision == 10
 
 
-async def test_who_asks_while_changes_are_passed_on_is_told_next() -> None:
+async def test_progress_request_during_dispatch_is_answered_next() -> None:
     machine = Machine()
     watches = watches_of(machine)
     watch = watches.open(Watched(b"k", False), 1)
@@ -50,7 +50,7 @@ async def test_who_asks_while_changes_are_passed_on_is_told_next() -> None:
     assert await watch.changes(in_s(0.01)) == []
 
 
-async def test_a_watch_that_is_closed_goes_on_elsewhere_behind_what_it_has_told() -> None:
+async def test_closed_watch_resumes_after_its_last_delivered_revision() -> None:
     machine = Machine()
     watches = watches_of(machine)
     watch = watches.open(Watched(b"k", False), 1)
@@ -65,7 +65,7 @@ async def test_a_watch_that_is_closed_goes_on_elsewhere_behind_what_it_has_told(
     assert await watch.changes(in_s(60)) == Ended("closed", 4)
 
 
-async def test_a_watch_within_a_range_tells_of_nothing_beside_it() -> None:
+async def test_range_watch_delivers_nothing_outside_its_range() -> None:
     machine = Machine()
     watches = watches_of(machine)
     apply(machine, put(b"a0", b""), put(b"a1", b""), put(b"a2", b""))

@@ -11,7 +11,7 @@ from kvstore.write_failures import FAILURES, WriteFailure
 PAGE = Path(__file__).resolve().parents[3] / "docs/internals/consistency.md"
 
 
-def test_the_page_on_consistency_shows_the_table_as_it_is() -> None:
+def test_consistency_page_matches_the_table() -> None:
     """After a change: put what `python -m kvstore.write_failures` prints into docs/internals/consistency.md."""
     assert write_failures.table() in PAGE.read_text(encoding="utf-8")
 
@@ -22,7 +22,7 @@ def test_every_fate_of_the_module_stands_in_the_table() -> None:
 
 
 @pytest.mark.parametrize("fate", FAILURES, ids=lambda fate: fate.what)
-def test_an_outcome_goes_with_the_status_that_tells_it(fate: WriteFailure) -> None:
+def test_each_outcome_has_its_matching_status(fate: WriteFailure) -> None:
     """503, 507 and 429 promise that nothing was applied, so it may be sent again; 500 and 504 never do."""
     error = write_failures.error(fate)
     assert error.outcome == fate.outcome

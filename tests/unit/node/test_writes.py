@@ -70,7 +70,7 @@ def in_s(seconds: float) -> float:
     return asyncio.get_running_loop().time() + seconds
 
 
-async def test_writes_that_were_given_up_do_not_stay_queued() -> None:
+async def test_abandoned_writes_do_not_stay_queued() -> None:
     writes, proposals = stalled_writes()
 
     async def give_up(number: int) -> None:
@@ -84,7 +84,7 @@ async def test_writes_that_were_given_up_do_not_stay_queued() -> None:
     assert len(proposals) == 0
 
 
-async def test_batches_that_were_given_up_do_not_stay_queued() -> None:
+async def test_abandoned_batches_do_not_stay_queued() -> None:
     writes, proposals = stalled_writes()
     ops = [commands.put(b"%d" % number, b"v") for number in range(1_000)]
     told = await asyncio.gather(*(written(writes, ops, in_s(0.005)) for _ in range(3)))
@@ -96,7 +96,7 @@ async def test_batches_that_were_given_up_do_not_stay_queued() -> None:
     assert writes.open == (0, 0)
 
 
-async def test_hints_that_were_given_up_do_not_stay_queued() -> None:
+async def test_abandoned_hints_do_not_stay_queued() -> None:
     """Each member hands over up to a megabyte of them again every few seconds, for as long as the disks are full."""
     writes, proposals = stalled_writes()
     for _ in range(20):
@@ -137,7 +137,7 @@ async def test_a_forwarded_batch_that_is_malformed_is_refused(body: list[Any]) -
 
 
 @pytest.mark.parametrize("answer", [[], [[], 1, 1], [[[0, 1, 1, 2, 2]], "x", 1], [[[0, 1, 1]], 1, 1], [[7], 1, 1]])
-async def test_an_answer_of_the_leader_that_is_not_understood_leaves_the_write_unknown(answer: list[Any]) -> None:
+async def test_unparsable_leader_reply_gives_unknown_outcome(answer: list[Any]) -> None:
     writes, _ = stalled_writes()
     writes._clock = cast(HybridClock, SimpleNamespace(resume=lambda ms, counter: None))
     (fate,) = writes._parse_response("n2", answer, 1)
@@ -145,7 +145,7 @@ async def test_an_answer_of_the_leader_that_is_not_understood_leaves_the_write_u
     assert fate.outcome == "unknown"
 
 
-async def test_a_leader_admits_what_other_nodes_send_only_up_to_its_bound() -> None:
+async def test_leader_admits_forwarded_writes_only_up_to_its_bound() -> None:
     writes, _ = stalled_writes()
     size = limits.VALUE_BYTES_MAX
     body = [list(commands.put(b"key", bytes(size))), "quorum", 1]
@@ -160,7 +160,7 @@ async def test_a_leader_admits_what_other_nodes_send_only_up_to_its_bound() -> N
     assert from_problem(refused.to_problem()).retry_after_s == 1.0
 
 
-async def test_of_a_batch_only_what_an_old_member_does_not_know_is_refused() -> None:
+async def test_batch_refuses_only_operations_that_an_old_member_lacks() -> None:
     writes, _ = stalled_writes()
     old = SimpleNamespace(features=3)
     members = (*_Stalled.configuration.members, Member("n2", "", "", True, ""))
@@ -186,7 +186,7 @@ async def test_of_a_batch_only_what_an_old_member_does_not_know_is_refused() -> 
     assert sent == [[commands.OP_PUT, b"b", b"v", None]]
 
 
-async def test_a_fault_of_the_node_is_told_to_who_waits_and_leaves_the_write_unknown() -> None:
+async def test_node_failure_gives_waiting_writers_an_unknown_outcome() -> None:
     writes, _ = stalled_writes()
     writes._drains = cast(Drains, SimpleNamespace(all=_fault))
     with capture_logs() as logged:
@@ -213,9 +213,7 @@ class _Kicked(_Stalled):
 
 
 @pytest.mark.parametrize(("coming", "kicked_after"), [(0, 2), (1, 3), (100, limits.GATHER_TURNS_MAX)])
-async def test_while_an_entry_is_under_way_writes_are_gathered_as_long_as_more_come(
-    coming: int, kicked_after: int
-) -> None:
+async def test_writes_are_batched_while_an_entry_is_in_flight(coming: int, kicked_after: int) -> None:
     """The first goes at once; behind it as many as come in turns that follow each other, but for a few turns only."""
     engine = _Kicked()
     proposals = Proposals(asyncio.get_running_loop(), cast(Engine, engine), lambda: ZERO_STAMP, lambda: 0)

@@ -41,10 +41,10 @@ REDIS = (
 
 
 class TestGenerators:
-    def test_wrk(self) -> None:
+    def test_wrk_output_is_parsed(self) -> None:
         assert wrk.parse(WRK, reads=False) == Told(34_500, 3.0, 34_500, 0.534, 10.01, 1_200.0)
 
-    def test_wrk_with_errors(self) -> None:
+    def test_wrk_errors_are_parsed(self) -> None:
         told = wrk.parse(FAILING, reads=False)
         assert (told.operations, told.total, told.errors) == (34_000, 34_500, 505)
         assert told.error == "Non-2xx or 3xx responses: 500, Socket errors: connect 0, read 3, write 0, timeout 2"
@@ -54,10 +54,10 @@ class TestGenerators:
         assert wrk.parse(short, reads=True).errors == 34_500
         assert wrk.parse(short, reads=False).errors == wrk.parse(WRK, reads=True).errors == 0
 
-    def test_redis_benchmark(self) -> None:
+    def test_redis_benchmark_output_is_parsed(self) -> None:
         assert redis_benchmark.parse(REDIS, 62_500) == Told(62_500, 2.0, 62_500, 1.807, 3.599, 7.231)
 
-    def test_generators_of_our_own(self) -> None:
+    def test_native_generator_output_is_parsed(self) -> None:
         told = Told(10, 1.0, 12, 1.0, 2.0, 3.0, 0, None, 4, 0.5)
         assert native.parse(json.dumps(told._asdict())) == told
 
@@ -66,11 +66,11 @@ class TestGenerators:
         [lambda text: wrk.parse(text, reads=True), lambda text: redis_benchmark.parse(text, 1), native.parse],
     )
     @pytest.mark.parametrize("text", ["", "unable to connect", '{"operations": 1}', "[]"])
-    def test_anything_else_is_no_figure(self, parse: Any, text: str) -> None:
+    def test_unrecognized_output_gives_no_result(self, parse: Any, text: str) -> None:
         with pytest.raises(ValueError):  # noqa: PT011
             parse(text)
 
-    def test_every_key_is_asked_for_before_one_comes_again(self) -> None:
+    def test_every_key_is_requested_before_any_repeats(self) -> None:
         assert len({turn * 7919 % KEYS for turn in range(KEYS)}) == KEYS
         for name in ("wrk.lua", "loop.go", "zookeeper.c"):
             assert "7919" in (Path(wrk.__file__).parent / name).read_text()
@@ -94,7 +94,7 @@ PUTS = next(line for line in LINES if line.title == "PUT/s, 64 in flight")
 
 
 class TestTables:
-    def test_what_failed_or_had_errors_is_told_and_is_no_figure(self) -> None:
+    def test_failed_runs_are_reported_and_excluded_from_results(self) -> None:
         bad: Row = {"round": 5, "system": "etcd-http", "work": "put-64", "failed": "etcd ended with 1"}
         with_errors = row(4, "etcd-http", "put-64", per_second=1.0, errors=3, error="Non-2xx")
         told = [*rows(), with_errors, bad]
@@ -119,7 +119,7 @@ class TestTables:
         lines = table.ratios(rows()).splitlines()
         assert lines[2:] == ["| PUT/s, 64 in flight: kvstore HTTP / etcd HTTP gateway | 2.20 (2.00 to 3.00) |"]
 
-    def test_events_have_questions_of_their_own(self) -> None:
+    def test_event_workloads_have_their_own_tables(self) -> None:
         told = [row(1, "kvstore-events", "publish-64", per_second=3_000.0)]
         told += [row(1, "kvstore-events", "consume-4", per_second=40_000.0)]
         told += [row(1, "nats-events", "consume-4", per_second=20_000.0)]
@@ -157,7 +157,7 @@ class TestTables:
 
 
 class TestRows:
-    def test_a_run_goes_on_where_it_was_cut(self, tmp_path: Path) -> None:
+    def test_interrupted_run_resumes(self, tmp_path: Path) -> None:
         first = Rows(tmp_path)
         first.add(row(1, "etcd-http", "put-64"))
         first.add({"round": 1, "system": "nats", "work": "put-64", "failed": "no leader"})
@@ -182,7 +182,7 @@ class TestRows:
 class TestMeasuring:
     USAGE = Usage(4.0, 2.0, [0.5, 1.0, 0.5], 3.8, 0.1, 0.0, 0.9)
 
-    def test_cpu_is_told_for_each_operation(self) -> None:
+    def test_cpu_is_reported_per_operation(self) -> None:
         told = measure.figures(Told(9_000, 3.0, 10_000, 1.0, 2.0, 3.0), self.USAGE, leader=1)
         assert (told["per_second"], told["server_cpu_us"], told["leader_cpu_us"]) == (3_000.0, 200.0, 100.0)
         assert told["generator_cpu_us"] == 380.0
@@ -197,7 +197,7 @@ class TestMeasuring:
         assert (told["generator_cpu_share"], told["generator_is_the_limit"]) == (0.6, False)
         assert measure.figures(many._replace(cpu_share=1.9), self.USAGE, leader=0)["generator_is_the_limit"]
 
-    def test_what_cannot_be_done_is_a_row_that_says_why(self) -> None:
+    def test_unsupported_workload_gets_a_row_with_the_reason(self) -> None:
         class Broken:
             def ready(self, *_: object) -> None:
                 raise NotAvailable("no such thing")
@@ -229,15 +229,15 @@ class TestMeasuring:
             (1.6, 2.9, False),  # stopped again
         ],
     )
-    def test_it_is_over_once_writes_flow_again(self, last: float, now: float, ended: bool) -> None:
+    def test_failover_measurement_ends_once_writes_resume(self, last: float, now: float, ended: bool) -> None:
         assert failover.over([0.99, 1.5, last], (0.51, 1.5), 1.0, now) is ended
 
-    def test_a_kill_that_nobody_noticed_is_over_after_a_while(self) -> None:
+    def test_unnoticed_kill_ends_the_measurement_after_a_while(self) -> None:
         assert not failover.over([2.0], (0.01, 1.5), 1.0, 2.1)
         assert failover.over([6.1], (0.01, 1.5), 1.0, 6.2)
 
 
-def test_a_page_keeps_what_is_around_its_part(tmp_path: Path) -> None:
+def test_page_update_keeps_the_surrounding_text(tmp_path: Path) -> None:
     path = tmp_path / "p.md"
     path.write_text("# Head\n\n<!-- compare: begin -->\nold\n<!-- compare: end -->\n\ntail\n")
     page.put_into(path, "compare", "new\n")
@@ -260,12 +260,12 @@ def test_every_system_is_a_file_with_a_bench_on_a_cluster(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", SYSTEMS)
-def test_a_system_is_asked_for_what_it_keeps(name: str) -> None:
+def test_system_runs_only_workloads_for_its_data_model(name: str) -> None:
     works = importlib.import_module(SYSTEMS[name].module).Bench.works
     assert works & (OF_KEYS if SYSTEMS[name].events else OF_EVENTS) == set()
 
 
-def test_load_is_what_the_names_say() -> None:
+def test_workloads_match_their_names() -> None:
     assert LOADS["put-256"] == Work("put-256", "put", 256)
 
 

@@ -24,12 +24,12 @@ def test_the_table_has_a_column_for_each_number_and_the_highest_of_the_nodes() -
     assert len(lines) == 2 + len(scale.LINES)
 
 
-def test_a_row_that_was_cut_is_measured_again(tmp_path: Path) -> None:
+def test_interrupted_row_is_measured_again(tmp_path: Path) -> None:
     path = tmp_path / "scale.jsonl"
     assert scale.read(path) == []
     path.write_text(json.dumps(row(1_000)) + "\n" + json.dumps(row(10_000))[:50])
     assert [each["keys"] for each in scale.read(path)] == [1_000]
 
 
-def test_lateness_is_told_by_values_that_were_measured() -> None:
+def test_lateness_is_reported_from_measured_values() -> None:
     assert growth.late([float(number) for number in range(100, 0, -1)]) == {"p50": 50.0, "p99": 99.0, "worst": 100.0}

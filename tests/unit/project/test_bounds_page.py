@@ -62,12 +62,12 @@ KEY_AND_VALUE = f"{limits.KEY_BYTES_MAX:,} bytes; {mib(limits.VALUE_BYTES_MAX)}"
         ),
     ],
 )
-def test_a_bound_of_the_doors(what: str, http: str, redis: str) -> None:
+def test_protocol_limits_match_the_page(what: str, http: str, redis: str) -> None:
     cells = f"| {what} | {http} | {redis} |"
     assert cells.replace("  ", " ") in PAGE
 
 
-def test_the_memory_budget() -> None:
+def test_memory_budget_matches_the_page() -> None:
     least, most, etcd = map(mib, (limits.BUFFER_BYTES_MIN, limits.BUFFER_BYTES_MAX, limits.ETCD_BUFFER_BYTES_MAX))
     assert f"at least {least} and at most {most} ({etcd} with" in PAGE
     assert (
@@ -76,7 +76,7 @@ def test_the_memory_budget() -> None:
     )
 
 
-def test_the_bounds_of_the_peer_port() -> None:
+def test_peer_port_limits_match_the_page() -> None:
     text = re.sub(r"\s+", " ", PAGE)
     frame, decompressed = mib(limits.FRAME_BYTES_MAX), mib(limits.DECOMPRESSED_BYTES_MAX)
     assert f"a frame has at most {frame}, {decompressed} decompressed" in text

@@ -34,7 +34,7 @@ def talk(count: int) -> list[tuple[str, int, bytes]]:
     return [(each.ends, each.mutated, each.data) for each in made]
 
 
-def test_the_same_number_is_the_same_conversation_and_all_ends_come() -> None:
+def test_conversations_are_deterministic_and_cover_every_ending() -> None:
     made = talk(400)
     assert made[:50] == talk(50)
     assert {ends for ends, _, _ in made} >= {BAD, TRUNCATED, REFUSED, CLOSED}
@@ -42,7 +42,7 @@ def test_the_same_number_is_the_same_conversation_and_all_ends_come() -> None:
     assert sum(count for _, count, _ in made) > 5 * len(made)
 
 
-def test_nothing_that_a_member_could_do_harm_with_is_said() -> None:
+def test_no_generated_message_is_dangerous() -> None:
     heard = [message for _, _, data in talk(400) for message in foretold(data, FACTS)[1]]
     assert len(heard) > 1_000
     assert not [message for message in heard if dangers(message, FACTS.floor)]
@@ -51,7 +51,7 @@ def test_nothing_that_a_member_could_do_harm_with_is_said() -> None:
     assert dangers(RECORDED[6], FACTS.floor)
 
 
-def test_how_a_conversation_ends_is_foretold() -> None:
+def test_conversation_ending_is_predicted() -> None:
     sound = messages.encode_greeting(hello(FACTS, random.Random(1)))
     assert foretold(sound, FACTS) == (CLOSED, [])
     assert foretold(sound[:-1], FACTS)[0] == TRUNCATED
@@ -82,7 +82,7 @@ def test_requests_and_commands_name_no_key_without_the_marker(make) -> None:
             assert word not in said.data
 
 
-def test_what_a_node_must_not_say_is_seen() -> None:
+def test_forbidden_responses_are_detected() -> None:
     assert requests.judge_http(b"HTTP/1.1 200 OK\r\n\r\n{}HTTP/1.1 500 Internal Server Error\r\n\r\n")
     assert requests.judge_http(b"HTTP/1.1 400 Bad Request\r\n\r\n") is None
     assert requests.judge_http(b"HTTP/1.1 503 Service Unavailable\r\n\r\n") is None
@@ -100,7 +100,7 @@ def put(key: bytes, value: bytes, revision: int) -> WatchEvent:
     return WatchEvent("put", key, revision, Record(value, revision, revision, 1, 0, None), None)  # type: ignore[arg-type]
 
 
-def test_the_ledger_finds_what_nobody_asked_for_and_what_was_lost() -> None:
+def test_ledger_finds_unrequested_and_lost_writes() -> None:
     ledger = Ledger()
     ledger.asked |= {b"1", b"2"}
     ledger.wrote(b"1", "quorum")

@@ -50,7 +50,7 @@ async def settled(fill: Fill, known: Mapping[str, tuple[str, int | None, str | N
     return ledger, await ledger.settle(cast(AsyncClient, Receipts(known)))
 
 
-async def test_what_is_as_promised_is_not_found_fault_with() -> None:
+async def test_correct_history_has_no_violations() -> None:
     ledger, wrong = await settled(two_ones, {"a": ("committed", 4, None), "b": ("committed", 7, None)})
     assert wrong == []
     assert ledger.judge(KEY, record(b"2", 7, 2), "n1") is None

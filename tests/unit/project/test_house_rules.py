@@ -92,13 +92,13 @@ def test_every_module_is_in_the_wheel(wheel_names):
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_no_module_is_longer_than_a_sitting(package):
+def test_no_module_exceeds_the_line_limit(package):
     lengths = {str(p.relative_to(ROOT)): len(p.read_text(encoding="utf-8").splitlines()) for p in _sources(package)}
     assert {path: lines for path, lines in lengths.items() if lines >= MODULE_LINES_MAX} == {}
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_every_module_says_what_it_is_for(package):
+def test_every_module_has_a_docstring(package):
     sources = _sources(package)
     assert sources
     without = [
@@ -107,7 +107,7 @@ def test_every_module_says_what_it_is_for(package):
     assert without == []
 
 
-def test_no_file_names_a_place_of_one_machine():
+def test_no_file_contains_a_machine_specific_path():
     # Assembled from parts, so that this file does not name one itself.
     places = re.compile(
         "|".join((r"/ho" + r"me/\w", r"/ro" + r"ot/\w", r"/Use" + r"rs/\w", "/wo" + r"rk/\w", "/opt/" + "py"))
@@ -218,7 +218,7 @@ def test_an_empty_folder_named_like_the_package_does_not_hide_it(tmp_path: Path)
     assert (done.stdout, done.stderr) == ("Client\n", "")
 
 
-def test_a_node_does_not_load_what_it_does_not_need() -> None:
+def test_node_imports_no_unneeded_modules() -> None:
     """Ten mebibytes for each node, for a page that few look at."""
     spared = ("numpy", "matplotlib", "click", "kvstore.client.sync", "kvstore.etcd", "google.protobuf")
     code = f"import sys, kvstore.server; print([name for name in {spared} if name in sys.modules])"

@@ -47,7 +47,7 @@ def answers(told: dict[Pin, Any]) -> Any:
     return ask
 
 
-def test_what_is_known_of_a_release_is_told_and_what_was_taken_back_is_not() -> None:
+def test_advisories_are_reported_unless_withdrawn() -> None:
     (found,) = known(KNOWN)
     assert found.startswith("PYSEC-2018-28 CVE-2018-18074: The Requests package before 2.20.0")
     assert found.endswith("(fixed: 2.20.0)")
@@ -58,13 +58,13 @@ def test_what_is_known_of_a_release_is_told_and_what_was_taken_back_is_not() -> 
     ]
 
 
-def test_all_audited_and_nothing_known_passes() -> None:
+def test_complete_audit_without_advisories_passes() -> None:
     result = audit([A, B], answers({A: CLEAN, B: CLEAN}))
     assert result.exit_code == OK
     assert result.lines() == ["audited 2 of 2 locked versions, 0 with something known"]
 
 
-def test_what_was_skipped_is_counted_with_its_reason_and_is_no_success() -> None:
+def test_skipped_packages_are_counted_with_reasons_and_do_not_pass() -> None:
     result = audit([A, B, C], answers({A: CLEAN, B: "HTTP status 404", C: CLEAN}))
     assert result.exit_code == INCOMPLETE
     assert result.lines()[-2:] == [
@@ -73,19 +73,19 @@ def test_what_was_skipped_is_counted_with_its_reason_and_is_no_success() -> None
     ]
 
 
-def test_something_known_outweighs_what_was_skipped() -> None:
+def test_advisory_takes_precedence_over_skipped_packages() -> None:
     result = audit([A, B], answers({A: KNOWN, B: "HTTP status 404"}))
     assert result.exit_code == FOUND
     assert result.lines()[0].startswith("a 1: PYSEC-2018-28")
 
 
 @pytest.mark.parametrize("odd", [[], {}, {"vulnerabilities": None}, "text"])
-def test_an_answer_of_another_shape_is_no_audit(odd: Any) -> None:
+def test_unexpected_response_does_not_count_as_audited(odd: Any) -> None:
     result = audit([A], lambda _pin: odd)
     assert (result.audited, result.exit_code) == ([], INCOMPLETE)
 
 
-def test_an_index_that_does_not_answer_is_not_asked_for_ever() -> None:
+def test_unresponsive_index_is_not_queried_forever() -> None:
     asked = []
 
     def ask(pin: Pin) -> Any:
@@ -103,7 +103,7 @@ def test_an_empty_lock_is_no_success() -> None:
     assert audit([], answers({})).exit_code == INCOMPLETE
 
 
-def test_every_version_of_both_locks_is_asked_for() -> None:
+def test_every_version_in_both_locks_is_queried() -> None:
     texts = [(ROOT / name).read_text() for name in LOCKS]
     found = pins(texts)
     for text in texts:

@@ -126,7 +126,7 @@ def _by_name(parameters: ast.arguments) -> dict[str, bool]:
         ("(**more)", "()"),
     ],
 )
-def test_a_call_that_worked_and_would_not_is_found(before: str, now: str) -> None:
+def test_incompatible_signature_change_is_detected(before: str, now: str) -> None:
     assert len(differences(before, now)) >= 1
 
 
@@ -143,7 +143,7 @@ def test_a_call_that_worked_and_would_not_is_found(before: str, now: str) -> Non
         ("(a)", "(a, *args, **more)"),
     ],
 )
-def test_what_only_allows_more_is_not_complained_about(before: str, now: str) -> None:
+def test_more_permissive_signature_is_compatible(before: str, now: str) -> None:
     assert differences(before, now) == []
 
 
@@ -167,7 +167,7 @@ def test_names_and_words_are_compared() -> None:
     ]
 
 
-def test_answers_may_say_more_but_nothing_else() -> None:
+def test_responses_may_only_gain_fields() -> None:
     before = parse("GET /a\nGET /a 200 .n | always | gives integer\nf | (a) | await\ng | (a)\n")
     worse = parse("GET /a\nGET /a 200 .n | gives integer | gives null\nf | (a)\ng | (b) | await\n")
     assert broken(before, worse) == [
@@ -185,7 +185,7 @@ def test_answers_may_say_more_but_nothing_else() -> None:
 
 
 @pytest.mark.parametrize("kind", TABLES)
-def test_everything_that_was_released_is_there_and_used_as_before(kind: str) -> None:
+def test_released_api_is_still_present_and_compatible(kind: str) -> None:
     before = released(kind)
     assert parse(text(before)) == before
     assert len(before) > 40
@@ -208,7 +208,7 @@ RUNNABLE = {
 
 
 @pytest.mark.parametrize("module", RUNNABLE)
-def test_modules_that_people_start_can_be_started(
+def test_entry_point_modules_can_be_started(
     module: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     arguments, output = RUNNABLE[module]

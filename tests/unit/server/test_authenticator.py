@@ -42,7 +42,7 @@ def unsigned(header: dict[str, Any]) -> str:
     return ".".join([b64(json.dumps(header).encode()), b64(json.dumps(claims).encode()), ""])
 
 
-def test_both_kinds_of_signatures_are_good() -> None:
+def test_both_signature_types_are_accepted() -> None:
     assert tokens.read_jwt(made(), KEYS, "kvstore").user == "app"
     assert tokens.read_jwt(made(PRIVATE, "EdDSA", "e"), KEYS, "kvstore").user == "app"
     assert tokens.read_jwt(made(aud=["other", "kvstore"], nbf=time.time() - 5), KEYS, "kvstore").user == "app"
@@ -80,14 +80,14 @@ PUBLIC_PEM = PRIVATE.public_key().public_bytes(Encoding.PEM, PublicFormat.Subjec
         "x" * (limits.TOKEN_CHARS_MAX + 1),
     ],
 )
-def test_a_token_that_is_not_good_is_refused_and_not_shown(token: str) -> None:
+def test_invalid_token_is_refused_and_not_revealed(token: str) -> None:
     with pytest.raises(BadToken) as refused:
         tokens.read_jwt(token, KEYS, "kvstore")
     assert not token or token not in str(refused.value)
     assert "MARKER" not in str(refused.value)
 
 
-def test_a_public_key_is_no_secret_to_sign_with() -> None:
+def test_public_key_is_not_accepted_as_a_signing_secret() -> None:
     """The classic confusion: HMAC with the public key as its secret."""
     import hashlib
     import hmac
@@ -130,7 +130,7 @@ def test_keys_that_cannot_be_used_are_refused_and_not_shown(data: bytes) -> None
     assert "MARKER" not in repr(KEYS)
 
 
-def test_unsupported_keys_beside_a_usable_one_are_ignored() -> None:
+def test_unsupported_keys_are_ignored_if_one_is_usable() -> None:
     rsa = {"kid": "h", "kty": "RSA", "alg": "RS256", "n": "MARKER", "e": "AQAB"}
     with capture_logs() as logs:
         assert set(parse(key_set(rsa, oct_key("h"), oct_key("short", b"MARKER")))) == {"h"}
@@ -138,7 +138,7 @@ def test_unsupported_keys_beside_a_usable_one_are_ignored() -> None:
     assert "MARKER" not in repr(logs)
 
 
-def test_keys_come_and_go_with_their_file(tmp_path: Path) -> None:
+def test_keys_are_reloaded_from_their_file(tmp_path: Path) -> None:
     path, clocks = tmp_path / "keys.json", Clocks()
     path.write_bytes(key_set(oct_key("h")))
     keys = KeyFile(str(path), clocks.monotonic)
@@ -159,9 +159,7 @@ def test_keys_come_and_go_with_their_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("key", "mode", "said"), [("h", 0o604, 1), ("h", 0o640, 0), ("e", 0o644, 0)])
-def test_a_file_of_secrets_that_everybody_can_read_is_complained_of(
-    tmp_path: Path, key: str, mode: int, said: int
-) -> None:
+def test_world_readable_secrets_file_causes_a_warning(tmp_path: Path, key: str, mode: int, said: int) -> None:
     path, clocks = tmp_path / "keys.json", Clocks()
     path.write_bytes(key_set(oct_key("h") if key == "h" else okp_key("e")))
     path.chmod(mode)
@@ -200,7 +198,7 @@ def guarded(tmp_path: Path) -> Guarded:
     return Guarded(tmp_path / "keys.json")
 
 
-def test_what_was_verified_is_not_verified_again(guarded: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verified_credentials_are_cached(guarded: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
     for name in ("read_token", "read_jwt"):
         real = getattr(tokens, name)
@@ -211,7 +209,7 @@ def test_what_was_verified_is_not_verified_again(guarded: Guarded, monkeypatch: 
     assert len(calls) == 2
 
 
-def test_what_is_remembered_is_bounded_and_ends_with_time_key_password_and_user(
+def test_cache_is_bounded_and_invalidated_by_time_key_password_user(
     guarded: Guarded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "TOKENS_CACHED_MAX", 3)
@@ -242,7 +240,7 @@ def test_what_is_remembered_is_bounded_and_ends_with_time_key_password_and_user(
         guarded.gate.caller(renewed)
 
 
-def test_a_certificate_is_somebody_if_there_is_such_a_user(guarded: Guarded) -> None:
+def test_certificate_authenticates_only_an_existing_user(guarded: Guarded) -> None:
     named = {"subject": ((("commonName", "app"),),)}
     assert guarded.gate.caller(None, named) == ("app", "certificate", float("inf"), None, None, None)
     for certificate in (None, {}, {"subject": ((("commonName", "stranger"),),)}):
@@ -268,11 +266,11 @@ def test_a_certificate_is_somebody_if_there_is_such_a_user(guarded: Guarded) -> 
         ({"subject": ((("commonName", "cn"),),), "subjectAltName": (("DNS", "san"),)}, "cn"),
     ],
 )
-def test_the_user_of_a_certificate(certificate: Any, user: str | None) -> None:
+def test_user_name_is_derived_from_the_certificate(certificate: Any, user: str | None) -> None:
     assert user_of(certificate) == user
 
 
-def test_tries_come_back_with_time_and_are_given_back_by_success() -> None:
+def test_login_attempts_are_refilled_by_time_and_by_success() -> None:
     clocks = Clocks()
     tries = LoginThrottle(clocks.monotonic)
     for _ in range(limits.LOGIN_TRIES_MAX):
@@ -294,7 +292,7 @@ def test_tries_come_back_with_time_and_are_given_back_by_success() -> None:
         tries.take("u", "1.2.3.4")
 
 
-def test_the_right_password_keeps_out_nobody_else() -> None:
+def test_correct_password_does_not_lock_out_other_clients() -> None:
     """Each success is followed by as many tries as there can be."""
     tries, under_way = LoginThrottle(Clocks().monotonic), 0
     for _ in range(limits.PASSWORDS_WAITING_MAX):

@@ -28,7 +28,7 @@ def days(path: Path) -> float:
     return (ssl.cert_time_to_seconds(told["notAfter"]) - ssl.cert_time_to_seconds(told["notBefore"])) / 86_400
 
 
-def test_keys_are_for_their_owner_alone_and_certificates_for_everybody(tmp_path: Path) -> None:
+def test_keys_are_private_and_certificates_are_world_readable(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "new")
     pki.node("n1")
     pki.client("alice")
@@ -55,7 +55,7 @@ def test_nothing_is_overwritten_without_force(tmp_path: Path) -> None:
     assert pki.ca.read_bytes() != before
 
 
-def test_names_uses_and_lifetimes_of_what_is_made(tmp_path: Path) -> None:
+def test_certificates_have_the_requested_names_usages_and_lifetimes(tmp_path: Path) -> None:
     pki = Pki(tmp_path)
     node, _ = pki.node("n1")
     client, _ = pki.client("alice")
@@ -79,7 +79,7 @@ def test_a_certificate_never_outlives_its_ca_and_an_expired_ca_makes_none(tmp_pa
         pki.node("n1")
 
 
-def test_what_cannot_be_made_is_refused_with_what_to_do(tmp_path: Path) -> None:
+def test_invalid_request_is_refused_with_a_remedy(tmp_path: Path) -> None:
     with pytest.raises(CertError, match="kv cert ca --dir"):
         authority.make_node(tmp_path, "n1")
     authority.make_ca(tmp_path)
@@ -119,7 +119,7 @@ def test_without_the_library_it_says_which_extra_to_install(tmp_path: Path, monk
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_commands_tell_what_they_made(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_commands_report_the_files_they_created(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     where = ["--dir", str(tmp_path), "-o", "json"]
     assert run(["cert", "ca", *where]) == 0
     assert json.loads(capfd.readouterr().out)["cert"] == str(tmp_path / "ca.pem")

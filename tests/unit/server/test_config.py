@@ -31,7 +31,7 @@ def file(tmp_path: Path):
     return write
 
 
-def test_with_nothing_given_a_single_node_on_loopback():
+def test_default_is_a_single_node_on_loopback():
     config = load()
     assert (config.name, config.data_dir, config.cluster_token) == ("n1", "./kv-data", "")
     assert (str(config.listen), str(config.listen_peer)) == ("127.0.0.1:8480", "127.0.0.1:8481")
@@ -61,7 +61,7 @@ def test_flag_wins_over_variable_over_file_over_default(file):
     )
 
 
-def test_what_was_not_given_on_the_command_line_does_not_hide_the_variable():
+def test_omitted_flag_does_not_hide_the_variable():
     config = load({"name": None, "peers": ()}, {"KV_NAME": "n7", "KV_PEERS": "n2=127.0.0.1:1"})
     assert (config.name, dict(config.peers)) == ("n7", {"n2": Address("127.0.0.1", 1)})
 
@@ -107,7 +107,7 @@ def test_sizes_are_bytes_or_have_a_binary_unit(text, size):
         ("my_container:80", "my_container", 80),
     ],
 )
-def test_an_address_survives_reading_and_writing(text, host, port):
+def test_address_round_trips(text, host, port):
     assert parse_address(text) == (host, port)
     assert str(parse_address(text)) == text
 
@@ -117,20 +117,20 @@ def test_an_address_survives_reading_and_writing(text, host, port):
     ["", "localhost", ":80", "h:", "h:0", "h:65536", "h:+1", "h:\u0661", "::1:80", "[::1]", "[h]:80", "[]:80", "a b:80",
      "1.2.3:80", "256.1.1.1:80", "-h:80", "h..x:80", "h:80/", "http://h:80", "h" * 254 + ":80"],
 )  # fmt: skip
-def test_what_is_not_an_address_is_refused(text):
+def test_invalid_address_is_refused(text):
     with pytest.raises(ValueError, match=r"is not|has"):
         parse_address(text)
 
 
 @pytest.mark.parametrize("text", ["n", "0", "n1", "a.b_c-d", "x" * limits.NAME_CHARS_MAX])
-def test_node_names(text):
+def test_valid_node_names_are_accepted(text):
     assert parse_name(text) == text
 
 
 @pytest.mark.parametrize(
     "text", ["", "N1", "-a", ".a", "_a", "a b", "a/b", "a=b", "ä", "n1\n", "x" * (limits.NAME_CHARS_MAX + 1)]
 )
-def test_what_is_not_a_node_name_is_refused(text):
+def test_invalid_node_name_is_refused(text):
     with pytest.raises(ValueError, match="is not a node name"):
         parse_name(text)
 
@@ -141,7 +141,7 @@ def test_what_is_not_a_node_name_is_refused(text):
      ("LOCALHOST", True), ("0.0.0.0", False), ("::", False), ("10.0.0.1", False), ("::ffff:10.0.0.1", False),
      ("example.org", False)],
 )  # fmt: skip
-def test_which_addresses_only_this_machine_can_reach(host, loopback):
+def test_local_only_addresses_are_recognized(host, loopback):
     assert Address(host, 1).is_loopback is loopback
 
 
@@ -153,7 +153,7 @@ def test_an_address_that_others_can_reach_needs_insecure_bind(setting):
     assert getattr(load({setting: "0.0.0.0:9", **TLS}), setting) == ("0.0.0.0", 9)
 
 
-def test_the_refusal_of_an_open_address_says_why_and_all_that_can_be_done():
+def test_refused_public_address_error_gives_reason_and_remedies():
     with pytest.raises(ConfigError) as refused:
         load({"listen": "0.0.0.0:9"})
     for word in ("read and change every key", "loopback", "tls_cert", "kv cert", "--insecure-bind"):
@@ -168,7 +168,7 @@ def test_tls_takes_certificate_key_and_ca_together(missing):
         load({name: path for name, path in TLS.items() if name != missing})
 
 
-def test_settings_of_tls_that_say_nothing_or_contradict_are_refused():
+def test_ineffective_or_contradictory_tls_settings_are_refused():
     with pytest.raises(ConfigError, match="^tls_client_ca: says nothing without"):
         load({"tls_client_ca": "ca.pem"})
     with pytest.raises(ConfigError, match="^join: http://a:1 is not TLS"):
@@ -191,11 +191,11 @@ def test_settings_of_tls_that_say_nothing_or_contradict_are_refused():
         ({"listen": "0.0.0.0:9", "tls_client_auth": "required"}, False),
     ],
 )
-def test_when_clients_of_other_machines_get_in_without_a_certificate(given, open_to_all):
+def test_remote_access_without_a_client_certificate_is_detected(given, open_to_all):
     assert load({**TLS, **given}).open_to_all is open_to_all
 
 
-def test_there_is_no_redis_door_unless_it_is_asked_for():
+def test_redis_listener_is_off_by_default():
     assert load().listen_redis is None
     assert load({"listen_redis": ""}).listen_redis is None
     assert str(load({}, {"KV_LISTEN_REDIS": "[::1]:0"}).listen_redis) == "[::1]:0"
@@ -254,7 +254,7 @@ def test_hosts_and_origins_are_kept_as_browsers_write_them():
         ({"peers": [f"p{i}=127.0.0.1:{i}" for i in range(1, 16)]}, r"peers: 15 others, but .* at most 15 members"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_used_is_named_with_its_source(flags, message):
+def test_invalid_setting_is_named_with_its_source(flags, message):
     with pytest.raises(ConfigError, match="^" + message) as caught:
         load(flags)
     assert caught.value.exit_code == 2
@@ -301,7 +301,7 @@ def test_a_variable_with_a_mistake_is_refused(slip, meant):
     assert load(env={slip: ""}) == load()
 
 
-def test_variables_of_others_are_left_alone():
+def test_unrelated_variables_are_ignored():
     others = (
         "ENDPOINTS KEY CERT CACERT TOKEN TOKEN_FILE USER PASSWORD PASSWORD_FILE TIMEOUT OUTPUT CLUSTER_DIR LOCK_KEY"
     )
@@ -321,7 +321,7 @@ def test_the_token_is_never_shown():
     assert "hush" not in str(caught.value)
 
 
-def test_the_token_may_stand_in_a_file(tmp_path):
+def test_token_can_be_read_from_a_file(tmp_path):
     path = tmp_path / "token"
     path.write_text("hush\nand more\n")
     for config in (load({"cluster_token_file": str(path)}), load(env={"KV_CLUSTER_TOKEN_FILE": str(path)})):

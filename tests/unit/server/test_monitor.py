@@ -66,7 +66,7 @@ def advance(made: tuple[Monitor, Engine, Clockwork, ProtocolTrace], seconds: int
         made[0]._check()
 
 
-def test_a_stall_is_told_once_and_its_end_too(made: tuple[Monitor, Engine, Clockwork, ProtocolTrace]) -> None:
+def test_stall_is_reported_once_and_so_is_its_end(made: tuple[Monitor, Engine, Clockwork, ProtocolTrace]) -> None:
     watching, engine, _, trace = made
     advance(made, 5)
     assert watching.stalled_s == 0
@@ -82,7 +82,7 @@ def test_a_stall_is_told_once_and_its_end_too(made: tuple[Monitor, Engine, Clock
     assert watching.stalled_s == 0
 
 
-def test_commits_that_go_on_are_no_stall_however_much_waits(
+def test_backlog_is_not_a_stall_while_commits_advance(
     made: tuple[Monitor, Engine, Clockwork, ProtocolTrace],
 ) -> None:
     watching, engine, _, trace = made

@@ -18,7 +18,7 @@ print(told, *resource.getrlimit(resource.RLIMIT_NOFILE))
 @pytest.mark.parametrize(
     ("soft", "hard", "wanted", "told"), [(64, 200, 100, 100), (64, 80, 100, 80), (150, 200, 100, 150)]
 )
-def test_it_is_raised_as_far_as_allowed_and_never_lowered(soft: int, hard: int, wanted: int, told: int) -> None:
+def test_open_file_limit_is_raised_to_the_maximum_never_lowered(soft: int, hard: int, wanted: int, told: int) -> None:
     command = [sys.executable, "-c", CODE, *map(str, (soft, hard, wanted))]
     done = subprocess.run(command, check=True, capture_output=True, text=True)
     assert done.stdout.split() == [str(told), str(told), str(hard)]

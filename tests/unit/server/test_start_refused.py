@@ -19,12 +19,12 @@ def test_a_full_disk_is_named(error: OSError | StorageFull) -> None:
     assert "start the node again" in told
 
 
-def test_files_of_another_user_are_given_back() -> None:
+def test_files_of_another_user_suggest_chown() -> None:
     told = _explained(PermissionError(errno.EACCES, "Permission denied", "/var/lib/my kv/lock"), "/var/lib/my kv")
     assert f"chown -R {os.geteuid()}:{os.getegid()} '/var/lib/my kv'" in told
 
 
-def test_other_trouble_is_told_as_it_is() -> None:
+def test_other_errors_are_reported_unchanged() -> None:
     taken = OSError(errno.EADDRINUSE, "address already in use")
     elsewhere = PermissionError(errno.EACCES, "Permission denied", "/etc/kv/key.pem")
     assert [_explained(error, "/var/lib/kv") for error in (taken, elsewhere)] == [str(taken), str(elsewhere)]

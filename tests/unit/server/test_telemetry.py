@@ -38,7 +38,7 @@ def test_two_servers_in_one_process_do_not_share_numbers() -> None:
     assert "/livez" not in second.exposition("")[0].decode()
 
 
-def test_the_last_minutes_of_what_the_page_draws_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recent_history_of_charted_metrics_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     metrics = Metrics()
     meter = metrics.http_meter("GET", "/v1/kv/{key}", "read")
     for at in range(METRICS_RECENT_SAMPLES_MAX + 3):
@@ -78,7 +78,7 @@ def test_watched_values_are_read_at_each_scrape() -> None:
         metrics.watch("kv_raft_terms", lambda: 0)
 
 
-def test_commands_of_the_redis_door_are_counted_by_their_outcome() -> None:
+def test_redis_commands_are_counted_by_outcome() -> None:
     metrics = Metrics()
     meter = RedisMeter(metrics)
     meter.done(("SET", "ok"), 3)
@@ -104,7 +104,7 @@ def test_a_value_that_cannot_be_read_hides_no_other() -> None:
     assert "kv_raft_voters" not in text
 
 
-def test_a_request_is_counted_by_route_by_level_and_outcome_and_by_part_of_the_api() -> None:
+def test_requests_are_counted_by_route_level_outcome_and_api_part() -> None:
     metrics = Metrics()
     put, get = metrics.http_meter("PUT", "/v1/kv/{key}", "write"), metrics.http_meter("GET", "/v1/kv/{key}", "read")
     for status, outcome, seconds in ((200, "", 0.002), (504, "unknown", 5.0), (504, "committed", 1.5)):
@@ -155,12 +155,12 @@ def test_names_follow_the_conventions() -> None:
     assert [name for name, row in ROWS.items() if "key" in row.labels] == ["kv_encryption_files"]  # numbers of keys
 
 
-def test_the_page_of_metrics_is_that_of_the_table() -> None:
+def test_metrics_page_matches_the_table() -> None:
     page = Path(__file__).resolve().parents[3] / "docs/reference/metrics.md"
     assert page.read_text(encoding="utf-8") == metrics_page(), "python -m kvstore.telemetry > docs/reference/metrics.md"
 
 
-def test_slow_requests_are_written_down_some_of_each_second() -> None:
+def test_slow_request_log_is_rate_limited() -> None:
     slow = SlowRequests(0.1)
     with structlog.testing.capture_logs() as logs:
         for number in range(1_000):
@@ -203,7 +203,7 @@ def test_logs_are_json_lines_off_a_terminal() -> None:
 
 
 @pytest.mark.usefixtures("restored_logging")
-def test_logs_are_for_people_on_a_console() -> None:
+def test_console_logs_are_human_readable() -> None:
     out = io.StringIO()
     set_up(stream=out, format="console", level="debug")
     structlog.get_logger("kvstore.x").debug("started", port=8480)
@@ -213,7 +213,7 @@ def test_logs_are_for_people_on_a_console() -> None:
 
 
 @pytest.mark.usefixtures("restored_logging")
-def test_what_is_logged_does_not_control_a_console() -> None:
+def test_logged_text_cannot_control_a_console() -> None:
     out = io.StringIO()
     set_up(stream=out, format="console")
     structlog.get_logger("kvstore.x").info("odd", key="a\x7f\x9b2J\x1b]0;title\x07\b", text="ü")

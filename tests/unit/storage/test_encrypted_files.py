@@ -76,7 +76,7 @@ def with_checksum(record: bytes) -> bytes:
 # -- the journal
 
 
-def test_a_journal_comes_back_with_its_keys_and_no_file_shows_what_is_in_it() -> None:
+def test_journal_round_trips_with_its_keys_and_leaks_no_plaintext() -> None:
     disk, journal = written(vault(1), groups=60)
     assert len(journal.segments) > 1
     assert open_journal(disk.after_crash(LOST), vault(1)).entries == journal.entries
@@ -102,7 +102,7 @@ def test_without_its_key_a_journal_is_not_opened_and_not_changed(keys: Vault, pr
     assert {name: disk.read(f"{DIRECTORY}/{name}") for name in disk.list(DIRECTORY)} == before
 
 
-def test_a_bit_flipped_anywhere_below_the_last_durable_mark_is_damage_and_its_place_is_told() -> None:
+def test_bit_flip_below_the_durable_mark_is_reported_with_position() -> None:
     disk, _ = written(vault(1))
     starts = [start for start, _ in record_starts(disk.read(FIRST))]
     for offset in [*range(320), *range(320, RECORDS_AT, 61), *range(RECORDS_AT, groups_of(disk.read(FIRST))[-1], 3)]:
@@ -182,7 +182,7 @@ def test_a_header_that_was_changed_with_a_right_checksum_is_refused() -> None:
             open_journal(rewrite(disk, FIRST, bytes(head)), vault(1))
 
 
-def test_another_active_key_begins_another_segment_and_the_old_one_is_needed_until_it_is_dropped() -> None:
+def test_new_active_key_starts_a_segment_and_old_segments_need_theirs() -> None:
     keys = vault(1, 2)
     disk, journal = written(keys)
     keys.replace(ring(2, 1))
@@ -201,7 +201,7 @@ def test_another_active_key_begins_another_segment_and_the_old_one_is_needed_unt
     assert last_by_other_key(journal.segments, 2) == 0
 
 
-def test_a_plain_journal_goes_on_encrypted_and_back() -> None:
+def test_journal_switches_from_plain_to_encrypted_and_back() -> None:
     disk, journal = written(NO_KEYS)
     on = open_journal(disk, vault(1))
     add(on)
@@ -213,7 +213,7 @@ def test_a_plain_journal_goes_on_encrypted_and_back() -> None:
     assert open_journal(disk.after_crash(LOST), vault(1, active=0)).entries[: len(on.entries)] == on.entries
 
 
-def test_two_groups_that_were_written_at_one_place_have_two_nonces() -> None:
+def test_groups_written_at_the_same_offset_have_different_nonces() -> None:
     disk, _ = written(vault(1))
     data = disk.read(FIRST)
     start, _end = sealed(data)[-1]
@@ -229,7 +229,7 @@ def test_two_groups_that_were_written_at_one_place_have_two_nonces() -> None:
 # -- snapshots
 
 
-def test_a_snapshot_comes_back_by_its_key_and_by_no_other() -> None:
+def test_snapshot_opens_only_with_its_own_key() -> None:
     disk = node_disk()
     info = save(SnapshotStore(disk, "data/snapshots", vault(5)), 10, FRAMES)
     assert b"x" * 50 not in disk.read(info.path)
@@ -244,7 +244,7 @@ def test_a_snapshot_comes_back_by_its_key_and_by_no_other() -> None:
     assert disk.open_files == 0
 
 
-def test_a_snapshot_of_the_same_entry_by_another_key_takes_its_place() -> None:
+def test_snapshot_of_the_same_entry_under_another_key_replaces_it() -> None:
     disk, keys = node_disk(), vault(1)
     store = SnapshotStore(disk, "data/snapshots", keys)
     save(store, 10, FRAMES)
@@ -255,7 +255,7 @@ def test_a_snapshot_of_the_same_entry_by_another_key_takes_its_place() -> None:
 
 
 @pytest.mark.parametrize(("mine", "theirs"), [(1, 2), (1, None), (None, 2)])
-def test_a_snapshot_travels_in_clear_and_is_kept_by_the_receivers_own_key(mine: int | None, theirs: int | None) -> None:
+def test_snapshot_is_sent_in_clear_and_encrypted_by_the_receiver(mine: int | None, theirs: int | None) -> None:
     from_disk, disk = node_disk(), node_disk()
     sender = SnapshotStore(from_disk, "data/snapshots", vault(mine) if mine else NO_KEYS)
     keys = vault(theirs) if theirs else NO_KEYS
@@ -292,7 +292,7 @@ def test_a_backup_is_the_file_as_it_is_stored(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK])
-def test_what_was_written_in_any_pieces_is_read_in_any_pieces(tmp_path: Path, size: int) -> None:
+def test_reads_and_writes_work_in_any_chunk_sizes(tmp_path: Path, size: int) -> None:
     rng, path = random.Random(size), str(tmp_path / "file")
     content = rng.randbytes(size)
     file, key_id = create_sealed(OsDisk(), path, vault(4))
@@ -336,7 +336,7 @@ def read_all(tmp_path: Path, data: bytes, keys: Vault) -> bytes:
         file.close()
 
 
-def test_cut_short_or_flipped_anywhere_a_file_is_refused_with_or_without_its_key(tmp_path: Path) -> None:
+def test_truncated_or_flipped_file_is_refused_with_or_without_key(tmp_path: Path) -> None:
     data = sealed_bytes(tmp_path, random.Random(1).randbytes(2 * CHUNK + 100))
     rng = random.Random(2)
     stored = CHUNK + 20
@@ -360,7 +360,7 @@ def test_cut_short_or_flipped_anywhere_a_file_is_refused_with_or_without_its_key
             check_if_sealed(OsDisk(), str(tmp_path / "changed"))
 
 
-def test_chunks_that_were_swapped_between_places_or_files_are_refused_although_checksums_fit(tmp_path: Path) -> None:
+def test_swapped_chunks_are_refused_despite_valid_checksums(tmp_path: Path) -> None:
     content = random.Random(1).randbytes(3 * CHUNK)
     data, other = sealed_bytes(tmp_path, content), sealed_bytes(tmp_path, content)
     stored = CHUNK + 20
@@ -399,7 +399,7 @@ def test_a_write_that_failed_is_never_tried_again_with_other_bytes(tmp_path: Pat
     file.close()
 
 
-def test_the_same_header_tells_a_plain_journal_from_an_encrypted_one() -> None:
+def test_header_distinguishes_plain_from_encrypted_journals() -> None:
     header = form.SegmentHeader(0, 3, b"12345678", 0, 1, 0, 2, "n1", 1, Configuration(0, ()))
     plain, start = form.decode_header(form.encode_header(header), "x")
     assert (plain, start) == (header, RECORDS_AT)

@@ -34,7 +34,7 @@ def test_the_first_line_is_the_active_key(tmp_path: Path) -> None:
     assert dict(found.keys) == {7: key(7), 3: key(3)}
 
 
-def test_plain_in_the_first_place_writes_in_clear_with_keys_at_hand(tmp_path: Path) -> None:
+def test_plain_as_first_key_writes_in_clear_and_keeps_keys(tmp_path: Path) -> None:
     found = load(tmp_path, "plain\n" + line(3))
     assert (found.active, list(found.keys)) == (0, [3])
 
@@ -59,7 +59,7 @@ def test_plain_in_the_first_place_writes_in_clear_with_keys_at_hand(tmp_path: Pa
         ("#" * (limits.ENCRYPTION_KEYS_BYTES_MAX + 1), "longer than"),
     ],
 )
-def test_a_key_file_that_cannot_be_used_is_refused_without_showing_what_is_in_it(
+def test_invalid_key_file_is_refused_without_revealing_its_contents(
     tmp_path: Path, content: str | bytes, problem: str
 ) -> None:
     with pytest.raises(BadKeys, match=problem) as raised:
@@ -69,12 +69,12 @@ def test_a_key_file_that_cannot_be_used_is_refused_without_showing_what_is_in_it
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o660, 0o601])
-def test_a_key_file_that_others_may_use_is_refused(tmp_path: Path, mode: int) -> None:
+def test_key_file_accessible_to_others_is_refused(tmp_path: Path, mode: int) -> None:
     with pytest.raises(BadKeys, match="chmod 600"):
         KeySource(key_file(tmp_path, line(1), mode)).load()
 
 
-def test_a_group_may_read_what_is_roots_as_in_a_mounted_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_root_owned_key_file_may_be_group_readable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "secret").mkdir()
     os.symlink(key_file(tmp_path / "secret", line(1), 0o440), tmp_path / "keys")
     about = os.stat(tmp_path / "keys")
@@ -97,20 +97,20 @@ def test_a_group_may_read_what_is_roots_as_in_a_mounted_secret(tmp_path: Path, m
         KeySource(str(tmp_path / "keys")).load()
 
 
-def test_a_key_file_that_is_not_there_or_no_file_is_refused(tmp_path: Path) -> None:
+def test_missing_or_irregular_key_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(BadKeys, match="cannot be read"):
         KeySource(str(tmp_path / "none")).load()
     with pytest.raises(BadKeys):
         KeySource(str(tmp_path)).load()
 
 
-def test_without_the_library_it_is_said_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_library_error_says_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.encryption.keys.installed", lambda: False)
     with pytest.raises(BadKeys, match="pip install cryptography"):
         load(tmp_path, line(1))
 
 
-def test_no_text_of_a_ring_has_a_key_in_it() -> None:
+def test_key_ring_text_never_contains_a_key() -> None:
     assert str(key(1)) not in repr(ring(1)) + str(ring(1))
     assert repr(ring(2, 1)) == "KeyRing(active=2, numbers=[1, 2])"
 
@@ -131,7 +131,7 @@ def test_a_command_prints_keys_and_gets_its_arguments_without_a_shell(tmp_path: 
         ("import time; time.sleep(60)", "signal 9"),
     ],
 )
-def test_a_command_that_fails_or_never_ends_is_given_up(
+def test_failing_or_hanging_key_command_is_abandoned(
     program: str, problem: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if "sleep" in program:
@@ -203,7 +203,7 @@ class Watched:
         return self.keeper.reloads
 
 
-async def test_another_active_key_is_taken_while_the_node_runs(tmp_path: Path) -> None:
+async def test_active_key_changes_while_the_node_runs(tmp_path: Path) -> None:
     watched = Watched(tmp_path, line(1))
     assert await watched.now(line(1)) == {"ok": 0, "failed": 0}
     assert await watched.now(line(1), line(2)) == {"ok": 1, "failed": 0}
@@ -212,9 +212,7 @@ async def test_another_active_key_is_taken_while_the_node_runs(tmp_path: Path) -
     assert (watched.vault.active, watched.rotations) == (2, 1)
 
 
-async def test_keys_that_files_still_need_are_kept_whatever_the_file_says(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_keys_in_use_survive_removal_from_the_key_file(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     watched = Watched(tmp_path, line(2), line(1))
     for _ in range(2):  # said once
@@ -235,7 +233,7 @@ async def test_keys_that_files_still_need_are_kept_whatever_the_file_says(
     assert watched.vault.numbers == (2,)
 
 
-async def test_a_file_is_looked_at_by_itself(tmp_path: Path) -> None:
+async def test_key_file_changes_are_detected_automatically(tmp_path: Path) -> None:
     watched = Watched(tmp_path, line(1))
     keeper = KeyReloader(
         KeySource(watched.path), watched.vault, b"", lambda: watched.in_use, watched._rotated, print, check_s=0.01

@@ -57,7 +57,7 @@ def test_a_fresh_journal_holds_the_committed_no_op_and_nothing_else() -> None:
     assert not journal.dirty
 
 
-def test_everything_that_was_synced_is_there_again_after_a_loss_of_power() -> None:
+def test_synced_entries_survive_power_loss() -> None:
     disk = node_disk()
     journal = open_journal(disk)
     journal.set_term(3, "n2")
@@ -151,7 +151,7 @@ def test_entries_that_are_dropped_before_they_were_written_are_never_written() -
         lambda journal: journal.reset(1, 1, TWO),
     ],
 )
-def test_what_raft_never_does_is_refused(misuse: Callable[[Journal], None]) -> None:
+def test_operations_that_raft_never_performs_are_refused(misuse: Callable[[Journal], None]) -> None:
     journal = open_journal(node_disk())
     journal.set_term(2, "n1")
     fill(journal, 2)
@@ -161,7 +161,7 @@ def test_what_raft_never_does_is_refused(misuse: Callable[[Journal], None]) -> N
     assert journal.entries[-1][1] == 3
 
 
-def test_it_works_on_the_disk_of_the_operating_system(tmp_path: Path) -> None:
+def test_journal_works_on_the_real_file_system(tmp_path: Path) -> None:
     directory = str(tmp_path / "journal")
     journal = Journal.open(OsDisk(), directory, segment_bytes=SEGMENT_BYTES)
     journal.set_term(1, "n1")
@@ -251,7 +251,7 @@ def test_the_log_never_begins_behind_what_the_snapshot_covers() -> None:
         assert open_journal(disk.after_crash(KEPT)).entries[0][1] == journal.entries[0][1] <= covered
 
 
-def test_a_log_cut_below_a_segments_beginning_has_its_base_below_it_too() -> None:
+def test_truncation_below_a_segment_start_lowers_its_base_too() -> None:
     """The segment before, which held the entries between, is dropped; only the record of the cut knows the base."""
     disk = node_disk()
     journal = open_journal(disk)
@@ -272,7 +272,7 @@ def test_a_log_cut_below_a_segments_beginning_has_its_base_below_it_too() -> Non
         assert journal.entries == expected
 
 
-def test_a_cut_is_remembered_over_a_restart_when_it_comes_to_compaction() -> None:
+def test_compaction_respects_a_truncation_across_a_restart() -> None:
     disk = node_disk()
     journal = open_journal(disk)
     while len(segments(disk)) == 1:
@@ -287,7 +287,7 @@ def test_a_cut_is_remembered_over_a_restart_when_it_comes_to_compaction() -> Non
     assert journal.entries[0][1:] == (begun - 7, 1)
 
 
-def test_a_cut_that_is_not_durable_yet_keeps_compaction_from_the_segments_it_reaches_into() -> None:
+def test_truncation_not_yet_durable_protects_its_segments_from_compaction() -> None:
     disk = node_disk()
     journal = open_journal(disk)
     while len(segments(disk)) == 1:
@@ -325,7 +325,7 @@ def test_a_reset_replaces_the_log_and_leaves_no_old_file() -> None:
     assert (found.term, found.voted_for, found.commit_index, found.configuration) == (4, "n1", 500, TWO)
 
 
-def test_a_failure_between_a_reset_and_the_removal_of_the_old_files_is_tidied_up_by_the_next_compaction() -> None:
+def test_compaction_removes_files_left_by_an_interrupted_reset() -> None:
     disk = node_disk()
     journal = open_journal(disk)
     fill(journal, 40)
@@ -340,7 +340,7 @@ def test_a_failure_between_a_reset_and_the_removal_of_the_old_files_is_tidied_up
     assert len(segments(disk)) == 1
 
 
-def test_bytes_since_counts_what_the_log_takes_behind_an_entry() -> None:
+def test_bytes_since_counts_log_bytes_after_an_entry() -> None:
     journal = open_journal(node_disk())
     fill(journal, 10, size=100)
     one = journal.bytes_since(10)
@@ -353,7 +353,7 @@ def test_bytes_since_counts_what_the_log_takes_behind_an_entry() -> None:
 # -- a full disk
 
 
-def test_a_full_disk_is_told_before_anything_of_the_group_is_written() -> None:
+def test_full_disk_is_reported_before_any_of_the_group_is_written() -> None:
     disk = node_disk()
     journal = open_journal(disk)
     fill_disk(disk)
@@ -370,7 +370,7 @@ def test_a_full_disk_is_told_before_anything_of_the_group_is_written() -> None:
     assert open_journal(disk.after_crash(LOST)).entries == synced
 
 
-def test_what_did_not_fit_is_written_once_there_is_room() -> None:
+def test_refused_group_is_written_once_space_returns() -> None:
     disk = node_disk()
     journal = open_journal(disk)
     fill_disk(disk)
@@ -385,7 +385,7 @@ def test_what_did_not_fit_is_written_once_there_is_room() -> None:
     assert open_journal(disk.after_crash(LOST)).entries == journal.entries
 
 
-def test_the_reserve_serves_only_when_told_and_comes_back_first() -> None:
+def test_reserve_is_used_only_on_request_and_refilled_first() -> None:
     disk = node_disk()
     journal = open_journal(disk)
     fill_disk(disk)
@@ -420,7 +420,7 @@ def test_compaction_on_a_full_disk_makes_room_again() -> None:
 
 
 @pytest.mark.parametrize("operation", ["allocate", "open"])
-def test_a_disk_that_fills_up_while_room_is_made_leaves_no_half_made_file(operation: str) -> None:
+def test_disk_filling_during_allocation_leaves_no_partial_file(operation: str) -> None:
     disk = node_disk()
     journal = open_journal(disk)
     disk.failing[operation] = errno.ENOSPC
@@ -486,7 +486,7 @@ def test_after_a_failed_write_or_fsync_every_call_is_refused(
     journal.close()
 
 
-def test_a_closed_journal_takes_nothing() -> None:
+def test_closed_journal_refuses_writes() -> None:
     journal = open_journal(node_disk())
     journal.close()
     for later in LATER_CALLS:
@@ -509,7 +509,7 @@ def test_a_failure_while_a_segment_is_begun_is_fatal_too_and_loses_nothing(opera
     assert open_journal(disk.after_crash(LOST)).entries[: len(synced)] == synced
 
 
-def test_what_a_failed_fsync_left_in_memory_is_made_durable_before_it_is_believed() -> None:
+def test_data_cached_after_a_failed_fsync_is_synced_before_use() -> None:
     """The kernel calls the pages clean after a failed fsync: they can be read, and no later fsync writes them."""
     disk = node_disk()
     journal = open_journal(disk)

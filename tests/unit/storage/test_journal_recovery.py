@@ -46,9 +46,7 @@ LONG = [[900], [700], *SHORT]
     [(SHORT, False), (SHORT, True), (LONG, False)],
     ids=["less than 4 KiB of records", "zeros from there on", "more than 4 KiB of records"],
 )
-def test_cut_at_every_byte_of_the_last_4_kib_it_opens_with_every_record_complete_up_to_there(
-    groups: list[list[int]], zeroed: bool
-) -> None:
+def test_truncation_anywhere_in_the_last_4_kib_keeps_complete_records(groups: list[list[int]], zeroed: bool) -> None:
     disk, journal = written(groups)
     data = disk.read(FIRST)
     starts = list(record_starts(data))
@@ -101,7 +99,7 @@ def test_a_bit_flipped_anywhere_below_the_last_durable_mark_stops_the_node() -> 
         assert found.open_files == 0
 
 
-def test_a_bit_flipped_in_the_last_group_is_cut_as_torn_and_everything_before_it_stays() -> None:
+def test_bit_flip_in_the_last_group_discards_only_that_group() -> None:
     disk, journal = written([[10, 20], [30], [40, 50, 60]])
     starts = list(record_starts(disk.read(FIRST)))
     last_group = max(start for start, kind in starts if kind == form.KIND_GROUP)
@@ -131,7 +129,7 @@ def test_once_closed_or_opened_again_the_last_group_is_protected_too(how: str) -
     assert open_journal(disk).entries == journal.entries
 
 
-def test_opening_and_closing_again_and_again_does_not_make_the_journal_grow() -> None:
+def test_repeated_reopening_does_not_grow_the_journal() -> None:
     disk, journal = written([[10]])
     journal.close()
     size = list(record_starts(disk.read(FIRST)))[-1][0]
@@ -171,7 +169,7 @@ def test_the_header_of_the_last_segment_was_durable_before_its_name() -> None:
         assert raised.value.path == SECOND
 
 
-def test_a_missing_segment_shows_as_a_log_that_begins_behind_it() -> None:
+def test_missing_segment_shows_as_a_log_that_starts_later() -> None:
     disk, journal = written([[900]] * 25)
     disk.remove(SECOND)
     found = open_journal(disk)
@@ -237,7 +235,7 @@ def test_records_that_were_cut_off_never_come_back() -> None:
     assert open_journal(disk.after_crash(LOST)).entries == journal.entries
 
 
-def test_a_lost_mark_that_nobody_was_promised_is_not_taken_for_damage() -> None:
+def test_lost_unacknowledged_mark_is_not_treated_as_corruption() -> None:
     """Opening adds a mark and does not sync it. The sector it lies in is lost, the group behind it is kept."""
     for size in range(300, 300 + SECTOR_BYTES):
         disk, journal = written([[size]])
@@ -269,7 +267,7 @@ def test_a_value_that_looks_like_a_group_is_not_taken_for_one() -> None:
 
 
 @pytest.mark.parametrize("name", ["spare", "reserve"])
-def test_what_a_crash_left_in_a_spare_file_is_wiped_before_it_is_used(name: str) -> None:
+def test_spare_file_left_by_a_crash_is_wiped_before_use(name: str) -> None:
     disk, journal = written([[10]])
     journal.close()
     file = disk.open(f"{DIRECTORY}/{name}")

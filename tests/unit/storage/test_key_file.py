@@ -22,7 +22,7 @@ def keys(tmp_path: Path) -> str:
     return str(path)
 
 
-def test_a_new_key_goes_in_front_and_all_else_stays(keys: str) -> None:
+def test_new_key_is_prepended_and_the_rest_is_kept(keys: str) -> None:
     old = Path(keys).read_text()
     ring = add_key(keys, 7)
     assert (ring.active, list(ring.keys)) == (7, [7, 2, 1])
@@ -31,7 +31,7 @@ def test_a_new_key_goes_in_front_and_all_else_stays(keys: str) -> None:
     assert os.listdir(Path(keys).parent) == ["keys"]
 
 
-def test_without_a_number_it_is_the_days_date_or_the_next_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_key_number_is_the_date_or_the_next_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.encryption.key_file.time.strftime", lambda _: "20270601")
     path = str(tmp_path / "keys")
     assert [add_key(path).active for _ in range(3)] == [20270601, 20270602, 20270603]
@@ -61,7 +61,7 @@ def test_a_key_turns_encryption_on_again(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("step", ["open", "fchmod", "fsync", "replace"])
 @pytest.mark.parametrize("interrupted", [False, True])
-def test_whatever_step_fails_no_key_is_lost_and_the_same_command_does_it(
+def test_failure_at_any_step_loses_no_key_and_retry_succeeds(
     step: str, interrupted: bool, keys: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = KeySource(keys).load().keys
@@ -87,7 +87,7 @@ def test_whatever_step_fails_no_key_is_lost_and_the_same_command_does_it(
     assert KeySource(keys + "-old").load().keys == {1: key(1)}
 
 
-def test_a_key_is_moved_once_it_is_in_the_other_file(keys: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_is_removed_only_after_it_reaches_the_other_file(keys: str, monkeypatch: pytest.MonkeyPatch) -> None:
     old = keys + "-old"
     change = key_file._change
     monkeypatch.setattr(key_file, "_change", lambda path, how: None if path == keys else change(path, how))
@@ -107,7 +107,7 @@ def test_a_key_is_moved_once_it_is_in_the_other_file(keys: str, monkeypatch: pyt
     assert set(KeySource(keys).load().keys) == {2, 3}
 
 
-def test_who_adds_at_the_same_time_loses_nothing(keys: str) -> None:
+def test_concurrent_additions_lose_no_key(keys: str) -> None:
     threads = [threading.Thread(target=add_key, args=(keys, 10 + number)) for number in range(8)]
     for thread in threads:
         thread.start()
@@ -116,7 +116,7 @@ def test_who_adds_at_the_same_time_loses_nothing(keys: str) -> None:
     assert set(KeySource(keys).load().keys) == {1, 2, *range(10, 18)}
 
 
-def test_a_file_that_no_node_would_take_is_left_alone(tmp_path: Path) -> None:
+def test_invalid_key_file_is_left_alone(tmp_path: Path) -> None:
     path = tmp_path / "keys"
     path.write_text("nonsense\n")
     path.chmod(0o600)
@@ -125,7 +125,7 @@ def test_a_file_that_no_node_would_take_is_left_alone(tmp_path: Path) -> None:
     assert path.read_text() == "nonsense\n"
 
 
-def test_the_commands_say_numbers_and_no_keys(keys: str, capfd: pytest.CaptureFixture[str]) -> None:
+def test_commands_print_key_numbers_but_never_keys(keys: str, capfd: pytest.CaptureFixture[str]) -> None:
     assert run(["keyring", "add", keys, "--number", "3", "-o", "json"]) == 0
     assert run(["keyring", "move", keys, "1", keys + "-old", "-o", "json"]) == 0
     assert run(["keyring", "move", keys, "3", keys + "-old"]) == 7

@@ -28,7 +28,7 @@ def names(disk: CrashDisk) -> list[str]:
     return disk.list(DIRECTORY)
 
 
-def test_a_snapshot_comes_back_frame_by_frame_with_what_it_covers() -> None:
+def test_snapshot_round_trips_its_frames_and_metadata() -> None:
     disk = node_disk()
     store = SnapshotStore(disk, DIRECTORY)
     assert store.latest() is None
@@ -42,12 +42,12 @@ def test_a_snapshot_comes_back_frame_by_frame_with_what_it_covers() -> None:
     assert disk.open_files == 0
 
 
-def test_a_snapshot_without_frames_is_one_too() -> None:
+def test_snapshot_without_frames_is_valid() -> None:
     store = SnapshotStore(node_disk(), DIRECTORY)
     assert list(store.frames(save(store, 10, []))) == []
 
 
-def test_it_works_on_the_disk_of_the_operating_system(tmp_path: Path) -> None:
+def test_snapshots_work_on_the_real_file_system(tmp_path: Path) -> None:
     store = SnapshotStore(OsDisk(), str(tmp_path / "snapshots"))
     save(store, 10, FRAMES)
     info = save(store, 20, FRAMES[::-1])
@@ -117,7 +117,7 @@ def operations_of_a_second_snapshot() -> int:
 
 
 @pytest.mark.parametrize("after", range(1, operations_of_a_second_snapshot() + 2))
-def test_power_lost_before_any_one_disk_operation_leaves_the_old_snapshot_or_the_new_one(after: int) -> None:
+def test_power_loss_at_any_point_leaves_the_old_or_new_snapshot(after: int) -> None:
     disk = node_disk()
     store = SnapshotStore(disk, DIRECTORY)
     save(store, 10, FRAMES)
@@ -141,7 +141,7 @@ def test_power_lost_before_any_one_disk_operation_leaves_the_old_snapshot_or_the
 
 
 @pytest.mark.parametrize("after", range(1, operations_of_a_second_snapshot() + 1))
-def test_what_is_found_after_a_killed_process_survives_the_loss_of_power_that_follows(after: int) -> None:
+def test_snapshot_recovered_after_a_kill_survives_later_power_loss(after: int) -> None:
     disk = node_disk()
     store = SnapshotStore(disk, DIRECTORY)
     save(store, 10, FRAMES)
@@ -165,7 +165,7 @@ def test_an_older_snapshot_that_is_finished_late_does_not_replace_a_newer_one() 
     assert names(disk) == [newer.path.rpartition("/")[2]]
 
 
-def test_an_aborted_snapshot_leaves_nothing_and_takes_nothing() -> None:
+def test_aborted_snapshot_leaves_no_file_and_accepts_no_writes() -> None:
     disk = node_disk()
     store = SnapshotStore(disk, DIRECTORY)
     writer = store.writer(10, 2, MEMBERS)
@@ -187,7 +187,7 @@ def test_frames_are_bounded(frame: bytes) -> None:
         store.writer(10, 2, MEMBERS).add(frame)
 
 
-def test_a_full_disk_is_told_and_the_old_snapshot_stays() -> None:
+def test_full_disk_is_reported_and_the_old_snapshot_stays() -> None:
     disk = node_disk()
     store = SnapshotStore(disk, DIRECTORY)
     info = save(store, 10, FRAMES)
@@ -233,7 +233,7 @@ def test_a_snapshot_travels_to_another_node_byte_by_byte() -> None:
 
 
 @pytest.mark.parametrize("damage", ["bit", "short", "index", "term"])
-def test_a_snapshot_that_was_damaged_on_its_way_is_refused_and_leaves_nothing(damage: str) -> None:
+def test_snapshot_corrupted_in_transit_is_refused_and_discarded(damage: str) -> None:
     from_disk, disk = node_disk(), node_disk()
     sender = SnapshotStore(from_disk, DIRECTORY)
     receiver = SnapshotStore(disk, DIRECTORY)
