@@ -1,1 +1,1 @@
-"""The known faults of the consensus engine as it is published, each beside what this store does in the same case."""
+"""Known faults of the published consensus engine, each paired with this store's behaviour in the same scenario."""

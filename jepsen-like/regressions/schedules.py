@@ -12,7 +12,7 @@ Wire = tuple[str, str]
 
 
 def settle(lab: Lab, *, cut: Collection[str] = (), held: Collection[Wire] = ()) -> None:
-    """Deliver everything else."""
+    """Deliver all remaining messages."""
     going = True
     while going:
         for (source, target), wire in lab.wires.items():
@@ -33,7 +33,7 @@ def advance(lab: Lab, seconds: float, *, cut: Collection[str] = (), held: Collec
 
 
 def elect(lab: Lab, name: str, *, cut: Collection[str] = (), held: Collection[Wire] = ()) -> LabNode:
-    """Let `name` lead: whoever is elected hands over to it."""
+    """Make `name` the leader: the elected node transfers leadership to it."""
     node = lab.nodes[name]
     for _ in range(50):
         advance(lab, 0.1, cut=cut, held=held)

@@ -1,4 +1,4 @@
-"""Fact 6: everything on the wire, and membership in the log, is pickle: whoever reaches the port runs code.
+"""Fact 6: everything on the wire, and membership in the log, is pickle: any client of the port can run code.
 
 Engine: `tcp_connection.TcpConnection.__processParseMessage`, `SyncObj.__onMessageReceived` (transmission),
 `SyncObj.__doApplyCommand`, `SyncObj.__parseChangeClusterRequest`.

@@ -33,7 +33,7 @@ def test_the_published_engine_starts_empty_on_a_damaged_dump(observed: dict[str,
 
 
 class NotedDisk(CrashDisk):
-    """Remembers what was done to it."""
+    """A disk that records its operations."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""The web page of a cluster that asks who one is."""
+"""The web page of a cluster that requires a login."""
 
 from collections.abc import Iterator
 from typing import Any

@@ -1,4 +1,4 @@
-"""Pages of other sites in a real browser: what they ask a node for has no effect, and tells them nothing."""
+"""Cross-site requests from a real browser have no effect on a node and reveal nothing."""
 
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -29,7 +29,7 @@ SEND = """async (node) => {
 
 
 class Evil(BaseHTTPRequestHandler):
-    """A site on this machine: from elsewhere some browsers would not even ask."""
+    """A hostile site on this machine, because some browsers would not even send the requests from elsewhere."""
 
     def do_GET(self) -> None:
         self.send_response(200)
@@ -38,7 +38,7 @@ class Evil(BaseHTTPRequestHandler):
         self.wfile.write(PAGE)
 
     def log_message(self, *_: object) -> None:
-        """Not on the terminal."""
+        """Suppress the request log."""
 
 
 @pytest.fixture

@@ -29,9 +29,8 @@ def fill(kv: Client, prefix: str, number: int) -> None:
 
 @contextmanager
 def never_deaf(browser: Any) -> Iterator[None]:
-    """No task of the page's main thread is long. By the processor's time: the clock also tells how busy the machine is
-    with other things.
-    """
+    """Assert that no main-thread task of the page is long. Uses CPU time, since wall time also depends on other
+    load."""
     browser.start_tracing(categories=["toplevel"])
     yield
     events = json.loads(browser.stop_tracing())["traceEvents"]

@@ -1,4 +1,4 @@
-"""The web page of a cluster whose doors are TLS."""
+"""The web page of a cluster that serves TLS."""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,4 @@
-"""Carries conversations out, many at a time, and notes every one that does not end as it has to."""
+"""Runs many conversations concurrently, and records each that does not end as expected."""
 
 import asyncio
 import ssl
@@ -17,7 +17,7 @@ ODD_KEPT_MAX: Final = 20
 
 @dataclass
 class Tally:
-    """What came of some conversations. `odd`: the first that did not end as they have to, by number."""
+    """The results of some conversations. `odd`: the first ones that ended unexpectedly, by number."""
 
     done: int = 0
     units: int = 0
@@ -80,7 +80,7 @@ class _Line(asyncio.Protocol):
 
 
 async def converse(said: Said, port: int, number: int, tally: Tally, context: ssl.SSLContext | None = None) -> None:
-    """Say it, and wait for the end."""
+    """Send the conversation, and wait for its end."""
     begun = time.monotonic()
     loop = asyncio.get_running_loop()
     try:

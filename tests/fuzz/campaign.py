@@ -1,8 +1,8 @@
-"""A cluster of three, the load, the attacks one after the other, and the verdict.
+"""A fuzzing campaign: a cluster of three, the load, the attack phases in sequence, and the verdict.
 
-While frames are sent nobody but the load may change anything. While requests and commands are sent, only keys with
-their marker may change; while schemathesis asks, all but those of the load. What each user may touch the store itself
-enforces (auth is enabled); the watch sees whether it does.
+While frames are sent, only the load may change anything. While requests and commands are sent, only keys with their
+marker may change; while Schemathesis runs, any key except those of the load. The store itself enforces each user's
+permissions (auth is enabled), and the watch verifies that it does.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ Say = Callable[[str], None]
 
 @dataclass
 class Target:
-    """How much of what."""
+    """The amount of each kind of input to send."""
 
     frames: int
     requests: int
@@ -60,7 +60,7 @@ class Target:
 
 @dataclass
 class Arm:
-    """What an arm has done, in this run and those that it goes on from."""
+    """The progress of one arm, in this run and in the runs it resumes."""
 
     next: int = 0
     conversations: int = 0
@@ -75,7 +75,7 @@ class Arm:
     odd_total: int = 0
 
     def add(self, told: dict[str, Any], seconds: float) -> None:
-        """What a worker has told in its last line."""
+        """Add the results in a worker's last line."""
         self.conversations += told["done"]
         self.units += told["units"]
         self.bytes_sent += told["bytes_sent"]
@@ -90,7 +90,7 @@ class Arm:
 
 
 class Campaign:
-    """One run in `out`, which goes on from where the last one in it has stopped if `progress.json` is there."""
+    """One run in `out`. It resumes the previous run if `progress.json` exists there."""
 
     def __init__(self, target: Target, out: Path, say: Say) -> None:
         self.target = target
@@ -334,7 +334,7 @@ def _uncounted(summary: dict[str, Any], risen_by: dict[str, int]) -> list[str]:
 
 
 async def _close_doors(cluster: Cluster) -> dict[str, str]:
-    """Enable auth; a token of root, and of one user for each arm, who may touch what is its own."""
+    """Enable auth, and create tokens for root and for one user per arm, who may touch only that arm's keys."""
     async with AsyncClient(cluster.endpoints, tls=cluster.tls) as client:
         await client.enable_auth(PASSWORD)
     tokens = {}
@@ -360,7 +360,7 @@ async def _close_doors(cluster: Cluster) -> dict[str, str]:
 
 
 async def _move_leaders(client: AsyncClient, cluster: Cluster) -> None:
-    """Some terms pass, so that there are some that are over."""
+    """Advance a few terms, so that past terms exist."""
     for name in (*cluster.topology.names, cluster.topology.names[0]):
         if (await client.cluster()).leader != name:
             await client.transfer_leader(name)

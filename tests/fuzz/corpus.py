@@ -1,6 +1,5 @@
-"""Messages that real nodes have said to each other: writes at every level, batches, elections, a learner that gets a
-snapshot, a handover. The cluster runs on virtual time, so that the same messages come each time.
-"""
+"""Messages recorded between real nodes: writes at every level, batches, elections, a snapshot sent to a learner, and a
+handover. The cluster runs in virtual time, so the messages are the same each time."""
 
 from contextlib import suppress
 from functools import cache

@@ -1,4 +1,4 @@
-"""What the nodes cost and say while they are fuzzed: memory, open files, counters, logs; and whether they live."""
+"""Monitors the nodes while they are fuzzed: memory, open files, counters, logs and liveness."""
 
 import asyncio
 import re
@@ -32,11 +32,11 @@ UNEXPECTED: Final = re.compile(
 
 
 class NodeDied(Exception):
-    """A node has ended, or answers nobody."""
+    """A node has exited or stopped responding."""
 
 
 class Eyes:
-    """Looks at all nodes of a cluster again and again."""
+    """Polls all nodes of a cluster."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -113,7 +113,7 @@ class Eyes:
         return found
 
     def log_bytes(self) -> int:
-        """Of all nodes."""
+        """The total log size of all nodes."""
         return sum(self._cluster.topology.log_path(name).stat().st_size for name in self._cluster.topology.names)
 
 

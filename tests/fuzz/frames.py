@@ -60,13 +60,13 @@ def frame(payload: bytes, flags: int = 0) -> bytes:
 
 
 def hello(facts: Facts, rng: random.Random, **other: Any) -> messages.Hello:
-    """One that is let in, but for what `other` says."""
+    """A hello that the node accepts, unless `other` overrides its fields."""
     told = messages.Hello(1, facts.cluster_id, facts.stranger, "f" * 16, rng.randrange(1, 1 << 40), "", facts.address)
     return msgspec.structs.replace(told, **other)
 
 
 def dangers(message: m.Message, floor: int) -> bool:
-    """Whether a member that says this could change anything."""
+    """Whether this message from a member could change anything."""
     if isinstance(message, m.Return):
         return False
     if isinstance(message, m.Call):
@@ -75,7 +75,7 @@ def dangers(message: m.Message, floor: int) -> bool:
 
 
 def foretold(data: bytes, facts: Facts) -> tuple[str, list[m.Message]]:
-    """How the node has to end a conversation of these bytes and then the end, and what it hears before."""
+    """How the node must end a conversation of these bytes followed by EOF, and which messages it receives before."""
     decoder = messages.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
     decoder.feed(data)
     heard: list[m.Message] = []
@@ -106,7 +106,7 @@ def _let_in(greeting: messages.Hello, facts: Facts) -> bool:
 
 
 class Talker:
-    """Makes conversations; the same of the same `rng`."""
+    """Generates conversations deterministically from `rng`."""
 
     def __init__(self, recorded: tuple[m.Message, ...], facts: Facts) -> None:
         self._recorded = recorded

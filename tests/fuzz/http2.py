@@ -1,7 +1,7 @@
-"""Conversations with the etcd door by HTTP/2: calls of gRPC and requests for JSON that were sound and then damaged, as
-frames, as header blocks and as messages; frames that nobody would send; floods; and clients that take nothing.
+"""Conversations with the etcd port over HTTP/2: valid gRPC calls and JSON requests damaged as frames, header blocks or
+messages; nonsensical frames; floods; and clients that never read.
 
-Every key in them begins with a marker, and who sends them may touch nothing else.
+Every key in them begins with a marker, and the sending user may touch no other key.
 """
 
 import base64
@@ -41,7 +41,7 @@ _ODD_SETTINGS: Final = (0, 1, 100, 16_384, 65_535, 1 << 24, (1 << 31) - 1, 1 << 
 
 
 def judge(answer: bytes) -> str | None:
-    """What is wrong with what the node said, if anything."""
+    """The problem with the node's response, if any."""
     if answer.startswith(b"HTTP/"):
         return judge_http(answer)
     if _FAILED in answer:
@@ -126,7 +126,7 @@ def _request(rng: random.Random, stream: int, token: str, encoder: Encoder) -> l
 
 
 def _plain_request(rng: random.Random, token: str) -> list[bytes]:
-    """The frames of one whose headers mean the same wherever they come: it can be said again."""
+    """The frames of a request whose headers do not depend on their position, so that it can be repeated."""
     encoder = Encoder()
     encoder.header_table_size = 0
     return _request(rng, 1, token, encoder)
@@ -211,7 +211,7 @@ def _strange(rng: random.Random, _token: str) -> list[bytes]:
 
 
 def _flood(rng: random.Random, token: str) -> list[bytes]:
-    """The same small thing thousands of times."""
+    """The same small input, thousands of times."""
     begin = _request(rng, 1, token, Encoder())
     once = rng.choice(
         (

@@ -1,7 +1,7 @@
-"""The load that goes on meanwhile, a watch of everything that the store takes, and the ledger that both are held to.
+"""The background load, a watch of every change in the store, and the ledger that both are checked against.
 
-Each write of the load has a value of its own. So a change of one of its keys that is not in the ledger, or is seen
-twice, is a write that nobody asked for; and one that was acknowledged and is never seen was lost.
+Each write of the load has a unique value. So a change to one of its keys that is missing from the ledger, or is seen
+twice, is an unrequested write; an acknowledged write that is never seen was lost.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ Allowed = Callable[[bytes], bool]
 
 
 class Ledger:
-    """What was asked for, and what was seen."""
+    """The requested writes and the observed changes."""
 
     def __init__(self) -> None:
         self.asked: set[bytes] = set()
@@ -51,7 +51,7 @@ class Ledger:
         self.writes += 1
 
     def saw(self, event: WatchEvent) -> None:
-        """The store has taken a change."""
+        """Record a change in the store."""
         key = event.key
         if not key.startswith(PREFIX):
             self.foreign[self.phase] += 1
@@ -96,7 +96,7 @@ class Load:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Begin; the watch stands when this returns."""
+        """Start the load; the watch is established when this returns."""
         begun = asyncio.Event()
         self._tasks.append(asyncio.create_task(self._watch(begun)))
         await asyncio.wait_for(begun.wait(), SEEN_S_MAX)

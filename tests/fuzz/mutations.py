@@ -1,4 +1,4 @@
-"""What is done to bytes: damage that a generator decides, outside of spans that have to stay as they are."""
+"""Random byte mutations that leave protected spans intact."""
 
 import random
 from collections.abc import Sequence

@@ -1,7 +1,7 @@
-"""Conversations with the HTTP door and the Redis door: requests and commands that were sound and then damaged.
+"""Conversations with the HTTP and Redis ports: valid requests and commands that are then damaged.
 
-Every key in them begins with a marker that no damage breaks, and who sends them may touch nothing else: so any change
-of another key is one that nobody asked for.
+Every key in them begins with a marker that mutations leave intact, and the sending user may touch no other key. So any
+change to another key is an unrequested write.
 """
 
 import base64
@@ -22,7 +22,7 @@ _FINE: Final = frozenset({503, 504, 507})
 
 
 def judge_http(answer: bytes) -> str | None:
-    """What is wrong with what the node said, if anything."""
+    """The problem with the node's HTTP response, if any."""
     if answer and not answer.startswith(b"HTTP/1."):
         return f"not HTTP: {answer[:60]!r}"
     for status in map(int, _STATUS.findall(answer)):
@@ -32,7 +32,7 @@ def judge_http(answer: bytes) -> str | None:
 
 
 def judge_redis(answer: bytes) -> str | None:
-    """Likewise."""
+    """The problem with the node's Redis reply, if any."""
     if answer and answer[:1] not in b"+-:$*_,#(!=%~>|":
         return f"not RESP: {answer[:60]!r}"
     if b"-ERR internal" in answer:

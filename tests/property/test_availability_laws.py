@@ -1,4 +1,4 @@
-"""Laws that the odds keep for every number of nodes and every probability, and what intervals promise."""
+"""Laws of availability for every node count and probability, and the guarantees of confidence intervals."""
 
 import math
 from fractions import Fraction

@@ -1,4 +1,4 @@
-"""What each way of choosing a node promises, for any nodes, weights and failures."""
+"""The guarantees of each load balancing strategy, for any nodes, weights and failures."""
 
 from collections import Counter
 

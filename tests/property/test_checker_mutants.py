@@ -1,4 +1,4 @@
-"""Sixteen bugs, each switched on alone in a small store: the right checker catches it. Without a bug, none accuses.
+"""Each of sixteen bugs in a small store is caught by the right checker. Without a bug, no checker reports one.
 
 The seeds are the same for all and were chosen for none. A bug does harm only in some runs (two leaders need a
 partition, Figure 8 needs its five steps), so each is given several; `long` measures in how many it is caught.

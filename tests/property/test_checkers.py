@@ -51,7 +51,7 @@ def test_search_and_oracle_agree_on_100_000_histories() -> None:
 
 
 def plainly(calls: list[Call]) -> bool:
-    """The same search with a memo and nothing else."""
+    """The same search with memoization as its only optimization."""
     first, step = stepper(calls)
     seen = set()
     stack: list[tuple[frozenset[int], State]] = [(frozenset(), first)]
@@ -116,7 +116,7 @@ def test_violation_window_fails_alone_and_is_minimal(chance: random.Random, vers
 @settings(max_examples=200, deadline=None)
 @given(st.randoms(use_true_random=False), st.booleans())
 def test_less_information_never_creates_a_violation(chance: random.Random, versions: bool) -> None:
-    """A history that is linearizable stays so when an answer is forgotten, or the end of it cut off."""
+    """A linearizable history stays linearizable when a response is removed or the history is truncated."""
     operations = random_history(chance, ops_max=12, versions=versions)
     if search(calls_of(operations, KV)).verdict is Verdict.INVALID:
         return

@@ -1,9 +1,9 @@
-"""The client library against the real state machine, over a line on which anything may happen.
+"""The client library against the real state machine, over an unreliable network.
 
-Attempts are lost before or after they arrive, arrive twice, or long after the client has given up on them; nodes
-refuse; the log's time jumps, so that sessions expire; the state goes through a snapshot. Several clients count, each
-increment on condition of what was read. What must hold: nothing is applied twice; what was acknowledged was applied, at
-the revision that was told; what was refused never was, not even by an attempt that arrives after everything has ended.
+Attempts are lost before or after they arrive, arrive twice, or arrive long after the client gave up. Nodes refuse
+requests, log time jumps so that sessions expire, and the state passes through a snapshot. Several clients increment
+counters, each increment conditional on the value read. The invariants: nothing is applied twice; an acknowledged write
+was applied at the reported revision; a refused write is never applied, even by an attempt that arrives after the run.
 """
 
 import asyncio
@@ -73,7 +73,7 @@ JSON: Final = {"Content-Type": "application/json"}
 
 
 class Line:
-    """A cluster of one state machine behind a line with faults; `faults` are used one for each attempt, then none."""
+    """One state machine behind a faulty network. Each attempt consumes one of `faults`, until none is left."""
 
     def __init__(self, faults: list[str], rng: random.Random) -> None:
         self.machine = Machine()
@@ -177,7 +177,7 @@ class Line:
         await asyncio.sleep(0)
 
     def let_in(self) -> None:
-        """What was on its way arrives now, in any order, and some of it twice."""
+        """Deliver the delayed attempts in any order, some of them twice."""
         late, self.late = self.late, []
         self.rng.shuffle(late)
         for op in late:
@@ -218,7 +218,7 @@ def _key(request: Request) -> bytes:
 
 
 def _op(request: Request) -> Op:
-    """The operation that a node makes of the request, by the door's own parser."""
+    """The operation for this request, as the server's own parser builds it."""
     if request.path == "/v1/sessions":
         return commands.open_session()
     if request.path.startswith("/v1/sessions/"):
@@ -266,7 +266,7 @@ def _problem(error: KvError) -> Reply:
 
 
 class Run:
-    """Clients that count, and what each write was told."""
+    """Clients that increment counters, and the reported outcome of each write."""
 
     def __init__(self, line: Line, *, keyed: bool, batching: bool) -> None:
         self.line = line

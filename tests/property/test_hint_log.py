@@ -34,7 +34,7 @@ UNLIMITED = 1 << 40
 
 
 class Known(NamedTuple):
-    """A write that was lined up: its name, what it does, its stamp."""
+    """A queued write: its name, operation and stamp."""
 
     epoch: int
     sequence: int
@@ -202,7 +202,7 @@ class IntentLogOnABadDisk(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def stop(self, data: st.DataObject) -> None:
-        """In good order; what is not acknowledged by then is nobody's."""
+        """Shut down cleanly; writes not acknowledged by then have no guarantee."""
         self.opened.close()
         self._restart(self.disk, data)
 

@@ -1,6 +1,5 @@
-"""Whatever bytes lie in a segment, a snapshot or a backup, plain or encrypted, with checksums that fit or not: the
-answer is CorruptData or WrongKey, and it takes little memory, whatever a length field says.
-"""
+"""Arbitrary bytes in a segment, snapshot or backup, plain or encrypted, with valid or invalid checksums, raise
+CorruptData or WrongKey and use little memory, whatever a length field claims."""
 
 import random
 import struct

@@ -1,4 +1,4 @@
-"""Header blocks mean what they mean to the library, remembered or not."""
+"""Header blocks decode as they do in the library, with or without the cache."""
 
 from hpack import Decoder, Encoder
 from hypothesis import example, given, settings

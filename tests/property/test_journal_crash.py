@@ -1,4 +1,4 @@
-"""Whatever happens to the disk, a journal gives back what its last sync promised, and nothing that never was."""
+"""After any disk fault, a journal returns everything its last sync made durable, and nothing that was never written."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""The same promise of an encrypted journal: at every crash, and while keys change."""
+"""An encrypted journal has the same durability guarantee, at every crash point and while keys change."""
 
 import random
 

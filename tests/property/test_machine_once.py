@@ -1,4 +1,4 @@
-"""What is applied once, against a slow and plain model: sessions, idempotency keys, level ONE writes of several nodes.
+"""Exactly-once application against a simple model: sessions, idempotency keys, and level ONE writes of several nodes.
 
 The model below was written from the prose (docs/internals/consistency.md, and the heads of the files in kvstore/state),
 with dicts and lists only. Replicated settings are small, so that every bound is met again and again. Two replicas
@@ -62,7 +62,7 @@ Request = tuple[int, bytes, bytes, int | None]
 
 
 class Model:
-    """The rules as they are told, and nothing clever. Every list is in the order of age or of last use."""
+    """The documented rules, implemented plainly. Every list is ordered by age or by last use."""
 
     def __init__(self) -> None:
         self.index = 1
@@ -413,7 +413,7 @@ class MachineOnce(RuleBasedStateMachine):
 
     @rule(node=st.sampled_from(NODES), wait=WAITS)
     def empty_batch(self, node: str, wait: int) -> None:
-        """A node that has nothing to say, but a new epoch to say it in."""
+        """A node starts a new epoch and forwards no writes in it."""
         self._begin_epoch(node, self.model.mark(node)[0])
         origin = Origin(node, *self.epochs[node][-1], 1)
         self._apply(Command(commands.KIND_INTENTS, [], self._stamp(wait, "n3"), None, origin))

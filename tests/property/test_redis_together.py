@@ -1,4 +1,4 @@
-"""Commands of the Redis door do the same one by one, in one transaction, and on one key at the same time."""
+"""Redis commands behave the same one by one, in one transaction, and concurrently on one key."""
 
 import asyncio
 from typing import Any

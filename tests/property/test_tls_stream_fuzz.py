@@ -1,6 +1,5 @@
-"""Whatever bytes come to a door that speaks TLS, in whatever pieces: the handshake is refused with a reason, or goes on
-waiting within its bounds; nothing is raised, and nothing above it hears a word.
-"""
+"""Arbitrary bytes on a TLS port, in any chunks: the handshake is refused with a reason or keeps waiting within its
+bounds. No exception is raised, and no data reaches the protocol above."""
 
 import asyncio
 import ssl
@@ -18,7 +17,7 @@ from kvstore.tls.stream import TlsStream
 
 
 class Raw(asyncio.Transport):
-    """The socket below: what was written to it, and whether it was closed."""
+    """A fake socket that records written bytes and whether it was closed."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -56,14 +55,14 @@ class Raw(asyncio.Transport):
 
 
 class Handshakes:
-    """Notes what came of them."""
+    """Records the outcomes of handshakes."""
 
     def __init__(self) -> None:
         self.reasons: list[str] = []
         self.finished = 0
 
     def begun(self, stream: TlsStream) -> None:
-        """One is under way."""
+        """A handshake has started."""
 
     def done(self, stream: TlsStream) -> asyncio.BaseProtocol:
         self.finished += 1
@@ -73,7 +72,7 @@ class Handshakes:
         self.reasons.append(reason)
 
     def closed(self, stream: TlsStream) -> None:
-        """It has ended."""
+        """A handshake has ended."""
 
 
 @pytest.fixture(scope="module")
@@ -88,7 +87,7 @@ def context(tmp_path_factory: pytest.TempPathFactory) -> ssl.SSLContext:
 
 
 def greeting() -> bytes:
-    """What a sound client says first."""
+    """The first bytes that a valid client sends."""
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     out = ssl.MemoryBIO()
     line = client.wrap_bio(ssl.MemoryBIO(), out, server_hostname="n1")

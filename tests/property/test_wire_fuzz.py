@@ -1,4 +1,4 @@
-"""Whatever is sent arrives as it was, in whatever pieces; whatever else arrives raises BadMessage and nothing else."""
+"""Messages arrive unchanged however the stream is split; any other input raises only BadMessage."""
 
 import struct
 import tracemalloc

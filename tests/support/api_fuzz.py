@@ -1,4 +1,4 @@
-"""Schemathesis against a server: requests made from its /openapi.json, good and bad; each answer is held against it."""
+"""Runs Schemathesis: valid and invalid requests from a server's /openapi.json, with responses checked against it."""
 
 import json
 import os
@@ -12,7 +12,7 @@ CONFIG = ROOT / "tests/support/schemathesis.toml"
 
 
 class Fuzzed(NamedTuple):
-    """`failures`: nothing, or what was printed about them."""
+    """The result of a run. `failures` is empty, or the output that describes them."""
 
     cases: int
     failures: str

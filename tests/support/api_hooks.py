@@ -1,7 +1,7 @@
-"""What schemathesis has to know of this API beside its document; loaded by it, not by a test.
+"""Schemathesis hooks for rules that the OpenAPI document cannot express. Loaded by Schemathesis, not by a test.
 
-OpenAPI cannot say which parameters go together, so that most of what it makes as valid would be refused before anything
-is asked of the store. Where a request is meant to be valid, one of two that exclude each other is taken out.
+OpenAPI cannot say which parameters go together, so most requests generated as valid would be refused before they reach
+the store. In such requests, one of two mutually exclusive parameters is removed.
 """
 
 import os

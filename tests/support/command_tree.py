@@ -11,7 +11,7 @@ TREE = {path: command for path, command, _ in reference.walk()}
 
 
 def kv(*arguments: str, columns: int = 200) -> tuple[int, str]:
-    """Runs `kv` in this process, on a terminal so wide; its exit code, and what it printed."""
+    """Run `kv` in this process on a terminal of the given width; return its exit code and output."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("COLUMNS", str(columns))
         patch.setattr(sys, "stdout", io.TextIOWrapper(io.BytesIO(), encoding="utf-8"))

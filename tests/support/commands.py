@@ -16,7 +16,7 @@ SOURCES = os.pathsep.join(str(ROOT / part) for part in (".", "cli", "cluster", "
 
 
 def environment() -> dict[str, str]:
-    """Ours, with these sources, without settings of `kv`, and with output buffered as people have it."""
+    """This process's environment with these sources, no `kv` settings, and default output buffering."""
     ours = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
     ours.pop("PYTHONUNBUFFERED", None)
     return ours | {"PYTHONPATH": SOURCES}

@@ -35,7 +35,7 @@ RIGHTS = [  # what is granted, a range that somebody asks for, and whether he ma
 
 
 async def check_rights(stub: Stub, rights: Any = RIGHTS) -> None:
-    """Who reads and who watches a range needs the same: that his grants together cover all of it."""
+    """Reading and watching a range need the same permission: the user's grants together must cover all of it."""
 
     async def ask(name: str, /, **members: Any) -> Any:
         return await getattr(stub, name)(getattr(rpc_pb2, f"Auth{name}Request")(**members), metadata=root)

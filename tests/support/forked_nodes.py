@@ -1,4 +1,4 @@
-"""Nodes of real clusters without the time that their imports take: forked from a process that has them behind it.
+"""Starts cluster nodes quickly by forking them from a process that has already imported their modules.
 
 Most of what starting a node costs is loading its modules, and the tests start hundreds. A node from here is a process
 like any other: in its own session and folder, with its own log, arguments and variables, also as `ps` shows them, and
@@ -74,7 +74,7 @@ class Forked:
 
 
 class Origin:
-    """A process that has loaded everything, and forks when it is asked."""
+    """A process that has imported everything, and forks on request."""
 
     def __init__(self) -> None:
         self.lock = threading.RLock()  # several threads start and end nodes

@@ -1,4 +1,4 @@
-"""A client of HTTP/2 that says any frame, to a connection without a socket."""
+"""An HTTP/2 client that can send any frame to a connection without a socket."""
 
 import asyncio
 from collections.abc import Callable
@@ -23,7 +23,7 @@ class Frame(NamedTuple):
 
 
 class FakeTransport(asyncio.Transport):
-    """Takes everything. `closed`: by this side, cleanly or not."""
+    """Accepts all writes. `closed`: closed by this side, cleanly or not."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -84,7 +84,7 @@ class Client:
         self._decoder = Decoder()
 
     def say(self, *frames: bytes) -> None:
-        """All at once."""
+        """Send everything at once."""
         self.connection.data_received(b"".join(frames))
 
     def headers(self, stream: int, *more: tuple[str, str], ends: bool = False, asks: Any = ASKS) -> bytes:
@@ -92,11 +92,11 @@ class Client:
         return f.header_frames(stream, self._encoder.encode([*asks, *more]), ends=ends)
 
     def ask(self, stream: int, body: bytes = b"", *more: tuple[str, str]) -> None:
-        """A whole request."""
+        """Send a complete request."""
         self.say(self.headers(stream, *more), data(stream, body, ends=True))
 
     def heard(self) -> list[Frame]:
-        """What has come since this was called last."""
+        """The frames received since the last call."""
         found, written = [], bytes(self.transport.written)
         self.transport.written.clear()
         while written:
@@ -107,7 +107,7 @@ class Client:
         return found
 
     def told(self, frame: Frame) -> dict[str, str]:
-        """What a frame with headers says."""
+        """The decoded headers of a frame."""
         return dict(self._decoder.decode(frame.payload))
 
     async def answer(self, stream: int) -> tuple[dict[str, str], bytes]:
@@ -135,12 +135,12 @@ def data(stream: int, body: bytes, *, ends: bool = False) -> bytes:
 
 
 def server(serve: Serve, begin: Begin = lambda _stream: False) -> Http2Server:
-    """One without a listener."""
+    """A server without a listener."""
     loop = asyncio.get_running_loop()
     return Http2Server(serve, loop, MemoryBudget(loop.time), begin=begin)
 
 
 async def turns() -> None:
-    """Everything that can go on without time or others has gone on."""
+    """Run the loop until all work that needs neither time nor input is done."""
     for _ in range(TURNS):
         await asyncio.sleep(0)

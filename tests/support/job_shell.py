@@ -1,6 +1,6 @@
 """A terminal, and a shell with job control on it that runs one job: python -m tests.support.job_shell COMMAND...
 
-The shell tells on the terminal what becomes of the job, and continues it in the foreground whenever it has stopped.
+The shell prints the job's state changes on the terminal, and continues it in the foreground whenever it has stopped.
 """
 
 import os
@@ -35,7 +35,7 @@ def _as_usual() -> None:
 
 
 class Typist:
-    """Somebody at that terminal."""
+    """Simulates a user at that terminal."""
 
     def __init__(self, *command: str) -> None:
         self.pid, self._terminal = pty.fork()

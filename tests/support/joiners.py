@@ -42,7 +42,7 @@ class Joiners:
             )
 
     async def until_log(self, name: str, wanted: str) -> None:
-        """Wait until `name` has said `wanted`."""
+        """Wait until `name` has logged `wanted`."""
         deadline = time.monotonic() + PATIENCE_S
         while wanted not in (self._directory / f"{name}.log").read_text():
             assert time.monotonic() < deadline, f"{name} never said {wanted}"

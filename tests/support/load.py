@@ -1,6 +1,6 @@
 """Load for tests: writers over a bounded set of keys, through the client library, noting everything in a ledger.
 
-Each writer owns its keys and has one write under way. Values are unique. Most writes are puts, some are deletes; most
+Each writer owns its keys and has one write in flight. Values are unique. Most writes are puts, some are deletes; most
 wait for QUORUM, some for ALL. A write whose outcome is unknown is left open in the ledger and not repeated.
 """
 

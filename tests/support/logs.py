@@ -1,4 +1,4 @@
-"""What a node of a live cluster has logged: a process that is not ours to await events of."""
+"""Waiting for log lines of a live node, which runs in another process and has no events to await."""
 
 import asyncio
 import time

@@ -1,8 +1,8 @@
 """Several hosts on one machine: each has an address, a name, a clock since its start and processes of its own, in Linux
 namespaces. Cables are pulled and power is cut.
 
-Nothing of a host has a name outside, so there is nothing to tidy up: its network and all that runs on it are gone with
-its first process, and that ends with the process that has made it, however that ends.
+A host has no named resources, so no cleanup is needed: its network and processes end with its first process, which ends
+with its creator, however the creator exits.
 """
 
 import os
@@ -46,7 +46,7 @@ exec "$6" -I -S -c "$7"
 
 
 def missing() -> str:
-    """Why there can be no such hosts here, "" if there can."""
+    """The reason why such hosts cannot be created here, or "" if they can."""
     if absent := [tool for tool in _TOOLS if shutil.which(tool) is None]:
         return f"hosts of their own need {', '.join(absent)} (util-linux, iproute2)"
     if os.geteuid() != 0:
@@ -80,7 +80,7 @@ class Process:
 
     @property
     def runs(self) -> bool:
-        """Whether it has not ended."""
+        """Whether the process is still running."""
         return self._child.poll() is None
 
 
@@ -96,7 +96,7 @@ class Host:
         directory.mkdir()
 
     def power_on(self) -> None:
-        """It is up, and its cable is plugged in."""
+        """Start the host and connect its network."""
         boot = self.directory / "boot_id"
         boot.write_text(f"{uuid.uuid4()}\n")
         told = [self.name, str(self._network.names), str(boot), str(self.directory), DISK, sys.executable, _FIRST]
@@ -110,7 +110,7 @@ class Host:
         self._network.connect(self)
 
     def power_off(self) -> None:
-        """Everything that runs there is gone at once, without a word to anybody. Harmless when repeated."""
+        """Kill all the host's processes at once, without notice to peers. Idempotent."""
         if self._first is None:
             return
         self._network.disconnect(self)  # first: the kernel says good-bye for those that it ends
@@ -127,19 +127,20 @@ class Host:
         self.processes.clear()
 
     def unplug(self) -> None:
-        """Nothing gets in or out; nobody is told."""
+        """Drop all traffic silently."""
         self._network.switch(self.name, "down")
 
     def plug(self) -> None:
-        """As before `unplug`."""
+        """Undo `unplug`."""
         self._network.switch(self.name, "up")
 
     def command(self, words: Sequence[str]) -> list[str]:
-        """What runs `words` there, on its disk."""
+        """The command line that runs `words` on the host, on its disk."""
         return ["nsenter", f"--target={self.pid}", *_KINDS, "env", f"--chdir={DISK}", *words]
 
     def run(self, *words: str, env: Mapping[str, str] | None = None, told: str = "", code: int | None = 0) -> str:
-        """What a command there prints; `told` is its input. It has to end with `code`, unless that is None."""
+        """Run a command on the host with `told` as input; return its output. It must exit with `code`, unless that is
+        None."""
         done = subprocess.run(
             self.command(words), env=env, input=told, capture_output=True, text=True, timeout=2 * PATIENCE_S
         )
@@ -200,7 +201,7 @@ class Network:
             host.power_off()
 
     def connect(self, host: Connectable) -> None:
-        """A cable from the host to the switch."""
+        """Connect the host to the switch."""
         if host is self._switch:
             return
         port = ["link", "add", host.name, "type", "veth", "peer", "name", "eth0", "netns", str(host.pid)]
@@ -211,7 +212,7 @@ class Network:
             subprocess.run(["nsenter", f"--net=/proc/{host.pid}/ns/net", "ip", *words], check=True)
 
     def disconnect(self, host: Host) -> None:
-        """Its cable is gone."""
+        """Remove the host's link."""
         if host is not self._switch:
             self._switch.run("ip", "link", "delete", host.name, code=None)
 

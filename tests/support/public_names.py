@@ -1,4 +1,4 @@
-"""Everything that people may have written into programs, scripts and dashboards, read from the product itself.
+"""The public names that programs, scripts and dashboards may depend on, read from the product itself.
 
 Each kind is a table: a name, and words that say how it is used (see `tests/unit/project/test_public_names.py`). The
 tables of the released version are in `tests/golden/public/`. `python -m tests.support.public_names` adds to them what
@@ -122,7 +122,7 @@ def python(*, everything: bool = True) -> Table:
 
 
 def _module(name: str) -> ModuleType | None:
-    """None if there is none: then its names are missing, and are told one by one."""
+    """None if the module does not exist; its names are then reported as missing one by one."""
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as missing:
@@ -132,7 +132,7 @@ def _module(name: str) -> ModuleType | None:
 
 
 def _names(module: ModuleType, *, everything: bool) -> Iterator[str]:
-    """Those that `module` makes or says that it hands out."""
+    """The names that `module` defines or declares as exports."""
     if everything:
         # `dir` misses the aliases that a module's `__getattr__` serves.
         recorded = {name.removeprefix(f"{module.__name__}.") for name in released("python")}
@@ -167,7 +167,7 @@ def _handed_out(path: str) -> type | None:
 
 
 def _classes(hint: Any) -> set[type]:
-    """Those of this project that a type is made of."""
+    """The classes of this project that occur in a type."""
     if inspect.isclass(hint) and hint.__module__.split(".")[0] in PACKAGES:
         return {hint}
     return set().union(*(_classes(each) for each in typing.get_args(hint)))
@@ -412,7 +412,7 @@ def redis() -> Table:
 
 
 async def _known(words: list[str]) -> list[str]:
-    """Those that a door answers in another way than a word that means nothing."""
+    """The words that the server answers differently from an unknown word."""
     server = RedisServer(MemoryStore(), Metrics(), listen=("127.0.0.1", 0), shutdown_s=1.0, drain_s=0.0)
     await server.start()
     try:

@@ -1,4 +1,4 @@
-"""A Redis door that says what it is told to say, and remembers what it was asked."""
+"""A scripted Redis server that sends preset replies and records the commands it receives."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -8,7 +8,7 @@ from kvstore.redis.client import RedisClient
 
 
 class Door:
-    """Answers the n-th command of all with the n-th of `script`; None hangs up, b"" says nothing."""
+    """Answers the n-th command overall with the n-th item of `script`; None disconnects, and b"" sends nothing."""
 
     def __init__(self, *script: bytes | None) -> None:
         self._script = list(script)
@@ -33,7 +33,7 @@ class Door:
 
     @asynccontextmanager
     async def listening(self) -> AsyncIterator[str]:
-        """HOST:PORT, as long as it is there."""
+        """Listen during the block; yields HOST:PORT."""
         server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         server.close()

@@ -10,7 +10,7 @@ from kvstore.node.store import NO_ENTRY
 
 @contextmanager
 def memory_grows_by_at_most(size: int):
-    """With no help from the collector of cycles, which comes after so many objects, however large they are."""
+    """Measured without the cycle collector, which is triggered by the number of objects and not by their size."""
     gc.collect()
     gc.disable()
     tracemalloc.start()

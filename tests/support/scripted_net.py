@@ -1,4 +1,4 @@
-"""A transport that answers by script, on virtual time: for tests of when the client sends what again, and where."""
+"""A scripted transport in virtual time, for tests of what the client retries, when, and at which node."""
 
 import asyncio
 import json
@@ -33,7 +33,7 @@ Script = Callable[[str, int], Step]
 
 
 def problem(error: KvError, retry_after: str | None = None) -> Reply:
-    """The answer that tells `error`."""
+    """The error response for `error`."""
     headers = {"Content-Type": "application/problem+json"}
     if retry_after is not None:
         headers["Retry-After"] = retry_after
@@ -92,7 +92,7 @@ class ScriptedNet:
         return [endpoint for endpoint, _ in self.attempts]
 
     def headers(self, name: str) -> list[str | None]:
-        """What each attempt said in that header."""
+        """The value of that header in each attempt."""
         return [request.headers.get(name) for _, request in self.attempts]
 
 

@@ -4,5 +4,5 @@ import base64
 
 
 def spellings(secret: bytes) -> list[bytes]:
-    """As it might be written down."""
+    """The encodings in which the secret might appear."""
     return [secret, secret.hex().encode(), base64.b64encode(secret), repr(secret).encode()]

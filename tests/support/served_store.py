@@ -11,7 +11,7 @@ from tests.integration.memory_store import MemoryStore
 
 
 class Served:
-    """The HTTP door on a thread of its own, for the test's thread is the one that blocks."""
+    """The HTTP server on its own thread, because the test's thread blocks."""
 
     def __init__(self) -> None:
         self.store = MemoryStore()

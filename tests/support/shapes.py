@@ -1,4 +1,4 @@
-"""What members a JSON document has, written so that people can read it and a test can compare it."""
+"""The shape of a JSON document, in a notation that people can read and tests can compare."""
 
 from typing import Any
 

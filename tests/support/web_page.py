@@ -1,4 +1,4 @@
-"""The web page as a person has it before the eyes, for tests: goes to views, and remembers what must not happen."""
+"""Drives the web page for tests: opens views, and records events that must not happen."""
 
 from pathlib import Path
 from typing import Any

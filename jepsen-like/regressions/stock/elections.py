@@ -1,4 +1,4 @@
-"""What the engine does in elections, and as a leader that nobody hears: four cases, each on a cluster of its own."""
+"""Four scenarios of elections and isolated leaders in the engine, each on its own cluster."""
 
 from typing import Any
 
@@ -23,7 +23,7 @@ def isolated_and_back() -> dict[str, Any]:
 
 
 def alone_for(seconds: float) -> dict[str, Any]:
-    """a leads and hears nobody; b and c elect b. A read of a's state is all that the engine offers for reading."""
+    """The leader a is isolated, and b and c elect b. The engine's only way to read is from a's local state."""
     bench = Bench("a", "b", "c")
     old = bench.elect("a")
     old.write("k", "old")
@@ -36,7 +36,7 @@ def alone_for(seconds: float) -> dict[str, Any]:
 
 
 def one_stranger_answers_twice() -> bool:
-    """a asks four others for their votes; somebody who is no member at all answers two times."""
+    """a asks four other nodes for their votes; a non-member replies twice."""
     bench = Bench("a", "b", "c", "d", "e")
     bench.now += ELECTION_S
     bench.tick("a")

@@ -11,7 +11,7 @@ BEFORE = 2  # index of the last entry before the writes: the leader's no-op
 
 
 def five_writes(bench: Bench, cut: set[str]) -> list[list[int]]:
-    """Five writes, a message each, while the acknowledgements of b are under way."""
+    """Five writes, a message each, while the acknowledgements of b are in flight."""
     answers = []
     for number in range(5):
         answers.append(bench.nodes["a"].write(f"k{number}", VALUE))

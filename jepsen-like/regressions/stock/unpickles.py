@@ -1,4 +1,4 @@
-"""What arrives from outside is unpickled: a payload that makes a file is sent through every door of the engine."""
+"""Outside input is unpickled: a payload that creates a file is sent through every entry point of the engine."""
 
 import os
 import pickle

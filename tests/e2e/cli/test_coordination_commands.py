@@ -1,4 +1,4 @@
-"""`kv txn`, `watch`, `lease`, `lock`, `elect`, `compact` and what is new in put, get and delete, on a real cluster."""
+"""`kv txn`, `watch`, `lease`, `lock`, `elect`, `compact` and related options of put, get and delete, on a cluster."""
 
 import json
 import signal

@@ -17,7 +17,7 @@ from tests.support.shapes import shape_of
 
 
 class Ran(NamedTuple):
-    """What a command printed: each line, read."""
+    """A command's output, with each line parsed."""
 
     documents: list[Any]
 

@@ -1,6 +1,6 @@
 """Programs that were written for etcd, unchanged, on a cluster of three.
 
-They are the real ones. What is not there is installed, or said to be missing.
+The real programs are used. Missing ones are installed, or reported as missing.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ def test_python_libraries_at_every_node(kv_cluster: ClusterFactory, etcd_clients
 
 
 def test_local_writes_are_readable_locally_without_a_majority(kv_cluster: ClusterFactory) -> None:
-    """etcd's nodes answer a write when they have applied it themselves, and some clients never read otherwise."""
+    """An etcd node replies to a write only after applying it locally, and some clients only ever read locally."""
 
     async def write_and_read(door: str) -> None:
         async with channel(door) as to_door:
@@ -99,7 +99,7 @@ def test_an_election_has_one_leader_while_nodes_die(kv_cluster: ClusterFactory, 
 
 
 def leader_of(endpoints: list[str]) -> str:
-    """Who leads; there may be nobody for a moment."""
+    """The leader; there may briefly be none."""
     first = ("get", "who/", "--prefix", "--sort-by=CREATE", "--limit=1", "--print-value-only")
     return wait_for(lambda: etcdctl(endpoints, *first).stdout.strip(), within_s=30)
 

@@ -1,4 +1,4 @@
-"""etcdctl on a cluster of three whose nodes die under it."""
+"""etcdctl against a cluster of three while nodes are killed."""
 
 import os
 import shutil
@@ -68,7 +68,7 @@ def test_a_watch_misses_nothing_when_its_node_dies(cluster: Cluster) -> None:
 
 
 def test_lock_has_one_holder_while_nodes_die(cluster: Cluster, tmp_path: Path) -> None:
-    """Each writes that it begins, and that it ends, into one file: never two at once."""
+    """Each holder logs its start and end to one file; the intervals must not overlap."""
     ends, log = doors(cluster), tmp_path / "log"
     hold = f"echo in >> {log}; sleep 0.3; echo out >> {log}"
     waiting = [begin(ends[at:] + ends[:at], "lock", "--ttl=5", "name", "--", "sh", "-c", hold) for at in (0, 1, 2) * 3]

@@ -1,4 +1,4 @@
-"""etcdctl says the same of this store as of etcd: every command of it, at both, side by side.
+"""Every etcdctl command gives the same output against this store as against etcd.
 
 In a command LEASE stands for the last lease that was granted, FILE for a file of its own, and what follows `<` is what
 it reads. Ids, terms, times and addresses are left out of what is compared.
@@ -143,7 +143,7 @@ OTHERWISE = {
 
 
 class Ctl:
-    """etcdctl at one of the two."""
+    """Runs etcdctl against one of the two servers."""
 
     def __init__(self, program: Path, endpoint: str, directory: Path) -> None:
         self._command = [str(program), "--endpoints", endpoint, "--command-timeout=5s"]
@@ -151,7 +151,7 @@ class Ctl:
         self._lease = "7a" * 8
 
     def __call__(self, line: str) -> str:
-        """What it says."""
+        """The command's output."""
         command, _, reads = line.partition(" < ")
         words = [word.replace("LEASE", self._lease).replace("FILE", self._file) for word in shlex.split(command)]
         watches = words[0] == "watch"

@@ -1,6 +1,6 @@
 """PostgreSQL under Patroni keeps its leader in this store, as it would in etcd: with TLS, and with a password.
 
-Patroni and PostgreSQL are the real ones. What is not there is installed, or said to be missing.
+Patroni and PostgreSQL are the real ones. Missing programs are installed, or reported as missing.
 """
 
 import shutil
@@ -23,7 +23,7 @@ USER, USER_PASSWORD = "patroni", "of the store"
 
 
 def with_a_password(cluster: Cluster, directory: Path) -> None:
-    """A user of the store who may do what Patroni needs, and nobody may do anything without a name."""
+    """Create a user with the permissions that Patroni needs, and forbid anonymous access."""
     tls = cluster.tls
     assert tls is not None
     where = ["--endpoints", ",".join(cluster.endpoints), "--cacert", str(tls.cacert)]
@@ -65,7 +65,7 @@ def test_primary_failover_loses_no_acknowledged_write(
     writer = Writer(lab)
 
     def took(step: str, holds: Callable[[], object], began: float | None = None) -> float:
-        """Notes how long it took, also for who reads the report."""
+        """Record the duration, also for the test report."""
         if began is None:
             began = time.monotonic()
         seconds(holds, PATIENCE_S)

@@ -1,4 +1,4 @@
-"""More writers than slow disks can serve: memory stays bounded, and every answer says what is so.
+"""More writers than slow disks can serve: memory stays bounded, and every response is truthful.
 
 Every fsync takes 50 to 200 ms longer. Each connection writes to a key of its own as fast as it is answered, half of
 them through the leader, the others through the rest. What is refused with 429 must say that it was not applied and when
@@ -112,7 +112,7 @@ class Writer:
         self._connection: Connection | None = None
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Finishes the write that it has under way."""
+        """Finishes the write in flight before it stops."""
         written = 0
         while not stop.is_set():
             written += 1

@@ -1,4 +1,4 @@
-"""Who may call whom: identities at a real HAProxy, and the firewall between hosts in network namespaces."""
+"""Access control between services: identities at a real HAProxy, and the firewall between network namespaces."""
 
 import hashlib
 import os

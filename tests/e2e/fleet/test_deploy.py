@@ -1,4 +1,4 @@
-"""`kv deploy` as people have it: packages, HAProxy, load, and releases that are no good."""
+"""`kv deploy` end to end: packages, HAProxy, load, and bad releases."""
 
 import asyncio
 import json
@@ -34,7 +34,7 @@ QUICK = "[service.shop]\nstrategy = {min_ready_s = 1}\n"
 
 
 class Fixture:
-    """A host, its agent, and whoever deploys."""
+    """A host, its agent, and the deploying user."""
 
     def __init__(self, directory: Path, endpoints: str) -> None:
         self.directory = directory
@@ -88,7 +88,7 @@ def fixture(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[Fixture]:
 
 
 async def loaded(fixture: Fixture, action: Awaitable[object]) -> Told:
-    """What became of each request while `action` ran."""
+    """The outcome of each request while `action` ran."""
     done = asyncio.Event()
     calling = asyncio.create_task(call(f"http://{fixture.proxy}", done))
     try:
@@ -227,7 +227,8 @@ async def test_killed_instance_fails_only_its_requests_in_flight(fixture: Fixtur
 
 
 async def test_update_continues_whichever_process_is_killed(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
-    """The agent, which is the controller, too, every second or so; then the store, which comes back."""
+    """The agent, which is also the controller, is killed about once a second; then the store is killed and
+    restarted."""
     cluster = kv_cluster(1)
     fixture = Fixture(tmp_path, ",".join(cluster.endpoints))
     for number in range(3):

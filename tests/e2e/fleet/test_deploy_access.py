@@ -1,4 +1,4 @@
-"""Who can make a host run something: whoever has the permissions that the page names, and nobody else by any way in."""
+"""Only users with the documented permissions can make a host run something, through any interface."""
 
 import asyncio
 import os
@@ -164,7 +164,7 @@ async def test_a_deployer_follows_the_events_of_deployments_and_cannot_forge_the
 
 
 async def _walk(client: AsyncClient, token: str, agent: str, command: str) -> None:
-    """Everything that somebody without the role could try."""
+    """Try everything that a user without the role could try."""
     deployments, spec = Deployments(client), ServiceSpec(command=command)
     for attempt in (
         deployments.deploy("shop", spec),

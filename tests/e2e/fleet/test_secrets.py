@@ -1,6 +1,5 @@
-"""Nothing that is secret is ever shown: planted ones are looked for in all that a run of the harness writes and says,
-in the files of nodes that encrypt, in the names of backups, and in the arguments of processes.
-"""
+"""Secrets never leak. The tests search for planted secrets in all files and output of a harness run, in the files of
+encrypting nodes, in backup names, and in process arguments."""
 
 import base64
 import subprocess
@@ -29,7 +28,7 @@ LOOK_S = 0.2
 
 
 class Looking(threading.Thread):
-    """The arguments of every process of this machine, again and again."""
+    """Repeatedly samples the arguments of every process on this machine."""
 
     def __init__(self) -> None:
         super().__init__(daemon=True)

@@ -1,4 +1,4 @@
-"""Programs that know nothing of kvstore find a service where they look for it, and follow it when it moves."""
+"""Programs unaware of kvstore discover a service through their usual interfaces, and follow it when it moves."""
 
 import json
 import os
@@ -40,7 +40,7 @@ class Shop:
         self.port = 0
 
     def move(self, address: str = "127.0.0.1", port: int = 0) -> str:
-        """To another place; what it answers there."""
+        """Move the service; return its response at the new address."""
         before, old = self.port, self._stack.pop_all()
         server = ThreadingHTTPServer((address, port), Shown)
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -187,7 +187,7 @@ backend shop
 
 
 def test_nginx_follows_a_service_that_keeps_its_port(extras: Path, agent: Host, shop: Shop, tmp_path: Path) -> None:
-    """It asks for addresses alone, and by names that it has in a variable again and again."""
+    """nginx asks only for addresses, and keeps resolving names that it holds in a variable."""
     port, fixed = free_ports(2)
     (tmp_path / "nginx.conf").write_text(f"""
 daemon off;

@@ -1,4 +1,4 @@
-"""`kv agent` and `kv service`, as people have them: two hosts, a service, and what becomes of it."""
+"""`kv agent` and `kv service` end to end: the life cycle of a service on two hosts."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""`kv agent` as a supervisor: what it starts outlives it, whenever it is killed."""
+"""`kv agent` as a supervisor: its services survive it, whenever it is killed."""
 
 import json
 import os
@@ -33,7 +33,7 @@ log_files = 100
 
 
 class Host:
-    """An agent of which nothing is left but its directory when it is killed. Its store is never there."""
+    """An agent that leaves only its directory when it is killed. Its store is never reachable."""
 
     def __init__(self, directory: Path, endpoint: str) -> None:
         self.directory = directory
@@ -90,7 +90,7 @@ def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: Host) -> 
 
 @pytest.mark.long
 def test_documented_commands_work(host: Host) -> None:
-    """Nobody waits between the lines but for what they need."""
+    """The test waits between commands only for what the next one needs."""
     pages = (*blocks("docs/services/processes.md"), *blocks("docs/services/deploy.md"))
     table, shown, agent = (block.text for block in pages if block.reason is None)
     (host.directory / "shown.toml").write_text(agent)

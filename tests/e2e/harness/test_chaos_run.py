@@ -1,4 +1,4 @@
-"""Whole runs of the harness: it passes what is right, accuses what is wrong, and leaves nothing behind."""
+"""Complete harness runs: they pass a correct store, detect a faulty one, and leave nothing behind."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""`kv chaos odds` on real clusters: subsets of nodes, lives of nodes, and the stores that it has to find wrong."""
+"""`kv chaos odds` on real clusters: node subsets, node lifetimes, and faulty stores that it must detect."""
 
 import json
 import os
@@ -48,7 +48,7 @@ def odds(*arguments: str) -> Result:
 def test_all_subsets_of_two_are_covered_despite_an_exhausted_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What is not reached is listed, no process is left, and the next run makes the rest of it, and nothing again."""
+    """Remaining subsets are listed, no process is left, and the next run completes them without repeating any."""
     monkeypatch.setenv(MARK, str(os.getpid()))
     arguments = ["--nodes", "2", "--fault", "isolate", "--out", str(tmp_path)]
     first = odds(*arguments, "--budget", "4", "--jobs", "1")
@@ -68,7 +68,7 @@ def test_all_subsets_of_two_are_covered_despite_an_exhausted_budget(
     [("1,2", "kill"), *((nodes, fault) for fault in ("kill", "pause", "isolate") for nodes in "34"), ("5", "kill")],
 )
 def test_every_subset_matches_the_prediction_for_its_node_count(nodes: str, fault: str, tmp_path: Path) -> None:
-    """And a second run finds everything done."""
+    """A second run finds nothing left to do."""
     arguments = ["--nodes", nodes, "--fault", fault, "--out", str(tmp_path)]
     confirmed(odds(*arguments, "--budget", "600", "-o", "json"), tmp_path, nodes)
     again = odds(*arguments, "--budget", "1")
@@ -77,7 +77,7 @@ def test_every_subset_matches_the_prediction_for_its_node_count(nodes: str, faul
 
 
 def confirmed(done: Result, folder: Path, nodes: str) -> None:
-    """The run says so, to its reader and to its folder, and each subset was made once."""
+    """The run reports the confirmation in its output and its folder, and each subset ran once."""
     assert (done.exception, done.return_value) == (None, 0), done.stderr
     found = json.loads((folder / "odds.json").read_text())
     assert json.loads(done.stdout) == found

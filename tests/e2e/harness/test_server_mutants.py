@@ -1,4 +1,4 @@
-"""Servers with a bug built in: a run of the harness accuses each. Two in every run of the tests, all in long ones."""
+"""The harness detects each server mutant. Two mutants run by default, all of them in long test runs."""
 
 from pathlib import Path
 

@@ -95,7 +95,7 @@ def wait_for_count(client: Client, count: int, running: "list[subprocess.Popen[b
 
 
 def judge(endpoints: list[str], goal: int) -> int:
-    """How often the store had to refuse a write of one who had lost the lock."""
+    """How often the store refused a write from a process that had lost the lock."""
 
     with Client(endpoints, timeout_s=30) as client:
         assert client.get_value(b"counter") == b"%d" % goal

@@ -73,7 +73,7 @@ kv() {
 @pytest.mark.long
 @pytest.mark.parametrize("about_tls", [False, True])
 def test_each_command_survives_a_kill_a_retry_and_a_repeat(about_tls: bool, tmp_path: Path) -> None:
-    """Whatever was reached by then: what the page promises at its end holds."""
+    """Wherever a command is killed, the final state that the page promises is reached."""
     (tmp_path / "unlucky.sh").write_text(UNLUCKY)
     parts = run_commands(
         commands(about_tls=about_tls),

@@ -27,9 +27,8 @@ def test_the_commands_of_the_page_run_from_top_to_bottom(tmp_path: Path) -> None
 
 
 def test_interrupted_procedure_can_be_repeated_without_loss(tmp_path: Path) -> None:
-    """Half of the commands that make users, then all of them, then all of them again: the application that they are for
-    is let in all the time. Certificates and keys that are there stay.
-    """
+    """Runs half of the commands that create users, then all of them twice. The application keeps its access throughout,
+    and existing certificates and keys are kept."""
     (certificates,) = (text for text in COMMANDS if "kv cert ca" in text)
     (keys,) = (line for text in COMMANDS for line in text.splitlines() if "kv keyring" in line)
     (users,) = (text for text in COMMANDS if "kv auth enable" in text)

@@ -1,4 +1,4 @@
-"""Backups of a real cluster under load, new clusters from them, and what one member of a lost majority is worth."""
+"""Backups of a real cluster under load, restores from them, and recovery from one member after a lost majority."""
 
 import asyncio
 import contextlib
@@ -48,13 +48,13 @@ class Writer:
                 self.acknowledged[(await self._client.delete(key)).revision or 0] = (key, None)
 
     async def until(self, count: int) -> None:
-        """Wait until so many were acknowledged."""
+        """Wait until this many writes are acknowledged."""
         async with asyncio.timeout(PATIENCE_S):
             while len(self.acknowledged) < count:
                 await asyncio.sleep(0.01)
 
     def state_at(self, revision: int) -> State:
-        """What the store holds at `revision`, if every revision up to it was acknowledged to somebody."""
+        """The store's contents at `revision`, provided that every revision up to it was acknowledged."""
         state: State = {}
         for each in range(1, revision + 1):
             key, value = self.acknowledged[each]

@@ -13,7 +13,7 @@ from tests.support.steady import put_everywhere, wait_for
 
 
 def lose_disks(cluster: Cluster, *names: str) -> None:
-    """All of them die and lose everything."""
+    """Kill these nodes and delete their data."""
     for name in names:
         cluster.kill(name)
     for name in names:

@@ -1,4 +1,5 @@
-"""Disks of a live cluster that fill up: 507 once a majority has no room, reads and deletes go on, no restart needed."""
+"""Disks of a live cluster that fill up: 507 once a majority has no room, reads and deletes continue, no restart
+needed."""
 
 import asyncio
 import resource

@@ -18,7 +18,7 @@ from tests.support.commands import kv
 
 
 def put(endpoint: str, key: str, value: bytes) -> tuple[int, dict[str, Any], float]:
-    """Status, answer and seconds of a PUT over plain HTTP: no library tries again behind our back."""
+    """Status, body and duration of a PUT over plain HTTP, so that no library retries it."""
     request = urllib.request.Request(f"{endpoint}/v1/kv/{key}", data=value, method="PUT")
     started = time.monotonic()
     try:

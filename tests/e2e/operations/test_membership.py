@@ -35,7 +35,7 @@ def joiners(tmp_path: Path) -> Iterator[Joiners]:
 
 
 async def until(client: AsyncClient, wanted: Any) -> dict[str, Any]:
-    """Poll the cluster, which is not ours to await events of, until `wanted(view)`."""
+    """Poll the cluster until `wanted(view)`; it runs in other processes, so there are no events to await."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         view = None

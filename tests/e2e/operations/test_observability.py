@@ -1,4 +1,4 @@
-"""What a running cluster tells of itself: every metric of the table, the protocol's events, whose request was slow."""
+"""Observability of a running cluster: every metric in the table, protocol events, and slow request logs."""
 
 import base64
 import json

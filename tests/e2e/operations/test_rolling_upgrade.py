@@ -143,7 +143,7 @@ async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path
 
 
 async def until_all_are_connected(set_at: Callable[[str], Awaitable[int]]) -> int:
-    """The leader's connection to the node that came last may still be under way."""
+    """The leader may still be connecting to the node that started last."""
     async with asyncio.timeout(30):
         while True:
             with contextlib.suppress(UpgradeIncomplete):

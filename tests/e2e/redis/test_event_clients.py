@@ -1,6 +1,5 @@
-"""Programs that know nothing of kvstore share events and send them: FastStream by the Redis door, and `cloudevents` by
-HTTP, to the store and from its webhooks.
-"""
+"""Programs that know nothing of kvstore share events and send them: FastStream over the Redis protocol, and
+`cloudevents` by HTTP, to the store and from its webhooks."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""The audit against a real node: it passes what is right, and finds what was changed behind the ledger's back."""
+"""The audit passes a correct node, and detects changes that bypass the ledger."""
 
 import shutil
 

@@ -149,9 +149,8 @@ def all_that_is_shown(cluster: Cluster, token: str) -> list[bytes]:
 
 
 async def test_no_write_on_any_node_overtakes_a_revocation(steady_cluster: ClusterFactory) -> None:
-    """Writers at every node write as fast as they can; once the revocation is acknowledged, nothing of theirs is
-    applied above the revision that the store had then.
-    """
+    """Writers on every node write at full speed. Once the revocation is acknowledged, none of their writes is applied
+    above the store's revision at that moment."""
     cluster = steady_cluster(3)
     async with AsyncClient(cluster.endpoints) as client:
         await client.enable_auth(ROOT_PASSWORD)

@@ -21,7 +21,7 @@ PASSWORD = "password of nobody"
 
 
 class Asker:
-    """One connection to one node, opened anew where the node has ended it."""
+    """A connection to one node, reopened when the node closes it."""
 
     def __init__(self, node: NodeSpec) -> None:
         self._port = node.http_port
@@ -90,9 +90,8 @@ def test_every_role_gets_exactly_its_permissions_on_every_node(steady_cluster: C
 async def test_a_revocation_takes_effect_on_each_node_with_the_entry_that_carries_it(
     kv_cluster: ClusterFactory,
 ) -> None:
-    """A read at level ONE is judged by what its node has applied: at the first moment at which a node has applied the
-    index of the revocation it is refused there, also where the node was far behind.
-    """
+    """A read at level ONE is authorized by its node's applied state. It is refused as soon as the node has applied the
+    revocation, even if the node was far behind."""
     cluster = kv_cluster(3, proxy=True)
     tokens = await asyncio.to_thread(users, cluster)
     async with AsyncClient(cluster.endpoints, user="root", password=PASSWORD, timeout_s=20.0) as root:

@@ -1,4 +1,4 @@
-"""A cluster whose disks hold nothing that can be read: killed, its keys rotated under load, started with wrong ones."""
+"""An encrypted cluster keeps no plaintext on disk: kills, key rotation under load, and starts with wrong keys."""
 
 import asyncio
 import os

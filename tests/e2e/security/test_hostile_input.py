@@ -1,4 +1,4 @@
-"""Bad input to a node of a running cluster: the documented answer, and the node goes on serving."""
+"""Bad input to a node of a running cluster gets the documented response, and the node keeps serving."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Requests made from /openapi.json, good and bad, to a real cluster: documented answers, and it goes on serving."""
+"""Valid and invalid requests generated from /openapi.json get documented responses; the cluster keeps serving."""
 
 import json
 import urllib.request

@@ -1,4 +1,4 @@
-"""TLS on real clusters: started by `kv cluster up --tls`, refusing whom it should, and outliving its CA under load."""
+"""TLS on real clusters: `kv cluster up --tls`, refused connections, and CA replacement under load."""
 
 import asyncio
 import json
@@ -111,7 +111,7 @@ def _dial(port: int, context: ssl.SSLContext) -> ssl.SSLSocket:
 
 
 def _knock(port: int, context: ssl.SSLContext | None) -> None:
-    """Connect, say something, and expect nothing but an end."""
+    """Connect, send some bytes, and expect only a closed connection."""
     if context is None:
         with socket.create_connection(("127.0.0.1", port), timeout=PATIENCE_S) as plain:
             plain.sendall(b"PING\r\n")
@@ -244,7 +244,7 @@ class Rotation:
         await self._taken()
 
     async def _taken(self) -> None:
-        """Ask all nodes to look, and wait until each has."""
+        """Ask all nodes to reload, and wait until each has."""
         self._reloads += 1
         for name in self.cluster.topology.names:
             process = self.cluster.process(name)
@@ -259,7 +259,7 @@ class Rotation:
         return any(count != self._reloads for count in read)
 
     async def make_all_links_anew(self) -> None:
-        """Peers shake hands again, with what they have now."""
+        """Make peers repeat their handshakes with their current certificates."""
         await asyncio.to_thread(faults.reset, self.cluster.topology, None)
         await asyncio.to_thread(faults.heal, self.cluster.topology)
         async with asyncio.timeout(PATIENCE_S):

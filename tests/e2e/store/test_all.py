@@ -1,10 +1,10 @@
-"""Level ALL with a voter that is paused, and with one that holds something else than the others.
+"""Level ALL with a paused voter, and with a voter whose data has diverged.
 
-While a voter is paused a write is refused, or told to be committed without it; acknowledged never. Half of the times
-the voter, leader or not, is stopped first, and then the write is sent: the answer must not be 200. The other times it
-is stopped at a random moment while the write is under way, over links that are slow, so that the moment falls anywhere
-between the drain and the last confirmation. Then 200 is right if, and only if, the voter has the write: it must show it
-at level ONE as soon as it is woken.
+While a voter is paused, a write is refused or reported as committed without that voter; it is never acknowledged. In
+half of the rounds the voter, leader or not, is paused before the write is sent: the status must not be 200. In the
+others it is paused at a random moment while the write is in flight over slow links, so the pause falls anywhere between
+the drain and the last confirmation. Then 200 is correct if and only if the voter has the write: it must return it at
+level ONE as soon as it resumes.
 """
 
 import asyncio
@@ -74,7 +74,7 @@ async def put_while_it_falls_asleep(
 
 
 async def put(port: int, key: bytes) -> tuple[int, Any]:
-    """Status and body of one write, over plain HTTP: no library tries again behind our back."""
+    """Status and body of one write over plain HTTP, so that no library retries it."""
     connection = await Connection.open(port)
     try:
         answer = await connection.request("PUT", f"/v1/kv/{key.decode()}?level=all&timeout_ms={WRITE_MS}", b"after")

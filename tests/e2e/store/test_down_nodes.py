@@ -1,4 +1,4 @@
-"""What the command line says while nodes of a real cluster are down, and what the doctor finds in one."""
+"""Command line output and `kv doctor` findings while nodes of a real cluster are down."""
 
 from pathlib import Path
 

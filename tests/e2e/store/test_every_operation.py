@@ -1,6 +1,5 @@
-"""Every operation at every door, on a real cluster of three: HTTP, the command line, both clients. What each door
-offers is read from the product, so that nothing can be added without being shown here.
-"""
+"""Every operation through every interface, on a real cluster of three: HTTP, the command line and both clients. The
+operations of each interface are read from the product, so none can be added without a test here."""
 
 import asyncio
 import http.client
@@ -228,7 +227,7 @@ def test_every_command(
 
 
 class Seen:
-    """A client, and the names of what was used of it."""
+    """Wraps a client, and records which of its attributes were used."""
 
     def __init__(self, client: Any) -> None:
         self._client = client

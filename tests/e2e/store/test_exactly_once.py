@@ -21,9 +21,7 @@ PATIENCE_S = 30.0
 
 
 class Hanging:
-    """Writers at one follower, whose batches hang on their way to the leader, or the answers to them on their way back,
-    and are thrown away then.
-    """
+    """Writers at one follower whose batches to the leader, or the replies to them, are stalled and then dropped."""
 
     WRITERS = 6
     KEYS_PER_WRITER = 5
@@ -56,7 +54,7 @@ class Hanging:
                 )
 
     async def _leader(self, client: AsyncClient, *, another: bool) -> str:
-        """Who leads, never the follower; `another`: somebody else than before, if that comes about in time."""
+        """The leader, never the follower. With `another`, a different one than before, if it is elected in time."""
         names = [name for name in self._cluster.topology.names if name != self._follower.name]
         leader = await next_leader(client, self._cluster.topology.names)
         async with asyncio.timeout(PATIENCE_S):
@@ -77,7 +75,7 @@ class Hanging:
         return hung
 
     async def _hangs(self) -> bool:
-        """Whether writes wait at the follower while no batch gets through; asked twice, for a moment between them."""
+        """Whether writes wait at the follower while no batch gets through; checked twice, a moment apart."""
         deadline = time.monotonic() + self.HANG_S_MAX
         before = None
         while time.monotonic() < deadline:
@@ -112,7 +110,7 @@ async def ones(cluster: Cluster, name: str, ledger: HintLedger, stem: str, count
 
 
 async def drained(cluster: Cluster, key: bytes) -> None:
-    """Return once every voter has ledger over what it had acknowledged: a read at ALL waits for that."""
+    """Return once every voter has handed over the writes it acknowledged; a read at ALL waits for that."""
     async with AsyncClient(cluster.topology.endpoints, timeout_s=PATIENCE_S) as client:
         await client.get(key, level="all")
 
@@ -121,7 +119,7 @@ async def drained(cluster: Cluster, key: bytes) -> None:
 async def test_restored_data_directory_duplicates_nothing_and_accepts_new_writes(
     steady_cluster: ClusterFactory, times: int
 ) -> None:
-    """Each time the restored node makes an epoch that may be above or below the one that it has forgotten: a coin."""
+    """The restored node picks an epoch that is randomly above or below the one it has forgotten."""
     cluster, ledger = steady_cluster(3), HintLedger()
     name = next(each for each in cluster.topology.names if each != cluster.leader())
     directory = cluster.topology.data_dir(name)

@@ -1,4 +1,4 @@
-"""How long nobody can write when the leader dies or falls silent, measured as a user would."""
+"""How long writes are unavailable when the leader dies or falls silent, measured as a user would."""
 
 import json
 

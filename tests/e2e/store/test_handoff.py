@@ -1,4 +1,4 @@
-"""Writes at level ONE outlive what they are promised to outlive, and lose only to what is newer."""
+"""Writes at level ONE survive the faults they are promised to survive, and are superseded only by newer writes."""
 
 import asyncio
 import random
@@ -77,8 +77,8 @@ class LastNode:
             await self._acknowledged.wait()
 
     async def _kill_while_the_others_come_back(self) -> None:
-        """It is dead, with what is pending. The others take newer writes; then it is killed in the middle of handing
-        over."""
+        """The node is down with pending writes. The others accept newer writes; then it is killed during its
+        handoff."""
         for name in self._others:
             await asyncio.to_thread(self._cluster.start, name)
         await asyncio.to_thread(self._cluster.wait_ready, self._others, PATIENCE_S)
@@ -92,7 +92,7 @@ class LastNode:
             await asyncio.to_thread(self._cluster.kill, name)
 
     async def _write_newer(self) -> None:
-        """At QUORUM, through the others, on keys that have no write under way."""
+        """Write at QUORUM through the other nodes, to keys with no write in flight."""
         free = [key for key, lock in self._locks.items() if not lock.locked()]
         endpoints = [self._cluster.topology.node(name).http for name in self._others]
         async with AsyncClient(endpoints, timeout_s=self.WRITE_S_MAX) as client:

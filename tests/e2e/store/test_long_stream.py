@@ -60,6 +60,6 @@ async def test_a_million_keys_are_streamed_in_constant_memory(kv_cluster: Cluste
 
 
 async def _write(client: AsyncClient) -> None:
-    """Changes keys that the stream has not come to: it must not tell."""
+    """Change keys that the stream has not reached yet; the stream must not show the changes."""
     for n in itertools.count(1):
         await client.put(b"%08d" % (KEYS - 1 - n % 1_000), b"later")

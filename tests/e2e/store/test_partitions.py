@@ -1,4 +1,4 @@
-"""Nodes cut off from each other by link proxies: the majority goes on, the rest refuses in time, healing joins them."""
+"""Partitions made with link proxies: the majority continues, the minority refuses in time, and healing rejoins them."""
 
 import asyncio
 import json
@@ -29,7 +29,7 @@ REFUSAL_S_MAX = 4.5
 
 
 async def next_leader(others: list[str], former: str) -> tuple[str, float]:
-    """Who leads now as one of the endpoints `others` says, and the seconds until it was so."""
+    """The new leader according to one of the endpoints `others`, and the seconds until it was reported."""
     started = time.monotonic()
     async with AsyncClient(others) as client:
         while (view := await client.cluster_document())["leader"] in (None, former):

@@ -1,13 +1,12 @@
-"""A leader that slept through its own replacement never answers a QUORUM read with what was true before.
+"""A leader that was replaced while paused never answers a QUORUM read with a stale value.
 
-Each time, under writes of other clients: a key gets an old value; the leader is stopped with SIGSTOP; another one is
-elected and acknowledges a new value; only then reads of the key are sent to the stopped node, which its kernel keeps;
-it is woken by SIGCONT, and gets more of them at once. Every one of these reads began after the new value was
-acknowledged, so none may answer the old one, whether the sleeper still believes that it leads or not. An error is
-allowed.
+Each round runs while other clients write. A key gets an old value, and the leader is stopped with SIGSTOP. A new leader
+is elected and acknowledges a new value. Only then are reads of the key sent to the stopped node, whose kernel queues
+them. The node is resumed with SIGCONT and immediately gets more reads. All these reads began after the new value was
+acknowledged, so none may return the old one, even if the node still believes that it leads. An error is allowed.
 
-A woken node mostly hears of its successor before it hears the reads. So every second time nothing that the others say
-reaches it until it has had its reads for a while, believing that it still leads.
+A resumed node usually learns of its successor before it sees the reads. So in every second round, peer messages are
+held back until it has had the reads for a while, still believing that it leads.
 """
 
 import asyncio

@@ -1,5 +1,6 @@
-"""Requests to a service without pause, and what became of each: `python -m tests.support.fleet.callers URL`
-until SIGTERM.
+"""Sends requests to a service continuously until SIGTERM, and records each outcome.
+
+Usage: `python -m tests.support.fleet.callers URL`
 """
 
 import asyncio

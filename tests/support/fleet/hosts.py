@@ -1,4 +1,4 @@
-"""Agents of hosts as processes, for tests: started, killed, and asked by `kv service`."""
+"""Host agents as processes for tests: started, killed, and queried with `kv service`."""
 
 import json
 import subprocess
@@ -12,7 +12,7 @@ PATIENCE_S = 60.0
 
 
 class Host:
-    """A host's agent: started, killed, and asked."""
+    """A host's agent, which tests start, kill and query."""
 
     def __init__(self, name: str, directory: Path, endpoints: str, config: str = "") -> None:
         self.name = name

@@ -89,7 +89,7 @@ class Fleet:
 
     @property
     def user(self) -> str:
-        """As whom services run: not as root, as the agent does, unless nobody else may read these sources."""
+        """The user that services run as: not root, unlike the agent, unless only root can read these sources."""
         as_nobody = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", sys.executable, "-c"]
         return self.operator.run("sh", "-c", '"$@" && echo nobody || echo root', "", *as_nobody, "", code=None).strip()
 
@@ -116,9 +116,8 @@ class Fleet:
 
     @contextmanager
     def calls(self, cuts: int = 0, lost: int = 0) -> Iterator[None]:
-        """While this runs, every request is answered; but `cuts` answers that had begun may end early, and `lost` POSTs
-        may have arrived where nobody answers any more.
-        """
+        """Check that every request during the block is answered, except that `cuts` responses may be truncated and
+        `lost` POSTs may have reached an instance that no longer responds."""
         name = f"calls-{len(list(self.operator.directory.glob('calls-*.log')))}"
         words = [sys.executable, "-m", "tests.support.fleet.callers", "http://web-1"]
         process = self.operator.start(name, *words, env=environment())

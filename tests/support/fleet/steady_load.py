@@ -1,4 +1,4 @@
-"""30 GETs a second, whatever becomes of the earlier ones, beside one event stream that reconnects as a browser's does.
+"""Sends 30 GETs a second (open loop), plus one event stream that reconnects like a browser's.
 
     python -m tests.support.fleet.steady_load URL... [--stream URL]
 

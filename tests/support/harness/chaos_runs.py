@@ -1,8 +1,7 @@
-"""Directories as `kv chaos run` leaves them, made from a seed on virtual time: what the report is tested with.
+"""Builds result directories of `kv chaos run` from a seed, in virtual time, for tests of the report.
 
-A register store that is correct, asked by a few clients while faults come and go; without a leader, what is asked is
-refused or stays open. One bug can be switched on: a leader that was cut off answers reads from before. The checks are
-the real ones, run on the history that comes of it.
+A few clients use a correct register store while faults come and go; without a leader, requests are refused or stay
+open. One bug can be enabled: an isolated leader serves stale reads. The real checkers run on the resulting history.
 """
 
 import heapq
@@ -67,7 +66,7 @@ def write_run(directory: Path, kind: str = "passing", *, seed: int = 7, rate: fl
 
 
 class _Made:
-    """The history, as it happens."""
+    """The history being generated."""
 
     def __init__(self, seed: int, kind: str, rate: float) -> None:
         self.chance = random.Random(seed)
@@ -165,7 +164,7 @@ class _Made:
         return kept[-1][:3] if kept else (0, None, 0)
 
     def apply(self, line: Line, client: str, rest_ms: float) -> None:
-        """It takes effect now; the answer comes a little later."""
+        """Apply the operation now; the response follows a little later."""
         key = str(line.key)
         _, value, revision = self.current(key)
         if line.level == "all" and self.pending.get(key):

@@ -1,6 +1,6 @@
-"""Linearizability by trying everything: every subset of what may have happened, in every order. Slow, and plain to see.
+"""A brute-force linearizability checker: every subset of possible operations, in every order. Slow but simple.
 
-It reads operations by itself and shares no code with the checkers that are held against it.
+It parses operations itself and shares no code with the checkers that are compared with it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -21,7 +21,7 @@ def linearizable(operations: Sequence[Operation]) -> bool:
 
 
 def _certain(op: Operation) -> bool:
-    """It took effect, or it saw something."""
+    """Whether the operation is known to have taken effect or observed a value."""
     if op.f == "read":
         return op.outcome == "ok"
     if op.outcome == "fail":

@@ -19,7 +19,7 @@ BATCHES = (1, 1, 1, 6)
 
 
 class Clock:
-    """Virtual milliseconds, and what is to happen."""
+    """Virtual time in milliseconds, and the scheduled events."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -38,7 +38,7 @@ class Clock:
 
 
 class Told(NamedTuple):
-    """What a leader says with every message: up to where it has committed, its round, and how fresh that is."""
+    """Sent with every leader message: the commit index, the round, and how fresh they are."""
 
     commit: int
     round: int
@@ -212,7 +212,7 @@ class Node:
             self.append_to(other, self.common(other), told)
 
     def common(self, other: "Node") -> int:
-        """How many entries it has of ours; in the paper the two find out by asking."""
+        """How many entries the peer shares with this log; in the Raft paper, the two find out by probing."""
         low, high = 0, min(len(self.log), len(other.log))
         while low < high:
             middle = (low + high + 1) // 2
@@ -375,7 +375,8 @@ class Node:
         return [node for node in self.cluster.nodes if node is not self]
 
     def send(self, to: "Node", action: Callable[[], None]) -> None:
-        """A message: late now and then, lost if a link is cut or the receiver is down when it would arrive."""
+        """Send a message. It is sometimes delayed, and is lost if the link is cut or the receiver is down on
+        arrival."""
 
         def arrive() -> None:
             if to.up and self.cluster.linked(self, to):
@@ -406,7 +407,7 @@ class Cluster:
         self.nodes[-1].deviates = True
 
     def linked(self, a: Node, b: Node) -> bool:
-        """Those that are cut off reach nobody, those of one side not the other one; clients reach everybody."""
+        """Isolated nodes reach no other node, and partitioned nodes only their own side; clients reach every node."""
         sides = {self.sides.get(a.name), self.sides.get(b.name)} - {None}
         return a.name not in self.cut_off and b.name not in self.cut_off and len(sides) < 2
 
@@ -415,6 +416,6 @@ class Cluster:
         return self.chance.uniform(15, 60) if slow else self.chance.uniform(0.5, 4)
 
     def leader(self) -> Node | None:
-        """Who leads the highest term, of those that run."""
+        """The running leader with the highest term."""
         leaders = [node for node in self.nodes if node.up and node.role == "leader"]
         return max(leaders, key=lambda node: node.term, default=None)

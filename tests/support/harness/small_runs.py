@@ -66,7 +66,7 @@ class Client:
         self.next_value = iter(range(number * 100_000 + 1, (number + 1) * 100_000))
 
     def go_on(self) -> None:
-        """After a while, the next operation."""
+        """Schedule the next operation after a pause."""
         if self.cluster.clock.now < LOAD_MS:
             self.cluster.clock.after(self.cluster.chance.expovariate(1 / self.pause_ms), self.operate)
 
@@ -152,7 +152,7 @@ class Client:
         return lambda answer: self.cluster.clock.after(self.cluster.chance.uniform(0.5, 2), lambda: arrive(answer))
 
     def finish(self, line: Line, send: Any, *, again: bool = False) -> None:
-        """Send it, write down what is answered, and go on."""
+        """Send the operation, record its response, and continue."""
         waiting = _Waiting(self, line)
         send(waiting.attempt(first=True))
         if again:
@@ -220,7 +220,7 @@ class _Waiting:
 
 
 class _Faults:
-    """Every so often something breaks, and is mended a while later."""
+    """A nemesis that periodically injects a fault and heals it later."""
 
     def __init__(self, cluster: Cluster, recorder: Recorder) -> None:
         self.cluster, self.recorder = cluster, recorder
@@ -326,7 +326,7 @@ class _Figure8:
 
 
 def _watch(cluster: Cluster, recorder: Recorder) -> None:
-    """Every node is asked about itself, again and again."""
+    """Poll the status of every node."""
 
     def tell(node: Node) -> None:
         view: dict[str, Any] = {"term": node.term, "role": node.role}

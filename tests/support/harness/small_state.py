@@ -1,4 +1,4 @@
-"""What the small store's log makes of it, and the sixteen bugs that can be switched on; some of them strike here."""
+"""The state machine of the small store, and its sixteen switchable bugs, some of which are implemented here."""
 
 import random
 from collections.abc import Callable
@@ -36,7 +36,7 @@ class Entry:
 
 
 class State:
-    """What the log makes of the store."""
+    """The state that results from applying the log."""
 
     def __init__(self) -> None:
         self.records: dict[str, tuple[Any, int, int]] = {}

@@ -1,4 +1,4 @@
-"""etcd itself, beside which this store's door is held, and a client for both."""
+"""A real etcd to compare this store's etcd protocol with, and a client for both."""
 
 import os
 import shutil
@@ -97,4 +97,4 @@ class Clients:
 
 
 class Missing(Exception):
-    """What is needed is not there, and could not be installed."""
+    """A required program is missing and could not be installed."""

@@ -8,7 +8,7 @@ ETCDCTL = shutil.which("etcdctl")
 
 
 class Ctl:
-    """Runs etcdctl against one door."""
+    """Runs etcdctl against one etcd endpoint."""
 
     def __init__(self, endpoint: str) -> None:
         self._env = {"PATH": os.environ["PATH"], "ETCDCTL_API": "3", "ETCDCTL_ENDPOINTS": endpoint}
@@ -20,7 +20,7 @@ class Ctl:
         )
 
     async def __call__(self, *args: str, stdin: str = "") -> str:
-        """What it prints. Fails with what it says when it fails."""
+        """Return the output. If etcdctl fails, fail with its error message."""
         process = await self.begin(*args)
         async with asyncio.timeout(10):
             out, err = await process.communicate(stdin.encode())

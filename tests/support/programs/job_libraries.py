@@ -44,9 +44,8 @@ class Fault(NamedTuple):
 
 
 def unexplained_repetitions(events, faults):
-    """The jobs that ran more often than faults explain. A fault explains one repetition of each job that was under way:
-    between its enqueuing and the acknowledgement of its last run but one.
-    """
+    """The jobs that ran more often than faults explain. A fault explains one repetition of each job that was in flight:
+    between its enqueuing and the acknowledgement of its last run but one."""
     sent, runs = {}, defaultdict(list)
     for event in events:
         if event.kind == "sent":

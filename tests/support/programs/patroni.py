@@ -84,7 +84,7 @@ class Server:
             self._process = None
 
     def log(self) -> str:
-        """What Patroni has said."""
+        """Patroni's log."""
         return (self._home / "log").read_text()
 
 
@@ -102,13 +102,13 @@ class Lab:
         self.give(directory)
 
     def give(self, path: Path) -> None:
-        """Lets PostgreSQL's user have it."""
+        """Give ownership to PostgreSQL's user."""
         if self.user:
             for each in (path, *path.rglob("*")):
                 shutil.chown(each, "postgres", "postgres")
 
     def members(self) -> dict[str, dict[str, Any]]:
-        """Name to what Patroni tells of it; nothing while no server answers."""
+        """Patroni's status of each member, by name; empty while no server responds."""
         for server in self.servers:
             where = f"http://127.0.0.1:{server.rest}/cluster"
             with suppress(OSError, ValueError), urllib.request.urlopen(where, timeout=2) as told:
@@ -116,7 +116,7 @@ class Lab:
         return {}
 
     def leader(self) -> str | None:
-        """Who is the primary, and runs."""
+        """The running primary."""
         return next((n for n, m in self.members().items() if m["role"] == "leader" and m["state"] == "running"), None)
 
     def whole(self) -> bool:
@@ -169,7 +169,7 @@ class Writer(threading.Thread):
 
 
 def seconds(holds: Callable[[], object], patience_s: float) -> float:
-    """How long it took until `holds` did. Raises TimeoutError."""
+    """The seconds until `holds` became true. Raises TimeoutError."""
     began = time.monotonic()
     while not holds():
         if time.monotonic() - began > patience_s:

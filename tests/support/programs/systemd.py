@@ -50,7 +50,7 @@ exec env -i container=test PATH=/usr/sbin:/usr/bin:/sbin:/bin "$2" --system --lo
 
 
 def missing() -> str:
-    """Why there can be no such machine here, "" if it can be tried."""
+    """The reason why such a machine cannot be created here, or "" if it can be tried."""
     if not Path(SYSTEMD).exists() or os.geteuid() != 0:
         return "needs root and systemd"
     if absent := [tool for tool in ("unshare", "nsenter", "setpriv", "ip") if shutil.which(tool) is None]:
@@ -74,7 +74,7 @@ class Machine:
         self.pid = 0
 
     def begin(self) -> str:
-        """Why it does not come up here, "" if it is up."""
+        """Boot the machine. Returns the reason for a failure, or "" once it is up."""
         self._cgroup.mkdir()
         (self._directory / "root").mkdir()
         into = 'echo $$ > "$0/cgroup.procs"; exec "$@"'
@@ -92,7 +92,7 @@ class Machine:
         return (self._directory / "boot.log").read_text(errors="replace")[-500:] or "systemd does not come up"
 
     def end(self) -> None:
-        """Nothing of it is left. Harmless when repeated."""
+        """Remove the machine completely. Idempotent."""
         self._first.kill()
         self._first.wait()
         groups = [path.parent for path in self._cgroup.rglob("cgroup.procs")]
@@ -107,7 +107,7 @@ class Machine:
                     time.sleep(0.05)
 
     def run(self, script: str, *, told: str = "", code: int | None = 0, timeout_s: float = PATIENCE_S) -> str:
-        """What a script there prints."""
+        """Run a script on the machine, and return its output."""
         command = ["nsenter", f"--target={self.pid}", *_KINDS, "sh", "-ec", script]
         done = subprocess.run(command, input=told, capture_output=True, text=True, timeout=timeout_s)
         assert code in (None, done.returncode), (script, done.returncode, done.stdout, done.stderr)

@@ -1,4 +1,4 @@
-"""The disk in memory that tests use, under the name that they know it by."""
+"""The in-memory disk, under the name by which tests import it."""
 
 from kvstore.testing.disk import KEPT, LOST, SECTOR_BYTES, Fate, PowerLoss
 from kvstore.testing.disk import SimDisk as CrashDisk

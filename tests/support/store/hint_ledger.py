@@ -1,6 +1,6 @@
 """The ledger of writes at level ONE: what was acknowledged with a receipt, and what must have become of it.
 
-Each key has one write under way at a time, and none whose outcome stays unknown: a writer repeats it under its
+Each key has one write in flight at a time, and none whose outcome stays unknown: a writer repeats it under its
 idempotency key until it is acknowledged. Writes at QUORUM on the same keys are noted too. Once all is handed over:
 
 1. Every receipt says committed; or superseded, if a later write of that key was acknowledged.
@@ -46,7 +46,7 @@ class HintLedger:
         self._made.setdefault(result.key, []).append(made)
 
     async def write(self, client: AsyncClient, key: bytes, value: bytes | None, level: str = "one") -> None:
-        """A put, or a delete (None), that is noted. Goes on while nobody listens: nothing is sent."""
+        """Put, or delete (None), and record the write. Retries while no node listens, since nothing was sent."""
         while True:
             try:
                 if value is None:

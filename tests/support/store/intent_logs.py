@@ -1,6 +1,4 @@
-"""An intent log as one start of a node opens it, stepped by hand: a loop that runs when a test says so, a clock that
-shows what a test says, a disk in memory.
-"""
+"""One start of a node's hint log, stepped by hand, with a test-controlled loop and clock and an in-memory disk."""
 
 import asyncio
 import random
@@ -21,7 +19,7 @@ SEGMENT_BYTES = 8192 + 900
 
 
 class HandLoop(asyncio.AbstractEventLoop):
-    """What an intent log needs of a loop. `turn` runs what was to be called soon."""
+    """The part of an event loop that a hint log needs. `turn` runs the scheduled callbacks."""
 
     def __init__(self) -> None:
         self.soon: list[tuple[Callable[..., Any], tuple[Any, ...]]] = []
@@ -46,7 +44,7 @@ class HandLoop(asyncio.AbstractEventLoop):
 
 
 class HandClock:
-    """Clocks that show what they are told to."""
+    """Clocks that the test sets."""
 
     def __init__(self, wall: int = 1_000) -> None:
         self.wall = wall
@@ -127,9 +125,8 @@ class OpenLog:
         self.wakes += 1
 
     def ask(self, key: bytes, value: bytes | None, once: bytes | None = None) -> "asyncio.Future[Hint]":
-        """Ask for a put, or a delete if `value` is None; what comes of it is known after the next turn, unless it is
-        refused, or known already. Raises what it is refused with.
-        """
+        """Request a put, or a delete if `value` is None. The result is known after the next turn, unless the write is
+        refused or already known. Raises the refusal."""
         kind = OP_DELETE if value is None else OP_PUT
         return self.log.enter(kind, key, value or b"", once)
 

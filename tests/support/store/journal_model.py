@@ -1,8 +1,9 @@
-"""What a journal promises, kept beside a real one: the same calls go to both, and after a crash the two are compared.
+"""A model of the journal's guarantees. Calls go to both the model and a real journal, and the two are compared after a
+crash.
 
-The promise: what the last sync that returned had made durable is there; beyond it, the log is one of the logs that the
-journal has had since, term and vote are one of the pairs that it has had since, and likewise the commit index. Nothing
-else, and nothing in part.
+The guarantee: everything made durable by the last completed sync is present. Beyond that, the log is one of the logs
+that the journal has had since, term and vote are one of the pairs it has had since, and likewise the commit index. No
+other or partial state is allowed.
 """
 
 from typing import Any, NamedTuple
@@ -107,7 +108,7 @@ class Promise:
         self.journal.renew()
 
     def reopen(self, disk: Disk) -> None:
-        """Open what a crash left, hold it against the promise, and go on from there."""
+        """Open the journal after a crash, check it against the guarantee, and continue from there."""
         self.journal = journal = Journal.open(disk, DIRECTORY, segment_bytes=self.segment_bytes, vault=self.vault)
         shown = [log for log in self.logs if log.shows(journal.entries)]
         assert shown, f"{_brief(journal.entries)} is none of {[_brief(log.entries) for log in self.logs]}"

@@ -72,7 +72,7 @@ class LabNode:
         return timer
 
     def run(self) -> None:
-        """Everything that is due now."""
+        """Run everything that is due now."""
         due = [timer for timer in self.timers if timer.at <= self.lab.now]
         self.timers = [timer for timer in self.timers if timer.at > self.lab.now]
         for timer in due:

@@ -36,7 +36,7 @@ def load(frames: Iterable[bytes]) -> Machine:
 
 
 def header_of(frames: list[bytes]) -> dict[str, Any]:
-    """What the first frame tells."""
+    """The header in the first frame."""
     header: dict[str, Any] = msgpack.unpackb(frames[0])[1]
     return header
 

@@ -1,4 +1,4 @@
-"""What directed schedules of the levels ask of a simulated cluster, in few words."""
+"""Short helpers for directed tests of the consistency levels on a simulated cluster."""
 
 from collections.abc import Callable
 from typing import Any
@@ -56,7 +56,7 @@ def running(cluster: SimCluster, name: str) -> Node:
 
 
 def isolate(cluster: SimCluster, name: str) -> None:
-    """Nothing gets to `name` or from it."""
+    """Drop all messages to and from `name`."""
     cluster.partition([name], others(name))
 
 
@@ -77,7 +77,7 @@ def asked(
     condition: int | None = None,
     timeout_s: float = 2.0,
 ) -> Any:
-    """A put under way, or a delete if `value` is None."""
+    """Start a put, or a delete if `value` is None."""
     if value is None:
         return cluster.call(
             name, lambda node: node.delete(key, level=level, condition=condition, once=once, timeout_s=timeout_s)
@@ -135,13 +135,13 @@ def values(cluster: SimCluster, key: bytes, level: Level = ONE) -> list[bytes | 
 
 
 def receipt(cluster: SimCluster, name: str, text: str) -> Receipt:
-    """What `name` says of a write at level ONE."""
+    """The receipt that `name` reports for a write at level ONE."""
     found: Receipt = cluster.run(cluster.call(name, lambda node: node.receipt(text, timeout_s=2.0)))
     return found
 
 
 def states(cluster: SimCluster, text: str) -> list[str]:
-    """What every node says of it."""
+    """The state of the receipt according to every node."""
     return [receipt(cluster, name, text).state for name in NODES]
 
 

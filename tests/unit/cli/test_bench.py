@@ -1,4 +1,4 @@
-"""`kv bench`: what it decides by its seed, how it counts, and what it says; without a server."""
+"""`kv bench` without a server: seeded workloads, statistics and reports."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""`kv chaos check`: verdict, exit code, JSON and the window for people."""
+"""`kv chaos check`: verdict, exit code, JSON output and the readable violation window."""
 
 import json
 from pathlib import Path
@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[3]
 
 
 class Clock:
-    """A thousandth of a second later each time."""
+    """A clock that advances by a millisecond on each reading."""
 
     def __init__(self) -> None:
         self.now = 5_000_000_000

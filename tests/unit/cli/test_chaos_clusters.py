@@ -1,4 +1,4 @@
-"""Whose cluster `kv chaos` breaks: that of others only where the line itself names it."""
+"""`kv chaos` uses an existing cluster only if the command line itself names it."""
 
 from pathlib import Path
 from typing import Any

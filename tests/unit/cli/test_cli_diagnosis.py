@@ -1,4 +1,4 @@
-"""What a failure is told with: who leads, who is down, and what to do, from whatever nodes could be asked."""
+"""The diagnosis added to a failure: the leader, the down nodes and a remedy, from the nodes that respond."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""What `kv --help` and the help of every command look like; and that docs/reference/cli.md is made of it."""
+"""The output of `kv --help` and of each command's help, from which docs/reference/cli.md is generated."""
 
 import os
 import shlex
@@ -57,7 +57,7 @@ class TestEveryCommand:
     def test_help_examples_are_valid_command_lines(
         self, path: str, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Read by the commands themselves, up to where they would begin to do something."""
+        """The commands parse each example, and stop before they would run it."""
         monkeypatch.chdir(tmp_path)
         for name in ("data.ndjson", "backup.kvsnap", "conf/a", "old/n1/a"):
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""What `kv import` does when writes fail: which are written again, in what order, and when it gives up."""
+"""`kv import` when writes fail: which are retried, in what order, and when it gives up."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -175,7 +175,7 @@ async def test_aborted_import_exits_with_the_code_of_its_cause(error: KvError | 
 async def test_full_disk_is_reported_once_and_import_resumes(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """Once, however many writes it holds up; the import goes on when there is room."""
+    """The message appears once, however many writes are blocked; the import resumes when there is space."""
     full = StorageFull("a majority of the voters has no room on disk")
     summary, _ = await run(FakeClient(lambda key, number: full if number == 1 else None), *items(20))
     assert (summary.keys, summary.exit_code) == (20, Exit.OK)
@@ -200,7 +200,7 @@ async def test_a_source_that_breaks_ends_the_import_with_its_own_error() -> None
 
 
 async def test_cancelled_import_reports_completed_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is under way may end, but for what takes too long; nothing more is begun."""
+    """Requests in flight may finish unless they take too long; no new ones start."""
     monkeypatch.setattr(importer_module, "_LAST_S", 60.0)
     client = FakeClient(slow=0.001)
     importer = Importer(client, level="quorum", in_flight=8, give_up_s=60.0, progress=Progress("imported"))  # type: ignore[arg-type]

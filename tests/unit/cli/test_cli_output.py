@@ -1,4 +1,4 @@
-"""What `kv` prints, how it ends, and how it reads its options; without a server."""
+"""The output, exit codes and option parsing of `kv`, without a server."""
 
 import io
 import os
@@ -233,7 +233,7 @@ E = TypeVar("E", errors.KvError, errors.LocalError)
 
 
 def told(error: E, level: str = "quorum") -> E:
-    """`error`, as it leaves a command that writes."""
+    """`error` as a writing command raises it."""
     with pytest.raises(type(error)), idempotent(b"a key", level, "order-66"):
         raise error
     return error

@@ -1,4 +1,4 @@
-"""`kv` postpones the first garbage collection, and a command that runs on gets the usual ones."""
+"""`kv` postpones the first garbage collection; a long-running command collects as usual."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""`--cacert`, `--cert`, `--key`: from a flag, a variable or the file, and what they must fit."""
+"""`--cacert`, `--cert` and `--key`: precedence of flag, variable and file, and validation."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""What to do where nobody listens: by what is in the cluster directory whose nodes were asked, or by what was named."""
+"""Advice for unreachable endpoints, based on their cluster directory or on how they were specified."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Wrong usage, in our words: numbers, and where help is in a shell."""
+"""Usage error messages: invalid numbers, and how to get help in a shell."""
 
 import click
 import pytest

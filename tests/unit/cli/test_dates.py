@@ -1,4 +1,4 @@
-"""Points in time as people write them."""
+"""Parsing dates and times in everyday formats."""
 
 import time
 from collections.abc import Iterator

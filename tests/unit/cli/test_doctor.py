@@ -1,4 +1,4 @@
-"""`kv doctor`: each check finds what it is for, in what nodes have told, and nothing where nothing is wrong."""
+"""`kv doctor`: each check detects its problem in the nodes' reports, and finds nothing in a healthy cluster."""
 
 import asyncio
 import json
@@ -70,7 +70,7 @@ def metrics(
     clocks: Mapping[str, float] | None = None,
     **changes: float | None,
 ) -> Samples:
-    """What a node tells that is well, but for `changes`; None: it does not tell that."""
+    """The metrics of a healthy node, with `changes` applied; None omits a metric."""
     values = {**HEALTHY, **changes}
     lines = [f"# TYPE {name} gauge\n{name} {value}" for name, value in values.items() if value is not None]
     lines.append(f'# TYPE kv_node_info gauge\nkv_node_info{{version="{version}",features="{features}"}} 1')
@@ -92,7 +92,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 def cluster(of: Mapping[str, Samples] | None = None, members: list[MemberView] = THREE) -> list[Scrape]:
-    """Three nodes that are well; `of`: what some of them tell instead."""
+    """Three healthy nodes; `of` overrides what some of them report."""
     return [told(view(name, "n1", members), (of or {}).get(name)) for name in NAMES]
 
 

@@ -1,4 +1,4 @@
-"""Where `kv export` and `kv snapshot save` write to: files, links, devices, and what is open already."""
+"""Output targets of `kv export` and `kv snapshot save`: files, links, devices and open descriptors."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""`kv shell`, without a cluster: what a line is, what is remembered of it, how a script ends."""
+"""`kv shell` without a cluster: line parsing, history, and exit codes of scripts."""
 
 import importlib
 import io

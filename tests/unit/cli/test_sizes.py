@@ -1,4 +1,4 @@
-"""What is said of the size of a cluster."""
+"""Warnings about the size of a cluster."""
 
 import pytest
 

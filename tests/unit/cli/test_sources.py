@@ -99,7 +99,7 @@ SAVED: dict[str, Callable[[str], bytes]] = {
 
 
 async def read(data: bytes | str, form: str | None = None, **how: Any) -> tuple[dict[bytes, bytes], list[str]]:
-    """The keys in `data`, and what is said of the rest."""
+    """The keys in `data`, and the problems reported for the rest."""
     source = io.BytesIO(data.encode() if isinstance(data, str) else data)
     found = [item async for item in from_file(source, "f", form, **how)]
     keys = {item.key: item.value for item in found if isinstance(item, Item)}

@@ -1,4 +1,4 @@
-"""`kv top`: what two rounds of metrics say about the time between them, and how that is drawn."""
+"""`kv top`: figures computed from two rounds of metrics, and their display."""
 
 import io
 import os
@@ -22,7 +22,7 @@ GOLDEN = Path(__file__).parents[3] / "tests" / "golden" / "cli"
 
 
 def metrics(gets: int, puts: int, failed: int = 0, *, others: int = 0) -> Samples:
-    """Of a node that has answered so many; a get takes 1 ms, a put 10 ms."""
+    """Metrics of a node that has served this many requests; a get takes 1 ms, a put 10 ms."""
     lines = [
         "# TYPE kv_http_requests counter",
         f'kv_http_requests_total{{method="GET",route="/v1/kv/{{key}}",status="200"}} {gets}',

@@ -84,7 +84,7 @@ def test_new_requests_go_only_to_healthy_instances_not_draining() -> None:
 
 
 def test_where_every_check_fails_the_last_instances_stay() -> None:
-    """HAProxy asks them itself; one that was never asked has only just begun."""
+    """HAProxy checks them itself; an instance that was never checked has only just started."""
     found = wanted_servers(service(instance(1, HealthState.UNHEALTHY), instance(2, HealthState.UNKNOWN)))
     assert {port: server.state for (_, port), server in found.items()} == {1: "ready"}
 

@@ -1,4 +1,4 @@
-"""Which instances are told to whoever asks: the rules of kvfleet.registry.registry, and DNS on it."""
+"""Which instances the registry returns (kvfleet.registry.registry), and its DNS interface."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""Rollouts against hosts that exist only here: what is ready never gets less than it may, whatever a release does."""
+"""Rollouts on simulated hosts: ready instances never fall below the minimum, however a release behaves."""
 
 import msgspec
 import pytest
@@ -68,7 +68,7 @@ def test_bad_release_is_removed_without_losing_capacity(
 
 
 def test_deadline_failure_reports_that_the_old_release_is_incomplete_too() -> None:
-    """What both need may be gone."""
+    """A dependency of both releases may be gone."""
     fleet = Fleet(["a"], ServiceSpec(command="x", replicas=2))
     fleet.deploy()
     fleet.run()
@@ -158,7 +158,7 @@ def test_instances_of_a_lost_host_are_replaced_and_later_stopped() -> None:
 
 @pytest.mark.parametrize("behaviour", ["crashes", "never ready", ""])
 def test_instances_on_silent_hosts_stay_until_replacements_are_ready(behaviour: str) -> None:
-    """They go on answering, though their agents are not there."""
+    """The instances keep serving although their agents are down."""
     fleet = Fleet(["a", "b", "c", "d"], ServiceSpec(command="x", replicas=3))
     fleet.deploy()
     fleet.run()
@@ -178,7 +178,7 @@ def test_instances_on_silent_hosts_stay_until_replacements_are_ready(behaviour: 
 
 
 def test_instances_move_off_a_host_that_no_longer_serves_them() -> None:
-    """Its file names other services now, or it was installed anew and cannot read the secrets."""
+    """The host's file now names other services, or the host was reinstalled and cannot read the secrets."""
     fleet = Fleet(["a", "b"], ServiceSpec(command="x", replicas=4))
     fleet.deploy()
     fleet.run()

@@ -1,4 +1,4 @@
-"""Nodes that reach each other at different addresses: one cluster id, and whose address counts for dialing."""
+"""Nodes that reach each other at different addresses: one cluster id, and which address is dialed."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""Whom an alarm names when nodes that should hold the same do not."""
+"""Which nodes an alarm names when replicas diverge."""
 
 import pytest
 

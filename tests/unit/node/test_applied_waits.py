@@ -1,4 +1,4 @@
-"""Waiting for an index: whoever gives up leaves nothing behind."""
+"""Waiting for an applied index: abandoned waits leak nothing."""
 
 import asyncio
 

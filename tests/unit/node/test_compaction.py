@@ -1,4 +1,4 @@
-"""Snapshots of a node's own that fail in a way which nobody expects: who waits is told, and it goes on."""
+"""Unexpected failures of a local snapshot: waiters get the error, and the node continues."""
 
 import asyncio
 from types import SimpleNamespace
@@ -18,7 +18,7 @@ async def in_place(do: Any) -> Any:
 
 
 class _Broken:
-    """Snapshots that cannot be begun."""
+    """A snapshot store that fails to begin a snapshot."""
 
     def __init__(self) -> None:
         self.tried = 0

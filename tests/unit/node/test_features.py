@@ -34,7 +34,7 @@ OLD_HELLO = ["hello", 1, "cluster", "n2", "identity", 3, "http://x", "x:1", True
 
 
 def features(machine: Machine, **peers: int | None) -> Features:
-    """Those of n1, which leads; the others told these levels, None if there is no connection."""
+    """The features of the leader n1, given the levels that its peers reported (None: not connected)."""
     told = {name: None if level is None else SimpleNamespace(features=level) for name, level in peers.items()}
     members = tuple(Member(name, "", "", True, "") for name in ("n1", *peers))
     engine = SimpleNamespace(name="n1", peer=told.get, configuration=Configuration(1, members))

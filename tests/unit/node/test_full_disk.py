@@ -1,4 +1,4 @@
-"""Disks that fill up: who refuses what, what goes on, and how it ends."""
+"""Full disks: which nodes refuse which requests, what keeps working, and recovery."""
 
 import pytest
 
@@ -17,7 +17,7 @@ def lab() -> Lab:
 
 
 def fill(node: LabNode) -> None:
-    """No byte more than what is taken already; what is allocated ahead of time remains to be used up."""
+    """Leave no free space; space that is already preallocated can still be used."""
     node.disk.capacity_bytes = (1 << 40) - node.disk.free_bytes("/")
 
 
@@ -26,7 +26,7 @@ def others(lab: Lab, node: LabNode) -> list[LabNode]:
 
 
 def write(lab: Lab, count: int, command: bytes = PUT) -> list[list[object]]:
-    """`count` proposals through whoever leads, one after the other."""
+    """Send `count` proposals in sequence through the current leader."""
     outcomes = []
     for _ in range(count):
         outcomes.append(lab.elect().propose(command))
@@ -82,7 +82,7 @@ def test_full_majority_accepts_only_deletes_until_space_returns(lab: Lab) -> Non
 
 
 def confirmed_reads(lab: Lab) -> int:
-    """Of a read that is asked of whoever leads: how often it is confirmed within 0.2 s."""
+    """How many times a read at the current leader is confirmed within 0.2 s."""
     read: list[int] = []
     lab.elect().member.read_index(lambda index, error: read.append(index) if error is None else None)
     lab.advance(0.2)
@@ -109,7 +109,7 @@ def test_single_node_without_reserve_serves_only_reads_until_space_returns() -> 
 
 
 def used_up(lab: Lab, delete: bytes = DELETE) -> None:
-    """Disks of all nodes that are full for good, with as many deletes as there was room for."""
+    """Fill all disks permanently, and use up the remaining space with deletes."""
     lab.elect()
     for node in lab.nodes.values():
         fill(node)

@@ -1,4 +1,4 @@
-"""The intent log: what it acknowledges is durable, what it refuses is nowhere, and it forgets only what was applied."""
+"""The hint log: acknowledged writes are durable, refused ones leave no trace, and only applied ones are dropped."""
 
 import errno
 
@@ -256,7 +256,7 @@ def test_settled_hints_are_not_pending_after_a_clean_restart() -> None:
 
 
 def test_drain_waits_for_the_last_hint_not_a_clock_record(monkeypatch) -> None:
-    """A record of the clock is no write: nobody could wait until it is applied."""
+    """A clock record is not a write, so a wait for it to be applied would never end."""
     monkeypatch.setattr(limits, "INTENT_SEGMENT_BYTES", 500)
     opened = OpenLog(node_disk())
     intents = [opened.add(b"k", bytes(250)) for _ in range(3)]

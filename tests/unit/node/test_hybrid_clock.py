@@ -1,4 +1,4 @@
-"""The hybrid clock: never back, never the same twice, above what it applied, and not led astray by what others tell."""
+"""The hybrid clock is strictly increasing, stays above applied stamps, and bounds the drift from remote stamps."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Bytes under way to one place: bounded, in turn, and given back whatever becomes of who waits."""
+"""Bytes in flight to one destination are bounded, granted in order, and released even if a waiter is cancelled."""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""When leases end, as their leader has it: whatever becomes of the command that ends one, the others end in time."""
+"""Lease expiry on the leader: whatever happens to the command that expires one lease, the others expire on time."""
 
 import asyncio
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from tests.support.store.machines import apply
 
 
 class Loop:
-    """Time goes on by hand."""
+    """A loop whose time is advanced by hand."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -89,7 +89,7 @@ async def test_new_leader_starts_timers_in_slices() -> None:
 
 
 async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
-    """Or it would ask for ever, and nobody else would have a turn."""
+    """Otherwise the keepalive would retry forever and starve all other tasks."""
     loop, machine = asyncio.get_running_loop(), Machine()
     asked = 0
 

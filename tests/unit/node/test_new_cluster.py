@@ -1,4 +1,4 @@
-"""A new cluster out of a backup, or out of one member: what comes along, what begins anew, what is refused."""
+"""Restoring a cluster from a backup or from one member: what is kept, what is reset, and what is refused."""
 
 import errno
 import hashlib
@@ -180,7 +180,7 @@ def test_empty_volume_is_a_valid_restore_target(tmp_path: Path) -> None:
 
 
 class FullDisk(OsDisk):
-    """It has room for so many new files."""
+    """A disk with space for a limited number of new files."""
 
     def __init__(self, room: int) -> None:
         super().__init__()

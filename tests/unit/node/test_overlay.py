@@ -65,7 +65,7 @@ def test_pending_write_below_the_tombstone_floor_is_hidden() -> None:
 
 
 def test_pending_write_with_the_same_stamp_as_the_record_is_shown() -> None:
-    """Rule 8 supersedes what is below. The forecast and the rule must agree where both are equal, too."""
+    """Only lower stamps are superseded. The overlay and the state machine must also agree on equal stamps."""
     machine, overlay = Machine(), Overlay()
     apply_intents(machine, Origin("n1", 1, 0, 1), intent_put(b"k", b"applied", 10), at=20)
     stamp = machine.get(b"k").stamp

@@ -1,4 +1,4 @@
-"""Reads that wait: a fault of the node is told to all of them, and at once."""
+"""A node failure is reported at once to all waiting reads."""
 
 import asyncio
 from types import SimpleNamespace
@@ -16,7 +16,7 @@ from kvstore.state.machine import Machine
 
 
 class _Follower:
-    """What a follower knows of consensus."""
+    """A stub of a follower's consensus state."""
 
     name = "n1"
     leader = "n2"
@@ -24,7 +24,7 @@ class _Follower:
 
 
 class _Broken(Calls):
-    """Calls to peers that end in what nobody expects."""
+    """Peer calls that raise an unexpected error."""
 
     async def call(self, *_: Any, **__: Any) -> Any:
         await asyncio.sleep(0)

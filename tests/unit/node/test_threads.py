@@ -1,4 +1,4 @@
-"""A blocking call in a thread has ended when whoever waited for it has."""
+"""A blocking call in a thread finishes before the task that awaits it does."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""One watch of a node: who asks how far it has come is told soon, and who goes on elsewhere is told nothing twice."""
+"""A single watch: progress requests are answered promptly, and resuming on another node repeats no change."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""The table of what becomes of a write that is not acknowledged: consistent in itself, and shown as it is."""
+"""The table of outcomes of unacknowledged writes is consistent, and the manual matches it."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Writes that wait: whoever gives up leaves nothing behind, even while nothing is proposed."""
+"""Queued writes: abandoned ones leak nothing, even while nothing is proposed."""
 
 import asyncio
 from collections.abc import Sequence
@@ -32,7 +32,7 @@ from kvstore.state.machine import Machine
 
 
 class _Stalled:
-    """An engine that leads and never asks for proposals, as one does whose disk is full."""
+    """A leader's engine that never takes proposals, as happens when its disk is full."""
 
     name = "n1"
     leads = True
@@ -62,7 +62,7 @@ def stalled_writes() -> tuple[Writes, Proposals]:
 
 
 async def written(writes: Writes, ops: list[commands.Op], at: float, level: Level = Level.QUORUM) -> Sequence[Any]:
-    """What is told of each of `ops`, which are handed in together."""
+    """The result of each of `ops`, which are submitted together."""
     return (await submit_future(writes, ops, level, at))[0]
 
 
@@ -214,7 +214,8 @@ class _Kicked(_Stalled):
 
 @pytest.mark.parametrize(("coming", "kicked_after"), [(0, 2), (1, 3), (100, limits.GATHER_TURNS_MAX)])
 async def test_writes_are_batched_while_an_entry_is_in_flight(coming: int, kicked_after: int) -> None:
-    """The first goes at once; behind it as many as come in turns that follow each other, but for a few turns only."""
+    """The first write is proposed at once. Later ones are batched while they arrive in consecutive turns, for a few
+    turns at most."""
     engine = _Kicked()
     proposals = Proposals(asyncio.get_running_loop(), cast(Engine, engine), lambda: ZERO_STAMP, lambda: 0)
     proposals.add(commands.put(b"first", b"v"))

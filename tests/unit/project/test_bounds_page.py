@@ -1,4 +1,5 @@
-"""docs/operations/security.md has the bounds of both doors and of the peer port, as `kvstore/limits.py` sets them."""
+"""docs/operations/security.md has the bounds of both client protocols and of the peer port, as `kvstore/limits.py` sets
+them."""
 
 import re
 from pathlib import Path

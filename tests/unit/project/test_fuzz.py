@@ -1,4 +1,4 @@
-"""The fuzzer's own rules: a number decides a conversation, nothing dangerous is said, markers stay whole."""
+"""The fuzzer's own rules: conversations are deterministic, no message is dangerous, and markers stay intact."""
 
 import random
 

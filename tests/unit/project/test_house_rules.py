@@ -1,4 +1,4 @@
-"""The house rules that no linter knows: what is shipped, how long a module is, which page is made from which source."""
+"""Project rules that no linter checks: wheel contents, module length, and the sources of generated pages."""
 
 import ast
 import os
@@ -210,7 +210,7 @@ def test_scripts_can_be_executed():
 
 
 def test_an_empty_folder_named_like_the_package_does_not_hide_it(tmp_path: Path):
-    """The folder of a clone is named kvstore, and scripts are written beside it."""
+    """A clone's folder is named kvstore, and users write scripts in its parent folder."""
     (tmp_path / "kvstore").mkdir()
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     command = [sys.executable, "-c", "from kvstore.client import Client; print(Client.__name__)"]

@@ -1,4 +1,4 @@
-"""What people wrote against a released version goes on working: every name is still there, and used in the same way.
+"""Code written against a released version keeps working: every public name still exists and is used the same way.
 
 `tests/golden/public/` has the names of the released version, one a line, with words that say how each is used. New
 names may come, and new words; what was there stays. A name that is no longer liked stays as an alias of the new one.
@@ -28,7 +28,7 @@ BURDENS = ("required", "gives ", "await")
 
 
 def broken(before: Table, now: Table) -> list[str]:
-    """What no longer works that worked with `before`, each with its name."""
+    """The uses that worked with `before` and no longer do, each with its name."""
     found = []
     for name, words in before.items():
         if name not in now:
@@ -49,13 +49,13 @@ def broken(before: Table, now: Table) -> list[str]:
 
 
 def _holder(name: str, table: Table) -> str:
-    """What `name` is a part of: the longest other name that it begins with."""
+    """The parent of `name`: the longest other name that is a prefix of it."""
     ends = [at for at, char in enumerate(name) if char in " .?[(" and name[:at].rstrip() in table]
     return name[: ends[-1]].rstrip() if ends else ""
 
 
 def differences(before: str, now: str) -> list[str]:
-    """What may be written for the parameters `before` and not for `now`, both as in a `def`."""
+    """The calls that the parameters `before` accept and `now` do not; both are written as in a `def`."""
     old, new = _parameters(before), _parameters(now)
     found = []
     for place, (name, optional) in enumerate(_positional(old)):

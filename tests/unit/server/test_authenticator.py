@@ -1,4 +1,4 @@
-"""Who somebody is: tokens of others, their keys, tries of passwords, certificates, and what is remembered."""
+"""Authentication: external tokens and their keys, login attempts, certificates, and caching."""
 
 import asyncio
 import contextlib

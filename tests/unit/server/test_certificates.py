@@ -1,4 +1,4 @@
-"""Certificates that `kv cert` makes, and what is said when they cannot be made or used."""
+"""Certificates from `kv cert`, and the errors when they cannot be created or used."""
 
 import builtins
 import json

@@ -23,7 +23,7 @@ class Engine:
 
 
 class Clockwork:
-    """A loop of which only the time is asked, and which runs nothing by itself."""
+    """A fake loop that provides only the time and runs nothing by itself."""
 
     def __init__(self) -> None:
         self.now = 100.0

@@ -1,4 +1,4 @@
-"""The limit of open files is raised in a process of its own: this one keeps what it has."""
+"""Raising the open file limit, tested in a subprocess so that this process keeps its own."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""What is said where a node cannot start: which directory is meant, and what helps."""
+"""The error when a node cannot start names the directory and a remedy."""
 
 import errno
 import os

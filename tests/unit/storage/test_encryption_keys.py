@@ -1,4 +1,4 @@
-"""The key file, the key command, and what of them is taken while a node runs."""
+"""The key file, the key command, and reloading keys while a node runs."""
 
 import asyncio
 import logging
@@ -178,7 +178,7 @@ def test_cipher_agrees_with_a_published_vector() -> None:
 
 
 class Watched:
-    """A keeper of a key file, and how often it said that another key is active."""
+    """A key file's keeper, and how often it reported a new active key."""
 
     def __init__(self, directory: Path, *lines: str) -> None:
         self.directory = directory

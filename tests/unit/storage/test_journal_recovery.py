@@ -1,4 +1,4 @@
-"""What a journal believes of its bytes after a crash, a cut and a flipped bit (the rule in journal_format)."""
+"""Journal recovery after a crash, a truncation or a bit flip, by the rule in journal_format."""
 
 import itertools
 from bisect import bisect_right
@@ -236,7 +236,7 @@ def test_records_that_were_cut_off_never_come_back() -> None:
 
 
 def test_lost_unacknowledged_mark_is_not_treated_as_corruption() -> None:
-    """Opening adds a mark and does not sync it. The sector it lies in is lost, the group behind it is kept."""
+    """Opening adds a mark without syncing it. The mark's sector is lost, while the following group is kept."""
     for size in range(300, 300 + SECTOR_BYTES):
         disk, journal = written([[size]])
         end = list(record_starts(disk.read(FIRST)))[-1][0]
@@ -256,7 +256,7 @@ def test_lost_unacknowledged_mark_is_not_treated_as_corruption() -> None:
 
 
 def test_a_value_that_looks_like_a_group_is_not_taken_for_one() -> None:
-    """Without the segment's salt nobody can write what recovery looks for behind a torn record."""
+    """Without the segment's salt, no value can imitate what recovery looks for after a torn record."""
     disk = node_disk()
     journal = open_journal(disk)
     fakes = b"".join(form.group_record(b"saltsalt", offset, offset) for offset in range(RECORDS_AT, RECORDS_AT + 500))

@@ -1,4 +1,4 @@
-"""Changes of a key file: whatever fails on the way, each key that was there is there."""
+"""Editing a key file: no existing key is lost, whichever step fails."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The snapshot store: what is put in place is whole and checked, whatever happens on the way."""
+"""The snapshot store installs only complete, verified snapshots, whichever step fails."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""What a program does with aetcd, by gRPC: HOST PORT."""
+"""A sample program that uses aetcd over gRPC. Arguments: HOST PORT."""
 
 import asyncio
 import io

@@ -1,4 +1,4 @@
-"""What a program does with etcd3gw, over the JSON gateway: HOST PORT."""
+"""A sample program that uses etcd3gw over the JSON gateway. Arguments: HOST PORT."""
 
 import sys
 import threading

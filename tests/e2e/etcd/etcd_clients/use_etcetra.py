@@ -1,4 +1,4 @@
-"""What a program does with etcetra, by gRPC and with the server's own locks: HOST PORT."""
+"""A sample program that uses etcetra over gRPC, with server-side locks. Arguments: HOST PORT."""
 
 import asyncio
 import sys
