@@ -39,16 +39,16 @@ def test_kvstore_reports_an_unknown_outcome_in_time(reset: bool) -> None:
         cluster.run_for(3.0)
         leader = cluster.leader()
         assert leader is not None
-        asked = next(name for name in cluster.names if name != leader)
+        follower = next(name for name in cluster.names if name != leader)
         began = cluster.time.now
-        cluster.network.block(leader, asked)
-        answer = cluster.call(asked, write)
+        cluster.network.block(leader, follower)
+        answer = cluster.call(follower, write)
         cluster.run_for(0.05)
         if reset:
-            cluster.network.reset(leader, asked)
-        with pytest.raises(DeadlineExceeded) as told:
+            cluster.network.reset(leader, follower)
+        with pytest.raises(DeadlineExceeded) as raised:
             cluster.run(answer)
-        assert told.value.outcome == "unknown"
+        assert raised.value.outcome == "unknown"
         assert cluster.time.now - began < (0.5 if reset else TIMEOUT_S + 0.5)
         cluster.network.heal_all()
         cluster.run_for(3.0)

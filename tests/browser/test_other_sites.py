@@ -77,7 +77,7 @@ def test_dns_rebinding_gives_no_access(browser: Any, cluster: Cluster, kv: Clien
     page.goto(cluster.endpoints[0].replace("127.0.0.1", "evil.example") + "/ui")
     page.get_by_role("alert").filter(has_text="--allowed-hosts evil.example").wait_for()
     ask = "(asked) => fetch('/v1/kv/secret', asked).then((answer) => answer.status)"
-    for asked in ({}, {"headers": {"Accept-Language": ""}}, {"method": "PUT", "body": "2"}, {"method": "DELETE"}):
-        assert page.evaluate(ask, asked) == 403
+    for options in ({}, {"headers": {"Accept-Language": ""}}, {"method": "PUT", "body": "2"}, {"method": "DELETE"}):
+        assert page.evaluate(ask, options) == 403
     assert kv.get_value(b"secret") == b"1"
     page.close()

@@ -91,9 +91,9 @@ def test_an_edit_whose_condition_fails_says_that_nothing_was_changed(page: Watch
     kv.put(b"raced", b"2")
     shown.get_by_label("Value", exact=True).fill("3")
     button(shown, "Save").click()
-    told = shown.get_by_role("alert").filter(has_text="412")
-    told.wait_for()
-    assert "Nothing was changed." in told.inner_text()
+    alert = shown.get_by_role("alert").filter(has_text="412")
+    alert.wait_for()
+    assert "Nothing was changed." in alert.inner_text()
     assert kv.get_value(b"raced") == b"2"
 
 
@@ -452,16 +452,16 @@ def test_overview_shows_down_members_and_loss_of_its_own_node(page: Watched, clu
     cluster.restart(follower)
     shown.get_by_text("The cluster can lose 1 node.").wait_for()
     cluster.kill("n1")
-    told = shown.get_by_role("alert").filter(has_text="This node does not respond.")
-    told.wait_for()
+    alert = shown.get_by_role("alert").filter(has_text="This node does not respond.")
+    alert.wait_for()
     assert shown.get_by_role("status").first.inner_text() == "No response"
     # What it told before stays in sight and is said to be old; its verdict does not, and the others' pages are offered.
     shown.get_by_text("The members below are shown as n1 last reported them.").wait_for()
     assert shown.get_by_text("The cluster can lose 1 node.").count() == 0
-    for name, address, link in zip(("n2", "n3"), cluster.endpoints[1:], told.get_by_role("link").all(), strict=True):
+    for name, address, link in zip(("n2", "n3"), cluster.endpoints[1:], alert.get_by_role("link").all(), strict=True):
         assert (link.inner_text(), link.get_attribute("href")) == (f"Page of {name}", f"{address}/ui")
     cluster.restart("n1")
-    told.wait_for(state="detached")
+    alert.wait_for(state="detached")
     shown.get_by_text("The cluster can lose 1 node.").wait_for()
 
 
@@ -481,9 +481,9 @@ def test_without_a_majority_the_page_says_so_and_reads_at_level_one(
     button(shown, "Edit").click()
     shown.get_by_label("Value", exact=True).fill("2")
     button(shown, "Save").click()
-    told = shown.get_by_role("alert").filter(has_text="503")
-    told.wait_for()
-    assert "Nothing was changed." in told.inner_text()
+    alert = shown.get_by_role("alert").filter(has_text="503")
+    alert.wait_for()
+    assert "Nothing was changed." in alert.inner_text()
     for name in ("n2", "n3"):
         cluster.start(name)
     cluster.wait_ready(("n1", "n2", "n3"), 60.0)

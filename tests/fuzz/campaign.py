@@ -101,9 +101,9 @@ class Campaign:
         self.problem: str | None = None
         self._progress = out / "progress.json"
         if self._progress.exists():
-            told = json.loads(self._progress.read_text())
-            self.arms |= {arm: Arm(**each) for arm, each in told["arms"].items()}
-            self.api = told["api"]
+            progress = json.loads(self._progress.read_text())
+            self.arms |= {arm: Arm(**each) for arm, each in progress["arms"].items()}
+            self.api = progress["api"]
             say(f"goes on: {self._short()}")
 
     async def run(self) -> dict[str, Any]:
@@ -135,8 +135,8 @@ class Campaign:
         eyes, load, stop = Eyes(cluster), Load(root, cluster.endpoints, self.target.rate_hz), asyncio.Event()
         async with root(cluster.endpoints) as client:
             await _move_leaders(client, cluster)
-            told = await _facts(cluster, client, tokens)
-        (self.out / "facts.json").write_text(json.dumps(told, indent=1))
+            facts = await _facts(cluster, client, tokens)
+        (self.out / "facts.json").write_text(json.dumps(facts, indent=1))
         await load.start()
         looking = asyncio.create_task(eyes.run(stop))
         before = eyes.counters()
@@ -158,11 +158,11 @@ class Campaign:
             before = after
 
         try:
-            await phase("peer", lambda _key: False, lambda: self._arm("peer", self.target.frames, told))
+            await phase("peer", lambda _key: False, lambda: self._arm("peer", self.target.frames, facts))
             marker = HTTP_KEY.encode()
-            await phase("http", lambda key: marker in key, lambda: self._arm("http", self.target.requests, told))
-            await phase("redis", lambda key: REDIS_KEY in key, lambda: self._arm("redis", self.target.commands, told))
-            await phase("etcd", lambda key: ETCD_KEY in key, lambda: self._arm("etcd", self.target.calls, told))
+            await phase("http", lambda key: marker in key, lambda: self._arm("http", self.target.requests, facts))
+            await phase("redis", lambda key: REDIS_KEY in key, lambda: self._arm("redis", self.target.commands, facts))
+            await phase("etcd", lambda key: ETCD_KEY in key, lambda: self._arm("etcd", self.target.calls, facts))
             await phase("api", lambda _key: True, lambda: self._ask_by_document(cluster, tokens["api"]))
             await load.phase("end", lambda key: not key.startswith(PREFIX))  # what has a lease may end now
             await load.stop()
@@ -251,9 +251,9 @@ class Campaign:
             self.say(self._short())
 
     def _save(self) -> None:
-        told = {"arms": {name: arm.__dict__ for name, arm in self.arms.items()}, "api": self.api}
+        progress = {"arms": {name: arm.__dict__ for name, arm in self.arms.items()}, "api": self.api}
         new = self._progress.with_suffix(".new")
-        new.write_text(json.dumps(told))
+        new.write_text(json.dumps(progress))
         new.replace(self._progress)
 
     def _short(self) -> str:
@@ -310,9 +310,9 @@ def wrong(summary: dict[str, Any]) -> list[str]:
         found.append("there was no load")
     if load["longest_gap_s"] > GAP_S_MAX:
         found.append(f"for {load['longest_gap_s']} s no write was acknowledged")
-    for node, told in summary["memory"].items():
-        if told["rss_mib_most"] > RSS_MIB_MAX:
-            found.append(f"{node} has had {told['rss_mib_most']} MiB")
+    for node, usage in summary["memory"].items():
+        if usage["rss_mib_most"] > RSS_MIB_MAX:
+            found.append(f"{node} has had {usage['rss_mib_most']} MiB")
     if summary["unexpected_in_logs"]:
         found.append(f"in the logs: {summary['unexpected_in_logs']}")
     return found + _uncounted(summary, risen_by.get("peer", {}))

@@ -62,12 +62,12 @@ class Eyes:
                 raise NodeDied(f"{name} has ended; its log ends: {self._cluster.log_tail(name)}")
             sample[name] = round(rss_mib(process.pid), 1)
             sample[f"{name} files"] = len(list(Path(f"/proc/{process.pid}/fd").iterdir()))
-            asked = time.monotonic()
+            started = time.monotonic()
             try:
                 self.ask(name, "/livez")
             except OSError as problem:
                 raise NodeDied(f"{name} does not answer /livez: {problem}") from problem
-            self.slowest_answer_s = max(self.slowest_answer_s, time.monotonic() - asked)
+            self.slowest_answer_s = max(self.slowest_answer_s, time.monotonic() - started)
         self.samples.append(sample)
 
     def ask(self, name: str, path: str) -> bytes:

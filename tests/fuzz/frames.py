@@ -61,8 +61,10 @@ def frame(payload: bytes, flags: int = 0) -> bytes:
 
 def hello(facts: Facts, rng: random.Random, **other: Any) -> messages.Hello:
     """A hello that the node accepts, unless `other` overrides its fields."""
-    told = messages.Hello(1, facts.cluster_id, facts.stranger, "f" * 16, rng.randrange(1, 1 << 40), "", facts.address)
-    return msgspec.structs.replace(told, **other)
+    greeting = messages.Hello(
+        1, facts.cluster_id, facts.stranger, "f" * 16, rng.randrange(1, 1 << 40), "", facts.address
+    )
+    return msgspec.structs.replace(greeting, **other)
 
 
 def dangers(message: m.Message, floor: int) -> bool:
@@ -78,22 +80,22 @@ def foretold(data: bytes, facts: Facts) -> tuple[str, list[m.Message]]:
     """How the node must end a conversation of these bytes followed by EOF, and which messages it receives before."""
     decoder = messages.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
     decoder.feed(data)
-    heard: list[m.Message] = []
+    received: list[m.Message] = []
     try:
         payload = decoder.next_payload()
         if payload is None:
-            return (TRUNCATED if decoder.pending else CLOSED), heard
+            return (TRUNCATED if decoder.pending else CLOSED), received
         greeting = messages.decode_greeting(payload)
         if isinstance(greeting, messages.Refusal):
-            return BAD, heard
+            return BAD, received
         if not _let_in(greeting, facts):
-            return REFUSED, heard
+            return REFUSED, received
         decoder.frame_bytes_max = limits.FRAME_BYTES_MAX
         while (payload := decoder.next_payload()) is not None:
-            heard.append(messages.decode_message(payload))
+            received.append(messages.decode_message(payload))
     except m.BadMessage:
-        return BAD, heard
-    return (TRUNCATED if decoder.pending else CLOSED), heard
+        return BAD, received
+    return (TRUNCATED if decoder.pending else CLOSED), received
 
 
 def _let_in(greeting: messages.Hello, facts: Facts) -> bool:
@@ -122,13 +124,13 @@ class Talker:
 
     def _judged(self, data: bytes, mutated: int, rng: random.Random) -> Conversation | None:
         """None for what must not be said, or would be somebody else than the stranger."""
-        ends, heard = foretold(data, self._facts)
-        if any(dangers(message, self._facts.floor) for message in heard):
+        ends, received = foretold(data, self._facts)
+        if any(dangers(message, self._facts.floor) for message in received):
             return None
         if self._impersonates(data):
             return None
         # Now and then nothing more comes after half a hello: the node has to lose its patience.
-        hold = ends == TRUNCATED and not heard and rng.random() < 0.002 and self._waits_for_hello(data)
+        hold = ends == TRUNCATED and not received and rng.random() < 0.002 and self._waits_for_hello(data)
         return Conversation(data, mutated, LATE if hold else ends, hold)
 
     def _impersonates(self, data: bytes) -> bool:

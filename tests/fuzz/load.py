@@ -153,8 +153,8 @@ class Load:
                 level = rng.choices(("quorum", "all", "one"), (8, 1, 1))[0]
                 try:
                     await client.put(key, value, level=level)
-                except (KvError, LocalError) as failed:
-                    ledger.failed[getattr(failed, "code", type(failed).__name__)] += 1
+                except (KvError, LocalError) as error:
+                    ledger.failed[getattr(error, "code", type(error).__name__)] += 1
                 else:
                     ledger.wrote(value, level)
                 await asyncio.sleep(rng.expovariate(1 / self._pause_s))

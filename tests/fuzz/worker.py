@@ -66,10 +66,12 @@ class Peers:
         try:
             port, talker = self._talkers[which]
             made = talker.conversation(rng)
-            said = Said(made.data, made.mutated, made.ends, made.hold, made.ends in (TRUNCATED, CLOSED, REFUSED))
+            conversation = Said(
+                made.data, made.mutated, made.ends, made.hold, made.ends in (TRUNCATED, CLOSED, REFUSED)
+            )
             late = made.ends == LATE
             begun = time.monotonic()
-            await converse(said, port, number, tally, self.context)
+            await converse(conversation, port, number, tally, self.context)
             if late and time.monotonic() - begun < limits.HANDSHAKE_S_MAX / 2:
                 tally.complain(number, "half a hello was not waited for")
         finally:
@@ -114,10 +116,12 @@ class Door:
 
     async def attack(self, number: int, rng: random.Random, tally: Tally) -> None:
         """Conversation `number`."""
-        said = self._make(rng, self._token)
-        if self._context is not None and said.leave_s is None:
-            said = dataclasses.replace(said, leave_s=requests.LEAVE_S)  # no half of an end: the node waits for more
-        await converse(said, self._ports[number % len(self._ports)], number, tally, self._context)
+        conversation = self._make(rng, self._token)
+        if self._context is not None and conversation.leave_s is None:
+            conversation = dataclasses.replace(
+                conversation, leave_s=requests.LEAVE_S
+            )  # no half of an end: the node waits for more
+        await converse(conversation, self._ports[number % len(self._ports)], number, tally, self._context)
 
 
 def _context(told: dict[str, str]) -> ssl.SSLContext:

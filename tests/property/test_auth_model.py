@@ -203,11 +203,11 @@ def test_junk_is_no_token(text: str) -> None:
 def test_no_changed_token_is_good(place: int, character: str) -> None:
     changed = GOOD[:place] + character + GOOD[place + 1 :]
     try:
-        told = tokens.read_token(changed, KEY)
+        parsed = tokens.read_token(changed, KEY)
     except tokens.BadToken:
         return
     # Base64 has spare bits at the end of the signature; what is signed is the same.
-    assert told == ShortToken("app", 3, 1_000.0, key=KEY[-1][0])
+    assert parsed == ShortToken("app", 3, 1_000.0, key=KEY[-1][0])
     assert changed.rpartition(".")[0] == GOOD.rpartition(".")[0]
 
 

@@ -132,6 +132,6 @@ def test_the_rate_of_detection(bug: str) -> None:
         by_checker.update(found)
         rightly += bool(found & RIGHT[bug])
         at_all += bool(found)
-    told = ", ".join(f"{name} {count}" for name, count in by_checker.most_common())
-    print(f"\n{bug}: caught {at_all} of {len(MANY_SEEDS)}, by the right checker {rightly} ({told})")
+    summary = ", ".join(f"{name} {count}" for name, count in by_checker.most_common())
+    print(f"\n{bug}: caught {at_all} of {len(MANY_SEEDS)}, by the right checker {rightly} ({summary})")
     assert rightly >= len(MANY_SEEDS) // 40

@@ -126,8 +126,8 @@ class Line:
     def _batch(self, request: Request, fault: str, patience_s: float) -> Reply:
         """The same faults for all operations of a batch; or, "in part", one for each, which are told one by one."""
         body = batch._decoded(request.body or b"", request.headers["Content-Type"])
-        asked = [batch._op(op, body, Level.QUORUM) for op in body.ops]
-        ops = [op.op for op in asked if isinstance(op, BatchItem) and op.op is not None]
+        operations = [batch._op(op, body, Level.QUORUM) for op in body.ops]
+        ops = [op.op for op in operations if isinstance(op, BatchItem) and op.op is not None]
         if fault == "lost before":
             raise Broken("reset")
         if fault in ("late", "late, and told"):
@@ -135,9 +135,9 @@ class Line:
             self.clock_s += patience_s if fault == "late" else 0.0
             if fault == "late":
                 raise TimedOut("silence")
-            told = [DeadlineExceeded("not committed in time") for _ in asked]
+            errors = [DeadlineExceeded("not committed in time") for _ in operations]
             return _batch_reply(
-                body.ops, [error if op.op is not None else None for error, op in zip(told, asked, strict=True)]
+                body.ops, [error if op.op is not None else None for error, op in zip(errors, operations, strict=True)]
             )
         if fault == "overtaken":
             self.let_in()
@@ -145,9 +145,9 @@ class Line:
             self.jumped_ms += self.machine.settings[SESSION_WINDOW_MS] + 1
         if fault == "snapshot":
             self._through_a_snapshot()
-        results = [self._of_batch(op, fault) for op in asked]
+        results = [self._of_batch(op, fault) for op in operations]
         if fault == "twice":
-            again = [self._of_batch(op, fault) for op in asked]
+            again = [self._of_batch(op, fault) for op in operations]
             assert [str(each) for each in again] == [str(each) for each in results]
         if fault == "lost after":
             raise Broken("reset")
@@ -233,11 +233,11 @@ def _op(request: Request) -> Op:
 
 
 def _batch_reply(asked: list[object], results: list[BatchResult | None]) -> Reply:
-    told = [
+    outcomes = [
         batch._result_body(op, NotFound("absent", read=True) if result is None else result, Level.QUORUM)  # type: ignore[arg-type]
         for op, result in zip(asked, results, strict=True)
     ]
-    return Reply(200, {"Content-Type": MSGPACK}, encode(batch.BatchAnswerBody(told), MSGPACK))
+    return Reply(200, {"Content-Type": MSGPACK}, encode(batch.BatchAnswerBody(outcomes), MSGPACK))
 
 
 _REFUSALS: Final[dict[int, Callable[[], KvError]]] = {
@@ -396,13 +396,13 @@ def test_a_client_that_breaks_a_rule_is_caught(broken: str, batching: bool, monk
             headers["KV-Session"] = f"{session}/{int(sequence) + 1_000 * self.met.total()}/{floor}"
         body = request.body
         if request.path == "/v1/batch":
-            asked = msgspec.msgpack.decode(body or b"")
-            for op in asked["ops"]:
+            decoded = msgspec.msgpack.decode(body or b"")
+            for op in decoded["ops"]:
                 if "sequence" in op and broken == "a name that is not sent":
                     del op["sequence"]
                 elif "sequence" in op:
                     op["sequence"] += 1_000 * self.met.total()
-            body = msgspec.msgpack.encode(asked)
+            body = msgspec.msgpack.encode(decoded)
         request = request._replace(headers=headers, body=body)
         return await send(self, endpoint, request, total_s=total_s, idle_s=idle_s)
 

@@ -268,10 +268,10 @@ class IntentLogOnABadDisk(RuleBasedStateMachine):
         self.written.append(Known(self.log.epoch, (here[-1].sequence if here else 0) + 1, key, value, stamp, once))
 
     def _acknowledged(self, waiting: list[Any]) -> None:
-        told = [Known.of(future.result()) for future in waiting]
-        assert told == self.written[self.synced : self.synced + len(told)]
-        self.synced += len(told)
-        self.highest = max([self.highest, *(each.stamp for each in told)])
+        results = [Known.of(future.result()) for future in waiting]
+        assert results == self.written[self.synced : self.synced + len(results)]
+        self.synced += len(results)
+        self.highest = max([self.highest, *(each.stamp for each in results)])
 
     def _covered(self, start: int) -> int:
         """How far the newest mark covers what is written, from `start` on."""

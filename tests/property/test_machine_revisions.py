@@ -404,14 +404,14 @@ class MachineAgainstStates(RuleBasedStateMachine):
     def the_changes_lead_from_each_revision_to_the_next(self) -> None:
         machine, model = self.machine, self.model
         begin = machine.compacted
-        told = machine.changes(begin, 1_000)
-        assert [change[:2] for change in told] == sorted(
+        changes = machine.changes(begin, 1_000)
+        assert [change[:2] for change in changes] == sorted(
             (revision, key)
             for revision in range(begin + 1, model.revision + 1)
             for key in model.states[revision].keys() | model.states[revision - 1].keys()
             if model.states[revision].get(key) != model.states[revision - 1].get(key)
         )
-        for revision, key, after, before, _ in told:
+        for revision, key, after, before, _ in changes:
             assert plain(after and record_of(after)) == model.states[revision].get(key)
             assert plain(before and record_of(before)) == model.states[revision - 1].get(key)
         for limit in (1, 2, 3):
@@ -421,7 +421,7 @@ class MachineAgainstStates(RuleBasedStateMachine):
                 at = page[-1][0]
                 # A revision is never cut in two, and nothing more is added than what belongs to it.
                 assert len(page) <= limit or page[limit - 1][0] == at
-            assert walked == told
+            assert walked == changes
 
     @invariant()
     def leases_and_their_keys_are_those_of_the_model(self) -> None:

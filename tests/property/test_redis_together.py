@@ -96,11 +96,11 @@ async def one_by_one(commands: list[list[bytes]]) -> tuple[Fixture, list[Any]]:
 def test_a_transaction_does_what_its_commands_do(before: list[list[bytes]], commands: list[list[bytes]]) -> None:
     async def check() -> None:
         apart, replies = await one_by_one(before + commands)
-        together, told = await one_by_one(before)
+        together, results = await one_by_one(before)
         revision = together.store.revision
         calls = [call_of(command) for command in commands]
-        told += await together.changes.several([b"a", b"b", b"c"], calls, Level.QUORUM, {})
-        assert told == replies
+        results += await together.changes.several([b"a", b"b", b"c"], calls, Level.QUORUM, {})
+        assert results == replies
         assert together.content() == apart.content()
         assert together.store.revision <= revision + 1
 
@@ -114,8 +114,8 @@ def test_concurrent_calls_on_one_key_match_sequential_execution(commands: list[l
         apart, replies = await one_by_one(commands)
         fixture = Fixture()
         calls = [call_of(command) for command in commands]
-        told = await asyncio.gather(*(fixture.changes.single(b"a", call, Level.QUORUM) for call in calls))
-        assert told == replies
+        results = await asyncio.gather(*(fixture.changes.single(b"a", call, Level.QUORUM) for call in calls))
+        assert results == replies
         assert fixture.content() == apart.content()
         assert fixture.store.revision <= 1
 

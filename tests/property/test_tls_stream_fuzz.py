@@ -101,8 +101,8 @@ CHANGES = st.lists(st.tuples(st.integers(0, len(GREETING) - 1), st.integers(0, 2
 
 
 async def hear(context: ssl.SSLContext, pieces: list[bytes]) -> tuple[Handshakes, Raw]:
-    told, raw = Handshakes(), Raw()
-    stream = TlsStream(lambda: context, told, server_side=True, plain_answer=lambda: b"this is TLS")
+    handshakes, raw = Handshakes(), Raw()
+    stream = TlsStream(lambda: context, handshakes, server_side=True, plain_answer=lambda: b"this is TLS")
     stream.connection_made(raw)
     for piece in pieces:
         if raw.closed:
@@ -111,7 +111,7 @@ async def hear(context: ssl.SSLContext, pieces: list[bytes]) -> tuple[Handshakes
     if not raw.closed:
         stream.eof_received()
     stream.connection_lost(None)
-    return told, raw
+    return handshakes, raw
 
 
 def pieces_of(data: bytes, cuts: list[int]) -> list[bytes]:
@@ -151,6 +151,6 @@ def test_non_tls_input_is_reported_as_such(context: ssl.SSLContext, data: bytes,
 
 def test_oversized_handshake_is_refused(context: ssl.SSLContext) -> None:
     record = b"\x16\x03\x01\x40\x00" + b"\x01\xff\xff\xff" + bytes(16_380)
-    told, _ = asyncio.run(hear(context, [record] * (limits.TLS_HANDSHAKE_BYTES_MAX // len(record) + 2)))
-    assert told.finished == 0
-    assert told.reasons
+    handshakes, _ = asyncio.run(hear(context, [record] * (limits.TLS_HANDSHAKE_BYTES_MAX // len(record) + 2)))
+    assert handshakes.finished == 0
+    assert handshakes.reasons

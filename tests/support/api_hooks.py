@@ -64,8 +64,10 @@ def before_call(context: Any, case: Any, kwargs: dict[str, Any]) -> None:
 
 def spare(case: Any) -> None:
     if "timeout_ms" in {parameter.name for parameter in case.operation.query}:
-        told = case.query.get("timeout_ms", TIMEOUT_MS_MAX)
-        case.query["timeout_ms"] = TIMEOUT_MS_MAX if type(told) is int and 0 < told <= 600_000 else told
+        timeout_ms = case.query.get("timeout_ms", TIMEOUT_MS_MAX)
+        case.query["timeout_ms"] = (
+            TIMEOUT_MS_MAX if type(timeout_ms) is int and 0 < timeout_ms <= 600_000 else timeout_ms
+        )
     if case.path == "/v1/cluster/members/{name}" and re.fullmatch("n[0-9]+", str(case.path_parameters.get("name"))):
         case.path_parameters["name"] = "nobody"
     if case.path == "/v1/cluster/members" and isinstance(case.body, dict) and isinstance(case.body.get("peer"), str):

@@ -61,16 +61,16 @@ async def check_rights(stub: Stub, rights: Any = RIGHTS) -> None:
             perm = {"permType": kind, "key": key.encode(), "range_end": end.encode()}
             await ask("RoleGrantPermission", name="r", perm=perm)
         await ask("UserGrantRole", user="alice", role="r")
-        asked = {"key": first.encode(), "range_end": last.encode()}
-        start, end_of_all = span(**asked)
+        key_range = {"key": first.encode(), "range_end": last.encode()}
+        start, end_of_all = span(**key_range)
         there = [key for key in keys if start <= key and (end_of_all is None or key < end_of_all)]
         expected = there if allowed else None
 
-        call = stub.Range(rpc_pb2.RangeRequest(**asked), metadata=alice)
+        call = stub.Range(rpc_pb2.RangeRequest(**key_range), metadata=alice)
         refused = await call.code() is grpc.StatusCode.PERMISSION_DENIED
         read = None if refused else [kv.key for kv in (await call).kvs]
         watch = stub.Watch(metadata=alice)
-        await watch.write(create(**asked, start_revision=began))
+        await watch.write(create(**key_range, start_revision=began))
         if (await watch.read()).canceled:
             seen = None
         else:

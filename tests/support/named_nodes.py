@@ -100,7 +100,7 @@ def _seen(planned: dict[str, Planned], running: dict[str, "subprocess.Popen[byte
     leader = _until_all_are_there(endpoints, tls, len(planned))
     with Client(endpoints, tls=tls, timeout_s=PATIENCE_S) as client:
         client.put(b"name", b"before")
-        told = [member.http for member in client.cluster().members]
+        urls = [member.http for member in client.cluster().members]
         running[leader].kill()
         client.put(b"name", b"after")
         value = client.get_value(b"name")
@@ -109,7 +109,7 @@ def _seen(planned: dict[str, Planned], running: dict[str, "subprocess.Popen[byte
     for host in alive:
         with Client([f"{scheme}://{host}:8480"], tls=tls, timeout_s=PATIENCE_S) as client:
             read.append((client.get_value(b"name") or b"").decode())
-    return {"endpoints": endpoints, "told": told, "value": (value or b"").decode(), "read": read}
+    return {"endpoints": endpoints, "told": urls, "value": (value or b"").decode(), "read": read}
 
 
 def main() -> int:

@@ -99,9 +99,9 @@ class Host:
         """Start the host and connect its network."""
         boot = self.directory / "boot_id"
         boot.write_text(f"{uuid.uuid4()}\n")
-        told = [self.name, str(self._network.names), str(boot), str(self.directory), DISK, sys.executable, _FIRST]
+        arguments = [self.name, str(self._network.names), str(boot), str(self.directory), DISK, sys.executable, _FIRST]
         with (self.directory / "boot.log").open("ab") as log:
-            command = [*_unshared(), "sh", "-c", _BOOT, "boot", *told]
+            command = [*_unshared(), "sh", "-c", _BOOT, "boot", *arguments]
             self._first = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log)
         assert self._first.stdout is not None
         assert self._first.stdout.readline() == b"up\n"

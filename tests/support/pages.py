@@ -81,12 +81,12 @@ def run_commands(
     script = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: f"127.0.0.1:{ports[found[1]]}", script)
     (directory / "etc").mkdir(exist_ok=True)
     script = script.replace("/etc/kv/", f"{directory}/etc/")
-    with (directory / "said").open("w") as said:
+    with (directory / "said").open("w") as log:
         shell = subprocess.Popen(
             ["bash", "-c", _PRELUDE + script],
             cwd=directory,
             env=with_kv(directory) | variables,
-            stdout=said,
+            stdout=log,
             stderr=subprocess.STDOUT,
         )
         try:

@@ -255,8 +255,8 @@ def command_line() -> Table:
                 found[f"{name} argument {arguments}"] = words
             else:
                 found |= {f"{name} {spelt}": words for spelt in (*each.opts, *each.secondary_opts)}
-    told = CliRunner().invoke(cli, ["help", "options"]).output
-    return found | {f"variable {name}": frozenset() for name in re.findall(r"\bKV_[A-Z_]+\b", told)}
+    output = CliRunner().invoke(cli, ["help", "options"]).output
+    return found | {f"variable {name}": frozenset() for name in re.findall(r"\bKV_[A-Z_]+\b", output)}
 
 
 def _parameter(each: click.Parameter) -> frozenset[str]:
@@ -306,8 +306,8 @@ def http() -> Table:
 
 
 def _headers(name: str, headers: dict[str, Any], document: Any) -> Table:
-    told = {header: _resolved(each, document) for header, each in headers.items()}
-    return {f"{name} {header}": frozenset({"always"} if each["required"] else ()) for header, each in told.items()}
+    resolved = {header: _resolved(each, document) for header, each in headers.items()}
+    return {f"{name} {header}": frozenset({"always"} if each["required"] else ()) for header, each in resolved.items()}
 
 
 def _content(name: str, content: dict[str, Any], document: Any, verb: str) -> Table:

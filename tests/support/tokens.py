@@ -23,9 +23,9 @@ def key_set(*keys: dict[str, Any]) -> bytes:
 
 
 def made(key: Any = SECRET, algorithm: str = "HS256", kid: str | None = "h", **claims: Any) -> str:
-    told = {"sub": "app", "aud": "kvstore", "exp": time.time() + 60} | claims
-    told = {name: value for name, value in told.items() if value is not None}
-    return jwt.encode(told, key, algorithm, headers={} if kid is None else {"kid": kid})
+    payload = {"sub": "app", "aud": "kvstore", "exp": time.time() + 60} | claims
+    payload = {name: value for name, value in payload.items() if value is not None}
+    return jwt.encode(payload, key, algorithm, headers={} if kid is None else {"kid": kid})
 
 
 class Clocks:

@@ -32,20 +32,20 @@ def bench(cluster: Cluster, *arguments: str) -> Any:
         *("--etcd-endpoints", ",".join(node.etcd or "" for node in cluster.topology.nodes)),
     )
     assert done.returncode == 0, done.stderr
-    told = json.loads(done.stdout)
-    assert told["errors"] == []
-    assert told["operations"] > 0
+    report = json.loads(done.stdout)
+    assert report["errors"] == []
+    assert report["operations"] > 0
     # Who leads may change meanwhile.
-    assert told["nodes"] == 3
-    assert told["leader"] in cluster.topology.names
+    assert report["nodes"] == 3
+    assert report["leader"] in cluster.topology.names
     # Deletes at level one are acknowledged before they are applied.
     deadline = time.monotonic() + 20
     with Client(cluster.endpoints, timeout_s=20) as client:
         while client.range(prefix=b"bench/").count:
-            assert told["level"] == "one"
+            assert report["level"] == "one"
             assert time.monotonic() < deadline
             time.sleep(0.02)
-    return told
+    return report
 
 
 def test_shell_environment_has_endpoints_of_all_protocols(cluster: Cluster) -> None:
@@ -59,9 +59,9 @@ def test_shell_environment_has_endpoints_of_all_protocols(cluster: Cluster) -> N
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 @pytest.mark.parametrize("workload", ["put", "get", "mixed"])
 def test_each_workload_runs_over_each_protocol(cluster: Cluster, workload: str, protocol: str) -> None:
-    told = bench(cluster, workload, "--protocol", protocol, "--clients", "32")
-    assert (told["workload"], told["protocol"], told["clients"]) == (workload, protocol, 32)
-    assert sum(told["rate"]["operations_per_second"]) > 0
+    report = bench(cluster, workload, "--protocol", protocol, "--clients", "32")
+    assert (report["workload"], report["protocol"], report["clients"]) == (workload, protocol, 32)
+    assert sum(report["rate"]["operations_per_second"]) > 0
 
 
 @pytest.mark.parametrize("level", ["one", "all"])
@@ -70,16 +70,16 @@ def test_put_at_the_other_levels(cluster: Cluster, level: str) -> None:
 
 
 def test_batches(cluster: Cluster) -> None:
-    told = bench(cluster, "batch", "--batch", "50", "--reads", "20", "--clients", "4")
-    assert told["operations"] % 50 == 0
+    report = bench(cluster, "batch", "--batch", "50", "--reads", "20", "--clients", "4")
+    assert report["operations"] % 50 == 0
 
 
 @pytest.mark.parametrize("level", ["one", "all"])
 def test_pipelines_of_the_redis_protocol_at_the_other_levels(cluster: Cluster, level: str) -> None:
-    told = bench(cluster, "batch", "--protocol", "redis", "--batch", "50", "--clients", "4", "--level", level)
-    assert (told["protocol"], told["level"], told["operations"] % 50) == ("redis", level, 0)
+    report = bench(cluster, "batch", "--protocol", "redis", "--batch", "50", "--clients", "4", "--level", level)
+    assert (report["protocol"], report["level"], report["operations"] % 50) == ("redis", level, 0)
 
 
 def test_watches_at_every_node_see_every_put(cluster: Cluster) -> None:
-    told = bench(cluster, "watch", "--watches", "6", "--clients", "4")
-    assert told["operations"] == 6 * told["by_operation"]["put"]["operations"]
+    report = bench(cluster, "watch", "--watches", "6", "--clients", "4")
+    assert report["operations"] == 6 * report["by_operation"]["put"]["operations"]

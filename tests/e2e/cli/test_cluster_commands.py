@@ -100,11 +100,11 @@ def test_down_keeps_the_data_and_purge_deletes_it(directory: Path) -> None:
     endpoint = kv_json("cluster", "up", "--nodes", "1", "--dir", str(directory))["endpoints"][0]
     assert kv("put", "k", "kept", "--endpoints", endpoint).returncode == 0
     kept = f"the data is kept in {directory}: kv cluster up --dir {directory} starts it again"
-    for said in ("stopped", "was not running"):
+    for expected in ("stopped", "was not running"):
         done = kv("cluster", "down", "--dir", str(directory), "-o", "json")
         document = {"dir": str(directory), "nodes": [{"name": "n1", "state": "stopped", "pid": None}]}
         assert (done.returncode, json.loads(done.stdout)) == (0, document)
-        assert done.stderr == f"kv: {said}; {kept}\n"
+        assert done.stderr == f"kv: {expected}; {kept}\n"
     assert "is not running: kv cluster up --dir" in kv("get", "k", "--endpoints", endpoint).stderr
     assert kv_json("cluster", "up", "--dir", str(directory))["endpoints"] == [endpoint]
     assert kv("get", "k", "--endpoints", endpoint).stdout.strip() == "kept"

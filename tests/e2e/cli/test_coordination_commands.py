@@ -21,11 +21,11 @@ def test_data_commands_work_against_a_cluster(
     kv("put", "color", "green", "--if-exists")
     assert kv("get", "color", "--revision", str(first)) == "blue"
 
-    told = kv("txn", stdin='value("color") = "green"\n\nput owner "me and you"\nget color\n\nget owner\n')
-    assert told == f"succeeded, revision {first + 2}\nput owner, version 1\ncolor\tgreen\n"
+    output = kv("txn", stdin='value("color") = "green"\n\nput owner "me and you"\nget color\n\nget owner\n')
+    assert output == f"succeeded, revision {first + 2}\nput owner, version 1\ncolor\tgreen\n"
     assert kv("txn", stdin="!exists(owner)\n\n\nget owner", code=1).startswith("failed")
-    told = kv.json("txn", stdin='{"then": [{"op": "range", "prefix": ""}, {"op": "txn"}]}')
-    assert (told["results"][0]["count"], told["results"][1]["succeeded"]) == (2, True)
+    output = kv.json("txn", stdin='{"then": [{"op": "range", "prefix": ""}, {"op": "txn"}]}')
+    assert (output["results"][0]["count"], output["results"][1]["succeeded"]) == (2, True)
     kv("txn", stdin="nonsense", code=2)
 
     lease = kv("lease", "grant", "60").strip()
@@ -85,17 +85,17 @@ def test_lock_and_elect(kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPa
     waiting.communicate(timeout=20)
     (lease,) = kv("lease", "list").split()
     kv("lease", "revoke", lease)
-    _, said = holding.communicate(timeout=30)
+    _, stderr = holding.communicate(timeout=30)
     assert holding.returncode == 5
-    assert "the lock is lost" in said
+    assert "the lock is lost" in stderr
 
     script = "trap 'echo ended; exit 9' TERM; echo held; while :; do sleep 0.05; done"
     holding = kv.start("lock", "l", "--ttl", "60", "--", "sh", "-c", script)
     assert holding.stdout is not None
     assert holding.stdout.readline() == "held\n"
     holding.terminate()
-    told, _ = holding.communicate(timeout=20)
-    assert (holding.returncode, told) == (9, "ended\n")  # the command was asked to end, and had the last word
+    stdout, _ = holding.communicate(timeout=20)
+    assert (holding.returncode, stdout) == (9, "ended\n")  # the command was asked to end, and had the last word
     kv("lock", "l", "--wait", "5", "--", "true")  # given back, though the lease would have had a minute to live
 
     leading = kv.start("elect", "e", "me")

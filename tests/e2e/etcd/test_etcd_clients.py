@@ -38,13 +38,13 @@ def etcdctl(endpoints: list[str], *arguments: str) -> subprocess.CompletedProces
 
 
 def test_python_libraries_at_every_node(kv_cluster: ClusterFactory, etcd_clients: Clients) -> None:
-    for door in doors(kv_cluster(3, etcd=True)):
+    for endpoint in doors(kv_cluster(3, etcd=True)):
         for library, python in (
             ("aetcd", etcd_clients.python),
             ("etcd3gw", etcd_clients.python),
             ("etcetra", etcd_clients.etcetra),
         ):
-            command = [python / "python", SCRIPTS / f"use_{library}.py", *door.split(":")]
+            command = [python / "python", SCRIPTS / f"use_{library}.py", *endpoint.split(":")]
             done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
             assert done.returncode == 0, f"{library}: {done.stderr[-2000:]}"
 

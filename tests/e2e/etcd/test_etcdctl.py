@@ -48,7 +48,7 @@ def test_a_watch_misses_nothing_when_its_node_dies(cluster: Cluster) -> None:
     ends = doors(cluster)
     watch = begin(ends, "watch", "w")
     assert watch.stdout is not None
-    told: list[str] = []
+    lines: list[str] = []
     for number in range(30):
         if number % 10 == 5:  # whichever of them it is at: each dies once
             name = cluster.topology.names[number // 10]
@@ -58,13 +58,13 @@ def test_a_watch_misses_nothing_when_its_node_dies(cluster: Cluster) -> None:
         if not number:  # it has begun by then, or the first one is the next
             time.sleep(0.5)
             ctl(ends, "put", "w", "begun")
-    while not told or told[-1] != "29":
+    while not lines or lines[-1] != "29":
         event, key, value = (watch.stdout.readline().strip() for _ in range(3))
         assert (event, key) == ("PUT", "w"), watch.communicate(timeout=10)
-        told.append(value)
+        lines.append(value)
     watch.terminate()
     watch.communicate()
-    assert told[told.index("begun") :] == ["begun", *map(str, range(1, 30))]
+    assert lines[lines.index("begun") :] == ["begun", *map(str, range(1, 30))]
 
 
 def test_lock_has_one_holder_while_nodes_die(cluster: Cluster, tmp_path: Path) -> None:
@@ -76,10 +76,10 @@ def test_lock_has_one_holder_while_nodes_die(cluster: Cluster, tmp_path: Path) -
     follower = next(name for name in cluster.topology.names if name != cluster.leader())
     assert cluster.kill(follower)
     cluster.restart(follower)
-    said = [process.communicate(timeout=60)[1] for process in waiting]
+    stderr = [process.communicate(timeout=60)[1] for process in waiting]
     lines = log.read_text().split()
     assert lines == ["in", "out"] * (len(lines) // 2)
-    assert len(lines) >= 2 * 6, said  # those at the node that died may have given up
+    assert len(lines) >= 2 * 6, stderr  # those at the node that died may have given up
 
 
 def test_users_and_a_backup(cluster: Cluster, tmp_path: Path) -> None:

@@ -164,18 +164,18 @@ class Ctl:
             timeout=30,
             check=False,
         )
-        told = done.stdout + re.sub(r'^\{"level".*\n', "", done.stderr, flags=re.M)
-        told = told.replace(self._file, "FILE")
-        if found := re.search(r"lease ([0-9a-f]{16}) granted", told):
+        output = done.stdout + re.sub(r'^\{"level".*\n', "", done.stderr, flags=re.M)
+        output = output.replace(self._file, "FILE")
+        if found := re.search(r"lease ([0-9a-f]{16}) granted", output):
             self._lease = found[1]
-        told = told.replace(self._lease, "LEASE")
-        told = re.sub(
-            r'((?:cluster_id|member_id|raft_term|ClusterID|MemberID|RaftTerm)" ?: ?|took = )[\d.]+', r"\1N", told
+        output = output.replace(self._lease, "LEASE")
+        output = re.sub(
+            r'((?:cluster_id|member_id|raft_term|ClusterID|MemberID|RaftTerm)" ?: ?|took = )[\d.]+', r"\1N", output
         )
-        told = re.sub(r"remaining\(\d+s\)", "remaining", told)
-        told = re.sub(r"127\.0\.0\.1:\d+", "DOOR", told)
-        told = re.sub(r"\b[0-9a-f]{15,16}\b", "ID", told)
-        return f"{told.strip()}\nexit code {done.returncode}" if done.returncode or watches else told.strip()
+        output = re.sub(r"remaining\(\d+s\)", "remaining", output)
+        output = re.sub(r"127\.0\.0\.1:\d+", "DOOR", output)
+        output = re.sub(r"\b[0-9a-f]{15,16}\b", "ID", output)
+        return f"{output.strip()}\nexit code {done.returncode}" if done.returncode or watches else output.strip()
 
 
 def test_every_command(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
@@ -187,11 +187,11 @@ def test_every_command(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     with Etcd(tmp_path) as etcd:
         here, there = Ctl(Path(found), str(node.etcd), tmp_path), Ctl(Path(found), etcd.address, tmp_path)
         for line in SAME:
-            told, expected = here(line), there(line)
-            if told != expected:
-                differ.append(f"{line}\n--- here\n{told}\n--- etcd\n{expected}")
+            output, expected = here(line), there(line)
+            if output != expected:
+                differ.append(f"{line}\n--- here\n{output}\n--- etcd\n{expected}")
         for line, expected in OTHERWISE.items():
-            told = here(line)
-            if not re.fullmatch(expected, told.partition("\nexit code")[0], flags=re.S):
-                differ.append(f"{line}\n--- here\n{told}")
+            output = here(line)
+            if not re.fullmatch(expected, output.partition("\nexit code")[0], flags=re.S):
+                differ.append(f"{line}\n--- here\n{output}")
     assert not differ, "\n\n".join(differ)

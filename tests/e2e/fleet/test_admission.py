@@ -135,13 +135,13 @@ class Writer:
             return False
         if answer.headers.get("connection", "").lower() == "close":
             self._drop()
-        told = answer.json()
-        self._answers[f"{answer.status} {told['outcome']}"] += 1
+        payload = answer.json()
+        self._answers[f"{answer.status} {payload['outcome']}"] += 1
         if answer.status == 200:
-            self._ledger.acknowledge(attempt, told["revision"], "quorum")
-        elif told["outcome"] == "not_applied":
+            self._ledger.acknowledge(attempt, payload["revision"], "quorum")
+        elif payload["outcome"] == "not_applied":
             self._ledger.refuse(attempt)
-        says_what_is_so(answer, told["outcome"])
+        says_what_is_so(answer, payload["outcome"])
         return answer.status == 200
 
     def _drop(self) -> None:

@@ -112,10 +112,10 @@ async def test_ten_updates_under_load_fail_no_request(fixture: Fixture) -> None:
         for number in range(1, 11):
             await asyncio.to_thread(fixture.kv, "deploy", f"shop==1.{number}")
 
-    told = await loaded(fixture, update())
-    assert told.keys() == {("GET", "200"), ("POST", "200")}, told
-    assert told["GET", "200"] > 1_000
-    print(f"{sum(told.values()):,} requests")
+    outcomes = await loaded(fixture, update())
+    assert outcomes.keys() == {("GET", "200"), ("POST", "200")}, outcomes
+    assert outcomes["GET", "200"] > 1_000
+    print(f"{sum(outcomes.values()):,} requests")
     wait_for(lambda: [name.rpartition("-")[0] for name in fixture.tasks()] == ["shop-11"] * 2)
 
 
@@ -138,17 +138,17 @@ async def test_bad_releases_change_nothing(fixture: Fixture) -> None:
             ("1.1", "ended with status 3"),
             ("1.2", "not ready within 8 s"),
         ):
-            said = await asyncio.to_thread(fixture.kv, "deploy", "-f", "shop.toml", "shop==" + version, code=4)
-            assert why in said
-            assert ("no licence" in said) is (version == "1.1")
-            assert ("waits for shop-" in said) or version == "1.1"
+            output = await asyncio.to_thread(fixture.kv, "deploy", "-f", "shop.toml", "shop==" + version, code=4)
+            assert why in output
+            assert ("no licence" in output) is (version == "1.1")
+            assert ("waits for shop-" in output) or version == "1.1"
             assert fixture.tasks().items() >= before.items()
         await asyncio.to_thread(fixture.kv, "deploy", "shop==1.4", code=4)
         # One that was locked, and is gone when the host wants it.
         wheels.shop(directory, "1.5")
 
-    told = await loaded(fixture, deploy())
-    assert told.keys() == {("GET", "200"), ("POST", "200")}, told
+    outcomes = await loaded(fixture, deploy())
+    assert outcomes.keys() == {("GET", "200"), ("POST", "200")}, outcomes
     wait_for(lambda: fixture.tasks() == before)
     fixture.kv("deploy", "shop==1.3")  # slow, and good
     assert {name.rpartition("-")[0] for name in fixture.tasks()} >= {"shop-4"}
@@ -191,12 +191,12 @@ def test_logs_are_read_from_any_host(fixture: Fixture) -> None:
         wait_for(lambda: "fleet/status/second" in fixture.kv("get", "fleet/status/", "--prefix"))
         program = 'echo "I am $SERVICE_ID"; exec sleep 1000'
         fixture.kv("deploy", "web", "--command", program, "--replicas", "2")
-        said = fixture.kv("logs", "web").splitlines()
-        assert said == ["web-1-1 | I am web-1-1", "web-1-2 | I am web-1-2"]
+        lines = fixture.kv("logs", "web").splitlines()
+        assert lines == ["web-1-1 | I am web-1-1", "web-1-2 | I am web-1-2"]
         with socket.socket() as nobody:
             nobody.bind(("127.0.0.1", 0))  # and does not listen
             here, fixture.env["KV_AGENT"] = fixture.env["KV_AGENT"], f"http://127.0.0.1:{nobody.getsockname()[1]}"
-            assert fixture.kv("logs", "web").splitlines() == said
+            assert fixture.kv("logs", "web").splitlines() == lines
             assert fixture.kv("logs", "web-1-1") == "I am web-1-1\n"
             fixture.env["KV_AGENT"] = here
         assert fixture.kv("logs", "news", code=1) == ""
@@ -217,11 +217,11 @@ async def test_killed_instance_fails_only_its_requests_in_flight(fixture: Fixtur
         fixture.agent.kill()  # and the agent: HAProxy goes on
         await asyncio.sleep(2)
 
-    told = await loaded(fixture, kill())
-    assert {kind for kind in told if kind[0] == "GET"} <= {("GET", "200"), ("GET", "cut")}, told
-    assert told["GET", "cut"] <= 3 * 2
-    lost = sum(count for (method, outcome), count in told.items() if method == "POST" and outcome != "200")
-    assert lost <= 3 * 4, told
+    outcomes = await loaded(fixture, kill())
+    assert {kind for kind in outcomes if kind[0] == "GET"} <= {("GET", "200"), ("GET", "cut")}, outcomes
+    assert outcomes["GET", "cut"] <= 3 * 2
+    lost = sum(count for (method, outcome), count in outcomes.items() if method == "POST" and outcome != "200")
+    assert lost <= 3 * 4, outcomes
     fixture.agent.wait()
     fixture.agent = fixture.start()
 
@@ -256,8 +256,8 @@ async def test_update_continues_whichever_process_is_killed(kv_cluster: ClusterF
             await asyncio.to_thread(cluster.up)
             await asyncio.to_thread(wait_for, lambda: len(fixture.tasks()) == 3 and "shop-3-3" in fixture.tasks())
 
-        told = await loaded(fixture, updates())
-        assert told.keys() == {("GET", "200"), ("POST", "200")}, told
+        outcomes = await loaded(fixture, updates())
+        assert outcomes.keys() == {("GET", "200"), ("POST", "200")}, outcomes
         for log in (tmp_path / "kv-agent" / "tasks").glob("shop-*/log"):
             assert "Address already in use" not in log.read_text()  # nothing was started twice
     finally:

@@ -113,8 +113,8 @@ async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, t
             async with asyncio.timeout(60):
                 deployments = Deployments(clients["shop"])
                 number = await deployments.deploy("shop", ServiceSpec(command=mark))
-                told = [each async for each in deployments.follow("shop", number)]
-                assert told[-1].status is DeploymentStatus.SUCCESS, (told, assignments.problem, agent.problems)
+                updates = [each async for each in deployments.follow("shop", number)]
+                assert updates[-1].status is DeploymentStatus.SUCCESS, (updates, assignments.problem, agent.problems)
                 _, number = await deployments.configure("shop", {"LEVEL": Value("debug")})
                 assert [each async for each in deployments.follow("shop", number)][
                     -1
@@ -184,8 +184,8 @@ async def _walk(client: AsyncClient, token: str, agent: str, command: str) -> No
         with pytest.raises(Forbidden):
             await client.delete(f"fleet/{key}")
     # By the agent's own API, which may do more than they may.
-    for told, refused in ((None, Unauthenticated), (token, Forbidden)):
-        async with AgentClient(agent, token=told) as asked:
+    for credential, refused in ((None, Unauthenticated), (token, Forbidden)):
+        async with AgentClient(agent, token=credential) as agent_client:
             for method, path, body in (
                 ("POST", "/v1/deployments/shop", msgspec.to_builtins(spec)),
                 ("POST", "/v1/deployments/shop/rollback", {"release": 1}),
@@ -194,8 +194,8 @@ async def _walk(client: AsyncClient, token: str, agent: str, command: str) -> No
                 ("DELETE", "/v1/hosts/gone", None),
             ):
                 with pytest.raises(refused):
-                    await asked.ask(method, path, body)
-    async with AgentClient(agent) as asked:
+                    await agent_client.ask(method, path, body)
+    async with AgentClient(agent) as agent_client:
         check = {"service_name": "shop", "port": 1, "check": {"command": ["sh", "-c", command]}}
         with pytest.raises(KvError, match="stands in the configuration of the agent"):
-            await asked.register("x", check)
+            await agent_client.register("x", check)

@@ -69,16 +69,16 @@ def test_a_sealed_run_of_the_harness_shows_no_secret(
         sealed=True,
     )
     out = tmp_path / "out"
-    told = runner.run(plan, out, say=print, watch=print)
+    result = runner.run(plan, out, say=print, watch=print)
     looking.stop.set()
     looking.join()
-    said = capfdbinary.readouterr()
-    assert (told.verdict, told.document["problem"]) == ("passed", None)
+    captured = capfdbinary.readouterr()
+    assert (result.verdict, result.document["problem"]) == ("passed", None)
 
     token = given[0].token
     assert token is not None
     secrets = [MARKER.encode(), token.encode(), token.rpartition(".")[2].encode(), *spellings(KEY)]
-    assert not [each for each in secrets if each in repr((given[0], plan, told)).encode()]
+    assert not [each for each in secrets if each in repr((given[0], plan, result)).encode()]
     files = [path for path in out.rglob("*") if path.is_file()]
     assert {"history.jsonl", "results.json", "report.html", "log"} <= {path.name for path in files}
     journals = [path for path in files if path.suffix in (".seg", ".snap")]
@@ -89,7 +89,7 @@ def test_a_sealed_run_of_the_harness_shows_no_secret(
         assert not [each for each in secrets if each.decode(errors="replace") in path.name]
     for path in journals:
         assert b"register/" not in path.read_bytes(), f"{path} can be read"
-    for each in (said.out, said.err, *looking.seen):
+    for each in (captured.out, captured.err, *looking.seen):
         assert not [secret for secret in secrets if secret in each]
     served = [each for each in looking.seen if b"serve" in each and str(out).encode() in each]
     assert len(served) >= 3, "the nodes were looked at"

@@ -47,9 +47,10 @@ class Shop:
         self._stack.callback(server.server_close)
         self._stack.callback(server.shutdown)
         self.port = server.server_port
-        told = ["register", "shop", str(self.port), "--tcp", "--interval", "0.2", "--host", address]
+        arguments = ["register", "shop", str(self.port), "--tcp", "--interval", "0.2", "--host", address]
         assert (
-            self._host.kv(*told, "--id", f"shop-{address}-{self.port}", "--tag", "traefik.enable=true").returncode == 0
+            self._host.kv(*arguments, "--id", f"shop-{address}-{self.port}", "--tag", "traefik.enable=true").returncode
+            == 0
         )
         if before:
             assert self._host.kv("deregister", self._id).returncode == 0
@@ -153,8 +154,8 @@ def test_monitoring_scrapes_the_registered_instances(
     }[name]
 
     def scraped() -> str:
-        told = json.loads(get(f"http://127.0.0.1:{port}/api/v1/targets") or "{}")
-        active = told.get("data", {}).get("activeTargets") or []
+        targets = json.loads(get(f"http://127.0.0.1:{port}/api/v1/targets") or "{}")
+        active = targets.get("data", {}).get("activeTargets") or []
         return ",".join(each["scrapeUrl"].removeprefix("http://").removesuffix("/metrics") for each in active)
 
     with running(extras, name, *arguments, directory=tmp_path):

@@ -49,7 +49,7 @@ class Host:
 
     def said(self, event: str) -> list[dict[str, object]]:
         lines = self.log.read_text().splitlines() if self.log.exists() else []
-        return [told for told in map(json.loads, lines) if told["event"] == event]
+        return [entry for entry in map(json.loads, lines) if entry["event"] == event]
 
 
 @pytest.fixture
@@ -82,8 +82,8 @@ def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: Host) -> 
     assert sorted(done.stdout.splitlines()) == sorted(f"{task.name} has ended" for task in tasks), done.stderr
     assert agent.wait(PATIENCE_S) == 0
     for task in tasks:
-        said = b"".join(path.read_bytes() for path in reversed(files(task))).decode().splitlines()
-        printed = [line for line in said if not line.startswith("[agent]")]
+        lines = b"".join(path.read_bytes() for path in reversed(files(task))).decode().splitlines()
+        printed = [line for line in lines if not line.startswith("[agent]")]
         assert printed == ["begins", *(str(each) for each in range(1, len(printed)))]
         assert (len(printed) > 10_000) is (task == tasks[0])
 
@@ -100,6 +100,6 @@ def test_documented_commands_work(host: Host) -> None:
     shown = shown.replace(" --run", " --listen 127.0.0.1:8490 --run").replace("kv service", f"{ready}\nkv service")
     shown = f"export KV_AGENT=http://127.0.0.1:8490\n{shown}"  # another port takes its place
     variables = {"KV_ENDPOINTS": host.env["KV_ENDPOINTS"]}
-    (told,) = run_commands([shown], host.directory, PATIENCE_S, variables=variables)
-    assert "web      2/2" in told
-    assert "web-1 has ended" in told
+    (output,) = run_commands([shown], host.directory, PATIENCE_S, variables=variables)
+    assert "web      2/2" in output
+    assert "web-1 has ended" in output

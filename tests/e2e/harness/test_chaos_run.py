@@ -23,15 +23,15 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
     faults = ("power", "cut-clients", "kill-leader+delay", "isolate-leader")
     plan = Plan(nodes=3, faults=faults, seconds=12, seed=5, held_disks=True, doors=("http", "redis"))
     seen: list[tuple[str, float, float]] = []
-    told = run(
+    result = run(
         plan,
         tmp_path / "out",
         say=print,
         watch=lambda status: seen.append((status.phase, status.elapsed_s, status.load_s)),
         faults_min=4,
     )
-    document = json.loads((told.directory / RESULTS).read_text())
-    assert (told.verdict, document["problem"], document["vacuous"]) == ("passed", None, [])
+    document = json.loads((result.directory / RESULTS).read_text())
+    assert (result.verdict, document["problem"], document["vacuous"]) == ("passed", None, [])
     assert {injury["fault"] for injury in document["faults"]} >= {"power", "cut-clients", "isolate-leader"}
     assert all(injury["effects"] for injury in document["faults"])
     assert {phase for phase, _, _ in seen} >= {"before", "faults", "after"}
@@ -67,27 +67,27 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
     assert all(counts[check][what] for check, names in done.items() for what in names)
     assert document["checks"][0]["counts"]["undecided"] == 0
 
-    history = read_history(told.directory / HISTORY, "jsonl")
+    history = read_history(result.directory / HISTORY, "jsonl")
     assert any(op.f == "increment" and isinstance(op.shown, dict) for op in history.operations)
     # In the end registers are read through both doors; only HTTP tells revisions.
     finals = [op for op in history.final_reads() if (op.key or "").startswith("register/") and op.shown is not None]
     assert {op.revision is None for op in finals} == {True, False}
     assert {fault.f for fault in history.faults} >= {injury["fault"] for injury in document["faults"]}
-    assert not (told.directory / "cluster").exists()
+    assert not (result.directory / "cluster").exists()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("scenario", ["transactions", "watchers", "locks", "leases", "cut-clients", "events"])
 def test_transactions_watches_locks_and_leases_under_many_faults(scenario: str, tmp_path: Path) -> None:
-    told = run(read_scenario(scenario, {}), tmp_path / "out", say=print)
-    assert (told.verdict, told.document["vacuous"], told.document["problem"]) == ("passed", [], None)
+    result = run(read_scenario(scenario, {}), tmp_path / "out", say=print)
+    assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("scenario", ["redis-door", "redis-power", "both-doors", "etcd-door", "jobs"])
 def test_other_protocols_keep_their_guarantees_under_many_faults(scenario: str, tmp_path: Path) -> None:
-    told = run(read_scenario(scenario, {}), tmp_path / "out", say=print)
-    assert (told.verdict, told.document["vacuous"], told.document["problem"]) == ("passed", [], None)
+    result = run(read_scenario(scenario, {}), tmp_path / "out", say=print)
+    assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
 
 
 @pytest.mark.long
@@ -96,20 +96,20 @@ def test_a_power_loss_of_all_nodes_loses_nothing(tmp_path: Path) -> None:
     if mounts:
         pytest.skip(f"no image can be mounted here: {mounts}")
     plan = Plan(nodes=3, workloads=("register", "levels"), faults=("power",), seconds=12, seed=2)
-    told = run(plan, tmp_path / "out", say=print)
-    assert (told.verdict, told.document["vacuous"], told.document["problem"]) == ("passed", [], None)
-    assert "3 nodes started on what had been synced" in told.document["faults"][0]["effects"]
+    result = run(plan, tmp_path / "out", say=print)
+    assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
+    assert "3 nodes started on what had been synced" in result.document["faults"][0]["effects"]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("scenario", ["members", "damaged-disks", "two-at-once", "power-loss-held"])
 def test_membership_disk_and_combined_faults_violate_no_guarantee(scenario: str, tmp_path: Path) -> None:
     plan = read_scenario(scenario, {})
-    told = run(plan, tmp_path / "out", say=print)
-    assert (told.verdict, told.document["vacuous"], told.document["problem"]) == ("passed", [], None)
-    assert told.document["skipped"] == []
+    result = run(plan, tmp_path / "out", say=print)
+    assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
+    assert result.document["skipped"] == []
     wanted = {part for name in plan.faults for part in parts(name)}
-    assert wanted & {injury["fault"] for injury in told.document["faults"]}
+    assert wanted & {injury["fault"] for injury in result.document["faults"]}
 
 
 def test_external_cluster_gets_load_but_no_faults(kv_cluster: ClusterFactory, tmp_path: Path) -> None:

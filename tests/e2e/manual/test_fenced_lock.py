@@ -55,7 +55,7 @@ with Client(endpoints, timeout_s=30) as client:
 def contend(endpoints: list[str], goal: int, every: int, hits: int, patience_s: float) -> dict[str, int]:
     """Lets processes count to `goal`, with `hits` kills and pauses; what happened."""
     program = [sys.executable, "-c", CONTENDER, ",".join(endpoints), str(goal), str(every)]
-    told = {"killed": 0, "paused": 0}
+    counts = {"killed": 0, "paused": 0}
     chance = random.Random(11)
 
     def start() -> "subprocess.Popen[bytes]":
@@ -73,19 +73,19 @@ def contend(endpoints: list[str], goal: int, every: int, hits: int, patience_s: 
                     running[at].kill()
                     running[at].wait()
                     running[at] = start()
-                    told["killed"] += 1
+                    counts["killed"] += 1
                 else:
                     running[at].send_signal(signal.SIGSTOP)
                     time.sleep(chance.uniform(0.5, 2.0))  # around the time to live of the lease
                     running[at].send_signal(signal.SIGCONT)
-                    told["paused"] += 1
+                    counts["paused"] += 1
         for each in running:
             assert each.wait(max(ends - time.monotonic(), 0.1)) == 0
     finally:
         for each in running:
             each.kill()
             each.wait()
-    return told
+    return counts
 
 
 def wait_for_count(client: Client, count: int, running: "list[subprocess.Popen[bytes]]") -> None:
@@ -110,13 +110,13 @@ def judge(endpoints: list[str], goal: int) -> int:
 
 def test_no_increment_is_lost_or_doubled(steady_cluster: ClusterFactory) -> None:
     endpoints = steady_cluster(3).topology.endpoints
-    told = contend(endpoints, goal=30, every=10, hits=2, patience_s=60)
+    counts = contend(endpoints, goal=30, every=10, hits=2, patience_s=60)
     judge(endpoints, 30)
-    assert told == {"killed": 1, "paused": 1}
+    assert counts == {"killed": 1, "paused": 1}
 
 
 @pytest.mark.long
 def test_no_increment_is_lost_or_doubled_in_a_thousand_turns(kv_cluster: ClusterFactory) -> None:
     endpoints = kv_cluster(3).topology.endpoints
-    told = contend(endpoints, goal=1_000, every=25, hits=40, patience_s=600)
-    print(told, "refused:", judge(endpoints, 1_000))
+    counts = contend(endpoints, goal=1_000, every=25, hits=40, patience_s=600)
+    print(counts, "refused:", judge(endpoints, 1_000))

@@ -147,9 +147,9 @@ def test_manual_backup_is_saved_verified_and_restored(
         first, second, third = (client.publish("orders", {"n": str(number)}) for number in range(3))
         client.consume("orders", "billing", "worker", limit=2)
         client.acknowledge("orders", "billing", [first])
-    told = kv.json("snapshot", "save", str(tmp_path / "a"))
-    assert (told["keys"], told["streams"], told["members"]) == (3, 1, ["n1", "n2", "n3"])
-    assert kv.json("snapshot", "verify", str(tmp_path / "a")) == told
+    saved = kv.json("snapshot", "save", str(tmp_path / "a"))
+    assert (saved["keys"], saved["streams"], saved["members"]) == (3, 1, ["n1", "n2", "n3"])
+    assert kv.json("snapshot", "verify", str(tmp_path / "a")) == saved
     assert (tmp_path / "a").stat().st_mode & 0o077 == 0
     lost = kv("put", "after", "y", "--level", "one", "-o", "raw").strip()
     with Client(cluster.endpoints) as client, (tmp_path / "b").open("wb") as file:

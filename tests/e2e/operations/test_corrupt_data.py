@@ -29,10 +29,10 @@ def flip(path: Path, offset: int) -> None:
 def refusal(ended: subprocess.CompletedProcess[str], path: Path) -> str:
     assert ended.returncode == 7, ended.stderr
     assert ended.stdout == ""
-    said = str(json.loads(ended.stderr.splitlines()[-1])["error"])
-    assert str(path) in said
-    assert "offset" in said
-    return said
+    message = str(json.loads(ended.stderr.splitlines()[-1])["error"])
+    assert str(path) in message
+    assert "offset" in message
+    return message
 
 
 async def test_a_flipped_bit_in_the_journal_below_the_last_durable_mark(steady_cluster: ClusterFactory) -> None:

@@ -118,8 +118,8 @@ async def test_a_wiped_directory_is_refused_under_its_old_name(steady_cluster: C
 
         await until(client, refused)
         # Whoever is asked what to do does not say that it is to be started.
-        told = await asyncio.to_thread(kv, "--endpoints", cluster.topology.node(leader).http, "doctor")
-        assert f"kv member remove {victim} --force; then kv member add" in told.stdout
+        output = await asyncio.to_thread(kv, "--endpoints", cluster.topology.node(leader).http, "doctor")
+        assert f"kv member remove {victim} --force; then kv member add" in output.stdout
         assert (await client.put(b"still", b"2")).outcome == "committed"
     # What it lacks is no absence: the write at level ALL is on its lost disk only.
     async with AsyncClient([cluster.topology.node(victim).http], timeout_s=PATIENCE_S) as wiped:

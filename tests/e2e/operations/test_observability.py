@@ -103,8 +103,8 @@ def test_trace_records_a_killed_leader_and_the_next_election(
     voter = next(name for name in others if name != after)
     granted = [event for event in trace(cluster, voter) if event["event"] == "vote_granted"]
     assert (granted[-1]["to"], granted[-1]["term"]) == (after, won[-1]["term"])
-    asked = Request(cluster.topology.node(after).http + f"/debug/trace?from={won[-1]['seq']}&limit=1")
-    with urlopen(asked) as answer:
+    request = Request(cluster.topology.node(after).http + f"/debug/trace?from={won[-1]['seq']}&limit=1")
+    with urlopen(request) as answer:
         assert answer.headers["Content-Type"] == "application/x-ndjson"
         assert json.loads(answer.read()) == won[-1]
 

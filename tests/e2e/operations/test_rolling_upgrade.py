@@ -69,7 +69,7 @@ def wheels(tmp_path: Path, request: pytest.FixtureRequest) -> tuple[str, str]:
 
 def origin(path: str) -> str:
     """Where a node with this path takes kvstore from."""
-    told = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", "import kvstore; print(kvstore.__file__)"],
         env={**os.environ, "PYTHONPATH": path},
         cwd="/",
@@ -77,7 +77,7 @@ def origin(path: str) -> str:
         capture_output=True,
         text=True,
     )
-    return told.stdout.strip()
+    return result.stdout.strip()
 
 
 async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path, wheels: tuple[str, str]) -> None:
@@ -101,8 +101,8 @@ async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path
 
     async def set_at(name: str) -> int:
         async with AsyncClient([topology.node(name).http], timeout_s=20) as client:
-            told = await client.change_setting("history_revisions_max", 1_000)
-            return int(told["feature_level"])
+            result = await client.change_setting("history_revisions_max", 1_000)
+            return int(result["feature_level"])
 
     try:
         old.up()
@@ -128,8 +128,8 @@ async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path
             assert (await client.settings())["feature_level"] == 4
             assert (await client.settings())["settings"]["history_revisions_max"]["value"] == 1_000
             new.kill("n3")  # once the level is reached, nobody needs to be asked again
-            told = await client.change_setting("history_revisions_max", 2_000)
-            assert told["settings"]["history_revisions_max"]["value"] == 2_000
+            result = await client.change_setting("history_revisions_max", 2_000)
+            assert result["settings"]["history_revisions_max"]["value"] == 2_000
             await asyncio.to_thread(new.start, "n3")
             await asyncio.to_thread(new.wait_ready, ["n3"], 30.0)
         stop.set()

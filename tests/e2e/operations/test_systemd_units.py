@@ -60,8 +60,8 @@ def test_services_keep_their_processes_whatever_becomes_of_the_agent(machine: Ma
     machine.run("systemctl daemon-reload; systemctl enable --now kvstore@n1 kv-agent")
 
     def healthy() -> bool:
-        told = machine.run("/opt/kvstore/bin/kv service list", code=None)
-        return told.count("1/1") == 2
+        output = machine.run("/opt/kvstore/bin/kv service list", code=None)
+        return output.count("1/1") == 2
 
     wait_for(healthy)
     before = machine.run(SERVICES)

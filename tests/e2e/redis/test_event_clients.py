@@ -156,5 +156,5 @@ def test_cloudevents_reads_what_it_has_sent(python: Path, cluster: Cluster, tmp_
         server.shutdown()
         server.server_close()
     lines = "".join(json.dumps(each) + "\n" for each in Taken.got)
-    told = subprocess.run([python, "-c", READER], input=lines, capture_output=True, text=True, check=True).stdout
-    assert [json.loads(line) for line in told.splitlines()] == [["order.created", "/shop", "7 €", {"id": 7}]] * 4
+    output = subprocess.run([python, "-c", READER], input=lines, capture_output=True, text=True, check=True).stdout
+    assert [json.loads(line) for line in output.splitlines()] == [["order.created", "/shop", "7 €", {"id": 7}]] * 4

@@ -146,8 +146,8 @@ def test_key_expires_after_its_ttl(cluster: Cluster) -> None:
         written, remaining_ms = pipe.set("short", 1, px=100).pttl("short").execute()
     assert written
     assert 0 < remaining_ms <= limits.LEASE_TTL_MS_MIN
-    told = [listening.get_message(timeout=10) for _ in range(2)]
-    assert [each and each["data"] for each in told] == [b"set", b"del"]
+    messages = [listening.get_message(timeout=10) for _ in range(2)]
+    assert [each and each["data"] for each in messages] == [b"set", b"del"]
     assert client.get("short") is None
     assert client.ttl("short") == -2
     assert client.set("lock", "a", nx=True, ex=100)
@@ -165,8 +165,8 @@ def test_changes_on_one_node_are_published_on_all_others(cluster: Cluster) -> No
             pipe.set(f"told:{number}", number)
         pipe.delete("told:0")
         pipe.execute()
-    told = [listening.get_message(timeout=30) for _ in range(501)]
-    assert [(each["channel"], each["data"]) for each in told if each] == [
+    messages = [listening.get_message(timeout=30) for _ in range(501)]
+    assert [(each["channel"], each["data"]) for each in messages if each] == [
         *((f"__keyspace@0__:told:{number}".encode(), b"set") for number in range(500)),
         (b"__keyspace@0__:told:0", b"del"),
     ]
@@ -251,14 +251,14 @@ def test_redis_port_is_at_the_advertised_address(cluster: Cluster) -> None:
 
 def test_a_restart_of_the_leader_fails_no_write_at_another_node(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
-    asked = next(name for name in cluster.topology.names if name != leader)
+    follower = next(name for name in cluster.topology.names if name != leader)
     stop = threading.Event()
     done = 0
     words: set[str] = set()
 
     def write() -> None:
         nonlocal done
-        client = connect(cluster, asked, socket_timeout=20)
+        client = connect(cluster, follower, socket_timeout=20)
         while not stop.is_set():
             try:
                 client.set("rolling", done + 1)

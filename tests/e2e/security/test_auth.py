@@ -185,8 +185,8 @@ async def write(cluster: Cluster, number: int, token: str) -> list[int]:
                 written = await client.put(b"w/%d/%d" % (number, count), b"x")
             except Forbidden:
                 return revisions
-            except KvError as failed:
-                if failed.outcome != "not_applied":
+            except KvError as error:
+                if error.outcome != "not_applied":
                     raise
                 continue
             assert written.revision is not None

@@ -35,8 +35,8 @@ class Asker:
             self._line.close()  # it has no end, or is long
             self._line = http.client.HTTPConnection(HOST, self._port, timeout=20)
             return answer.status, {}
-        told = answer.read()
-        return answer.status, json.loads(told) if told.startswith(b"{") else {}
+        payload = answer.read()
+        return answer.status, json.loads(payload) if payload.startswith(b"{") else {}
 
 
 def users(cluster: Cluster) -> dict[str, str]:

@@ -102,9 +102,9 @@ async def test_key_rotation_under_load_never_leaves_plaintext_on_disk(
     kv("snapshot", "verify", str(tmp_path / "backup"), "--encryption-key-file", str(keys), code=7)
     old = tmp_path / "old-keys"
     give_keys(old, line(1))
-    told = kv.json("snapshot", "verify", str(tmp_path / "backup"), "--encryption-key-file", str(old))
-    assert (told["key"], told["bytes"]) == (1, (tmp_path / "backup").stat().st_size)
-    assert told["keys"] in (1, 2)  # the write at level one may not be handed over yet
+    verified = kv.json("snapshot", "verify", str(tmp_path / "backup"), "--encryption-key-file", str(old))
+    assert (verified["key"], verified["bytes"]) == (1, (tmp_path / "backup").stat().st_size)
+    assert verified["keys"] in (1, 2)  # the write at level one may not be handed over yet
     directory = tmp_path / "restored"
     kv("snapshot", "restore", str(tmp_path / "backup"), "--data-dir", str(directory), "--encryption-key-file", str(old))
     assert files_with(directory, MARKER) == []

@@ -77,7 +77,7 @@ def test_node_logs_and_counts_refused_connections_on_each_port(kv_cluster: Clust
         "unknown_ca": ours.context(stranger.node("n2")),
         "expired": ours.context(ours.node("old", age_days=400)),
     }
-    expected = {(door, reason) for door in ports for reason in contexts} | {("peer", "wrong_name")}
+    expected = {(listener, reason) for listener in ports for reason in contexts} | {("peer", "wrong_name")}
     for port in ports.values():
         for context in contexts.values():
             _knock(port, context)
@@ -89,19 +89,21 @@ def test_node_logs_and_counts_refused_connections_on_each_port(kv_cluster: Clust
         assert there.recv(1) != b""  # a refusal, with the reason
     deadline = time.monotonic() + PATIENCE_S
     while True:
-        told = [
+        log_entries = [
             json.loads(line) for line in cluster.topology.log_path("n1").read_text().splitlines() if line[:1] == "{"
         ]
-        said = {(line["door"], line["reason"]): line["detail"] for line in told if line["event"] == "tls_refused"}
-        if expected <= said.keys():
+        details = {
+            (line["door"], line["reason"]): line["detail"] for line in log_entries if line["event"] == "tls_refused"
+        }
+        if expected <= details.keys():
             break
-        assert time.monotonic() < deadline, expected - said.keys()
+        assert time.monotonic() < deadline, expected - details.keys()
         time.sleep(0.05)
-    for door, reason in expected:
-        count = probe.metric(node, f'kv_tls_refused_total{{door="{door}",reason="{reason}"}}')
-        assert count is not None, (door, reason)
+    for listener, reason in expected:
+        count = probe.metric(node, f'kv_tls_refused_total{{door="{listener}",reason="{reason}"}}')
+        assert count is not None, (listener, reason)
         assert count >= 1
-    assert "n9" in said["peer", "wrong_name"]
+    assert "n9" in details["peer", "wrong_name"]
     assert probe.metric(node, "kv_peer_refused_handshakes_total") == 1
 
 

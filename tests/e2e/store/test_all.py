@@ -44,22 +44,22 @@ async def test_a_write_at_all_is_not_acknowledged_without_a_voter(kv_cluster: Cl
             await put_everywhere(client, key, b"before")
         followers = [name for name in topology.names if name != leader]
         sleeper = leader if rng.random() < LEADER_SHARE else rng.choice(followers)
-        asked = topology.node(rng.choice([name for name in topology.names if name != sleeper])).http_port
+        port = topology.node(rng.choice([name for name in topology.names if name != sleeper])).http_port
         if number % 2:
-            status, told = await put_while_it_falls_asleep(cluster, sleeper, asked, key, rng.uniform(0, MOMENT_S_MAX))
+            status, body = await put_while_it_falls_asleep(cluster, sleeper, port, key, rng.uniform(0, MOMENT_S_MAX))
         else:
             await asyncio.to_thread(cluster.pause, sleeper)
-            status, told = await put(asked, key)
+            status, body = await put(port, key)
             assert status != 200
-        assert status == 200 or told["outcome"] != "committed" or sleeper in told["missing"], told
+        assert status == 200 or body["outcome"] != "committed" or sleeper in body["missing"], body
         await asyncio.to_thread(cluster.resume, sleeper)
         if status == 200:
             assert await value_at(cluster, sleeper, key, "one") == b"after"
         await asyncio.to_thread(heal, topology)
         await asyncio.to_thread(cluster.wait_ready, topology.names, PATIENCE_S)
         held = {await value_at(cluster, name, key, "quorum") for name in topology.names}
-        assert len(held) == 1, (told, held)
-        assert held <= HELD[told["outcome"]], (told, held)
+        assert len(held) == 1, (body, held)
+        assert held <= HELD[body["outcome"]], (body, held)
     await converge(cluster)
 
 

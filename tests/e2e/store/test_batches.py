@@ -37,22 +37,22 @@ async def test_increments_in_batches_count_once_while_leaders_are_killed(kv_clus
         keys = [stem + b"/%d" % number for number in range(300)]
         revisions: list[int | None] = [None] * len(keys)
         for turn in range(10):
-            told = await client.batch(
+            results = await client.batch(
                 [
                     Put(key, b"%d" % turn, if_revision=revision, if_absent=revision is None)
                     for key, revision in zip(keys, revisions, strict=True)
                 ]
             )
-            assert all(isinstance(each, WriteResult) for each in told), [each for each in told if each][:3]
-            revisions = [each.revision for each in told if isinstance(each, WriteResult)]
+            assert all(isinstance(each, WriteResult) for each in results), [each for each in results if each][:3]
+            revisions = [each.revision for each in results if isinstance(each, WriteResult)]
 
     def blocking() -> None:
         with Client(endpoints, timeout_s=PATIENCE_S, balance="round_robin") as client:
             revision = client.put(b"blocking", b"0", if_absent=True).revision
             for number in range(1, INCREMENTS + 1):
-                (told,) = client.batch([Put(b"blocking", b"%d" % number, if_revision=revision)])
-                assert isinstance(told, WriteResult), told
-                revision = told.revision
+                (results,) = client.batch([Put(b"blocking", b"%d" % number, if_revision=revision)])
+                assert isinstance(results, WriteResult), results
+                revision = results.revision
 
     async with (
         AsyncClient(endpoints, timeout_s=PATIENCE_S, batching=True, balance="least_connections") as automatic,

@@ -19,13 +19,13 @@ def test_refusal_names_the_down_nodes(
     cluster.kill("n2")
     cluster.kill("n3")
     assert run(["put", "k", "v", "--timeout", "3"]) in (Exit.REFUSED, Exit.UNKNOWN)
-    said = capfd.readouterr().err
-    assert "no leader: 2 of 3 nodes are down: n2, n3 (as n1 sees it)" in said
-    assert "start 1 of them again: 2 of 3 voters must be running" in said
+    stderr = capfd.readouterr().err
+    assert "no leader: 2 of 3 nodes are down: n2, n3 (as n1 sees it)" in stderr
+    assert "start 1 of them again: 2 of 3 voters must be running" in stderr
     assert run(["doctor"]) == Exit.REFUSED
-    told = capfd.readouterr().out
-    assert "PROBLEM: n1 cannot reach n2" in told
-    assert "1 of 3 voters are reachable, 2 are needed" in told
+    output = capfd.readouterr().out
+    assert "PROBLEM: n1 cannot reach n2" in output
+    assert "1 of 3 voters are reachable, 2 are needed" in output
     assert run(["put", "k", "v", "--level", "one"]) == Exit.OK
     capfd.readouterr()
     assert run(["doctor"]) == Exit.REFUSED
@@ -33,9 +33,9 @@ def test_refusal_names_the_down_nodes(
 
     cluster.kill("n1")
     assert run(["get", "k", "--timeout", "1"]) == Exit.CANNOT_CONNECT
-    said = capfd.readouterr().err
-    assert all(endpoint in said for endpoint in cluster.endpoints)
-    assert "is not running: kv cluster up --dir" in said
+    stderr = capfd.readouterr().err
+    assert all(endpoint in stderr for endpoint in cluster.endpoints)
+    assert "is not running: kv cluster up --dir" in stderr
     assert run(["top", "--once"]) == Exit.CANNOT_CONNECT
 
 
@@ -49,10 +49,10 @@ def test_the_doctor_sees_every_node_from_one_endpoint(
     assert run(["put", "k", "v"]) == Exit.OK
     capfd.readouterr()
     assert run(["doctor", "--all"]) == Exit.OK
-    told = capfd.readouterr().out
-    assert "advice: 2 voters survive no failures" in told
-    assert "advice: one more failure, and writes are refused" in told
-    lines = {line.split()[1]: line for line in told.splitlines() if line.startswith(("ok", "warn", "skipped"))}
+    output = capfd.readouterr().out
+    assert "advice: 2 voters survive no failures" in output
+    assert "advice: one more failure, and writes are refused" in output
+    lines = {line.split()[1]: line for line in output.splitlines() if line.startswith(("ok", "warn", "skipped"))}
     assert lines["certificates"].startswith("ok")
     assert all(name in lines[check] for name in ("n1", "n2") for check in ("disk", "clocks", "files", "certificates"))
     assert not [line for line in lines.values() if line.startswith("skipped")]

@@ -71,9 +71,9 @@ def test_documented_commands_work(endpoints: str, hook: str, tmp_path: Path) -> 
     shells = [
         block.text.replace("https://billing.example/hook", hook) for block in blocks(PAGE) if block.language == "sh"
     ]
-    told = run("sh", "-ec", shells[0])
-    assert "type=order.created" in told
-    assert "state=new" in told
+    output = run("sh", "-ec", shells[0])
+    assert "type=order.created" in output
+    assert "state=new" in output
     (program,) = (block.text for block in blocks(PAGE) if block.language == "python")
     run(sys.executable, "-c", program)
     assert run("kv", "get", "--prefix", "invoices/").count("invoices/") == 2

@@ -42,17 +42,17 @@ class Http:
         try:
             connection.request(method, target, data, {name.replace("_", "-"): text for name, text in headers.items()})
             answer = connection.getresponse()
-            told = answer.readline() if "watch" in target else answer.read()
+            payload = answer.readline() if "watch" in target else answer.read()
         finally:
             connection.close()
-        assert answer.status == code, (method, target, answer.status, told)
+        assert answer.status == code, (method, target, answer.status, payload)
         path = target.partition("?")[0]
         for prefix, suffix, template in TEMPLATES:
             if path.startswith(prefix) and path.endswith(suffix) and path not in {route.path for route in ROUTES}:
                 path = template
                 break
         self.seen.add((method, path))
-        return json.loads(told) if "json" in answer.headers.get("Content-Type", "") else told
+        return json.loads(payload) if "json" in answer.headers.get("Content-Type", "") else payload
 
 
 def test_every_route(steady_cluster: ClusterFactory, tmp_path: Path) -> None:
@@ -426,10 +426,10 @@ async def test_import_and_scan_survive_leader_failures(
         assert importing.poll() is None
         leader = cluster.wait_leader()
         cluster.kill(leader)
-        (_, said), _ = await asyncio.gather(
+        (_, stderr), _ = await asyncio.gather(
             asyncio.to_thread(importing.communicate, text[len(text) // 2 :]), asyncio.to_thread(cluster.restart, leader)
         )
-        assert importing.returncode == 0, said
+        assert importing.returncode == 0, stderr
         found: dict[bytes, bytes] = {}
         async for key, record in client.scan(prefix=b"k"):
             found[key] = record.value
@@ -441,8 +441,8 @@ async def test_import_and_scan_survive_leader_failures(
     while exporting.poll() is None and not list(tmp_path.glob("exported.*.partial")):
         await asyncio.sleep(0.005)
     await asyncio.to_thread(replace_leader, cluster)
-    _, said = await asyncio.to_thread(exporting.communicate)
-    assert exporting.returncode == 0, said
+    _, stderr = await asyncio.to_thread(exporting.communicate)
+    assert exporting.returncode == 0, stderr
     assert (tmp_path / "exported").read_text() == lines.read_text()
 
 

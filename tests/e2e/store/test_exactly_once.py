@@ -170,20 +170,20 @@ async def test_one_idempotency_key_given_to_two_nodes_has_one_effect(steady_clus
         assert refused.value.outcome == "not_applied"
         heal(cluster.topology)
 
-        told = [await three.wait_receipt(each.receipt or "", PATIENCE_S) for each in same]
-        assert [each.state for each in told] == ["committed"] * 2
-        assert told[0].revision == told[1].revision
+        receipts = [await three.wait_receipt(each.receipt or "", PATIENCE_S) for each in same]
+        assert [each.state for each in receipts] == ["committed"] * 2
+        assert receipts[0].revision == receipts[1].revision
         record = await three.get(b"same")
         assert record is not None
-        first_revision = told[0].revision
+        first_revision = receipts[0].revision
         assert (record.value, record.version, record.mod_revision) == (b"v", 1, first_revision)
 
-        told = [await three.wait_receipt(each.receipt or "", PATIENCE_S) for each in differs]
-        assert sorted((each.state, each.reason) for each in told) == [
+        receipts = [await three.wait_receipt(each.receipt or "", PATIENCE_S) for each in differs]
+        assert sorted((each.state, each.reason) for each in receipts) == [
             ("committed", None),
             ("superseded", "conflict"),
         ]
-        winner = 0 if told[0].state == "committed" else 1
+        winner = 0 if receipts[0].state == "committed" else 1
         record = await three.get(b"differs")
         assert record is not None
         assert (record.value, record.version) == (b"12"[winner : winner + 1], 1)

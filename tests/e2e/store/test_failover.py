@@ -17,11 +17,11 @@ def test_bench_failover_reports_gaps_and_leaves_every_node_running(kv_cluster: C
     directory = str(cluster.topology.directory)
     done = kv("bench", "failover", "--dir", directory, "--kills", "1", "--pauses", "1", "-o", "json")
     assert done.returncode == 0, done.stderr
-    told = json.loads(done.stdout)
-    assert (told["nodes"], told["writers"]) == (3, 6)
+    report = json.loads(done.stdout)
+    assert (report["nodes"], report["writers"]) == (3, 6)
     for fault in ("kills", "pauses"):
-        assert told[fault]["rounds"] == len(told[fault]["gaps_s"]) == 1
-        assert 0 < told[fault]["median_s"] <= told[fault]["worst_s"] < GAP_S_MAX
-        assert told["client"][fault]["rounds"] == 1
-        assert 0 < told["client"][fault]["worst_s"] < CLIENT_GAP_S_MAX
+        assert report[fault]["rounds"] == len(report[fault]["gaps_s"]) == 1
+        assert 0 < report[fault]["median_s"] <= report[fault]["worst_s"] < GAP_S_MAX
+        assert report["client"][fault]["rounds"] == 1
+        assert 0 < report["client"][fault]["worst_s"] < CLIENT_GAP_S_MAX
     assert [cluster.state(name) for name in cluster.topology.names] == ["running"] * 3

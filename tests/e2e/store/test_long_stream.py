@@ -31,8 +31,8 @@ async def test_a_million_keys_are_streamed_in_constant_memory(kv_cluster: Cluste
     pid = process.pid
     async with AsyncClient([node.http], timeout_s=PATIENCE_S) as client:
         for first in range(0, KEYS, AT_ONCE):
-            told = await client.batch([Put(b"%08d" % n, b"x" * 100) for n in range(first, first + AT_ONCE)])
-            assert all(isinstance(each, WriteResult) for each in told)
+            results = await client.batch([Put(b"%08d" % n, b"x" * 100) for n in range(first, first + AT_ONCE)])
+            assert all(isinstance(each, WriteResult) for each in results)
         host, port = node.http.removeprefix("http://").split(":")
         reader, writer = await asyncio.open_connection(host, int(port), limit=1 << 20)
         Path(f"/proc/{pid}/clear_refs").write_text("5")  # the peak is counted anew

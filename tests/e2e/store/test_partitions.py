@@ -45,8 +45,8 @@ async def put_once(endpoint: str, timeout_ms: int) -> tuple[int, str, float]:
         aiohttp.ClientSession() as session,
         session.put(f"{endpoint}/v1/kv/cut-off?timeout_ms={timeout_ms}", data=b"x") as answer,
     ):
-        told: dict[str, Any] = json.loads(await answer.read())
-    return answer.status, told.get("code", told["outcome"]), time.monotonic() - started
+        payload: dict[str, Any] = json.loads(await answer.read())
+    return answer.status, payload.get("code", payload["outcome"]), time.monotonic() - started
 
 
 async def read_when_back(endpoint: str, key: bytes) -> bytes | None:

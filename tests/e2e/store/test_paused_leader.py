@@ -39,13 +39,13 @@ async def test_a_woken_leader_answers_no_stale_read(kv_cluster: ClusterFactory, 
     async with load(cluster.topology.endpoints, ledger, times, writers=6, keys_per_writer=20):
         for number in range(times):
             await asyncio.sleep(rng.uniform(0, 0.3))
-            new, told, deposed = await reads_of_a_woken_leader(cluster, number, "quorum", deaf=number % 2 == 0)
-            assert {value for value in told if isinstance(value, bytes)} <= {new}
-            answers += Counter(told)
+            new, replies, deposed = await reads_of_a_woken_leader(cluster, number, "quorum", deaf=number % 2 == 0)
+            assert {value for value in replies if isinstance(value, bytes)} <= {new}
+            answers += Counter(replies)
             replaced += deposed
         # The same instrument does find stale reads where they are allowed.
-        new, told, _ = await reads_of_a_woken_leader(cluster, times, "one", deaf=True)
-        assert b"old %d" % times in told
+        new, replies, _ = await reads_of_a_woken_leader(cluster, times, "one", deaf=True)
+        assert b"old %d" % times in replies
     await converge(cluster)
     assert ledger.findings == []
     assert replaced >= int(0.9 * times)  # a woken node may win the next election
@@ -93,12 +93,12 @@ async def reads_of_a_woken_leader(
 async def answer(read: Connection) -> bytes | int | None:
     try:
         async with asyncio.timeout(ANSWER_S_MAX):
-            told = await read.answer()
+            reply = await read.answer()
     except (OSError, EOFError, TimeoutError):
         return None
     finally:
         read.close()
-    return told.body if told.status == 200 else told.status
+    return reply.body if reply.status == 200 else reply.status
 
 
 async def put_until_acknowledged(client: AsyncClient, value: bytes) -> None:

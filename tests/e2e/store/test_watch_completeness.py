@@ -20,8 +20,8 @@ async def write(client: AsyncClient, count: int) -> dict[int, int]:
     keys = [b"w/%d" % number for number in range(WRITES_AT_ONCE)]
     written = 0
     while written < count:
-        told = await client.batch([Put(key, b"%d" % written) for key in keys[:-3]])
-        for each in told:
+        results = await client.batch([Put(key, b"%d" % written) for key in keys[:-3]])
+        for each in results:
             assert isinstance(each, WriteResult), each
             assert each.revision is not None
             expected[each.revision] = expected.get(each.revision, 0) + 1

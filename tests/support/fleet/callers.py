@@ -21,7 +21,7 @@ _LONG_S: Final = 3.0
 
 async def call(url: str, done: asyncio.Event) -> Told:
     """By method and outcome: a status, "short" or "cut" for half an answer, or how the connection failed."""
-    told: Told = collections.Counter()
+    outcomes: Told = collections.Counter()
 
     async def ask(session: aiohttp.ClientSession, method: str, path: str, size: int, pause_s: float) -> None:
         while not done.is_set():
@@ -33,9 +33,9 @@ async def call(url: str, done: asyncio.Event) -> Told:
                     outcome = f"{answer.status}" if whole or answer.status != 200 else "short"
             except aiohttp.ClientPayloadError:
                 outcome = "cut"
-            except aiohttp.ClientError as failed:
-                outcome = repr(failed)
-            told[method, outcome] += 1
+            except aiohttp.ClientError as error:
+                outcome = repr(error)
+            outcomes[method, outcome] += 1
             if outcome != "200" or time.monotonic() - began > _LONG_S:
                 took = f"after {time.monotonic() - began:.1f} s"
                 print(time.strftime("%T"), method, path, outcome, took, file=sys.stderr, flush=True)
@@ -48,14 +48,14 @@ async def call(url: str, done: asyncio.Event) -> Told:
             *(ask(session, "GET", "/big", _BIG, 1.0) for _ in range(2)),
             *(ask(session, "POST", "/", 1_000, 0.1) for _ in range(4)),
         )
-    return told
+    return outcomes
 
 
 async def _main(url: str) -> None:
     done = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, done.set)
-    told = await call(url, done)
-    print(json.dumps([[method, outcome, count] for (method, outcome), count in told.items()]))
+    outcomes = await call(url, done)
+    print(json.dumps([[method, outcome, count] for (method, outcome), count in outcomes.items()]))
 
 
 if __name__ == "__main__":

@@ -34,8 +34,8 @@ class Host:
                 stderr=out,
             )
         wait_for(lambda: b'"event": "agent"' in log.read_bytes())
-        told = next(json.loads(line) for line in log.read_text().splitlines() if '"event": "agent"' in line)
-        self.dns, self.consul, self.http = told.get("dns"), told.get("consul"), f"http://{told['http']}"
+        entry = next(json.loads(line) for line in log.read_text().splitlines() if '"event": "agent"' in line)
+        self.dns, self.consul, self.http = entry.get("dns"), entry.get("consul"), f"http://{entry['http']}"
         self._env["KV_AGENT"] = self.http
 
     def kv(self, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -98,9 +98,9 @@ class Fleet:
 
     def instances(self, *, also_silent: bool = False) -> dict[str, str]:
         """The host of each instance that is healthy, by its id; `also_silent`: of every one that is there at all."""
-        told = json.loads(self.kv("service", "show", "shop", "-o", "json", host=self.hosts["web-1"]) or "[]")
+        listed = json.loads(self.kv("service", "show", "shop", "-o", "json", host=self.hosts["web-1"]) or "[]")
         return {
-            each["id"]: each["host_name"] for each in told if also_silent or (each["healthy"] and each["connected"])
+            each["id"]: each["host_name"] for each in listed if also_silent or (each["healthy"] and each["connected"])
         }
 
     @contextmanager
@@ -126,12 +126,12 @@ class Fleet:
         finally:
             process.end()
         log = (self.operator.directory / f"{name}.log").read_text()
-        told = {(method, outcome): count for method, outcome, count in json.loads(log.splitlines()[-1])}
-        assert told.pop(("GET", "200")) > 100
-        assert told.pop(("POST", "200")) > 100
-        assert told.pop(("GET", "cut"), 0) <= cuts, log
-        assert sum(told.values()) <= lost, log
-        assert {method for method, _ in told} <= {"POST"}, log
+        outcomes = {(method, outcome): count for method, outcome, count in json.loads(log.splitlines()[-1])}
+        assert outcomes.pop(("GET", "200")) > 100
+        assert outcomes.pop(("POST", "200")) > 100
+        assert outcomes.pop(("GET", "cut"), 0) <= cuts, log
+        assert sum(outcomes.values()) <= lost, log
+        assert {method for method, _ in outcomes} <= {"POST"}, log
 
 
 @pytest.fixture

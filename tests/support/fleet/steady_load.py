@@ -24,8 +24,8 @@ async def get(session: aiohttp.ClientSession, url: str, outcomes: Counter[str]) 
         async with session.get(url) as response:
             await response.read()
             outcome = str(response.status)
-    except (aiohttp.ClientError, TimeoutError) as failed:
-        outcome = repr(failed)
+    except (aiohttp.ClientError, TimeoutError) as error:
+        outcome = repr(error)
     outcomes[outcome] += 1
     if outcome != "200":
         print(time.strftime("%T"), url, outcome, file=sys.stderr, flush=True)
@@ -40,8 +40,8 @@ async def stream(session: aiohttp.ClientSession, url: str, outcomes: Counter[str
                     outcomes["events"] += line.startswith(b"data:")
         except aiohttp.ClientPayloadError:
             pass  # its instance has ended
-        except aiohttp.ClientError as failed:
-            outcomes[f"stream {failed!r}"] += 1
+        except aiohttp.ClientError as error:
+            outcomes[f"stream {error!r}"] += 1
         await asyncio.sleep(0.1)
 
 

@@ -87,5 +87,5 @@ def _explains(order: Sequence[Operation]) -> bool:
             return False
         revisions.append(op.revision)
         barred.append(set())
-    told = [revision for revision in revisions if revision is not None]
-    return all(a < b for a, b in pairwise(told))
+    known = [revision for revision in revisions if revision is not None]
+    return all(a < b for a, b in pairwise(known))

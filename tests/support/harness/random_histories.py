@@ -82,14 +82,14 @@ class _Register:
         self._tell(op, present=True)
 
     def _refusal(self, op: Operation) -> str | None:
-        asked = op.asked_revision
-        if asked is not None and asked != (0 if self._value is None else self._revision):
+        expected_revision = op.asked_revision
+        if expected_revision is not None and expected_revision != (0 if self._value is None else self._revision):
             return "precondition_failed"
         if op.f == "delete" and self._value is None:
             return "key_not_found"
         if op.f == "cas" and self._value != op.value[0]:
             # Under a condition, this error speaks of the condition.
-            return "precondition_failed" if asked is None else "unavailable"
+            return "precondition_failed" if expected_revision is None else "unavailable"
         return None
 
     def _tell(self, op: Operation, *, present: bool) -> None:

@@ -124,8 +124,8 @@ class Node:
         granted = term == self.term and self.voted_for in (None, candidate.name) and last >= self.last()
         if granted:
             self.voted_for, self.heard = candidate.name, self.cluster.clock.now
-            for told in list(self.cluster.on_vote):
-                told(self)
+            for callback in list(self.cluster.on_vote):
+                callback(self)
         mine = self.term
         self.send(candidate, lambda: candidate.on_vote(self, mine, granted))
 
@@ -138,8 +138,8 @@ class Node:
     def win_if_elected(self) -> None:
         if self.role == "candidate" and len(self.votes) >= self.cluster.majority:
             self.role, self.leader = "leader", self
-            for told in list(self.cluster.on_leader):
-                told(self)
+            for callback in list(self.cluster.on_leader):
+                callback(self)
             self.match = {node.name: 0 for node in self.others()}
             self.round = 0
             self.confirmed = {node.name: 0 for node in self.others()}
@@ -207,9 +207,9 @@ class Node:
         """To each what it has and a few entries more."""
         self.round += 1
         self.sent_at[self.round] = self.cluster.clock.now
-        told = Told(self.commit, self.round, self.fresh)
+        leader_state = Told(self.commit, self.round, self.fresh)
         for other in self.others():
-            self.append_to(other, self.common(other), told)
+            self.append_to(other, self.common(other), leader_state)
 
     def common(self, other: "Node") -> int:
         """How many entries the peer shares with this log; in the Raft paper, the two find out by probing."""

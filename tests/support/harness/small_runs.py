@@ -76,27 +76,30 @@ class Client:
         key, what = chance.choice(KEYS), chance.random()
         if self.next_one is not None:
             (key, what), self.next_one = self.next_one, None
-        told: dict[str, Any] = {"key": key, "node": node.name, "client": f"c{self.number}"}
+        fields: dict[str, Any] = {"key": key, "node": node.name, "client": f"c{self.number}"}
         if what < 0.28:
-            line = self.recorder.invoke(self.process, "read", level="quorum", **told)
+            line = self.recorder.invoke(self.process, "read", level="quorum", **fields)
             self.finish(line, self.send_read(node, key))
         elif what < 0.5:
-            self.read_here(node, key, told)
+            self.read_here(node, key, fields)
         elif key in REGISTERS:
-            self.mutate(node, key, told)
+            self.mutate(node, key, fields)
         else:
             f = {COUNTER: "increment", LIST: "append", SET: "add"}[key]
             value = chance.randint(1, 3) if key == COUNTER else next(self.next_value)
-            line = self.recorder.invoke(self.process, f, value=value, level="quorum", **told)
+            line = self.recorder.invoke(self.process, f, value=value, level="quorum", **fields)
             self.finish(line, self.send_write(node, f, key, value, None, "quorum"), again=True)
 
     def read_here(self, node: Node, key: str, told: dict[str, Any]) -> None:
         kind = self.cluster.chance.random()
-        asked = self.known if kind < 0.5 else None
+        expected_revision = self.known if kind < 0.5 else None
         age = 40 if kind > 0.8 else None
-        line = self.recorder.invoke(self.process, "read", level="one", revision=asked, max_staleness_ms=age, **told)
+        line = self.recorder.invoke(
+            self.process, "read", level="one", revision=expected_revision, max_staleness_ms=age, **told
+        )
         send = lambda answer: self.cluster.clock.after(  # noqa: E731
-            1.0, lambda: node.read_here(key, asked, age, answer) if node.up else answer("fail", "unavailable")
+            1.0,
+            lambda: node.read_here(key, expected_revision, age, answer) if node.up else answer("fail", "unavailable"),
         )
         self.finish(line, send)
 
@@ -109,10 +112,10 @@ class Client:
             f, value = "cas", [shown, value or next(self.next_value)]
         elif f == "cas":
             f = "write"
-        asked = self.known if f == "write" and chance.random() < 0.1 else None
+        expected_revision = self.known if f == "write" and chance.random() < 0.1 else None
         level = "all" if f == "write" and chance.random() < 0.4 else "quorum"
-        line = self.recorder.invoke(self.process, f, value=value, level=level, revision=asked, **told)
-        self.finish(line, self.send_write(node, f, key, value, asked, level), again=f == "cas")
+        line = self.recorder.invoke(self.process, f, value=value, level=level, revision=expected_revision, **told)
+        self.finish(line, self.send_write(node, f, key, value, expected_revision, level), again=f == "cas")
 
     def send_read(self, node: Node, key: str) -> Any:
         def arrive(answer: Any) -> None:

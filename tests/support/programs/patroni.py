@@ -111,8 +111,8 @@ class Lab:
         """Patroni's status of each member, by name; empty while no server responds."""
         for server in self.servers:
             where = f"http://127.0.0.1:{server.rest}/cluster"
-            with suppress(OSError, ValueError), urllib.request.urlopen(where, timeout=2) as told:
-                return {member["name"]: member for member in json.load(told)["members"]}
+            with suppress(OSError, ValueError), urllib.request.urlopen(where, timeout=2) as response:
+                return {member["name"]: member for member in json.load(response)["members"]}
         return {}
 
     def leader(self) -> str | None:

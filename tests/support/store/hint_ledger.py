@@ -82,8 +82,8 @@ class HintLedger:
         async def some() -> list[str | None]:
             return [self.judge(key, await client.get(key, level="one"), where) for key in keys]
 
-        told = await asyncio.gather(*(some() for _ in range(_IN_FLIGHT)))
-        return [wrong for each in told for wrong in each if wrong is not None]
+        results = await asyncio.gather(*(some() for _ in range(_IN_FLIGHT)))
+        return [wrong for each in results for wrong in each if wrong is not None]
 
     async def settle(self, client: AsyncClient, timeout_s: float = 30.0) -> list[str]:
         """Ask for every receipt not asked for yet, and wait for those pending. Rules 1 and 2: what is wrong."""
@@ -92,8 +92,8 @@ class HintLedger:
         async def ask() -> list[str]:
             return [wrong for made in waiting if (wrong := await _settle(client, made, timeout_s)) is not None]
 
-        told = await asyncio.gather(*(ask() for _ in range(_IN_FLIGHT)))
-        return [wrong for some in told for wrong in some] + [
+        results = await asyncio.gather(*(ask() for _ in range(_IN_FLIGHT)))
+        return [wrong for some in results for wrong in some] + [
             wrong for key, several in self._made.items() for wrong in _out_of_order(key, several)
         ]
 

@@ -16,6 +16,6 @@ def from_array(array: Any) -> Message:
     """The reverse of `to_array`, every field checked. Raises BadMessage."""
     try:
         message: Message = msgspec.convert(array, Message, strict=True)
-    except msgspec.ValidationError as broken:
-        raise BadMessage(str(broken)) from broken
+    except msgspec.ValidationError as error:
+        raise BadMessage(str(error)) from error
     return message

@@ -59,10 +59,10 @@ class TestPlan:
 
 class TestTally:
     def test_percentiles_are_values_that_were_measured(self) -> None:
-        told = percentiles_ms(array("d", [number / 1_000 for number in range(999, 0, -1)]))
-        assert told == {"p50": 500.0, "p90": 900.0, "p99": 990.0, "p999": 999.0, "worst": 999.0}
-        assert percentiles_ms(array("d", [0.002])) == dict.fromkeys(told, 2.0)
-        assert percentiles_ms(array("d")) == dict.fromkeys(told)
+        percentiles = percentiles_ms(array("d", [number / 1_000 for number in range(999, 0, -1)]))
+        assert percentiles == {"p50": 500.0, "p90": 900.0, "p99": 990.0, "p999": 999.0, "worst": 999.0}
+        assert percentiles_ms(array("d", [0.002])) == dict.fromkeys(percentiles, 2.0)
+        assert percentiles_ms(array("d")) == dict.fromkeys(percentiles)
 
     def test_rate_is_reported_for_completed_intervals(self) -> None:
         tally = Tally(["put"])
@@ -151,17 +151,17 @@ class TestOutput:
         run = Run(Plan("put", ENDPOINT))
         run.tally.failed(NoQuorum("x"))
         run.tally.seconds = 0.0
-        told = document.document(run)
-        assert (told["operations"], told["operations_per_second"]) == (0, 0.0)
-        assert set(told["latency_ms"].values()) == {None}
-        assert ["errors: no_quorum", "1, outcome not_applied"] in document.rows(told)
+        report = document.document(run)
+        assert (report["operations"], report["operations_per_second"]) == (0, 0.0)
+        assert set(report["latency_ms"].values()) == {None}
+        assert ["errors: no_quorum", "1, outcome not_applied"] in document.rows(report)
 
     @pytest.mark.parametrize(("cpu_s", "limit"), [(1.79, False), (1.81, True)])
     def test_report_warns_when_the_generator_was_the_bottleneck(self, cpu_s: float, limit: bool) -> None:
-        told = document.document(made_up(cpu_s))
-        assert told["client"]["bottleneck"] is limit
-        assert (document.bottleneck(told) is not None) is limit
-        assert document.rows(told)[-1][1].endswith("(the bottleneck)") is limit
+        report = document.document(made_up(cpu_s))
+        assert report["client"]["bottleneck"] is limit
+        assert (document.bottleneck(report) is not None) is limit
+        assert document.rows(report)[-1][1].endswith("(the bottleneck)") is limit
 
     def test_progress_covers_only_the_time_since_the_last_update(self, monkeypatch: pytest.MonkeyPatch) -> None:
         now = 100.0

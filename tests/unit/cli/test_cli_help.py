@@ -81,9 +81,9 @@ class TestEveryCommand:
 
     @pytest.mark.parametrize("path", [path for path, command in TREE.items() if not isinstance(command, Group)])
     def test_help_documents_json_output_or_explains_its_absence(self, path: str) -> None:
-        told = [name for name in (*SHAPES, *ELSEWHERE) if name == path or name.startswith(f"{path} --")]
-        assert bool(told) != (path in WITHOUT)
-        if told:
+        documented = [name for name in (*SHAPES, *ELSEWHERE) if name == path or name.startswith(f"{path} --")]
+        assert bool(documented) != (path in WITHOUT)
+        if documented:
             assert any(isinstance(each, Common) and each.name == "output" for each in TREE[path].params)
 
 
@@ -129,10 +129,10 @@ class TestTopics:
 
         code, shown = kv("help", "settings")
         assert code == Exit.OK
-        told = " ".join(shown.split())
+        text = " ".join(shown.split())
         for setting in SETTINGS:
-            assert f"{setting.flag}" in told
-            assert " ".join(setting.help.split()) in told
+            assert f"{setting.flag}" in text
+            assert " ".join(setting.help.split()) in text
 
     def test_every_exit_code_has_its_meaning(self) -> None:
         assert list(MEANINGS) == list(Exit)
@@ -163,8 +163,8 @@ class TestSlips:
         self, arguments: list[str], meant: str, capsys: pytest.CaptureFixture[str]
     ) -> None:
         assert main.run(arguments) == Exit.USAGE
-        said = capsys.readouterr().err
-        assert f"Did you mean {meant}" in said
+        stderr = capsys.readouterr().err
+        assert f"Did you mean {meant}" in stderr
 
     def test_typo_in_the_config_file_suggests_the_setting(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -179,8 +179,8 @@ async def test_full_disk_is_reported_once_and_import_resumes(
     full = StorageFull("a majority of the voters has no room on disk")
     summary, _ = await run(FakeClient(lambda key, number: full if number == 1 else None), *items(20))
     assert (summary.keys, summary.exit_code) == (20, Exit.OK)
-    said = "kv: a majority of the voters has no room on disk; retrying for up to 60 s\n"
-    assert capsys.readouterr().err == said
+    expected = "kv: a majority of the voters has no room on disk; retrying for up to 60 s\n"
+    assert capsys.readouterr().err == expected
     for failures, told in ((7, ""), (8, "kv: lost; retrying for up to 60 s\n")):
         await run(
             FakeClient(lambda key, number, last=failures: NoQuorum("lost") if number <= last else None), *items(1)

@@ -247,8 +247,8 @@ def test_interrupted_write_explains_how_to_check_its_outcome(
 
     monkeypatch.setattr("kvcli.commands.put.run_with_client", interrupted)
     assert main.run(["put", "k", "v", "--idempotency-key", "order 66"]) == Exit.INTERRUPTED
-    said = capsys.readouterr().err
-    assert "To find out: kv get k; or repeat the command with --idempotency-key 'order 66'" in said
+    stderr = capsys.readouterr().err
+    assert "To find out: kv get k; or repeat the command with --idempotency-key 'order 66'" in stderr
 
 
 def test_each_call_has_an_idempotency_key_of_its_own() -> None:

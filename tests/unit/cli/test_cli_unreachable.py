@@ -134,10 +134,10 @@ def test_unreadable_directory_causes_no_further_error(place: Path, spoilt: str) 
 
 
 def test_advice_accompanies_only_connection_failures() -> None:
-    nobody, refused = errors.CannotConnect("x"), errors.NotFound("x")
-    for error in (nobody, refused):
+    unreachable, refused = errors.CannotConnect("x"), errors.NotFound("x")
+    for error in (unreachable, refused):
         advise(error, DEFAULT)
-    assert diagnosis_of(nobody) == advice(DEFAULT)
+    assert diagnosis_of(unreachable) == advice(DEFAULT)
     assert diagnosis_of(refused) == []
 
 

@@ -59,9 +59,9 @@ def test_usage_errors_raised_by_commands_are_unchanged() -> None:
 def test_shell_errors_name_help_in_shell_syntax(line: str, typed: str, capsys: Captured) -> None:
     with keep_open():
         assert main.run(line.split()) == Exit.USAGE
-    said = capsys.readouterr().err
-    assert f"Try '{typed}' for help." in said
-    assert "Try 'kv" not in said
+    stderr = capsys.readouterr().err
+    assert f"Try '{typed}' for help." in stderr
+    assert "Try 'kv" not in stderr
     assert main.run(line.split()) == Exit.USAGE
     assert "Try 'kv" in capsys.readouterr().err
 
@@ -94,9 +94,9 @@ KEY = "-----BEGIN PRIVATE KEY-----\nMIGHunter2\n-----END PRIVATE KEY-----"
 )
 def test_error_messages_never_reveal_a_value(arguments: list[str], told: str, capsys: Captured) -> None:
     assert main.run(arguments) == Exit.USAGE
-    said = capsys.readouterr().err
-    assert told in said
-    assert "hunter" not in said.lower()
+    stderr = capsys.readouterr().err
+    assert told in stderr
+    assert "hunter" not in stderr.lower()
 
 
 @pytest.mark.parametrize(

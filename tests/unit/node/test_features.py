@@ -35,9 +35,9 @@ OLD_HELLO = ["hello", 1, "cluster", "n2", "identity", 3, "http://x", "x:1", True
 
 def features(machine: Machine, **peers: int | None) -> Features:
     """The features of the leader n1, given the levels that its peers reported (None: not connected)."""
-    told = {name: None if level is None else SimpleNamespace(features=level) for name, level in peers.items()}
+    connections = {name: None if level is None else SimpleNamespace(features=level) for name, level in peers.items()}
     members = tuple(Member(name, "", "", True, "") for name in ("n1", *peers))
-    engine = SimpleNamespace(name="n1", peer=told.get, configuration=Configuration(1, members))
+    engine = SimpleNamespace(name="n1", peer=connections.get, configuration=Configuration(1, members))
     return Features(cast(NodeContext, SimpleNamespace(engine=engine)), lambda: machine)
 
 
@@ -136,14 +136,14 @@ def test_a_handshake_without_a_level_is_that_of_an_old_version() -> None:
     hello = messages.decode_greeting(messages._pack(OLD_HELLO))
     assert isinstance(hello, messages.Hello)
     assert hello.features == 1
-    told = messages._pack(messages.Hello(1, "cluster", "n2", "identity", 3, "http://x", "x:1", True, LEVEL))
-    assert messages.decode_greeting(told).features == LEVEL  # type: ignore[union-attr]
+    packed = messages._pack(messages.Hello(1, "cluster", "n2", "identity", 3, "http://x", "x:1", True, LEVEL))
+    assert messages.decode_greeting(packed).features == LEVEL  # type: ignore[union-attr]
 
 
 def test_put_with_ttl_needs_level_4_even_with_auth() -> None:
     op = put(b"k", b"v", ttl_ms=1_000)
-    for asked in (op, checked(op, 7)):
+    for operation in (op, checked(op, 7)):
         with pytest.raises(UpgradeIncomplete, match="n2 must be upgraded"):
-            features(Machine(), n2=3).before(asked)
-        assert features(Machine(), n2=4).before(asked) == set_setting(FEATURE_LEVEL, 4)
+            features(Machine(), n2=3).before(operation)
+        assert features(Machine(), n2=4).before(operation) == set_setting(FEATURE_LEVEL, 4)
     assert required_level(checked(put(b"k", b"v"), 7)) == 3

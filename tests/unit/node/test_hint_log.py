@@ -32,13 +32,13 @@ def test_acknowledgements_wait_for_one_shared_fsync_per_turn() -> None:
     opened.add(b"first")
     opened.settle_all()
     syncs_before = disk.operations
-    asked = [opened.ask(b"k%d" % number, b"v") for number in range(10)]
+    futures = [opened.ask(b"k%d" % number, b"v") for number in range(10)]
     assert disk.operations == syncs_before, "nothing was written yet"
-    assert not any(future.done() for future in asked)
+    assert not any(future.done() for future in futures)
     assert (len(opened.log), opened.log.batch(), len(opened.log.overlay)) == (10, [], 0)
     opened.loop.turn()
     assert disk.operations - syncs_before == 2, "one write, one sync"
-    assert [future.result().sequence for future in asked] == list(range(2, 12))
+    assert [future.result().sequence for future in futures] == list(range(2, 12))
     assert opened.wakes == 2
 
 
@@ -92,7 +92,7 @@ def test_hints_beyond_the_count_limit_get_429_and_are_dropped(monkeypatch) -> No
     monkeypatch.setattr(limits, "INTENTS_PENDING_MAX", 3)
     disk = node_disk()
     opened = OpenLog(disk)
-    asked = [opened.ask(b"k", b"v") for _ in range(3)]
+    futures = [opened.ask(b"k", b"v") for _ in range(3)]
     with pytest.raises(Overloaded) as refused:
         opened.ask(b"k", b"one too many")
     assert (refused.value.status, refused.value.outcome) == (429, "not_applied")
@@ -100,7 +100,7 @@ def test_hints_beyond_the_count_limit_get_429_and_are_dropped(monkeypatch) -> No
     opened.loop.turn()
     with pytest.raises(Overloaded):
         opened.ask(b"k", b"one too many")
-    assert [future.result().sequence for future in asked] == [1, 2, 3]
+    assert [future.result().sequence for future in futures] == [1, 2, 3]
     assert len(OpenLog(disk.after_crash(KEPT), incarnation=2).pending()) == 3
     opened.settle_all()
     assert opened.add(b"k").sequence == 4, "no number was used up"
@@ -143,9 +143,9 @@ def test_disk_full_at_fsync_gives_507_to_all_waiters(monkeypatch) -> None:
     kept = opened.add(b"kept")
     monkeypatch.setattr(opened.journal, "room", lambda _size=0: True)
     fill(disk)
-    asked = [opened.ask(b"k", bytes(SEGMENT_BYTES)) for _ in range(3)]
+    futures = [opened.ask(b"k", bytes(SEGMENT_BYTES)) for _ in range(3)]
     opened.loop.turn()
-    for future in asked:
+    for future in futures:
         assert isinstance(future.exception(), StorageFull)
     assert opened.pending() == [kept]
     assert opened.failures == []
@@ -157,10 +157,10 @@ def test_disk_full_at_fsync_gives_507_to_all_waiters(monkeypatch) -> None:
 def test_a_failed_fsync_acknowledges_nothing_and_stops_the_node() -> None:
     disk = node_disk()
     opened = OpenLog(disk)
-    asked = opened.ask(b"k", b"v")
+    future = opened.ask(b"k", b"v")
     disk.failing["sync"] = errno.EIO
     opened.loop.turn()
-    assert asked.cancelled()
+    assert future.cancelled()
     assert [type(failure) for failure in opened.failures] == [JournalFailed]
     with pytest.raises(JournalFailed):
         opened.ask(b"k", b"v")
@@ -392,9 +392,9 @@ def copied() -> tuple[OpenLog, list, list, int]:
 
 def test_copy_moves_its_own_hints_above_the_other_process_epoch() -> None:
     copy, before, after, foreign = copied()
-    asked = copy.ask(b"unsynced", b"v")
+    future = copy.ask(b"unsynced", b"v")
     copy.settle(foreign, 3)
-    after.append(asked.result())
+    after.append(future.result())
     moved = copy.pending()
     assert copy.log.epoch > foreign
     assert [what(intent.op) for intent in moved] == [what(intent.op) for intent in after]

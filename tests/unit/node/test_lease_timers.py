@@ -91,12 +91,12 @@ async def test_new_leader_starts_timers_in_slices() -> None:
 async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
     """Otherwise the keepalive would retry forever and starve all other tasks."""
     loop, machine = asyncio.get_running_loop(), Machine()
-    asked = 0
+    attempts = 0
 
     async def wait(future: Any, _at: float) -> Any:
-        nonlocal asked
-        asked += 1
-        assert asked < 10
+        nonlocal attempts
+        attempts += 1
+        assert attempts < 10
         return await future
 
     async def caught_up(_at: float) -> None:

@@ -58,8 +58,8 @@ async def test_node_failure_is_reported_to_readers(reads: Reads, level: Level) -
         reads.wait(each, level, in_s(60))
     with capture_logs() as logged:
         async with asyncio.timeout(5):
-            told = await asyncio.gather(*(each.future for each in waiting), return_exceptions=True)
-    assert [type(each) for each in told] == [InternalError] * 3
-    assert all(isinstance(each, KvError) and each.outcome is None for each in told)
+            results = await asyncio.gather(*(each.future for each in waiting), return_exceptions=True)
+    assert [type(each) for each in results] == [InternalError] * 3
+    assert all(isinstance(each, KvError) and each.outcome is None for each in results)
     assert reads.open == 0
     assert logged

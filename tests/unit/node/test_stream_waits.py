@@ -20,26 +20,26 @@ async def waiting(count: int) -> tuple[Machine, StreamWaits, list[asyncio.Future
     keeper = StreamWaits(loop, Deadlines(loop, 0.001), lambda: machine)
     apply(machine, stream(GROUP_CREATE, S, b"g", FIRST_ID, -1, 1))
     keeper.applied()
-    asked = [asyncio.ensure_future(keeper.wait({S: FIRST_ID}, group=b"g", timeout_s=30)) for _ in range(count)]
+    waiters = [asyncio.ensure_future(keeper.wait({S: FIRST_ID}, group=b"g", timeout_s=30)) for _ in range(count)]
     await asyncio.sleep(0)
-    return machine, keeper, asked
+    return machine, keeper, waiters
 
 
 async def test_new_event_wakes_one_waiter() -> None:
-    machine, keeper, asked = await waiting(3)
+    machine, keeper, waiters = await waiting(3)
     apply(machine, stream(STREAM_ADD, S, b"", pack_fields([b"f", b"v"]), None, 0))
     keeper.applied()
-    await asyncio.wait(asked, return_when=asyncio.FIRST_COMPLETED)
-    done, left = await asyncio.wait(asked, timeout=0.05)
+    await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
+    done, left = await asyncio.wait(waiters, timeout=0.05)
     assert (len(done), len(left)) == (1, 2)
     keeper.wake_all()
-    await asyncio.gather(*asked)
+    await asyncio.gather(*waiters)
 
 
 @pytest.mark.parametrize("end", [stream(GROUP_DESTROY, S, b"g"), stream(STREAM_REMOVE, S)])
 async def test_group_deletion_wakes_all_waiters(end: Op) -> None:
-    machine, keeper, asked = await waiting(5)
+    machine, keeper, waiters = await waiting(5)
     apply(machine, end)
     keeper.applied()
-    done, left = await asyncio.wait(asked, timeout=20)
+    done, left = await asyncio.wait(waiters, timeout=20)
     assert (len(done), len(left)) == (5, 0)

@@ -60,8 +60,8 @@ async def test_closed_watch_resumes_after_its_last_delivered_revision() -> None:
         watches.applied()
     await eventually(lambda: watches.dispatched == 3)
     watches.close()
-    told = await watch.changes(in_s(60))
-    assert [change.revision for change in told] == [1, 2, 3]  # type: ignore[union-attr]
+    changes = await watch.changes(in_s(60))
+    assert [change.revision for change in changes] == [1, 2, 3]  # type: ignore[union-attr]
     assert await watch.changes(in_s(60)) == Ended("closed", 4)
 
 
@@ -70,9 +70,9 @@ async def test_range_watch_delivers_nothing_outside_its_range() -> None:
     watches = watches_of(machine)
     apply(machine, put(b"a0", b""), put(b"a1", b""), put(b"a2", b""))
     watch = watches.open(Watched(b"a", True, (b"a1", b"a2")), 1)
-    told = [await watch.changes(in_s(60))]
+    changes = [await watch.changes(in_s(60))]
     assert await watch.changes(in_s(0.001)) == []
     apply(machine, delete(b"a0"), delete(b"a1"), delete(b"a2"))
     watches.applied()
-    told.append(await watch.changes(in_s(60)))
-    assert [[change.key for change in some] for some in told] == [[b"a1"], [b"a1"]]  # type: ignore[union-attr]
+    changes.append(await watch.changes(in_s(60)))
+    assert [[change.key for change in some] for some in changes] == [[b"a1"], [b"a1"]]  # type: ignore[union-attr]

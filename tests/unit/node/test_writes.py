@@ -87,11 +87,11 @@ async def test_abandoned_writes_do_not_stay_queued() -> None:
 async def test_abandoned_batches_do_not_stay_queued() -> None:
     writes, proposals = stalled_writes()
     ops = [commands.put(b"%d" % number, b"v") for number in range(1_000)]
-    told = await asyncio.gather(*(written(writes, ops, in_s(0.005)) for _ in range(3)))
-    assert {(type(each), each.outcome) for part in told for each in part if isinstance(each, KvError)} == {
+    results = await asyncio.gather(*(written(writes, ops, in_s(0.005)) for _ in range(3)))
+    assert {(type(each), each.outcome) for part in results for each in part if isinstance(each, KvError)} == {
         (Overloaded, "not_applied")
     }
-    assert [len(part) for part in told] == [1_000] * 3
+    assert [len(part) for part in results] == [1_000] * 3
     assert len(proposals) == 0
     assert writes.open == (0, 0)
 
@@ -110,8 +110,8 @@ async def test_batches_are_bounded_together_with_all_other_writes() -> None:
     writes, _ = stalled_writes()
     ops = [commands.put(b"%d" % number, b"v") for number in range(1_000)]
     rounds = limits.PROPOSALS_PENDING_MAX // 1_000 + 2
-    told = await asyncio.gather(*(written(writes, ops, in_s(0.05)) for _ in range(rounds)))
-    refused = [part for part in told if "waiting already" in str(part[0])]
+    results = await asyncio.gather(*(written(writes, ops, in_s(0.05)) for _ in range(rounds)))
+    refused = [part for part in results if "waiting already" in str(part[0])]
     assert len(refused) == 2
     assert writes.open == (0, 0)
 
@@ -191,8 +191,8 @@ async def test_node_failure_gives_waiting_writers_an_unknown_outcome() -> None:
     writes._drains = cast(Drains, SimpleNamespace(all=_fault))
     with capture_logs() as logged:
         async with asyncio.timeout(5):
-            told = await written(writes, [commands.put(b"a", b""), commands.put(b"b", b"")], in_s(60), Level.ALL)
-    assert [(type(each), each.outcome, each.retry_safe) for each in told] == [(InternalError, "unknown", False)] * 2
+            results = await written(writes, [commands.put(b"a", b""), commands.put(b"b", b"")], in_s(60), Level.ALL)
+    assert [(type(each), each.outcome, each.retry_safe) for each in results] == [(InternalError, "unknown", False)] * 2
     assert writes.open == (0, 0)
     assert [each["event"] for each in logged] == ["write_failed"]
 

@@ -45,9 +45,9 @@ class TestGenerators:
         assert wrk.parse(WRK, reads=False) == Told(34_500, 3.0, 34_500, 0.534, 10.01, 1_200.0)
 
     def test_wrk_errors_are_parsed(self) -> None:
-        told = wrk.parse(FAILING, reads=False)
-        assert (told.operations, told.total, told.errors) == (34_000, 34_500, 505)
-        assert told.error == "Non-2xx or 3xx responses: 500, Socket errors: connect 0, read 3, write 0, timeout 2"
+        result = wrk.parse(FAILING, reads=False)
+        assert (result.operations, result.total, result.errors) == (34_000, 34_500, 505)
+        assert result.error == "Non-2xx or 3xx responses: 500, Socket errors: connect 0, read 3, write 0, timeout 2"
 
     def test_answers_too_short_for_their_values_are_errors(self) -> None:
         short = WRK.replace("12.34MB read", "3.20MB read")
@@ -58,8 +58,8 @@ class TestGenerators:
         assert redis_benchmark.parse(REDIS, 62_500) == Told(62_500, 2.0, 62_500, 1.807, 3.599, 7.231)
 
     def test_native_generator_output_is_parsed(self) -> None:
-        told = Told(10, 1.0, 12, 1.0, 2.0, 3.0, 0, None, 4, 0.5)
-        assert native.parse(json.dumps(told._asdict())) == told
+        result = Told(10, 1.0, 12, 1.0, 2.0, 3.0, 0, None, 4, 0.5)
+        assert native.parse(json.dumps(result._asdict())) == result
 
     @pytest.mark.parametrize(
         "parse",
@@ -97,17 +97,17 @@ class TestTables:
     def test_failed_runs_are_reported_and_excluded_from_results(self) -> None:
         bad: Row = {"round": 5, "system": "etcd-http", "work": "put-64", "failed": "etcd ended with 1"}
         with_errors = row(4, "etcd-http", "put-64", per_second=1.0, errors=3, error="Non-2xx")
-        told = [*rows(), with_errors, bad]
-        assert table.by_round(told, "etcd-http", PUTS) == {1: 1_000, 2: 500, 3: 3_000}
-        assert table.problems(told) == [
+        all_rows = [*rows(), with_errors, bad]
+        assert table.by_round(all_rows, "etcd-http", PUTS) == {1: 1_000, 2: 500, 3: 3_000}
+        assert table.problems(all_rows) == [
             "round 4, etcd-http, put-64: 3 errors: Non-2xx",
             "round 5, etcd-http, put-64: etcd ended with 1",
         ]
 
     def test_medians_with_ranges_and_a_mark_where_the_generator_was_the_limit(self) -> None:
         text = table.figures(rows())
-        _, asked = text.split("### How many writes a second?\n\n")
-        assert asked.splitlines()[:4] == [
+        _, section = text.split("### How many writes a second?\n\n")
+        assert section.splitlines()[:4] == [
             "|  | PUT/s, 64 in flight | PUT, 64 in flight, p99 ms |",
             "| --- | ---: | ---: |",
             "| kvstore HTTP | 2,000 (1,100 to 9,000) † | 2.0 |",
@@ -120,22 +120,22 @@ class TestTables:
         assert lines[2:] == ["| PUT/s, 64 in flight: kvstore HTTP / etcd HTTP gateway | 2.20 (2.00 to 3.00) |"]
 
     def test_event_workloads_have_their_own_tables(self) -> None:
-        told = [row(1, "kvstore-events", "publish-64", per_second=3_000.0)]
-        told += [row(1, "kvstore-events", "consume-4", per_second=40_000.0)]
-        told += [row(1, "nats-events", "consume-4", per_second=20_000.0)]
-        text = table.figures(told)
+        all_rows = [row(1, "kvstore-events", "publish-64", per_second=3_000.0)]
+        all_rows += [row(1, "kvstore-events", "consume-4", per_second=40_000.0)]
+        all_rows += [row(1, "nats-events", "consume-4", per_second=20_000.0)]
+        text = table.figures(all_rows)
         assert "| kvstore streams | 3,000 | 40,000 | 2.0 |" in text
         assert "| consumed/s, 4 consumers: kvstore streams / NATS JetStream, defaults | 2.00 |" in text
         assert "GET/s" not in text
 
     def test_the_report_names_versions_the_command_and_what_was_skipped(self) -> None:
         machine = {"cores": 2, "cpu": "x", "memory_gib": 4, "kernel": "6", "python": "3.11", "filesystem": "ext4"}
-        told = {"version": "kvstore 0.1.0", "notes": "defaults", "generator": "wrk", "works": []}
+        description = {"version": "kvstore 0.1.0", "notes": "defaults", "generator": "wrk", "works": []}
         run = {
             "command": "python -m tests.bench.compare --out x",
             "seconds": 3,
             "machine": machine,
-            "systems": {"kvstore-http": told, "etcd-http": told | {"version": "etcd 3.4.23"}},
+            "systems": {"kvstore-http": description, "etcd-http": description | {"version": "etcd 3.4.23"}},
             "skipped": {"nats": "NATS is not installed"},
         }
         text = report.text(rows(), run, picture="a.svg", folder="b")
@@ -183,18 +183,18 @@ class TestMeasuring:
     USAGE = Usage(4.0, 2.0, [0.5, 1.0, 0.5], 3.8, 0.1, 0.0, 0.9)
 
     def test_cpu_is_reported_per_operation(self) -> None:
-        told = measure.figures(Told(9_000, 3.0, 10_000, 1.0, 2.0, 3.0), self.USAGE, leader=1)
-        assert (told["per_second"], told["server_cpu_us"], told["leader_cpu_us"]) == (3_000.0, 200.0, 100.0)
-        assert told["generator_cpu_us"] == 380.0
-        assert told["generator_is_the_limit"]
+        figures = measure.figures(Told(9_000, 3.0, 10_000, 1.0, 2.0, 3.0), self.USAGE, leader=1)
+        assert (figures["per_second"], figures["server_cpu_us"], figures["leader_cpu_us"]) == (3_000.0, 200.0, 100.0)
+        assert figures["generator_cpu_us"] == 380.0
+        assert figures["generator_is_the_limit"]
 
     def test_a_generator_of_many_threads_is_the_limit_only_if_it_uses_all_cores(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr("tests.bench.measure.CORES", 2)
         many = Told(10, 1.0, 10, 1.0, 1.0, 1.0, threads=8, cpu_share=1.2)
-        told = measure.figures(many, self.USAGE, leader=0)
-        assert (told["generator_cpu_share"], told["generator_is_the_limit"]) == (0.6, False)
+        figures = measure.figures(many, self.USAGE, leader=0)
+        assert (figures["generator_cpu_share"], figures["generator_is_the_limit"]) == (0.6, False)
         assert measure.figures(many._replace(cpu_share=1.9), self.USAGE, leader=0)["generator_is_the_limit"]
 
     def test_unsupported_workload_gets_a_row_with_the_reason(self) -> None:
@@ -210,8 +210,8 @@ class TestMeasuring:
                 return None
 
         for work, why in (("put-64", "no such thing"), ("failover", "one server")):
-            told = measure.cell(1, "x", work, Broken(), Led(), 1)  # type: ignore[arg-type]
-            assert told["failed"] == why
+            result = measure.cell(1, "x", work, Broken(), Led(), 1)  # type: ignore[arg-type]
+            assert result["failed"] == why
 
     def test_the_gap_is_the_longest_wait_that_ended_after_the_kill(self) -> None:
         steady = [number / 100 for number in range(100)]

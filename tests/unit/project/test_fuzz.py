@@ -43,10 +43,10 @@ def test_conversations_are_deterministic_and_cover_every_ending() -> None:
 
 
 def test_no_generated_message_is_dangerous() -> None:
-    heard = [message for _, _, data in talk(400) for message in foretold(data, FACTS)[1]]
-    assert len(heard) > 1_000
-    assert not [message for message in heard if dangers(message, FACTS.floor)]
-    assert {type(message) for message in heard} > {m.Append, m.AppendReply, m.Call, m.Return, m.SnapshotChunk}
+    received = [message for _, _, data in talk(400) for message in foretold(data, FACTS)[1]]
+    assert len(received) > 1_000
+    assert not [message for message in received if dangers(message, FACTS.floor)]
+    assert {type(message) for message in received} > {m.Append, m.AppendReply, m.Call, m.Return, m.SnapshotChunk}
     assert dangers(RECORDED[0], FACTS.floor)
     assert dangers(RECORDED[6], FACTS.floor)
 
@@ -77,9 +77,9 @@ def test_damage_leaves_markers_whole() -> None:
 @pytest.mark.parametrize("make", [requests.http, requests.redis, http2.http2])
 def test_requests_and_commands_name_no_key_without_the_marker(make) -> None:
     for number in range(300 if make is not http2.http2 else 30):
-        said = make(random.Random(number), "kvt1.token")
+        conversation = make(random.Random(number), "kvt1.token")
         for word in (b"load/", b"barrier"):
-            assert word not in said.data
+            assert word not in conversation.data
 
 
 def test_forbidden_responses_are_detected() -> None:

@@ -86,15 +86,15 @@ def test_unexpected_response_does_not_count_as_audited(odd: Any) -> None:
 
 
 def test_unresponsive_index_is_not_queried_forever() -> None:
-    asked = []
+    requested = []
 
     def ask(pin: Pin) -> Any:
-        asked.append(pin)
+        requested.append(pin)
         raise NotAudited("HTTP status 404")
 
     locked = [Pin("a", str(number)) for number in range(50)]
     result = audit(locked, ask)
-    assert len(asked) == UNANSWERED_MAX
+    assert len(requested) == UNANSWERED_MAX
     assert len(result.skipped) == 50
     assert result.exit_code == INCOMPLETE
 

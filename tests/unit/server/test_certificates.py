@@ -24,8 +24,8 @@ def shown(path: Path) -> dict[str, Any]:
 
 
 def days(path: Path) -> float:
-    told = shown(path)
-    return (ssl.cert_time_to_seconds(told["notAfter"]) - ssl.cert_time_to_seconds(told["notBefore"])) / 86_400
+    details = shown(path)
+    return (ssl.cert_time_to_seconds(details["notAfter"]) - ssl.cert_time_to_seconds(details["notBefore"])) / 86_400
 
 
 def test_keys_are_private_and_certificates_are_world_readable(tmp_path: Path) -> None:
@@ -124,9 +124,9 @@ def test_commands_report_the_files_they_created(tmp_path: Path, capfd: pytest.Ca
     assert run(["cert", "ca", *where]) == 0
     assert json.loads(capfd.readouterr().out)["cert"] == str(tmp_path / "ca.pem")
     assert run(["cert", "node", "n1", "--host", "kv1.example", "--host", "10.0.0.1", *where]) == 0
-    told = json.loads(capfd.readouterr().out)
-    assert told["key"] == str(tmp_path / "node-n1-key.pem")
-    assert told["hosts"] == ["n1", "kv1.example", "10.0.0.1"]
+    report = json.loads(capfd.readouterr().out)
+    assert report["key"] == str(tmp_path / "node-n1-key.pem")
+    assert report["hosts"] == ["n1", "kv1.example", "10.0.0.1"]
     assert run(["cert", "client", "alice", "--days", "30", *where]) == 0
     assert round(days(Path(json.loads(capfd.readouterr().out)["cert"]))) == 30
     assert run(["cert", "client", "alice", *where]) == 2

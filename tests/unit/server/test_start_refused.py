@@ -14,14 +14,14 @@ from kvstore.server import _explained
     [OSError(errno.ENOSPC, "No space left on device"), OSError(errno.EDQUOT, "Quota exceeded"), StorageFull("no room")],
 )
 def test_a_full_disk_is_named(error: OSError | StorageFull) -> None:
-    told = _explained(error, "/var/lib/kv")
-    assert "df -h /var/lib/kv" in told
-    assert "start the node again" in told
+    message = _explained(error, "/var/lib/kv")
+    assert "df -h /var/lib/kv" in message
+    assert "start the node again" in message
 
 
 def test_files_of_another_user_suggest_chown() -> None:
-    told = _explained(PermissionError(errno.EACCES, "Permission denied", "/var/lib/my kv/lock"), "/var/lib/my kv")
-    assert f"chown -R {os.geteuid()}:{os.getegid()} '/var/lib/my kv'" in told
+    message = _explained(PermissionError(errno.EACCES, "Permission denied", "/var/lib/my kv/lock"), "/var/lib/my kv")
+    assert f"chown -R {os.geteuid()}:{os.getegid()} '/var/lib/my kv'" in message
 
 
 def test_other_errors_are_reported_unchanged() -> None:

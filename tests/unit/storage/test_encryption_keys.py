@@ -80,8 +80,8 @@ def test_root_owned_key_file_may_be_group_readable(tmp_path: Path, monkeypatch: 
     about = os.stat(tmp_path / "keys")
 
     def owned_by(owner: int, group: int = 0) -> None:
-        told = os.stat_result((about.st_mode, *about[1:4], owner, group, *about[6:]))
-        monkeypatch.setattr("kvstore.encryption.keys.os.fstat", lambda _: told)
+        fake_stat = os.stat_result((about.st_mode, *about[1:4], owner, group, *about[6:]))
+        monkeypatch.setattr("kvstore.encryption.keys.os.fstat", lambda _: fake_stat)
 
     monkeypatch.setattr("kvstore.encryption.keys.os.geteuid", lambda: 10001)
     owned_by(0)

@@ -129,9 +129,9 @@ def test_commands_print_key_numbers_but_never_keys(keys: str, capfd: pytest.Capt
     assert run(["keyring", "add", keys, "--number", "3", "-o", "json"]) == 0
     assert run(["keyring", "move", keys, "1", keys + "-old", "-o", "json"]) == 0
     assert run(["keyring", "move", keys, "3", keys + "-old"]) == 7
-    said = capfd.readouterr()
-    assert [json.loads(each) for each in said.out.splitlines()] == [
+    captured = capfd.readouterr()
+    assert [json.loads(each) for each in captured.out.splitlines()] == [
         {"file": keys, "active": 3, "others": [2, 1]},
         {"file": keys, "active": 3, "others": [2]},
     ]
-    assert "add another one first" in said.err
+    assert "add another one first" in captured.err
