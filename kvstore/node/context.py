@@ -115,7 +115,7 @@ class PeerGone(Exception):
 
 
 class LeadsNoMore(PeerGone):
-    """Another node leads now. The response may arrive late or, if the peer has crashed, never."""
+    """Another node has become the leader. The response may arrive late or, if the peer has crashed, never."""
 
 
 class Calls:
@@ -166,8 +166,8 @@ class Calls:
         context: RequestContext | None = None,
     ) -> list[Any]:
         """The peer's response. Raises NotSent, PeerGone, Expired, or the peer's KvError. `while_leading`: the call is
-        meant for the leader, and raises LeadsNoMore as soon as another node leads. `context`: of the request that it
-        serves.
+        meant for the leader, and raises LeadsNoMore as soon as another node leads. `context` identifies the client's
+        request.
         """
         self._next_id += 1
         number = self._next_id
@@ -329,7 +329,7 @@ def odd_ones(held: Mapping[str, object], own: str) -> list[str]:
 
 
 # The fence keeps a node from serving its data directory. Clients are then sent to another node, and an alarm gives the
-# reason. There are three:
+# reason. There are three reasons:
 #
 # - It has committed entries that the cluster has not (rule R12 of `kvstore.raft.rules`): the others continued without
 #   it, from an older copy of a directory. Its data is kept for inspection but not served, until the member is replaced.
@@ -426,7 +426,7 @@ _RETRY_PAUSE_S: Final = 0.05
 
 
 class LeaderWatch:
-    """Tracks the leader and the time without one, and wakes the requests that wait for a change."""
+    """Tracks the leader and how long there has been none, and wakes the requests that wait for a change."""
 
     def __init__(
         self,

@@ -18,7 +18,9 @@ from kvstore.state.machine import Machine
 
 
 class KeyExpiry:
-    """Expires due keys. While the cluster is idle, its entries also log the expiry clock and continue an eviction."""
+    """Expires due keys. While the cluster is idle, its entries also record the expiry clock in the log and continue an
+    eviction.
+    """
 
     def __init__(
         self, site: NodeContext, proposals: Proposals, clock: ExpiryClock, machine: Callable[[], Machine]

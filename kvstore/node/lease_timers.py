@@ -90,7 +90,7 @@ class LeaseTimers:
             self._timer.cancel()
 
     def _first_s(self, lease: int) -> float:
-        """Rule 2."""
+        """A lease's initial time: its checkpointed remainder, but at least min(TTL, LONG_LEASE_MS) (rule 2)."""
         machine = self._machine()
         least_ms = min(machine.leases.ttl_ms(lease) or 0, limits.LONG_LEASE_MS)
         return max(machine.lease_remaining_ms(lease, self._clock_ms()) or 0, least_ms) / 1000
@@ -120,7 +120,7 @@ class LeaseTimers:
         self._loading = self._loop.create_task(self._load(list(self._ends)))
 
     def _now(self) -> float:
-        """Lease time. Rule 4: a stall is taken to have begun halfway through the wait for the timer."""
+        """Loop time minus this process's stalls (rule 4). A stall is assumed to begin halfway through a wait."""
         now = self._loop.time()
         if self._timer is not None and now - self._timer_at > limits.LEASE_STALL_S_MIN:
             self._stalled_s += now - (self._armed_at + self._timer_at) / 2

@@ -6,7 +6,7 @@ A keepalive of a short lease needs no log entry, so only the leader knows when t
 1. A keepalive is acknowledged only after the leader has confirmed its leadership (rule R11), so any later leader starts
    after it; that of a long lease, only once its checkpoint is committed.
 2. A new leader, once it has applied an entry of its term, gives a short lease its whole time to live. A long lease gets
-   what its checkpoint leaves, but at least `LONG_LEASE_MS`: its holder could not renew it without a leader.
+   the time remaining at its checkpoint, but at least `LONG_LEASE_MS`: its holder could not renew it without a leader.
 3. The command that expires a lease names the leader's term, and is void in an entry of another term. While it is in
    flight, a keepalive waits for its outcome.
 4. A stall of the leader does not count against leases, because no client could renew them.
@@ -151,7 +151,7 @@ class LeaseKeeper:
         ]
 
     async def _renew(self, timers: LeaseTimers, term: int, ttls_ms: dict[int, int], at: float) -> None:
-        """Rule 1."""
+        """Renew the timers, and commit a checkpoint for long leases before they are acknowledged (rule 1)."""
         for lease, ttl_ms in ttls_ms.items():
             timers.renew(lease, ttl_ms / 1000)
         long = [(lease, ttl_ms) for lease, ttl_ms in ttls_ms.items() if ttl_ms > limits.LONG_LEASE_MS]
@@ -199,7 +199,7 @@ class LeaseKeeper:
         self._timers = self._leading = None
 
     async def _lead(self) -> None:
-        """Rules 2 and 5, until leadership changes."""
+        """Start the timers, then checkpoint long leases that lack one, until leadership changes (rules 2 and 5)."""
         term = self._engine.status().term
         while self._timers is None:
             with suppress(KvError):
@@ -232,7 +232,7 @@ class LeaseKeeper:
                 raise
 
     def _expire(self, leases: list[int]) -> None:
-        """Rule 3."""
+        """Propose the expiry of `leases`, valid only in this term. Keepalives wait for its outcome (rule 3)."""
         timers = self._timers
         future = self._proposals.add(commands.expire(self._engine.status().term, leases))
         for lease in leases:

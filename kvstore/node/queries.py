@@ -67,7 +67,7 @@ class Query(NamedTuple, Generic[T]):
 
 
 async def execute(query: Query[T], state: Callable[[], State], at: float) -> T:
-    """Run `query` on the present state. An expensive one waits for a turn of the loop that has room. Raises
+    """Run `query` on the present state. An expensive one waits for a loop iteration with spare work budget. Raises
     DeadlineExceeded if it is not prepared by loop time `at`.
     """
     if query.items is None:

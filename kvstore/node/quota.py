@@ -6,8 +6,8 @@ diverge. Writes that were admitted together can exceed a bound by what the queue
 
 Q1. At a bound, writes that add data are refused. A database that evicts is at its bound only when it has nothing left
     to evict.
-Q2. Locks and protected keys (`protection`) go on, until they have used up a reserve above the bound.
-Q3. Consumers go on, with a reserve of their own. A library records a job after it has popped it, often on another
+Q2. Locks and protected keys (`protection`) are still accepted, until they have used up a reserve above the bound.
+Q3. Consumers continue, with a reserve of their own. A library records a job after it has popped it, often on another
     connection. So while a database has hand-outs, it accepts changes of hashes, sets and sorted sets other than the
     queues themselves.
 Q4. When the consumers' reserve is used up, pops are refused, but never those records: the job would be lost.
@@ -57,7 +57,7 @@ _CONSUMERS: Final = "consumers"
 
 
 class _Reserve:
-    """What has been admitted above one bound since it was reached. It counts only as far as the data has grown."""
+    """The bytes admitted above a bound since it was reached, counted only as far as the data has actually grown."""
 
     def __init__(self, size: int, bytes_max: int) -> None:
         self.admitted: Counter[str] = Counter()
@@ -85,7 +85,7 @@ class Quota:
         self._protected: tuple[bytes, ...] = ()
 
     def put_refusal(self, key: bytes, pending_bytes: int) -> KvError | None:
-        """The error for a put at level ONE, behind `pending_bytes` that are not applied yet; None if it may proceed."""
+        """The error for a put at level ONE, given `pending_bytes` that are not applied yet; None if it may proceed."""
         machine = self._machine()
         if machine.data_bytes + pending_bytes >= self.bytes_max:
             return self._error(_STORE)
@@ -131,12 +131,15 @@ class Quota:
         return None
 
     def _is_record(self, name: bytes, step: steps.Step) -> bool:
-        """Q3."""
+        """Whether `step` may be a consumer's bookkeeping: a non-queue change in a database with hand-outs (Q3)."""
         queues = self._machine().collections.handed_out
         return step[0] in _RECORDS and name not in queues and database_of(name) in map(database_of, queues)
 
     def _is_lock_or_protected(self, op: Op, name: bytes, part: Op) -> bool:
-        """Q2. `part` is `op` or one of its steps. A Redis lock is a small conditional put with a time to live."""
+        """Whether `part` (`op` or one of its steps) writes a lock or a protected key (Q2).
+
+        A Redis lock is a small conditional put with a time to live.
+        """
         if name.startswith(self._protected):
             return True
         if op[0] == OP_RUN:

@@ -394,7 +394,7 @@ class Reads:
             log.exception("answer_failed")
 
     def gave_up(self, pending: Pending, _expired: Exception) -> None:
-        """Its deadline has passed."""
+        """Fails a read whose deadline has passed."""
         pending.ended = True
         self.open -= 1
         if pending.count:

@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Entry:
-    """What the writes of one log entry share: its index, how many voters must have it, how many are known to, and the
+    """Metadata shared by the writes of one log entry: its index, the required and acknowledged voter counts, and the
     leader. A protocol may cache the common part of their responses in `shared`.
     """
 
@@ -53,7 +53,7 @@ class Written(NamedTuple):
 
 
 CollectionsListener = Callable[[Iterable[bytes] | None, Sequence[tuple[bytes, bytes]]], None]
-"""(names that have got elements, (channel, message) of each PUBLISH). None for the names: a snapshot was installed."""
+"""(names that received elements, (channel, message) of each PUBLISH). None for the names: a snapshot was installed."""
 
 
 class Pending:
@@ -61,20 +61,33 @@ class Pending:
 
     A protocol derives its request class from this one and sends the response from the callback, so that a request needs
     no task and no future. Exactly one `on_` callback is called, possibly before `submit` or `read` returns. It must not
-    raise or block. The attributes belong to the node.
+    raise or block. Only the node sets the attributes, and only those that the kind of request needs.
     """
 
     __slots__ = ("at", "bucket", "count", "ended", "key", "level", "ops", "owner", "size")
 
     at: float
+    """The deadline, in event loop time."""
     bucket: dict[Any, None] | None
+    """The `Deadlines` bucket that times it out, or None if it has none. It must leave the bucket on completion."""
     count: int
+    """For writes, the number of operations, which equals the number of results. For a read, the read index that it
+    waits to have applied, or 0 until there is such a wait.
+    """
     ended: bool
+    """Set once it is completed, or handed over to a task or the hint log. From then on deadlines, read rounds and
+    proposal results must ignore it, so that it completes only once.
+    """
     key: bytes
+    """The key of a `read`."""
     level: Level
+    """The requested consistency level."""
     ops: Sequence[Op]
+    """The operations of a write at QUORUM or ALL; emptied when it is refused, to release the values."""
     owner: Any
+    """The `Reads` or `Writes` service that handles it, and that receives the future-like calls below."""
     size: int
+    """The bytes of `ops` as submitted, which count against the limit on waiting writes until it completes."""
 
     def on_result(self, results: Sequence[Result], first: int, entry: Entry) -> None:
         """The outcomes of its writes are `results[first : first + count]`."""
@@ -93,7 +106,7 @@ class Pending:
         self.on_read(self.owner.read_now(self.key, self.level))
 
     def context(self) -> RequestContext | None:
-        """The request id and trace context that go along when its writes are forwarded."""
+        """The request id and trace context that accompany its forwarded writes."""
         return current_context()
 
     # -- the part of a future that deadlines, read rounds and index waits use
@@ -148,7 +161,7 @@ class Backup(Protocol):
     """A backup that is being read."""
 
     index: int
-    """Of the last log entry that it contains."""
+    """The index of the last log entry that it contains."""
 
     size: int
     """In bytes."""
@@ -176,7 +189,7 @@ class DataStore(Writer, Protocol):
     """
 
     async def write(self, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> Written:
-        """Executes one operation at level QUORUM or ALL. Also raises what the state machine refused it for."""
+        """Executes one operation at level QUORUM or ALL. A rejection by the state machine is raised too."""
 
     async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
         """Runs `query` (`kvstore.node.queries`) once the state is as fresh as `level` requires."""
@@ -197,7 +210,7 @@ class NodeStore(DataStore, Protocol):
 
     name: str
     budget: MemoryBudget
-    """For the buffers of this process's clients."""
+    """The memory budget for this process's client buffers."""
 
     # -- the applied state
 

@@ -40,7 +40,7 @@ _READER_ITEMS: Final = 16
 _OFFER_ITEMS: Final = 2
 _EVENT_ITEMS: Final = 2
 ENCODING_ITEMS: Final = 2
-# So many dictionary lookups or comparisons are one item.
+# The number of dictionary lookups or comparisons that cost one item.
 _LOOKUPS_PER_ITEM: Final = 8
 # The changes that a step of the scan reads for each watch, beyond `WATCH_SLICE_CHANGES_MAX`.
 _STEP_PER_WATCH: Final = 8
@@ -415,7 +415,7 @@ class Watches:
 
         self._unsynced = _Index()
         self._scanned = limits.REVISION_MAX
-        """Where the present pass over the history stands."""
+        """The revision that the current pass over the history has reached."""
         self._scanning: dict[Watch, None] = {}
         """The unsynced watches that take part in its present step."""
 
@@ -518,7 +518,7 @@ class Watches:
         self.dispatched = self._dispatching = self._captured = self.machine().revision
 
     def _capture(self) -> None:
-        """What does not fit into the backlog is captured later, if the history still has it then."""
+        """Copy new changes to the backlog. Those that do not fit are captured later, if the history still has them."""
         machine, room = self.machine(), limits.WATCH_BACKLOG_CHANGES_MAX - len(self._backlog)
         if room > 0 and self._captured >= machine.compacted:
             changes = machine.changes(self._captured, room)
@@ -573,7 +573,7 @@ class Watches:
         self._scanning = {}
 
     async def _gather(self) -> None:
-        """Prepare a new pass. Watches resume in crowds, so it waits a little while more arrive in every turn."""
+        """Prepare a new pass. Watches tend to resume in bursts, so wait briefly while each iteration brings more."""
         for _ in range(_GATHER_TURNS_MAX):
             before = len(self._unsynced.watches)
             await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""What the parts of a Raft node share in one step."""
+"""The settings and state shared by the components of a Raft node."""
 
 from typing import NamedTuple
 
@@ -13,8 +13,10 @@ from kvstore.transport.messages import AppendReply, Message, Transport
 
 
 class RaftSettings(NamedTuple):
-    """Times in seconds, sizes in bytes. Local configuration: nothing that `apply` reads. `bootstrap_incomplete`: see
-    `FirstElection`. `lean_steps`: off only to compare (kvstore.raft.node).
+    """Local settings, which never affect `apply`. Times are in seconds, sizes in bytes.
+
+    `bootstrap_incomplete`: see `FirstElection`. `lean_steps`: the fast path of kvstore.raft.node, disabled only for
+    comparisons.
     """
 
     heartbeat_s: float = 0.05
@@ -77,15 +79,15 @@ class Context:
         return -1 if peer is None else peer.priority
 
     def send(self, peer: str, message: Message) -> None:
-        """Send at once: only what promises nothing that a crash could take back."""
+        """Send at once. Only for messages that do not depend on unsynced state."""
         self.transport.send(peer, message)
 
     def hold(self, peer: str, message: Message) -> None:
-        """Send after this step's fsync, unless the term has moved by then."""
+        """Send after this step's fsync, unless the term has changed by then."""
         self.held.append((peer, self.core.term, message))
 
     def release(self) -> None:
-        """Send what was held. While a sync runs beside the loop, a reply acknowledges only what is durable."""
+        """Send the held messages. During a background sync, a reply acknowledges only durable entries."""
         if not self.held:
             return
         held, self.held = self.held, []
@@ -119,11 +121,11 @@ class Context:
             self._partial = None
 
     def discard(self) -> None:
-        """The fsync could not be done: nothing that was held may leave."""
+        """Discard the held messages, because the fsync that they depend on has failed."""
         self.held.clear()
 
     def check_room(self) -> None:
-        """Note whether the journal takes a burst without its reserve (`full`), and with it (`reserve_used`)."""
+        """Update `full` (a burst does not fit without the journal's reserve) and `reserve_used` (nor with it)."""
         if self.journal.ample(self.burst_bytes):
             self.full = self.reserve_used = False
         else:

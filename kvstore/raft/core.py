@@ -1,15 +1,16 @@
 """PySyncObj as a core without I/O: the only file that touches the library's private names.
 
 `Core` is a SyncObj whose clock, randomness, log, network, state machine and snapshots are ours. It gives the private
-parts plain names and replaces, whole, the handlers that the gate (`rules.py`) cannot put right from outside:
+parts plain names and replaces the handlers that the gate (`rules.py`) cannot correct from outside. The fact numbers
+refer to jepsen-like/regressions.
 
     __applyLogEntries     an exception while applying was retried at every tick; applying had no bound (fact 15)
-    __onBecomeLeader      went on, in the same tick, with the leader's half of it, which is `Leadership` here: it counts
+    __onBecomeLeader      ran the leader's logic (`Leadership` here) in the same tick, which counts
                           the leader's own copy before it is synced
     __sendAppendEntries   nothing bounded the bytes in flight; batches that cannot be read back; pickle (facts 6, 13)
     __tryLogCompaction    forked with threads, renamed without fsync, rewrote the journal in place (facts 2, 7, 12)
     __doApplyCommand      unpickled what the log held (fact 6)
-    __loadDumpFile        ditto; went on with a corrupt snapshot; moved a follower backwards (facts 6, 7, 10, 11)
+    __loadDumpFile        ditto; accepted a corrupt snapshot; moved a follower backwards (facts 6, 7, 10, 11)
     __generateRaftTimeout took its randomness from the process
 
 The names are checked by a test, which says what to do when the library changes.
@@ -80,7 +81,7 @@ class _NoPoller:
 
 
 class _Outbox(EngineTransport):
-    """The library's network: everything it wants to send goes to the owner of the Core."""
+    """The library's transport: passes every outgoing message to the owner of the Core."""
 
     ready = True
 
@@ -99,14 +100,14 @@ class _Outbox(EngineTransport):
         """Nothing to close."""
 
     def addNode(self, node: Node) -> None:  # noqa: N802 - the library's name
-        """Connections are the owner's."""
+        """No-op: the owner of the Core manages connections."""
 
     def dropNode(self, node: Node) -> None:  # noqa: N802 - the library's name
-        """Connections are the owner's."""
+        """No-op: the owner of the Core manages connections."""
 
 
 class LogStore(Protocol):
-    """What the library's log is kept in (kvstore.storage.journal)."""
+    """The storage behind the library's log (kvstore.storage.journal)."""
 
     entries: list[tuple[bytes, int, int]]
 
@@ -160,19 +161,19 @@ class _EngineLog:
         self._store.set_commit(index)
 
     def onOneSecondTimer(self) -> None:  # noqa: N802 - the library's name
-        """Nothing is written behind the step's back."""
+        """No-op: the journal is written only during a step."""
 
     def _destroy(self) -> None:
         """Closed by its owner."""
 
 
 def _theirs(name: str) -> Any:
-    """One of the library's private attributes, to be read by a plain name without a call."""
+    """A read-only property that exposes the library's private attribute `name`."""
     return property(attrgetter(name))
 
 
 def _ours(name: str) -> Any:
-    """What the library reads and sets where it means the attribute `name` of ours."""
+    """A property that redirects one of the library's private attributes to our attribute `name`."""
 
     def put(core: "Core", value: Any) -> None:
         setattr(core, name, value)
@@ -181,10 +182,10 @@ def _ours(name: str) -> Any:
 
 
 class Core(SyncObj):
-    """The engine, with names: elections and the follower's half of replication. The leader's is `Leadership`.
+    """The engine: elections and the follower's side of replication. The leader's side is `Leadership`.
 
-    `now_s` is the time in monotonic seconds; the caller sets it before anything else in a step. `sink` gets what the
-    engine wants sent: the peer and the message.
+    `now_s` is the time in monotonic seconds; the caller sets it at the start of each step. `sink(peer, message)`
+    receives the engine's outgoing messages.
     """
 
     role: int = _theirs("_SyncObj__raftState")
@@ -298,7 +299,7 @@ class Core(SyncObj):
         return self.role == FOLLOWER and term == self.term and node is not None and node.id == peer
 
     def extend(self, entries: Sequence[tuple[bytes, int, int]], commit_index: int) -> None:
-        """What the engine does with an append of the leader that it follows, if it goes on where the log ends."""
+        """Fast path for an append from the current leader that starts at the end of the log."""
         for command, index, term in entries:
             self._store.append(command, index, term)
         if commit_index > self.commit_index:
@@ -318,7 +319,7 @@ class Core(SyncObj):
         self._peers[peer] = _Peer(peer)
 
     def set_members(self, voters: Collection[str], learners: Collection[str]) -> None:
-        """Take these others as voters, and as learners: the library's read-only nodes, which count in no quorum."""
+        """Set the other voters and the learners. Learners are the library's read-only nodes, in no quorum."""
         names = {*voters, *learners}
         for removed in self._peers.keys() - names:
             self._SyncObj__connectedNodes.discard(self._peers.pop(removed))
@@ -333,7 +334,7 @@ class Core(SyncObj):
             self._SyncObj__onNodeConnected(self._peers[peer])
 
     def disconnected(self, peer: str) -> None:
-        """They cannot."""
+        """Messages to `peer` can no longer be sent."""
         if peer in self._peers:
             self._SyncObj__onNodeDisconnected(self._peers[peer])
 
@@ -345,7 +346,7 @@ class Core(SyncObj):
         self.postpone_election()
 
     def resign(self) -> None:
-        """Lead no more, in the same term."""
+        """Become a follower without changing the term."""
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__raftLeader = None
 
@@ -358,7 +359,7 @@ class Core(SyncObj):
         return None if node is None else node.id
 
     def forget_leader(self) -> None:
-        """The leader has been silent for too long to be called one."""
+        """Clear the known leader, which has been silent for too long."""
         self._SyncObj__raftLeader = None
 
     def postpone_election(self) -> None:
@@ -366,7 +367,7 @@ class Core(SyncObj):
         self._SyncObj__raftElectionDeadline = self.now_s + self._SyncObj__generateRaftTimeout()
 
     def stretch_timeout(self, factor: float) -> bool:
-        """Make the running election timeout `factor` times as long as it was drawn. False if it is over even so."""
+        """Multiply the running election timeout's original length by `factor`. False if it has still expired."""
         began_s, length_s = self._timeout
         deadline = began_s + factor * length_s
         if deadline <= self.now_s:

@@ -1,4 +1,4 @@
-"""How long this node's syncs take, and what follows from that for its timeouts.
+"""Measures this node's sync latency and adapts its election timeouts to it.
 
 An election needs two syncs in a row, the candidate's and the voter's, and a sync on the event loop delays heartbeats.
 With fixed timeouts, disks that are slower than an election timeout would never keep a leader. So the timeouts grow with
@@ -11,7 +11,7 @@ from kvstore import limits
 
 
 class DiskSpeed:
-    """The duration of recent syncs. `syncing_since_s` is set while one runs beside the event loop."""
+    """The duration of recent syncs. `syncing_since_s` is set during a background sync."""
 
     def __init__(self, heartbeat_s: float, election_s_min: float) -> None:
         self._heartbeat_s = heartbeat_s

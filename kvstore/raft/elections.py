@@ -1,28 +1,27 @@
-"""Who may vote, who campaigns, and the first election of a new cluster."""
+"""Voting, pre-votes, campaigning, and the first election of a new cluster."""
 
 from kvstore.raft import rules
 from kvstore.raft.context import Context
 from kvstore.raft.core import CANDIDATE, LEADER
 from kvstore.transport.messages import Peer, VoteReply, VoteRequest
 
-# The first election of a new cluster (rule M6 of membership.py): who may vote with an empty directory.
+# The first election of a new cluster (rule M6 of membership.py): when a node with an empty directory may vote.
 #
-# An empty directory under the flags of a first member is one of two things that it cannot tell apart by itself: that of
-# a new cluster, or that of a member that has lost its disk, with its votes and acknowledged entries. If two of three
-# such members came back with their old flags and voted, they would found a second, empty cluster beside the log of the
-# third.
+# An initial member with an empty directory cannot tell whether the cluster is new, or whether it has lost its disk,
+# with its votes and acknowledged entries. If two of three members lost their disks, restarted with their old flags and
+# voted, they would found a second, empty cluster although the third still has the log.
 #
-# So a node whose directory is empty waits, as one that neither votes nor campaigns, until
+# So a node whose directory is empty neither votes nor campaigns until
 #
-# - every other first member has reported, in a handshake since this start, that it has no log either: then nothing that
-#   was ever committed can be known to any of them, and the node may found the cluster with them; or
-# - a leader has sent it entries: then it is a member like any other. A leader that knows its name under another
-#   identity has refused it before that (M5).
+# - every other initial member has reported, in a handshake since this start, that it has no log either: then none of
+#   them holds a committed entry, and they may found the cluster; or
+# - a leader has sent it entries: then it is an ordinary member. A leader that knows its name under another identity
+#   would have refused it (M5).
 #
-# A node that has a log, or has voted before, does not wait: its directory is not empty. What cannot be known: if all
-# first members have lost their disks, a new cluster is what it looks like. And a member that cannot be reached may have
-# a log or not; hence `incomplete`, by which an operator vouches for those who are missing at the very first election.
-# It does not count for members that have responded and do have a log.
+# A node that has a log, or has voted before, does not wait. Two cases are undecidable. If all initial members have lost
+# their disks, they look like a new cluster. And an unreachable member may or may not have a log; with `incomplete`, an
+# operator asserts that the members missing from the first election have none. That does not override a member that has
+# reported a log.
 
 
 class FirstElection:
@@ -39,8 +38,10 @@ class FirstElection:
 
     @property
     def founds(self) -> bool:
-        """Whether this node began, in this life, with an empty directory like all others: the voter that the first
-        configuration names is this one. Else it may be one that lost its disk, and is no voter of that name any more.
+        """Whether this process started with an empty directory like all other initial members.
+
+        If so, it is the voter that the first configuration names. Otherwise it may have lost its disk, and with it that
+        vote.
         """
         return self._founds and not self.waits_for
 
@@ -51,7 +52,7 @@ class FirstElection:
 
     @property
     def waits_for(self) -> tuple[str, ...]:
-        """First members who have not said that they have no log either; those with a log among them."""
+        """The initial members that have not reported an empty log, including those that reported a log."""
         if self._missing and self._context.last[1] > 1:
             self._missing.clear()
             self._founds = False
@@ -68,7 +69,7 @@ class FirstElection:
         return not self.waits
 
 
-# Elections as the gate sees them: who may vote for whom, and when this node may campaign (rules R5 to R9).
+# The gate's side of elections: which votes are granted, and when this node may campaign (rules R5 to R9).
 
 
 class Elections:
@@ -115,7 +116,7 @@ class Elections:
         return term == self._transfer_term
 
     def hold_deadline(self) -> None:
-        """R8: a deadline that has passed starts a pre-vote; the engine does not see it before that is won."""
+        """When the election deadline passes, start a pre-vote; the engine campaigns only once that is won (R8)."""
         context = self._context
         core = context.core
         if core.role == LEADER or context.now_s < core.election_deadline or context.voters == (context.name,):
@@ -150,7 +151,11 @@ class Elections:
     # -- messages
 
     def vote_request(self, peer: str, message: VoteRequest) -> None:
-        """R6, R7, R8, R9; what is left goes to the engine, whose answer is held until the vote is durable."""
+        """Handle a vote or pre-vote request (R6 to R9).
+
+        Requests are ignored while a leader is alive. Pre-votes, stale terms and repeated requests are answered here.
+        The rest goes to the engine, whose reply is held until the vote is durable.
+        """
         context = self._context
         core = context.core
         heeds = rules.heeds_vote_request(

@@ -1,4 +1,4 @@
-"""What a follower does with appends and snapshots of a leader (rules R1 to R4, R9, R12)."""
+"""The follower's handling of appends and snapshots from the leader (rules R1 to R4, R9, R12)."""
 
 from collections.abc import Callable, Sequence
 
@@ -23,15 +23,15 @@ from kvstore.transport.messages import (
 
 
 class EngineFault(Exception):
-    """Something that Raft rules out has happened. The node stops rather than go on in an unknown state."""
+    """A Raft invariant was violated. The node stops rather than continue in an unknown state."""
 
 
 class Diverged(Exception):
-    """What this node has committed is not what the cluster has: R12. It must not answer for the cluster any more."""
+    """This node's committed log differs from the cluster's (R12), so it must stop serving requests."""
 
 
 def _readable(command: bytes) -> bool:
-    """Whether an entry from the wire is of a kind of ours; the library's pickled kinds are not."""
+    """Whether a received entry is well formed and of one of our kinds, not one of the library's pickled kinds."""
     if command[:1] == b"" or command[0] not in KINDS:
         return False
     if command[0] == membership.KIND:
@@ -53,7 +53,7 @@ def _well_formed(message: Append) -> bool:
 
 
 class Follower:
-    """The receiving side of replication. `install` puts a complete, verified snapshot in the place of log and state."""
+    """The receiving side of replication. `install` replaces log and state with a verified snapshot."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class Follower:
         self.freshness = Freshness()
 
     def _leader_speaks(self, peer: str, term: int) -> bool:
-        """R9 for a message that only a leader sends; False if it is of an older term."""
+        """False if a leader's message has a stale term (R9). Raises EngineFault if this node leads the same term."""
         core = self._context.core
         if term < core.term:
             return False
@@ -85,14 +85,15 @@ class Follower:
 
     @property
     def agrees(self) -> bool:
-        """R12: whether all that is committed here is known to be in the log of the present term's leader; or is to be
-        replaced by its snapshot before anything newer is shown. The snapshot may break off: then entries are still held
-        against what is here.
+        """Whether the current leader's log is known to contain every entry committed here (R12).
+
+        Also true while its snapshot is replacing them, before any newer state is served. That transfer may abort, so
+        appends are still compared with the local log.
         """
         return self._context.core.term in (self._agreed_term, self._replaced_term)
 
     def _compare(self, peer: str, index: int, term: int, entries: Sequence[tuple[int, bytes]] = ()) -> None:
-        """R12: hold a piece of the leader's log against what is committed here. Raises Diverged."""
+        """Compare a part of the leader's log with the entries committed here (R12). Raises Diverged."""
         core, log = self._context.core, self._context.journal.entries
         at = rules.contradiction(log, core.commit_index, index, term, entries)
         if at is not None:
@@ -102,8 +103,10 @@ class Follower:
             )
 
     def is_usual(self, inbox: list[tuple[str, Message]]) -> bool:
-        """Whether `inbox` holds nothing but entries of clients that go on where the log ends, and ReadIndex rounds,
-        all from the leader that is followed, and no election is due: then a lean step is enough (kvstore.raft.node).
+        """Whether a lean step (kvstore.raft.node) can handle `inbox`.
+
+        That requires that no election is due, and that `inbox` holds only ReadIndex rounds and client entries that
+        extend the log, all from the current leader.
         """
         core = self._context.core
         if core.role != FOLLOWER or core.now_s >= core.election_deadline or self._incoming is not None:
@@ -185,7 +188,7 @@ class Follower:
         else:
             self._replace_tail(peer, message.term, fit)
         if journal.configuration.index > fit.prev_index or any(entry[0][0] == membership.KIND for entry in fit.entries):
-            self._reconfigure()  # M1
+            self._reconfigure()  # a configuration takes effect when appended or truncated (M1)
         self._on_leader_message()
         self.sync_commit = self.sync_commit or message.sync_commit
         self._note_freshness(message)
@@ -197,7 +200,7 @@ class Follower:
             self._context.hold(peer, reply)
 
     def _replace_tail(self, peer: str, term: int, fit: rules.Accept) -> None:
-        """The engine's own append: another leader, or another term, or entries that have to go."""
+        """Append through the engine: the leader or term is new, or conflicting entries must be truncated."""
         self._context.core.deliver(
             peer,
             {
@@ -218,11 +221,13 @@ class Follower:
             self.freshness.record(message.commit_index, made_s - message.majority_age_us / 1e6)
 
     def _takes(self, entries: list[rules.LogEntry], reserve: bool) -> bool:
-        """Whether there is room for the entries; from the reserve only for what fits there, or this node would stall.
-        A no-op or a configuration may use the part of it that is kept: without them no leader could serve reads.
+        """Whether there is room for the entries. With `reserve`, they may use the reserve if they fit into it.
 
-        What is reported is whether there is the room that a leader would need, so that leader and followers mean the
-        same by it; and never that there is room while entries are refused, or the leader would not send them again.
+        Entries that do not fit would stall this node. No-ops and configurations may also use the reserve's kept part:
+        without them no leader could serve reads.
+
+        The flags reported to the leader use the leader's own threshold, so that both sides mean the same. They never
+        report room while entries are refused, or the leader would not resend them.
         """
         context, journal = self._context, self._context.journal
         size = 0
@@ -241,9 +246,7 @@ class Follower:
         return fits
 
     def _contact(self, peer: str, term: int) -> None:
-        """Let the engine take note of the leader (term, deadline) without touching its log: an append without
-        entries.
-        """
+        """Update the engine's term and election deadline with an empty append, which leaves its log unchanged."""
         self._context.core.deliver(peer, {"type": "append_entries", "term": term, "commit_index": 0})
         self._on_leader_message()
 
@@ -273,13 +276,13 @@ class Follower:
             if message.offset == self._received:
                 done = self._take_chunk(self._incoming, message)
         except StorageFull:
-            # Said here, and not by waiting for room: whatever else this step holds must not wait with it.
+            # Report it instead of stalling, which would also delay the step's other held messages.
             self.abandon()
             room = False
         context.hold(peer, SnapshotReply(core.term, message.seq, message.index, self._received, done=done, room=room))
 
     def _take_chunk(self, incoming: IncomingSnapshot, message: SnapshotChunk) -> bool:
-        """Add what goes on where the last chunk ended; True once the snapshot is whole and installed."""
+        """Write the next chunk. True once the snapshot is complete and installed."""
         incoming.write(message.offset, message.data)
         self._received += len(message.data)
         if self._received < message.size:
@@ -300,7 +303,7 @@ class Follower:
         return True
 
     def abandon(self) -> None:
-        """Throw away what has been received of a snapshot."""
+        """Discard a partially received snapshot."""
         if self._incoming is not None:
             self._incoming.abort()
             self._incoming = None

@@ -1,5 +1,5 @@
-"""The seams of consensus, as narrow protocols: what the engine needs from the loop, the network and the service layer,
-and the methods that the service layer may call. The engine itself (`RaftNode`) has no socket, no clock and no thread.
+"""The interfaces of consensus: what the engine needs from the loop, the network and the service layer, and the methods
+that the service layer may call. The engine itself (`RaftNode`) has no socket, no clock and no thread.
 """
 
 from collections.abc import Callable, Iterator
@@ -9,11 +9,12 @@ from kvstore.errors import KvError
 from kvstore.model.membership import Configuration, Member
 from kvstore.transport.messages import Call, Peer, Return
 
-# What applying returned, the log index, and an error instead if it was not (known to be) applied. Called exactly once.
+# Called exactly once with (result of applying, log index, error). The error is set if the proposal was not applied, or
+# is not known to be.
 ProposalDone = Callable[[Any, int, KvError | None], None]
 # The read index, or 0 and an error. Called exactly once.
 ReadDone = Callable[[int, KvError | None], None]
-# None once every voter has what level ALL promises, or an error. Called exactly once.
+# Called exactly once: with None when every voter meets level ALL, or with an error.
 AllDone = Callable[[KvError | None], None]
 
 
@@ -24,25 +25,23 @@ class Loop(Protocol):
         """Run after the present callback."""
 
     def call_later(self, delay: float, callback: Callable[[], None]) -> Any:
-        """Run after `delay` seconds; the answer can be cancelled."""
+        """Run after `delay` seconds; returns a cancellable handle."""
 
 
 class Host(Protocol):
-    """The service layer above a member. All calls on the event loop, from inside a step: none may enter the member
-    again.
-    """
+    """The service layer above a member. It is called on the event loop during a step, and must not re-enter it."""
 
     def apply(self, index: int, term: int, command: bytes) -> Any:
         """Apply a regular entry; the return value goes to its local proposer. An exception stops the node."""
 
     def skip(self, index: int, term: int) -> None:
-        """An entry that changes nothing in the state."""
+        """Advance past an entry that does not change the state."""
 
     def applied(self, index: int) -> None:
         """Everything up to `index` has been applied."""
 
     def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalDone]]:
-        """Commands to append now; called only while this node leads. `full`: only such as free room on disk."""
+        """The commands to append now; called only on the leader. `full`: only commands that free disk space."""
 
     def restore(self, frames: Iterator[bytes]) -> None:
         """Replace the state by a snapshot's."""
@@ -57,14 +56,14 @@ class Host(Protocol):
         """A message of a peer's service layer."""
 
     def peer_gone(self, peer: str) -> None:
-        """A connection from or to `peer` ended: answers that were under way may never come."""
+        """A connection from or to `peer` ended: responses in flight may never arrive."""
 
     def failed(self, error: Exception) -> None:
-        """This member has stopped for good."""
+        """This member has stopped permanently."""
 
 
 class Objection(NamedTuple):
-    """Why a change of members cannot begin; `passes` if it only cannot begin yet."""
+    """Why a membership change cannot begin; `passes` is true if the obstacle is temporary."""
 
     text: str
     passes: bool
@@ -105,7 +104,7 @@ class Engine(Protocol):
 
     @property
     def leads(self) -> bool:
-        """Whether this node believes to lead; only a ReadIndex round proves it."""
+        """Whether this node considers itself the leader; only a ReadIndex round proves it."""
 
     @property
     def leader(self) -> str | None:
@@ -117,23 +116,23 @@ class Engine(Protocol):
 
     @property
     def founds(self) -> bool:
-        """Whether this node began, in this life, with an empty directory like all other first members."""
+        """Whether this process started with an empty directory, like all other initial members."""
 
     @property
     def waits_for(self) -> tuple[str, ...]:
-        """Whom this node has to hear from before it takes part in the first election of a new cluster."""
+        """The members whose handshake this node needs before it takes part in a new cluster's first election."""
 
     def status(self) -> Status:
-        """Role, indices and progress, for people and for decisions that may be stale."""
+        """Role, indices and progress, for display and for decisions that tolerate stale data."""
 
     def kick(self) -> None:
-        """There are proposals to take in."""
+        """Signal that the host has new proposals."""
 
     def holders(self, index: int) -> int:
         """How many voters are known to hold `index` durably."""
 
     def read_index(self, done: ReadDone) -> None:
-        """Confirm this leadership after now."""
+        """Confirm leadership in a round that starts after this call, then call `done` with the read index."""
 
     def send_commit(self, peer: str | None = None) -> None:
         """If this node leads, send the commit index to `peer`, or to every follower, before the next entries."""
@@ -151,23 +150,24 @@ class Engine(Protocol):
         """Call `done` when every voter has applied `index` and made a commit index that covers it durable."""
 
     def change(self, members: tuple[Member, ...], done: ProposalDone) -> Objection | None:
-        """Append a configuration with these members, effective at once; why not, if it cannot begin."""
+        """Append a configuration with these members, effective at once. Returns the objection if it cannot begin."""
 
     def storage_full(self) -> bool:
         """Whether, as far as this leader knows, a majority has no room for more entries."""
 
     def transfer(self, target: str | None, done: AllDone) -> None:
-        """Hand leadership to `target`, or to the most current voter; `done(None)` once this node leads no more."""
+        """Hand leadership to `target`, or to the most current voter; `done(None)` once this node has stepped down."""
 
     def behind(self, index: int) -> list[str]:
-        """Voters that are not known to have that."""
+        """Voters that are not known to have applied `index` and made its commit durable."""
 
     def unreachable(self) -> list[str]:
         """Voters without a connection, or (on the leader) silent for an election timeout."""
 
     def answers(self, name: str, since_s: float = float("-inf")) -> bool:
-        """Whether this leader is connected to `name` and has received, within an election timeout, its response to
-        something that it sent after `since_s`, and since it leads and `name` is a member.
+        """Whether this leader is connected to `name` and has had a response from it within an election timeout.
+
+        The request must have been sent after `since_s`, during this leadership, and while `name` was a member.
         """
 
     def probe(self) -> float:
@@ -183,7 +183,7 @@ class Engine(Protocol):
         """The handshake of the present outgoing connection to `name`, or None while there is none."""
 
     def refusal(self, name: str) -> str | None:
-        """Why there is no connection to `name` although its process runs: one of both refuses the other."""
+        """Why there is no connection to `name` although its process runs: one side refuses the other."""
 
     def send(self, peer: str, message: Call | Return) -> bool:
         """A message to another service layer; False if there is no connection."""

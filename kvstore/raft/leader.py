@@ -1,4 +1,4 @@
-"""What a leader does: it replicates its log, commits, confirms reads, and checks that it still has a majority."""
+"""The leader: replicates the log, commits entries, confirms reads, and checks that it still has a majority."""
 
 from collections.abc import Iterable
 from operator import attrgetter
@@ -24,10 +24,10 @@ from kvstore.transport.messages import (
     SnapshotReply,
 )
 
-# What a leader does for its followers, and only while it leads: one object for each leadership.
+# One `Leadership` object exists for each term that this node leads.
 #
-# It sends entries and snapshots within bounds, evaluates the responses (rules R3, R4), confirms reads (R11) and reports
-# when every voter has what level ALL promises.
+# It sends entries and snapshots within flow-control limits, handles the replies (rules R3, R4), confirms reads (R11)
+# and reports when every voter meets level ALL.
 
 _logger = structlog.get_logger()
 
@@ -44,8 +44,10 @@ _confirmed_s = attrgetter("confirmed_s")
 
 
 class Leadership:
-    """The leader's side of replication in one term. `progress` is that of all other members, learners too; `peers` are
-    the names of those that vote. `everywhere`: who waits until all voters have an index (level ALL).
+    """The leader's side of replication in one term.
+
+    `progress` covers all other members, learners too; `peers` names those that vote. `everywhere` holds the (index,
+    callback) of each write that waits for all voters (level ALL).
     """
 
     def __init__(self, context: Context) -> None:
@@ -53,14 +55,14 @@ class Leadership:
         self.term = context.core.term
         self.progress: dict[str, Progress] = {}
         self.peers: list[str] = []
-        self._followers: list[tuple[str, Progress]] = []  # all of `progress`
-        self._voters: list[Progress] = []  # but for this node
+        self._followers: list[tuple[str, Progress]] = []  # the items of `progress`
+        self._voters: list[Progress] = []  # excluding this node
         self._votes = False
         self._voters_total = 0
-        # From its own first entry on.
+        # Replication starts at this leader's own first entry.
         self._meet_members(context.last[1])
         self.heartbeat_at = context.now_s + context.settings.heartbeat_s
-        self._majority_until_s = -_NEVER  # at least
+        self._majority_until_s = -_NEVER  # a lower bound of when check-quorum fails
         self.reads = ReadRounds(context)
         self._seq = 0
         self.everywhere: list[tuple[int, AllDone]] = []
@@ -68,12 +70,12 @@ class Leadership:
         self._last_index = context.last[1]
         self._appended_s = -_NEVER
         self._busy = False
-        self.send_commit_at = _NEVER  # at the latest, if no entries take it along
+        self.send_commit_at = _NEVER  # deadline for sending the commit index without entries
         self._majority_age_us = UNCONFIRMED_US
         self._frees_room = False
 
     def end(self) -> None:
-        """This node leads no more: waiting callers get an error. Nothing was applied by a read or by waiting."""
+        """End the leadership and fail the waiting reads and level ALL callbacks, which have applied nothing."""
         for progress in self.progress.values():
             progress.drop_snapshot()
         for read_done in self.reads.abort():
@@ -83,7 +85,7 @@ class Leadership:
             all_done(NoLeader("the leader changed"))
 
     def heartbeat_due(self) -> bool:
-        """Whether it is time for one; the next comes a while later."""
+        """Whether a heartbeat is due; if so, schedules the next one."""
         context = self._context
         if context.now_s <= self.heartbeat_at:
             return False
@@ -91,7 +93,7 @@ class Leadership:
         return True
 
     def is_usual(self, inbox: list[tuple[str, Message]]) -> bool:
-        """Whether `inbox` and this leadership's state leave a lean step enough to do (kvstore.raft.node)."""
+        """Whether a lean step (kvstore.raft.node) can handle `inbox` in the current state."""
         now_s = self._context.now_s
         if self.everywhere or now_s > self.heartbeat_at or now_s >= self._majority_until_s:
             return False
@@ -109,7 +111,7 @@ class Leadership:
         return True
 
     def members_changed(self) -> None:
-        """A configuration took effect: begin to serve who is new, stop with who is gone."""
+        """A configuration took effect: start replicating to new members, and stop for removed ones."""
         for removed in self.progress.keys() - set(self._context.others):
             self.progress.pop(removed).drop_snapshot()
         self._meet_members(self._context.last[1] + 1)
@@ -128,10 +130,10 @@ class Leadership:
     # -- connections
 
     def connected(self, peer: str) -> None:
-        """A new connection: nothing of the old one will be answered any more, so sending starts at what is known.
+        """Restart replication on a new connection, because requests on the old one will never be answered.
 
-        The follower has to report its log anew: its disk may have been put back to an earlier state, and would else
-        never get again what it is known to have had.
+        The follower must report its log again: its disk may have been restored from an older copy, and it would
+        otherwise never receive the entries that it had already acknowledged.
         """
         if peer in self.progress:
             self.progress[peer].drop_snapshot()
@@ -156,8 +158,10 @@ class Leadership:
         return progress is not None and progress.confirmed_s > since_s
 
     def confirmed_s(self) -> float:
-        """When a majority had last confirmed this leadership at least, in monotonic seconds; minus infinity if never,
-        or while nothing of this term is committed: then earlier acknowledged entries may lie above the commit index.
+        """A lower bound of when a majority last confirmed this leadership, in monotonic seconds.
+
+        Minus infinity if it never has, or while no entry of this term is committed: acknowledged entries may then lie
+        above the commit index.
         """
         core, log = self._context.core, self._context.journal.entries
         if not rules.may_read(rules.term_at(log, core.commit_index), self.term):
@@ -165,7 +169,7 @@ class Leadership:
         return self._majority_s(map(_confirmed_s, self._voters))
 
     def _majority_s(self, others_s: Iterable[float]) -> float:
-        """The latest moment at or after which a majority of the voters did what the others last did at `others_s`."""
+        """The latest time that a majority of the voters has reached: the others at `others_s`, this node now."""
         times_s = [self._context.now_s, *others_s] if self._votes else [*others_s]
         return rules.majority_time(times_s, self._voters_total)
 
@@ -182,13 +186,13 @@ class Leadership:
 
     @property
     def storage_full(self) -> bool:
-        """Whether those voters that have room for more entries are no majority."""
+        """Whether fewer than a majority of the voters have room for more entries."""
         able: int = sum(map(_room, self._voters)) + (self._votes and not self._context.full)
         return 2 * able <= self._voters_total
 
     @property
     def reserve_used(self) -> bool:
-        """Whether those voters whose reserve takes deletes are no majority."""
+        """Whether fewer than a majority of the voters have room for deletes in their reserve."""
         able: int = sum(map(_reserve, self._voters)) + (self._votes and not self._context.reserve_used)
         return 2 * able <= self._voters_total
 
@@ -240,7 +244,7 @@ class Leadership:
     # -- committing
 
     def commit(self) -> None:
-        """R13, by what is known to be held now."""
+        """Commit up to the highest entry of this term that is durable on a majority of the voters (R13)."""
         core, journal = self._context.core, self._context.journal
         others = map(_match, self._voters)
         held = [journal.durable_index, *others] if self._votes else [*others]
@@ -250,7 +254,7 @@ class Leadership:
             journal.set_commit(index)
 
     def lacks_own_copy(self) -> bool:
-        """Whether others hold what is not committed, so that a copy of this node's own may change that."""
+        """Whether syncing this node's log could advance the commit index."""
         commit = self._context.core.commit_index
         for progress in self._voters:
             if progress.match > commit:
@@ -260,7 +264,7 @@ class Leadership:
     # -- sending
 
     def replicate(self, due: bool) -> None:
-        """Send every follower what it lacks, within the bounds; something in any case when a heartbeat is due."""
+        """Send every follower its missing entries, within flow control. If a heartbeat is `due`, always send."""
         context, now_s = self._context, self._context.now_s
         commit, last = context.core.commit_index, context.journal.entries[-1][1]
         if last > self._last_index:
@@ -397,7 +401,7 @@ class Leadership:
     # -- answers
 
     def append_reply(self, peer: str, message: AppendReply) -> None:
-        """R4: only answers of this term arrive here. A success never moves the next index back."""
+        """Handle an append reply, which is of this term (R4). A success never moves the next index back."""
         log = self._context.journal.entries
         progress = self.progress.get(peer)
         if progress is None or message.seq == NO_MESSAGE or message.index > log[-1][1]:
@@ -406,7 +410,7 @@ class Leadership:
         progress.answered(message, self._context.now_s)
         if message.success:
             if not message.room:
-                # It took nothing: what was sent ahead is sent again once it has room.
+                # The follower accepted nothing: resend the pipelined entries once it has room.
                 progress.restart(progress.match + 1, self._seq + 1)
             elif progress.snapshot is not None and message.index >= log[0][1]:
                 progress.drop_snapshot()
@@ -421,8 +425,9 @@ class Leadership:
             progress.restart(following, self._seq + 1)
 
     def _went_back(self, peer: str, progress: Progress, index: int) -> None:
-        """A follower keeps what it has acknowledged, so a rejection that looks below it comes from a data directory
-        that went back to an earlier time. It gets what it lacks.
+        """Log that a follower has lost acknowledged entries, which are then sent again.
+
+        A rejection below its acknowledged index means that its data directory has reverted to an earlier state.
         """
         _logger.error(
             "follower_went_back",
@@ -435,7 +440,7 @@ class Leadership:
         progress.held = 0
 
     def snapshot_reply(self, peer: str, message: SnapshotReply) -> None:
-        """Go on with the next chunks, or with entries once the snapshot is in place."""
+        """Continue with the next chunks, or with entries once the snapshot is installed."""
         progress = self.progress.get(peer)
         if progress is None or progress.snapshot is None or progress.snapshot.info.index != message.index:
             self._context.drop()
@@ -457,7 +462,7 @@ class Leadership:
     # -- reads
 
     def read(self, done: ReadDone) -> None:
-        """Confirm leadership after now, then call `done` with the commit index of that moment."""
+        """Confirm leadership in a round that starts after this call, then call `done` with its commit index."""
         self.reads.add(done)
 
     def send_read_round(self) -> None:
@@ -488,7 +493,7 @@ class Leadership:
     def when_all_have(self, index: int, done: AllDone) -> None:
         """Call `done` once every voter has applied `index` and made a commit index that covers it durable."""
         self.everywhere.append((index, done))
-        self.send_commit_at = 0.0  # at once, with the wish to make it durable
+        self.send_commit_at = 0.0  # send it at once, and request that it be made durable
 
     def behind(self, index: int) -> list[str]:
         """Voters that are not known to have applied `index` and made its commit durable."""

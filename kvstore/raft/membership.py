@@ -19,12 +19,12 @@ from kvstore.raft.proposals import PendingProposals
 #     overlap.
 # M3  No change begins while the one before is not committed, nor before the leader has committed an entry of its term
 #     (dissertation 4.1 and the correction of 2015 to it).
-# M4  Who joins begins as a learner: it gets the log, but counts in no quorum until it has caught up. So adding a member
-#     never makes the cluster less available.
+# M4  A new member begins as a learner: it gets the log, but counts in no quorum until it has caught up. So adding a
+#     member never makes the cluster less available.
 # M5  A member is a name and the identity of a data directory. The leader binds the identity of a member as soon as it
 #     has answered something that was sent since it is a member; another directory under the same name is refused from
-#     then on. A connection alone proves nothing: it may be a former member's of that name whose host is gone without a
-#     word.
+#     then on. A connection alone proves nothing: it may be a former member's of that name whose host has failed
+#     silently.
 # M6  An empty directory votes only in the first election of a new cluster, and only once every other first member has
 #     reported that it has no log either (elections.py).
 #
@@ -54,9 +54,7 @@ def from_command(command: bytes) -> Configuration:
 
 
 def folded(entries: Sequence[LogEntry], below: Configuration, up_to: int | None = None) -> Configuration:
-    """M1: the configuration in effect at index `up_to` (the log's end by default); `below` is what holds without
-    entries.
-    """
+    """The latest configuration in `entries` up to index `up_to` (default: all), else `below` (M1)."""
     for command, index, _ in reversed(entries):
         if command[0] == KIND and (up_to is None or index <= up_to):
             return from_command(command)
@@ -66,7 +64,11 @@ def folded(entries: Sequence[LogEntry], below: Configuration, up_to: int | None 
 def objection(
     present: Configuration, members: tuple[Member, ...], *, commit_index: int, may_begin: bool
 ) -> Objection | None:
-    """M2, M3: why the change from `present` to `members` cannot begin now, or None."""
+    """Why the change from `present` to `members` cannot begin now, or None.
+
+    A change adds or removes at most one voter (M2), and needs the previous change and an entry of the leader's term to
+    be committed (M3).
+    """
     if not may_begin:
         return Objection("the leader has not committed an entry of its own term yet", passes=True)
     if present.index > commit_index:
@@ -88,7 +90,7 @@ def with_identities(present: Configuration, known: Mapping[str, str]) -> tuple[M
 
 
 def with_addresses(present: Configuration, found: Mapping[str, str]) -> tuple[Member, ...]:
-    """The members, each at the peer address where it was found, if it was."""
+    """The members, with the peer addresses in `found` replacing the configured ones."""
     return tuple(member._replace(peer=found.get(member.name, member.peer)) for member in present.members)
 
 
@@ -98,12 +100,12 @@ def with_learner(present: Configuration, name: str, peer: str) -> tuple[Member, 
 
 
 def with_promoted(present: Configuration, name: str) -> tuple[Member, ...]:
-    """The members, `name` a voter."""
+    """The members, with `name` promoted to voter."""
     return tuple(member._replace(voter=True) if member.name == name else member for member in present.members)
 
 
 def without(present: Configuration, name: str) -> tuple[Member, ...]:
-    """The members but `name`."""
+    """The members except `name`."""
     return tuple(member for member in present.members if member.name != name)
 
 
@@ -126,26 +128,26 @@ class ActiveConfiguration:
         )
 
     def adopt(self, configuration: Configuration) -> None:
-        """Let `configuration` take effect, if it is not in effect already."""
+        """Make `configuration` the active one, unless it already is."""
         if configuration != self._context.journal.configuration:
             self._context.journal.set_configuration(configuration)
             self.replaced()
 
     def learn(self, configuration: Configuration) -> None:
-        """The members as reported to a joining node. Valid until its log has a configuration; no vote depends on it.
+        """Adopt the members reported to a joining node, until its log has a configuration. No vote depends on them.
 
-        Members may have come since it was started, and who leads now must be let in, or it would never get the log.
+        Members may have been added since it started, and it must accept the current leader to receive the log.
         """
         if self._context.journal.configuration.index == 0:
             self.adopt(configuration)
 
     def replaced(self) -> None:
-        """The journal's configuration is another one now."""
+        """Propagate a change of the journal's configuration to the engine and the host."""
         self.take()
         self._changed()
 
     def refold(self) -> None:
-        """M1: configurations were appended or truncated."""
+        """Recompute the configuration from the log, after one was appended or truncated (M1)."""
         self.adopt(folded(self._context.journal.entries, self._below_log()))
 
     def at(self, index: int) -> Configuration:
@@ -155,7 +157,7 @@ class ActiveConfiguration:
     def change(
         self, members: tuple[Member, ...], pending: PendingProposals, done: ProposalDone, *, leads: bool
     ) -> Objection | None:
-        """Append a configuration with these members, effective at once; why not, if it cannot begin (M2, M3)."""
+        """Append a configuration with these members, effective at once. Returns the objection, if any (M2, M3)."""
         core, journal = self._context.core, self._context.journal
         may_begin = leads and rules.may_read(rules.term_at(journal.entries, core.commit_index), core.term)
         why_not = objection(journal.configuration, members, commit_index=core.commit_index, may_begin=may_begin)

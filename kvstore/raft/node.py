@@ -1,26 +1,28 @@
 """One member of the Raft group: the engine, its gate, the journal and the network, driven in steps.
 
-The contract of a step, in this order:
+A step does the following, in this order:
 
-1. Take in what arrived: messages (through the gate) and connections.
-2. Advance: election (held by R8 and R14); a leader commits (R13), steps down without a majority (R10) and applies.
-3. Take in proposals: everything that was gathered by now becomes one entry (a few if large).
-4. Send append_entries. They lie in a term that is durable: this node leads because its vote for itself was. The
-   leader counts itself by its durable index, so that sending before its own fsync promises nothing.
-5. Sync the journal: one group with term, vote, truncations and entries. If that fails, what was held is discarded and
-   the node stops. If there is no room, what was held is discarded and the step waits here until there is. A leader
-   that has only entries to write, and nothing held, lets its disk work beside the loop and those of the others (Raft
-   thesis, 10.2.1): its own copy counts once it is durable, and a step follows. So does a follower whose disk is slow.
-6. Send everything else: vote requests and grants, answers to appends and snapshots. Then a follower applies, unless
-   its response has to report that it has (level ALL).
-   (ReadIndex rounds and pre-votes promise nothing and go at once.)
-7. Resolve who waits: proposals that were applied, reads that were confirmed, level ALL writes that every voter has.
+1. Process received messages (through the gate) and connection events.
+2. Advance: start an election (subject to R8 and R14). A leader commits (R13), steps down without a majority (R10) and
+   applies.
+3. Append the gathered proposals as one entry (a few if large).
+4. Send append_entries. Their term is durable, because this node's vote for itself was. The leader counts only its own
+   durable index, so sending before its own fsync is safe.
+5. Sync the journal: one group with term, vote, truncations and entries. If that fails, the held messages are discarded
+   and the node stops. If the disk is full, they are discarded and the step stalls here until there is room. A leader
+   with only entries to write and no held messages syncs in the background, in parallel with its followers (Raft thesis,
+   10.2.1): its copy counts once it is durable, and another step follows. So does a follower whose disk is slow.
+6. Send the held messages: vote requests and grants, and replies to appends and snapshots. A follower then applies,
+   unless its reply must report that it has already (level ALL). ReadIndex rounds and pre-votes depend on no durable
+   state and are never held.
+7. Complete the waiters: applied proposals, confirmed reads, and level ALL writes that every voter has.
 
-A step runs on the event loop, is started by an arrival or a deadline, and is never entered twice. A message of a peer
-starts it at once; proposals wait a little, so that they share an entry.
+A step runs on the event loop, is triggered by an event or a deadline, and is never re-entered. A peer's message
+triggers it at once; proposals wait briefly, so that they share an entry.
 
-Most steps only carry entries of clients, and are lean: the same parts in the same order, without those that have
-nothing to do then. `_is_usual` alone decides. Whatever a lean step changes, sends and answers, a whole one would too.
+Most steps only carry client entries and take the fast path, a lean step: the same phases in the same order, without
+those that have nothing to do. `_is_usual` alone decides. A full step would make the same changes and send the same
+messages.
 """
 
 import math
@@ -128,13 +130,14 @@ class RaftNode:
 
     @property
     def leads(self) -> bool:
-        """Whether this node believes to lead; only a ReadIndex round proves it."""
+        """Whether this node considers itself the leader; only a ReadIndex round proves it."""
         return self.leadership is not None
 
     @property
     def leader(self) -> str | None:
-        """The leader of the present term, as far as known; none for a member that has stopped, nor before that leader's
-        log was seen to hold what is committed here (R12).
+        """The known leader of the current term.
+
+        None on a stopped member, and until the leader's log is known to contain the entries committed here (R12).
         """
         return self._core.leader if not self._stopped and (self.leads or self._following.agrees) else None
 
@@ -160,7 +163,7 @@ class RaftNode:
 
     @property
     def waits_for(self) -> tuple[str, ...]:
-        """Whom this node has to hear from before it takes part in the first election of a new cluster (M6)."""
+        """The members whose handshake this node needs before it takes part in a new cluster's first election (M6)."""
         return self._founding.waits_for
 
     @property
@@ -278,7 +281,7 @@ class RaftNode:
     # -- requests of the service layer
 
     def read_index(self, done: ReadDone) -> None:
-        """Confirm this leadership after now: `done(index, None)`, or `done(0, error)` if it cannot be."""
+        """Confirm leadership in a round that starts after this call: `done(index, None)`, or `done(0, error)`."""
         if self.leadership is None:
             done(0, NoLeader("this node does not lead", read=True))
             return
@@ -314,7 +317,7 @@ class RaftNode:
         self._wake()
 
     def transfer(self, target: str | None, done: AllDone) -> None:
-        """Hand leadership to `target`, or to the most current voter; `done(None)` once this node leads no more."""
+        """Hand leadership to `target`, or to the most current voter; `done(None)` once this node has stepped down."""
         self._enter()
         if self.leadership is None or self._handover is not None:
             done(NoLeader("this node does not lead" if self.leadership is None else "a transfer is under way"))
@@ -328,7 +331,7 @@ class RaftNode:
         self._wake()
 
     def change(self, members: tuple[Seat, ...], done: ProposalDone) -> Objection | None:
-        """Append a configuration with these members, effective at once (M1); why not, if it cannot begin (M2, M3)."""
+        """Append a configuration with these members, effective at once (M1). Returns the objection, if any (M2, M3)."""
         self._enter()
         why_not = self._seats.change(members, self._pending, done, leads=self.leads)
         self._wake()
@@ -356,7 +359,7 @@ class RaftNode:
         self._wake()
 
     def peer_disconnected(self, name: str) -> None:
-        """The outgoing connection is gone, with whatever was on it."""
+        """The outgoing connection has closed; messages in flight on it are lost."""
         self._core.disconnected(name)
         if self.leadership is not None:
             self.leadership.disconnected(name)
@@ -371,7 +374,7 @@ class RaftNode:
         self._host.peer_gone(name)
 
     def peer_message(self, name: str, message: wire.Message, more: bool = False) -> None:
-        """A validated message; `more`: others have come with it. Service calls pass at once."""
+        """Receive a validated message; `more`: others arrived with it. Service calls bypass the step."""
         if isinstance(message, _CALLS):
             self._host.call(name, message)
             return
@@ -384,13 +387,11 @@ class RaftNode:
     # -- scheduling
 
     def _enter(self) -> None:
-        """Set the time for what follows."""
+        """Read the clock into the context and the core."""
         self._context.now_s = self._core.now_s = self._clock.monotonic()
 
     def start(self, transport: Transport) -> None:
-        """Begin to take part, by way of `transport`. The first election comes after a whole timeout, unless this is the
-        only voter.
-        """
+        """Start participating over `transport`. Unless it is the only voter, it campaigns after a timeout."""
         self._context.transport = transport
         self._enter()
         self._context.tokens = TokenClock(self._context.now_s, self._rng.getrandbits(40))
@@ -400,7 +401,7 @@ class RaftNode:
         self._wake()
 
     def stop(self) -> None:
-        """Take no further step. What was not synced is as lost as by a crash."""
+        """Stop stepping. Unsynced writes are lost, as in a crash."""
         self._stopped = True
         self._timer.cancel()
         self._following.abandon()
@@ -408,12 +409,12 @@ class RaftNode:
             self._end_leadership(self.leadership)
 
     def kick(self) -> None:
-        """There are proposals to take in."""
+        """Signal that the host has new proposals."""
         self._proposing.requested = True
         self._wake()
 
     def _wake(self) -> None:
-        """Step after the present callbacks of the loop, so that what arrives together is handled together."""
+        """Schedule a step after the loop's ready callbacks, so that simultaneous events are batched."""
         if not self._scheduled and not self._stopped:
             self._scheduled = True
             self._loop.call_soon(self._step)
@@ -442,9 +443,9 @@ class RaftNode:
             self._timer.schedule(due_s)
 
     def _is_usual(self) -> bool:
-        """Whether a lean step is enough: there is nothing in it but entries of clients on their way to the followers,
-        acknowledgments of them, and reads. Elections, members, snapshots, a transfer, a full disk and level ALL are not
-        usual, nor is anything that is due by the clock.
+        """Whether a lean step is enough: only client entries, their acknowledgements and reads are pending.
+
+        Elections, membership changes, snapshots, transfers, a full disk, level ALL and due timers need a full step.
         """
         if self._stalled or self._context.full or self._fresher.waiting or not self._settings.lean_steps:
             return False
@@ -528,7 +529,7 @@ class RaftNode:
     def _receive(self, peer: str, message: wire.Message) -> None:
         core = self._core
         if self._founding.waits and not isinstance(message, wire.Append | wire.SnapshotChunk):
-            self._context.drop()  # M6: who must not vote yet must not learn of terms either, or it would seem to have
+            self._context.drop()  # M6: adopting a term would make its directory look as if it had voted
             return
         if not core.knows(peer):
             core.meet(peer)
@@ -552,7 +553,7 @@ class RaftNode:
                 self._context.drop()
 
     def _receive_answer(self, peer: str, message: wire.AppendReply | wire.SnapshotReply | wire.ReadRoundReply) -> None:
-        """R4 and Raft 5.1: an answer of a higher term ends this leadership, one of a lower term counts for nothing."""
+        """Dispatch a reply. A higher term ends this leadership; a lower one is dropped (R4, Raft 5.1)."""
         lead = self.leadership
         if message.term > self._core.term:
             self._core.step_down(message.term)
@@ -566,7 +567,7 @@ class RaftNode:
             lead.read_reply(peer, message)
 
     def _advance(self, lead: Leadership) -> None:
-        """R13 and R10, while this node still leads."""
+        """On the leader: commit (R13), step down without a majority (R10), and schedule heartbeats."""
         if self._core.role != LEADER or self._core.term != lead.term:
             return
         lead.commit()
@@ -611,23 +612,23 @@ class RaftNode:
         lead.end()
 
     def _synced(self) -> None:
-        """The journal was synced, or has failed. Mostly the others were faster, and it changes nothing."""
+        """A sync has completed or failed. Usually the followers were faster, and no step is needed."""
         lead, journal = self.leadership, self._journal
         counts = lead is not None and journal.durable_index > self._core.commit_index and lead.lacks_own_copy()
         if counts or journal.dirty or journal.failed or self._context.held or self._handover is not None:
             self._wake()
 
     def _give_up_waiting(self) -> None:
-        """A while after a lost leadership, proposals of that term that are still open have an unknown outcome."""
+        """Some time after a loss of leadership, fail that term's open proposals with an unknown outcome."""
         self._pending.unknown(write_failures.LEADERSHIP_LOST, but_term=self._core.term if self.leads else None)
         self._pending.resolve()
 
     def _take_proposals(self, lead: Leadership) -> None:
-        """When there are any. With a heartbeat, or while there is none, this is also a look at the room on the disk."""
+        """Append the waiting proposals. Also rechecks disk space, at each heartbeat and while the disk is full."""
         if self._handover is not None or not (self._proposing.requested or self._append_due or self._context.full):
             return
         if not self._proposing.take(lead) and self._append_due:
-            self.transfer(None, lambda _error: None)  # what waits goes to who leads then
+            self.transfer(None, lambda _error: None)  # waiting proposals go to the next leader
 
     def _lead(self, lead: Leadership) -> None:
         if self._append_due:
@@ -646,8 +647,10 @@ class RaftNode:
         self._syncing.sync(lead, commit_too=commit_too, waited_for=self._handover is not None)
 
     def _stall(self) -> None:
-        """Even what is kept of the reserve is used up: it takes hundreds of elections on a disk that is full for good.
-        Nothing was written and nothing leaves, and so it stays until there is room.
+        """Stall until the disk has room: nothing is written and no held message is sent.
+
+        This happens only when even the kept part of the reserve is used up, which takes hundreds of elections on a full
+        disk.
         """
         self._stalled = self._context.full = self._context.reserve_used = True
         self._context.discard()
@@ -709,7 +712,7 @@ class RaftNode:
     # -- snapshots
 
     def _install(self, info: SnapshotInfo) -> None:
-        """Put a received snapshot in the place of the state, and of the log unless the log goes on from it."""
+        """Replace the state with a received snapshot, and the log too unless it holds the snapshot's last entry."""
         core, journal = self._core, self._journal
         offset = info.index - journal.entries[0][1]
         goes_on = 0 <= offset < len(journal.entries) and journal.entries[offset][2] == info.term
@@ -725,8 +728,8 @@ class RaftNode:
         self._context.trace("snapshot_installed", index=info.index, bytes=info.size)
 
     def compact(self, info: SnapshotInfo) -> bool:
-        """A snapshot is durable: drop the log that it covers, but for a tail and what followers need to catch up. May
-        be repeated, and returns whether another call has more to drop.
+        """Drop the log covered by a durable snapshot, except for a tail and the entries that followers still need.
+        May be repeated; returns whether another call has more to drop.
         """
         if self._stopped:
             return False

@@ -9,7 +9,7 @@ from kvstore.transport.messages import AppendReply
 
 
 class SnapshotSending:
-    """A snapshot on its way to one follower, chunk by chunk, a few ahead of its answers."""
+    """A snapshot transfer to one follower, pipelined a few chunks ahead of the acknowledgements."""
 
     def __init__(self, info: SnapshotInfo, file: File) -> None:
         self.info = info
@@ -19,7 +19,7 @@ class SnapshotSending:
         self.last_seq = 0
 
     def next_chunk(self) -> tuple[int, bytes] | None:
-        """(offset, bytes) to send now, or None while enough is under way."""
+        """The (offset, bytes) to send next; None if all is sent or the window is full."""
         ahead = self.sent - self.acknowledged
         if self.sent >= self.info.size or ahead >= limits.SNAPSHOT_CHUNKS_AHEAD_MAX * limits.SNAPSHOT_CHUNK_BYTES:
             return None
@@ -29,47 +29,64 @@ class SnapshotSending:
         return offset, data
 
     def answered(self, offset: int) -> None:
-        """The follower holds `offset` bytes; less or more than expected moves the sending there."""
+        """The follower holds `offset` bytes. If that is outside the window, sending resumes from there."""
         if offset < self.acknowledged or offset > self.sent:
             self.sent = offset
         self.acknowledged = offset
 
     def passed_over(self, seq: int) -> None:
-        """Message `seq` was answered. Answers come in order: if it was sent after the last chunk, what is not yet
-        acknowledged was lost, or its answer was, and is to be sent again.
+        """Message `seq` was answered. If it was sent after the last chunk, resend the unacknowledged chunks.
+
+        Replies arrive in order, so those chunks or their replies were lost.
         """
         if seq > self.last_seq:
             self.sent = self.acknowledged
 
 
 class Progress:
-    """Flow control of one follower (bounded bytes and messages in flight) and how far it has come.
-
-    Three times, from the weakest evidence to the strongest. `heard_s`: when any message last showed that it follows
-    this leader, a keepalive included; only for liveness (R10). `contact_s`: when it last responded to an append or a
-    chunk. `confirmed_s`: when the last append that it responded to was sent.
-    """
+    """The replication progress and flow control of one follower, in one leadership. Times are monotonic seconds."""
 
     def __init__(self, next_index: int = 1, contact_s: float = float("-inf")) -> None:
-        self.match = 0  # the highest index known to be durable there
-        self.next = next_index  # to be sent
+        self.match = 0
+        """The highest index known to be durable on the follower. It only rises, until a reconnect resets it to 0."""
+        self.next = next_index
+        """The next index to send; always above `match`. It advances on sending, and only `restart` lowers it."""
         self.heard_s = self.contact_s = contact_s
-        self.excused_s = contact_s  # `heard_s`, moved forward by the leader's own stalls since then
+        """`heard_s`: when any message, even a keepalive, last showed that it follows this leader; for liveness only
+        (R10). `contact_s`: when it last replied to an append or a snapshot chunk; never after `heard_s`.
+        """
+        self.excused_s = contact_s
+        """`heard_s`, moved forward by the leader's own stalls since then (R14); never in the future."""
         self._under_way: deque[tuple[int, int]] = deque()
+        """(sequence number, bytes) of each unanswered append with entries, oldest first."""
         self._bytes_under_way = 0
+        """The sum of the bytes in `_under_way`."""
         self._rejects_from = 0
+        """The first sequence number since the last `restart`; rejections of earlier messages are stale (R4)."""
         self._sent_at: deque[tuple[int, float]] = deque(maxlen=limits.IN_FLIGHT_TIMES_MAX)
+        """(sequence number, send time) of the latest unanswered appends, heartbeats included, oldest first."""
         self.clock = 0
+        """The highest clock token that it has reported on this connection; appends echo it for bounded staleness."""
         self.confirmed_s = float("-inf")
+        """The send time of the latest append that it answered; it knew no later term then. Never decreases."""
         self.held = 0
+        """The highest `match` of earlier connections. A rejection below it reveals lost data, and resets it to 0."""
         self.applied = 0
+        """The highest applied index that it has reported on this connection."""
         self.commit_durable = 0
+        """The highest durable commit index that it has reported on this connection; level ALL waits for it."""
         self.commit_sent = 0
+        """The last commit index sent on this connection; it is not necessarily acknowledged."""
         self.room = True
+        """Whether, by its last append reply, its disk has room for entries without using the reserve."""
         self.reserve = True
+        """Whether, by its last append reply, its disk reserve still has room for deletes."""
         self.snapshot: SnapshotSending | None = None
-        self.snapshot_from_s = 0.0  # when the next may begin
-        self.snapshots_installed = 0  # on this connection, since it was last up to date
+        """The snapshot transfer in progress, which owns an open file. No entries are sent while it is set."""
+        self.snapshot_from_s = 0.0
+        """The earliest start of the next snapshot transfer, after it refused one for lack of room."""
+        self.snapshots_installed = 0
+        """The number of snapshots that it has installed on this connection since it was last up to date."""
 
     @property
     def silent_since_s(self) -> float:
@@ -83,7 +100,7 @@ class Progress:
         )
 
     def sends(self, seq: int, now_s: float, entries: int, size: int) -> None:
-        """An append goes out now as message `seq`, with so many `entries`, of `size` bytes."""
+        """Record that append `seq` is sent now, with `entries` entries of `size` bytes in total."""
         self._sent_at.append((seq, now_s))
         if entries:
             self.next += entries
@@ -91,8 +108,9 @@ class Progress:
             self._bytes_under_way += size
 
     def answered(self, message: AppendReply, now_s: float) -> None:
-        """Record a response. Its request, and all before it, are no longer in flight; and when that
-        was sent, the follower knew of no later term.
+        """Record a reply. Its request and all earlier ones are no longer in flight.
+
+        It also proves that the follower knew of no later term when the request was sent.
         """
         self.heard_s = self.contact_s = now_s
         seq, under_way, sent_at = message.seq, self._under_way, self._sent_at
@@ -113,16 +131,14 @@ class Progress:
             self.holds(message.index)
 
     def holds(self, index: int) -> None:
-        """It has the log up to `index`. Neither that nor what is sent next goes back while one process is there."""
+        """The follower has the log up to `index`. This never lowers `match` or `next`."""
         if index > self.match:
             self.match = index
         if index >= self.next:
             self.next = index + 1
 
     def counts(self, seq: int) -> bool:
-        """Whether a rejection of message `seq` is new information: those sent before the last rejection do not
-        (R4).
-        """
+        """Whether a rejection of message `seq` counts; messages from before the last restart are stale (R4)."""
         return seq >= self._rejects_from
 
     def restart(self, next_index: int, next_seq: int) -> None:
@@ -133,8 +149,9 @@ class Progress:
         self._rejects_from = next_seq
 
     def reconnected(self, last: int, next_seq: int) -> None:
-        """Another process may be at the other end now: its clock is another one, and it reports its progress anew.
-        Until then it is sent what follows on what the one before had acknowledged, or on the log's `last` entry.
+        """Forget the follower's progress and clock, because the new connection may lead to a new process.
+
+        Until it replies, sending resumes after its last acknowledged entry, or after `last` if it has none.
         """
         self.restart((self.match or last) + 1, next_seq)
         self.held = max(self.held, self.match)

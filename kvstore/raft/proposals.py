@@ -1,4 +1,4 @@
-"""The way of a proposal: taken in, synced, applied."""
+"""The life of a proposal: appended, synced, applied."""
 
 from collections.abc import Callable
 from functools import partial
@@ -15,10 +15,10 @@ from kvstore.transport.messages import AppendReply
 from kvstore.util.clock import Clock
 from kvstore.write_failures import WriteFailure
 
-# Proposals that this node has appended and whose fate is not known yet, by log index.
+# Proposals that this node has appended and whose outcome is not known yet, by log index.
 #
-# What decides it: an entry of the same term applied at that index (it was committed), an entry of another term (it
-# never can be), or neither for a while after leadership was lost (the outcome is unknown).
+# A proposal is committed if an entry of its term is applied at its index, and can never be if one of another term is.
+# If neither happens for a while after leadership was lost, its outcome is unknown.
 
 
 class PendingProposals:
@@ -30,7 +30,7 @@ class PendingProposals:
 
     def add(self, index: int, term: int, done: ProposalDone) -> None:
         """A proposal was appended at `index` in `term`."""
-        if index in self._open:  # led, lost what was appended here, and leads again
+        if index in self._open:  # an earlier leadership's entry at this index was overwritten
             self.unknown(write_failures.OVERWRITTEN, but_term=term, up_to=index)
         self._open[index] = (term, done)
 
@@ -46,7 +46,7 @@ class PendingProposals:
             self.answers.append((done, None, index, write_failures.error(write_failures.REPLACED)))
 
     def unknown(self, fate: WriteFailure, *, but_term: int | None = None, up_to: int | None = None) -> None:
-        """Give up on what is open: of other terms than `but_term`, up to index `up_to` (all without them)."""
+        """Fail open proposals with `fate`, except those of `but_term` and those above index `up_to`."""
         for index, (proposed_in, _) in list(self._open.items()):
             if proposed_in != but_term and (up_to is None or index <= up_to):
                 _, done = self._open.pop(index)
@@ -67,16 +67,16 @@ class PendingProposals:
             done(result, index, error)
 
 
-# What a leader takes into its log, and what it refuses because disks are full.
+# Admission of proposals to the leader's log when disks are nearly full.
 #
-# A put is taken in while a majority has room without its reserve; a delete while a majority has room in it. Two bounds
-# keep what was taken in from filling disks by itself:
+# A put is accepted while a majority has room without its reserve; a delete while a majority has room in the reserve.
+# Two bounds keep accepted entries from filling the disks:
 #
-# - What is not committed yet never exceeds what a follower that reported room can still take, part of its reserve
-#   included. So a burst never stops at a follower that has no room for its rest, with every later delete behind it.
-# - While a majority has no room, one burst of deletes is under way at a time, no larger than what those who answer for
-#   their reserve can take. So the log never ends in something that cannot be committed, and a new leader's no-op, which
-#   every read waits for, is never behind it.
+# - The uncommitted entries never exceed what a follower that reported room can still store, including part of its
+#   reserve. So a burst never gets stuck at a follower and blocks all later deletes.
+# - While a majority has no room, only one burst of deletes is in flight, no larger than the reserves that were reported
+#   free. So the log never ends in entries that cannot be committed, which would block a new leader's no-op and with it
+#   every read.
 
 
 class Appender:
@@ -91,7 +91,7 @@ class Appender:
         self.requested = False
 
     def take(self, lead: Leadership) -> bool:
-        """Take in what waits. False if this node alone has no room: then another leads better."""
+        """Append the waiting proposals. False if this node is full but a majority is not, so another should lead."""
         context = self._context
         if context.full or context.reserve_used or not context.journal.ample(context.burst_bytes):
             context.check_room()
@@ -126,9 +126,9 @@ class Appender:
             self._pending.add(index, core.term, done)
 
 
-# When a member's journal is synced: in the step, or beside the loop. A leader's entries are synced beside the loop
-# because its followers write at the same time. On a slow disk a follower's are, too, so that it keeps responding to
-# heartbeats and reads; on a fast one, handing the sync to a thread would cost more than it saves.
+# The journal is synced either inline in the step or in the background. A leader syncs entries in the background because
+# its followers write at the same time. On a slow disk a follower does too, so that it keeps responding to heartbeats
+# and reads; on a fast one, handing the sync to a thread would cost more than it saves.
 
 
 class JournalSync:
@@ -146,8 +146,10 @@ class JournalSync:
         self._synced = synced
 
     def sync(self, lead: Leadership | None, *, commit_too: bool, waited_for: bool) -> None:
-        """Make durable what is lined up, or begin to. `commit_too`: a newer commit index too, if that is all there is.
-        `waited_for`: durable on return. Raises StorageFull, and JournalFailed, also of what was begun before.
+        """Sync the buffered records, or start a background sync.
+
+        `commit_too`: sync even if only the commit index has changed. `waited_for`: be durable on return. Raises
+        StorageFull, and JournalFailed, also for an earlier background sync.
         """
         journal = self._context.journal
         if journal.failed:
@@ -160,14 +162,14 @@ class JournalSync:
                 self._context.disk.syncing_since_s = began
         elif journal.dirty or force or journal.under_way:
             began = self._clock.monotonic()
-            # The reserve is for what was let in although there is no room: votes, terms, and entries that free some.
+            # The reserve is for records accepted on a full disk: votes, terms, and entries that free space.
             journal.sync(force_commit=force, reserve=True)
             self._measure(began)
             if lead is not None and not lead.peers:
                 self._synced()  # the only voter commits by its own fsync, at the next step
 
     def _may_run_beside(self, lead: Leadership | None, force: bool) -> bool:
-        """Whether nothing but entries is lined up, and no message that is held depends on the sync."""
+        """Whether the sync may run in the background: only entries are buffered, and no held message needs it."""
         context = self._context
         if not context.journal.only_entries:
             return False
@@ -191,9 +193,7 @@ class JournalSync:
 
 
 class Applier:
-    """Takes the host from the applied to the commit index. An exception of the host's goes through: it stops the
-    node.
-    """
+    """Applies committed entries to the host. An exception from the host propagates and stops the node."""
 
     def __init__(self, context: Context, clock: Clock, host: Host, pending: PendingProposals) -> None:
         self._context = context
@@ -202,7 +202,7 @@ class Applier:
         self._pending = pending
 
     def slice(self) -> None:
-        """Apply what is committed, but not too much at a time."""
+        """Apply a slice of the committed entries, bounded in count and time."""
         core, host, entries = self._context.core, self._host, self._context.journal.entries
         first, last = (
             core.applied_index + 1,

@@ -12,11 +12,11 @@ from kvstore.raft.rules import is_majority
 #
 # A read waits in `waiting` until a round starts. A round that started after it arrived and that a majority answered
 # proves that no newer leader had been elected when the read arrived. Reads share rounds; a read never joins a round
-# that has already been sent. One round is under way at a time.
+# that has already been sent. One round is in flight at a time.
 
 
 class Group(Protocol):
-    """Who this node is and who votes at this moment."""
+    """This node's name and the current voters."""
 
     name: str
 
@@ -26,8 +26,9 @@ class Group(Protocol):
 
 
 class ReadRounds:
-    """Bookkeeping of one leader's reads: `waiting` for a round, and `in_round`, in the one in progress. Pure: the owner
-    sends the rounds and brings the answers.
+    """The reads of one leader: `waiting` for a round, or `in_round`.
+
+    It does no I/O: the owner sends the rounds and reports the replies.
     """
 
     def __init__(self, group: Group) -> None:
@@ -47,9 +48,7 @@ class ReadRounds:
         return len(self.waiting) + len(self.in_round)
 
     def start(self, commit_index: int) -> int | None:
-        """Begin a round for everything that waits, if none is under way. Returns its number, to be sent to all
-        voters.
-        """
+        """Start a round for all waiting reads, unless one is in flight. Returns its number, to send to all voters."""
         if self.in_round or not self.waiting:
             return None
         self.in_round, self.waiting = self.waiting, []
@@ -60,7 +59,7 @@ class ReadRounds:
         return self.round
 
     def again(self) -> int | None:
-        """The number of the round under way, to be sent once more where an answer may have been lost."""
+        """The number of the round in flight, to resend in case a reply was lost; None if there is none."""
         return self.round if self.in_round else None
 
     def answered(self, peer: str, number: int) -> None:
@@ -69,7 +68,7 @@ class ReadRounds:
             self._answers.add(peer)
 
     def confirmed(self) -> tuple[list[ReadDone], int]:
-        """The reads that may go on, with their read index; empty while the round lacks a majority."""
+        """The reads that are confirmed, with their read index; empty while the round lacks a majority."""
         if not self.in_round or not is_majority(self._answers, self._group.voters):
             return [], 0
         done, self.in_round = self.in_round, []
@@ -103,7 +102,7 @@ _RECORDS_MAX: Final = 64
 
 
 class TokenClock:
-    """This process's monotonic clock as tokens that mean something to it alone."""
+    """Encodes this process's monotonic clock as tokens that only this process can decode."""
 
     def __init__(self, start_s: float, base: int) -> None:
         self._start_s = start_s
@@ -166,7 +165,7 @@ class Fresher:
             self._given_up.clear()
 
     def due(self, staleness_s: float) -> list[Callable[[], None]]:
-        """Those whose wish is met, taken out."""
+        """Remove and return the callbacks whose staleness bound is met."""
         met = []
         while self.waiting and staleness_s <= -self.waiting[0][0]:
             done = heappop(self.waiting)[2]

@@ -1,19 +1,19 @@
 """The rules of the gate around the engine: pure functions, no state, no I/O.
 
 PySyncObj owns role, term, vote, log, indices and elections. Every message and reply, and the election deadline, pass
-these rules on the way into and out of it. Each rule says what it demands, where Raft says so ("Raft" is Ongaro and
+these rules on the way into and out of it. Each rule says what it requires, where Raft says so ("Raft" is Ongaro and
 Ousterhout 2014, "dissertation" Ongaro 2014), and what the engine alone would do: the facts are numbered, and shown on
 the stock library, in jepsen-like/regressions.
 
 R1  Truncate only on conflict (Raft 5.3, receiver rules 3 and 4). Fact 3.
     A follower drops entries only where one of them differs in term from the leader's. What already matches is stripped
-    before the engine sees the message. Alone, the engine drops everything behind prevLogIndex, applied entries too.
+    before the engine sees the message. Alone, the engine drops everything after prevLogIndex, applied entries too.
 R2  Commit no further than what was matched (Raft 5.3, receiver rule 5, "index of last new entry"). Facts 3 and 4.
     Alone, the engine commits up to the end of its log, which may hold entries that this leader never sent.
 R3  A rejection says where to try next, by term (Raft 5.3, end; etcd calls it findConflictByTerm).
 R4  A reply belongs to a term and to a message (Raft 5.1). Alone, the engine's replies carry neither, so that a late one
     counts for entries that it never saw. Fact 4.
-R5  Votes are a set of the ids of current voters. Alone, the engine counts answers, the same stranger's twice (fact 5).
+R5  Votes are a set of the ids of current voters. Alone, the engine counts replies, even a non-member's twice (fact 5).
 R6  A vote may be given again to the same candidate in the same term (Raft 5.2): its first answer may have been lost.
 R7  While a leader's message has arrived within the minimum election timeout, vote requests are ignored, unless that
     leader requested the election itself (dissertation 4.2.3).
@@ -27,7 +27,7 @@ R10 A leader without responses from a majority within one election timeout steps
 R11 A read is confirmed by a majority that answered a round which began after the read arrived, and only once the leader
     has committed an entry of its own term (ReadIndex, dissertation 6.4). Fact 5.
 R12 What is committed here is in the log of every later leader (Leader Completeness, Raft 5.4.3), unless a disk has
-    forgotten what it had acknowledged: a data directory that was put back from an older copy. So a follower believes it
+    forgotten what it had acknowledged: a data directory restored from an older copy. So a follower relies on it
     only once the leader's log was seen to be the same up to the follower's commit index. Until then it reports no
     leader, and where the two differ it stops. Alone, the engine overwrites what was applied.
 R13 A leader commits what a majority of the voters has on its disk, its own included, and only up to an entry of its own
@@ -46,8 +46,9 @@ LogEntry = tuple[bytes, int, int]
 
 
 class Accept(NamedTuple):
-    """An append that fits. The engine is given `prev_*` and `entries`; `matched` goes into the reply, `commit` is
-    R2's.
+    """An accepted append. The engine gets `prev_*` and `entries`, and the reply reports `matched`.
+
+    `commit` is the leader's commit index, capped at `matched` (R2).
     """
 
     prev_index: int
@@ -71,9 +72,7 @@ def term_at(log: Sequence[LogEntry], index: int) -> int | None:
 
 
 def last_at_or_below_term(log: Sequence[LogEntry], index: int, term: int) -> tuple[int, int]:
-    """R3: (index, term) of the last entry not behind `index` whose term is not above `term`; the log's first at
-    worst.
-    """
+    """(index, term) of the last entry up to `index` whose term is at most `term`, else of the first entry (R3)."""
     offset = min(index - log[0][1], len(log) - 1)
     while offset > 0 and log[offset][2] > term:
         offset -= 1
@@ -88,7 +87,7 @@ def normalise_append(
     entries: Sequence[tuple[int, bytes]],
     leader_commit: int,
 ) -> Accept | Reject:
-    """R1, R2, R3: turn AppendEntries into one that the engine can only handle rightly.
+    """Rewrite AppendEntries so that the engine truncates only conflicts and commits only matched entries (R1 to R3).
 
     `entries` are (term, command) from `prev_index + 1` on. What lies at or below `commit` is committed, so it is the
     same in the log of every later leader (Leader Completeness) and needs no comparison; it may be compacted away here.
@@ -120,8 +119,8 @@ def contradiction(
 ) -> int | None:
     """R12: where a leader's log is known to differ from what is committed here, or None.
 
-    Terms never fall along a log. That tells something where there is no entry to compare: of what is compacted away
-    here, and of what lies behind the commit index.
+    Terms never fall along a log. This also detects conflicts where there is no entry to compare: in the compacted
+    prefix, and after the commit index.
     """
     first = log[0][1]
     near = entries[: max(commit - prev_index, 0)]
@@ -145,8 +144,9 @@ def next_after_reject(log: Sequence[LogEntry], match: int, hint_index: int, hint
 
 
 def committed(log: Sequence[LogEntry], commit: int, term: int, held: Sequence[int]) -> int:
-    """R13: the commit index of the leader of `term`, which was `commit`. `held`: up to where each of the voters has the
-    leader's log on its disk, the leader first if it votes.
+    """The new commit index of the leader of `term`, at least `commit` (R13).
+
+    `held` is the durable index of each voter, the leader first if it votes.
     """
     index = sorted(held)[(len(held) - 1) // 2]
     return index if index > commit and term_at(log, index) == term else commit
@@ -163,24 +163,24 @@ def is_majority(names: Collection[str], voters: Collection[str]) -> bool:
 
 
 def majority_time(confirmed_s: Sequence[float], voters: int) -> float:
-    """The latest moment that a majority of `voters` confirmed at or after, given when each last did."""
+    """The latest time at or after which a majority of `voters` confirmed, given each one's last confirmation."""
     latest = sorted(confirmed_s, reverse=True)
     needed = voters // 2 + 1
     return latest[needed - 1] if len(latest) >= needed else float("-inf")
 
 
 def heeds_vote_request(*, transfer: bool, leads: bool, since_leader_s: float, election_s_min: float) -> bool:
-    """R7: whether a request for a vote or pre-vote is looked at at all."""
+    """Whether to consider a vote or pre-vote request: only for a transfer, or without a live leader (R7)."""
     return transfer or not (leads or since_leader_s < election_s_min)
 
 
 def grants_pre_vote(term: int, asked_term: int, own_log: tuple[int, int], other_log: tuple[int, int]) -> bool:
-    """R8: whether this node would vote for the asker in `asked_term`. Nothing is promised by it."""
+    """Whether this node would vote for the candidate in `asked_term` (R8). The answer is not binding."""
     return asked_term > term and log_is_current(own_log, other_log)
 
 
 def grants_again(term: int, voted_for: str | None, asker: str, asked_term: int) -> bool:
-    """R6: whether the vote of this very term has already been given to the asker."""
+    """Whether this node has already voted for `asker` in this term (R6)."""
     return asked_term == term and voted_for == asker
 
 

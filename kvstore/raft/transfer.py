@@ -1,7 +1,7 @@
 """Leadership transfer (dissertation 3.10): stop proposing, let one follower catch up, make it campaign at once.
 
-It is given up after one election timeout, and proposing goes on. The follower's request for votes says that the
-leader wishes it (`transfer`), so that voters who still hear the leader answer all the same (rule R7).
+It is aborted after one election timeout, and proposals resume. The follower's vote request is flagged `transfer`, so
+that voters who still hear the leader respond anyway (rule R7).
 """
 
 from kvstore.errors import NoLeader
@@ -12,7 +12,7 @@ from kvstore.transport.messages import TimeoutNow
 
 
 class LeadershipTransfer:
-    """One transfer that is under way; the member takes no proposals meanwhile."""
+    """A transfer in progress; the leader accepts no proposals meanwhile."""
 
     def __init__(self, context: Context, lead: Leadership, target: str, done: AllDone) -> None:
         self.target = target
@@ -23,7 +23,7 @@ class LeadershipTransfer:
         self._told = False
 
     def step(self) -> bool:
-        """Go on; False once it has been given up."""
+        """Advance the transfer; False once it is aborted."""
         context = self._context
         if context.now_s > self._give_up_s:
             self._done(NoLeader(f"{self.target} did not take over in time; this node still leads"))
@@ -38,15 +38,16 @@ class LeadershipTransfer:
         return True
 
     def ended(self) -> None:
-        """This node leads no more, which was the aim."""
+        """Report success: this node has stepped down."""
         self._done(None)
 
 
 def best_target(context: Context, lead: Leadership) -> str | None:
-    """Of the voters that answer and have room, one that is not far behind, with the highest priority, then the longest
-    log; None if there is none.
+    """The best voter to transfer leadership to, among those that respond and have room; None if there is none.
+
+    Prefers one that is not far behind, then the highest priority, then the longest log.
     """
-    # Who has not answered in this term may have room or not: that is not known yet.
+    # It is unknown whether a voter that has not replied in this term has room.
     alive = [
         peer
         for peer in lead.peers

@@ -22,10 +22,10 @@ from kvstore.util.clock import Clock
 
 
 def resume_clock(clock: HybridClock, opened: Opened) -> None:
-    """Be above all that this node may have applied before it stopped: what its snapshot holds, and what its log does.
+    """Advance `clock` past every stamp that this node may have applied before it stopped.
 
-    The commit index is not durable at once, so more of the log may have been applied than a restart knows. The log is
-    gone through as the state machine would (rules 5 and 8 there).
+    The commit index is synced lazily, so more entries may have been applied than a restart knows. The stamps of all
+    entries after the snapshot are therefore computed as the state machine would (rules 5 and 8 there).
     """
     machine = opened.machine
     last = machine.last_stamp[:2]
@@ -55,7 +55,7 @@ log = structlog.get_logger()
 CALL_CLOCK: Final = "clock"
 CHECK_EVERY_S: Final = 1.0
 RESPONSE_S_MAX: Final = 0.5
-# A longer round trip says too little about the other clock.
+# A longer round trip makes the measured offset too imprecise.
 ROUND_TRIP_PART_OF_DRIFT: Final = 0.5
 
 
@@ -102,7 +102,7 @@ class ClockWatch:
                 running.cancel()
 
     def leadership_changed(self) -> None:
-        """This node begins to lead, or ceases to."""
+        """Start or stop the leader's clocks after a change of leadership."""
         engine = self._site.engine
         term = engine.status().term if engine.leads else None
         if term == self._led_term:
@@ -153,7 +153,7 @@ class ClockWatch:
                 self._log_clock.release()
 
     def _judge_early(self) -> None:
-        """Writes that wait for the comparison go on as soon as a majority confirms this leader's clock."""
+        """Release held writes as soon as a majority confirms this leader's clock."""
         if self._log_clock.holding and self._judge():
             self._log_clock.release()
 

@@ -64,7 +64,7 @@ class ExpiryClock:
         self._observe(machine.applied_term, machine.deadlines.clock_ms)
 
     def received(self, term: int, ms: int) -> None:
-        """Take what `shared` has returned on the leader. It counts once this log is known to match that leader's."""
+        """Record a result of the leader's `shared`. It counts only once this log is known to match that leader's."""
         if term == self._machine().applied_term:
             self._observe(term, ms)
             self._is_current = True

@@ -161,7 +161,7 @@ class LogClock:
         self.holding = False
 
     def release(self) -> None:
-        """Let writes go on, unless a step is in progress."""
+        """Release held writes, unless a step is in progress."""
         if self.holding and self._task is None:
             self.holding = False
             self._site.engine.kick()
@@ -232,7 +232,7 @@ class LogClock:
             log.warning("log_time_stepped", by_ms=gap_ms)
 
     async def _all_know_steps(self) -> bool:
-        """After a restart of the whole cluster, some members connect a moment later than others."""
+        """Whether all members support clock steps. Waits briefly, because some connect late after a full restart."""
 
         def lacking() -> tuple[list[str], list[str]]:
             return self._features.lacking(CLOCK_STEPS, self._site.engine.configuration.names)

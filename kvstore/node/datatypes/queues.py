@@ -23,7 +23,7 @@ T = TypeVar("T")
 _POP_ITEMS: Final = 32
 
 Interruptible = Callable[[Coroutine[Any, Any, bool]], Awaitable[bool]]
-"""Awaits a coroutine, and raises instead if the client disconnects."""
+"""Awaits a coroutine, or raises if the client disconnects first."""
 
 
 class _Waiter:

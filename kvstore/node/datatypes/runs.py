@@ -129,7 +129,7 @@ class RunWriter:
             await asyncio.sleep(limits.RUN_RETRY_S)
 
     async def _usable_session(self, timeout_s: float) -> _Session | None:
-        """None if there is none in time, or it is full: the run is then sent only once."""
+        """The session for the next run. None if none opens in time or it is full: the run is then sent only once."""
         machine = self._store.machine
         if machine.feature_level < COLLECTIONS:
             return None  # the run may be refused, and should then leave nothing in the log

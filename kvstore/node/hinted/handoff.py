@@ -34,7 +34,8 @@ from kvstore.node.store import NO_ENTRY, Entry, Pending, Result
 from kvstore.state.machine import Machine
 from kvstore.util.request_context import current_context
 
-# The forwarder sends this node's acknowledged writes at level ONE through the log, in order and exactly once.
+# The forwarder sends this node's hints (acknowledged writes at level ONE, also called intents) through the log, in
+# order and exactly once.
 #
 # One batch is in flight at a time. Each batch is built from the writes that the local applied state does not cover, so
 # after a lost request or response it is simply sent again; sequence numbers identify the duplicates (rule O2 of
@@ -91,7 +92,7 @@ class Forwarder:
             self._task = None
 
     async def _send(self, epoch: int, sequence: int, ops: list[Op]) -> int:
-        """Have a batch applied, and return its log index. Raises the errors of the call or the proposal."""
+        """Submit a batch, and return its log index once the leader has applied it. Raises call and proposal errors."""
         self.batches_total += 1
         current = self._current_epoch()
         previous = current if current != epoch else 0
@@ -232,7 +233,7 @@ class Drains:
             epoch, position = self._intents.epoch, self._intents.last_position
             if position > self._intents.drained_position:
                 await self._drained.wait(self._site.deadlines, position, at)
-            if epoch == self._intents.epoch:  # otherwise they were moved behind that position
+            if epoch == self._intents.epoch:  # otherwise they were moved to a new epoch, after that position
                 return
 
     async def _serve(self, _peer: str, _body: list[Any]) -> list[Any]:
@@ -307,7 +308,7 @@ class Receipts:
         site.calls.serve(CALL_RECEIPT, self._serve)
 
     async def get(self, text: str, at: float) -> Receipt:
-        """The receipt with this id. Raises BadRequest, and MembersUnreachable if it takes an unreachable origin."""
+        """The receipt with this id. Raises BadRequest, and MembersUnreachable if it needs an unreachable origin."""
         wanted = parse_receipt_id(text)
         settled = self._settled(wanted)
         if settled is not None:

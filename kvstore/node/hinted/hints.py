@@ -1,4 +1,4 @@
-"""Hints: the writes at level ONE that this node has acknowledged, and their overlay on reads."""
+"""Hints, also called intents: the writes at level ONE that this node has acknowledged, and their overlay on reads."""
 
 import asyncio
 import os
@@ -117,7 +117,7 @@ def as_record(pending: Pending) -> Record | None:
     return None if pending.value is None else Record(pending.value, 0, 0, 0, 0, pending.stamp)
 
 
-# The intent log: writes at level ONE that this node has acknowledged, whether the cluster has them already or not.
+# The intent log: writes at level ONE that this node has acknowledged, whether or not they are replicated yet.
 #
 # It is a journal of its own (checksums, group commit, preallocated room, torn tails: `kvstore.storage.journal`), and
 # nothing durable is ever truncated in it. A write is acknowledged once its record is synced; all that arrive in one
@@ -125,13 +125,13 @@ def as_record(pending: Pending) -> Record | None:
 #
 # An intent belongs to an *epoch*, a number made at each start of the process, and has a sequence in it. The cluster
 # applies the intents of one epoch in their order, and each once (rules O1 to O5 of `kvstore.state.applied_hints`). An
-# epoch is a rising counter with 32 random bits behind it: the counter tells this node which of two came first, the
-# random bits make it no other node's, nor that of a copy of this directory.
+# epoch is a rising counter followed by 32 random bits: the counter orders this node's epochs, and the random bits
+# distinguish them from those of other nodes and of copies of this directory.
 #
 # An intent is dropped here only when the state that this node itself has applied covers it (`settle`), and from the
-# disk only when a restart would find it applied: until then it would be missing from what this node shows.
+# disk only when a restart would find it applied: until then it would be missing from this node's reads.
 #
-# **A copy of the directory** that was started elsewhere, or put back from a backup, shows in the state as an epoch
+# **A copy of the directory** that was started elsewhere, or restored from a backup, appears in the state as an epoch
 # higher than any in this log. The writes acknowledged since the start then move to a new, higher epoch. Older ones were
 # applied before that epoch began, or belong to the other copy.
 #
@@ -183,8 +183,8 @@ class HintLog:
         quota: Quota | None = None,
     ) -> None:
         """`machine` returns the applied state, which a snapshot may replace. `wake` is called whenever there is more to
-        forward, `synced` with the duration of each sync. `beside` returns where to sync while the disk is too slow for
-        the event loop. Raises CorruptData.
+        forward, `synced` with the duration of each sync. `beside` returns the background executor to use while the disk
+        is too slow for the event loop. Raises CorruptData.
         """
         self._journal = journal
         self._node = node
@@ -304,7 +304,7 @@ class HintLog:
         return future
 
     def _flush(self) -> None:
-        """Sync what has arrived; beside the event loop if the disk is slow, so that heartbeats do not wait for it."""
+        """Sync the buffered writes; in the background if the disk is slow, so that heartbeats are not delayed."""
         journal, beside = self._journal, self._beside()
         if journal.under_way:
             return

@@ -21,7 +21,7 @@ class CatchUp:
 
     @property
     def complete(self) -> bool:
-        """See the class."""
+        """Whether the node has caught up since its start."""
         if not self._complete:
             engine = self._engine
             if engine.leads:

@@ -219,7 +219,7 @@ class Membership:
         await self._site.deadlines.wait(future, at)
 
     async def _more_applied(self, at: float) -> bool:
-        """Wait until this node has applied another entry; every temporary objection ends with one."""
+        """Wait until this node has applied another entry; a temporary objection can only be lifted by one."""
         try:
             await self._applied.wait(self._site.deadlines, self._engine.applied_index + 1, at)
         except Expired:

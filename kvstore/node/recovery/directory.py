@@ -247,7 +247,7 @@ def write_identity(disk: Disk, directory: str, identity: Identity, initial: Conf
 
 
 def _recover(directory: str, journal: Journal, snapshots: SnapshotStore) -> Machine:
-    """Load the snapshot, and make the log continue from it (this rules out facts 10 and 11 of the engine)."""
+    """Load the snapshot, and make the log continue from it (avoids facts 10 and 11 of jepsen-like/regressions)."""
     info = snapshots.latest()
     base = journal.entries[0][1]
     if info is None:
@@ -276,7 +276,7 @@ def _recover(directory: str, journal: Journal, snapshots: SnapshotStore) -> Mach
 def _continue_log_from(journal: Journal, info: SnapshotInfo) -> None:
     """Keep the log's suffix if the log holds the snapshot's last entry; else the snapshot replaces the log.
 
-    The second happens after a crash between a received snapshot's renaming and the replacing of the log.
+    The latter happens after a crash between renaming a received snapshot and replacing the log.
     """
     if journal.term < info.term:
         # Happens only in a restored directory (new_cluster): a node that received a snapshot knows its term.
