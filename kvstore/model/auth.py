@@ -8,7 +8,7 @@ from typing import Any, Final
 from kvstore.limits import AUTH_NAME_CHARS_MAX, KEY_BYTES_MAX, PASSWORD_RECORD_BYTES_MAX, SIGNING_KEY_BYTES
 from kvstore.model.primitives import successor
 
-# Who may do what with which keys: verbs, the ranges that a role has them on, and what a user may do by all its roles.
+# A role grants verbs on key ranges, and a user has the permissions of all its roles.
 #
 # A permission is `(verbs, start, end)`: a sum of verbs, on the keys from `start` up to `end` (exclusive; None: no upper
 # bound). Pure.
@@ -18,7 +18,7 @@ from kvstore.model.primitives import successor
 #     delete  remove a key
 #     watch   receive its changes
 #     lease   grant, keep alive, list and end leases, and attach keys to them
-#     admin   users, roles, members, settings, compaction, backups: everything that is of no one key
+#     admin   users, roles, members, settings, compaction, backups: everything not tied to a key
 
 READ: Final = 1
 WRITE: Final = 2
@@ -126,8 +126,8 @@ def one_key(key: bytes) -> tuple[bytes, bytes | None]:
 #     ROLE_REVOKE    (role, verbs, start, end | None)                of exactly this range
 #     KEY_ADD        (signing key, 1 to forget all others, 0 to keep the newest of them)
 #
-# No password is ever in here: a password record holds a salt and a hash (`kvstore.auth.passwords`). It is a secret
-# all the same, and so is a signing key: neither may appear in a log or a message (`kvstore.model.commands.shown`).
+# No operation holds a password: a password record holds a salt and a hash (`kvstore.auth.passwords`). It is a secret
+# nevertheless, and so is a signing key: neither may appear in a log or a message (`kvstore.model.commands.shown`).
 
 AUTH_ENABLE: Final = 0
 AUTH_DISABLE: Final = 1

@@ -33,10 +33,10 @@ and gets a revision of its own. They are plain tuples, because tens of thousands
 
 From feature level 8 on, the envelope has a seventh member: a `ClockReading` (`kvstore.state.deadlines`).
 
-`lease`: an id, 0 for none, -1 to keep the one that the key has. A plain put gives the key none.
-`condition`: None for none; 0, the key must be absent; -1, it must exist; n > 0, its mod_revision must be n.
-`once` lets a repetition be known: an opaque idempotency key (bytes; that of a user is made by `key_of_user`), or
-(session, sequence, floor), where `floor` is the lowest sequence that the session's owner still waits for.
+`lease`: an id, 0 for none, -1 to keep the one that the key has. A plain put gives the key none. `condition`: None for
+none; 0, the key must be absent; -1, it must exist; n > 0, its mod_revision must be n. `once` identifies a retry: an
+opaque idempotency key (bytes; that of a user is made by `key_of_user`), or (session, sequence, floor), where `floor` is
+the lowest sequence that the session's owner still waits for.
 
 **KIND_INTENTS**: writes that one node has acknowledged at level ONE, in its order, with the stamps that it gave them.
 `origin` is (node, epoch, previous epoch, sequence of the first, the leader's wall clock in milliseconds).
@@ -128,7 +128,8 @@ class UnknownCommand(Exception):
 
 
 class Origin(NamedTuple):
-    """Whose intents an envelope carries. Epochs are random and never 0; `previous_epoch` is 0 for a node's first.
+    """The node and position from which an envelope's intents (writes acknowledged at level ONE) come. Epochs are random
+    and never 0; `previous_epoch` is 0 for a node's first.
 
     `wall_ms` is the wall clock of the leader that appended it, by which the stamps of intents are bounded.
     """
@@ -291,7 +292,7 @@ def key_of_user(user: str, key: bytes) -> bytes:
 
 
 def key_of_all(key: bytes) -> bytes:
-    """The same without its user; `key` itself if it has none."""
+    """An idempotency key without its user scope; `key` itself if it has none."""
     return key.split(b"\0", 2)[2] if key[:1] == b"\0" and key.count(b"\0") > 1 else key
 
 
@@ -303,7 +304,7 @@ def is_idempotency_key(key: Any) -> bool:
 
 
 def split_once(op: Op) -> tuple[Op, Once | None]:
-    """An operation without its `once`, and that."""
+    """Split an operation into its body and its `once`, which may be None."""
     fields = FIELDS[op[0]]
     return (op, None) if len(op) == fields else (op[:fields], op[fields])
 
@@ -322,7 +323,7 @@ def request_digest(kind: int, key: bytes, value: bytes, condition: int | None) -
 
 
 def op_digest(op: Op) -> int:
-    """The same for an operation of any kind, without its `once`."""
+    """Like `request_digest`, for an operation of any kind without its `once`."""
     kind = op[0]
     if kind == OP_PUT:
         return request_digest(OP_PUT, op[1], op[2], op[3])

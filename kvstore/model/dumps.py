@@ -59,7 +59,7 @@ class KeyPart(NamedTuple):
 
     @property
     def size(self) -> int:
-        """What it counts for in the bounds on pages and requests."""
+        """Its size in bytes, as counted against the limits on pages and requests."""
         return len(self.key) + sum(map(element_bytes, self.elements))
 
 

@@ -1,9 +1,9 @@
 """Feature levels: what a cluster may put into its log while nodes of different versions run together.
 
-A node stops at a command that it does not know. So an operation added after the first version names the level that
-it needs, and is put into the log only once every member has said, in its handshake, that it knows that level. The first
-time this is seen it is written into the replicated state (`feature_level`, 1 where it is not there), and holds for
-good: a version that is older than that cannot be a member any more.
+A node stops at a command that it does not know. So an operation added after the first version names the level that it
+needs, and is put into the log only once every member has announced that level in its handshake. The level is then
+written into the replicated state (`feature_level`, 1 if absent) and is permanent: an older version can no longer be a
+member.
 
     1   everything up to the first version that announced its level
     2   OP_SET: replicated settings that can be changed

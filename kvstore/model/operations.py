@@ -51,7 +51,7 @@ from kvstore.model.permissions import Need, Subject, both, on_key, on_range
 from kvstore.model.settings import DATABASE_SETTINGS, SETTABLE, STREAMS_BYTES_MAX
 from kvstore.model.transactions import STEP_GET, STEP_RANGE, TARGET_CHANGE
 
-# The state machine counts on from the numbers that it is given, and everything that it stores must fit into 64 bits.
+# The state machine increments the numbers that it is given, and everything that it stores must fit into 64 bits.
 _INT64_MAX: Final = (1 << 63) - 1
 _OP_OVERHEAD_BYTES: Final = 32
 _FIELD_OVERHEAD_BYTES: Final = 12
@@ -75,7 +75,7 @@ class Operation(NamedTuple):
     """Whether the fields have the right types. Part of the log format: every replica checks it before it applies."""
 
     permission: Callable[[Op, Subject], Need]
-    """What a user needs to send it."""
+    """The permission that a user needs to send it."""
 
     within_limits: Callable[[Op], bool] = _always
     """Whether it is within the bounds of `kvstore.limits`. Checked on entry only, so a release may change them."""
@@ -124,7 +124,7 @@ def _is_lease(lease: Any) -> bool:
 
 
 def _is_setting(name: Any, value: Any) -> bool:
-    """A feature level above that of this build is an unknown command."""
+    """Whether this build knows the setting. A feature level above that of this build is an unknown command."""
     if type(name) is not str or type(value) is not int or value < (0 if name in DATABASE_SETTINGS else 1):
         return False
     return value <= features.LEVEL if name == FEATURE_LEVEL else name in SETTABLE
@@ -200,7 +200,7 @@ def _step_permission(step: steps.Step, subject: Subject) -> Need:
 
 
 def _transaction_needs(op: Op, subject: Subject) -> Iterator[Need]:
-    """Everything that it compares, reads and changes, in both branches."""
+    """The permissions for everything that a transaction compares, reads and changes, in both branches."""
     for comparison in op[1]:
         yield on_key(READ, comparison[1])
     for step in (*op[2], *op[3]):
@@ -229,7 +229,7 @@ def _transaction_level(op: Op) -> int:
 
 
 def _transaction_frees_room(op: Op) -> bool:
-    """In both branches it only reads and removes."""
+    """Whether both branches only read and delete."""
     return all(step[0] in (STEP_GET, STEP_RANGE) or frees_room(step) for step in (*op[2], *op[3]))
 
 
@@ -412,7 +412,7 @@ def is_well_formed(op: Any) -> bool:
     if type(op) is not tuple or not op:
         return False
     kind, size = op[0], len(op)
-    # Most operations end here, tens of thousands a second.
+    # Fast path for plain puts, of which there are tens of thousands a second.
     if kind == OP_PUT and size in (4, 5) and op[3] is None:
         return type(op[1]) is bytes and type(op[2]) is bytes and (size == 4 or _is_once(op[4]))
     row = OPERATIONS.get(kind) if type(kind) is int else None
@@ -430,7 +430,7 @@ def within_limits(op: Op) -> bool:
 
 
 def permission(op: Op, subject: Subject) -> Need:
-    """What `subject` needs to send `op`."""
+    """The permission that `subject` needs to send `op`."""
     row = OPERATIONS.get(op[0])
     return permissions.never if row is None else row.permission(op, subject)
 

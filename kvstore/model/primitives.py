@@ -45,15 +45,14 @@ ZERO_STAMP = Stamp(0, 0, "", 0)
 # It never goes back, except by `reset` after a wrong wall clock, and never gives the same value twice. It runs with
 # the wall clock, and jumps ahead of it to the stamps that it receives:
 #
-# - what this node applies, wholly: a write made here afterwards must be above it, however slow this clock is;
-# - what peers and clients send, at most the replicated drift ahead of the wall clock: they may be wrong, or hostile.
+# - stamps that this node applies, without limit: a later local write must be above them, however slow this clock is;
+# - stamps from peers and clients, at most the replicated drift ahead of the wall clock: they may be wrong, or hostile.
 #
-# What makes it survive a restart is that its values are in snapshots, in the log and in the intent log
-# (`resume_clock`).
+# It survives a restart because its values are in snapshots, in the log and in the intent log (`resume_clock`).
 
 
 class HybridClock:
-    """`drift_ms_max` is called each time, because it is a replicated setting."""
+    """A hybrid logical clock. `drift_ms_max` is called each time, because it is a replicated setting."""
 
     def __init__(self, clock: Clock, node: str, drift_ms_max: Callable[[], int]) -> None:
         self._clock = clock
@@ -75,7 +74,7 @@ class HybridClock:
         return stamp
 
     def highest(self) -> Stamp:
-        """What the next stamp will be above."""
+        """The clock's current value; the next stamp will be above it."""
         if self._highest is None:
             self._highest = Stamp(self._ms, self._counter, self._node, 0)
         return self._highest
@@ -105,7 +104,7 @@ def database_prefix(database: int) -> bytes:
 
 
 DATABASE_PREFIXES: Final = tuple(map(database_prefix, range(1, REDIS_DATABASES)))
-"""Of all databases but the first."""
+"""The key prefixes of all databases but the first."""
 
 
 def prefix_end(prefix: bytes) -> bytes | None:

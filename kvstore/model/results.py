@@ -9,7 +9,7 @@ from kvstore.model.primitives import Level, Stamp
 # The results of applied operations, as the protocols and the client library pass them on.
 
 
-# What applying one operation gave, the first element of an OpResult.
+# The status of an applied operation, the first element of an OpResult.
 APPLIED: Final = 0
 PRECONDITION_FAILED: Final = 1
 NOT_FOUND: Final = 2
@@ -36,26 +36,30 @@ WRONG_TYPE: Final = 22
 
 
 class OpResult(NamedTuple):
-    """Result of one applied operation; crosses the peer wire as an array.
+    """Result of one applied operation; sent to peers as an array.
 
-    `status` APPLIED: `revision` and `version` are those the operation gave the key (version 0 for a delete).
-    PRECONDITION_FAILED: `revision` and `version` are those the key has now, 0 and 0 if absent.
-    NOT_FOUND (a delete of an absent key): `revision` is the store's, version 0.
-    SUPERSEDED (a level ONE write that is older than what the key has): nothing changed; `revision` and `version` 0.
-    ONCE_CONFLICT: another request used this idempotency key or sequence. EXPIRED: the session has, or its answer was
-    acknowledged. FULL: the setting in `detail` allows no more. DUPLICATE, GAP (`revision` is the mark) and
-    WRONG_EPOCH: see kvstore.state.applied_hints. TOO_LARGE: it would change, attach or read more than one operation
-    may; `version` says how many or how much. LEASE_NOT_FOUND: a lease that it names is not there. STALE_TERM: the
-    leader that wanted it leads no more. COMPACTED (`revision` is how far): a compaction to where nothing is left, or
-    nothing is yet. AUTH_OLD (`revision` is the auth revision): users or roles have changed since it was checked, or
-    it was not checked. AUTH_REFUSED, AUTH_NOT_FOUND: a change of them that cannot be made; `detail` says why.
-    STREAM_NOT_FOUND (`version` 1: it is the group that is not there), STREAM_FULL, GROUP_EXISTS, EVENT_ID_LOW (that of
-    a new event is not above the last one) and EVENT_NOT_PENDING: see `kvstore.state.streams`. WRONG_TYPE: the name
-    holds a list, hash, set or sorted set. None of these changed anything.
+    With `status` APPLIED, `revision` and `version` are the key's new ones (version 0 for a delete). With any other
+    status, nothing has changed:
 
-    Where the operation is not of one key: `version` is how many keys a range delete or a revoked lease took with it,
-    and 1 or 0 for a transaction whose comparisons held or did not; `detail` has a transaction's answers
-    (`kvstore.model.transactions`).
+    - PRECONDITION_FAILED: `revision` and `version` are the key's current ones, both 0 if it is absent.
+    - NOT_FOUND: a delete of an absent key. `revision` is the store's, `version` 0.
+    - SUPERSEDED: a level ONE write is older than the key's last change. `revision` and `version` are 0.
+    - ONCE_CONFLICT: another request used this idempotency key or sequence number.
+    - EXPIRED: the session has expired, or the client has already acknowledged this result.
+    - FULL: the limit named in `detail` is reached.
+    - DUPLICATE, GAP (`revision` is the mark), WRONG_EPOCH: see `kvstore.state.applied_hints`.
+    - TOO_LARGE: it would change, attach or read more than one operation may; `version` is the count or size.
+    - LEASE_NOT_FOUND: a lease that it names does not exist.
+    - STALE_TERM: the leader that proposed it has been replaced.
+    - COMPACTED: a compaction to a revision already compacted or not yet reached. `revision` is the compacted one.
+    - AUTH_OLD: it was not authorized at the current auth revision, which is in `revision`.
+    - AUTH_REFUSED, AUTH_NOT_FOUND: a change of users or roles is impossible; `detail` says why.
+    - STREAM_NOT_FOUND (`version` 1: the group is missing), STREAM_FULL, GROUP_EXISTS, EVENT_ID_LOW (a new event's id is
+      not above the last one), EVENT_NOT_PENDING: see `kvstore.state.streams`.
+    - WRONG_TYPE: the name holds a list, hash, set or sorted set.
+
+    For a range delete or a lease revocation, `version` is the number of deleted keys. For a transaction it is 1 if the
+    comparisons held, else 0, and `detail` has the results (`kvstore.model.transactions`).
     """
 
     status: int
@@ -87,7 +91,7 @@ class Record(NamedTuple):
 class WriteAnswer(NamedTuple):
     """An acknowledged write: `acked` of at least `required` voters met `level`.
 
-    At level ONE the outcome is "pending": no revision or version yet, and a `receipt` to find out.
+    At level ONE the outcome is "pending": no revision or version yet, and a `receipt` for querying the outcome.
     """
 
     key: bytes
@@ -101,7 +105,7 @@ class WriteAnswer(NamedTuple):
 
 
 class Receipt(NamedTuple):
-    """What became of a write at level ONE.
+    """The outcome of a write at level ONE.
 
     `state` pending: acknowledged, not applied yet. committed: applied, at `revision` (None if nothing was there to
     delete). superseded: it changed nothing, because the key had a newer stamp, or (`reason` conflict) because another
@@ -175,8 +179,8 @@ class Change(NamedTuple):
 
 
 class MemberView(NamedTuple):
-    """One member as the answering node sees it; indices are None where it cannot know them. `refusal`: why one of both
-    refuses the other, if that is why it is not reachable. `catch_up`, while it is far behind: the size of the snapshot
+    """One member as the answering node sees it; indices are None where it cannot know them. `refusal`: why one side
+    refuses the connection, if that makes it unreachable. `catch_up`, while it is far behind: the size of the snapshot
     that it gets (`snapshot_bytes`, 0 without one), `snapshot_received_bytes`, the `log_bytes` that it needs after that,
     and `snapshots_installed` since it was last up to date. `priority`: its `leader_priority`, while it is connected.
     """
@@ -197,7 +201,7 @@ class MemberView(NamedTuple):
 
 
 class ClusterView(NamedTuple):
-    """What `GET /v1/cluster` answers."""
+    """The response to `GET /v1/cluster`."""
 
     cluster_id: str
     node: str

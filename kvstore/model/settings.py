@@ -42,7 +42,7 @@ _DEFAULTS: Final = {
     ANSWERS_MAX: 200_000,
     RECEIPT_RUNS_MAX: 100_000,
     ORIGINS_MAX: 60,
-    # The answers of one transaction: at all, where they are kept for a repetition, and all that are kept.
+    # Limits on transaction results: of one transaction, of one that is stored for retries, and of all stored ones.
     ANSWER_BYTES_MAX: 1 << 20,
     KEPT_ANSWER_BYTES_MAX: 64 << 10,
     KEPT_ANSWERS_BYTES_MAX: 32 << 20,
@@ -55,7 +55,7 @@ _DEFAULTS: Final = {
 }
 
 
-# Bounds on users and roles. Read like the feature level: a state that was written before there were any lacks them.
+# Bounds on users and roles. They are read with a default, because states from before auth lack them.
 _AUTH_BOUNDS: Final = {
     "auth_users_max": 10_000,
     "auth_roles_max": 1_000,
@@ -88,7 +88,7 @@ def stream_bound(settings: Mapping[str, int], name: str) -> int:
 
 
 LARGE_ANSWER_BYTES_MAX: Final = 8 << 20
-"""What `answer_bytes_max` is for a large transaction. Part of the format, like a default."""
+"""The equivalent of `answer_bytes_max` for a large transaction. Part of the format, like a default."""
 
 
 def with_defaults(settings: Mapping[str, int]) -> dict[str, int]:
@@ -116,7 +116,7 @@ def default_settings() -> dict[str, int]:
 
 
 class Bounds(NamedTuple):
-    """The least and the most that may be set, in `unit`."""
+    """The minimum and maximum of a setting, in `unit`."""
 
     least: int
     most: int

@@ -162,12 +162,12 @@ def frees_room(steps: Sequence[Step]) -> bool:
 
 
 def result_bytes(steps: Sequence[Step]) -> int:
-    """What the results count for in queues: so that a forwarded batch of the largest elements fits into a frame."""
+    """The size reserved for the results in queues, so that a forwarded batch of the largest elements fits a frame."""
     return _RESULT_SHARE_BYTES if any(step[0] in (POP, MOVE, CONSUME) for step in steps) else 0
 
 
 def is_well_formed(guards: Any, steps: Any) -> bool:
-    """Whether this build can apply the run. Whatever passes here, applying it does not raise."""
+    """Whether this build can apply the run. Applying a run that passes never raises."""
     return type(guards) is type(steps) is tuple and all(map(_is_guard, guards)) and all(map(_is_step, steps))
 
 

@@ -1,17 +1,16 @@
 """Streams of events: their ids, and the operations on them.
 
-An event's id is (milliseconds, sequence), shown as `1718000000000-0`. Everywhere inside it is 16 bytes in network
-order, so that bytes compare as ids do. What an event holds, pairs of a field and a value, is packed once, by who sends
-it.
+An event's id is (milliseconds, sequence), shown as `1718000000000-0`. Internally it is 16 bytes in network order, so
+that bytes compare as ids do. An event's field-value pairs are packed once, by the sender.
 
-`(OP_STREAM, action, stream, arguments)` changes a stream or what is known of its groups:
+`(OP_STREAM, action, stream, arguments)` changes a stream or its groups:
 
     STREAM_ADD       (id, event, trim, 1 if the stream has to be there)      the result's detail is the event's id
-    STREAM_TRIM      (trim,)                                                 its version: how many events went
+    STREAM_TRIM      (trim,)                                                 its version: events removed
     STREAM_DELETE    (ids,)                                                  likewise
     STREAM_REMOVE    ()                                                      the whole stream with its groups
     STREAM_BOUND     (events, bytes, ms, 1 to discard what groups need)      0 for no bound; see E4 of `kvstore.state`
-    GROUP_CREATE     (group, id, read, 1 to make the stream)                 it begins behind `id`; b"": at the end
+    GROUP_CREATE     (group, id, read, 1 to make the stream)                 it begins after `id`; b"": at the end
     GROUP_SET_ID     (group, id, read)
     GROUP_DESTROY    (group,)
     GROUP_ACK        (group, ids)                                            version: how many were pending
@@ -22,7 +21,7 @@ it.
 number to keep, limit) or (TRIM_BELOW, id, limit), which take the oldest, at most `limit` unless that is 0. `read`: how
 many events the group has read as far as is known, else -1.
 
-`(OP_CONSUME, action, stream, arguments)` is what a consumer of a group asks for. Its answer has the events, so it takes
+`(OP_CONSUME, action, stream, arguments)` is a request of a group's consumer. Its result holds the events, so it takes
 no idempotency key: the events of a lost response are pending, and can be requested again.
 
     CONSUME_NEW      (group, consumer, count, bytes, 1 for no acknowledgement)
@@ -77,10 +76,10 @@ _PART_MAX: Final = (1 << 64) - 1
 
 
 FREEING: Final = frozenset({STREAM_TRIM, STREAM_DELETE, STREAM_REMOVE, STREAM_BOUND, GROUP_DESTROY, GROUP_ACK})
-"""The actions of OP_STREAM that can go on while there is no room on disk."""
+"""The actions of OP_STREAM that are accepted while the disk is full."""
 
 _BYTES_AT: Final = {CONSUME_NEW: 3, CONSUME_OWN: 3, CONSUME_CLAIM: 5, CONSUME_IDLE: 6}
-"""Where the arguments of OP_CONSUME say how many bytes its answer may have."""
+"""For each action of OP_CONSUME, the position of the argument that limits the response's bytes."""
 
 
 def answer_bytes(action: int, arguments: Sequence[Any]) -> int:
@@ -103,11 +102,11 @@ class Event(NamedTuple):
 
 
 class Given(NamedTuple):
-    """How events are claimed, beside who claims them.
+    """The options of a claim.
 
-    They count as delivered `idle_ms` ago or, unless that is -1, at `delivered_ms`; and so many `times`, -1 for once
-    more. `force`: also what is not pending. `ids_alone`: without the events, and without counting. `last_id`: the group
-    has read up to it, at least.
+    The events count as delivered at `delivered_ms` or, if that is -1, `idle_ms` ago. `times` is their new delivery
+    count; -1 increments it. `force`: also claim events that are not pending. `ids_alone`: return only ids, and do not
+    count a delivery. `last_id`: advance the group's cursor to at least this id.
     """
 
     idle_ms: int = 0
@@ -135,7 +134,7 @@ def show_id(event: EventId) -> str:
 
 
 def parse_id(text: str | bytes, sequence: int = 0) -> EventId:
-    """What `show_id` shows; `sequence` is that of an id that has none. Raises BadEventId."""
+    """The inverse of `show_id`; `sequence` is the default for an id without one. Raises BadEventId."""
     if isinstance(text, bytes):
         text = text.decode("ascii", "replace")
     ms, dash, rest = text.partition("-")
@@ -163,21 +162,22 @@ def id_before(event: EventId) -> EventId | None:
 
 
 def pack_fields(fields: Iterable[bytes]) -> bytes:
-    """What an event holds, as it travels and is kept."""
+    """Encode an event's fields, as they are sent and stored."""
     packed: bytes = msgpack.packb([*fields])
     return packed
 
 
 def unpack_fields(packed: bytes) -> tuple[bytes, ...]:
-    """What `pack_fields` packed."""
+    """The inverse of `pack_fields`."""
     fields: tuple[bytes, ...] = msgpack.unpackb(packed, use_list=False)
     return fields
 
 
 class Delivered(NamedTuple):
-    """What a consumer was given: events, or ids where only those were requested or the event is gone. `gone` are ids
-    that were pending without an event, and are not any more; `next_id` is where to go on, FIRST_ID at the end. `times`:
-    how often each of `events` was delivered so far; nothing if it is the first time for all.
+    """A delivery to a consumer: events, or ids where only those were requested or the event was deleted.
+
+    `gone`: ids of deleted events that were removed from the pending list. `next_id`: the cursor to continue from,
+    FIRST_ID at the end. `times`: the delivery count of each of `events`; empty if all are first deliveries.
     """
 
     events: tuple[Event | EventId, ...]
@@ -195,7 +195,7 @@ def pack_delivered(
 
 
 def unpack_delivered(detail: bytes) -> Delivered:
-    """What `pack_delivered` packed."""
+    """The inverse of `pack_delivered`."""
     events, next_id, gone, times = msgpack.unpackb(detail, use_list=False)
     return Delivered(
         tuple(each if isinstance(each, bytes) else Event(each[0], each[1], unpack_fields(each[2])) for each in events),
@@ -214,7 +214,7 @@ def known_stream(action: Any, stream: Any, arguments: Any) -> bool:
 
 
 def known_consume(action: Any, stream: Any, arguments: Any) -> bool:
-    """The same for a consume operation."""
+    """Whether this is a consume operation that this build can apply."""
     return _known(_CONSUME, action, stream, arguments)
 
 

@@ -10,18 +10,18 @@
                 (OP_TXN, comparisons, then, otherwise)    in the outer transaction only
                 (OP_STREAM, action, stream, arguments)    a new event, or an acknowledgement (`kvstore.model.streams`)
 
-T1. Every comparison and every read is judged against the state before the transaction, wherever it stands. An absent
+T1. Every comparison and every read is evaluated on the state before the transaction, whatever its position. An absent
     key has version, revisions and lease 0; its value is neither equal to anything, nor different, less or greater. Its
     last change is its deletion, and 0 where that is not known any more.
-T2. Of two steps that can both be executed, no two change the same key, and none reads what one in front of it
-    changes: it would seem to read what was written. So the order of steps decides nothing but the order of the answers.
+T2. Of two steps that can both be executed, no two change the same key, and none reads a key that an earlier step
+    changes, because it would not see that write. So the order of steps affects only the order of the results.
 T3. A transaction is applied as a whole or not at all. So one that acknowledges an event which is not pending (any
     more) changes nothing.
-T4. New events get their ids in the order of the steps, behind all changes of keys.
+T4. New events get their ids in the order of the steps, after all changes of keys.
 T5. A large transaction (OP_LARGE_TXN) follows the same rules with higher bounds: on its values, on the number of its
     comparisons and steps, and on what it may read.
 
-The answers to it, as `OpResult.detail`: `[succeeded, [answer, ...]]`, one for each step of the list that was taken.
+Its results, as `OpResult.detail`: `[succeeded, [answer, ...]]`, one for each step of the list that was taken.
 
     put           version that the key has now
     delete        1, or 0 if the key was absent
@@ -86,7 +86,7 @@ class _Span(NamedTuple):
     writes: bool
 
     def meets(self, earlier: "_Span") -> bool:
-        """Whether both have a key in common, and the earlier one changes it, or both do."""
+        """Whether the two spans overlap and the earlier one writes."""
         if not earlier.writes:
             return False
         return (self.end is None or earlier.start < self.end) and (earlier.end is None or self.start < earlier.end)
@@ -95,13 +95,13 @@ class _Span(NamedTuple):
 def transaction(
     comparisons: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step], once: Once | None = None
 ) -> Op:
-    """The operation."""
+    """Build an OP_TXN operation."""
     op = (OP_TXN, tuple(comparisons), tuple(then), tuple(otherwise))
     return op if once is None else (*op, once)
 
 
 def large_transaction(comparisons: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step]) -> Op:
-    """The operation, with the bounds of T5."""
+    """Build an OP_LARGE_TXN operation, which has higher bounds (T5)."""
     return OP_LARGE_TXN, tuple(comparisons), tuple(then), tuple(otherwise)
 
 
@@ -112,7 +112,7 @@ def packed(chosen: list[Any]) -> bytes:
 
 
 def unpacked(detail: bytes) -> tuple[bool, tuple[Any, ...]]:
-    """What `packed` packed."""
+    """The inverse of `packed`."""
     succeeded, answers = msgpack.unpackb(detail, use_list=False)
     return succeeded, answers
 
@@ -180,7 +180,7 @@ def _check_step(step: Any, value_bytes_max: int) -> None:
 
 
 def _spans(steps: Sequence[Step]) -> list[_Span]:
-    """What the steps of one list read and change. Raises BadTransaction where two of them meet (T2)."""
+    """The spans that the steps of one branch read and change. Raises BadTransaction if two conflict (T2)."""
     spans: list[_Span] = []
     together: list[list[_Span]] = []
     for step in steps:

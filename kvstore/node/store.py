@@ -61,7 +61,7 @@ class Pending:
 
     A protocol derives its request class from this one and sends the response from the callback, so that a request needs
     no task and no future. Exactly one `on_` callback is called, possibly before `submit` or `read` returns. It must not
-    raise or block. Only the node sets the attributes, and only those that the kind of request needs.
+    raise or block. The attributes belong to the node, which sets only those that the request needs.
     """
 
     __slots__ = ("at", "bucket", "count", "ended", "key", "level", "ops", "owner", "size")

@@ -10,7 +10,7 @@ one node, and nothing that depends on hash order: every node that applies the sa
     leases.py         leases and the keys that go with them
     deadlines.py, deadline_index.py, expiry.py  the expiry clock, deadlines of keys and leases, and their operations
     databases.py      the Redis database of a name, and the size of each
-    sessions.py, applied_hints.py  by which repetitions are known
+    sessions.py, applied_hints.py  deduplication of retries
     streams.py, stream.py  events, and groups of consumers that share them
     steps.py          runs: steps that change collections, together with strings and streams
     collections.py, collection.py  lists, hashes, sets and sorted sets, and popped elements that are handed out

@@ -1,13 +1,13 @@
-"""Origins: how far each node's level ONE writes have been applied, and what became of them.
+"""How far each node's intents (writes acknowledged at level ONE) have been applied, and their results.
 
 O1. A node numbers its intents 1, 2, 3, ... within an *epoch*, a random number made at each of its starts.
-O2. Of each node one epoch is current, with a *mark*: the sequence of its last intent that was applied. Only mark + 1 is
+O2. Each node has one current epoch, with a *mark*: the sequence of its last intent that was applied. Only mark + 1 is
     applied. Lower is a duplicate; higher is refused, and the sender goes back to the mark.
 O3. Another epoch becomes current only where it names the present one as its predecessor. A node names it once all
     intents of the present one are applied, so a late copy of an older epoch can never be applied again.
 O4. Results are kept as runs: successive sequences with one status and, if applied, successive revisions. Each node's
-    runs and epochs are bounded, its epochs far above what restarts make; the oldest are forgotten, and a receipt for
-    them has expired.
+    runs and epochs are bounded, its epochs far above the number that restarts produce; the oldest are forgotten, and a
+    receipt for them has expired.
 O5. The number of nodes is bounded. The one that was silent for longest is forgotten; its next intents are refused,
     unless they are the first that it ever had.
 """
@@ -68,9 +68,7 @@ class _Runs:
 
 
 class _Node:
-    """What is known of one node. `runs` are those of the current epoch and of those before it, oldest first; `count` is
-    how many there are.
-    """
+    """The state of one origin node. `runs` holds the results by epoch, oldest first; `count` is the number of runs."""
 
     __slots__ = ("count", "epoch", "mark", "runs")
 
@@ -95,7 +93,7 @@ class _Node:
         self.count -= 0 if runs is None else len(runs.starts)
 
     def _bound(self, runs_max: int) -> None:
-        """O4. A fifth more than the bound before anything is cut, so that cutting costs nothing on average."""
+        """Drop the oldest runs beyond `runs_max` (O4). A slack of one fifth amortizes the cost."""
         excess = self.count - runs_max
         if excess <= runs_max // 5:
             return
@@ -109,13 +107,13 @@ class _Node:
                 return
 
 
-# A node makes an epoch at each start, and drains them one after the other: one that starts again and again while it is
-# alone hands over many at once, and their clients have had no time to fetch the receipts.
+# A node starts a new epoch at each start and drains them in order. One that restarts repeatedly while isolated hands
+# off many at once, before their clients can fetch the receipts.
 _EPOCHS_KEPT: Final = 1_024
 
 
 class AppliedHints:
-    """The marks and results of all nodes, in the order in which they last spoke."""
+    """The marks and results of all nodes, least recently active first."""
 
     __slots__ = ("_nodes",)
 
@@ -136,7 +134,7 @@ class AppliedHints:
         return (0, 0) if known is None else (known.epoch, known.mark)
 
     def admit(self, origin: Origin, settings: Mapping[str, int]) -> OpResult | int:
-        """O2, O3: how many of the first intents of a batch are duplicates, or why none of it is applied."""
+        """The number of leading duplicates in a batch, or the result that rejects all of it (O2, O3)."""
         known = self._nodes.get(origin.node)
         if known is None or known.epoch != origin.epoch:
             if (0 if known is None else known.epoch) != origin.previous_epoch:
@@ -158,7 +156,7 @@ class AppliedHints:
         elif not known.runs[known.epoch].starts:
             # A snapshot does not show an epoch without results, so it must not push out another one here either.
             known.drop(known.epoch)
-        # One that comes again is the youngest.
+        # An epoch that reappears becomes the newest.
         known.drop(origin.epoch)
         known.epoch, known.mark = origin.epoch, 0
         known.runs[origin.epoch] = _Runs()
@@ -181,14 +179,15 @@ class AppliedHints:
         return runs.starts[-1] + runs.counts[-1] - 1 if runs is not None and runs.starts else None
 
     def oldest(self, node: str) -> int:
-        """The oldest epoch of which results are kept, 0 if there is none. What was before it was applied, too long ago
-        to be remembered; an epoch above it that is not kept was never applied here.
+        """The oldest epoch whose results are kept, 0 if there is none.
+
+        Earlier epochs were applied, but their results have expired. A later epoch that is not kept was never applied.
         """
         known = self._nodes.get(node)
         return 0 if known is None else next(iter(known.runs))
 
     def result(self, node: str, epoch: int, sequence: int) -> OpResult | None:
-        """What became of an intent, None if it is not known here (O4): not applied yet, or forgotten."""
+        """The result of an intent; None if it is not applied yet, or has expired (O4)."""
         known = self._nodes.get(node)
         runs = None if known is None else known.runs.get(epoch)
         return None if runs is None else runs.find(sequence)
@@ -196,7 +195,7 @@ class AppliedHints:
     # -- snapshots
 
     def copy(self) -> "AppliedHints":
-        """All of it as it is now."""
+        """An independent copy."""
         copied = AppliedHints()
         for name, node in self._nodes.items():
             twin = copied._nodes[name] = _Node(node.epoch, node.mark)
@@ -219,7 +218,7 @@ class AppliedHints:
         )
 
     def add_row(self, row: Any) -> None:
-        """Take back one of `rows`. Raises ValueError or TypeError for anything else."""
+        """Load one of `rows`. Raises ValueError or TypeError for anything else."""
         name, epoch, mark = row
         _check(type(name) is str and 0 < len(name) <= NAME_CHARS_MAX and name not in self._nodes)
         _check(type(epoch) is type(mark) is int and epoch > 0 and mark >= 0)
@@ -227,7 +226,7 @@ class AppliedHints:
         node.runs[epoch] = _Runs()
 
     def add_run(self, row: Any) -> None:
-        """Take back one of `runs`, after all rows. Raises ValueError or TypeError for anything else."""
+        """Load one of `runs`, after all rows. Raises ValueError or TypeError for anything else."""
         name, epoch, start, count, status, revision = row
         numbers = (epoch, start, count, status, revision)
         _check(type(name) is str and name in self._nodes and all(type(number) is int for number in numbers))

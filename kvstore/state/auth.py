@@ -1,16 +1,17 @@
 """Users, roles and signing keys, replicated with everything else.
 
-A1. The auth revision rises by one with every change of anything in here, and by nothing else. It is no store revision.
-A2. An operation that a node checked for a user names the auth revision that it was checked at. It is applied
-    only at that very one: whatever was changed in between, the node checks again. So a right that was taken away is
-    void for everything later in the log, whichever node checked it and however far behind that node was.
+A1. The auth revision rises by one with every change of users, roles or keys, and never otherwise. It is not a store
+    revision.
+A2. An operation that a node checked for a user names the auth revision that it was checked at. It is applied only at
+    that revision; after any change, the node checks again. So once a revocation is committed, it holds for all later
+    entries, whichever node checked them and however far that node lagged.
 A3. While auth is enabled, an operation of a client that names no auth revision is refused.
-A4. What was applied under a name before (a session's sequence, an idempotency key) is answered again all the same:
-    it was allowed then, and its caller has to learn that it was done.
+A4. A retry of an applied write (same session sequence or idempotency key) still gets its stored result: it was
+    authorized then, and its caller must learn that it took effect.
 A5. `root` may do everything. It cannot be deleted, nor lose its password, while auth is enabled.
-A6. A user's `since` is the auth revision of its last password, or of its making. A token names it: a new password, or
-    another user of the same name, makes older tokens void.
-A7. The newest signing key signs, the one before it is still good for what it signed.
+A6. A user's `since` is the auth revision of its last password, or of its creation. A token names it: a new password, or
+    another user of the same name, invalidates older tokens.
+A7. The newest signing key signs, and the previous one still verifies its tokens.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -52,7 +53,9 @@ Span = tuple[bytes, bytes | None]
 
 
 class User(NamedTuple):
-    """`password`: a record of `kvstore.auth.passwords`, empty for none. `since`: see A6."""
+    """`password`: a record of `kvstore.auth.passwords`, empty for none. `since`: the auth revision of its creation or
+    last password change; tokens that name another are invalid (A6).
+    """
 
     password: bytes
     since: int
@@ -66,7 +69,7 @@ class _Refused(Exception):
 
 
 class Auth:
-    """The rules above, on plain dicts."""
+    """The replicated users, roles and signing keys."""
 
     __slots__ = ("_rights", "digest", "enabled", "keys", "revision", "roles", "users")
 
@@ -96,7 +99,7 @@ class Auth:
         return rights
 
     def permissions(self, role: str) -> list[Permission]:
-        """Those of `role`, by their ranges; none if there is no such role."""
+        """The permissions of `role`, sorted by range; empty if there is no such role."""
         rows = sorted(
             self.roles.get(role, {}).items(), key=lambda row: (row[0][0], row[0][1] is None, row[0][1] or b"")
         )
@@ -207,7 +210,7 @@ class Auth:
         return True
 
     def _add_key(self, _: Mapping[str, int], secret: bytes, alone: int) -> bool:
-        # Numbers are never used again: no token is taken for one of another key.
+        # Key numbers are never reused, so a token cannot be attributed to another key.
         kept = [] if alone else self.keys[-(_KEYS_KEPT - 1) :]
         self.keys = [*kept, (self.revision + 1, secret)]
         return True
@@ -231,7 +234,7 @@ class Auth:
     # -- another cluster, snapshots
 
     def reset_for_new_cluster(self, *, opened: bool) -> None:
-        """Rule N4 of `contents`."""
+        """Drop the signing keys, and disable auth if `opened` (rule N4 of `contents`)."""
         if not self.revision:
             return
         self.keys = []
@@ -241,7 +244,7 @@ class Auth:
         self._settle()
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
-        """All of it, in an order that the content alone decides."""
+        """Snapshot rows, in an order that depends only on the content."""
         for name, user in sorted(self.users.items()):
             yield (_USER, name, user.password, user.since, user.roles)
         for role in sorted(self.roles):
@@ -250,7 +253,7 @@ class Auth:
             yield (_KEY, number, secret)
 
     def copy(self) -> "Auth":
-        """The same, to be kept while this one changes."""
+        """An independent copy."""
         copied = Auth()
         copied.enabled, copied.revision, copied.digest = self.enabled, self.revision, self.digest
         copied.users, copied.keys = dict(self.users), list(self.keys)
@@ -258,7 +261,7 @@ class Auth:
         return copied
 
     def add_row(self, row: Any) -> None:
-        """Take back one of `rows`. Raises ValueError or TypeError for anything else."""
+        """Load one of `rows`. Raises ValueError or TypeError for anything else."""
         kind, *rest = row
         if kind == _USER:
             name, password, since, roles = rest

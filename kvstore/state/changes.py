@@ -1,12 +1,11 @@
-"""Changes of keys: what one put and one delete do to the contents, and the history of all changes, for
-as far back as is kept.
+"""The effect of a put and a delete on the contents, and the bounded history of changes.
 
 H1. Every change of a key is kept with the key's record before and after it, until the history has more changes or bytes
     than the replicated settings allow. Then the oldest revision is forgotten, and `compacted` is that revision.
 H2. State and changes are known for every revision above `compacted`, and the state at it.
 H3. `compacted` never falls. It also covers every tombstone that was dropped, so that a key without a record and without
     a tombstone has not changed since.
-H4. The changes of one revision stand in the order of their keys.
+H4. The changes of one revision are ordered by key.
 """
 
 from bisect import bisect_left, bisect_right
@@ -44,8 +43,8 @@ _FORGOTTEN: Final[RawChange] = (0, b"", None, None, 0)
 
 
 class History:
-    """The changes, oldest first, in a list whose head is cut off now and then: popping from a list is slow, finding a
-    place in a deque too.
+    """The changes, oldest first, in a list whose head is trimmed in batches: popping a list's head is slow, and so is
+    bisecting a deque.
     """
 
     __slots__ = ("_bytes", "_changes", "_first", "compacted")
@@ -67,14 +66,14 @@ class History:
     def note(
         self, revision: int, key: bytes, after: PackedRecord | None, before: PackedRecord | None, prior: int
     ) -> None:
-        """One change more, at the last revision or the one after it; see RawChange."""
+        """Append a change at the latest revision or the next one; see RawChange."""
         if revision <= self.compacted:
-            return  # of the same revision a tombstone was dropped already
+            return  # a tombstone of this revision has already been dropped
         self._changes.append((revision, key, after, before, prior))
         self._bytes += _cost(key, before)
 
     def bound(self, settings: Mapping[str, int]) -> None:
-        """H1."""
+        """Compact the oldest revisions until the history is within its limits on changes and bytes (H1)."""
         excess = len(self._changes) - self._first - settings[HISTORY_REVISIONS_MAX]
         bytes_max = settings[HISTORY_BYTES_MAX]
         if excess > 0 or self._bytes > bytes_max:
@@ -92,7 +91,7 @@ class History:
         self._bytes -= self._size(self._first, end)
         self._changes[self._first : end] = [_FORGOTTEN] * (end - self._first)  # release their values at once
         self._first = end
-        # Each step costs what it moves: the changes that are kept.
+        # Trim in batches, because each trim moves all remaining changes.
         if end > 1024 and 8 * end > len(self._changes):
             del self._changes[:end]
             self._first = 0
@@ -158,7 +157,7 @@ def _revision(change: RawChange) -> int:
 
 
 def _cost(key: bytes, before: PackedRecord | None) -> int:
-    """A record is counted where it is the one before a change: until then it is in use."""
+    """The bytes of a change. Only the old record counts: the new one is live data until it is replaced."""
     return _OVERHEAD_BYTES + len(key) + (0 if before is None else value_bytes(before))
 
 
@@ -204,7 +203,7 @@ def write(
 
 
 def bury(contents: "Contents", revision: int, key: bytes, old: PackedRecord | None, stamp: RawStamp) -> None:
-    """Leave a tombstone at `revision` in the place of the record, of an older tombstone, or of nothing."""
+    """Write a tombstone for `key` at `revision`, replacing its record or older tombstone, if any."""
     replaced = prior = 0
     if old is not None:
         contents.records.remove(key)
@@ -260,9 +259,7 @@ def record_at(contents: "Contents", key: bytes, revision: int) -> PackedRecord |
 
 
 def deleted_last(contents: "Contents", start: bytes, end: bytes | None) -> list[bytes] | None:
-    """The keys from `start` up to `end` that were deleted at the last revision whose changes are forgotten, rising;
-    None if they are not all known any more.
-    """
+    """The keys in [start, end) deleted at the compacted revision, ascending; None if some may be forgotten."""
     history, tombstones = contents.history, contents.tombstones
     revision = history.compacted
     if contents.stamp_floor != raw_stamp(ZERO_STAMP):

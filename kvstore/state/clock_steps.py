@@ -1,6 +1,6 @@
-"""Steps of log time: how the state follows wall clocks that were set, without taking the step for time that passed.
+"""Steps of log time: how the state follows adjusted wall clocks without counting the step as elapsed time.
 
-A leader advances log time by its monotonic clock. When the voters' wall clocks are elsewhere, because they were set or
+A leader advances log time by its monotonic clock. When the voters' wall clocks differ from it, because they were set or
 the whole cluster was down, it appends an entry of `commands.KIND_CLOCK` (`kvstore.node.clocks.log_clock`).
 
 C1. Log time is that entry's stamp from then on, also if it lies before the last one. The feature level rises to 7.
@@ -37,7 +37,7 @@ class ClockSteps:
             self.back = [*earlier, (revision, to_ms)][-_STEPS_BACK_KEPT:]
 
     def effective(self, stamp: RawStamp, revision: int) -> RawStamp:
-        """C4: what `stamp` counts as, for a change that was made at `revision`."""
+        """The stamp of a change made at `revision`, capped by any later step back (C4)."""
         for until_revision, ms in self.back:
             if revision <= until_revision:
                 return min(stamp, (ms, 0, "", 0))

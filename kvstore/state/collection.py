@@ -32,7 +32,9 @@ def _hash(first: bytes, second: bytes) -> int:
 
 
 def _link(left: bytes, right: bytes) -> int:
-    """The hash of two neighbours in a list. Their beginnings suffice: a push must not cost more beside a large one."""
+    """The hash of two neighbours in a list. Their beginnings suffice: a push must not cost more next to a large
+    element.
+    """
     return _hash(left[:_LINKED_BYTES], right[:_LINKED_BYTES])
 
 

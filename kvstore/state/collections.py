@@ -61,7 +61,7 @@ def _digest(*parts: Any) -> int:
 class Collections:
     """`bytes` estimates the memory of all of it.
 
-    `filled` (names that have got elements) and `published` (channel, message) are not replicated state: the node calls
+    `filled` (names that received elements) and `published` (channel, message) are not replicated state: the node calls
     `notify` after each entry.
     """
 
@@ -212,7 +212,7 @@ class Collections:
             self._expiring[new] = name
 
     def _end_lease(self, lease: int) -> None:
-        # A client can attach keys to any lease. Then it runs to its end.
+        # A client can attach keys to any lease; such a lease runs until it expires.
         if not self._leases.count(lease):
             self._leases.end(lease)
 
@@ -255,8 +255,8 @@ class Collections:
         return walk, _rows(walk, list(self._deleted.items()), list(self.handouts.items()), self._stream_leases.copy())
 
     def loader(self) -> tuple[Callable[[Any], None], Callable[[], None]]:
-        """A function that takes back each of `rows`, and one to call after the last. They raise ValueError, TypeError
-        or KeyError for anything else.
+        """A function that loads each of `rows`, and one to call after the last. They raise ValueError, TypeError or
+        KeyError for anything else.
         """
         loader = _Loader(self)
         return loader.add, loader.finish

@@ -1,4 +1,4 @@
-"""Everything that is replicated: as it is, as it was at a revision, and as a new cluster takes it over."""
+"""The replicated contents: the current state, views of past revisions, and the reset for a new cluster."""
 
 from collections import OrderedDict
 from typing import Final
@@ -36,7 +36,7 @@ _DEFAULT_HISTORY_BYTES: Final = default_settings()[HISTORY_BYTES_MAX]
 
 
 class Contents:
-    """The state after the first no-op of a fresh log (index 1, term 0), until something fills it.
+    """All replicated state. A new object is the state after the first no-op of a fresh log (index 1, term 0).
 
     `stamp_floor`: no tombstone above it was ever dropped. `digest`: the sum of the hashes of records, tombstones,
     and users and roles, if there ever were any.
@@ -77,7 +77,7 @@ class Contents:
         self.settings = default_settings()
         self._bounds: list[tuple[int, int, bool]] | None = None
         self.digest = 0
-        self.expires_ms = 0  # nothing does before that log time
+        self.expires_ms = 0  # nothing expires before this log time
         self.records: Keyspace[PackedRecord] = Keyspace()
         self.records_bytes = 0
         self.tombstones: Keyspace[RawTombstone] = Keyspace(by_age=True)
@@ -94,7 +94,7 @@ class Contents:
         self.collections = Collections(self.leases, self.deadlines.others, self.databases)
 
     def expire(self, now_ms: int) -> None:
-        """Forget what is too old at log time `now_ms`, which the next entry brings."""
+        """Drop the events, sessions and idempotency keys that have expired at `now_ms`, the next entry's log time."""
         ages_from_ms = self.clock_steps.ages_from_ms
         self.expires_ms = min(
             self.streams.expire(self.last_stamp[0], now_ms) if now_ms >= ages_from_ms else ages_from_ms,
@@ -122,7 +122,7 @@ class Contents:
         self.deadlines.advance(reading, term, self.last_stamp[0], self.settings[CLOCK_DRIFT_MS_MAX])
 
     def moment(self, now_ms: int) -> Moment:
-        """What operations on streams need to know, at log time `now_ms`."""
+        """The context for stream operations at log time `now_ms`."""
         return Moment(now_ms, self.revision, self.settings)
 
     def data_bytes(self) -> int:
@@ -162,19 +162,17 @@ class Contents:
         return (self.digest + self.streams.digest + self.collections.digest + self.deadlines.digest) & DIGEST_MASK
 
 
-# What the store looked like at an older revision: the present, laid over with the records of the keys that changed
-# since.
+# A past revision is read as the current state, overlaid with the old records of the keys that have changed since.
 #
-# For a key, the first change after the revision has the record that it had at it. A reader that goes through a range
-# page by page asks for one revision again and again, so the last few are kept, and only what changed since is looked
-# at. Such a reader may go on although the history behind it has been compacted: what it needs of it was taken in
-# before.
+# A key's first change after the revision holds the record that it had then. A paging reader requests the same revision
+# repeatedly, so the last few overlays are cached and extended with newer changes only. Such a reader can continue after
+# a compaction, because the overlay already holds the records that it needs.
 
 _KEPT: Final = 8
 _TOO_LARGE: Final = -1  # as `upto`: below every compacted revision
 
 Shown = SortedDict[bytes, Record | None]
-"""What is to be seen of some keys instead of their present records; None for nothing."""
+"""Records that override the current ones in a read; None hides a key."""
 
 NOTHING_SHOWN: Final[Shown] = SortedDict()
 
@@ -189,8 +187,10 @@ class Past:
         self._preparing: tuple[int, _Overlay] | None = None
 
     def prepare(self, contents: Contents, revision: int, limit: int) -> bool:
-        """Whether `at` would take in about `limit` changes at most. If not, it takes in so many for one revision: the
-        first that was requested, so that only one overlay is being built at a time.
+        """Whether `at` has at most about `limit` changes left to process.
+
+        If not, processes that many for the revision that was requested first, so that only one overlay is built at a
+        time.
         """
         overlay = self._overlays.get(revision)
         if _is_close(contents, revision if overlay is None else overlay.upto, limit):
@@ -240,7 +240,7 @@ class _Overlay:
         self.shown: Shown = SortedDict()
 
     def extend(self, contents: Contents, limit: int) -> None:
-        """Take in the next `limit` changes, in whole revisions."""
+        """Add the next `limit` changes, in whole revisions."""
         changes = contents.history.after(self.upto, limit)
         for _, key, _, before, _ in changes:
             if key not in self.shown:
@@ -250,24 +250,24 @@ class _Overlay:
             self.upto, self.shown = _TOO_LARGE, SortedDict()
 
 
-# What a new cluster makes of the contents of another one: of a backup, or of a member that has lost its majority.
+# How a new cluster takes over the contents of a backup, or of a member that has lost its majority.
 #
-# N1. Revisions go on far above all that the old cluster can have reached, so that they never go backwards for a client
-#     of it; its history is compacted, so that a watch or a read of it fails with Compacted.
-# N2. The counters that ids are made from go on there too: a lease or a session that the old cluster has given out after
-#     the backup is never another client's here.
-# N3. All the rest stays: records, tombstones, stamps, leases, deadlines, sessions, idempotency keys, and the marks and
-#     results of level ONE writes. What was answered is answered the same. Of a write that is not in here the receipt
-#     says "lost": its sequence is above the mark, or its epoch is not among those that are kept, and not older than
-#     they are. The time since the backup counts as downtime (rule D5 of `deadlines`).
-# N4. Users and roles stay, but not the keys that sign tokens: what one cluster has signed is nothing to the other. If
-#     it is opened, auth is not enabled in the new one; that is the way back in after root's password is lost.
+# N1. Revisions continue far above any that the old cluster can have reached, so that they never go backwards for its
+#     clients. The history is compacted, so that a watch or a read of it fails with Compacted.
+# N2. The id counters skip ahead too, so a lease or session that the old cluster issued after the backup never belongs
+#     to another client here.
+# N3. Everything else stays: records, tombstones, stamps, leases, deadlines, sessions, idempotency keys, and the marks
+#     and results of level ONE writes. Retries get the same results. The receipt of a missing write says "lost": its
+#     sequence is above the mark, or its epoch is neither kept nor older than those that are. The time since the backup
+#     counts as downtime (rule D5 of `deadlines`).
+# N4. Users and roles stay, but signing keys do not, so tokens of one cluster are invalid in the other. With `opened`,
+#     auth is disabled in the new cluster; this restores access after root's password is lost.
 
 REVISIONS_SKIPPED: Final = 1_000_000_000
 
 
 def reset_for_new_cluster(contents: Contents, *, opened: bool = False) -> None:
-    """Rules N1 to N4."""
+    """Skip revisions and ids ahead, and drop the history and the signing keys (rules N1 to N4)."""
     contents.revision += REVISIONS_SKIPPED
     contents.history = History()
     contents.history.compacted = contents.revision

@@ -36,7 +36,7 @@ _DATABASE_SHIFT: Final = COUNTED_SHIFT
 _END: Final = 1 << DEADLINE_BITS
 
 DEADLINE_BYTES: Final = 96
-"""What the deadline of a key takes in memory."""
+"""The memory that a key's deadline takes, in bytes."""
 NEVER: Final = 1 << 63
 
 Expiring = tuple[int, bytes, bool]
@@ -44,7 +44,7 @@ Expiring = tuple[int, bytes, bool]
 
 
 def is_pinned(deadline: int | None) -> bool:
-    """D6, of a stored deadline."""
+    """Whether a stored deadline exempts its key from eviction (D6)."""
     return deadline is not None and bool(deadline & _PINNED)
 
 
@@ -113,12 +113,12 @@ class Deadlines:
         return len(self.strings) + len(self.others)
 
     def keys_in(self, database: int) -> int:
-        """The same in one Redis database."""
+        """The number of keys with a deadline in one Redis database."""
         return self.strings.counts[database] + self.others.counts[database]
 
     @property
     def downtime_pending(self) -> bool:
-        """Whether D5 is still to come."""
+        """Whether a downtime has yet to be credited to the deadlines (D5)."""
         return bool(self._credit_at_ms)
 
     @property
@@ -182,7 +182,7 @@ class Deadlines:
         return self._ascending(0, _END)
 
     def evictable(self, database: int) -> Iterator[Expiring]:
-        """Likewise those of one database that are not pinned."""
+        """Like `ascending`, for the unpinned keys of one database."""
         return self._ascending(database << _DATABASE_SHIFT, database << _DATABASE_SHIFT | _PINNED)
 
     def _ascending(self, start: int, end: int) -> Iterator[Expiring]:
@@ -226,7 +226,7 @@ class Deadlines:
         return ((kind, *entry) for kind, entries in enumerate(indexes) for entry in entries)
 
     def load(self, index: DeadlineIndex[N], name: N, deadline: Any) -> None:
-        """Take back one of `rows`. Raises ValueError for anything else."""
+        """Load one of `rows`. Raises ValueError for anything else."""
         is_valid = type(deadline) is int and renamed(deadline, name if isinstance(name, bytes) else b"") == deadline
         epoch = deadline >> _MS_BITS & _EPOCH_MAX if is_valid else None
         if not self.running or (epoch != self._epoch and epoch not in self._ended) or index.get(name) is not None:

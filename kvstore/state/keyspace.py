@@ -1,4 +1,4 @@
-"""Records and tombstones: their forms, a sorted map of them, its hash, and a walk over it while it goes on changing."""
+"""Records and tombstones: their encodings, their digest, a sorted map of them, and copy-on-write iteration."""
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
@@ -19,7 +19,7 @@ from kvstore.model.results import Record
 # an entry that is counted twice.
 #
 # The hash is BLAKE2b with 8 bytes of output, over everything that an entry consists of. CRC32C was measured against it.
-# A CRC is linear: of bare ones, combined by exclusive or, the values of two keys can be exchanged unnoticed. With the
+# A CRC is linear: if plain CRCs are combined by exclusive or, swapping the values of two keys goes unnoticed. With the
 # mixing that prevents this it takes as long for common values (100 bytes: 570 ns against 600 ns; 1 MiB: 40 us against
 # 1.1 ms), and a value still counts with 32 bits only. Each entry keeps its hash, so that an overwritten value is never
 # hashed again; that costs 8 bytes a key.
@@ -27,14 +27,14 @@ from kvstore.model.results import Record
 DIGEST_MASK: Final = (1 << 64) - 1
 
 RawStamp = tuple[int, int, str, int]
-"""A stamp as a plain tuple: the garbage collector stops tracking those, which a million records would make it feel."""
+"""A stamp as a plain tuple, which the garbage collector stops tracking; that matters with a million records."""
 
 _RECORD: Final = 1
 _TOMBSTONE: Final = 2
 
 _EMPTY: Final = blake2b(digest_size=8)
 
-# Lengths stand before what they measure: no two different entries have the same bytes.
+# Variable fields are length-prefixed, so that different entries never have the same bytes.
 _pack_stamp = Struct("<QQQI").pack
 _pack_record = Struct("<BIQQQQ").pack
 _pack_tombstone = Struct("<BIQ").pack
@@ -71,8 +71,9 @@ def _stamped(stamp: RawStamp) -> blake2b:
 # The forms of records and tombstones: plain tuples to work with; a record is packed into one `bytes` where it is kept.
 #
 # Records are most of a node's memory, and as a tuple the numbers in one take more than a common value. There are two
-# layouts: one for what was put once and then left alone, as most keys of a large store are, and one for the rest. What
-# fits neither is kept as the tuple: stamps out of range, and values so long that a copy would cost more than is won.
+# layouts: one for what was put once and then left alone, as most keys of a large store are, and one for the rest. A
+# record that fits neither stays a tuple: stamps out of range, and values so long that a copy would cost more than it
+# saves.
 #
 # Tuples never are NamedTuples: the garbage collector stops tracking plain ones, so that its full collections do not
 # walk millions of objects.
@@ -84,7 +85,7 @@ RawTombstone = tuple[RawStamp, int, int]
 """(stamp, revision, hash)"""
 
 PackedRecord = object
-"""A record as it is kept. Only the functions below know what is in it."""
+"""A record in its stored form; opaque outside this module."""
 
 KEY_OVERHEAD_BYTES: Final = 256
 """What a record takes in memory besides its key and value."""
@@ -93,8 +94,8 @@ RecordPacker = Callable[[bytes, bytes, int, int, int, int], tuple[PackedRecord, 
 
 PACKED_VALUE_BYTES_MAX: Final = 4_096
 
-# Both begin with layout, node and clock. Then come, of a record that was put once: hash, mod_revision, value; of any
-# other: sequence, hash, create_revision, mod_revision, version, lease, value.
+# Both layouts begin with layout, node and clock. A record that was put once continues with hash, mod_revision, value;
+# any other with sequence, hash, create_revision, mod_revision, version, lease, value.
 _ONCE: Final = 0
 _WHOLE: Final = 1
 _pack_once = Struct("<BHQ").pack
@@ -107,7 +108,7 @@ _unpack_whole_metadata = Struct("<19xQQQQQ").unpack_from
 _ONCE_BYTES: Final = 27
 _WHOLE_BYTES: Final = 59
 
-# Where these numbers stand in what is hashed.
+# The positions of these numbers in the hashed bytes.
 _MOD_REVISION: Final = slice(13, 21)
 _REVISIONS: Final = slice(5, None)
 
@@ -116,7 +117,7 @@ _MS_MAX: Final = (1 << 44) - 1
 _COUNTER_BITS: Final = 20
 _COUNTER_MAX: Final = (1 << _COUNTER_BITS) - 1
 
-# The nodes that stand in stamps, by number: the same for all states in this process.
+# The node names of stamps, interned as numbers and shared by all states in this process.
 _NODES_MAX: Final = 1 << 16
 _NAMES: Final[dict[int, str]] = {}
 _NUMBERS: Final[dict[str, int]] = {}
@@ -190,7 +191,7 @@ def record_stamp(record: PackedRecord) -> RawStamp:
 
 
 def value_bytes(record: PackedRecord) -> int:
-    """How long its value is."""
+    """The length of a record's value."""
     if isinstance(record, bytes):
         return len(record) - (_ONCE_BYTES if record[0] == _ONCE else _WHOLE_BYTES)
     return len(cast(RawRecord, record)[0])
@@ -205,8 +206,8 @@ _new: Final = tuple.__new__
 
 
 def record_of(record: PackedRecord) -> Record:
-    """The same for everyone outside."""
-    # Made as tuples: what a NamedTuple does besides would take half as long as all the rest, for each key that is read.
+    """Unpack a stored record into a public `Record`."""
+    # tuple.__new__, because the NamedTuple constructor would add 50% to the cost of each key read.
     if isinstance(record, bytes):
         if record[0] == _ONCE:
             _, node, clock, _, mod = _unpack_once(record)
@@ -221,10 +222,10 @@ def record_of(record: PackedRecord) -> Record:
 
 # A walk over a sorted map as it was at one moment, a chunk at a time, while the map goes on changing.
 #
-# Copy on write, key by key. The walk has a cursor: keys below it are done with, and may change freely. The first change
-# of a key at or above the cursor saves its old value (or that it was absent). A chunk is made of the present keys and
-# of the removed ones, in order, where a saved value stands above the present one. So no step takes longer than a chunk,
-# and memory grows only with what is changed during the walk.
+# Copy on write, key by key. The walk has a cursor: keys below it have been visited, and may change freely. The first
+# change of a key at or above the cursor saves its old value (or that it was absent). A chunk is made of the present
+# keys and of the removed ones, in order, where a saved value overrides the present one. So no step takes longer than a
+# chunk, and memory grows only with what is changed during the walk.
 
 V = TypeVar("V")
 
@@ -252,7 +253,7 @@ class Walk(Generic[V]):
 
     @property
     def held(self) -> int:
-        """How much is kept for this walk: old values, and keys that were removed."""
+        """The number of old values and removed keys saved for this walk."""
         return len(self._saved) + len(self._removed)
 
     def before_put(self, key: bytes) -> None:
@@ -281,7 +282,7 @@ class Walk(Generic[V]):
         entries: list[tuple[bytes, V]] = []
         room = bytes_max
         passed = 0
-        # Where a list was cut off no key is left out: its own `count_max` keys precede all that lies beyond its end.
+        # Truncating both lists omits no key: each list's `count_max` keys precede all keys beyond its end.
         for key in candidates[:count_max]:
             value = self._saved[key] if key in self._saved else self._values[key]
             if not isinstance(value, _Absent):
@@ -295,7 +296,7 @@ class Walk(Generic[V]):
         return entries
 
     def close(self) -> None:
-        """Let go of everything saved. Harmless when repeated."""
+        """Release all saved values. Idempotent."""
         if self._ended is not _nothing:
             ended, self._ended = self._ended, _nothing
             self._saved.clear()
@@ -318,7 +319,7 @@ def _nothing() -> None:
 # A sorted map from keys to values: a dict for lookups, a sorted list of keys for ranges.
 #
 # Counting is bisection, paging is lazy. At most one `Walk` at a time sees the map as it was when the walk began; every
-# change goes through `put` and `remove`, which keep for it what it has not seen yet.
+# change goes through `put` and `remove`, which save the values that it has not visited yet.
 
 
 class Keyspace(Generic[V]):
@@ -395,7 +396,7 @@ class Keyspace(Generic[V]):
 
     @property
     def walked(self) -> bool:
-        """True while a walk is under way."""
+        """True while a walk is open."""
         return self._walk is not None
 
     def _walk_ended(self) -> None:

@@ -1,15 +1,15 @@
-"""Leases: which there are, how long each lasts without being kept alive, and which keys go with it.
+"""Leases: their ids, times to live and attached keys.
 
-L1. A lease's id comes from a counter and is never given again.
+L1. A lease's id comes from a counter and is never reused.
 L2. A key is attached to one lease at most. A put attaches it to the lease that it names, or to none; a delete detaches
     it.
 L3. A lease ends with all keys that are attached to it, at one revision: revoked by a client, or expired by the leader
-    of the term in which the entry stands. Only the leader knows how long ago a short lease was kept alive. A long one
-    has a checkpoint: a deadline (`deadlines`) that its grant sets and each keepalive moves.
+    of the entry's term. Only the leader knows how long ago a short lease was kept alive. A long one has a checkpoint: a
+    deadline (`deadlines`) that its grant sets and each keepalive moves.
 L4. A lease that a put has granted to its key is that key's own: it ends as soon as no key is attached to it any more,
-    for whatever reason. One that was granted for itself waits for keys.
-L5. The number of leases is bounded, and so is that of the keys of one, so that its end is no longer than one entry may
-    be.
+    for whatever reason. An explicitly granted lease can exist without keys.
+L5. The number of leases is bounded, and so is that of the keys of one, so that ending it fits into the work of one
+    entry.
 """
 
 from collections.abc import Iterator
@@ -88,11 +88,11 @@ class Leases:
         self._deadlines.leases.pop(lease)
 
     def attach(self, lease: int, key: bytes) -> None:
-        """`key` goes with `lease`."""
+        """Attach `key` to `lease`."""
         self._keys.setdefault(lease, set()).add(key)
 
     def detach(self, lease: int, key: bytes) -> None:
-        """`key` goes with `lease` no more."""
+        """Detach `key` from `lease`. A key's own lease ends with its last key (L4)."""
         keys = self._keys[lease]
         keys.remove(key)
         if not keys:
@@ -107,14 +107,14 @@ class Leases:
     # -- snapshots
 
     def rows(self) -> list[tuple[int, ...]]:
-        """(id, time to live) of each, rising, and a 1 behind that if it is its key's own. Their keys follow from the
-        records.
+        """(id, time to live) of each lease, ascending, followed by 1 for a key's own lease. Attached keys follow from
+        the records.
         """
         own = self._own
         return [(*row, 1) if row[0] in own else row for row in self._ttls.items()]
 
     def add_row(self, row: Any) -> None:
-        """Take back one of `rows`. Raises ValueError or TypeError for anything else."""
+        """Load one of `rows`. Raises ValueError or TypeError for anything else."""
         lease, ttl_ms, *own = row
         if type(lease) is not int or type(ttl_ms) is not int or ttl_ms <= 0 or own not in ([], [1]):
             raise ValueError("a lease that cannot be one")

@@ -5,26 +5,27 @@
 2. An envelope whose kind or shape is not known changes nothing and raises UnknownCommand: skipping it would let
    replicas differ. All of it is checked before any of it is applied.
 3. The operations of an envelope are independent and applied in their order; each one that changes something takes the
-   next revision, a put of the same value too. Sessions come and go without one.
-4. A condition is judged against the state at its turn. One that fails changes nothing, and uses no revision.
+   next revision, a put of the same value too. Opening or closing a session takes none.
+4. A condition is evaluated on the state left by the previous operation. One that fails changes nothing, and uses no
+   revision.
 5. An entry has a stamp above every stamp before it: the envelope's own where it is ahead, else the last one with its
-   counter plus one. The operations of clients carry it, so they are above whatever they meet. Only a step of log
-   time can go back (rules C of `clock_steps`).
+   counter plus one. The operations of clients carry it, so they are above every stored stamp. Only a step of log time
+   can go back (rules C of `clock_steps`).
 6. A put of an absent key creates it (version 1, create_revision = mod_revision) and clears its tombstone.
 7. A delete leaves a tombstone. Beyond the replicated bound the oldest is dropped, and `stamp_floor` rises to its stamp.
-8. An intent (a write acknowledged at level ONE) carries the stamp that its node gave it, at most `clock_drift_ms_max`
-   ahead of the leader's wall clock, or where its entry is, if that is ahead already; those of one node that are bounded
-   so keep their order, and are above all that was applied before. Below the stamp of the key, of its
-   tombstone or, for a key without either, `stamp_floor`, it is superseded: it changes nothing. Else it is applied, and
-   a delete leaves a tombstone even for an absent key.
+8. An intent (a write acknowledged at level ONE) carries the stamp that its node gave it, capped at `clock_drift_ms_max`
+   ahead of the leader's wall clock, or at its entry's stamp if that is later. Capped intents of one node keep their
+   order, and are above everything applied before. An intent is superseded, and changes nothing, if it is below the
+   stamp of the key, of its tombstone or, for a key without either, `stamp_floor`. Otherwise it is applied, and a delete
+   leaves a tombstone even for an absent key.
 9. A lease ends with its keys, a range is deleted, and a transaction is applied, at one revision each (`leases`,
    `transactions`). What one operation changes is bounded, and so is what it reads.
 10. What each revision changed is kept as far back as `history` says. Nothing but reads depends on it.
-11. Repetitions are known by session, idempotency key or intent sequence, and answered instead of applied: rules S and I
-    of `sessions`, O of `applied_hints`. All their times are log time: the milliseconds of the entry's stamp.
+11. Retries are recognized by session, idempotency key or intent sequence, and are not applied again: rules S and I of
+    `sessions`, O of `applied_hints`. All their times are log time: the milliseconds of the entry's stamp.
 12. Replicated settings, users, roles and signing keys are changed without a revision. The feature level only rises.
     Rules A of `auth` say what else is refused because of users and roles.
-13. Events are no keys: rules E of `streams`. They take no revision.
+13. Events are not keys: rules E of `streams`. They take no revision.
 14. Nor are lists, hashes, sets and sorted sets (`collections`). Only a run (`steps`) can replace one by a string: any
     other put of its name is refused, and an intent is superseded.
 15. A key of any type can have a deadline on the expiry clock: rules D of `deadlines`. A put removes it, unless it keeps
@@ -127,7 +128,7 @@ class Machine:
 
     @property
     def feature_level(self) -> int:
-        """What every member is known to know; see `kvstore.model.features`."""
+        """The feature level that every member supports; see `kvstore.model.features`."""
         return self._contents.settings.get(FEATURE_LEVEL, 1)
 
     @property
@@ -151,7 +152,7 @@ class Machine:
         return self._contents.sessions.crowded(self._contents.settings)
 
     def session_user(self, number: int) -> str | None:
-        """Whose session it is; see `Sessions.user`."""
+        """The owner of a session; see `Sessions.user`."""
         return self._contents.sessions.user(number)
 
     @property
@@ -179,7 +180,7 @@ class Machine:
         return self._contents.origins.last(node, epoch)
 
     def oldest_epoch(self, node: str) -> int:
-        """The oldest epoch of `node` of which results are kept, 0 if there is none; see `Origins.oldest`."""
+        """The oldest epoch of `node` of which results are kept, 0 if there is none; see `AppliedHints.oldest`."""
         return self._contents.origins.oldest(node)
 
     def mark(self, node: str) -> tuple[int, int]:
@@ -187,7 +188,7 @@ class Machine:
         return self._contents.origins.mark(node)
 
     def intent_result(self, node: str, epoch: int, sequence: int) -> OpResult | None:
-        """What became of an intent of `node`: None if it was not applied, or its result is not kept any more."""
+        """The result of an intent of `node`; None if it was not applied, or its result has expired."""
         return self._contents.origins.result(node, epoch, sequence)
 
     def stamp_of(self, key: bytes) -> Stamp:
@@ -195,8 +196,9 @@ class Machine:
         return Stamp._make(changes.stamp_of(self._contents, key, self._contents.records.get(key)))
 
     def inspect(self, key: bytes) -> tuple[int, int]:
-        """(mod_revision, 64-bit digest) of what is really held under `key`, computed anew; a deleted key has those of
-        its tombstone, one that was never there (0, 0).
+        """(mod_revision, 64-bit digest) of `key`, recomputed from the stored data.
+
+        A deleted key has those of its tombstone; an unknown key has (0, 0).
         """
         contents = self._contents
         record = contents.records.get(key)
@@ -207,9 +209,7 @@ class Machine:
         return (0, 0) if tombstone is None else (tombstone[1], tombstone_hasher(tombstone[0])(key, tombstone[1]))
 
     def changed_at(self, key: bytes) -> int:
-        """The revision of the last change of `key`, its deletion too. Where that is not known any more, the one up to
-        which the history is forgotten: it was not later.
-        """
+        """The revision of the last change or deletion of `key`; if forgotten, `compacted` as an upper bound."""
         changed = changes.changed_at(self._contents, key, self._contents.records.get(key))
         return changed or self._contents.history.compacted
 
@@ -288,14 +288,14 @@ class Machine:
         shown: Shown = NOTHING_SHOWN,
         count: int | None = None,
     ) -> tuple[list[tuple[bytes, Record]], int, bytes | None]:
-        """One page of the keys from `start` up to `end` (exclusive; None: no upper bound), falling if `reverse`.
+        """One page of the keys from `start` up to `end` (exclusive; None: no upper bound), descending if `reverse`.
 
         Returns (page, number of keys in the whole range, last key of the page if more follow, else None); that key as
         `after` gives the next page. A page holds at most `limit` records and `bytes_max` bytes of keys and values, but
         never fewer than one record. `limit` 0 only counts. Raises ValueError for a negative `limit`.
 
-        `shown`: what is to be seen of some keys instead of their records, None for nothing. `count`: the number of keys
-        in the whole range, if it is known already; else those that are shown differently are counted one by one.
+        `shown`: records that override the stored ones; None hides a key. `count`: the number of keys in the whole
+        range, if it is known already; else those that are shown differently are counted one by one.
         """
         if limit < 0:
             raise ValueError(f"limit {limit} is negative")
@@ -333,7 +333,7 @@ class Machine:
 
     @property
     def compacted(self) -> int:
-        """What the store was like is known at this revision and above, what has changed above it."""
+        """The compacted revision. States are known from it on, and changes after it."""
         return self._contents.history.compacted
 
     def get_at(self, key: bytes, revision: int) -> Record | None:
@@ -364,14 +364,13 @@ class Machine:
         return revision
 
     def deleted_last(self, start: bytes, end: bytes | None) -> list[bytes] | None:
-        """The keys of a range that were deleted at the revision `compacted`, rising; None if they are not all known any
-        more.
-        """
+        """The keys of a range deleted at the revision `compacted`, ascending; None if some may be forgotten."""
         return changes.deleted_last(self._contents, start, end)
 
     def shown_at(self, revision: int, *, further: bool = False) -> Shown:
-        """What makes of the present a state of the past: `shown` for `range`. To be used at once: it changes with the
-        next entry. Raises Compacted; for a `further` page only if that state was not read lately.
+        """The overlay, for `range`, that shows the state at `revision`. It is valid only until the next entry.
+
+        Raises Compacted; for a `further` page only if that overlay is no longer cached.
         """
         if not further:
             self._check_kept(revision)
@@ -488,9 +487,9 @@ class Machine:
         return keys if name is None else sorted({*keys, name})
 
     def snapshot(self) -> Generator[bytes, None, None]:
-        """Frames of the state at this call, to be drained while `apply` goes on; no step takes longer than one frame.
+        """Frames of the state at this call, to be drained while `apply` continues; no step takes longer than one frame.
 
-        One at a time: raises SnapshotActive while another is neither drained nor closed. `close()` gives it up.
+        One at a time: raises SnapshotActive while another is neither drained nor closed. `close()` abandons it.
         """
         return snapshot(self._contents)
 
@@ -531,7 +530,7 @@ class MachineLoader:
 
     @property
     def header(self) -> Mapping[str, Any]:
-        """What the first frame says of the whole, by the names of `snapshot._header`; empty before it was added."""
+        """The snapshot's header (see `snapshot._header`); empty until the first frame is added."""
         return self._loader.header
 
     def finish(self) -> Machine:

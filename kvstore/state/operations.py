@@ -1,4 +1,4 @@
-"""What each operation does, whether it was acknowledged by the log or, at level ONE, by a node before."""
+"""The effect of each operation, including writes that a node has already acknowledged at level ONE."""
 
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
@@ -101,7 +101,7 @@ def apply_operations(contents: Contents, ops: Any, stamp: RawStamp, term: int) -
                 continue
             kind = op[0]
         if kind == OP_PUT and op[3] is None:
-            # Most operations are this one, tens of thousands a second, and most of them come in sessions.
+            # Fast path: most operations are unconditional puts, tens of thousands a second, usually in sessions.
             once = op[4] if len(op) == 5 else None
             if once is None or type(once) is tuple:
                 results.append(_put_now(contents, entry, op[1], op[2], once))
@@ -136,7 +136,10 @@ def _put_now(contents: Contents, entry: Entry, key: bytes, value: bytes, once: t
 
 
 def _admitted(contents: Contents, entry: Entry, op: Op) -> tuple[Op, OpResult | None]:
-    """The operation itself, and why it is not applied, if it is not (rules A2 to A4 of `auth`)."""
+    """Unwrap `op` and check its auth revision (rules A2 to A4 of `auth`).
+
+    Also returns the result to use instead of applying it: AUTH_OLD, a retry's stored result, or None to apply it.
+    """
     at, op = (op[1], op[2]) if op[0] == OP_CHECKED else (0, op)
     if at == contents.auth.revision or op[0] in UNCHECKED or op[:2] == (OP_SET, FEATURE_LEVEL):
         return op, None
@@ -152,7 +155,7 @@ def _answered(contents: Contents, entry: Entry, digest: int, once: Once) -> OpRe
 
 
 def _once(contents: Contents, entry: Entry, op: Op, once: Once) -> OpResult:
-    """Apply `op` unless it was before; then its first answer is the answer."""
+    """Apply `op` and store its result, or return the stored result if it is a retry."""
     digest = op_digest(op)
     now_ms = entry.stamp[0]
     kept = _answered(contents, entry, digest, once)
@@ -377,7 +380,7 @@ def apply_intents(contents: Contents, origin: Origin, ops: Any, entry_stamp: Raw
     bound = max((origin.wall_ms + contents.settings[CLOCK_DRIFT_MS_MAX], 0), entry_stamp[:2])
     for place in range(len(results), len(ops)):
         op = ops[place]
-        # Where many are bounded to one moment, their sequence alone gives their order.
+        # Intents that are capped to the same time are ordered by their sequence.
         ms, counter = min((op[-3], op[-2]), bound)
         stamp = (ms, counter, origin.node, origin.first_sequence + place)
         result = _apply_intent(contents, op, stamp, entry_stamp[0])

@@ -81,7 +81,7 @@ class _Index:
         self._members = members
 
     def add(self, member: bytes) -> None:
-        """`members` has recorded it."""
+        """No-op: `members` has already recorded the change."""
 
     remove = add
 

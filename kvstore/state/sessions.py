@@ -18,22 +18,23 @@ from kvstore.model.settings import (
     SESSIONS_MAX,
 )
 
-# Sessions: a client that numbers its writes can repeat any of them without having it applied twice (dissertation 6.3).
+# Sessions: a client that numbers its writes can retry any of them without having it applied twice (dissertation 6.3).
+# An answer is the stored result of a write.
 #
-# S1. A session's number comes from a counter and is never given again: one below the counter that is not there has
-#     expired or was closed.
-# S2. It expires once `session_window_ms` of log time have passed since its last use. Log time is what entries carry, so
-#     every replica expires it at the same entry.
-# S3. Each write tells the lowest sequence that its client still waits for, the floor. Answers below it are forgotten; a
+# S1. A session's number comes from a counter and is never reused: a missing one below the counter has expired or was
+#     closed.
+# S2. It expires once `session_window_ms` of log time have passed since its last use. Entries carry log time, so every
+#     replica expires it at the same entry.
+# S3. Each write carries the floor: the lowest sequence that its client still waits for. Answers below it are dropped; a
 #     write below it has been answered, and is not executed again.
-# S4. A sequence that has an answer gets the same answer, whatever its condition would say now; another request under
-#     that sequence is a conflict.
-# S5. The answers of one session and of all of them are bounded, in number and bytes, and so is the number of sessions.
-#     What would exceed a bound is refused; no answer is forgotten early, except by S7. Once half of all are taken, a
-#     session may hold few more, so that a few clients that have gone away cannot keep out all others; and a session
-#     that never had an answer makes room for a new one.
-# S6. A session that was opened for a user is that user's for good: no other one may use or close it. Nodes see to that;
-#     they can, because a number always says whose it is. One that was opened for nobody is everybody's.
+# S4. A retry gets the stored answer, even if its condition would now evaluate differently; another request with the
+#     same sequence is a conflict.
+# S5. The answers of each session and of all sessions are bounded, in number and bytes, and so is the number of
+#     sessions. A write that would exceed a bound is refused; no answer is dropped early, except by S7. Once half of the
+#     total is used, each session may hold only a few, so that a few dead clients cannot lock out all others. A session
+#     that never had an answer is evicted for a new one.
+# S6. A session opened for a user belongs to that user permanently: no other user may use or close it. Nodes can enforce
+#     this because a number's owner never changes. A session opened without a user is shared.
 # S7. From feature level 8, idle sessions are closed early, least recently used first, when S5 would refuse or restrict
 #     another one. Most belong to processes that have ended. If one does not, its client opens a new session; a retry in
 #     the old one is answered "expired", so no write is applied twice. The sessions of nodes are never closed early.
@@ -51,7 +52,7 @@ _SCARCE_SHARE: Final = 16
 _UNUSED_LOOKED_AT_MAX: Final = 64
 # The default deadline of a call: a session that was used more recently may still be retrying. Part of the format.
 _IDLE_MS_MIN: Final = 5_000
-# Clients number their writes from 1: in a snapshot the user of a session stands as the answer of this one.
+# Clients number their writes from 1, so a snapshot stores a session's user as the answer of sequence 0.
 _USER: Final = 0
 
 
@@ -74,13 +75,13 @@ class Sessions:
         self._sessions: OrderedDict[int, _Session] = OrderedDict()
         self.next_number = 1
         self.answers = 0
-        self.bytes = 0  # of details: an answer without one is as small as any other
+        self.bytes = 0  # counts only details; the rest of an answer has a fixed size
 
     def __len__(self) -> int:
         return len(self._sessions)
 
     def expire(self, now_ms: int, settings: Mapping[str, int]) -> int:
-        """S2, at log time `now_ms`. Returns until when there is nothing more to do."""
+        """Close the sessions that have expired at log time `now_ms` (S2). Returns the earliest next expiry."""
         sessions, window_ms = self._sessions, settings[SESSION_WINDOW_MS]
         while sessions:
             number, oldest = next(iter(sessions.items()))
@@ -105,7 +106,7 @@ class Sessions:
         return number
 
     def user(self, number: int) -> str | None:
-        """Whose it is: "" for everybody's, or one that is gone; None for a number that was not given out yet."""
+        """The owner: "" for a shared or closed session, None for a number that has not been issued yet."""
         if number >= self.next_number:
             return None
         session = self._sessions.get(number)
@@ -130,7 +131,7 @@ class Sessions:
         return False
 
     def _close_unused(self) -> bool:
-        """Make room by a session, among those used least lately, that never had an answer."""
+        """Close one of the least recently used sessions that never had an answer. False if there is none."""
         for number, session in islice(self._sessions.items(), _UNUSED_LOOKED_AT_MAX):
             if session.floor == 1 and not session.answers:
                 return self.close(number)
@@ -148,7 +149,7 @@ class Sessions:
     def answer(
         self, number: int, sequence: int, floor: int, digest: int, now_ms: int, settings: Mapping[str, int]
     ) -> OpResult | None:
-        """What the write is to be answered without being executed, or None: execute it, then call `keep`."""
+        """The stored result or the rejection of a write; None if the caller must execute it and then call `keep`."""
         session = self._sessions.get(number)
         if session is None:
             return _EXPIRED
@@ -205,7 +206,7 @@ class Sessions:
         )
 
     def add_row(self, row: Any) -> None:
-        """Take back one of `rows`. Raises ValueError or TypeError for anything else."""
+        """Load one of `rows`. Raises ValueError or TypeError for anything else."""
         number, used_ms, floor, answers = row
         found: dict[int, RawAnswer] = {}
         for sequence, digest, status, revision, version, detail in answers:
@@ -242,32 +243,31 @@ def _check_numbers(*numbers: Any) -> None:
             raise ValueError(f"{number!r} is no count")
 
 
-# Opaque idempotency keys: any client may name a write, and repeat it under that name.
+# Opaque idempotency keys: any client may attach one to a write, and retry the write with it.
 #
-# I1. A key is remembered, with the answer of its write, for `idempotency_window_ms` of log time at least.
-# I2. While it is remembered, the same request gets the same answer; another request under it is a conflict.
-# I3. A full table of younger keys, or of their answers' bytes, refuses a new one. Nothing is forgotten early.
-#     The key of a user is no other user's (`kvstore.model.commands.key_of_user`). What was named without a user, before
-#     auth was enabled or by an older version, is everybody's; and so is, for who is asked for no name, what users
-#     named.
-# I4. A write that was acknowledged at level ONE cannot be refused any more: it is applied and its key is remembered in
-#     any case. Such keys are counted apart, so that they take no room from others; nodes take in no further write of
-#     the kind while there are as many as the bound.
+# I1. A key is stored, with the result of its write, for at least `idempotency_window_ms` of log time.
+# I2. While it is stored, the same request gets the same result; another request with it is a conflict.
+# I3. When the table is full, in keys or in bytes of results, a new key is refused. Nothing is dropped early. Keys are
+#     scoped by user (`kvstore.model.commands.key_of_user`). An unscoped key, from before auth was enabled or from an
+#     older version, matches every user's requests; and an unscoped request matches any user's key.
+# I4. A write that was acknowledged at level ONE can no longer be refused: it is always applied and its key stored. Such
+#     keys are counted separately, so that they take no room from others; while they are at the bound, nodes accept no
+#     further such write.
 
 RawKept = tuple[int, int, int, int, int, bytes, int]
 """(ms, request digest, status, revision, version, detail, 1 for a write at level ONE)"""
 
 
 class IdempotencyKeys:
-    """Key -> answer, in the order in which the keys came."""
+    """Key -> stored result, in order of arrival."""
 
     __slots__ = ("_bytes", "_first", "_kept", "_of_users", "_order", "of_intents")
 
     def __init__(self) -> None:
         self._kept: dict[bytes, RawKept] = {}
-        self._of_users: dict[bytes, bytes] = {}  # a key without its user -> the youngest that it is of, with its user
-        # Taking the first key of a dict again and again is slow, and an OrderedDict is slow to copy: a list and a place
-        # in it are neither.
+        self._of_users: dict[bytes, bytes] = {}  # unscoped key -> the newest user-scoped key with that name
+        # A list with a head offset, because repeatedly taking a dict's first key is slow, and so is copying an
+        # OrderedDict.
         self._order: list[bytes] = []
         self._first = 0
         self._bytes = 0  # of details
@@ -280,7 +280,7 @@ class IdempotencyKeys:
         return len(self._kept)
 
     def expire(self, now_ms: int, settings: Mapping[str, int]) -> int:
-        """I1, at log time `now_ms`. Returns until when there is nothing more to do."""
+        """Drop the keys that have expired at log time `now_ms` (I1). Returns the earliest next expiry."""
         window_ms = settings[IDEMPOTENCY_WINDOW_MS]
         due = now_ms - window_ms
         order, first = self._order, self._first
@@ -303,7 +303,7 @@ class IdempotencyKeys:
         self._kept = {key: (max(kept[0] + by_ms, 0), *kept[1:]) for key, kept in self._kept.items()}
 
     def answer(self, key: bytes, digest: int, settings: Mapping[str, int], *, bounded: bool = True) -> OpResult | None:
-        """What the write is to be answered without being executed, or None: execute it, then call `keep`."""
+        """The stored result or the rejection of a write; None if the caller must execute it and then call `keep`."""
         kept = self._find(key)
         if kept is not None:
             return OpResult(*kept[2:6]) if kept[1] == digest else _CONFLICT
@@ -335,7 +335,7 @@ class IdempotencyKeys:
     # -- snapshots
 
     def copy(self) -> "IdempotencyKeys":
-        """What is remembered now."""
+        """A copy for a snapshot."""
         copied = IdempotencyKeys()
         copied._kept = self._kept.copy()
         copied._order = self._order[self._first :]
@@ -349,7 +349,7 @@ class IdempotencyKeys:
             yield (key, *self._kept[key])
 
     def add_row(self, row: Any) -> None:
-        """Take back one of `rows`. Raises ValueError or TypeError for anything else."""
+        """Load one of `rows`. Raises ValueError or TypeError for anything else."""
         key, *kept = row
         if not is_idempotency_key(key) or key in self._kept:
             raise ValueError("an idempotency key that cannot be one")

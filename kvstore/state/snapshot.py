@@ -7,7 +7,7 @@ larger record travels alone). In this order:
     1 records     [[key, value, create_revision, mod_revision, version, lease, stamp], ...], keys rising over all frames
     2 tombstones  [[key, stamp, revision], ...], keys rising over all frames
     3 sessions    [[number, used_ms, floor, [[sequence, digest, status, revision, version, detail], ...]], ...], by use;
-                  whose it is, if it is a user's, is the detail of sequence 0
+                  the owning user, if any, is the detail of sequence 0
     4 idempotency keys  [[key, ms, digest, status, revision, version, detail, of an intent], ...], by age
     5 origins     [[node, epoch, mark], ...], by last use
     6 runs        [[node, epoch, start, count, status, revision], ...], results of intents
@@ -72,7 +72,7 @@ _STREAMS: Final = 10
 _COLLECTIONS: Final = 11
 _DEADLINES: Final = 12
 
-# What the header says of the frames behind it.
+# Header fields that are verified against the frames that follow.
 _COUNTED: Final = (
     "records",
     "tombstones",
@@ -97,7 +97,7 @@ class SnapshotActive(Exception):
 
 
 class CorruptSnapshot(Exception):
-    """The frames are not what a snapshot of a known format gave, or they are not all there."""
+    """The frames are malformed, incomplete, or of an unknown format."""
 
 
 def snapshot(contents: Contents) -> Generator[bytes, None, None]:
@@ -108,7 +108,7 @@ def snapshot(contents: Contents) -> Generator[bytes, None, None]:
     if contents.records.walked or contents.tombstones.walked:
         raise SnapshotActive("one snapshot at a time: drain or close the one before")
     frames = _frames(contents)
-    # Up to its first yield: a generator that never ran holds nothing of this moment, and does not clean up when closed.
+    # Run to the first yield: an unstarted generator captures no state, and does not clean up when closed.
     next(frames)
     return frames
 
@@ -311,13 +311,13 @@ class SnapshotLoader:
                     add_row(row)
         except CorruptSnapshot:
             raise
-        # Whatever the bytes are, there is one answer; struct.error, for example, comes from numbers out of range.
+        # Any malformed input is a CorruptSnapshot; struct.error, for example, comes from numbers out of range.
         except Exception as broken:
             raise CorruptSnapshot(f"not a snapshot frame: {broken!r}") from broken
 
     @property
     def header(self) -> Mapping[str, Any]:
-        """What the first frame says of all (see `_header`); empty before it was added."""
+        """The snapshot's header (see `_header`); empty until the first frame is added."""
         return MappingProxyType(self._header or {})
 
     def finish(self) -> Contents:
@@ -385,7 +385,7 @@ class SnapshotLoader:
         _check(all(type(name) is str and type(value) is int for name, value in settings.items()), "settings")
         contents = self._contents
         _check(settings.keys() >= contents.settings.keys(), "settings")
-        # Each of those that this build reads is a bound or a duration: with 0 or less, applying could not go on.
+        # Every setting that this build reads is a bound or a duration, and applying needs it to be positive.
         _check(all(settings[name] > 0 for name in contents.settings) and header["sessions_next"] > 0, "settings")
         _check(header["leases_next"] > 0 and header["compaction_revision"] <= header["revision"], "counters")
         contents.index, contents.term, contents.revision = header["index"], header["term"], header["revision"]

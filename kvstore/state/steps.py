@@ -169,7 +169,7 @@ class _Run:
         self._room = RESULTS_BYTES_MAX
 
     def write_strings(self) -> None:
-        """R4."""
+        """Write all collected string changes at one revision, in key order (R4)."""
         if not self._strings:
             return
         contents = self._contents
@@ -351,7 +351,7 @@ class _Run:
 
     def return_handouts(self, leases: tuple[int, ...]) -> int:
         returned = 0
-        for lease in sorted(leases, reverse=True):  # the first that was popped is at the end again
+        for lease in sorted(leases, reverse=True):  # in reverse, so that the element popped first is next again
             handout = self._collections.take_handout(lease)
             if handout is not None and self._kind(handout.name) in (None, handout.kind):
                 self._put_back(*handout)

@@ -33,14 +33,14 @@ _FIELDS: Final = slice(32, None)
 _HEAD_BYTES: Final = 32
 
 EVENT_BYTES: Final = 64
-"""What an event counts for besides its fields."""
+"""The bytes that an event counts for in addition to its fields."""
 
 Pending = tuple[bytes, int, int]
-"""(consumer, delivered at which log time in milliseconds, how often)"""
+"""(consumer, log time of the last delivery in milliseconds, delivery count)"""
 
 
 class Bounds(NamedTuple):
-    """Those of one stream (E4); 0 for none."""
+    """The retention limits of one stream (E4); 0 for none."""
 
     events: int = 0
     bytes: int = 0
@@ -49,7 +49,7 @@ class Bounds(NamedTuple):
 
 
 class Consumer:
-    """One of a group. `seen_ms`: its last request, `active_ms`: its last delivery, -1 for never."""
+    """A consumer in a group. `seen_ms`: its last request, `active_ms`: its last delivery, -1 for never."""
 
     __slots__ = ("active_ms", "pending", "seen_ms")
 
@@ -59,12 +59,12 @@ class Consumer:
         self.pending: set[EventId] = set()
 
     def after(self, event: EventId, count: int) -> list[EventId]:
-        """The first `count` that it has pending behind `event`."""
+        """The first `count` ids after `event` that are pending with this consumer."""
         return nsmallest(count, (each for each in self.pending if each > event))
 
 
 class Group:
-    """`last_id` is its cursor; `read` is how many events of the stream lie up to there, -1 where that is not known."""
+    """A consumer group. `last_id` is its cursor; `read` is the number of events up to it, -1 if unknown."""
 
     __slots__ = ("_hashes", "consumers", "digest", "last_id", "missed", "pending", "read")
 
@@ -93,7 +93,7 @@ class Group:
         self.digest = (self.digest + self._hash(event, (to, ms, times))) & DIGEST_MASK
 
     def take(self, event: EventId) -> bool:
-        """It is not pending any more. False if it was not."""
+        """Remove `event` from the pending list. False if it was not pending."""
         had: Pending | None = self.pending.pop(event, None)
         if had is None:
             return False
@@ -110,12 +110,12 @@ class Group:
             each.seen_ms, each.active_ms = min(each.seen_ms, now_ms), min(each.active_ms, now_ms)
 
     def needs(self, event: EventId) -> bool:
-        """Whether it has not been acknowledged."""
+        """Whether the group has yet to acknowledge `event`."""
         return event > self.last_id or event in self.pending
 
     @property
     def needs_from(self) -> EventId | None:
-        """Nothing below it is needed any more; None if no existing event is."""
+        """A lower bound of the ids that the group still needs; None if it can need none."""
         return self.pending.peekitem(0)[0] if self.pending else id_after(self.last_id)
 
     def _hash(self, event: EventId, pending: Pending) -> int:
@@ -125,7 +125,7 @@ class Group:
 
 
 class Stream:
-    """Its events, oldest first, in a list whose head is cut off now and then; see `History`."""
+    """A stream's events, oldest first, in a list whose head is trimmed in batches; see `History`."""
 
     __slots__ = (
         "_events",
@@ -146,7 +146,7 @@ class Stream:
         self._hashes = hasher(b"event", name)
         self.last_id: EventId = FIRST_ID
         self.deleted_id: EventId = FIRST_ID
-        """The highest that was deleted by its id."""
+        """The highest id that was deleted explicitly."""
         self.added = 0
         """How many events it ever had."""
         self.bytes = 0
@@ -168,7 +168,7 @@ class Stream:
 
     @property
     def first_id(self) -> EventId:
-        """That of the oldest event, FIRST_ID if there is none."""
+        """The id of the oldest event, FIRST_ID if there is none."""
         return self._events[self._first][_ID] if len(self) else FIRST_ID
 
     def get(self, event: EventId) -> Event | None:
@@ -184,7 +184,7 @@ class Stream:
         self, start: EventId = FIRST_ID, end: EventId = LAST_ID, *, limit: int, bytes_max: int, reverse: bool = False
     ) -> list[Event]:
         """The events from `start` to `end`, both included, from the end if `reverse`: at most `limit`, of at most
-        `bytes_max`, but never none for its size.
+        `bytes_max`, except that one event always fits.
         """
         return [*map(event_of, self.records(start, end, limit, bytes_max, reverse=reverse))]
 
@@ -193,7 +193,7 @@ class Stream:
         return max(self._above(end) - self._at(start), 0)
 
     def size_after(self, event: EventId, count: int) -> int:
-        """How many bytes the next `count` events behind `event` have."""
+        """How many bytes the next `count` events after `event` have."""
         begin = self._above(event)
         return sum(map(len, islice(self._events, begin, min(begin + count, len(self._events)))))
 
@@ -209,7 +209,7 @@ class Stream:
         return None if read == UNKNOWN else self.added - read
 
     def read_up_to(self, event: EventId) -> int:
-        """How many events ever were up to `event`; -1 where that cannot be known."""
+        """The number of events ever added up to `event`; -1 if unknown."""
         if not self.added:
             return 0
         if event == self.last_id or (not len(self) and event < self.last_id):
@@ -225,13 +225,13 @@ class Stream:
         return UNKNOWN
 
     def has_gaps_after(self, event: EventId) -> bool:
-        """Whether something was deleted by its id behind `event`: then it cannot be counted how many follow."""
+        """Whether an event from `event` on may have been deleted explicitly, which makes the lag uncountable."""
         return len(self) > 0 and self.deleted_id != FIRST_ID and event <= self.deleted_id
 
     # -- changes
 
     def append(self, event: EventId, revision: int, packed: bytes) -> int:
-        """One more event, above all others. Returns the bytes that it counts for."""
+        """Append an event whose id is above all others. Returns the bytes that it counts for."""
         state = self._hashes.copy()
         state.update(event + revision.to_bytes(8, "big"))
         state.update(packed)
@@ -244,7 +244,7 @@ class Stream:
         return size
 
     def drop(self, count: int) -> int:
-        """The `count` oldest go. Returns the bytes that this frees."""
+        """Drop the `count` oldest events. Returns the bytes that this frees."""
         end = self._first + count
         freed = 0
         for record in self._events[self._first : end]:
@@ -270,9 +270,7 @@ class Stream:
         return size
 
     def excess(self, count: int, size: int) -> int | None:
-        """How many of the oldest have to go before `count` events of `size` bytes are added (E4); None if a group needs
-        one of them.
-        """
+        """How many old events to drop so that `count` new ones of `size` bytes fit (E4); None if a group needs one."""
         bounds = self.bounds
         over = len(self) + count - bounds.events if bounds.events else 0
         over_bytes = self.bytes + size - bounds.bytes if bounds.bytes else 0
@@ -290,7 +288,7 @@ class Stream:
         return dropped if dropped >= over and over_bytes <= 0 else None
 
     def too_old(self, now_ms: int) -> int:
-        """How many of the oldest have passed their age, and are not needed."""
+        """The number of oldest events that exceed the age limit and that no group needs."""
         if not self.bounds.ms or not len(self):
             return 0
         oldest = event_id(max(now_ms - self.bounds.ms, 0), 0)
@@ -299,19 +297,19 @@ class Stream:
         return self._at(min(oldest, self._needed())) - self._first
 
     def below(self, trim: Trim) -> int:
-        """How many of the oldest `trim` takes."""
+        """The number of oldest events that `trim` removes."""
         kind, threshold, limit = trim
         dropped = len(self) - threshold if kind == TRIM_EVENTS else self._at(threshold) - self._first
         return max(min(dropped, limit) if limit else dropped, 0)
 
     def tell_missed(self, count: int) -> None:
-        """The `count` oldest are about to go."""
+        """Before the `count` oldest events are dropped, add those that each group still needs to its `missed`."""
         for group in self.groups.values():
             going = self._events[self._first : self._first + count]
             group.missed += sum(group.needs(record[_ID]) for record in going)
 
     def _needed(self) -> bytes:
-        """What is below it no group needs; LAST_ID and more if nothing is needed."""
+        """The lowest id that a group may still need; a value above LAST_ID if there is none."""
         if self.bounds.discard or not self.groups:
             return LAST_ID + LAST_ID
         return min(group.needs_from or LAST_ID + LAST_ID for group in self.groups.values())
@@ -370,7 +368,7 @@ def event_of(record: bytes) -> Event:
 
 
 def hasher(*names: bytes) -> blake2b:
-    """A hash that has begun with these names, to be copied."""
+    """A hash state seeded with these names, to be copied."""
     state = blake2b(digest_size=8)
     for name in names:
         state.update(b"%d:" % len(name) + name)

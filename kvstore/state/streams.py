@@ -1,17 +1,17 @@
 """Streams: events in the order in which they were appended, and groups of consumers that share them.
 
-E1. An event's id is above every id that its stream ever had. One that is not given by its writer has the log time of
-    its entry for milliseconds, or the last id's where that is ahead, and then the next sequence.
-E2. A group has a cursor, the id up to which its consumers were given events. What was given and not acknowledged is
-    pending: with one consumer, since when, and how often it was given. So each event is acknowledged, or
-    pending, or still ahead of the cursor.
-E3. All times are log time, the milliseconds of the entry's stamp: every replica trims, and calls idle, alike.
-E4. A stream may have bounds on its number of events, their bytes and their age. Beyond them the oldest go, unless a
-    group still needs them: then a new event is refused. Where it was said to discard them all the same, they go. So
-    does what a client trims or deletes. Each group counts what it has `missed` so.
+E1. An event's id is above every id that its stream ever had. A generated id takes its milliseconds from its entry's log
+    time, or from the last id if that is later, and then the next sequence number.
+E2. A group has a cursor, the id up to which events were delivered. A delivered, unacknowledged event is pending, with
+    one consumer, a delivery time and a delivery count. So each event is acknowledged, or pending, or still ahead of the
+    cursor.
+E3. All times are log time, the milliseconds of the entry's stamp: all replicas agree on trimming and on idle times.
+E4. A stream may have bounds on its number of events, their bytes and their age. Beyond them the oldest events are
+    dropped, unless a group still needs them: then a new event is refused. With `discard`, they are dropped anyway, as
+    are events that a client trims or deletes. Each group counts those as `missed`.
 E5. Ages are checked when log time passes into another second, whatever the entry.
 E6. All streams together are bounded in bytes, and so are their number, that of their groups and consumers, and what a
-    group has pending: what would exceed that is refused. Of claims by force nodes do that
+    group has pending: an operation that would exceed a bound is refused. For forced claims the nodes check this
     (kvstore.node.datatypes.streams).
 """
 
@@ -72,7 +72,7 @@ _CHECK_MS: Final = 1_000
 
 
 class Moment(NamedTuple):
-    """What an operation needs to know of the entry and the rest of the state."""
+    """The context of a stream operation: its entry's log time, the store's revision, and the settings."""
 
     now_ms: int
     revision: int
@@ -80,8 +80,10 @@ class Moment(NamedTuple):
 
 
 class Streams:
-    """All streams, by their names. `bytes` is what their events count for. `appended`: the names of those that have got
-    events, or may have some for a waiting reader; the node clears it; it is no part of the state.
+    """All streams by name. `bytes` is the accounted size of their events.
+
+    `appended` names the streams that may have new events for a waiting reader. It is not replicated state; the node
+    clears it.
     """
 
     __slots__ = ("_aging", "_changed", "_databases", "_digest", "_digests", "_streams", "appended", "bytes")
@@ -131,7 +133,7 @@ class Streams:
 
     @property
     def pending(self) -> int:
-        """How many of them are pending, each with every group that has it."""
+        """The number of pending events, counted once for each group."""
         return sum(len(group.pending) for stream in self._streams.values() for group in stream.groups.values())
 
     @property
@@ -160,9 +162,9 @@ class Streams:
     # -- applied
 
     def expire(self, last_ms: int, now_ms: int) -> int:
-        """E5: log time passes from `last_ms` to `now_ms`. Returns until when there is nothing more to do."""
+        """Drop aged events if log time has entered a new second since `last_ms` (E5). Returns the next check time."""
         if self._aging and now_ms // _CHECK_MS != last_ms // _CHECK_MS:
-            # In the order of their names: a set of bytes has another one in each process.
+            # Sorted, because the order of a set of bytes differs between processes.
             for name in sorted(self._aging):
                 stream = self._streams[name]
                 if count := stream.too_old(now_ms):
@@ -195,7 +197,7 @@ class Streams:
             return _refused("stream_consumers_max")
         self._changed.add(name)
         if action == CONSUME_NEW:
-            self.appended.add(name)  # another one may get what is left
+            self.appended.add(name)  # wakes the next consumer for any remaining events
         return _CONSUME[action](moment, stream, group, *arguments[1:])
 
     def rename(self, moment: Moment, source: bytes, target: bytes) -> None:
@@ -393,13 +395,11 @@ class Streams:
     # -- snapshots
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
-        """Everything as it is at this call, stream by stream: each row begins with what it is of. What follows a stream
-        belongs to it, and what follows a group to that.
-        """
+        """Snapshot rows as of this call, each starting with its kind. A row belongs to the last stream or group."""
         return _rows([_copy(name, stream) for name, stream in self._streams.items()])
 
     def loader(self) -> Callable[[Any], None]:
-        """What takes back the `rows`, one by one. It raises ValueError, TypeError or KeyError for anything else."""
+        """A function that loads each of `rows`. It raises ValueError, TypeError or KeyError for anything else."""
         return _Loader(self).add
 
 
@@ -498,7 +498,7 @@ def _is_id(event: Any) -> bool:
 
 
 def _digest_of(name: bytes, stream: Stream) -> int:
-    """Its events and what is pending are hashed as they come and go; the rest here."""
+    """A stream's digest. Events and pending lists are hashed incrementally; the rest is hashed here."""
     rest = (
         name,
         (stream.last_id, stream.deleted_id, stream.added, stream.bounds),
@@ -540,7 +540,7 @@ def _exhausted(last_id: EventId, count: int) -> bool:
 
 
 def _next_id(last_id: EventId, wanted: bytes, now_ms: int) -> EventId | None:
-    """E1: the id of a new event behind `last_id`; None if what is wanted is not above that, or nothing is."""
+    """The id for a new event (E1); None if `wanted` is not above `last_id`, or the ids are exhausted."""
     if len(wanted) == 16:
         return wanted if wanted > last_id else None
     ms = int.from_bytes(wanted, "big") if wanted else now_ms
@@ -549,7 +549,7 @@ def _next_id(last_id: EventId, wanted: bytes, now_ms: int) -> EventId | None:
         return event_id(ms, 0)
     if ms < last_ms and wanted:
         return None
-    # A sequence that is used up goes on in the next millisecond, unless the writer wants this one.
+    # An exhausted sequence carries into the next millisecond, unless the writer specified this one.
     return None if wanted and sequence == (1 << 64) - 1 else id_after(last_id)
 
 
@@ -665,7 +665,7 @@ _EXAMINED_PER_EVENT: Final = 10
 
 
 class _Delivery:
-    """What is given to a consumer, within its bound in bytes; one event always fits."""
+    """Collects the events for a consumer, up to a limit in bytes; one event always fits."""
 
     def __init__(self, stream: Stream, bytes_max: int, *, ids_alone: int = 0) -> None:
         self._stream = stream
@@ -675,7 +675,7 @@ class _Delivery:
         self._times: list[int] = []
 
     def add(self, event: EventId, times: int) -> bool:
-        """False if there is no more room. `times`: how often it is given with this one."""
+        """Add an event; False if it does not fit. `times` is its delivery count, including this delivery."""
         if self._ids_alone:
             self.add_id(event, times)
             return True
@@ -688,7 +688,7 @@ class _Delivery:
         return True
 
     def add_id(self, event: EventId, times: int) -> None:
-        """One that was deleted, and is pending all the same: its id alone."""
+        """Add only an id, for example of a pending event that was deleted."""
         self.events.append(event)
         self._times.append(times)
 

@@ -1,7 +1,7 @@
 """Transactions, applied to the contents: rules T1 to T3 of `kvstore.model.transactions`.
 
-First everything is decided on the state as it is: which lists are taken, what is read, whether all of it may be. Then
-the changes are made, in the order of their keys, at one revision (rule H4 of `history`).
+First the transaction is planned on the unchanged state: its branches, its reads, and whether it is within bounds. Then
+the changes are made, in the order of their keys, at one revision (rule H4 of `changes`).
 """
 
 from collections.abc import Iterator, Sequence
@@ -151,7 +151,7 @@ def transact(contents: Contents, lists: Lists, stamp: RawStamp, pack: RecordPack
     revision = contents.revision + 1
     for key, (*_, lease) in plan.puts.items():
         if lease > 0:
-            # Before any key is off it: a key's own lease that gets another key does not end in between.
+            # Attach first, so that a key's own lease does not end while it moves to another key.
             contents.leases.attach(lease, key)
     versions: dict[bytes, int] = {}
     for key in sorted({*plan.puts, *plan.deletes}):
@@ -191,7 +191,7 @@ def _versioned(
 
 
 def _holds(contents: Contents, comparison: Comparison) -> bool:
-    """T1."""
+    """Evaluate a comparison on the state before the transaction (T1)."""
     target, key, relation, to = comparison
     record = contents.records.get(key)
     if target == TARGET_EXISTS:

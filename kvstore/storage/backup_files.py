@@ -1,9 +1,9 @@
-"""Backups as files, wherever they lie: read, never written; and what etcd's clients want behind one.
+"""Read-only access to backup files, and the trailer that etcd's clients expect after a backup.
 
     the backup | zeros | "\\r\\nkvend\\n" | length of the backup u64 | sha256 of all before it
 
-`etcdctl snapshot save` refuses what does not end with a checksum, and looks for it by the length alone: a multiple of
-512 bytes, and 32. A reader of a backup sees nothing of that: its own checksums cover all of it.
+`etcdctl snapshot save` rejects data without a trailing checksum, which it detects by length alone: a multiple of 512
+bytes, plus 32. Readers of a backup do not see the trailer; the backup has checksums of its own.
 """
 
 import hashlib
@@ -20,7 +20,7 @@ _SECTOR_BYTES: Final = 512
 
 
 class Ending:
-    """Makes what follows a backup of `size` bytes, all of which are passed to `add`."""
+    """Builds the trailer of a backup of `size` bytes, all of which must be passed to `add`."""
 
     def __init__(self, size: int) -> None:
         self._size = size
@@ -33,14 +33,14 @@ class Ending:
         self._digest.update(part)
 
     def made(self) -> bytes:
-        """It, once the backup is whole."""
+        """The trailer, once the whole backup has been added."""
         before = bytes(self._zeros) + _END.pack(_MAGIC, self._size, b"")[:-_DIGEST_BYTES]
         self.add(before)
         return before + self._digest.digest()
 
 
 class BackupDisk(OsDisk):
-    """Files are opened for reading only, because they may lie where nothing can be written, and without an ending."""
+    """Opens files read-only, because they may be on read-only media, and hides their trailer."""
 
     def open(self, path: str, *, create: bool = False) -> OsFile:
         if create:

@@ -1,4 +1,4 @@
-"""The disk as consensus sees it: a narrow view, the real one, and a thread in which it works beside the loop."""
+"""The disk interface of consensus, its implementation, and a thread for background disk work."""
 
 import asyncio
 import os
@@ -11,10 +11,10 @@ from typing import Protocol
 
 from kvstore import limits
 
-# The narrow view of a disk that the journal and the snapshot store need, and the real one.
+# The journal and the snapshot store use the disk only through these protocols.
 #
-# A simulator hands them another, which loses unsynced bytes at a crash. A name becomes durable (created, renamed or
-# removed) only by `sync_dir`, bytes only by `File.sync`.
+# A simulator provides another implementation, which loses unsynced bytes at a crash. A name becomes durable (created,
+# renamed or removed) only by `sync_dir`, bytes only by `File.sync`.
 
 
 class File(Protocol):
@@ -43,13 +43,13 @@ class File(Protocol):
 
 
 class Beside(Protocol):
-    """Carries out one blocking call at a time beside the event loop."""
+    """A background executor: runs one blocking call at a time off the event loop."""
 
     def start(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
-        """Begin `work`. `done` is called once, on the loop, with what it raised. Nothing else may be under way."""
+        """Start `work`; the executor must be idle. `done` is called once, on the loop, with its error or None."""
 
     def finish(self) -> None:
-        """Return when nothing is under way: `done` has been called."""
+        """Block until the current work, if any, has completed and its `done` has been called."""
 
 
 class Disk(Protocol):
@@ -68,7 +68,7 @@ class Disk(Protocol):
         """Make the directory and its parents; nothing happens if it is there."""
 
     def rename(self, source: str, target: str) -> None:
-        """Atomically put `source` in the place of `target`."""
+        """Atomically replace `target` with `source`."""
 
     def remove(self, path: str) -> None:
         """Remove a file."""
@@ -201,7 +201,7 @@ class DiskThread:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._requests: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        self._busy = threading.Lock()  # held while something is under way
+        self._busy = threading.Lock()  # held while work is in progress
         self._failed: OSError | None = None
         self._done: _Done | None = None
         self._number = 0
@@ -222,7 +222,7 @@ class DiskThread:
             self._complete(self._number)
 
     def close(self) -> None:
-        """End the thread, once what is under way has ended."""
+        """Stop the thread after its current work."""
         self.finish()
         self._requests.put(None)
         self._thread.join()
@@ -235,7 +235,7 @@ class DiskThread:
             except OSError as error:
                 self._failed = error
             self._busy.release()
-            with suppress(RuntimeError):  # the loop is closed: nobody waits
+            with suppress(RuntimeError):  # the loop is closed, so there is no waiter
                 self._loop.call_soon_threadsafe(self._complete, number)
 
     def _complete(self, number: int) -> None:

@@ -1,11 +1,11 @@
-"""An encrypted file around another one, which is written once, from its beginning to its end, and read anywhere.
+"""An encrypted container for a file: written once and sequentially, read at any offset.
 
     magic 8 | crc32c u32 | length u32 | version u16, flags u16, key id u32, wrapped data key
     chunk:  crc32c u32 | AES-256-GCM of 64 KiB, fewer in the last one, and its tag 16
 
-All of it is bytes of the file within, whose own form nothing here knows. The last chunk may be empty. The nonce of a
-chunk is its number and whether it is the last one; both are in its checksum too. So damage and truncation can be
-detected without the key (`check_stored`), and deliberate changes with matching checksums can be detected with it.
+The format of the inner file is opaque here. The last chunk may be empty. The nonce of a chunk is its number and whether
+it is the last one; both are in its checksum too. So damage and truncation can be detected without the key
+(`check_stored`), and deliberate changes with matching checksums can be detected with it.
 """
 
 import struct
@@ -54,7 +54,7 @@ def begins_sealed(data: bytes) -> bool:
 def stored_size(size: int) -> int:
     """Bytes that `size` bytes take when they are encrypted."""
     full, rest = divmod(size, _CHUNK)
-    # Of a multiple of the chunk's size the last chunk is a full one; of nothing it is an empty one.
+    # A multiple of the chunk size ends with a full chunk; an empty file has one empty chunk.
     return _START + full * _STORED + (_CRC.size + rest + TAG_BYTES if rest or not full else 0)
 
 
@@ -69,7 +69,7 @@ def check_stored(file: File, path: str) -> int:
 
 
 def check_if_sealed(disk: Disk, path: str) -> int:
-    """The same of the file at `path`; PLAIN if it is not an encrypted one. Raises CorruptData."""
+    """`check_stored` for the file at `path`; PLAIN if it is not encrypted. Raises CorruptData."""
     file = disk.open(path)
     try:
         return check_stored(file, path) if begins_sealed(file.pread(len(MAGIC), 0)) else PLAIN
@@ -135,7 +135,7 @@ def _chunks(size: int, path: str) -> int:
 
 
 def _read_chunk(file: File, path: str, number: int, chunks: int) -> bytes:
-    """What is stored of it, without its checksum, which is right."""
+    """A chunk's ciphertext and tag, after verifying its checksum."""
     offset = _START + number * _STORED
     data = file.pread(_STORED, offset)
     sealed = data[_CRC.size :]
@@ -152,7 +152,7 @@ def _checksum(sealed: bytes, number: int, last: bool) -> int:
 
 
 class _Reader:
-    """The file within; reads only."""
+    """Read-only access to the decrypted content."""
 
     def __init__(self, file: File, path: str, cipher: Cipher) -> None:
         self._file = file
@@ -207,7 +207,7 @@ class _Reader:
 
 
 class _Writer:
-    """Writes what comes, in order, a chunk at a time. After a failure it takes nothing any more."""
+    """Encrypts sequential writes, a chunk at a time. After a failure it rejects all writes."""
 
     def __init__(self, file: File, cipher: Cipher) -> None:
         self._file = file
@@ -231,7 +231,7 @@ class _Writer:
             raise ValueError(f"{len(data)} bytes at {offset}: an encrypted file is written once and in order")
         self._buffer += data
         self._size += len(data)
-        # One byte more than a chunk must be there: only the end tells which one is the last.
+        # Hold back a full chunk until more follows, because it may be the last one.
         while len(self._buffer) > _CHUNK:
             self._put(last=False)
 

@@ -1,23 +1,22 @@
 """The journal: the Raft log, term, vote, configuration and commit index, in memory at once and durable after `sync`.
 
-The calls that change something only change memory and line up records. `sync` writes all of them as one group: one
-join, one write, one fdatasync. Until it returns, none of it may be acknowledged. How the bytes look, and which
-are believed after a crash, is in `journal_format`; which files they lie in, in `segments`.
+Mutating calls only change memory and buffer records. `sync` writes all of them as one group: one join, one write, one
+fdatasync. None of them may be acknowledged before it returns. `journal_format` describes the bytes and crash recovery,
+`segments` the files.
 
-**A full disk.** Room is allocated before it is needed, so `sync` raises StorageFull before it writes any of the
-group, if it does at all; the records stay lined up and the next `sync` tries again. `room` tells beforehand whether
-that would happen: call it before accepting a put. One segment is held in reserve; `sync(reserve=True)` and `reset` may
-use it, so that a full node can still take deletes, terms and votes, and snapshots. It is made again as soon as there is
-room.
-Deletes get no more of it than `fits` says: its last part is kept for what elections and reads need (terms, votes,
-commit indices, no-ops), so that those go on for hundreds of elections on a disk that is full for good.
+**A full disk.** Space is preallocated, so `sync` raises StorageFull only before it writes any of the group; the records
+stay buffered and the next `sync` retries. `room` predicts this: call it before accepting a put. One segment is held in
+reserve; `sync(reserve=True)` and `reset` may use it, so that a full node can still accept deletes, terms, votes and
+snapshots. It is recreated as soon as there is room. Deletes may use only as much of it as `fits` allows: its last part
+is kept for elections and reads (terms, votes, commit indices, no-ops), which is enough for hundreds of elections on a
+permanently full disk.
 
-**Beside the loop.** `sync_beside` leaves the fdatasync of a group of nothing but entries to a thread and returns; the
-group is durable when that is done, as `durable_index` shows. One at a time, and whatever else would touch the file, or
-take back what is under way, waits until it is done.
+**Background syncs.** `sync_beside` hands the fdatasync of a group that holds only entries to a thread, and returns;
+`durable_index` advances when it completes. Only one runs at a time, and any call that would touch the file or undo that
+group waits for it.
 
-**A failed write or fsync** leaves it unknown what is on the disk: JournalFailed, and every later call is refused.
-Open the journal anew to go on; what is found then is made durable before it is believed.
+**A failed write or fsync** leaves the state of the disk unknown: it raises JournalFailed, and so does every later call.
+Reopen the journal to continue; the recovered state is made durable before it is used.
 """
 
 import os
@@ -42,7 +41,7 @@ _NOT_AN_ENTRY: Final = 0
 
 
 def _shown(name: str) -> Any:
-    """An attribute to be read by all and changed here alone, read without a call."""
+    """A read-only property for the private attribute `name`, without the cost of a Python call."""
     return property(attrgetter(name))
 
 
@@ -50,16 +49,16 @@ State = tuple[int, str | None, int, Configuration]
 """Term, vote, commit index, configuration."""
 
 Written = tuple[int, tuple[int, int], State, list[tuple[int, int]], bool]
-"""A group on its way to the disk, and what is durable once it is there: the offset behind it, (index, term) of the last
-entry, the state, the group's `cuts`; and whether it lies in a new segment.
+"""The state that is durable once a written group is synced: its end offset, (index, term) of the last entry, the
+`State`, the group's `cuts`, and whether it began a new segment.
 """
 
 
 class Group:
-    """Records lined up: two pieces each, joined only when they are written. `size` is in bytes.
+    """Buffered records, two pieces each, joined only when they are written. `size` is in bytes.
 
-    `cuts` are the (index, term) behind which the log is cut by a record of this group. `only_entries`: nothing else was
-    lined up.
+    `cuts` are the (index, term) after which a record of this group truncates the log. `only_entries`: no other kind of
+    record was added.
     """
 
     __slots__ = ("any", "cuts", "indices", "only_entries", "pieces", "size")
@@ -73,14 +72,14 @@ class Group:
         self.only_entries = True
 
     def add(self, record: bytes) -> None:
-        """Line up any other record."""
+        """Buffer a record that is not an entry."""
         self.any, self.only_entries = True, False
         self.pieces += (record, b"")
         self.indices.append(_NOT_AN_ENTRY)
         self.size += len(record)
 
     def forget_from(self, index: int) -> None:
-        """Entries from `index` on need not be written any more: as if they had never been appended."""
+        """Drop the buffered entries from `index` on, as if they had never been appended."""
         pieces, indices = self.pieces, self.indices
         kept = [place for place, entry in enumerate(indices) if entry < index]
         if len(kept) < len(indices):
@@ -90,7 +89,7 @@ class Group:
             self.any = bool(kept)
 
     def data(self, head: bytes, last: bytes, cipher: Cipher | None, entropy: Callable[[int], bytes]) -> bytes:
-        """What is written: `head`, all records and `last`; all behind `head` sealed, if there is a cipher."""
+        """The bytes to write: `head`, all records and `last`. With a cipher, everything after `head` is encrypted."""
         if cipher is None:
             return b"".join((head, *self.pieces, last))
         return sealed_group(cipher, entropy(NONCE_BYTES), head, b"".join((*self.pieces, last)))
@@ -115,7 +114,7 @@ class Journal:
     """Current term."""
 
     voted_for: str | None = _shown("_voted_for")
-    """Who got this node's vote in the current term."""
+    """The candidate that this node voted for in the current term."""
 
     commit_index: int = _shown("_commit_index")
     """Highest index known to be committed; at least that of the base."""
@@ -133,15 +132,15 @@ class Journal:
     """Whether `sync` has something to write. The commit index alone does not count: it goes with the next group."""
 
     only_entries: bool = _shown("_group.only_entries")
-    """Whether that is nothing but entries."""
+    """Whether all buffered records are entries."""
 
     failed: str | None = _shown("_failed")
-    """Why it takes nothing any more, or None."""
+    """Why the journal rejects all calls, or None."""
 
     _written: State
 
     under_way: Beside | None = _shown("_beside")
-    """The thread that runs a sync beside the loop, if one is in progress."""
+    """The executor of the background sync in progress, or None."""
 
     def __init__(self, files: SegmentFiles, found: Recovered, entropy: Callable[[int], bytes]) -> None:
         """For `open` only."""
@@ -149,7 +148,7 @@ class Journal:
         self._files = files
         self._entropy = entropy
         self._failed: str | None = None
-        self._beside: Beside | None = None  # while something is under way there
+        self._beside: Beside | None = None  # set during a background sync
         self._segments = found.segments
         self._file = found.file
         self._salt = found.salt
@@ -165,12 +164,12 @@ class Journal:
         for command, _, _ in self.entries[1:]:
             self._bytes.append(self._bytes[-1] + form.ENTRY_OVERHEAD_BYTES + len(command))
 
-        # Giving back the memory of 10^5 entries takes 20 ms, so it is done a slice at a time.
+        # Freeing 10^5 entries takes 20 ms, so it is done a slice at a time.
         self._dropped: list[Entry] = []
 
         # Tiny segments keep a tiny part.
         self._kept_bytes = min(limits.JOURNAL_KEPT_BYTES, files.segment_bytes // 8)
-        # What a group takes besides its records.
+        # The bytes of a group in addition to its records.
         self._around_bytes = form.GROUP_BYTES + form.COMMIT_BYTES + (SEAL_BYTES if files.vault.has_keys else 0)
 
         self._drop_below = 0  # segments with a lower number are not needed any more
@@ -191,10 +190,10 @@ class Journal:
     ) -> "Journal":
         """Recover the journal in `directory`, or begin one there. All that is in it is durable on return.
 
-        The caller must refuse to start if no snapshot covers `entries[0]` and that is not entry 1 of term 0.
-        The directory that `directory` lies in must be durable already if it is to outlive a loss of power.
-        `entropy(n)` gives the n random bytes that mark each segment. What is written from now on is encrypted as
-        `vault` says. Raises CorruptData, WrongKey, StorageFull (a new journal only) and OSError.
+        The caller must refuse to start if no snapshot covers `entries[0]` and that is not entry 1 of term 0. The parent
+        of `directory` must already be durable, or a power loss may lose the journal. `entropy(n)` gives the n random
+        bytes that mark each segment. What is written from now on is encrypted as `vault` says. Raises CorruptData,
+        WrongKey, StorageFull (a new journal only) and OSError.
         """
         if not disk.exists(directory):
             disk.mkdir(directory)
@@ -322,8 +321,10 @@ class Journal:
             self._tidy()
 
     def sync_beside(self, beside: Beside, done: Callable[[], None]) -> None:
-        """Begin to make durable what is lined up, which must be `only_entries`, with nothing `under_way`. `done` is
-        called on the loop in the end, whatever it was: `check` raises a failure. Raises as `sync` with the reserve.
+        """Write the buffered group and sync it in the background. Requires `only_entries` and no sync `under_way`.
+
+        `done` is called on the loop after success or failure; `check` then raises a failure. Raises like
+        `sync(reserve=True)`.
         """
         if self._failed:
             self._refuse()
@@ -344,7 +345,7 @@ class Journal:
         done()
 
     def _finish(self) -> None:
-        """Wait for what is under way."""
+        """Wait for the background sync, if any."""
         if self._beside is not None:
             self._beside.finish()
             self.check()
@@ -359,7 +360,7 @@ class Journal:
     def room(self, size: int = 0) -> bool:
         """Whether a sync with a command of `size` bytes more would find room and leave the reserve untouched.
 
-        While the reserve is in use there is none, or it would be used up by what it is not for.
+        False while the reserve is in use, so that ordinary writes do not exhaust it.
         """
         self.check()
         if RESERVE not in self._files.stock:
@@ -374,8 +375,9 @@ class Journal:
             return self._files.spare_takes(needed)
 
     def fits(self, size: int, *, kept: bool = False) -> bool:
-        """Whether a sync with a command of `size` bytes more would find room, the reserve included, but for the part of
-        it that is kept for terms and votes; `kept`: that part too.
+        """Whether a sync with another command of `size` bytes would fit, using the reserve.
+
+        The part of the reserve that is kept for terms and votes counts only with `kept`.
         """
         needed = self._group_bytes + form.ENTRY_OVERHEAD_BYTES + size
         kept_bytes = 0 if kept else self._kept_bytes
@@ -430,14 +432,14 @@ class Journal:
         self._drop_segment()
 
     def bytes_since(self, index: int) -> int:
-        """Log bytes of the entries behind `index`, of those that are there."""
+        """The bytes of the retained entries after `index`."""
         place, known = index - self.entries[0][1], self._bytes
         if place <= 0:
             return known[-1] - known[0]
         return known[-1] - known[place] if place < len(known) else 0
 
     def close(self) -> None:
-        """Release the files. What was not synced is lost, but for the commit index, which is written if it can be."""
+        """Release the files. What was not synced is lost, except the commit index, which is written if it can be."""
         if self._failed == _CLOSED:
             return
         if self._beside is not None:
@@ -489,7 +491,7 @@ class Journal:
                 self._files.replenish()
 
     def _note_durable(self) -> None:
-        """All that is in memory is durable now; nothing is lined up."""
+        """Record that the whole in-memory state is durable, and clear the buffer."""
         _, index, term = self.entries[-1]
         self._group = Group()
         self._durable_index, self._written_last = index, (index, term)
@@ -518,13 +520,13 @@ class Journal:
         self._offset = self._durable_offset = start
 
     def _tidy(self) -> None:
-        """Give back a little of what is not needed any more."""
+        """Free a slice of the dropped entries, and at most one segment."""
         del self._dropped[-_FREED_ENTRIES_MAX:]
         if self._drop_below:
             self._drop_segment()
 
     def _drop_segment(self) -> None:
-        """Drop the oldest segment, if it is one of those to drop, and what a crash may have brought back before it."""
+        """Drop the oldest segment if it is obsolete, and any older ones that a crash has resurrected."""
         segments = self._segments
         if segments[0].sequence < self._drop_below:
             del segments[0]
@@ -538,7 +540,7 @@ class Journal:
             self._files.replenish()
 
     def _write_mark(self) -> None:
-        """Add an empty group, whose mark covers all before it. It need not be durable: it promises nothing itself."""
+        """Append an empty group whose mark covers all earlier groups. It holds no data, so it need not be synced."""
         if not self._unmarked or self._offset + form.GROUP_BYTES > self._capacity:
             return
         with self._fatal():

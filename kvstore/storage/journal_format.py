@@ -1,28 +1,28 @@
-"""The bytes of a journal segment: how they are written, and which of them are believed when they are read again.
+"""The bytes of a journal segment: their layout, and the rules of crash recovery.
 
-A journal is a row of segments, files of a fixed size that are allocated before they are used and only ever appended to.
-A segment is a header region followed by records, followed by zeros. A record is
+A journal is a sequence of segments, files of a fixed size that are allocated before they are used and only ever
+appended to. A segment is a header region followed by records, followed by zeros. A record is
 
-    crc32c u32 | length u32 | kind u8 | body          length counts kind and body; the checksum covers all behind itself
+    crc32c u32 | length u32 | kind u8 | body          length counts kind and body; the checksum covers all after itself
 
 Everything that one `sync` makes durable is one group: a GROUP record, then records in the order of the calls that made
-them, in one write. So every prefix of a group is a state that the journal was in, and none of a group was promised to
-anybody before its sync returned. A GROUP record carries its own offset, a random salt of its segment, and the *mark*:
-the offset up to which the segment was known to be durable when the group was written.
+them, in one write. So every prefix of a group is a state that the journal was in, and none of a group was acknowledged
+before its sync returned. A GROUP record carries its own offset, a random salt of its segment, and the *mark*: the
+offset up to which the segment was known to be durable when the group was written.
 
-**What is believed.** Records are read in order. The first place that does not hold a whole record with a good checksum
-ends the segment, and there are three cases:
+**Recovery.** Records are read in order. The first place that does not hold a whole record with a good checksum ends the
+segment, and there are three cases:
 
 1. Nothing but zeros follows: this is where writing stopped.
-2. Some GROUP record behind it has a mark above it. Those bytes were durable once and have changed since: `CorruptData`.
-   The GROUP records behind it are found by their segment's salt, so that no stored value looks like one.
-3. No such record. This is the last group, the machine stopped while it was written, and none of it was acknowledged
-   that is not here. It is cut here: the whole records before this place count, the rest is overwritten with zeros,
-   durably, before anything new is written. Whole records of that group behind this place are dropped too: a disk may
+2. A later GROUP record has a mark above it. Those bytes were durable once and have changed since: `CorruptData`. Later
+   GROUP records are found by their segment's salt, so that no stored value looks like one.
+3. No such record. This is the last group, the machine stopped while it was written, and its missing part was never
+   acknowledged. It is truncated here: the whole records before this place count, the rest is overwritten with zeros,
+   durably, before anything new is written. Whole records of that group after this place are dropped too: a disk may
    write the sectors of one group in any order.
 
-What was durable before a file got its name is never in case 3: the header region, all of a segment that has a successor
-(the successor says where it ended), and the zeros behind that end. A difference there is always `CorruptData`.
+Case 3 never applies to bytes that were durable before a file was named: the header region, all of a segment that has a
+successor (the successor says where it ended), and the zeros after that end. A difference there is always `CorruptData`.
 A file that was cut short holds no later mark either, so all whole records up to the cut count (case 3). A bit that
 changed in the very last group cannot be distinguished from a torn write; therefore opening and closing a journal add an
 empty group, whose mark covers the one before it.
@@ -30,14 +30,14 @@ empty group, whose mark covers the one before it.
 The header region is so large that the records share no sector with the header itself and a cut of the last 4 KiB of
 what was written never reaches it.
 
-Two kinds of segments are passed over, whatever they hold: those before one that starts the log anew (the first one of a
+Two kinds of segments are skipped, whatever they hold: those before one that starts the log anew (the first one of a
 node, and one made when a snapshot replaced the log), and those before a gap in the numbers, which a crash brought back
-from a compaction. A segment that is missing for another reason shows as a log that begins behind its snapshot; whoever
-opens the journal must compare the two and refuse to start.
+from a compaction. A segment that is missing for another reason shows as a log that begins after its snapshot ends; the
+caller must compare the two and refuse to start.
 
 A segment may be encrypted (version 2, a key id that is not 0): how its groups look then is described above
-`sealed_group`. The header is in clear but for the data key; the GROUP records are too, so that all of the above holds
-as it stands.
+`sealed_group`. The header is in clear except for the data key, and so are the GROUP records, so all of the above holds
+unchanged.
 """
 
 import struct
@@ -112,10 +112,10 @@ class WrappedKey(NamedTuple):
 
 
 class SegmentHeader(NamedTuple):
-    """What a segment begins with: all that must be known to read it without the segments before it.
+    """A segment's header: the state needed to read it without earlier segments.
 
-    When it was begun, the log ended with (`base_index`, `base_term`), and the segment before it at `previous_end`.
-    `key`: of an encrypted segment that was read.
+    When the segment was begun, the log ended with (`base_index`, `base_term`), and the previous segment at offset
+    `previous_end`. `key` is set when an encrypted segment is read.
     """
 
     flags: int
@@ -132,13 +132,13 @@ class SegmentHeader(NamedTuple):
 
 
 def encode_header(header: SegmentHeader) -> bytes:
-    """The whole header region, zeros included; records start behind it."""
+    """The whole header region, zeros included; records start after it."""
     fixed, tail = _header_parts(header, FORMAT_VERSION, 0, 0)
     return _region(fixed + tail)
 
 
 def encode_sealed_header(header: SegmentHeader, vault: Vault, key_id: int) -> tuple[bytes, Cipher]:
-    """The same of an encrypted segment, and the cipher for its groups. The data key is bound to all of the header."""
+    """The header region of an encrypted segment, and the cipher for its groups. The data key is bound to the header."""
     fixed, tail = _header_parts(header, ENCRYPTED_VERSION, key_id, WRAPPED_BYTES)
     wrapped, cipher = vault.wrap(key_id, MAGIC + fixed + tail)
     return _region(fixed + wrapped + tail), cipher
@@ -207,7 +207,7 @@ def decode_header(data: bytes, path: str) -> tuple[SegmentHeader, int]:
 
 
 def entry_head(command: bytes, index: int, term: int) -> bytes:
-    """What stands before `command` in the record of an entry. Head and command together are the record."""
+    """The prefix of an entry's record, which `command` follows."""
     head = _pack_entry(_ENTRY_FIXED + len(command), KIND_ENTRY, index, term)
     return _pack_crc(_extend(_value(head), command)) + head
 
@@ -225,7 +225,7 @@ def term_record(term: int, voted_for: str | None) -> bytes:
 
 
 def truncate_record(last_index: int, last_term: int) -> bytes:
-    """The log ends with this entry now; what came behind it is dropped."""
+    """A record that truncates the log after this entry."""
     return _record(KIND_TRUNCATE, _TWO.pack(last_index, last_term))
 
 
@@ -257,7 +257,7 @@ class LogState:
         self.truncations: list[tuple[int, int]] = []
 
     def truncate(self, last_index: int, last_term: int) -> bool:
-        """Drop what is behind (`last_index`, `last_term`). False if the log does not hold that entry."""
+        """Drop the entries after (`last_index`, `last_term`). False if the log does not hold that entry."""
         entries = self.entries
         base = entries[0][1]
         if last_index < base:
@@ -369,7 +369,7 @@ def _apply(state: LogState, kind: int, body: bytes) -> str | None:
 
 
 def later_mark(data: bytes, bad: int, salt: bytes) -> int | None:
-    """The offset of a group behind `bad` that says `bad` was durable, or None: case 2 above."""
+    """The offset of a later group whose mark proves that offset `bad` was durable (case 2 above), or None."""
     place = data.find(salt, bad)
     while place >= 0:
         position = place - _RECORD.size
@@ -391,26 +391,25 @@ def _group_at(data: bytes, position: int, salt: bytes) -> bytes | None:
 
 # The groups of an encrypted segment.
 #
-# A GROUP record in clear, as in any segment, and behind it, if the group has any records, one SEALED record with all of
+# A GROUP record in clear, as in any segment, followed, if the group has any records, by one SEALED record with all of
 # them:
 #
 #     crc32c u32 | length u32 | kind 7 | nonce 12 | AES-256-GCM of the records, and its tag 16
 #
-# The checksums and the marks are outside. So what is torn, what is damaged, and where, is decided by the rules of
-# `journal_format` as for a plain segment, before any key is used; only that a torn group counts as a whole or not at
-# all, which is one of the states that a torn group may leave. What passes those rules and does not open was changed by
-# deliberate tampering with matching checksums: `CorruptData`.
+# Checksums and marks are not encrypted. So torn and damaged records are detected as in a plain segment, before any key
+# is used. The only difference is that a torn group is kept or dropped as a whole, which a torn write may cause anyway.
+# A record that passes those checks but fails to decrypt was tampered with: `CorruptData`.
 #
 # The seal is bound to the GROUP record before it: to the segment's salt, to the offset and to the mark. The data key,
-# and with it the segment's header, is bound by the header (`kvstore.encryption`). No record in clear but GROUP is taken
-# here.
+# and with it the segment's header, is bound by the header (`kvstore.encryption`). GROUP is the only plaintext record
+# that is accepted.
 
 SEAL_BYTES: Final = _RECORD.size + NONCE_BYTES + TAG_BYTES
 _NO_SALT: Final = b""
 
 
 def sealed_group(cipher: Cipher, nonce: bytes, group: bytes, records: bytes) -> bytes:
-    """`group`, the GROUP record, and `records` behind it, sealed by `nonce`, which is used only once."""
+    """The GROUP record `group`, followed by `records` encrypted with `nonce`, which must be used only once."""
     if not records:
         return group
     sealed = cipher.seal(nonce, records, group)

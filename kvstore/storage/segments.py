@@ -4,8 +4,8 @@
     spare, reserve          allocated, not yet part of the journal
 
 A segment gets its name only when its header is durable, and a group is only ever written into room that was allocated
-before. So a full disk is met while a spare is made, never in the middle of a group. The reserve is there so that a node
-with a full disk can still take deletes and snapshots; `begin` takes it only on request.
+before. So a full disk is detected while a spare is created, never in the middle of a group. The reserve is there so
+that a node with a full disk can still take deletes and snapshots; `begin` takes it only on request.
 """
 
 import errno
@@ -57,14 +57,14 @@ class Segment:
         self.base_term = base_term
 
     def cut(self, last_index: int, last_term: int) -> None:
-        """Take note that the log was cut behind `last_index`."""
+        """Record that the log was truncated after `last_index`."""
         if last_index < self.base_index:
             self.base_index, self.base_term = last_index, last_term
 
 
 class SegmentFiles:
     """The files in `directory`, each of `segment_bytes`, or more where one group needs more. Those that are begun are
-    encrypted if `vault` says so. `stock`: what is kept for the next ones, SPARE and RESERVE.
+    encrypted if `vault` says so. `stock`: the preallocated files, SPARE and RESERVE.
     """
 
     def __init__(self, disk: Disk, directory: str, segment_bytes: int, vault: Vault = NO_KEYS) -> None:
@@ -99,7 +99,7 @@ class SegmentFiles:
             if name not in self.stock and not self._create(name):
                 return False
             if self.stock[name].size() < self.segment_bytes and not self._allocate(name, self.segment_bytes):
-                # A half-allocated file would keep others from what little room there is.
+                # A half-allocated file would waste the little space that is left.
                 self.stock.pop(name).close()
                 self._disk.remove(self._place(name))
                 return False
@@ -148,8 +148,9 @@ class SegmentFiles:
         return self.vault.unwrap(self.path(head.sequence), head.key.key_id, head.key.wrapped, head.key.context)
 
     def remove_void(self, before: int) -> None:
-        """Remove all segments below `before`. A crash may bring back any of them, which does no harm; but with keys
-        they are gone for good on return, because the key of one may be thrown away then.
+        """Remove all segments below `before`. A crash may resurrect them, which is harmless.
+
+        With encryption the removal is durable on return, because their key may be discarded afterwards.
         """
         void = [sequence for sequence in self.sequences() if sequence < before]
         for sequence in void:
@@ -202,7 +203,7 @@ class Recovered:
         self.tail = b""
 
     def make_durable(self, segment_bytes: int) -> None:
-        """Whatever was found counts from now on, so let no later crash take it back."""
+        """Sync the recovered state, so that a later crash cannot undo it."""
         if self.file.size() < segment_bytes:
             try:
                 self.file.allocate(segment_bytes)
@@ -216,8 +217,10 @@ class Recovered:
 
 
 def last_by_other_key(segments: Sequence[Segment], key_id: int) -> int:
-    """The last index in what was written before the segments at the end that are by this key: once a snapshot covers
-    it, the rest can be dropped. 0 if all of them are, or if the last one is not.
+    """The last index written before the trailing segments that use `key_id`.
+
+    Once a snapshot covers it, the earlier segments can be dropped. 0 if all segments use that key, or the last one does
+    not.
     """
     since = len(segments)
     while since and segments[since - 1].key_id == key_id:
@@ -228,7 +231,7 @@ def last_by_other_key(segments: Sequence[Segment], key_id: int) -> int:
 def state_header(
     flags: int, base: tuple[int, int], term: int, voted_for: str | None, commit_index: int, configuration: Configuration
 ) -> form.SegmentHeader:
-    """A header without what tells one file from another."""
+    """A header with placeholders for the per-file fields: sequence, salt and previous end."""
     return form.SegmentHeader(flags, 1, bytes(form.SALT_BYTES), 0, *base, term, voted_for, commit_index, configuration)
 
 
@@ -291,7 +294,7 @@ def recover(disk: Disk, files: SegmentFiles, sequences: list[int]) -> Recovered:
 
 
 def _headers(disk: Disk, files: SegmentFiles, sequences: list[int]) -> list[form.SegmentHeader]:
-    """Headers of the segments that matter, in order: behind the last gap, from the last that starts the log anew."""
+    """The headers of the live segments, in order: after the last gap, from the last one that restarts the log."""
     heads: list[form.SegmentHeader] = []
     for sequence in reversed(sequences):
         if heads and sequence != heads[-1].sequence - 1:
@@ -299,7 +302,7 @@ def _headers(disk: Disk, files: SegmentFiles, sequences: list[int]) -> list[form
         path = files.path(sequence)
         file = disk.open(path)
         try:
-            # The header is far smaller than this; the zeros behind it are looked at when all is read.
+            # The header is far smaller than this; its zero padding is checked when the whole file is read.
             head, _ = form.decode_header(file.pread(limits.SEGMENT_HEADER_BYTES * 4, 0), path)
         finally:
             file.close()

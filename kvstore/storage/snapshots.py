@@ -1,15 +1,15 @@
-"""Snapshots on disk: written beside the log, put in place by a rename, checked down to the last bit before use.
+"""Snapshots on disk: written to a temporary file, installed by a rename, and fully verified before use.
 
     magic 8 | crc32c u32 | length u32 | version u16, flags u16, key id u32, index u64, term u64, configuration
     frame:    crc32c u32 | stored u32 | plain u32 | `stored` bytes of lz4, which unpack to `plain` bytes
     trailer:  crc32c u32 | 0 u32 | 0 u32 | number of frames u64, length of the file u64, crc32c of all before it u32
 
-Each checksum covers all that stands behind it in its line. A file gets its final name only when every byte of it is
-durable, so a difference in a file with a final name is never a torn write: `CorruptData`, and no older file is taken in
-its stead, because the log may already have been cut to the newer one. Files ending in `.tmp` are leftovers.
+Each checksum covers the rest of its line above. A file gets its final name only when every byte of it is durable, so a
+difference in a file with a final name is never a torn write: `CorruptData`, and no older file is used instead, because
+the log may already have been cut to the newer one. Files ending in `.tmp` are leftovers.
 
-All of that may lie within an encrypted file (`sealed_file`). A follower gets the file within, and encrypts it with its
-own key; a backup is the file as it is stored.
+All of that may lie within an encrypted file (`encrypted_file`). A follower gets the decrypted content, and encrypts it
+with its own key; a backup is the file as it is stored.
 
 Writers may be driven from a worker thread; the store itself may be used from the event loop at the same time.
 """
@@ -49,7 +49,7 @@ _TRAILER = struct.Struct("<QQI")
 _CRC = struct.Struct("<I")
 _TRAILER_BYTES = _FRAME.size + _TRAILER.size
 _HEADER_BYTES_MAX = limits.SEGMENT_HEADER_BYTES * 4
-# Whatever cannot be compressed grows by less than that.
+# The worst-case size of an incompressible frame.
 _STORED_BYTES_MAX: Final = limits.DECOMPRESSED_BYTES_MAX + (limits.DECOMPRESSED_BYTES_MAX >> 7) + 1024
 
 _value = google_crc32c.value
@@ -61,7 +61,7 @@ class SnapshotInfo(NamedTuple):
     the key that it is encrypted with, 0 if it is not.
     """
 
-    # A field hides tuple.index, which nobody asks a snapshot for.
+    # This field shadows tuple.index, which is never used on a snapshot.
     index: int  # type: ignore[assignment]
     term: int
     size: int
@@ -120,9 +120,7 @@ class SnapshotStore:
         return self._latest
 
     def open_latest(self) -> tuple[SnapshotInfo, File] | None:
-        """The newest snapshot and its file, decrypted, before a newer one that is just being finished can take its
-        place.
-        """
+        """The newest snapshot and its decrypted file, opened under the lock so that it cannot be removed first."""
         self.latest()
         with self._lock:
             if self._latest is None:
@@ -130,7 +128,7 @@ class SnapshotStore:
             return self._latest, open_clear(self._disk, self._latest.path, self._vault)[0]
 
     def open_stored(self) -> tuple[SnapshotInfo, File] | None:
-        """The same, as it is stored, and with the size that it has there."""
+        """Like `open_latest`, but the file and its size are as stored, without decryption."""
         self.latest()
         with self._lock:
             if self._latest is None:
@@ -168,7 +166,7 @@ class SnapshotStore:
         if not self._disk.exists(self._directory):
             self._disk.mkdir(self._directory)
             self._disk.sync_dir(os.path.dirname(self._directory) or ".")
-        # A rename that an earlier process did not live to make durable counts from now on.
+        # Make durable any rename that an earlier process did not sync before it died.
         self._disk.sync_dir(self._directory)
         for name in self._disk.list(self._directory):
             if name.endswith(_TMP):
@@ -203,7 +201,7 @@ class SnapshotStore:
         return info
 
     def discard(self, temporary: str) -> None:
-        """Remove what will never be finished."""
+        """Remove an abandoned temporary file."""
         if self._disk.exists(temporary):
             self._disk.remove(temporary)
 
@@ -232,7 +230,7 @@ class SnapshotStore:
 
 
 class _Unfinished:
-    """A file that is not in its place yet. After `commit` or `abort` it takes nothing any more."""
+    """A temporary snapshot file. After `commit` or `abort` it accepts no writes."""
 
     def __init__(self, store: SnapshotStore, file: File, path: str) -> None:
         self._store = store
@@ -241,7 +239,7 @@ class _Unfinished:
         self._offset = 0
 
     def abort(self) -> None:
-        """Give up; nothing is left. Nothing happens after `commit`."""
+        """Remove the temporary file. Does nothing after `commit`."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -322,7 +320,7 @@ class IncomingSnapshot(_Unfinished):
             raise _full(error) from error
 
     def write(self, offset: int, data: bytes) -> None:
-        """Add `data`. Raises ValueError unless it goes on at `offset` and ends within the announced size."""
+        """Add `data`. Raises ValueError unless `offset` is the current end and `data` fits the announced size."""
         if offset != self._offset or offset + len(data) > self._size:
             raise ValueError(f"{len(data)} bytes at {offset}: {self._offset} of {self._size} are here")
         self._open_file().pwrite(data, offset)
@@ -336,7 +334,7 @@ class IncomingSnapshot(_Unfinished):
                 raise CorruptData(
                     self._path, self._offset, "the snapshot was not received to its end", "Send it again."
                 )
-            file.sync()  # what is encrypted ends only with that
+            file.sync()  # writes the last chunk of an encrypted file
             info = self._store.check(self._path)
             if (info.index, info.term) != (self._index, self._term):
                 problem = f"it holds entry {info.index} of term {info.term}, not what was announced"

@@ -9,8 +9,8 @@ durable after `sync_dir` of the directory that it is in. Until then a crash may 
 - any of the creations, renames and removals in a directory that are possible without those left out; a rename is whole
   or not at all.
 
-A *fate* chooses among them: it is a function that returns a number below n, where 0 is the oldest (durable) state and n
-- 1 the newest. `LOST` and `KEPT` are the two extremes; `KEPT` is also what a killed process leaves behind. A seeded
+A *fate* chooses among them: it is a function that returns a number below n, where 0 is the oldest (durable) state and
+n - 1 the newest. `LOST` and `KEPT` are the two extremes; `KEPT` is also what a killed process leaves behind. A seeded
 `random.Random(...).randrange` gives the mixtures in between.
 
 A failed sync behaves as on Linux: the bytes can still be read, but no later sync makes them durable unless they are
