@@ -19,6 +19,7 @@ from kvstore.client import txn
 from kvstore.client.data import printable
 from kvstore.client.results import WriteResult
 from kvstore.client.retry import Pacing
+from kvstore.client.txn import Comparison, Step, TxnResult
 from kvstore.errors import ConnectionLost, DeadlineExceeded, KvError, Overloaded, PreconditionFailed
 from kvstore.model.results import Record
 
@@ -35,9 +36,7 @@ class _Store(Protocol):
         self, key: bytes, value: bytes, *, if_absent: bool, ttl: float | None, timeout_s: float
     ) -> WriteResult: ...
 
-    async def txn(
-        self, compare: txn.Comparison, then: txn.Step, otherwise: txn.Step, *, timeout_s: float
-    ) -> txn.TxnResult: ...
+    async def txn(self, compare: Comparison, then: Step, otherwise: Step, *, timeout_s: float) -> TxnResult: ...
 
 
 @dataclass(slots=True)
