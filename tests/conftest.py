@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +16,9 @@ from kvstore.runtime import protocols
 from tests.support.stall_proof_loop import StallProofLoop
 
 pytest_plugins = ["kvcluster.pytest_plugin", "tests.support.early_failures", "tests.support.stalls"]
+
+# grpcio's fork handlers start threads in the child, which sometimes abort it before exec. No child here uses grpcio.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 # In these folders clients and servers share the test's event loop.
 IN_PROCESS = [Path(__file__).parent / tier for tier in ("unit", "property", "integration")]
