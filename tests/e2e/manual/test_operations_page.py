@@ -22,6 +22,7 @@ def commands(*, about_tls: bool) -> list[str]:
     ]
 
 
+@pytest.mark.long
 def test_the_commands_of_the_page_run_from_top_to_bottom(tmp_path: Path) -> None:
     parts = run_commands(commands(about_tls=False), tmp_path, PATIENCE_S, variables=PASSWORD | STEADY)
     assert len(parts) == 11

@@ -4,6 +4,8 @@ after they were interrupted.
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.pages import blocks, run_commands
 
 COMMANDS = [
@@ -17,6 +19,7 @@ def without_comments(text: str) -> list[str]:
     return [line.partition(" #")[0].rstrip() for line in text.splitlines()]
 
 
+@pytest.mark.long
 def test_the_commands_of_the_page_run_from_top_to_bottom(tmp_path: Path) -> None:
     _, serving, _, using, encrypting = run_commands(COMMANDS, tmp_path, PATIENCE_S, variables=PASSWORDS)
     assert "red" in serving

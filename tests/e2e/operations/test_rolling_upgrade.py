@@ -80,6 +80,7 @@ def origin(path: str) -> str:
     return result.stdout.strip()
 
 
+@pytest.mark.long
 async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path, wheels: tuple[str, str]) -> None:
     old_path, new_path = wheels
     assert origin(old_path).startswith(old_path)

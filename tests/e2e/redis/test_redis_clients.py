@@ -331,6 +331,7 @@ def test_nothing_acknowledged_is_lost_when_the_leader_is_killed(cluster: Cluster
         assert added[prefix] <= counted <= added[prefix] + unknown[prefix]
 
 
+@pytest.mark.long
 def test_lost_majority_gives_an_error_prefix_and_level_one_continues(cluster: Cluster) -> None:
     last = connect(cluster, "n1", socket_timeout=20)
     assert last.set("k", 1)

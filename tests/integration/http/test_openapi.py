@@ -54,9 +54,10 @@ async def served() -> AsyncIterator[Served]:
     await served.server.close()
 
 
+@pytest.mark.long
 async def test_every_response_to_valid_and_invalid_requests_is_documented(served: Served, tmp_path: Path) -> None:
     # HEAD is GET without a body. Transactions account for most boundary cases, so here they get only random cases.
-    # The long test covers both in full.
+    # tests/e2e/security/test_openapi.py covers both in full.
     for options in (
         (
             "--phases",
