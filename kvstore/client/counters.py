@@ -12,31 +12,22 @@ import asyncio
 import copy
 import re
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from kvstore import limits
 from kvstore.client import txn
 from kvstore.client.data import printable
-from kvstore.client.results import WriteResult
 from kvstore.client.retry import Pacing
-from kvstore.client.txn import Comparison, Step, TxnResult
 from kvstore.errors import ConnectionLost, DeadlineExceeded, KvError, Overloaded, PreconditionFailed
 from kvstore.model.results import Record
+
+if TYPE_CHECKING:
+    from kvstore.client.client import AsyncClient
 
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}")
 _RANGE: Final = range(-(1 << 63), 1 << 63)
 # A request that ends at the caller's deadline explains the failure better than the caller's own timer.
 _GRACE_S: Final = 0.1
-
-
-class _Store(Protocol):
-    async def get(self, key: bytes, *, timeout_s: float) -> Record | None: ...
-
-    async def put(
-        self, key: bytes, value: bytes, *, if_absent: bool, ttl: float | None, timeout_s: float
-    ) -> WriteResult: ...
-
-    async def txn(self, compare: Comparison, then: Step, otherwise: Step, *, timeout_s: float) -> TxnResult: ...
 
 
 @dataclass(slots=True)
@@ -53,7 +44,7 @@ class _Increment:
 class Counters:
     """The increments of one client that are in progress, by key."""
 
-    def __init__(self, client: _Store, pacing: Pacing) -> None:
+    def __init__(self, client: "AsyncClient", pacing: Pacing) -> None:
         self._client = client
         self._pacing = pacing
         self._queues: dict[bytes, list[_Increment]] = {}

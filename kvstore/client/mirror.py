@@ -14,7 +14,6 @@ import logging
 import math
 import os
 from collections.abc import (
-    AsyncIterator,
     Awaitable,
     Callable,
     Generator,
@@ -25,17 +24,18 @@ from collections.abc import (
     ValuesView,
 )
 from types import TracebackType
-from typing import Any, Final, Protocol, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 
 from kvstore import limits
 from kvstore.client.arguments import Duration, LevelName
 from kvstore.client.calls import INHERITED
 from kvstore.client.data import printable
-from kvstore.client.results import RangePage
-from kvstore.client.retry import Pacing
 from kvstore.client.watch import AsyncWatch
 from kvstore.errors import CannotConnect, Compacted, DeadlineExceeded, KvError, LocalError, Unavailable
 from kvstore.model.results import Record
+
+if TYPE_CHECKING:
+    from kvstore.client.client import AsyncClient
 
 T = TypeVar("T")
 V = TypeVar("V")
@@ -43,17 +43,6 @@ C = TypeVar("C", bound=Callable[[set[str]], object])
 
 log: Final = logging.getLogger("kvstore.client")
 _ABSENT: Final[Any] = object()
-
-
-class _Store(Protocol):
-    _pacing: Pacing
-    _mirrors: "dict[int, AsyncMirror[Any]]"
-
-    async def range(self, *, prefix: bytes, count_only: bool, timeout_s: Duration | None) -> RangePage: ...
-
-    def pages(self, *, prefix: bytes, level: LevelName, timeout_s: Duration | None) -> AsyncIterator[RangePage]: ...
-
-    def watch(self, *, prefix: bytes, start: int) -> AsyncWatch: ...
 
 
 class MirrorMapping(Mapping[str, V]):
@@ -68,7 +57,9 @@ class MirrorMapping(Mapping[str, V]):
 
     @property
     def stale(self) -> bool:
-        """Whether changes may be missing: it has started without a majority, or has not heard from one for 12 s."""
+        """Whether changes may be missing: the mirror started without a majority, or `age_s` exceeds
+        `limits.CLIENT_WATCH_SILENCE_S_MAX`.
+        """
         return self.age_s() > limits.CLIENT_WATCH_SILENCE_S_MAX
 
     def __getitem__(self, name: str) -> V:
@@ -119,7 +110,7 @@ class AsyncMirror(MirrorMapping[V]):
     """
 
     def __init__(
-        self, client: _Store, prefix: bytes, decode: Callable[[bytes, Record], V], level: LevelName = "quorum"
+        self, client: "AsyncClient", prefix: bytes, decode: Callable[[bytes, Record], V], level: LevelName = "quorum"
     ) -> None:
         self.revision = 0
         self.unreadable: set[str] = set()
