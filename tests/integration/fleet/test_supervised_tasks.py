@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -81,7 +82,7 @@ import os, signal, subprocess, sys
 from pathlib import Path
 from kvfleet.process.program import Program, task_of
 from kvfleet.process.supervisor import Supervisor
-if sys.argv[3] == "before it has told everything":
+if sys.argv[3] == "before the task is sent":
     subprocess.Popen.__init__ = lambda self, *a, _init=subprocess.Popen.__init__, **b: (
         _init(self, *a, **b), os.kill(os.getpid(), signal.SIGKILL))
 task = task_of(Program(command="echo begins; exec sleep 100"), {"PORT": "7"}, user=sys.argv[2])
@@ -90,13 +91,22 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-@pytest.mark.parametrize("when", ["before it has told everything", "at once"])
+def count_shims(home: Path) -> int:
+    """The number of running processes whose last argument is the directory of a task."""
+    count = 0
+    for command_line in Path("/proc").glob("[0-9]*/cmdline"):
+        with suppress(OSError):
+            count += command_line.read_bytes().endswith(b"\0%s\0" % bytes(home))
+    return count
+
+
+@pytest.mark.parametrize("when", ["before the task is sent", "at once"])
 def test_agent_killed_during_a_start_starts_the_task_once(supervisor: Supervisor, tmp_path: Path, when: str) -> None:
     dead = subprocess.run([sys.executable, "-c", DIES, tmp_path / "tasks", ME, when], env=os.environ | PATHS)
     assert dead.returncode == -signal.SIGKILL
     start(supervisor, "a", "echo begins; exec sleep 100")  # by the next agent, which cannot know of it
     wait_for(lambda: supervisor.status("a").state == "running" and last_lines(supervisor.home("a"), 9))
-    time.sleep(0.1)  # time for a duplicate to appear
+    wait_for(lambda: count_shims(supervisor.home("a")) == 1)  # a shim that started a duplicate would stay
     assert last_lines(supervisor.home("a"), 9) == [b"begins"]
 
 
