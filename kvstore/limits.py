@@ -59,15 +59,15 @@ STREAM_WAITS_MAX: Final = 8_192
 STREAM_WAIT_MS_MAX: Final = 60_000
 
 # Runs (`kvstore.model.steps`): the steps of one, and its guards; how long popped elements are held for a client.
-RUN_STEPS_MAX: Final = 40_000
+ATOMIC_BATCH_STEPS_MAX: Final = 40_000
 # The work of one, apart from its most expensive step (`kvstore.state.work`): 100,000 changed elements. Part of the
 # log's format.
-RUN_WORK_UNITS_MAX: Final = 6_400_000
+ATOMIC_BATCH_WORK_UNITS_MAX: Final = 6_400_000
 HANDOUT_HOLD_MS: Final = 10_000
 HANDOUT_WRITE_S_MAX: Final = 2.0
-RUN_RETRY_S: Final = 0.1
-RUN_SESSION_WRITES_MAX: Final = 1_000
-RUN_TTL_MS_MAX: Final = 100 * 366 * 86_400_000
+ATOMIC_BATCH_RETRY_S: Final = 0.1
+ATOMIC_BATCH_SESSION_WRITES_MAX: Final = 1_000
+KEY_TTL_MS_MAX: Final = 100 * 366 * 86_400_000
 # How often a node checks, for blocked clients and subscribers, that it is still in contact with the cluster.
 QUEUE_CHECK_S: Final = 5.0
 # Blocked clients of one queue whose pops are in flight together.
@@ -345,11 +345,11 @@ FORWARDED_BYTES_MAX: Final = 4 << 20
 READS_PENDING_MAX: Final = 65_536
 
 # Writes at level ONE that wait for a leader.
-INTENTS_PENDING_MAX: Final = 65_536
-INTENTS_PENDING_BYTES_MAX: Final = 64 << 20
-INTENTS_BATCH_BYTES_MAX: Final = 1 << 20
-INTENT_OVERHEAD_BYTES: Final = 400
-INTENT_SEGMENT_BYTES: Final = 4 << 20
+HINTS_PENDING_MAX: Final = 65_536
+HINTS_PENDING_BYTES_MAX: Final = 64 << 20
+HINTS_BATCH_BYTES_MAX: Final = 1 << 20
+HINT_OVERHEAD_BYTES: Final = 400
+HINT_SEGMENT_BYTES: Final = 4 << 20
 
 # Between peers. A frame carries at most one message.
 FRAME_BYTES_MAX: Final = 16 << 20
@@ -591,6 +591,20 @@ BACKUP_KEEP_MAX: Final = 100_000
 # The metrics of one node, as the client reads them.
 METRICS_BYTES_MAX: Final = 4 << 20
 
+# The released names of bounds that were renamed.
+_RENAMED: Final = {
+    "INTENTS_PENDING_MAX": "HINTS_PENDING_MAX",
+    "INTENTS_PENDING_BYTES_MAX": "HINTS_PENDING_BYTES_MAX",
+    "INTENTS_BATCH_BYTES_MAX": "HINTS_BATCH_BYTES_MAX",
+    "INTENT_OVERHEAD_BYTES": "HINT_OVERHEAD_BYTES",
+    "INTENT_SEGMENT_BYTES": "HINT_SEGMENT_BYTES",
+    "RUN_STEPS_MAX": "ATOMIC_BATCH_STEPS_MAX",
+    "RUN_WORK_UNITS_MAX": "ATOMIC_BATCH_WORK_UNITS_MAX",
+    "RUN_RETRY_S": "ATOMIC_BATCH_RETRY_S",
+    "RUN_SESSION_WRITES_MAX": "ATOMIC_BATCH_SESSION_WRITES_MAX",
+    "RUN_TTL_MS_MAX": "KEY_TTL_MS_MAX",
+}
+
 # Released names of bounds that belong to other packages remain importable from here, by the first word of the name.
 _OWNERS: Final = {
     "kvcluster": ("LINK",),
@@ -602,6 +616,8 @@ _OWNERS: Final = {
 if not TYPE_CHECKING:  # type checkers would accept any misspelt name
 
     def __getattr__(name: str) -> object:
+        if name in _RENAMED:
+            return globals()[_RENAMED[name]]
         for package, words in _OWNERS.items():
             if name.partition("_")[0] in words:
                 return getattr(importlib.import_module(f"{package}.limits"), name)

@@ -18,16 +18,16 @@ from kvstore.http.operations import BODY_ERRORS, STAMP, WRITE_ERRORS, Operation,
 from kvstore.http.request import (
     Request,
     Services,
+    has_idempotency_headers,
     media_type,
     observe_stamp,
-    once_headers,
     plain_bytes,
     read_body,
     structured_answer,
     structured_offer,
 )
 from kvstore.model import commands
-from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, NO_LEASE, Once
+from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, NO_LEASE, IdempotencyToken
 from kvstore.model.primitives import Level
 from kvstore.model.results import Record, WriteAnswer
 from kvstore.service.batch import BatchItem, BatchResult, execute_batch
@@ -135,7 +135,7 @@ POST_BATCH: Final = Operation(
 async def post_batch(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Executes every operation of the body; 200 as soon as each has its result."""
     level, timeout_s = parse.write_options(query)
-    if once_headers(request):
+    if has_idempotency_headers(request):
         raise BadRequest("a batch is named operation by operation: idempotency_key, or session, floor and sequence")
     observe_stamp(services, request)
     with services.budget.account("requests") as held:
@@ -191,16 +191,18 @@ def _op(item: _Op, batch: BatchBody | PackedBatchBody, default: Level) -> BatchI
             return _bad_key(key, item)
         if not isinstance(item, DeleteOp):
             return BatchItem(key, level)
-        condition, once = _condition_of(item), _once(item, batch)
+        condition, idempotency_token = _condition_of(item), _idempotency_token(item, batch)
         if not isinstance(item, PutOp):
-            return BatchItem(key, level, commands.delete(key, condition, once))
+            return BatchItem(key, level, commands.delete(key, condition, idempotency_token))
         value = _bytes("value", item.value, item.value_base64)
         if len(value) > limits.VALUE_BYTES_MAX:
             return TooLarge(f"the value has {len(value)} bytes; at most {limits.VALUE_BYTES_MAX} are allowed")
         if item.lease and item.ttl_seconds:
             return BadRequest("give lease, or ttl_seconds for a new one, not both")
         ttl_ms = round((item.ttl_seconds or 0) * 1000)
-        return BatchItem(key, level, commands.put(key, value, condition, once, item.lease or NO_LEASE, ttl_ms))
+        return BatchItem(
+            key, level, commands.put(key, value, condition, idempotency_token, item.lease or NO_LEASE, ttl_ms)
+        )
     except (BadRequest, ValueError) as wrong:
         return BadRequest(str(wrong), read=not isinstance(item, DeleteOp))
 
@@ -226,7 +228,7 @@ def _condition_of(item: DeleteOp) -> int | None:
     return MUST_EXIST if item.if_exists else item.if_revision
 
 
-def _once(item: DeleteOp, batch: BatchBody | PackedBatchBody) -> Once | None:
+def _idempotency_token(item: DeleteOp, batch: BatchBody | PackedBatchBody) -> IdempotencyToken | None:
     if item.idempotency_key is not None:
         key = item.idempotency_key.strip().encode("utf-8", "surrogateescape")
         if item.sequence is not None:

@@ -18,8 +18,8 @@ from kvstore.http import parse
 from kvstore.http.answer import Answer
 from kvstore.http.operations import (
     BODY_ERRORS,
-    ONCE,
-    ONCE_ERRORS,
+    IDEMPOTENCY_HEADERS,
+    IDEMPOTENT_WRITE_ERRORS,
     READ_ERRORS,
     TEXT,
     WRITE_ERRORS,
@@ -29,7 +29,7 @@ from kvstore.http.operations import (
     structured,
 )
 from kvstore.http.parse import Given, Key, Levels, Number, Query
-from kvstore.http.request import Request, Services, once_of, read_body_as, structured_answer
+from kvstore.http.request import Request, Services, idempotency_token_of, read_body_as, structured_answer
 from kvstore.model import commands, restore, steps
 from kvstore.model.dumps import (
     KeyInfo,
@@ -86,7 +86,7 @@ class KeyPartBody(_KeyBody, omit_defaults=True):
     """
 
     value: list[Any]
-    ttl_ms: Annotated[int, Meta(ge=1, le=limits.RUN_TTL_MS_MAX)] | None = None
+    ttl_ms: Annotated[int, Meta(ge=1, le=limits.KEY_TTL_MS_MAX)] | None = None
     part: Annotated[int, Meta(ge=0, le=limits.REVISION_MAX)] = 0
     more: bool = False
     lease: Annotated[int, Meta(ge=0, le=limits.REVISION_MAX)] = 0
@@ -185,8 +185,8 @@ class RestoredBody(msgspec.Struct):
 POST_RESTORE: Final = Operation(
     Query(_WRITE_LEVEL, parse.TIMEOUT_MS),
     {200: stamped(RestoredBody, "The parts were applied together.")},
-    (*ONCE_ERRORS, *BODY_ERRORS, StreamFull, UpgradeIncomplete),
-    headers=ONCE,
+    (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, StreamFull, UpgradeIncomplete),
+    headers=IDEMPOTENCY_HEADERS,
     body=structured(RestoreBody),
 )
 
@@ -194,14 +194,14 @@ POST_RESTORE: Final = Operation(
 async def post_restore(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Writes dumped keys. Part 0 replaces what a key holds; later parts append to it."""
     given = POST_RESTORE.query.parse(query)
-    level, at, once = _WRITE_LEVEL.of(given), _deadline(given), once_of(services, request)
+    level, at, idempotency_token = _WRITE_LEVEL.of(given), _deadline(given), idempotency_token_of(services, request)
     body, _ = await read_body_as(
         services, request, RestoreBody, timeout_s=_left_s(at), bytes_max=limits.RESTORE_BODY_BYTES_MAX
     )
     await slices.take(limits.DUMP_ELEMENTS_MAX)
     parts = _checked_parts(body)
     of_parts = [restore.steps_of(part) for part in parts]
-    op = commands.run((), [step for each in of_parts for step in each], once)
+    op = commands.atomic_batch((), [step for each in of_parts for step in each], idempotency_token)
     written = await services.store.write(op, level=level, timeout_s=_left_s(at))
     results = iter(steps.unpack_results(written.result.detail))
     errors = [restore.error_of(each, [next(results) for _ in each]) for each in of_parts]
@@ -255,7 +255,7 @@ async def delete_keys(services: Services, request: Request, raw_key: str, query:
     names, left = await _view(services, read, limits.DELETE_PART_KEYS_MAX, Level.QUORUM, at)
     deleted = 0
     if names:
-        op = commands.run((), [(steps.DELETE, (name,)) for name in names])
+        op = commands.atomic_batch((), [(steps.DELETE, (name,)) for name in names])
         written = await services.store.write(op, level=level, timeout_s=_left_s(at))
         deleted = sum(existed for _, existed in steps.unpack_results(written.result.detail))
     return _answer(services, request, KeysDeletedBody(deleted, left), level)

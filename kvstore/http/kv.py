@@ -49,8 +49,8 @@ from kvstore.http.operations import (
     APPLIED_INDEX,
     BODY_ERRORS,
     BYTES,
-    ONCE,
-    ONCE_ERRORS,
+    IDEMPOTENCY_HEADERS,
+    IDEMPOTENT_WRITE_ERRORS,
     READ_ERRORS,
     REVISION,
     STAMP,
@@ -67,9 +67,17 @@ from kvstore.http.operations import (
     structured,
 )
 from kvstore.http.parse import Key, Number, Opaque
-from kvstore.http.request import KeyCall, Request, Services, awaited, observe_stamp, once_of, structured_answer
+from kvstore.http.request import (
+    KeyCall,
+    Request,
+    Services,
+    awaited,
+    idempotency_token_of,
+    observe_stamp,
+    structured_answer,
+)
 from kvstore.model import commands
-from kvstore.model.commands import Once
+from kvstore.model.commands import IdempotencyToken
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult, RangeAnswer, ReadAnswer, Record, WriteAnswer
 from kvstore.node import queries
@@ -109,9 +117,9 @@ PUT: Final = Operation(
         200: Response("Written.", structured(WriteBody), (_ETAG._replace(always=True), REVISION, _VERSION, STAMPED)),
         202: _PENDING,
     },
-    (*ONCE_ERRORS, *BODY_ERRORS, PreconditionFailed, LeaseNotFound, WrongType),
+    (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, PreconditionFailed, LeaseNotFound, WrongType),
     given=_KEY,
-    headers=(_IF_MATCH, _IF_NONE_MATCH, *ONCE),
+    headers=(_IF_MATCH, _IF_NONE_MATCH, *IDEMPOTENCY_HEADERS),
     body={OCTETS: BYTES},
 )
 
@@ -123,20 +131,20 @@ _PUT_LINES: Final = b'ETag: "%d"\r\n' + _DELETE_LINES
 class _Write(KeyCall):
     """A PUT or DELETE of one key."""
 
-    __slots__ = ("condition", "offer", "once")
+    __slots__ = ("condition", "idempotency_token", "offer")
 
     condition: int | None
     offer: str
-    once: Once | None
+    idempotency_token: IdempotencyToken | None
 
     def _read_headers(self, *, deleting: bool) -> None:
         """Reads the condition, the idempotency key and the accepted media type."""
         if self.routine:
-            self.condition = self.once = None
+            self.condition = self.idempotency_token = None
             self.offer = JSON
             return
         self.condition = _condition(self, deleting=deleting)
-        self.once = once_of(self.services, self)
+        self.idempotency_token = idempotency_token_of(self.services, self)
         accept = self.headers.get(hdrs.ACCEPT)
         self.offer = JSON if accept is None else parse.preferred(accept, _WRITE_OFFERS)
 
@@ -210,7 +218,7 @@ class PutCall(_Write):
         return timeout_s
 
     def execute(self, body: bytes, at: float) -> None:
-        op = commands.put(self.key, body, self.condition, self.once, self.lease, self.ttl_ms)
+        op = commands.put(self.key, body, self.condition, self.idempotency_token, self.lease, self.ttl_ms)
         self.services.store.submit(self, (op,), self.level, at)
 
 
@@ -222,9 +230,9 @@ async def put(services: Services, request: Request, raw_key: str, query: str) ->
 DELETE: Final = Operation(
     parse.WRITE,
     {200: Response("Deleted.", structured(WriteBody), (REVISION, _VERSION, STAMPED)), 202: _PENDING},
-    (*ONCE_ERRORS, NotFound, PreconditionFailed),
+    (*IDEMPOTENT_WRITE_ERRORS, NotFound, PreconditionFailed),
     given=_KEY,
-    headers=(_IF_MATCH, *ONCE),
+    headers=(_IF_MATCH, *IDEMPOTENCY_HEADERS),
 )
 
 
@@ -242,7 +250,9 @@ class DeleteCall(_Write):
         return timeout_s
 
     def execute(self, body: bytes, at: float) -> None:
-        self.services.store.submit(self, (commands.delete(self.key, self.condition, self.once),), self.level, at)
+        self.services.store.submit(
+            self, (commands.delete(self.key, self.condition, self.idempotency_token),), self.level, at
+        )
 
 
 async def delete(services: Services, request: Request, raw_key: str, query: str) -> Answer:

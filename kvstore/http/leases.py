@@ -26,8 +26,8 @@ from kvstore.http.answer import (
 )
 from kvstore.http.operations import (
     BODY_ERRORS,
-    ONCE,
-    ONCE_ERRORS,
+    IDEMPOTENCY_HEADERS,
+    IDEMPOTENT_WRITE_ERRORS,
     READ_ERRORS,
     STAMPED,
     WRITE_ERRORS,
@@ -41,8 +41,8 @@ from kvstore.http.parse import Number
 from kvstore.http.request import (
     Request,
     Services,
+    idempotency_token_of,
     media_type,
-    once_of,
     read_body_as,
     stamp_header,
     structured_answer,
@@ -103,8 +103,8 @@ class RevokedBody(msgspec.Struct):
 GRANT: Final = Operation(
     parse.TIMEOUT,
     {201: stamped(LeaseBody, "The new lease.")},
-    (*ONCE_ERRORS, *BODY_ERRORS),
-    headers=ONCE,
+    (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS),
+    headers=IDEMPOTENCY_HEADERS,
     body=structured(GrantBody),
 )
 
@@ -112,10 +112,10 @@ GRANT: Final = Operation(
 async def grant(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """A new lease. Body: {"ttl_seconds"}. It ends with its keys unless it is kept alive that often."""
     timeout_s = parse.timeout_option(query)
-    once = once_of(services, request)
+    idempotency_token = idempotency_token_of(services, request)
     body, took_s = await read_body_as(services, request, GrantBody, timeout_s=timeout_s)
     ttl_ms = round(body.ttl_seconds * 1000)
-    granted = await services.store.write(commands.grant(ttl_ms, once), timeout_s=timeout_s - took_s)
+    granted = await services.store.write(commands.grant(ttl_ms, idempotency_token), timeout_s=timeout_s - took_s)
     return structured_answer(services, request, 201, LeaseBody(granted.result.revision, ttl_ms / 1000))
 
 
@@ -170,9 +170,9 @@ async def get_leases(services: Services, request: Request, raw_key: str, query: 
 REVOKE: Final = Operation(
     parse.TIMEOUT,
     {200: stamped(RevokedBody, "The lease is revoked, and its keys are deleted.")},
-    (*ONCE_ERRORS, LeaseNotFound),
+    (*IDEMPOTENT_WRITE_ERRORS, LeaseNotFound),
     given=_LEASE,
-    headers=ONCE,
+    headers=IDEMPOTENCY_HEADERS,
 )
 
 
@@ -180,7 +180,9 @@ async def revoke(services: Services, request: Request, raw_key: str, query: str)
     """Ends a lease now; its keys are deleted."""
     timeout_s = parse.timeout_option(query)
     lease = parse.number_of(raw_key, "lease")
-    revoked = await services.store.write(commands.revoke(lease, once_of(services, request)), timeout_s=timeout_s)
+    revoked = await services.store.write(
+        commands.revoke(lease, idempotency_token_of(services, request)), timeout_s=timeout_s
+    )
     return structured_answer(services, request, 200, RevokedBody(lease, revoked.result.version))
 
 

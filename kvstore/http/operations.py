@@ -107,8 +107,8 @@ _IDEMPOTENCY_KEY: Final = Header(
 _SESSION: Final = Header(
     "KV-Session", "SESSION/SEQUENCE/FLOOR names a write.", matching(parse.SESSION.pattern, "41/7/6")
 )
-ONCE: Final = (STAMP, _IDEMPOTENCY_KEY, _SESSION)
-"""What `kvstore.http.request.once_of` reads."""
+IDEMPOTENCY_HEADERS: Final = (STAMP, _IDEMPOTENCY_KEY, _SESSION)
+"""What `kvstore.http.request.idempotency_token_of` reads."""
 
 # -- errors
 
@@ -128,5 +128,5 @@ READ_ERRORS: Final = (
     errors.DeadlineExceeded,
 )
 WRITE_ERRORS: Final = (*READ_ERRORS, errors.Discarded, errors.StorageFull, errors.AuthChanged)
-ONCE_ERRORS: Final = (*WRITE_ERRORS, errors.IdempotencyConflict, errors.IdempotencyExpired)
+IDEMPOTENT_WRITE_ERRORS: Final = (*WRITE_ERRORS, errors.IdempotencyConflict, errors.IdempotencyExpired)
 BODY_ERRORS: Final = (errors.TooLarge,)

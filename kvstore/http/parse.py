@@ -11,7 +11,7 @@ from urllib.parse import unquote_to_bytes
 
 from kvstore import limits
 from kvstore.errors import BadRequest, KeyTooLong
-from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, Once
+from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, IdempotencyToken
 from kvstore.model.primitives import Level, Stamp, prefix_end
 from kvstore.util.request_context import REQUEST_ID
 
@@ -529,8 +529,10 @@ def matches_etag(conditions: Sequence[str], tag: str, *, strong: bool = False) -
     return tag in (tags if strong else [each.removeprefix("W/") for each in tags])
 
 
-def once(keys: Sequence[str], sessions: Sequence[str]) -> Once | None:
-    """The `Once` (`kvstore.model.commands`) of the headers Idempotency-Key and KV-Session. Raises BadRequest."""
+def idempotency_token(keys: Sequence[str], sessions: Sequence[str]) -> IdempotencyToken | None:
+    """The `IdempotencyToken` (`kvstore.model.commands`) of the headers Idempotency-Key and KV-Session. Raises
+    BadRequest.
+    """
     if len(keys) + len(sessions) > 1:
         raise BadRequest("give one of Idempotency-Key and KV-Session, once")
     if keys:

@@ -28,7 +28,7 @@ from kvstore.http.answer import (
     stamp_line,
 )
 from kvstore.http.report_files import Reports
-from kvstore.model.commands import Once
+from kvstore.model.commands import IdempotencyToken
 from kvstore.model.permissions import sees_any
 from kvstore.node.datatypes.keys import ExpiringCopies
 from kvstore.node.store import Pending
@@ -221,16 +221,16 @@ def too_large(bytes_max: int) -> TooLarge:
     return TooLarge(f"the body is larger than {bytes_max} bytes")
 
 
-def once_of(services: Services, request: Request) -> Once | None:
+def idempotency_token_of(services: Services, request: Request) -> IdempotencyToken | None:
     """The idempotency key or session sequence of a request, if it has one. Also observes its stamp."""
     headers = request.headers
     observe_stamp(services, request)
-    if once_headers(request):
-        return parse.once(headers.getall(_IDEMPOTENCY_KEY, ()), headers.getall(_SESSION, ()))
+    if has_idempotency_headers(request):
+        return parse.idempotency_token(headers.getall(_IDEMPOTENCY_KEY, ()), headers.getall(_SESSION, ()))
     return None
 
 
-def once_headers(request: Request) -> bool:
+def has_idempotency_headers(request: Request) -> bool:
     """Whether the request has an idempotency key or a session."""
     return _IDEMPOTENCY_KEY in request.headers or _SESSION in request.headers
 

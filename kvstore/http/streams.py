@@ -21,8 +21,8 @@ from kvstore.http import parse
 from kvstore.http.answer import Answer, encode_elements, keyed
 from kvstore.http.operations import (
     BODY_ERRORS,
-    ONCE,
-    ONCE_ERRORS,
+    IDEMPOTENCY_HEADERS,
+    IDEMPOTENT_WRITE_ERRORS,
     READ_ERRORS,
     TEXT,
     WRITE_ERRORS,
@@ -35,8 +35,8 @@ from kvstore.http.parse import Key, Number, Opaque, Query
 from kvstore.http.request import (
     Request,
     Services,
+    idempotency_token_of,
     media_type,
-    once_of,
     read_body,
     read_body_as,
     structured_answer,
@@ -296,9 +296,9 @@ _CLOUD_EVENT: Final[Schema] = {
 APPEND: Final = Operation(
     parse.TXN,
     {201: stamped(AppendedBody, "The event is in the stream.")},
-    (*ONCE_ERRORS, *BODY_ERRORS, StreamFull, EventIdLow, UpgradeIncomplete, WrongType),
+    (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, StreamFull, EventIdLow, UpgradeIncomplete, WrongType),
     given=_STREAM,
-    headers=ONCE,
+    headers=IDEMPOTENCY_HEADERS,
     body={**structured(NewEventBody), STRUCTURED: _CLOUD_EVENT},
 )
 
@@ -320,7 +320,11 @@ async def _cloud_event(services: Services, request: Request, timeout_s: float) -
 
 async def append(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Appends an event: {"fields"}, or a CloudEvent in either mode."""
-    name, (level, timeout_s), once = parse.key_of(raw_key), parse.transaction_options(query), once_of(services, request)
+    name, (level, timeout_s), idempotency_token = (
+        parse.key_of(raw_key),
+        parse.transaction_options(query),
+        idempotency_token_of(services, request),
+    )
     wanted, cloud_event = b"", await _cloud_event(services, request, timeout_s)
     if cloud_event is not None:
         packed, took_s = cloud_event
@@ -332,7 +336,7 @@ async def append(services: Services, request: Request, raw_key: str, query: str)
         if wanted == FIRST_ID:
             raise BadRequest("an event's id is above 0-0")
         packed = fields_of(body.fields, body.fields_base64)
-    op = commands.stream(STREAM_ADD, name, wanted, packed, None, 0, once=once)
+    op = commands.stream(STREAM_ADD, name, wanted, packed, None, 0, idempotency_token=idempotency_token)
     result = await _change(services, op, timeout_s - took_s, level)
     return structured_answer(services, request, 201, AppendedBody(show_id(result.detail)))
 
@@ -441,16 +445,16 @@ def _group(stream: Stream, name: bytes, group: Group, now_ms: int) -> GroupBody:
 REMOVE: Final = Operation(
     parse.TXN,
     {200: stamped(CountBody, "The stream is removed, with its events and groups.")},
-    (*ONCE_ERRORS, StreamNotFound, WrongType),
+    (*IDEMPOTENT_WRITE_ERRORS, StreamNotFound, WrongType),
     given=_STREAM,
-    headers=ONCE,
+    headers=IDEMPOTENCY_HEADERS,
 )
 
 
 async def remove(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Removes a stream with its events and groups."""
-    (level, timeout_s), once = parse.transaction_options(query), once_of(services, request)
-    op = commands.stream(STREAM_REMOVE, parse.key_of(raw_key), once=once)
+    (level, timeout_s), idempotency_token = parse.transaction_options(query), idempotency_token_of(services, request)
+    op = commands.stream(STREAM_REMOVE, parse.key_of(raw_key), idempotency_token=idempotency_token)
     result = await _change(services, op, timeout_s, level)
     if result.status == NOT_FOUND:
         raise StreamNotFound("there is no such stream")
@@ -478,19 +482,25 @@ async def put_bounds(services: Services, request: Request, raw_key: str, query: 
 ADD_GROUP: Final = Operation(
     parse.TIMEOUT,
     {201: stamped(NewGroupBody, "The group is created.")},
-    (*ONCE_ERRORS, *BODY_ERRORS, GroupExists, StreamFull, UpgradeIncomplete, WrongType),
+    (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, GroupExists, StreamFull, UpgradeIncomplete, WrongType),
     given=_STREAM,
-    headers=ONCE,
+    headers=IDEMPOTENCY_HEADERS,
     body=structured(NewGroupBody),
 )
 
 
 async def add_group(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Creates a consumer group, and the stream if it is absent. Body: {"group"}."""
-    name, timeout_s, once = parse.key_of(raw_key), parse.timeout_option(query), once_of(services, request)
+    name, timeout_s, idempotency_token = (
+        parse.key_of(raw_key),
+        parse.timeout_option(query),
+        idempotency_token_of(services, request),
+    )
     body, took_s = await read_body_as(services, request, NewGroupBody, timeout_s=timeout_s)
     after = b"" if body.after is None else event_id_of(body.after)
-    op = commands.stream(GROUP_CREATE, name, body.group.encode(), after, UNKNOWN, 1, once=once)
+    op = commands.stream(
+        GROUP_CREATE, name, body.group.encode(), after, UNKNOWN, 1, idempotency_token=idempotency_token
+    )
     await _change(services, op, timeout_s - took_s)
     return structured_answer(services, request, 201, body)
 
@@ -601,20 +611,24 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
 ACKNOWLEDGE: Final = Operation(
     parse.TIMEOUT,
     {200: stamped(CountBody, "How many of them were pending.")},
-    (*ONCE_ERRORS, *BODY_ERRORS, UpgradeIncomplete, WrongType),
+    (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, UpgradeIncomplete, WrongType),
     given=_STREAM,
-    headers=ONCE,
+    headers=IDEMPOTENCY_HEADERS,
     body=structured(AcknowledgeBody),
 )
 
 
 async def acknowledge(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Acknowledges events for a group. Body: {"group", "ids"}."""
-    name, timeout_s, once = parse.key_of(raw_key), parse.timeout_option(query), once_of(services, request)
+    name, timeout_s, idempotency_token = (
+        parse.key_of(raw_key),
+        parse.timeout_option(query),
+        idempotency_token_of(services, request),
+    )
     body, took_s = await read_body_as(
         services, request, AcknowledgeBody, timeout_s=timeout_s, bytes_max=limits.LEASES_BODY_BYTES_MAX
     )
     ids = await slices.each(event_id_of, body.ids)
-    op = commands.stream(GROUP_ACK, name, body.group.encode(), tuple(ids), once=once)
+    op = commands.stream(GROUP_ACK, name, body.group.encode(), tuple(ids), idempotency_token=idempotency_token)
     result = await _change(services, op, timeout_s - took_s)
     return structured_answer(services, request, 200, CountBody(result.version))

@@ -20,8 +20,8 @@ from kvstore.http import parse
 from kvstore.http.answer import Answer, RecordBody, encode_elements
 from kvstore.http.operations import (
     BODY_ERRORS,
-    ONCE,
-    ONCE_ERRORS,
+    IDEMPOTENCY_HEADERS,
+    IDEMPOTENT_WRITE_ERRORS,
     READ_ERRORS,
     WRITE_ERRORS,
     Operation,
@@ -34,7 +34,7 @@ from kvstore.http.request import (
     PlainText,
     Request,
     Services,
-    once_of,
+    idempotency_token_of,
     plain_bytes,
     read_body_as,
     structured_answer,
@@ -198,7 +198,7 @@ TRANSACT: Final = Operation(
     parse.TXN,
     {200: stamped(TxnAnswerBody, "One of the two lists was executed.")},
     (
-        *ONCE_ERRORS,
+        *IDEMPOTENT_WRITE_ERRORS,
         *BODY_ERRORS,
         LeaseNotFound,
         StreamNotFound,
@@ -207,7 +207,7 @@ TRANSACT: Final = Operation(
         WrongType,
         UpgradeIncomplete,
     ),
-    headers=ONCE,
+    headers=IDEMPOTENCY_HEADERS,
     body=structured(TxnBody),
 )
 
@@ -215,7 +215,7 @@ TRANSACT: Final = Operation(
 async def transact(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Executes one of two lists of operations at one revision, depending on comparisons."""
     level, timeout_s = parse.transaction_options(query)
-    once = once_of(services, request)
+    idempotency_token = idempotency_token_of(services, request)
     body, took_s = await read_body_as(
         services, request, TxnBody, timeout_s=timeout_s, bytes_max=limits.TXN_BODY_BYTES_MAX
     )
@@ -224,7 +224,7 @@ async def transact(services: Services, request: Request, raw_key: str, query: st
         transactions.check(comparisons, then, otherwise)
     except transactions.BadTransaction as wrong:
         raise BadRequest(str(wrong)) from wrong
-    op = transactions.transaction(comparisons, then, otherwise, once)
+    op = transactions.transaction(comparisons, then, otherwise, idempotency_token)
     answer = await writes.transact(services.store, op, level=level, timeout_s=timeout_s - took_s)
     taken = then if answer.succeeded else otherwise
     results = await _results(services.budget, answer.answers, taken, structured_offer(request))
@@ -240,21 +240,21 @@ async def transact(services: Services, request: Request, raw_key: str, query: st
 DELETE_RANGE: Final = Operation(
     parse.RANGE_DELETE,
     {200: stamped(RangeDeleteBody, "How many keys it took, or would take.")},
-    (*ONCE_ERRORS, *BODY_ERRORS),
-    headers=ONCE,
+    (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS),
+    headers=IDEMPOTENCY_HEADERS,
 )
 
 
 async def delete_range(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Deletes all keys of a range at one revision; `dry_run` only counts them."""
     options = parse.range_delete_options(query)
-    once = once_of(services, request)
+    idempotency_token = idempotency_token_of(services, request)
     if options.dry_run:
         page = await services.store.view(
             queries.key_range(options.start, options.end, limit=1), timeout_s=options.timeout_s
         )
         return structured_answer(services, request, 200, RangeDeleteBody(page.count, page.revision, True))
-    op = commands.delete_range(options.start, options.end, once)
+    op = commands.delete_range(options.start, options.end, idempotency_token)
     result = (await services.store.write(op, level=options.level, timeout_s=options.timeout_s)).result
     return structured_answer(services, request, 200, RangeDeleteBody(result.version, result.revision, False))
 

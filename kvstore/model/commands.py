@@ -6,26 +6,26 @@ build does not know must stop the node: skipping it would let replicas differ. T
 **KIND_OPS**: the operations that arrived in one turn of the leader's loop, in the order of arrival; each is independent
 and gets a revision of its own. They are plain tuples, because tens of thousands a second pass through here:
 
-    (OP_PUT, key: bytes, value: bytes, condition: int | None [, once])
-    (OP_DELETE, key: bytes, condition: int | None [, once])
+    (OP_PUT, key: bytes, value: bytes, condition: int | None [, token])
+    (OP_DELETE, key: bytes, condition: int | None [, token])
     (OP_OPEN_SESSION,)                  its result's revision is the new session's number
     (OP_CLOSE_SESSION, session: int)
-    (OP_PUT_LEASED, key: bytes, value: bytes, condition, lease: int [, once])
-    (OP_TXN, comparisons, then, otherwise [, once])         see `kvstore.model.transactions`
-    (OP_DELETE_RANGE, start: bytes, end: bytes | None [, once])
-    (OP_GRANT, ttl_ms: int [, once])                        its result's revision is the new lease's id
-    (OP_REVOKE, lease: int [, once])
+    (OP_PUT_LEASED, key: bytes, value: bytes, condition, lease: int [, token])
+    (OP_TXN, comparisons, then, otherwise [, token])        see `kvstore.model.transactions`
+    (OP_DELETE_RANGE, start: bytes, end: bytes | None [, token])
+    (OP_GRANT, ttl_ms: int [, token])                       its result's revision is the new lease's id
+    (OP_REVOKE, lease: int [, token])
     (OP_EXPIRE, term: int, leases: tuple of int)            void unless the entry is of that term
     (OP_COMPACT, revision: int)                             forget the history up to it
     (OP_SET, name: str, value: int)                         a replicated setting, or the feature level; see `features`
     (OP_AUTH, action: int, arguments: tuple)                users, roles, keys; see `model.auth`. Holds secrets
     (OP_CHECKED, auth revision, operation)                  another one, which was allowed to a user at that auth
                                                             revision; void unless it still is the present one
-    (OP_PUT_TTL, key: bytes, value: bytes, condition, ttl_ms: int [, once])     with a new lease of the key's own
+    (OP_PUT_TTL, key: bytes, value: bytes, condition, ttl_ms: int [, token])    with a new lease of the key's own
     (OP_OPEN_SESSION_OF, user: str)                         a session that only this user may use
-    (OP_STREAM, action: int, stream: bytes, arguments: tuple [, once])          see `kvstore.model.streams`
+    (OP_STREAM, action: int, stream: bytes, arguments: tuple [, token])         see `kvstore.model.streams`
     (OP_CONSUME, action: int, stream: bytes, arguments: tuple)                  likewise
-    (OP_RUN, guards, steps [, once])                        see `kvstore.model.steps`
+    (OP_ATOMIC_BATCH, guards, steps [, token])                       see `kvstore.model.steps`
     (OP_LARGE_TXN, comparisons, then, otherwise)            a transaction with higher bounds
     (OP_EXPIRE_KEYS, count: int)                            delete at most so many keys whose deadline has passed
     (OP_CHECKPOINT, term: int, ((lease, remaining_ms), ...), convert: 0 | 1)    see `kvstore.state.expiry`; void
@@ -34,15 +34,15 @@ and gets a revision of its own. They are plain tuples, because tens of thousands
 From feature level 8 on, the envelope has a seventh member: a `ClockReading` (`kvstore.state.deadlines`).
 
 `lease`: an id, 0 for none, -1 to keep the one that the key has. A plain put gives the key none. `condition`: None for
-none; 0, the key must be absent; -1, it must exist; n > 0, its mod_revision must be n. `once` identifies a retry: an
-opaque idempotency key (bytes; that of a user is made by `key_of_user`), or (session, sequence, floor), where `floor` is
-the lowest sequence that the session's owner still waits for.
+none; 0, the key must be absent; -1, it must exist; n > 0, its mod_revision must be n. `idempotency_token` identifies a
+retry: an opaque idempotency key (bytes; that of a user is made by `key_of_user`), or (session, sequence, floor), where
+`floor` is the lowest sequence that the session's owner still waits for.
 
-**KIND_INTENTS**: writes that one node has acknowledged at level ONE, in its order, with the stamps that it gave them.
+**KIND_HINTS**: writes that one node has acknowledged at level ONE, in its order, with the stamps that it gave them.
 `origin` is (node, epoch, previous epoch, sequence of the first, the leader's wall clock in milliseconds).
 
-    (OP_PUT, key, value, ms, counter, once: bytes | None)
-    (OP_DELETE, key, ms, counter, once: bytes | None)
+    (OP_PUT, key, value, ms, counter, idempotency_key: bytes | None)
+    (OP_DELETE, key, ms, counter, idempotency_key: bytes | None)
 
 **KIND_CLOCK**: log time steps to the envelope's stamp (`kvstore.state.clock_steps`). It has no operations.
 
@@ -60,7 +60,7 @@ from kvstore.model.primitives import Stamp
 
 ENVELOPE_VERSION: Final = 1
 KIND_OPS: Final = 0
-KIND_INTENTS: Final = 1
+KIND_HINTS: Final = 1
 KIND_CLOCK: Final = 2
 
 OP_PUT: Final = 0
@@ -81,7 +81,7 @@ OP_PUT_TTL: Final = 14
 OP_OPEN_SESSION_OF: Final = 15
 OP_STREAM: Final = 16
 OP_CONSUME: Final = 17
-OP_RUN: Final = 18
+OP_ATOMIC_BATCH: Final = 18
 OP_EXPIRE_KEYS: Final = 19
 OP_CHECKPOINT: Final = 22
 OP_LARGE_TXN: Final = 30
@@ -89,7 +89,7 @@ OP_LARGE_TXN: Final = 30
 NO_LEASE: Final = 0
 KEEP_LEASE: Final = -1
 
-# The length of each kind in the log, without `once`. Its row is in `kvstore.model.operations`.
+# The length of each kind in the log, without `idempotency_token`. Its row is in `kvstore.model.operations`.
 FIELDS: Final = {
     OP_PUT: 4,
     OP_DELETE: 3,
@@ -109,7 +109,7 @@ FIELDS: Final = {
     OP_OPEN_SESSION_OF: 2,
     OP_STREAM: 4,
     OP_CONSUME: 4,
-    OP_RUN: 3,
+    OP_ATOMIC_BATCH: 3,
     OP_EXPIRE_KEYS: 2,
     OP_CHECKPOINT: 4,
     OP_LARGE_TXN: 4,
@@ -119,7 +119,7 @@ MUST_BE_ABSENT: Final = 0
 MUST_EXIST: Final = -1
 
 Op = tuple[Any, ...]
-Once = bytes | tuple[int, int, int]
+IdempotencyToken = bytes | tuple[int, int, int]
 """An opaque idempotency key, or (session, sequence, floor)."""
 
 
@@ -128,10 +128,10 @@ class UnknownCommand(Exception):
 
 
 class Origin(NamedTuple):
-    """The node and position from which an envelope's intents (writes acknowledged at level ONE) come. Epochs are random
+    """The node and position from which an envelope's hints (writes acknowledged at level ONE) come. Epochs are random
     and never 0; `previous_epoch` is 0 for a node's first.
 
-    `wall_ms` is the wall clock of the leader that appended it, by which the stamps of intents are bounded.
+    `wall_ms` is the wall clock of the leader that appended it, by which the stamps of hints are bounded.
     """
 
     node: str
@@ -149,7 +149,7 @@ class ClockReading(NamedTuple):
 
 
 class Command(NamedTuple):
-    """A decoded envelope. `session` is reserved; `origin` is there for intents only."""
+    """A decoded envelope. `session` is reserved; `origin` is there for hints only."""
 
     kind: int
     ops: Sequence[Op]
@@ -163,26 +163,30 @@ def put(
     key: bytes,
     value: bytes,
     condition: int | None = None,
-    once: Once | None = None,
+    idempotency_token: IdempotencyToken | None = None,
     lease: int = NO_LEASE,
     ttl_ms: int = 0,
 ) -> Op:
     """A put of `value` under `key`; with `lease`, or with a new one of the key's own if it is to last `ttl_ms`."""
     if ttl_ms:
-        return with_once((OP_PUT_TTL, key, value, condition, ttl_ms), once)
+        return with_token((OP_PUT_TTL, key, value, condition, ttl_ms), idempotency_token)
     if lease != NO_LEASE:
-        return with_once((OP_PUT_LEASED, key, value, condition, lease), once)
-    return (OP_PUT, key, value, condition) if once is None else (OP_PUT, key, value, condition, once)
+        return with_token((OP_PUT_LEASED, key, value, condition, lease), idempotency_token)
+    return (
+        (OP_PUT, key, value, condition)
+        if idempotency_token is None
+        else (OP_PUT, key, value, condition, idempotency_token)
+    )
 
 
-def delete(key: bytes, condition: int | None = None, once: Once | None = None) -> Op:
+def delete(key: bytes, condition: int | None = None, idempotency_token: IdempotencyToken | None = None) -> Op:
     """A delete of `key`."""
-    return with_once((OP_DELETE, key, condition), once)
+    return with_token((OP_DELETE, key, condition), idempotency_token)
 
 
-def delete_range(start: bytes, end: bytes | None, once: Once | None = None) -> Op:
+def delete_range(start: bytes, end: bytes | None, idempotency_token: IdempotencyToken | None = None) -> Op:
     """A delete of all keys from `start` up to `end` (exclusive; None: no upper bound), at one revision."""
-    return with_once((OP_DELETE_RANGE, start, end), once)
+    return with_token((OP_DELETE_RANGE, start, end), idempotency_token)
 
 
 def open_session(user: str = "") -> Op:
@@ -195,14 +199,14 @@ def close_session(session: int) -> Op:
     return (OP_CLOSE_SESSION, session)
 
 
-def grant(ttl_ms: int, once: Once | None = None) -> Op:
+def grant(ttl_ms: int, idempotency_token: IdempotencyToken | None = None) -> Op:
     """A new lease."""
-    return with_once((OP_GRANT, ttl_ms), once)
+    return with_token((OP_GRANT, ttl_ms), idempotency_token)
 
 
-def revoke(lease: int, once: Once | None = None) -> Op:
+def revoke(lease: int, idempotency_token: IdempotencyToken | None = None) -> Op:
     """The end of a lease, and of the keys that are attached to it."""
-    return with_once((OP_REVOKE, lease), once)
+    return with_token((OP_REVOKE, lease), idempotency_token)
 
 
 def expire(term: int, leases: Sequence[int]) -> Op:
@@ -235,9 +239,9 @@ def auth(action: int, *arguments: Any) -> Op:
     return (OP_AUTH, action, arguments)
 
 
-def stream(action: int, name: bytes, *arguments: Any, once: Once | None = None) -> Op:
+def stream(action: int, name: bytes, *arguments: Any, idempotency_token: IdempotencyToken | None = None) -> Op:
     """A change of a stream or its groups (`kvstore.model.streams`)."""
-    return with_once((OP_STREAM, action, name, arguments), once)
+    return with_token((OP_STREAM, action, name, arguments), idempotency_token)
 
 
 def consume(action: int, name: bytes, *arguments: Any) -> Op:
@@ -245,9 +249,9 @@ def consume(action: int, name: bytes, *arguments: Any) -> Op:
     return (OP_CONSUME, action, name, arguments)
 
 
-def run(guards: Sequence[Any], steps: Sequence[Any], once: Once | None = None) -> Op:
+def atomic_batch(guards: Sequence[Any], steps: Sequence[Any], idempotency_token: IdempotencyToken | None = None) -> Op:
     """Steps that are applied together if all guards hold (`kvstore.model.steps`)."""
-    return with_once((OP_RUN, tuple(guards), tuple(steps)), once)
+    return with_token((OP_ATOMIC_BATCH, tuple(guards), tuple(steps)), idempotency_token)
 
 
 def checked(op: Op, auth_revision: int) -> Op:
@@ -281,9 +285,9 @@ def shown_command(data: bytes) -> str:
     return repr(data[:200])
 
 
-def with_once(op: Op, once: Once | None) -> Op:
-    """`op`, which has no `once` yet, with this one."""
-    return op if once is None else (*op, once)
+def with_token(op: Op, idempotency_token: IdempotencyToken | None) -> Op:
+    """`op`, which has no `idempotency_token` yet, with this one."""
+    return op if idempotency_token is None else (*op, idempotency_token)
 
 
 def key_of_user(user: str, key: bytes) -> bytes:
@@ -303,14 +307,14 @@ def is_idempotency_key(key: Any) -> bool:
     return len(key) <= IDEMPOTENCY_KEY_BYTES_MAX or len(key_of_all(key)) <= IDEMPOTENCY_KEY_BYTES_MAX
 
 
-def split_once(op: Op) -> tuple[Op, Once | None]:
-    """Split an operation into its body and its `once`, which may be None."""
+def split_token(op: Op) -> tuple[Op, IdempotencyToken | None]:
+    """Split an operation into its body and its `idempotency_token`, which may be None."""
     fields = FIELDS[op[0]]
     return (op, None) if len(op) == fields else (op[:fields], op[fields])
 
 
-def has_once(op: Op) -> bool:
-    """Whether `op` carries a `once`: it is then applied once, however often it is proposed."""
+def has_token(op: Op) -> bool:
+    """Whether `op` carries a `idempotency_token`: it is then applied once, however often it is proposed."""
     if op[0] == OP_CHECKED:
         op = op[2]
     return len(op) > FIELDS[op[0]]
@@ -323,7 +327,7 @@ def request_digest(kind: int, key: bytes, value: bytes, condition: int | None) -
 
 
 def op_digest(op: Op) -> int:
-    """Like `request_digest`, for an operation of any kind without its `once`."""
+    """Like `request_digest`, for an operation of any kind without its `idempotency_token`."""
     kind = op[0]
     if kind == OP_PUT:
         return request_digest(OP_PUT, op[1], op[2], op[3])
@@ -339,9 +343,9 @@ def encode(ops: list[Op], stamp: Stamp, clock: ClockReading | None = None) -> by
     return packed
 
 
-def encode_intents(ops: list[Op], stamp: Stamp, origin: Origin) -> bytes:
-    """The envelope of intents, ready for the log."""
-    packed: bytes = msgpack.packb((ENVELOPE_VERSION, KIND_INTENTS, ops, tuple(stamp), None, tuple(origin)))
+def encode_hints(ops: list[Op], stamp: Stamp, origin: Origin) -> bytes:
+    """The envelope of hints, ready for the log."""
+    packed: bytes = msgpack.packb((ENVELOPE_VERSION, KIND_HINTS, ops, tuple(stamp), None, tuple(origin)))
     return packed
 
 
@@ -364,6 +368,6 @@ def decode(data: bytes) -> Command:
             clock = ClockReading(*reading)
     except (ValueError, TypeError, msgpack.UnpackException) as broken:
         raise UnknownCommand(f"not a command envelope: {broken}") from broken
-    if version != ENVELOPE_VERSION or kind not in (KIND_OPS, KIND_INTENTS, KIND_CLOCK):
+    if version != ENVELOPE_VERSION or kind not in (KIND_OPS, KIND_HINTS, KIND_CLOCK):
         raise UnknownCommand(f"command version {version!r}, kind {kind!r} is not known to this build")
     return Command(kind, ops, stamp, session, origin, clock)

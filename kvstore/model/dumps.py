@@ -189,7 +189,7 @@ def part_from_json(item: dict[str, Any]) -> KeyPart:
         _key(item),
         cast(KeyType, kind),
         [_ELEMENT_PARSERS[kind](element) for element in value],
-        None if ttl_ms is None else whole_number("ttl_ms", ttl_ms, 1, limits.RUN_TTL_MS_MAX),
+        None if ttl_ms is None else whole_number("ttl_ms", ttl_ms, 1, limits.KEY_TTL_MS_MAX),
         whole_number("part", item.get("part", 0)),
         item.get("more", False),
         whole_number("lease", item.get("lease", 0)),

@@ -11,14 +11,15 @@ member.
     4   OP_PUT_TTL: a put with a lease of its own; comparisons with TARGET_CHANGE
     5   OP_OPEN_SESSION_OF, and idempotency keys of one user (`key_of_user`)
     6   OP_STREAM, OP_CONSUME, also in transactions: streams of events, and the settings that bound them
-    7   OP_RUN: lists, hashes, sets and sorted sets, and higher bounds on leases and streams; OP_LARGE_TXN; KIND_CLOCK
+    7   OP_ATOMIC_BATCH: lists, hashes, sets and sorted sets; higher bounds on leases and streams; OP_LARGE_TXN;
+        KIND_CLOCK
     8   the expiry clock in entries, OP_EXPIRE_KEYS, OP_CHECKPOINT: deadlines; idle sessions make room for others;
         the step STRING_INCREMENT; claims of Redis clients
 """
 
 from typing import Final
 
-from kvstore.model.commands import Once
+from kvstore.model.commands import IdempotencyToken
 
 LEVEL: Final = 8
 """The highest feature level that this build knows."""
@@ -39,6 +40,6 @@ COUNTERS: Final = 8
 SESSION_EVICTION: Final = 8
 
 
-def is_of_user(once: Once | None) -> bool:
+def is_of_user(idempotency_token: IdempotencyToken | None) -> bool:
     """Whether it is an idempotency key that belongs to a user."""
-    return type(once) is bytes and once[:1] == b"\0"
+    return type(idempotency_token) is bytes and idempotency_token[:1] == b"\0"

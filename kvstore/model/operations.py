@@ -14,10 +14,11 @@ from kvstore.model.commands import (
     FIELDS,
     KEEP_LEASE,
     KIND_CLOCK,
-    KIND_INTENTS,
+    KIND_HINTS,
     KIND_OPS,
     MUST_EXIST,
     NO_LEASE,
+    OP_ATOMIC_BATCH,
     OP_AUTH,
     OP_CHECKED,
     OP_CHECKPOINT,
@@ -36,7 +37,6 @@ from kvstore.model.commands import (
     OP_PUT_LEASED,
     OP_PUT_TTL,
     OP_REVOKE,
-    OP_RUN,
     OP_SET,
     OP_STREAM,
     OP_TXN,
@@ -81,7 +81,7 @@ class Operation(NamedTuple):
     """Whether it is within the bounds of `kvstore.limits`. Checked on entry only, so a release may change them."""
 
     idempotent: bool = False
-    """Whether it may carry an idempotency key or a session's sequence number (`once`)."""
+    """Whether it may carry an idempotency key or a session's sequence number (`idempotency_token`)."""
 
     frees_room: Callable[[Op], bool] = lambda _op: False
     """Whether it is accepted while the store is full."""
@@ -150,12 +150,12 @@ def _is_transaction(comparisons: Any, then: Any, otherwise: Any, *, large: bool 
     return True
 
 
-def _is_once(once: Any) -> bool:
-    if type(once) is bytes:
-        return is_idempotency_key(once)
-    if type(once) is not tuple or len(once) != 3:
+def _is_idempotency_token(idempotency_token: Any) -> bool:
+    if type(idempotency_token) is bytes:
+        return is_idempotency_key(idempotency_token)
+    if type(idempotency_token) is not tuple or len(idempotency_token) != 3:
         return False
-    session, sequence, floor = once
+    session, sequence, floor = idempotency_token
     return type(session) is type(sequence) is type(floor) is int and session >= 0 and sequence >= 0 and floor >= 0
 
 
@@ -383,7 +383,7 @@ OPERATIONS: Final[dict[int, Operation]] = {
         feature_level=lambda _: features.STREAMS,
         result_bytes=lambda op: streams.answer_bytes(op[1], op[3]),
     ),
-    OP_RUN: Operation(
+    OP_ATOMIC_BATCH: Operation(
         "run of steps",
         well_formed=steps.is_well_formed,
         permission=lambda op, subject: both(*(_step_permission(step, subject) for step in op[2])),
@@ -414,12 +414,12 @@ def is_well_formed(op: Any) -> bool:
     kind, size = op[0], len(op)
     # Fast path for plain puts, of which there are tens of thousands a second.
     if kind == OP_PUT and size in (4, 5) and op[3] is None:
-        return type(op[1]) is bytes and type(op[2]) is bytes and (size == 4 or _is_once(op[4]))
+        return type(op[1]) is bytes and type(op[2]) is bytes and (size == 4 or _is_idempotency_token(op[4]))
     row = OPERATIONS.get(kind) if type(kind) is int else None
     if row is None:
         return False
     fields = FIELDS[kind]
-    if size != fields and not (size == fields + 1 and row.idempotent and _is_once(op[fields])):
+    if size != fields and not (size == fields + 1 and row.idempotent and _is_idempotency_token(op[fields])):
         return False
     return row.well_formed(*op[1:fields])
 
@@ -457,8 +457,8 @@ def op_bytes(op: Op) -> int:
     else:
         size = _size(op[:fields]) + OPERATIONS[kind].result_bytes(op)
     if len(op) > fields:
-        once = op[-1]
-        size += _OP_OVERHEAD_BYTES + (len(once) if type(once) is bytes else 0)
+        idempotency_token = op[-1]
+        size += _OP_OVERHEAD_BYTES + (len(idempotency_token) if type(idempotency_token) is bytes else 0)
     return size
 
 
@@ -475,7 +475,7 @@ def _size(fields: Sequence[Any]) -> int:
 # -- whole log entries
 
 # (kind, whether it has no origin)
-_ENVELOPES: Final = ((KIND_OPS, True), (KIND_INTENTS, False), (KIND_CLOCK, True))
+_ENVELOPES: Final = ((KIND_OPS, True), (KIND_HINTS, False), (KIND_CLOCK, True))
 
 
 def check_command(command: Command) -> None:
@@ -505,13 +505,13 @@ def check_command(command: Command) -> None:
         and origin.first_sequence
     ):
         raise UnknownCommand(f"malformed origin {origin!r}")
-    well_formed = is_well_formed if origin is None else is_well_formed_intent
+    well_formed = is_well_formed if origin is None else is_well_formed_hint
     for op in ops:
         if not well_formed(op):
             raise UnknownCommand(f"malformed or unknown operation {shown(op)}")
 
 
-def is_well_formed_intent(op: Any) -> bool:
+def is_well_formed_hint(op: Any) -> bool:
     """Whether `op` is a write at level ONE in the form that the log carries (`kvstore.model.commands`)."""
     if type(op) is not tuple or len(op) < 5 or type(op[1]) is not bytes:
         return False
@@ -520,5 +520,5 @@ def is_well_formed_intent(op: Any) -> bool:
             return False
     elif op[0] != OP_DELETE or len(op) != 5:
         return False
-    ms, counter, once = op[-3:]
-    return _are_int64(ms, counter) and (once is None or is_idempotency_key(once))
+    ms, counter, idempotency_token = op[-3:]
+    return _are_int64(ms, counter) and (idempotency_token is None or is_idempotency_key(idempotency_token))

@@ -48,7 +48,7 @@ ZERO_STAMP = Stamp(0, 0, "", 0)
 # - stamps that this node applies, without limit: a later local write must be above them, however slow this clock is;
 # - stamps from peers and clients, at most the replicated drift ahead of the wall clock: they may be wrong, or hostile.
 #
-# It survives a restart because its values are in snapshots, in the log and in the intent log (`resume_clock`).
+# It survives a restart because its values are in snapshots, in the log and in the hint log (`resume_clock`).
 
 
 class HybridClock:

@@ -14,7 +14,7 @@ APPLIED: Final = 0
 PRECONDITION_FAILED: Final = 1
 NOT_FOUND: Final = 2
 SUPERSEDED: Final = 3
-ONCE_CONFLICT: Final = 4
+IDEMPOTENCY_CONFLICT: Final = 4
 EXPIRED: Final = 5
 FULL: Final = 6
 DUPLICATE: Final = 7
@@ -44,7 +44,7 @@ class OpResult(NamedTuple):
     - PRECONDITION_FAILED: `revision` and `version` are the key's current ones, both 0 if it is absent.
     - NOT_FOUND: a delete of an absent key. `revision` is the store's, `version` 0.
     - SUPERSEDED: a level ONE write is older than the key's last change. `revision` and `version` are 0.
-    - ONCE_CONFLICT: another request used this idempotency key or sequence number.
+    - IDEMPOTENCY_CONFLICT: another request used this idempotency key or sequence number.
     - EXPIRED: the session has expired, or the client has already acknowledged this result.
     - FULL: the limit named in `detail` is reached.
     - DUPLICATE, GAP (`revision` is the mark), WRONG_EPOCH: see `kvstore.state.applied_hints`.

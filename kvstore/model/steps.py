@@ -1,6 +1,6 @@
 """Runs: the log operation that changes lists, hashes, sets and sorted sets, together with strings and streams.
 
-    (OP_RUN, guards, steps [, once])
+    (OP_ATOMIC_BATCH, guards, steps [, token])
 
 R1. If a guard does not hold, nothing is applied, and the result's version is 0. Otherwise it is 1.
 R2. Steps are applied in order, and each sees the earlier ones. A step that fails changes nothing and reports its error;
@@ -54,7 +54,7 @@ from typing import Any, Final
 
 import msgpack
 
-from kvstore.limits import KEY_BYTES_MAX, RUN_STEPS_MAX, RUN_TTL_MS_MAX, VALUE_BYTES_MAX
+from kvstore.limits import ATOMIC_BATCH_STEPS_MAX, KEY_BYTES_MAX, KEY_TTL_MS_MAX, VALUE_BYTES_MAX
 from kvstore.model import features, streams
 
 LIST: Final = 1
@@ -173,14 +173,14 @@ def is_well_formed(guards: Any, steps: Any) -> bool:
 
 def within_limits(guards: Sequence[Guard], steps: Sequence[Step]) -> bool:
     """Whether a well-formed run is within the limits that nodes enforce before they propose it."""
-    return max(len(guards), len(steps)) <= RUN_STEPS_MAX and all(map(_step_within_limits, steps))
+    return max(len(guards), len(steps)) <= ATOMIC_BATCH_STEPS_MAX and all(map(_step_within_limits, steps))
 
 
 def _step_within_limits(step: Step) -> bool:
     action, names = step[:2]
     if action in (STREAM, CONSUME):
         return streams.within_bounds(step[2], names[0], step[3], consumes=action == CONSUME)
-    if ttl_ms_of(step) > RUN_TTL_MS_MAX:
+    if ttl_ms_of(step) > KEY_TTL_MS_MAX:
         return False
     for name in names:
         if len(name) > KEY_BYTES_MAX:

@@ -48,7 +48,7 @@ from kvstore.model.commands import (
     OP_PUT,
     OP_STREAM,
     OP_TXN,
-    Once,
+    IdempotencyToken,
     Op,
 )
 from kvstore.model.primitives import successor
@@ -93,11 +93,14 @@ class _Span(NamedTuple):
 
 
 def transaction(
-    comparisons: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step], once: Once | None = None
+    comparisons: Sequence[Comparison],
+    then: Sequence[Step],
+    otherwise: Sequence[Step],
+    idempotency_token: IdempotencyToken | None = None,
 ) -> Op:
     """Build an OP_TXN operation."""
     op = (OP_TXN, tuple(comparisons), tuple(then), tuple(otherwise))
-    return op if once is None else (*op, once)
+    return op if idempotency_token is None else (*op, idempotency_token)
 
 
 def large_transaction(comparisons: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step]) -> Op:

@@ -23,9 +23,9 @@ class KeyExpiry:
     """
 
     def __init__(
-        self, site: NodeContext, proposals: Proposals, clock: ExpiryClock, machine: Callable[[], Machine]
+        self, context: NodeContext, proposals: Proposals, clock: ExpiryClock, machine: Callable[[], Machine]
     ) -> None:
-        self._site = site
+        self._context = context
         self._proposals = proposals
         self._clock = clock
         self._machine = machine
@@ -44,7 +44,7 @@ class KeyExpiry:
         """Bring the timer forward if necessary. To be called when entries were applied or the leader has changed."""
         if self._in_flight or self._closed or (wait_ms := self._wait_ms()) is None:
             return
-        loop = self._site.loop
+        loop = self._context.loop
         at = max(loop.time() + wait_ms / 1000, self._paused_until)
         if self._timer is not None:
             if self._timer_at <= at + limits.EXPIRY_PAUSE_S:
@@ -55,7 +55,7 @@ class KeyExpiry:
     def _wait_ms(self) -> int | None:
         """The time until an entry may be needed; None if this node has none to propose."""
         deadlines = self._machine().deadlines
-        if not self._site.engine.leads or not len(deadlines):
+        if not self._context.engine.leads or not len(deadlines):
             return None
         if self._clock.resuming or self._machine().eviction_pending:
             return 0
@@ -74,20 +74,20 @@ class KeyExpiry:
     def _done(self, proposal: "asyncio.Future[Any]") -> None:
         self._in_flight = False
         if proposal.cancelled() or proposal.exception() is not None:
-            pause_s = limits.EXPIRY_RETRY_S if self._site.engine.leads else 0.0
+            pause_s = limits.EXPIRY_RETRY_S if self._context.engine.leads else 0.0
         else:
             machine = self._machine()
             is_behind = machine.deadlines.find_earliest() < machine.deadlines.clock_ms or machine.eviction_pending
             pause_s = 0.0 if is_behind else limits.EXPIRY_PAUSE_S
-        self._paused_until = self._site.in_s(pause_s)
+        self._paused_until = self._context.in_s(pause_s)
         self.check()
 
     async def log_clock(self, timeout_s: float) -> None:
         """Before a stop, log the clock if deadlines exist, so that a restart continues from now."""
         if self._wait_ms() is not None:
             with suppress(Expired, KvError, NotProposed):
-                await self._site.deadlines.wait(
-                    self._proposals.add(commands.expire_keys(0)), self._site.in_s(timeout_s)
+                await self._context.deadlines.wait(
+                    self._proposals.add(commands.expire_keys(0)), self._context.in_s(timeout_s)
                 )
 
     def close(self) -> None:

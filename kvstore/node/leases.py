@@ -42,15 +42,15 @@ class LeaseKeeper:
 
     def __init__(
         self,
-        site: NodeContext,
+        context: NodeContext,
         proposals: Proposals,
         features: Features,
         machine: Callable[[], Machine],
         clock_ms: Callable[[], int],
         catch_up: Callable[[float], Awaitable[None]],
     ) -> None:
-        self._site = site
-        self._engine: Engine = site.engine
+        self._context = context
+        self._engine: Engine = context.engine
         self._proposals = proposals
         self._features = features
         self._machine = machine
@@ -61,13 +61,13 @@ class LeaseKeeper:
         self._leading: asyncio.Task[None] | None = None
         self._ending: dict[int, asyncio.Future[Any]] = {}
         self.expired_total = 0
-        site.calls.serve(CALL_KEEP_ALIVE, self._serve)
+        context.calls.serve(CALL_KEEP_ALIVE, self._serve)
 
     # -- clients
 
     async def lease(self, lease: int, *, timeout_s: float) -> LeaseAnswer:
         """A lease with its remaining time and its keys."""
-        at = self._site.in_s(timeout_s)
+        at = self._context.in_s(timeout_s)
         ((ttl_ms, left_ms),) = await self._query([lease], at, renew=False)
         if not ttl_ms:
             raise LeaseNotFound("there is no such lease", read=True)
@@ -76,11 +76,11 @@ class LeaseKeeper:
 
     async def remaining_ms(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
         """The remaining time of each lease, 0 for one that does not exist."""
-        return [left_ms for _, left_ms in await self._query(leases, self._site.in_s(timeout_s), renew=False)]
+        return [left_ms for _, left_ms in await self._query(leases, self._context.in_s(timeout_s), renew=False)]
 
     async def keep_alive(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
         """Renew each lease. Returns their TTLs in milliseconds, 0 for a lease that does not exist."""
-        return [ttl_ms for ttl_ms, _ in await self._query(leases, self._site.in_s(timeout_s), renew=True)]
+        return [ttl_ms for ttl_ms, _ in await self._query(leases, self._context.in_s(timeout_s), renew=True)]
 
     async def _query(self, leases: Sequence[int], at: float, *, renew: bool) -> list[tuple[int, int]]:
         """(TTL, remaining time) of each lease in milliseconds, from the leader. Safe to repeat."""
@@ -92,21 +92,21 @@ class LeaseKeeper:
                 if leader is not None and leader != self._engine.name:
                     return await self._query_leader(leader, leases, at, renew=renew)
             except (NoLeader, NotSent, PeerGone):
-                if self._site.loop.time() >= at:
+                if self._context.loop.time() >= at:
                     raise DeadlineExceeded("no leader answered in time") from None
                 if self._engine.leader == leader:
                     with suppress(KvError):  # the pause ended without a leader change
-                        await self._site.leaders.wait_change(min(at, self._site.in_s(0.05)), read=False)
+                        await self._context.leaders.wait_change(min(at, self._context.in_s(0.05)), read=False)
                 continue
-            await self._site.leaders.wait(at, read=False)
+            await self._context.leaders.wait(at, read=False)
 
     async def _query_leader(
         self, leader: str, leases: Sequence[int], at: float, *, renew: bool
     ) -> list[tuple[int, int]]:
-        remaining_ms = max(int((at - self._site.loop.time()) * 1000), 1)
+        remaining_ms = max(int((at - self._context.loop.time()) * 1000), 1)
         try:
             body = [list(leases), renew, remaining_ms]
-            answer = await self._site.calls.call(leader, CALL_KEEP_ALIVE, body, at, while_leading=True)
+            answer = await self._context.calls.call(leader, CALL_KEEP_ALIVE, body, at, while_leading=True)
         except Expired:
             raise DeadlineExceeded(f"the leader {leader} did not answer in time") from None
         times = [(ttl, left) for ttl, left in answer if type(ttl) is type(left) is int]
@@ -121,7 +121,7 @@ class LeaseKeeper:
                 and all(type(lease) is int for lease in leases)
                 and 0 < timeout_ms <= limits.TIMEOUT_MS_MAX
             ):
-                at = self._site.in_s(timeout_ms / 1000)
+                at = self._context.in_s(timeout_ms / 1000)
                 return [list(times) for times in await self._query_locally(leases, at, renew=renew)]
         raise BadRequest("a forwarded keepalive is malformed")
 
@@ -132,7 +132,7 @@ class LeaseKeeper:
         await self._catch_up(at)
         while expiring := [self._ending[lease] for lease in leases if lease in self._ending]:
             try:
-                await self._site.deadlines.wait(asyncio.shield(expiring[0]), at)
+                await self._context.deadlines.wait(asyncio.shield(expiring[0]), at)
             except Expired:
                 raise DeadlineExceeded("the lease was about to expire when it was kept alive; it may have") from None
             except (KvError, NotProposed):
@@ -158,7 +158,7 @@ class LeaseKeeper:
         if not long or self._machine().feature_level < DEADLINES:
             return
         try:
-            results, _ = await self._site.deadlines.wait(self._proposals.add(commands.checkpoint(term, long)), at)
+            results, _ = await self._context.deadlines.wait(self._proposals.add(commands.checkpoint(term, long)), at)
         except Expired:
             raise DeadlineExceeded("the keepalive was not committed in time") from None
         except (KvError, NotProposed):
@@ -172,7 +172,7 @@ class LeaseKeeper:
         """Called from inside a step of the engine, so it must not start another one."""
         self.close()
         if self._engine.leads:
-            self._leading = self._site.loop.create_task(self._lead())
+            self._leading = self._context.loop.create_task(self._lead())
 
     def applied(self) -> None:
         """Start the timers of new leases."""
@@ -203,8 +203,8 @@ class LeaseKeeper:
         term = self._engine.status().term
         while self._timers is None:
             with suppress(KvError):
-                await self._catch_up(self._site.in_s(limits.EXPIRY_RETRY_S))
-                self._timers = LeaseTimers(self._site.loop, self._machine, self._clock_ms, self._expire)
+                await self._catch_up(self._context.in_s(limits.EXPIRY_RETRY_S))
+                self._timers = LeaseTimers(self._context.loop, self._machine, self._clock_ms, self._expire)
             if not self._engine.leads:
                 return
         timers = self._timers

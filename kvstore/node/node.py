@@ -25,7 +25,7 @@ from kvstore.node.context import Alarms, AppliedWaits, Calls, Deadlines, Expired
 from kvstore.node.datatypes.streams import claim_refusal
 from kvstore.node.expiry import KeyExpiry
 from kvstore.node.hinted.handoff import Drains, Forwarder, LocalWrites, Receipts, Retirement, VoterStatus
-from kvstore.node.hinted.hints import HintLog, OverlaySubscriber, Pending
+from kvstore.node.hinted.hints import HintLog, OverlayEntry, OverlaySubscriber
 from kvstore.node.leases import LeaseKeeper
 from kvstore.node.membership.catch_up import CatchUp
 from kvstore.node.membership.members import Membership
@@ -48,7 +48,7 @@ from kvstore.raft.follower import Diverged
 from kvstore.raft.interfaces import ProposalDone
 from kvstore.raft.node import RaftNode
 from kvstore.state.machine import Machine
-from kvstore.storage.disk import Beside
+from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.telemetry.logging import ProtocolTrace, SlowRequests
 from kvstore.transport.messages import CALLS, Call, Message, Peer, Return, Transport
@@ -81,7 +81,7 @@ class InitialState(NamedTuple):
 
     frames: Iterator[bytes] | None
     entries: Iterator[tuple[int, int, bytes | None]]
-    intents: list[tuple[bytes, Pending]]
+    hints: list[tuple[bytes, OverlayEntry]]
 
 
 class Node(AppliedState):
@@ -98,16 +98,16 @@ class Node(AppliedState):
         rng: random.Random,
         loop: asyncio.AbstractEventLoop,
         offload: Offload,
-        beside: Beside,
-        hints_beside: Beside,
+        executor: DiskExecutor,
+        hints_executor: DiskExecutor,
         synced: Callable[[float], None],
         slow: SlowRequests | None = None,
-        intents_synced: Callable[[float], None] = lambda _seconds: None,
+        hints_synced: Callable[[float], None] = lambda _seconds: None,
         committed: Callable[[float], None] = lambda _seconds: None,
         on_members: Callable[[Configuration], None],
         on_failure: Callable[[Exception], None],
     ) -> None:
-        """`synced`, `intents_synced` and `committed` receive durations in seconds: of a journal sync, of a hint log
+        """`synced`, `hints_synced` and `committed` receive durations in seconds: of a journal sync, of a hint log
         sync, and from the creation of an entry on the leader until it is applied there.
         """
         super().__init__(loop, Deadlines(loop), opened.machine, clock.monotonic)
@@ -131,7 +131,7 @@ class Node(AppliedState):
             host=self,
             applied_index=opened.machine.applied_index,
             initial=opened.initial,
-            beside=beside,
+            executor=executor,
             synced=synced,
             trace=self.trace.note,
         )
@@ -145,13 +145,13 @@ class Node(AppliedState):
         self._leaders = LeaderWatch(
             loop, self.deadlines, self.engine, self.fence, patience_s=2 * settings.election_s_max
         )
-        site = self._site = NodeContext(loop, self.deadlines, self.engine, self._calls, self._leaders, self.fence)
+        context = self._context = NodeContext(loop, self.deadlines, self.engine, self._calls, self._leaders, self.fence)
         steady = self.clock = SteadyClock(clock, lambda: self.machine.clock_drift_ms_max)
         self._clock = HybridClock(steady, self.name, steady.drift_ms_max)
         resume_clock(self._clock, opened)
         self.stamp = self._clock.highest
-        features = Features(site, lambda: self.machine)
-        self._log_clock = LogClock(site, steady, self._clock, features, opened.journal.entries, lambda: self.machine)
+        features = Features(context, lambda: self.machine)
+        self._log_clock = LogClock(context, steady, self._clock, features, opened.journal.entries, lambda: self.machine)
         self._proposals = Proposals(
             loop,
             self.engine,
@@ -162,8 +162,8 @@ class Node(AppliedState):
             self.expiry_clock.reading,
             lambda op: changes_of(op, self.machine),
         )
-        self._intents = HintLog(
-            journal=opened.intents,
+        self._hints = HintLog(
+            journal=opened.hints,
             node=self.name,
             incarnation=opened.identity.incarnation,
             rng=rng,
@@ -173,21 +173,21 @@ class Node(AppliedState):
             wake=lambda: self.forwarder.wake(),
             on_failure=self.failed,
             monotonic=clock.monotonic,
-            synced=intents_synced,
-            beside=lambda: hints_beside if self.engine.disk.slow else None,
+            synced=hints_synced,
+            executor=lambda: hints_executor if self.engine.disk.slow else None,
             quota=self.quota,
         )
-        self._intents.settle(opened.machine.applied_index, opened.journal.durable_commit)
+        self._hints.settle(opened.machine.applied_index, opened.journal.durable_commit)
         self.forwarder = Forwarder(
-            site, self._proposals, self._intents, self._applied_waits, lambda: self.machine.mark(self.name)[0]
+            context, self._proposals, self._hints, self._applied_waits, lambda: self.machine.mark(self.name)[0]
         )
-        self._drains = Drains(site, self._intents, self._drained_waits)
-        self._retirement = Retirement(site, self._drains, self._intents)
+        self._drains = Drains(context, self._hints, self._drained_waits)
+        self._retirement = Retirement(context, self._drains, self._hints)
         committed_then = self.engine.configuration_at(opened.journal.commit_index)
-        self._status = VoterStatus(site, opened, self._retirement, committed_then)
-        local = LocalWrites(self.name, self._intents, self._status, lambda: self.machine)
+        self._status = VoterStatus(context, opened, self._retirement, committed_then)
+        local = LocalWrites(self.name, self._hints, self._status, lambda: self.machine)
         self._writes = Writes(
-            site,
+            context,
             self._proposals,
             self._drains,
             self._clock,
@@ -195,14 +195,14 @@ class Node(AppliedState):
             local,
             lambda op: claim_refusal(self.machine, op),
         )
-        self.read_index = QuorumReads(site)
+        self.read_index = QuorumReads(context)
         all_reads = AllReads(
-            site, self._drains, self.read_index, self._applied_waits, self.alarms, lambda: self.machine
+            context, self._drains, self.read_index, self._applied_waits, self.alarms, lambda: self.machine
         )
         self.reads = Reads(
-            site,
+            context,
             self.machine,
-            self._intents,
+            self._hints,
             self._status,
             self.read_index,
             all_reads,
@@ -212,30 +212,30 @@ class Node(AppliedState):
             self.clock_ms,
         )
         catch_up = self.reads.catch_up
-        self.leases = LeaseKeeper(site, self._proposals, features, lambda: self.machine, self.clock_ms, catch_up)
-        self.expiry = KeyExpiry(site, self._proposals, self.expiry_clock, lambda: self.machine)
+        self.leases = LeaseKeeper(context, self._proposals, features, lambda: self.machine, self.clock_ms, catch_up)
+        self.expiry = KeyExpiry(context, self._proposals, self.expiry_clock, lambda: self.machine)
         # The part of NodeStore that the services implement themselves.
         self.submit, self.view, self.read = self._writes.submit, self.reads.view, self.reads.read
         self.freshen, self.read_now, self.record_now = self.reads.wait, self.reads.read_now, self.reads.record_now
         self.keep_alive, self.lease = self.leases.keep_alive, self.leases.lease
         self.remaining_ms = self.leases.remaining_ms
         self.observe_stamp = self._clock.observe
-        self._receipts = Receipts(site, self._intents, lambda: self.machine, catch_up)
+        self._receipts = Receipts(context, self._hints, lambda: self.machine, catch_up)
         self.clock_watch = ClockWatch(
-            site,
+            context,
             clock,
             steady,
             self._clock,
             self._log_clock,
             self.expiry_clock,
-            self._intents,
+            self._hints,
             self.alarms,
             lambda: self.machine,
         )
-        self.membership = Membership(site, self._applied_waits, self._retirement, opened.identity.identity)
-        self.removal = RemovalCheck(site)
+        self.membership = Membership(context, self._applied_waits, self._retirement, opened.identity.identity)
+        self.removal = RemovalCheck(context)
         self._priority_handover = PriorityHandover(loop, self.engine, self.alarms, settings.priority)
-        self._overview = Overview(site, opened.identity.cluster_id, self._intents, self.alarms, settings.priority)
+        self._overview = Overview(context, opened.identity.cluster_id, self._hints, self.alarms, settings.priority)
         self._overview.machine = opened.machine
         self.compaction = Compaction(
             loop=loop,
@@ -252,7 +252,7 @@ class Node(AppliedState):
             loop=loop,
             vault=opened.vault,
             journal=opened.journal,
-            intents=self._intents,
+            hints=self._hints,
             snapshots=opened.snapshots,
             compaction=self.compaction,
             machine=lambda: self.machine,
@@ -261,7 +261,7 @@ class Node(AppliedState):
         self._disk_recovery = DiskRecovery(
             loop, self.engine, self._proposals, opened.snapshots, self.compaction, lambda: self.machine
         )
-        self.backups = Backups(site, self.compaction, offload, lambda: self.machine, catch_up)
+        self.backups = Backups(context, self.compaction, offload, lambda: self.machine, catch_up)
         self._journal = opened.journal
         self._snapshots = opened.snapshots
         self._compaction_step_bytes = self._bytes_applied = settings.snapshot_log_bytes // 64
@@ -327,7 +327,7 @@ class Node(AppliedState):
         await self.compaction.close()
         self._calls.close()
         self.deadlines.close()
-        self._intents.close()
+        self._hints.close()
         self._journal.close()
 
     async def backup(self, *, level: Level, timeout_s: float) -> Backup:
@@ -341,7 +341,7 @@ class Node(AppliedState):
     async def receipt(self, text: str, *, timeout_s: float) -> Receipt:
         """See NodeStore."""
         self.fence.check(read=True)
-        return await self._receipts.get(text, self._site.in_s(timeout_s))
+        return await self._receipts.get(text, self._context.in_s(timeout_s))
 
     async def trace_lines(self, since: int, limit: int) -> bytes:
         """See NodeStore."""
@@ -358,15 +358,15 @@ class Node(AppliedState):
         after = entries[first - entries[0][1] : last + 1 - entries[0][1]]
         frames = None if snapshot is None else self._snapshots.frames(snapshot)
         self._subscribers += (subscriber,)
-        self._intents.overlay.subscribers = self._subscribers
+        self._hints.overlay.subscribers = self._subscribers
         applied = ((index, term, entry[1:] if entry[:1] == REGULAR else None) for entry, index, term in after)
-        return InitialState(frames, applied, self._intents.overlay.intents())
+        return InitialState(frames, applied, self._hints.overlay.hints())
 
     def unsubscribe(self, subscriber: Subscriber) -> None:
         """Ends a subscription, if there is one."""
         others = tuple(each for each in self._subscribers if each is not subscriber)
         self._subscribers = others
-        self._intents.overlay.subscribers = others
+        self._hints.overlay.subscribers = others
 
     # -- watches
 
@@ -382,7 +382,7 @@ class Node(AppliedState):
         """See NodeStore."""
         self.fence.check(read=True, level=Level.QUORUM)
         if start is None:
-            await self.reads.fresh(Level.QUORUM, self._site.in_s(timeout_s))
+            await self.reads.fresh(Level.QUORUM, self._context.in_s(timeout_s))
             start = self.machine.revision + 1
         return self.watches.open(Watched(key, prefix, within), start)
 
@@ -443,14 +443,14 @@ class Node(AppliedState):
         return self.quota.bytes_max
 
     @property
-    def intents_pending(self) -> int:
+    def hints_pending(self) -> int:
         """How many writes at level ONE this node has acknowledged and not applied yet."""
-        return len(self._intents)
+        return len(self._hints)
 
     @property
-    def intents_oldest_s(self) -> float:
+    def hints_oldest_s(self) -> float:
         """The age of the oldest of them, by the wall clock; 0 if there are none."""
-        oldest = self._intents.oldest
+        oldest = self._hints.oldest
         return 0.0 if oldest is None else max(0.0, (self._wall_ms() - oldest.stamp.ms) / 1_000)
 
     @property
@@ -507,9 +507,9 @@ class Node(AppliedState):
         self._bytes_applied += len(command)
         origin = decoded.origin
         if origin is not None and origin.node == self.name:
-            self._intents.due = True
+            self._hints.due = True
             if self.machine.mark(self.name) == (0, 0):
-                self._intents.forgotten()
+                self._hints.forgotten()
         return results
 
     def _set_machine(self, machine: Machine) -> None:
@@ -533,9 +533,9 @@ class Node(AppliedState):
             self._log_clock.applied(time)
         else:
             self.expiry.check()
-        if self._intents.due:
-            self._intents.settle(index, self._journal.durable_commit)
-            self._drained_waits.reached(self._intents.drained_position)
+        if self._hints.due:
+            self._hints.settle(index, self._journal.durable_commit)
+            self._drained_waits.reached(self._hints.drained_position)
         if self._applied_waits.waiting:
             self._applied_waits.reached(index)
         if self._revision_waits.waiting:
@@ -559,7 +559,7 @@ class Node(AppliedState):
             loader.add(frame)
         self._set_machine(loader.finish())
         self._overview.machine = self.reads.machine = self.machine
-        self._intents.due = True
+        self._hints.due = True
         self._overview.digests.clear()
         self._notify_replaced()
         self.compaction.installed(self.machine)
@@ -599,7 +599,7 @@ class Node(AppliedState):
         if isinstance(error, Diverged):
             self.fence.diverged(str(error))
             with suppress(StorageFull):
-                self._intents.retire(True)  # so that after a restart it serves nothing until a leader confirms it
+                self._hints.retire(True)  # so that after a restart it serves nothing until a leader confirms it
             self.watches.close()
             self._leaders.changed()
             for subscriber in self._subscribers:

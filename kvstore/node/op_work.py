@@ -31,7 +31,7 @@ def changes_of(op: Op, machine: Machine) -> int:
             return 1 + max(sum(changes_of(step, machine) for step in branch) for branch in op[2:4])
         case commands.OP_STREAM:
             return 1 + _stream_changes(op[1], op[2], op[3], machine)
-        case commands.OP_RUN:
+        case commands.OP_ATOMIC_BATCH:
             return 1 + sum(_step_changes(step, machine) for step in op[2])
     return 1
 

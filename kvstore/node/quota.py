@@ -22,6 +22,7 @@ from kvstore.errors import KvError
 from kvstore.model import commands, steps
 from kvstore.model.commands import (
     KEEP_LEASE,
+    OP_ATOMIC_BATCH,
     OP_AUTH,
     OP_CONSUME,
     OP_GRANT,
@@ -30,7 +31,6 @@ from kvstore.model.commands import (
     OP_OPEN_SESSION_OF,
     OP_PUT,
     OP_PUT_LEASED,
-    OP_RUN,
     OP_STREAM,
     OP_TXN,
     Op,
@@ -108,7 +108,7 @@ class Quota:
     def refusal(self, op: Op) -> KvError | None:
         """The error for `op`; None if it may proceed."""
         op = commands.plain(op)
-        pops = op[0] == OP_RUN and any(step[0] in _POPS for step in op[2])
+        pops = op[0] == OP_ATOMIC_BATCH and any(step[0] in _POPS for step in op[2])
         if op[0] in _BOUNDED or (frees_room(op) and not pops):
             return None
         additions = list(_additions(op))
@@ -116,7 +116,7 @@ class Quota:
         scopes = [scope for scope in self._reserves if scope == _STORE or scope in databases]
         if not scopes or not additions:
             return None
-        is_record = op[0] == OP_RUN and not pops and all(self._is_record(*each) for each in additions)
+        is_record = op[0] == OP_ATOMIC_BATCH and not pops and all(self._is_record(*each) for each in additions)
         if is_record or (pops and all(step[0] in _POPS | _RECORDS for _, step in additions)):
             purpose = _CONSUMERS
         elif all(self._is_lock_or_protected(op, *each) for each in additions):
@@ -142,7 +142,7 @@ class Quota:
         """
         if name.startswith(self._protected):
             return True
-        if op[0] == OP_RUN:
+        if op[0] == OP_ATOMIC_BATCH:
             conditional = part[0] == steps.PUT and part[3] > 0 and any(guard[0] == name for guard in op[1])
             return part[0] == steps.EXPIRE or (conditional and len(part[2]) <= limits.REDIS_LOCK_VALUE_BYTES_MAX)
         lease = part[4] if part[0] == OP_PUT_LEASED else part[3] if part[0] == OP_PUT and part is not op else 0
@@ -174,7 +174,7 @@ class Quota:
 
 def _additions(op: Op) -> Iterator[tuple[bytes, Op]]:
     """(name, operation or step) of the parts of `op` that may add data, and of its pops."""
-    if op[0] == OP_RUN:
+    if op[0] == OP_ATOMIC_BATCH:
         for step in op[2]:
             if step[0] in _POPS or not (step[0] in (steps.PUBLISH, steps.CONSUME) or steps.frees_room((step,))):
                 yield step[1][-1], step

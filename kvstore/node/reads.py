@@ -57,14 +57,14 @@ _FAULT: Final = "the node has failed; see its log"
 class QuorumReads:
     """Finds the index that a linearizable read must wait for."""
 
-    def __init__(self, site: NodeContext) -> None:
-        self._site = site
-        self._engine = site.engine
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._engine = context.engine
         self._waiting: list[ReadDone] = []
         self._requesting: asyncio.Task[None] | None = None
         self.questions_total = 0
         self.forwarded_total = 0
-        site.calls.serve(CALL_READ_INDEX, self._serve)
+        context.calls.serve(CALL_READ_INDEX, self._serve)
 
     def request(self, done: ReadDone) -> bool:
         """Calls `done` with the read index, which covers every write acknowledged before this call, or with an error.
@@ -75,7 +75,7 @@ class QuorumReads:
         elif self._engine.leader not in (None, self._engine.name):
             self._waiting.append(done)
             if self._requesting is None:
-                self._requesting = self._site.loop.create_task(self._request_from_leader())
+                self._requesting = self._context.loop.create_task(self._request_from_leader())
         else:
             return False
         return True
@@ -83,20 +83,20 @@ class QuorumReads:
     async def index(self, at: float) -> int:
         """The read index, with retries until loop time `at`. Raises KvError."""
         while True:
-            future: asyncio.Future[int] = self._site.loop.create_future()
+            future: asyncio.Future[int] = self._context.loop.create_future()
             if not self.request(partial(_finish, future)):
-                await self._site.leaders.wait(at, read=True)
+                await self._context.leaders.wait(at, read=True)
                 continue
             try:
-                index: int = await self._site.deadlines.wait(future, at)
+                index: int = await self._context.deadlines.wait(future, at)
             except Expired:
                 raise DeadlineExceeded(_NOT_CONFIRMED, read=True) from None
             except (NoLeader, NotSent, PeerGone):
                 # A read changes nothing, so it is simply retried.
-                if self._site.loop.time() >= at:
+                if self._context.loop.time() >= at:
                     raise DeadlineExceeded("no leader confirmed the read in time", read=True) from None
                 if self._engine.leader is not None and not self._engine.leads:
-                    await self._site.leaders.pause(at)
+                    await self._context.leaders.pause(at)
             else:
                 return index
 
@@ -113,8 +113,8 @@ class QuorumReads:
                 try:
                     if leader is None or leader == self._engine.name:
                         raise NoLeader("the leader changed", read=True)
-                    at = self._site.in_s(RETRY_S)
-                    (index,) = await self._site.calls.call(leader, CALL_READ_INDEX, [], at, while_leading=True)
+                    at = self._context.in_s(RETRY_S)
+                    (index,) = await self._context.calls.call(leader, CALL_READ_INDEX, [], at, while_leading=True)
                 except Expired:
                     failure = NoLeader(f"the leader {leader} did not answer", read=True)
                 except (KvError, NotSent, PeerGone) as error:
@@ -128,10 +128,10 @@ class QuorumReads:
             self._requesting = None
 
     async def _serve(self, _peer: str, _body: list[Any]) -> list[Any]:
-        future: asyncio.Future[int] = self._site.loop.create_future()
+        future: asyncio.Future[int] = self._context.loop.create_future()
         self._engine.read_index(partial(_finish, future))
         try:
-            index = await self._site.deadlines.wait(future, self._site.in_s(RETRY_S))
+            index = await self._context.deadlines.wait(future, self._context.in_s(RETRY_S))
         except Expired:
             raise NoLeader("no majority confirmed the leader in time", read=True) from None
         self._engine.send_commit()
@@ -173,29 +173,29 @@ class AllReads:
 
     def __init__(
         self,
-        site: NodeContext,
+        context: NodeContext,
         drains: Drains,
         reads: QuorumReads,
         applied: AppliedWaits,
         alarms: Alarms,
         machine: Callable[[], Machine],
     ) -> None:
-        self._site = site
+        self._context = context
         self._drains = drains
         self._reads = reads
         self._applied = applied
         self._alarms = alarms
         self._machine = machine
-        site.calls.serve(CALL_INSPECT, self._serve)
+        context.calls.serve(CALL_INSPECT, self._serve)
 
     async def check(self, key: bytes, at: float) -> None:
         """Return once this node may answer a read of `key` at level ALL. Raises MembersUnreachable, Divergence."""
         while True:
             voters = await self._drains.all(at, read=True)
             await self._reach(await self._reads.index(at), at)
-            if voters == self._site.engine.configuration.voters:
+            if voters == self._context.engine.configuration.voters:
                 break  # otherwise there is a new voter, which was not drained
-        index = self._site.engine.applied_index
+        index = self._context.engine.applied_index
         answers = await asyncio.gather(*(self._inspect(name, key, index, at) for name in voters))
         missing = tuple(name for name, held in zip(voters, answers, strict=True) if held is None)
         if missing:
@@ -220,17 +220,17 @@ class AllReads:
             self._check_same(revisions, f"log index {index}, under the key {key[:64]!r}")
 
     def _check_same(self, held: Mapping[str, object], where: str) -> None:
-        if odd := odd_ones(held, self._site.engine.name):
+        if odd := odd_ones(held, self._context.engine.name):
             right = next(name for name in held if name not in odd)
             detail = f"{odd[0]} and {right} hold different content at {where}"
             self._alarms.set(Alarm(DIVERGENCE, odd[0], detail))
             raise Divergence(detail, read=True)
 
     async def _inspect(self, name: str, key: bytes, index: int, at: float) -> _Held | None:
-        if name == self._site.engine.name:
+        if name == self._context.engine.name:
             return _Held(name, *self._held(key))
         try:
-            answer = await self._site.calls.call(name, CALL_INSPECT, [key, index], at)
+            answer = await self._context.calls.call(name, CALL_INSPECT, [key, index], at)
         except (Expired, NotSent, PeerGone, KvError):
             return None
         match answer:
@@ -244,20 +244,20 @@ class AllReads:
         return machine.applied_index, revision, f"{digest:016x}"
 
     async def _reach(self, index: int, at: float) -> None:
-        if index <= self._site.engine.applied_index:
+        if index <= self._context.engine.applied_index:
             return
         try:
-            await self._applied.wait(self._site.deadlines, index, at)
+            await self._applied.wait(self._context.deadlines, index, at)
         except Expired:
-            raise MembersUnreachable(NOT_CAUGHT_UP, read=True, missing=(self._site.engine.name,)) from None
+            raise MembersUnreachable(NOT_CAUGHT_UP, read=True, missing=(self._context.engine.name,)) from None
 
     async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
         match body:
             case [bytes(key), int(index)] if len(key) <= limits.KEY_BYTES_MAX:
                 # Its state counts only once a leader has confirmed its log (R12).
-                at = self._site.in_s(INSPECT_S_MAX)
-                self._site.fence.check(read=True)
-                await self._site.leaders.wait(at, read=True)
+                at = self._context.in_s(INSPECT_S_MAX)
+                self._context.fence.check(read=True)
+                await self._context.leaders.wait(at, read=True)
                 await self._reach(index, at)
                 return [*self._held(key)]
             case _:
@@ -267,27 +267,27 @@ class AllReads:
 class Freshness:
     """Bounded staleness at level ONE: waits until this node has applied a recent commit index of the leader."""
 
-    def __init__(self, site: NodeContext) -> None:
-        self._site = site
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
 
     async def wait(self, staleness_s_max: float, at: float) -> None:
         """Returns once the applied state is at most `staleness_s_max` old. Raises DeadlineExceeded at
         loop time `at`.
         """
-        engine = self._site.engine
+        engine = self._context.engine
         if engine.staleness_s() <= staleness_s_max:
             return
-        future: asyncio.Future[None] = self._site.loop.create_future()
+        future: asyncio.Future[None] = self._context.loop.create_future()
 
         def done() -> None:
             if not future.done():
                 future.set_result(None)
 
-        engine.when_fresher(staleness_s_max, done)
+        engine.when_fresh(staleness_s_max, done)
         try:
-            await self._site.deadlines.wait(future, at)
+            await self._context.deadlines.wait(future, at)
         except Expired:
-            engine.forget_fresher(done)
+            engine.cancel_when_fresh(done)
             staleness_s = engine.staleness_s()
             known = "unknown" if staleness_s == float("inf") else f"{staleness_s * 1000:.0f} ms"
             raise DeadlineExceeded(
@@ -317,7 +317,7 @@ class Reads:
 
     def __init__(
         self,
-        site: NodeContext,
+        context: NodeContext,
         machine: Machine,
         hints: HintLog,
         status: VoterStatus,
@@ -329,7 +329,7 @@ class Reads:
         clock_ms: Callable[[], int],
     ) -> None:
         self._clock_ms = clock_ms
-        self._site = site
+        self._context = context
         self.machine = machine
         self._hints = hints
         self._status = status
@@ -338,7 +338,7 @@ class Reads:
         self._clock = clock
         self._applied = applied
         self._revisions = revisions
-        self._freshness = Freshness(site)
+        self._freshness = Freshness(context)
         self._tasks: set[asyncio.Task[None]] = set()
         self.open = 0
         """How many reads wait."""
@@ -353,10 +353,10 @@ class Reads:
     def wait(self, pending: Pending, level: Level, at: float) -> None:
         """Calls `pending.on_fresh` once the state is as fresh as `level` requires."""
         pending.owner, pending.level, pending.at, pending.bucket, pending.count = self, level, at, None, 0
-        if level is Level.QUORUM and self._site.fence.reason is None and self.open < limits.READS_PENDING_MAX:
+        if level is Level.QUORUM and self._context.fence.reason is None and self.open < limits.READS_PENDING_MAX:
             self.open += 1
             pending.ended = False
-            pending.bucket = self._site.deadlines.enter(pending, at)
+            pending.bucket = self._context.deadlines.enter(pending, at)
             if not self._read_index.request(pending.confirmed):
                 self._defer(pending)
             return
@@ -413,7 +413,7 @@ class Reads:
             pending.bucket.pop(pending, None)
             pending.bucket = None
         pending.ended = True  # only the task completes it now
-        task = self._site.loop.create_task(self._waited(pending))
+        task = self._context.loop.create_task(self._waited(pending))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -442,7 +442,7 @@ class Reads:
         `staleness_s_max` old.
         """
         if staleness_s_max is None or level is not Level.ONE:
-            waiting = Fresh(self._site.loop)
+            waiting = Fresh(self._context.loop)
             self.wait(waiting, level, at)
             await waiting.future
         else:
@@ -450,17 +450,17 @@ class Reads:
                 raise refused
             await self._admitted(level, self._until_fresh(level, at, staleness_s_max))
         if min_revision is not None and min_revision > self.machine.revision:
-            reached = self._revisions.catch_up(self._site.deadlines, min_revision, self.machine.revision, at)
+            reached = self._revisions.catch_up(self._context.deadlines, min_revision, self.machine.revision, at)
             await self._admitted(level, reached)
 
     async def catch_up(self, at: float) -> None:
         """Returns once everything acknowledged before this call has been applied."""
         index = await self._read_index.index(at)
-        await self._applied.catch_up(self._site.deadlines, index, self.machine.applied_index, at)
+        await self._applied.catch_up(self._context.deadlines, index, self.machine.applied_index, at)
 
     async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
         """See `kvstore.node.store.DataStore`."""
-        at = self._site.in_s(timeout_s)
+        at = self._context.in_s(timeout_s)
         if level is not Level.ALL:
             await self.fresh(level, at, query.min_revision, query.max_staleness_s)
         elif query.key is None:
@@ -472,7 +472,7 @@ class Reads:
 
     def _state(self, level: Level) -> State:
         overlay = self._hints.overlay if level is Level.ONE else None
-        return State(self.machine, overlay, self._site.engine.leader, self._clock.highest(), self._clock_ms())
+        return State(self.machine, overlay, self._context.engine.leader, self._clock.highest(), self._clock_ms())
 
     # -- the applied state, without waiting
 
@@ -481,7 +481,7 @@ class Reads:
         machine = self.machine
         record = self.record_now(key, level) if level is Level.ONE else machine.get(key)
         # tuple.__new__, because the constructor of a NamedTuple costs as much as the rest.
-        state = machine.revision, machine.applied_index, self._site.leaders.leader, self._clock.highest()
+        state = machine.revision, machine.applied_index, self._context.leaders.leader, self._clock.highest()
         return _new(ReadAnswer, (record, *state))
 
     def record_now(self, key: bytes, level: Level) -> Record | None:
@@ -512,6 +512,6 @@ class Reads:
         if level is Level.QUORUM or not self._status.acts_alone:
             await self.catch_up(at)
             return
-        await self._applied.catch_up(self._site.deadlines, self._status.serves_from, self.machine.applied_index, at)
+        await self._applied.catch_up(self._context.deadlines, self._status.serves_from, self.machine.applied_index, at)
         if staleness_s_max is not None:
             await self._freshness.wait(staleness_s_max, at)

@@ -36,9 +36,9 @@ from kvstore.model.results import (
     EXPIRED,
     FULL,
     GROUP_EXISTS,
+    IDEMPOTENCY_CONFLICT,
     LEASE_NOT_FOUND,
     NOT_FOUND,
-    ONCE_CONFLICT,
     PRECONDITION_FAILED,
     STREAM_BOUNDS,
     STREAM_FULL,
@@ -98,7 +98,7 @@ _REFUSALS: Final[dict[int, Callable[[OpResult], KvError]]] = {
     SUPERSEDED: lambda _: IdempotencyConflict(
         "under this idempotency key a write at level one was superseded, which changed nothing; send it under another"
     ),
-    ONCE_CONFLICT: lambda _: IdempotencyConflict("another request was sent under this idempotency key before"),
+    IDEMPOTENCY_CONFLICT: lambda _: IdempotencyConflict("another request was sent under this idempotency key before"),
     EXPIRED: lambda _: IdempotencyExpired(
         "the session has expired, or this write was answered before and its answer is not kept any more"
     ),

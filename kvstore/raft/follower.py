@@ -6,7 +6,7 @@ from kvstore.errors import CorruptData, StorageFull
 from kvstore.raft import membership, rules
 from kvstore.raft.context import Context
 from kvstore.raft.core import FOLLOWER, KINDS, LEADER, REGULAR
-from kvstore.raft.reads import UNCONFIRMED_US, Freshness
+from kvstore.raft.reads import UNCONFIRMED_US, StalenessTracker
 from kvstore.storage import journal_format as form
 from kvstore.storage.snapshots import IncomingSnapshot, SnapshotInfo
 from kvstore.transport.messages import (
@@ -72,7 +72,7 @@ class Follower:
         self._agreed_term = self._replaced_term = -1
         self._keepalive_from_s = float("-inf")  # when the next may be answered
         self.sync_commit = False
-        self.freshness = Freshness()
+        self.freshness = StalenessTracker()
 
     def _leader_speaks(self, peer: str, term: int) -> bool:
         """False if a leader's message has a stale term (R9). Raises EngineFault if this node leads the same term."""

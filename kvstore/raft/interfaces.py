@@ -140,11 +140,11 @@ class Engine(Protocol):
     def staleness_s(self) -> float:
         """How old the applied state may be at most; infinity if that is not known."""
 
-    def when_fresher(self, than_s: float, done: Callable[[], None]) -> None:
+    def when_fresh(self, than_s: float, done: Callable[[], None]) -> None:
         """Call `done` when the applied state is at most `than_s` old."""
 
-    def forget_fresher(self, done: Callable[[], None]) -> None:
-        """Cancel a call of `when_fresher`."""
+    def cancel_when_fresh(self, done: Callable[[], None]) -> None:
+        """Cancel a call of `when_fresh`."""
 
     def when_all_have(self, index: int, done: AllDone) -> None:
         """Call `done` when every voter has applied `index` and made a commit index that covers it durable."""

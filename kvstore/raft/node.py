@@ -32,8 +32,7 @@ from typing import Any, Final
 
 from kvstore import limits, write_failures
 from kvstore.errors import NoLeader, StorageFull
-from kvstore.model.membership import Configuration
-from kvstore.model.membership import Member as Seat
+from kvstore.model.membership import Configuration, Member
 from kvstore.raft.context import Context, RaftSettings
 from kvstore.raft.core import LEADER, ROLE_NAMES, Core
 from kvstore.raft.disk_speed import DiskSpeed
@@ -43,11 +42,11 @@ from kvstore.raft.interfaces import AllDone, Backlog, Host, Loop, Objection, Pro
 from kvstore.raft.leader import Leadership
 from kvstore.raft.membership import ActiveConfiguration
 from kvstore.raft.proposals import Appender, Applier, JournalSync, PendingProposals
-from kvstore.raft.reads import Fresher, TokenClock
+from kvstore.raft.reads import FreshnessWaiters, TokenClock
 from kvstore.raft.timer import StepTimer
 from kvstore.raft.tracing import Seen, trace_change, why_it_ends
 from kvstore.raft.transfer import LeadershipTransfer, best_target
-from kvstore.storage.disk import Beside
+from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
 from kvstore.telemetry.logging import Trace, untraced
@@ -74,7 +73,7 @@ class RaftNode:
         host: Host,
         applied_index: int,
         initial: Configuration,
-        beside: Beside,
+        executor: DiskExecutor,
         synced: Callable[[float], None],
         trace: Trace = untraced,
     ) -> None:
@@ -89,7 +88,7 @@ class RaftNode:
         context.trace = trace
         self._founding = FirstElection(context, incomplete=settings.bootstrap_incomplete)
         self._elections = Elections(context, self._founding)
-        self._syncing = JournalSync(context, clock, beside, synced, self._synced)
+        self._syncing = JournalSync(context, clock, executor, synced, self._synced)
         self._seats = ActiveConfiguration(context, initial, self._members_changed)
         self._following = Follower(context, self._elections.on_leader_message, self._seats.refold, self._install)
         self.leadership: Leadership | None = None  # exactly while this node leads
@@ -107,7 +106,7 @@ class RaftNode:
         self._seen: Seen = (0, 0, None)
         self.leader_changes_total = self._last_leader_term = 0
         self._reads_before = (0, 0)
-        self._fresher = Fresher()
+        self._freshness_waiters = FreshnessWaiters()
         self._core = context.core = Core(
             name=name,
             store=journal,
@@ -299,14 +298,14 @@ class RaftNode:
         if self.leadership is not None and self.leadership.send_commit(peer):
             self._wake()
 
-    def when_fresher(self, than_s: float, done: Callable[[], None]) -> None:
+    def when_fresh(self, than_s: float, done: Callable[[], None]) -> None:
         """Call `done` once the applied state is at most `than_s` old; never, if it does not become so."""
-        self._fresher.add(than_s, done)
+        self._freshness_waiters.add(than_s, done)
         self._wake()
 
-    def forget_fresher(self, done: Callable[[], None]) -> None:
-        """Cancel a call of `when_fresher`."""
-        self._fresher.forget(done)
+    def cancel_when_fresh(self, done: Callable[[], None]) -> None:
+        """Cancel a call of `when_fresh`."""
+        self._freshness_waiters.forget(done)
 
     def when_all_have(self, index: int, done: AllDone) -> None:
         """Call `done` once every voter has applied `index` and made its commit durable, or with an error."""
@@ -330,7 +329,7 @@ class RaftNode:
         self._context.trace("handover", term=self._core.term, to=target)
         self._wake()
 
-    def change(self, members: tuple[Seat, ...], done: ProposalDone) -> Objection | None:
+    def change(self, members: tuple[Member, ...], done: ProposalDone) -> Objection | None:
         """Append a configuration with these members, effective at once (M1). Returns the objection, if any (M2, M3)."""
         self._enter()
         why_not = self._seats.change(members, self._pending, done, leads=self.leads)
@@ -447,7 +446,7 @@ class RaftNode:
 
         Elections, membership changes, snapshots, transfers, a full disk, level ALL and due timers need a full step.
         """
-        if self._stalled or self._context.full or self._fresher.waiting or not self._settings.lean_steps:
+        if self._stalled or self._context.full or self._freshness_waiters.waiting or not self._settings.lean_steps:
             return False
         if self.leadership is None:
             return self._following.is_usual(self._inbox)
@@ -461,7 +460,7 @@ class RaftNode:
                 self._following.append(peer, message)
             elif type(message) is wire.ReadRound:
                 self._following.read_round(peer, message)
-        if journal.dirty or journal.failed or journal.under_way:
+        if journal.dirty or journal.failed or journal.background_sync:
             self._syncing.sync(None, commit_too=False, waited_for=False)
         if self._context.held:
             self._context.release()
@@ -667,8 +666,8 @@ class RaftNode:
 
     def _resolve(self) -> None:
         self._pending.resolve()
-        if self._fresher.waiting:
-            for done in self._fresher.due(self.staleness_s()):
+        if self._freshness_waiters.waiting:
+            for done in self._freshness_waiters.due(self.staleness_s()):
                 done()
         if self.leadership is not None:
             self.leadership.resolve()

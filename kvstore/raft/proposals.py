@@ -10,7 +10,7 @@ from kvstore.raft.context import Context
 from kvstore.raft.core import REGULAR
 from kvstore.raft.interfaces import Host, ProposalDone
 from kvstore.raft.leader import Leadership
-from kvstore.storage.disk import Beside
+from kvstore.storage.disk import DiskExecutor
 from kvstore.transport.messages import AppendReply
 from kvstore.util.clock import Clock
 from kvstore.write_failures import WriteFailure
@@ -137,11 +137,16 @@ class JournalSync:
     """
 
     def __init__(
-        self, context: Context, clock: Clock, beside: Beside, took: Callable[[float], None], synced: Callable[[], None]
+        self,
+        context: Context,
+        clock: Clock,
+        executor: DiskExecutor,
+        took: Callable[[float], None],
+        synced: Callable[[], None],
     ) -> None:
         self._context = context
         self._clock = clock
-        self._beside = beside
+        self._executor = executor
         self._took = took
         self._synced = synced
 
@@ -155,12 +160,12 @@ class JournalSync:
         if journal.failed:
             journal.check()
         force = commit_too and journal.commit_index > journal.durable_commit
-        if not waited_for and self._may_run_beside(lead, force):
-            if (journal.dirty or force) and not journal.under_way:
+        if not waited_for and self._may_sync_in_background(lead, force):
+            if (journal.dirty or force) and not journal.background_sync:
                 began = self._clock.monotonic()
-                journal.sync_beside(self._beside, partial(self._ended, began))
+                journal.sync_in_background(self._executor, partial(self._ended, began))
                 self._context.disk.syncing_since_s = began
-        elif journal.dirty or force or journal.under_way:
+        elif journal.dirty or force or journal.background_sync:
             began = self._clock.monotonic()
             # The reserve is for records accepted on a full disk: votes, terms, and entries that free space.
             journal.sync(force_commit=force, reserve=True)
@@ -168,7 +173,7 @@ class JournalSync:
             if lead is not None and not lead.peers:
                 self._synced()  # the only voter commits by its own fsync, at the next step
 
-    def _may_run_beside(self, lead: Leadership | None, force: bool) -> bool:
+    def _may_sync_in_background(self, lead: Leadership | None, force: bool) -> bool:
         """Whether the sync may run in the background: only entries are buffered, and no held message needs it."""
         context = self._context
         if not context.journal.only_entries:

@@ -120,7 +120,7 @@ class TokenClock:
         return self._start_s + elapsed_us / 1e6
 
 
-class Freshness:
+class StalenessTracker:
     """The leader's commit indices, until they are applied. Bounded; an omitted one only makes the state staler."""
 
     def __init__(self) -> None:
@@ -143,7 +143,7 @@ class Freshness:
         return self._as_of_s
 
 
-class Fresher:
+class FreshnessWaiters:
     """Callbacks that wait for the applied state to become fresh enough, the least demanding first."""
 
     def __init__(self) -> None:

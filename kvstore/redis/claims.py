@@ -20,7 +20,7 @@ import msgspec
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model.steps import PUBLISH
-from kvstore.node.datatypes.runs import RunWriter
+from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.store import NodeStore
 
 CHANNEL: Final = b"__keyspace@claims"
@@ -38,9 +38,9 @@ class _Entry(NamedTuple):
 class Claims:
     """The claims of all nodes, as this one has applied them."""
 
-    def __init__(self, store: NodeStore, loop: asyncio.AbstractEventLoop, runs: RunWriter) -> None:
+    def __init__(self, store: NodeStore, loop: asyncio.AbstractEventLoop, atomic_batches: AtomicBatchWriter) -> None:
         self._loop = loop
-        self._runs = runs
+        self._atomic_batches = atomic_batches
         self._entries: dict[int, _Entry] = {}
         self._own: dict[int, tuple[list[bytes], asyncio.Event]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -109,4 +109,6 @@ class Claims:
     async def _publish(self, claim: int, keys: list[bytes]) -> None:
         step = (PUBLISH, (CHANNEL,), msgspec.msgpack.encode((claim, keys)))
         with suppress(KvError):
-            await self._runs.write((), [step], auth_revision=self._runs.auth_revision, timeout_s=limits.REDIS_CLAIM_S)
+            await self._atomic_batches.write(
+                (), [step], auth_revision=self._atomic_batches.auth_revision, timeout_s=limits.REDIS_CLAIM_S
+            )

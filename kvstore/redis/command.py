@@ -313,7 +313,7 @@ class Services:
         self.batcher = Batcher(layer, loop, meter)
         self.changes = Changes(store, loop, self.batcher)
         self.waiters = Waiters(store, loop)
-        self.handouts = Handouts(self.changes.runs, loop)
+        self.handouts = Handouts(self.changes.atomic_batches, loop)
         self.channels = Channels(store, loop)
         self.lua = Interpreter()
         self.cursors = Cursors()

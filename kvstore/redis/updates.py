@@ -34,7 +34,7 @@ from kvstore.model.steps import NO_ERROR, STREAM, Guard, StepResult
 from kvstore.model.streams import GROUP_ACK, in_transaction
 from kvstore.model.transactions import EQUAL, LESS, TARGET_CHANGE, TARGET_MOD_REVISION
 from kvstore.node import queries
-from kvstore.node.datatypes.runs import RunWriter
+from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.store import NodeStore
 from kvstore.redis.batching import Batcher
 from kvstore.redis.claims import Claims
@@ -110,8 +110,8 @@ def ttl_ms_of(amount: int, unit_ms: int, command: str) -> int:
     ttl_ms = amount * unit_ms
     if not 0 < ttl_ms < (1 << 63) - time.time() * 1_000:
         raise invalid_time(command)
-    if ttl_ms > limits.RUN_TTL_MS_MAX:
-        days = limits.RUN_TTL_MS_MAX // 86_400_000
+    if ttl_ms > limits.KEY_TTL_MS_MAX:
+        days = limits.KEY_TTL_MS_MAX // 86_400_000
         raise CommandError(f"invalid expire time in '{command}' command: a time to live is {days:,} days at most")
     return ttl_ms
 
@@ -191,8 +191,8 @@ class Changes:
         self._loop = loop
         self._batcher = batcher
         self._leases = KeyLeases(loop, batcher, lambda lease: bool(store.machine.leases.count(lease)))
-        self.runs = RunWriter(store, loop)
-        self._claims = Claims(store, loop, self.runs)
+        self.atomic_batches = AtomicBatchWriter(store, loop)
+        self._claims = Claims(store, loop, self.atomic_batches)
         self.turns = KeyQueue(loop)
         self._waiting: dict[tuple[bytes, Level], deque[tuple[Call, asyncio.Future[Reply]]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -362,7 +362,7 @@ class Changes:
 
     async def _has_claims(self) -> bool:
         """Raises the feature level if all members know it, which also makes counters steps."""
-        return await self.runs.enable_deadlines(limits.REDIS_COMMAND_S_MAX)
+        return await self.atomic_batches.enable_deadlines(limits.REDIS_COMMAND_S_MAX)
 
     async def _attempt(self, attempts: _Attempts, claim: int | None, until: float) -> list[Reply]:
         """Compute the calls and write their changes. Raises Outdated if that has to be repeated."""
@@ -382,8 +382,8 @@ class Changes:
         if not view.changes or (self._claims and await self._waits_for_claims(view, claim, until) and guards):
             raise Outdated(guards)
         try:
-            if _needs_run(view) or await self._sets_deadlines(view):
-                results = await self.write_run(view, level, at)
+            if _needs_atomic_batch(view) or await self._sets_deadlines(view):
+                results = await self.write_atomic_batch(view, level, at)
             else:
                 results = await self._write_transaction(view, level, at, attempts.since)
             if results is not None:
@@ -394,7 +394,7 @@ class Changes:
         except AuthChanged:
             await self._batcher.auth_changed(at)
         except UpgradeIncomplete:
-            if not attempts.since or _needs_run(view):
+            if not attempts.since or _needs_atomic_batch(view):
                 raise
             attempts.since = {}  # an older member cannot compare that: the check at this node has to do
         raise Outdated(guards)
@@ -444,21 +444,23 @@ class Changes:
     def _is_current(self, view: View) -> bool:
         return not view.suspended or all(map(self._store.machine.holds, view.guards()))
 
-    async def write_run(self, view: View, level: Level, auth_revision: int) -> Sequence[StepResult] | None:
+    async def write_atomic_batch(self, view: View, level: Level, auth_revision: int) -> Sequence[StepResult] | None:
         """Write the changes of `view` as a run. Returns the results of its steps; None if something that it has read
         has changed. Raises KvError, CommandError.
         """
         guards = tuple(view.guards())
         await _pause(len(guards) + len(view.writes) + len(view.steps))
         steps = view.all_steps()
-        op = _within_size(commands.run(guards, steps))
+        op = _within_size(commands.atomic_batch(guards, steps))
         await _pause(len(steps))
         if not within_limits(op):
-            raise too_large(f"a transaction has {limits.RUN_STEPS_MAX:,} changes at most, or an argument is too large")
+            raise too_large(
+                f"a transaction has {limits.ATOMIC_BATCH_STEPS_MAX:,} changes at most, or an argument is too large"
+            )
         await _pause(len(steps))
         began_s = self._loop.time()
         try:
-            return await self.runs.write(
+            return await self.atomic_batches.write(
                 guards, steps, level=level, auth_revision=auth_revision, timeout_s=limits.REDIS_COMMAND_S_MAX
             )
         except TooLarge:  # its size was checked above
@@ -470,7 +472,7 @@ class Changes:
         """Whether `view` sets a time to live, and the cluster has deadlines by now."""
         if not view.new_ttls_ms:
             return False
-        return await self.runs.enable_deadlines(limits.REDIS_COMMAND_S_MAX)
+        return await self.atomic_batches.enable_deadlines(limits.REDIS_COMMAND_S_MAX)
 
     async def _write_transaction(
         self, view: View, level: Level, auth_revision: int, since: Mapping[bytes, int]
@@ -512,7 +514,7 @@ def contended() -> CommandError:
     return CommandError("other clients changed the same keys again and again; nothing was applied", "CONTENDED")
 
 
-def _needs_run(view: View) -> bool:
+def _needs_atomic_batch(view: View) -> bool:
     """Until the cluster has reached the feature level of runs, only what needs them raises it."""
     if view.upgraded:
         return True

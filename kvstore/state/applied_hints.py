@@ -1,14 +1,14 @@
-"""How far each node's intents (writes acknowledged at level ONE) have been applied, and their results.
+"""How far each node's hints (writes acknowledged at level ONE) have been applied, and their results.
 
-O1. A node numbers its intents 1, 2, 3, ... within an *epoch*, a random number made at each of its starts.
-O2. Each node has one current epoch, with a *mark*: the sequence of its last intent that was applied. Only mark + 1 is
+O1. A node numbers its hints 1, 2, 3, ... within an *epoch*, a random number made at each of its starts.
+O2. Each node has one current epoch, with a *mark*: the sequence of its last hint that was applied. Only mark + 1 is
     applied. Lower is a duplicate; higher is refused, and the sender goes back to the mark.
 O3. Another epoch becomes current only where it names the present one as its predecessor. A node names it once all
-    intents of the present one are applied, so a late copy of an older epoch can never be applied again.
+    hints of the present one are applied, so a late copy of an older epoch can never be applied again.
 O4. Results are kept as runs: successive sequences with one status and, if applied, successive revisions. Each node's
     runs and epochs are bounded, its epochs far above the number that restarts produce; the oldest are forgotten, and a
     receipt for them has expired.
-O5. The number of nodes is bounded. The one that was silent for longest is forgotten; its next intents are refused,
+O5. The number of nodes is bounded. The one that was silent for longest is forgotten; its next hints are refused,
     unless they are the first that it ever had.
 """
 
@@ -19,14 +19,14 @@ from typing import Any, Final
 
 from kvstore.limits import NAME_CHARS_MAX
 from kvstore.model.commands import Origin
-from kvstore.model.results import APPLIED, GAP, NOT_FOUND, ONCE_CONFLICT, SUPERSEDED, WRONG_EPOCH, OpResult
+from kvstore.model.results import APPLIED, GAP, IDEMPOTENCY_CONFLICT, NOT_FOUND, SUPERSEDED, WRONG_EPOCH, OpResult
 from kvstore.model.settings import ORIGINS_MAX, RECEIPT_RUNS_MAX
 
-_STATUSES: Final = frozenset({APPLIED, SUPERSEDED, ONCE_CONFLICT, NOT_FOUND})
+_STATUSES: Final = frozenset({APPLIED, SUPERSEDED, IDEMPOTENCY_CONFLICT, NOT_FOUND})
 
 
 class _Runs:
-    """The results of one node's intents in one epoch. `starts` are the first sequences of the runs, rising."""
+    """The results of one node's hints in one epoch. `starts` are the first sequences of the runs, rising."""
 
     __slots__ = ("counts", "revisions", "starts", "statuses")
 
@@ -79,7 +79,7 @@ class _Node:
         self.count = 0
 
     def note(self, result: OpResult, runs_max: int) -> None:
-        """The next intent of the current epoch had this result."""
+        """The next hint of the current epoch had this result."""
         self.mark += 1
         runs = self.runs[self.epoch]
         before = len(runs.starts)
@@ -165,11 +165,11 @@ class AppliedHints:
         return known
 
     def note(self, node: str, result: OpResult, settings: Mapping[str, int]) -> None:
-        """The next intent of `node` had this result."""
+        """The next hint of `node` had this result."""
         self._nodes[node].note(result, settings[RECEIPT_RUNS_MAX])
 
     def last(self, node: str, epoch: int) -> int | None:
-        """The sequence of the last intent that was applied in `epoch`; None where that is not kept."""
+        """The sequence of the last hint that was applied in `epoch`; None where that is not kept."""
         known = self._nodes.get(node)
         if known is None:
             return None
@@ -187,7 +187,7 @@ class AppliedHints:
         return 0 if known is None else next(iter(known.runs))
 
     def result(self, node: str, epoch: int, sequence: int) -> OpResult | None:
-        """The result of an intent; None if it is not applied yet, or has expired (O4)."""
+        """The result of a hint; None if it is not applied yet, or has expired (O4)."""
         known = self._nodes.get(node)
         runs = None if known is None else known.runs.get(epoch)
         return None if runs is None else runs.find(sequence)

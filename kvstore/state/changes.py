@@ -234,7 +234,7 @@ def end_lease(contents: "Contents", lease: int, stamp: RawStamp) -> int:
 
 
 def stamp_of(contents: "Contents", key: bytes, record: PackedRecord | None) -> RawStamp:
-    """The stamp that an intent for `key`, whose record is given, must not be below."""
+    """The stamp that a hint for `key`, whose record is given, must not be below."""
     if record is not None:
         return contents.clock_steps.effective(record_stamp(record), metadata(record)[1])
     tombstone = contents.tombstones.get(key)

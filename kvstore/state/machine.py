@@ -13,21 +13,21 @@
    can go back (rules C of `clock_steps`).
 6. A put of an absent key creates it (version 1, create_revision = mod_revision) and clears its tombstone.
 7. A delete leaves a tombstone. Beyond the replicated bound the oldest is dropped, and `stamp_floor` rises to its stamp.
-8. An intent (a write acknowledged at level ONE) carries the stamp that its node gave it, capped at `clock_drift_ms_max`
-   ahead of the leader's wall clock, or at its entry's stamp if that is later. Capped intents of one node keep their
-   order, and are above everything applied before. An intent is superseded, and changes nothing, if it is below the
+8. A hint (a write acknowledged at level ONE) carries the stamp that its node gave it, capped at `clock_drift_ms_max`
+   ahead of the leader's wall clock, or at its entry's stamp if that is later. Capped hints of one node keep their
+   order, and are above everything applied before. A hint is superseded, and changes nothing, if it is below the
    stamp of the key, of its tombstone or, for a key without either, `stamp_floor`. Otherwise it is applied, and a delete
    leaves a tombstone even for an absent key.
 9. A lease ends with its keys, a range is deleted, and a transaction is applied, at one revision each (`leases`,
    `transactions`). What one operation changes is bounded, and so is what it reads.
 10. What each revision changed is kept as far back as `history` says. Nothing but reads depends on it.
-11. Retries are recognized by session, idempotency key or intent sequence, and are not applied again: rules S and I of
+11. Retries are recognized by session, idempotency key or hint sequence, and are not applied again: rules S and I of
     `sessions`, O of `applied_hints`. All their times are log time: the milliseconds of the entry's stamp.
 12. Replicated settings, users, roles and signing keys are changed without a revision. The feature level only rises.
     Rules A of `auth` say what else is refused because of users and roles.
 13. Events are not keys: rules E of `streams`. They take no revision.
 14. Nor are lists, hashes, sets and sorted sets (`collections`). Only a run (`steps`) can replace one by a string: any
-    other put of its name is refused, and an intent is superseded.
+    other put of its name is refused, and a hint is superseded.
 15. A key of any type can have a deadline on the expiry clock: rules D of `deadlines`. A put removes it, unless it keeps
     the key's lease. After each entry, a Redis database above its bound may evict such keys (`expiry`).
 """
@@ -62,7 +62,7 @@ from kvstore.state.keyspace import (
     tombstone_hasher,
 )
 from kvstore.state.leases import Leases
-from kvstore.state.operations import apply_intents, apply_operations
+from kvstore.state.operations import apply_hints, apply_operations
 from kvstore.state.snapshot import SnapshotLoader, snapshot
 from kvstore.state.streams import Streams
 
@@ -170,13 +170,13 @@ class Machine:
         return key in self._contents.idempotency_keys
 
     @property
-    def intent_keys_full(self) -> bool:
+    def hint_keys_full(self) -> bool:
         """Whether as many idempotency keys of level ONE writes are remembered as may be (rule I4)."""
         contents = self._contents
-        return contents.idempotency_keys.of_intents >= contents.settings[IDEMPOTENCY_KEYS_MAX]
+        return contents.idempotency_keys.of_hints >= contents.settings[IDEMPOTENCY_KEYS_MAX]
 
-    def last_intent(self, node: str, epoch: int) -> int | None:
-        """The sequence of the last intent of `node` that was applied in `epoch`; None where that is not kept."""
+    def last_hint(self, node: str, epoch: int) -> int | None:
+        """The sequence of the last hint of `node` that was applied in `epoch`; None where that is not kept."""
         return self._contents.origins.last(node, epoch)
 
     def oldest_epoch(self, node: str) -> int:
@@ -184,15 +184,15 @@ class Machine:
         return self._contents.origins.oldest(node)
 
     def mark(self, node: str) -> tuple[int, int]:
-        """(current epoch, sequence of the last intent applied) of `node`; (0, 0) if it never had any."""
+        """(current epoch, sequence of the last hint applied) of `node`; (0, 0) if it never had any."""
         return self._contents.origins.mark(node)
 
-    def intent_result(self, node: str, epoch: int, sequence: int) -> OpResult | None:
-        """The result of an intent of `node`; None if it was not applied, or its result has expired."""
+    def hint_result(self, node: str, epoch: int, sequence: int) -> OpResult | None:
+        """The result of a hint of `node`; None if it was not applied, or its result has expired."""
         return self._contents.origins.result(node, epoch, sequence)
 
     def stamp_of(self, key: bytes) -> Stamp:
-        """The stamp that an intent for `key` must not be below (rule 8)."""
+        """The stamp that a hint for `key` must not be below (rule 8)."""
         return Stamp._make(changes.stamp_of(self._contents, key, self._contents.records.get(key)))
 
     def inspect(self, key: bytes) -> tuple[int, int]:
@@ -255,7 +255,7 @@ class Machine:
         if command.clock is not None:
             contents.advance_expiry_clock(command.clock, term)
         if command.origin is not None:
-            results = apply_intents(contents, command.origin, command.ops, stamp)
+            results = apply_hints(contents, command.origin, command.ops, stamp)
         else:
             results = apply_operations(contents, command.ops, stamp, term)
         if contents.database_bounds():

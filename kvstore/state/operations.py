@@ -7,6 +7,7 @@ from kvstore.model.commands import (
     MUST_BE_ABSENT,
     MUST_EXIST,
     NO_LEASE,
+    OP_ATOMIC_BATCH,
     OP_AUTH,
     OP_CHECKED,
     OP_CHECKPOINT,
@@ -25,16 +26,15 @@ from kvstore.model.commands import (
     OP_PUT_LEASED,
     OP_PUT_TTL,
     OP_REVOKE,
-    OP_RUN,
     OP_SET,
     OP_STREAM,
     OP_TXN,
-    Once,
+    IdempotencyToken,
     Op,
     Origin,
     op_digest,
     request_digest,
-    split_once,
+    split_token,
 )
 from kvstore.model.features import FEATURE_LEVEL
 from kvstore.model.operations import UNCHECKED
@@ -102,23 +102,25 @@ def apply_operations(contents: Contents, ops: Any, stamp: RawStamp, term: int) -
             kind = op[0]
         if kind == OP_PUT and op[3] is None:
             # Fast path: most operations are unconditional puts, tens of thousands a second, usually in sessions.
-            once = op[4] if len(op) == 5 else None
-            if once is None or type(once) is tuple:
-                results.append(_put_now(contents, entry, op[1], op[2], once))
+            idempotency_token = op[4] if len(op) == 5 else None
+            if idempotency_token is None or type(idempotency_token) is tuple:
+                results.append(_put_now(contents, entry, op[1], op[2], idempotency_token))
                 continue
-        body, once = split_once(op)
-        if once is None:
+        body, idempotency_token = split_token(op)
+        if idempotency_token is None:
             results.append(_EFFECTS[kind](contents, entry, ANSWER_BYTES_MAX, *body[1:]))
         else:
-            results.append(_once(contents, entry, body, once))
+            results.append(_apply_exactly_once(contents, entry, body, idempotency_token))
     return results
 
 
-def _put_now(contents: Contents, entry: Entry, key: bytes, value: bytes, once: tuple[int, int, int] | None) -> OpResult:
+def _put_now(
+    contents: Contents, entry: Entry, key: bytes, value: bytes, idempotency_token: tuple[int, int, int] | None
+) -> OpResult:
     """A put without a condition; in a session, unless it was applied before."""
     digest = 0
-    if once is not None:
-        session, sequence, floor = once
+    if idempotency_token is not None:
+        session, sequence, floor = idempotency_token
         digest = request_digest(OP_PUT, key, value, None)
         kept = contents.sessions.answer(session, sequence, floor, digest, entry.stamp[0], contents.settings)
         if kept is not None:
@@ -130,7 +132,7 @@ def _put_now(contents: Contents, entry: Entry, key: bytes, value: bytes, once: t
         revision = contents.revision + 1
         version = changes.write(contents, revision, key, value, old, entry.pack)
         result = _new(OpResult, (APPLIED, revision, version, b""))
-    if once is not None:
+    if idempotency_token is not None:
         contents.sessions.keep(session, sequence, digest, result)
     return result
 
@@ -143,34 +145,34 @@ def _admitted(contents: Contents, entry: Entry, op: Op) -> tuple[Op, OpResult | 
     at, op = (op[1], op[2]) if op[0] == OP_CHECKED else (0, op)
     if at == contents.auth.revision or op[0] in UNCHECKED or op[:2] == (OP_SET, FEATURE_LEVEL):
         return op, None
-    body, once = split_once(op)
-    kept = None if once is None else _answered(contents, entry, op_digest(body), once)
+    body, idempotency_token = split_token(op)
+    kept = None if idempotency_token is None else _answered(contents, entry, op_digest(body), idempotency_token)
     return op, kept or OpResult(AUTH_OLD, contents.auth.revision, 0)
 
 
-def _answered(contents: Contents, entry: Entry, digest: int, once: Once) -> OpResult | None:
-    if isinstance(once, bytes):
-        return contents.idempotency_keys.answer(once, digest, contents.settings)
-    return contents.sessions.answer(*once, digest, entry.stamp[0], contents.settings)
+def _answered(contents: Contents, entry: Entry, digest: int, idempotency_token: IdempotencyToken) -> OpResult | None:
+    if isinstance(idempotency_token, bytes):
+        return contents.idempotency_keys.answer(idempotency_token, digest, contents.settings)
+    return contents.sessions.answer(*idempotency_token, digest, entry.stamp[0], contents.settings)
 
 
-def _once(contents: Contents, entry: Entry, op: Op, once: Once) -> OpResult:
+def _apply_exactly_once(contents: Contents, entry: Entry, op: Op, idempotency_token: IdempotencyToken) -> OpResult:
     """Apply `op` and store its result, or return the stored result if it is a retry."""
     digest = op_digest(op)
     now_ms = entry.stamp[0]
-    kept = _answered(contents, entry, digest, once)
+    kept = _answered(contents, entry, digest, idempotency_token)
     if kept is not None:
         return kept
     result = _EFFECTS[op[0]](contents, entry, KEPT_ANSWER_BYTES_MAX, *op[1:])
     if result.status in (FULL, STREAM_FULL):
         return result  # nothing was done: there may be room when it is sent again
     # A run is applied even if its results are too large to keep. A repetition then learns only that it is one.
-    too_large = op[0] == OP_RUN and len(result.detail) > contents.settings[KEPT_ANSWER_BYTES_MAX]
+    too_large = op[0] == OP_ATOMIC_BATCH and len(result.detail) > contents.settings[KEPT_ANSWER_BYTES_MAX]
     kept = OpResult(EXPIRED, 0, 0) if too_large else result
-    if isinstance(once, bytes):
-        contents.idempotency_keys.keep(once, digest, kept, now_ms)
+    if isinstance(idempotency_token, bytes):
+        contents.idempotency_keys.keep(idempotency_token, digest, kept, now_ms)
     else:
-        contents.sessions.keep(once[0], once[1], digest, kept)
+        contents.sessions.keep(idempotency_token[0], idempotency_token[1], digest, kept)
     return result
 
 
@@ -248,8 +250,8 @@ def _stream(contents: Contents, entry: Entry, _: str, action: int, name: bytes, 
     return steps.change_stream(contents, entry.stamp[0], action, name, arguments)
 
 
-def _run(contents: Contents, entry: Entry, _: str, *guards_and_steps: Any) -> OpResult:
-    return steps.run(contents, entry.stamp, *guards_and_steps)
+def _atomic_batch(contents: Contents, entry: Entry, _: str, *guards_and_steps: Any) -> OpResult:
+    return steps.apply_batch(contents, entry.stamp, *guards_and_steps)
 
 
 def _consume(
@@ -347,7 +349,7 @@ _EFFECTS: Final[dict[int, Callable[..., OpResult]]] = {
     OP_OPEN_SESSION_OF: _open_session,
     OP_STREAM: _stream,
     OP_CONSUME: _consume,
-    OP_RUN: _run,
+    OP_ATOMIC_BATCH: _atomic_batch,
 }
 
 
@@ -364,14 +366,14 @@ def _refused(old: PackedRecord | None) -> OpResult:
     return OpResult(PRECONDITION_FAILED, revision, version)
 
 
-# Intents, applied to the contents: writes that one node has acknowledged at level ONE (rule 8 of `machine`).
+# Hints, applied to the contents: writes that one node has acknowledged at level ONE (rule 8 of `machine`).
 
 _SUPERSEDED: Final = OpResult(SUPERSEDED, 0, 0)
 _DUPLICATE: Final = OpResult(DUPLICATE, 0, 0)
 
 
-def apply_intents(contents: Contents, origin: Origin, ops: Any, entry_stamp: RawStamp) -> list[OpResult]:
-    """Apply the intents of an entry; one result for each."""
+def apply_hints(contents: Contents, origin: Origin, ops: Any, entry_stamp: RawStamp) -> list[OpResult]:
+    """Apply the hints of an entry; one result for each."""
     known = contents.origins.admit(origin, contents.settings)
     if isinstance(known, OpResult):
         return [known] * len(ops)
@@ -380,22 +382,22 @@ def apply_intents(contents: Contents, origin: Origin, ops: Any, entry_stamp: Raw
     bound = max((origin.wall_ms + contents.settings[CLOCK_DRIFT_MS_MAX], 0), entry_stamp[:2])
     for place in range(len(results), len(ops)):
         op = ops[place]
-        # Intents that are capped to the same time are ordered by their sequence.
+        # Hints that are capped to the same time are ordered by their sequence.
         ms, counter = min((op[-3], op[-2]), bound)
         stamp = (ms, counter, origin.node, origin.first_sequence + place)
-        result = _apply_intent(contents, op, stamp, entry_stamp[0])
+        result = _apply_hint(contents, op, stamp, entry_stamp[0])
         contents.origins.note(origin.node, result, contents.settings)
         results.append(result)
     return results
 
 
-def _apply_intent(contents: Contents, op: Op, stamp: RawStamp, now_ms: int) -> OpResult:
-    kind, key, once = op[0], op[1], op[-1]
+def _apply_hint(contents: Contents, op: Op, stamp: RawStamp, now_ms: int) -> OpResult:
+    kind, key, idempotency_token = op[0], op[1], op[-1]
     value = op[2] if kind == OP_PUT else b""
     digest = 0
-    if once is not None:
+    if idempotency_token is not None:
         digest = request_digest(kind, key, value, None)
-        kept = contents.idempotency_keys.answer(once, digest, contents.settings, bounded=False)
+        kept = contents.idempotency_keys.answer(idempotency_token, digest, contents.settings, bounded=False)
         if kept is not None:
             return kept
     old = contents.records.get(key)
@@ -409,6 +411,6 @@ def _apply_intent(contents: Contents, op: Op, stamp: RawStamp, now_ms: int) -> O
         changes.bury(contents, revision, key, old, stamp)
         result = OpResult(APPLIED, revision, 0)
     contents.last_stamp = max(contents.last_stamp, stamp)
-    if once is not None:
-        contents.idempotency_keys.keep(once, digest, result, now_ms, intent=True)
+    if idempotency_token is not None:
+        contents.idempotency_keys.keep(idempotency_token, digest, result, now_ms, hint=True)
     return result

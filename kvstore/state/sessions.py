@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from kvstore.model.commands import is_idempotency_key, key_of_all
 from kvstore.model.features import FEATURE_LEVEL, SESSION_EVICTION
-from kvstore.model.results import EXPIRED, ONCE_CONFLICT, OpResult, bound_reached
+from kvstore.model.results import EXPIRED, IDEMPOTENCY_CONFLICT, OpResult, bound_reached
 from kvstore.model.settings import (
     ANSWERS_MAX,
     IDEMPOTENCY_KEYS_MAX,
@@ -45,7 +45,7 @@ NODE_USER: Final = "kvstore.runs"
 RawAnswer = tuple[int, int, int, int, bytes]
 """(request digest, status, revision, version, detail)"""
 
-_CONFLICT: Final = OpResult(ONCE_CONFLICT, 0, 0)
+_CONFLICT: Final = OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
 _EXPIRED: Final = OpResult(EXPIRED, 0, 0)
 
 _SCARCE_SHARE: Final = 16
@@ -261,7 +261,7 @@ RawKept = tuple[int, int, int, int, int, bytes, int]
 class IdempotencyKeys:
     """Key -> stored result, in order of arrival."""
 
-    __slots__ = ("_bytes", "_first", "_kept", "_of_users", "_order", "of_intents")
+    __slots__ = ("_bytes", "_first", "_kept", "_of_users", "_order", "of_hints")
 
     def __init__(self) -> None:
         self._kept: dict[bytes, RawKept] = {}
@@ -271,7 +271,7 @@ class IdempotencyKeys:
         self._order: list[bytes] = []
         self._first = 0
         self._bytes = 0  # of details
-        self.of_intents = 0
+        self.of_hints = 0
 
     def __contains__(self, key: bytes) -> bool:
         return self._find(key) is not None
@@ -286,10 +286,10 @@ class IdempotencyKeys:
         order, first = self._order, self._first
         while first < len(order) and self._kept[order[first]][0] <= due:
             key = order[first]
-            *_, detail, intent = self._kept.pop(key)
+            *_, detail, hint = self._kept.pop(key)
             if key[:1] == b"\0" and self._of_users.get(bare := key_of_all(key)) == key:
                 del self._of_users[bare]
-            self.of_intents -= intent
+            self.of_hints -= hint
             self._bytes -= len(detail)
             first += 1
         if first > 1024 and 2 * first > len(order):
@@ -307,7 +307,7 @@ class IdempotencyKeys:
         kept = self._find(key)
         if kept is not None:
             return OpResult(*kept[2:6]) if kept[1] == digest else _CONFLICT
-        if bounded and len(self._kept) - self.of_intents >= settings[IDEMPOTENCY_KEYS_MAX]:
+        if bounded and len(self._kept) - self.of_hints >= settings[IDEMPOTENCY_KEYS_MAX]:
             return bound_reached(IDEMPOTENCY_KEYS_MAX)
         if bounded and self._bytes >= settings[KEPT_ANSWERS_BYTES_MAX]:
             return bound_reached(KEPT_ANSWERS_BYTES_MAX)
@@ -324,13 +324,13 @@ class IdempotencyKeys:
         self._kept[key] = kept
         self._order.append(key)
         self._bytes += len(kept[5])
-        self.of_intents += kept[6]
+        self.of_hints += kept[6]
         if key[:1] == b"\0":
             self._of_users[key_of_all(key)] = key
 
-    def keep(self, key: bytes, digest: int, result: OpResult, now_ms: int, *, intent: bool = False) -> None:
-        """Remember the answer of a write that was executed; `intent`: of one at level ONE."""
-        self._add(key, (now_ms, digest, *result, int(intent)))
+    def keep(self, key: bytes, digest: int, result: OpResult, now_ms: int, *, hint: bool = False) -> None:
+        """Remember the answer of a write that was executed; `hint`: of one at level ONE."""
+        self._add(key, (now_ms, digest, *result, int(hint)))
 
     # -- snapshots
 
@@ -339,12 +339,12 @@ class IdempotencyKeys:
         copied = IdempotencyKeys()
         copied._kept = self._kept.copy()
         copied._order = self._order[self._first :]
-        copied.of_intents = self.of_intents
+        copied.of_hints = self.of_hints
         copied._bytes = self._bytes
         return copied
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
-        """(key, ms, digest, status, revision, version, detail, of an intent) of each, oldest first."""
+        """(key, ms, digest, status, revision, version, detail, of a hint) of each, oldest first."""
         for key in islice(self._order, self._first, None):
             yield (key, *self._kept[key])
 
@@ -353,10 +353,10 @@ class IdempotencyKeys:
         key, *kept = row
         if not is_idempotency_key(key) or key in self._kept:
             raise ValueError("an idempotency key that cannot be one")
-        ms, digest, status, revision, version, detail, intent = kept
-        numbers = (ms, digest, status, revision, version, intent)
-        if any(type(number) is not int or number < 0 for number in numbers) or intent > 1 or type(detail) is not bytes:
+        ms, digest, status, revision, version, detail, hint = kept
+        numbers = (ms, digest, status, revision, version, hint)
+        if any(type(number) is not int or number < 0 for number in numbers) or hint > 1 or type(detail) is not bytes:
             raise ValueError("the answer of an idempotency key")
         if self._order and ms < self._kept[self._order[-1]][0]:
             raise ValueError("idempotency keys that are not in the order of their age")
-        self._add(key, (ms, digest, status, revision, version, detail, intent))
+        self._add(key, (ms, digest, status, revision, version, detail, hint))

@@ -8,9 +8,9 @@ larger record travels alone). In this order:
     2 tombstones  [[key, stamp, revision], ...], keys rising over all frames
     3 sessions    [[number, used_ms, floor, [[sequence, digest, status, revision, version, detail], ...]], ...], by use;
                   the owning user, if any, is the detail of sequence 0
-    4 idempotency keys  [[key, ms, digest, status, revision, version, detail, of an intent], ...], by age
+    4 idempotency keys  [[key, ms, digest, status, revision, version, detail, of a hint], ...], by age
     5 origins     [[node, epoch, mark], ...], by last use
-    6 runs        [[node, epoch, start, count, status, revision], ...], results of intents
+    6 runs        [[node, epoch, start, count, status, revision], ...], results of hints
     7 leases      [[id, ttl_ms], ...], rising; [id, ttl_ms, 1] for one that is its key's own
     8 history     [[revision, key, prior, record before | None], ...], in the order of the changes
     9 auth        rows of `auth`: users, roles, signing keys. These are secrets

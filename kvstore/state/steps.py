@@ -78,8 +78,8 @@ def holds(contents: Contents, guard: Guard) -> bool:
     return (revision, mark) == (revision_now, mark_now) and contents.collections.changed_at(name) <= version
 
 
-def run(contents: Contents, stamp: RawStamp, guards: Sequence[Guard], to_apply: Sequence[Step]) -> OpResult:
-    """Apply OP_RUN."""
+def apply_batch(contents: Contents, stamp: RawStamp, guards: Sequence[Guard], to_apply: Sequence[Step]) -> OpResult:
+    """Apply OP_ATOMIC_BATCH."""
     if not all(holds(contents, guard) for guard in guards):
         return OpResult(APPLIED, contents.revision, 0)
     if work.exceeds_budget(contents, to_apply):

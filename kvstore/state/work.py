@@ -50,7 +50,7 @@ class Budget:
     @property
     def exceeded(self) -> bool:
         """Whether the commands have to be refused."""
-        return self._total - self._largest > limits.RUN_WORK_UNITS_MAX
+        return self._total - self._largest > limits.ATOMIC_BATCH_WORK_UNITS_MAX
 
 
 def exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:

@@ -42,7 +42,7 @@ class File(Protocol):
         """Release the file; does not sync."""
 
 
-class Beside(Protocol):
+class DiskExecutor(Protocol):
     """A background executor: runs one blocking call at a time off the event loop."""
 
     def start(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
@@ -196,7 +196,7 @@ _Done = Callable[[OSError | None], None]
 
 
 class DiskThread:
-    """See `Beside`. An executor's futures would cost several times as much as handing over one call."""
+    """See `DiskExecutor`. An executor's futures would cost several times as much as handing over one call."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

@@ -11,9 +11,9 @@ snapshots. It is recreated as soon as there is room. Deletes may use only as muc
 is kept for elections and reads (terms, votes, commit indices, no-ops), which is enough for hundreds of elections on a
 permanently full disk.
 
-**Background syncs.** `sync_beside` hands the fdatasync of a group that holds only entries to a thread, and returns;
-`durable_index` advances when it completes. Only one runs at a time, and any call that would touch the file or undo that
-group waits for it.
+**Background syncs.** `sync_in_background` hands the fdatasync of a group that holds only entries to a thread, and
+returns; `durable_index` advances when it completes. Only one runs at a time, and any call that would touch the file or
+undo that group waits for it.
 
 **A failed write or fsync** leaves the state of the disk unknown: it raises JournalFailed, and so does every later call.
 Reopen the journal to continue; the recovered state is made durable before it is used.
@@ -33,7 +33,7 @@ from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import LocalError, StorageFull
 from kvstore.model.membership import Configuration
 from kvstore.storage import journal_format as form
-from kvstore.storage.disk import Beside, Disk
+from kvstore.storage.disk import Disk, DiskExecutor
 from kvstore.storage.journal_format import NOOP, SEAL_BYTES, Entry, sealed_group
 from kvstore.storage.segments import RESERVE, Recovered, Segment, SegmentFiles, first_segment, recover, state_header
 
@@ -139,7 +139,7 @@ class Journal:
 
     _written: State
 
-    under_way: Beside | None = _shown("_beside")
+    background_sync: DiskExecutor | None = _shown("_executor")
     """The executor of the background sync in progress, or None."""
 
     def __init__(self, files: SegmentFiles, found: Recovered, entropy: Callable[[int], bytes]) -> None:
@@ -148,7 +148,7 @@ class Journal:
         self._files = files
         self._entropy = entropy
         self._failed: str | None = None
-        self._beside: Beside | None = None  # set during a background sync
+        self._executor: DiskExecutor | None = None  # set during a background sync
         self._segments = found.segments
         self._file = found.file
         self._salt = found.salt
@@ -320,7 +320,7 @@ class Journal:
         if self._dropped or self._drop_below:
             self._tidy()
 
-    def sync_beside(self, beside: Beside, done: Callable[[], None]) -> None:
+    def sync_in_background(self, executor: DiskExecutor, done: Callable[[], None]) -> None:
         """Write the buffered group and sync it in the background. Requires `only_entries` and no sync `under_way`.
 
         `done` is called on the loop after success or failure; `check` then raises a failure. Raises like
@@ -331,11 +331,11 @@ class Journal:
         if self._dropped or self._drop_below:
             self._tidy()
         written = self._write_group(self._commit_index > self._durable_commit, reserve=True)
-        self._beside = beside
-        beside.start(self._file.sync, partial(self._synced_beside, written, done))
+        self._executor = executor
+        executor.start(self._file.sync, partial(self._background_sync_done, written, done))
 
-    def _synced_beside(self, written: Written, done: Callable[[], None], error: OSError | None) -> None:
-        self._beside = None
+    def _background_sync_done(self, written: Written, done: Callable[[], None], error: OSError | None) -> None:
+        self._executor = None
         try:
             if error is not None:
                 self._fail(error)
@@ -346,8 +346,8 @@ class Journal:
 
     def _finish(self) -> None:
         """Wait for the background sync, if any."""
-        if self._beside is not None:
-            self._beside.finish()
+        if self._executor is not None:
+            self._executor.finish()
             self.check()
 
     def ample(self, size: int) -> bool:
@@ -442,8 +442,8 @@ class Journal:
         """Release the files. What was not synced is lost, except the commit index, which is written if it can be."""
         if self._failed == _CLOSED:
             return
-        if self._beside is not None:
-            self._beside.finish()
+        if self._executor is not None:
+            self._executor.finish()
         try:
             if not self._failed and not self._group.any:
                 if self._offset + self._group_bytes <= self._capacity:

@@ -644,7 +644,7 @@ class Metrics:
         self._timers = _Timers()
         self.registry.register(self._timers)
         self.journal_sync_seconds = self.timer("kv_journal_sync_seconds")
-        self.intent_sync_seconds = self.timer("kv_intent_sync_seconds")
+        self.hint_sync_seconds = self.timer("kv_intent_sync_seconds")
         self.commit_seconds = self.timer("kv_commit_seconds", bounds=REQUEST_BUCKETS)
         self._watches = _Watches()
         self.registry.register(self._watches)

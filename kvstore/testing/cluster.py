@@ -37,7 +37,7 @@ from kvstore.raft.context import RaftSettings
 from kvstore.raft.rules import term_at
 from kvstore.testing.disk import KEPT, Fate, PowerLoss, SimDisk
 from kvstore.testing.invariants import InvariantBroken, Invariants, Watch
-from kvstore.testing.loop import DEAD, PAUSED, SimBeside, SimClock, SimLoop, VirtualTime
+from kvstore.testing.loop import DEAD, PAUSED, SimClock, SimDiskExecutor, SimLoop, VirtualTime
 from kvstore.testing.network import SimNetwork
 from kvstore.transport.messages import Peer
 from kvstore.transport.peers import PeerTransport
@@ -280,7 +280,7 @@ class SimCluster:
             listen=Address(host, PORT),
             configuration=lambda: node.engine.configuration,
         )
-        beside = partial(SimBeside, process.loop, self._offload_rng, lambda: self.sync_s.get(host, 0.0))
+        executor = partial(SimDiskExecutor, process.loop, self._offload_rng, lambda: self.sync_s.get(host, 0.0))
         settings = self.settings._replace(priority=self.priorities.get(name, self.settings.priority))
         node = SimNode(
             opened=opened,
@@ -290,8 +290,8 @@ class SimCluster:
             rng=rng,
             loop=process.loop,
             offload=lambda work: self._offload(process.loop, work),
-            beside=beside(),
-            hints_beside=beside(),
+            executor=executor(),
+            hints_executor=executor(),
             synced=lambda _seconds: None,
             on_members=connections.follow,
             on_failure=lambda error: self._process_error(process, error),

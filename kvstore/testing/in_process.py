@@ -129,8 +129,8 @@ class InProcessStore:
             rng=rng,
             loop=loop,
             offload=_run_now,
-            beside=_InlineDisk(loop),
-            hints_beside=_InlineDisk(loop),
+            executor=_InlineDisk(loop),
+            hints_executor=_InlineDisk(loop),
             synced=lambda _seconds: None,
             on_members=lambda _configuration: None,
             on_failure=lambda _error: None,  # the node has logged it, and fails all further requests
@@ -159,7 +159,7 @@ class InProcessStore:
     async def _clear(self) -> None:
         machine = self._node.machine
         while names := list(islice(machine.names(b"", None), limits.REDIS_FLUSHED_KEYS_MAX)):
-            await self._write(commands.run((), [(steps.DELETE, (name,)) for name in dict.fromkeys(names)]))
+            await self._write(commands.atomic_batch((), [(steps.DELETE, (name,)) for name in dict.fromkeys(names)]))
         for lease in list(machine.leases):
             with suppress(LeaseNotFound):
                 await self._write(commands.revoke(lease))
@@ -195,7 +195,7 @@ class _NoPeers:
 
 
 class _InlineDisk:
-    """See `kvstore.storage.disk.Beside`. A disk in memory needs no thread."""
+    """See `kvstore.storage.disk.DiskExecutor`. A disk in memory needs no thread."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

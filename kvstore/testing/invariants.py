@@ -283,7 +283,7 @@ class Invariants:
 
 
 class Watch:
-    """Observer of the process `name`, which runs the member `seat` on the disk `identity`.
+    """Observer of the process `name`, which runs the member `member_name` on the disk `identity`.
 
     `disks` returns the observers of all disks, lost ones and this one included, each as its last process left it.
     """
@@ -291,7 +291,7 @@ class Watch:
     def __init__(
         self,
         name: str,
-        seat: str,
+        member_name: str,
         identity: str,
         incarnation: int,
         invariants: Invariants,
@@ -301,7 +301,7 @@ class Watch:
         elected: Callable[[int], None],
     ) -> None:
         self.name = name
-        self.seat = seat
+        self.member_name = member_name
         self.identity = identity
         self.incarnation = incarnation
         self.journal = journal
@@ -377,9 +377,9 @@ class Watch:
         configuration = self.journal.configuration
         voters = {member.name: member.identity for member in configuration.members if member.voter}
         holders = {
-            watch.seat
+            watch.member_name
             for watch in self._disks()
-            if voters.get(watch.seat) in ("", watch.identity) and watch.holds(entry)
+            if voters.get(watch.member_name) in ("", watch.identity) and watch.holds(entry)
         }
         if 2 * len(holders) > len(voters):
             return None

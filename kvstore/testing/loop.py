@@ -356,8 +356,8 @@ class SimClock:
 _TAKES_S_MAX: Final = 0.005
 
 
-class SimBeside:
-    """Simulated background disk executor (`kvstore.storage.disk.Beside`). Pending work dies with `loop`.
+class SimDiskExecutor:
+    """Simulated background disk executor (`kvstore.storage.disk.DiskExecutor`). Pending work dies with `loop`.
 
     `sync_s` returns the current duration of a sync.
     """

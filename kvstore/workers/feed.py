@@ -152,11 +152,11 @@ class Feed:
     def _subscribe(self) -> Iterator[bytes]:
         """The messages that lead from nothing to the present state, followed by the backlog."""
         pack = self.link.pack
-        frames, entries, intents = self._node.subscribe(self)
+        frames, entries, hints = self._node.subscribe(self)
         return chain(
             () if frames is None else chain((pack("frame", frame) for frame in frames), [pack("snapshot_ends")]),
             (pack("entry", *entry) for entry in entries),
-            (pack("intent_added", *intent) for intent in intents),
+            (pack("hint_added", *hint) for hint in hints),
             self._drain_backlog(),
         )
 
@@ -182,13 +182,13 @@ class Feed:
             self._auth_revision = self._node.auth.revision
             self.link.flush()
 
-    def on_intent_added(self, key: bytes, intent: hints.Pending) -> None:
+    def on_hint_added(self, key: bytes, hint: hints.OverlayEntry) -> None:
         """See `Subscriber`."""
-        self._send_change(self.link.pack("intent_added", key, intent))
+        self._send_change(self.link.pack("hint_added", key, hint))
 
-    def on_intents_removed(self, key: bytes, position: int) -> None:
+    def on_hints_removed(self, key: bytes, position: int) -> None:
         """See `Subscriber`."""
-        self._send_change(self.link.pack("intents_removed", key, position))
+        self._send_change(self.link.pack("hints_removed", key, position))
 
     def on_consensus_changed(self) -> None:
         """See `Subscriber`."""

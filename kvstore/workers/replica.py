@@ -134,8 +134,8 @@ class Replica(AppliedState):
             chunk_ends=partial(link.notify, "load"),
             loaded=partial(self.loaded.set_result, None),
             entry=self._apply,
-            intent_added=self._add_intent,
-            intents_removed=self._overlay.remove,
+            hint_added=self._add_hint,
+            hints_removed=self._overlay.remove,
             stamp=self._set_stamp,
             status=self.consensus.update,
             expiry_clock=self.expiry_clock.received,
@@ -163,9 +163,9 @@ class Replica(AppliedState):
             self.machine.apply(index, term, commands.decode(command))
             self._notify_applied()
 
-    def _add_intent(self, key: bytes, intent: Sequence[Any]) -> None:
-        position, stamp, value, once = intent
-        self._overlay.add(key, hints.Pending(position, Stamp(*stamp), value, once))
+    def _add_hint(self, key: bytes, hint: Sequence[Any]) -> None:
+        position, stamp, value, idempotency_key = hint
+        self._overlay.add(key, hints.OverlayEntry(position, Stamp(*stamp), value, idempotency_key))
 
     def _set_stamp(self, *fields: Any) -> None:
         self._stamp = Stamp(*fields)
@@ -195,7 +195,7 @@ class Replica(AppliedState):
         for op in ops:
             size += op_bytes(op)
             plain = plain and (op[2] if op[0] == OP_CHECKED else op)[0] <= OP_DELETE
-            idempotent = idempotent and commands.has_once(op)
+            idempotent = idempotent and commands.has_token(op)
         pending.ops, pending.level, pending.at, pending.count, pending.size = ops, level, at, len(ops), size
         # The node refuses a group as a whole for one operation that is not a plain put or delete, retries it after a
         # change of leader only if all are idempotent, and forwards it with one trace context.

@@ -19,12 +19,12 @@ from kvstore.errors import (
     UpgradeIncomplete,
 )
 from kvstore.model import commands
-from kvstore.model.commands import Command, Once, Op, Origin
+from kvstore.model.commands import Command, IdempotencyToken, Op, Origin
 from kvstore.model.features import DEADLINES, FEATURE_LEVEL
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import (
     APPLIED,
-    ONCE_CONFLICT,
+    IDEMPOTENCY_CONFLICT,
     SUPERSEDED,
     ClusterView,
     LeaseAnswer,
@@ -123,7 +123,7 @@ class MemoryStore:
         if pending:
             origin = Origin(self.name, EPOCH, 0, self.handed_over + 1)
             self.handed_over += len(pending)
-            self._next(Command(commands.KIND_INTENTS, pending, self._tick(), origin=origin))
+            self._next(Command(commands.KIND_HINTS, pending, self._tick(), origin=origin))
 
     def let_pass(self, ms: int) -> None:
         """Advance log time by this much, with the next entry."""
@@ -142,17 +142,17 @@ class MemoryStore:
         self._start(run())
 
     async def _execute(self, op: Op, level: Level, timeout_s: float) -> Result:
-        body, once = commands.split_once(commands.plain(op))
+        body, idempotency_token = commands.split_token(commands.plain(op))
         try:
             if body[0] in _PUTS:
-                await self._enter("put", body[1], level, body[3], once, timeout_s)
+                await self._enter("put", body[1], level, body[3], idempotency_token, timeout_s)
             elif body[0] == commands.OP_DELETE:
-                await self._enter("delete", body[1], level, body[2], once, timeout_s)
+                await self._enter("delete", body[1], level, body[2], idempotency_token, timeout_s)
             elif body[0] in (commands.OP_OPEN_SESSION, commands.OP_OPEN_SESSION_OF):
                 await self._enter("open_session", timeout_s)
             else:
                 await self._enter("write", op, level, timeout_s)
-            return self._hint(body, once) if level is Level.ONE else self._judged(op)
+            return self._hint(body, idempotency_token) if level is Level.ONE else self._judged(op)
         except KvError as refused:
             return refused
         except Exception:
@@ -218,13 +218,15 @@ class MemoryStore:
     async def receipt(self, text: str, *, timeout_s: float) -> Receipt:
         await self._enter("receipt", text, timeout_s)
         node, epoch, number = parse_receipt_id(text)
-        result = self.machine.intent_result(node, epoch, number)
+        result = self.machine.hint_result(node, epoch, number)
         if result is None:
             known = self.handed_over < number <= self.handed_over + len(self.pending)
             lost = Receipt(text, Level.ONE, "unknown", None, "lost")
             return Receipt(text, Level.ONE, "pending", None, None) if known else lost
-        if result.status in (SUPERSEDED, ONCE_CONFLICT):
-            return Receipt(text, Level.ONE, "superseded", None, "conflict" if result.status == ONCE_CONFLICT else None)
+        if result.status in (SUPERSEDED, IDEMPOTENCY_CONFLICT):
+            return Receipt(
+                text, Level.ONE, "superseded", None, "conflict" if result.status == IDEMPOTENCY_CONFLICT else None
+            )
         return Receipt(text, Level.ONE, "committed", result.revision if result.status == APPLIED else None, None)
 
     async def watch(
@@ -360,16 +362,20 @@ class MemoryStore:
                 overlay.add(op[1], hints.Pending(position, Stamp(op[-3], op[-2], self.name, 0), value))
         return State(self.machine, overlay, self.name, self.stamp(), self.now_ms)
 
-    def _hint(self, body: Op, once: Once | None) -> str:
+    def _hint(self, body: Op, idempotency_token: IdempotencyToken | None) -> str:
         """Takes a write at level ONE, and returns its receipt."""
-        if body[0] not in (commands.OP_PUT, commands.OP_DELETE) or body[-1] is not None or isinstance(once, tuple):
+        if (
+            body[0] not in (commands.OP_PUT, commands.OP_DELETE)
+            or body[-1] is not None
+            or isinstance(idempotency_token, tuple)
+        ):
             raise BadRequest("a write at level one takes no condition and no session")
         stamp, position = self._tick(), len(self.pending)
         for number, known in enumerate(self.pending):
-            if once is not None and known[-1] == once:
+            if idempotency_token is not None and known[-1] == idempotency_token:
                 if known[:-3] != body[:-1]:
                     raise IdempotencyConflict("this idempotency key belongs to another request")
                 position = number
         if position == len(self.pending):
-            self.pending.append((*body[:-1], stamp.ms, stamp.counter, once))
+            self.pending.append((*body[:-1], stamp.ms, stamp.counter, idempotency_token))
         return f"{self.name}.{EPOCH:x}.{self.handed_over + position + 1}"

@@ -43,8 +43,8 @@ from kvstore.model.results import (
     APPLIED,
     EXPIRED,
     FULL,
+    IDEMPOTENCY_CONFLICT,
     NOT_FOUND,
-    ONCE_CONFLICT,
     PRECONDITION_FAILED,
     OpResult,
     WriteAnswer,
@@ -226,7 +226,7 @@ def _op(request: Request) -> Op:
     headers = {name: [value] for name, value in request.headers.items()}
     deleting = request.method == "DELETE"
     condition = parse.write_condition(headers.get("If-Match", ()), headers.get("If-None-Match", ()), deleting=deleting)
-    once = parse.once(headers.get("Idempotency-Key", ()), headers.get("KV-Session", ()))
+    once = parse.idempotency_token(headers.get("Idempotency-Key", ()), headers.get("KV-Session", ()))
     if deleting:
         return commands.delete(_key(request), condition, once)
     return commands.put(_key(request), request.body or b"", condition, once)
@@ -243,7 +243,7 @@ def _batch_reply(asked: list[object], results: list[BatchResult | None]) -> Repl
 _REFUSALS: Final[dict[int, Callable[[], KvError]]] = {
     PRECONDITION_FAILED: lambda: PreconditionFailed("the condition does not hold"),
     NOT_FOUND: lambda: NotFound("the key is absent"),
-    ONCE_CONFLICT: lambda: IdempotencyConflict("another request"),
+    IDEMPOTENCY_CONFLICT: lambda: IdempotencyConflict("another request"),
     EXPIRED: lambda: IdempotencyExpired("expired"),
     FULL: lambda: Overloaded("full"),
 }

@@ -29,7 +29,7 @@ def apply(machine, *ops):
 
 
 def run(machine, *to_apply, guards=()):
-    (result,) = apply(machine, commands.run(guards, to_apply))
+    (result,) = apply(machine, commands.atomic_batch(guards, to_apply))
     assert result.status == APPLIED
     return [error or value for error, value in unpack_results(result.detail)] if result.version else None
 
@@ -114,7 +114,7 @@ def test_a_replica_loaded_from_a_snapshot_stays_equal(seed, monkeypatch):
     monkeypatch.setattr(collections, "_ROW_PARTS_MAX", 2)
     monkeypatch.setattr(collections, "_WALKED_AT_ONCE", 1 + seed % 2)
     monkeypatch.setattr(collection, "_LINKED_BYTES", 1)
-    monkeypatch.setattr(limits, "RUN_WORK_UNITS_MAX", 100 + 100 * seed)
+    monkeypatch.setattr(limits, "ATOMIC_BATCH_WORK_UNITS_MAX", 100 + 100 * seed)
     monkeypatch.setattr(collection, "_SINGLE_DELETES_MAX", seed % 3)
     rng, machine = random.Random(seed), Machine()
     for _ in range(12):
@@ -145,7 +145,7 @@ def test_whatever_passes_validation_is_applied_without_an_exception():
     for _ in range(4_000):
         step = list(random_step(rng, machine))
         step[rng.randrange(len(step))] = rng.choice(strange)
-        op = msgpack.unpackb(msgpack.packb(commands.run((), [step])), use_list=False)
+        op = msgpack.unpackb(msgpack.packb(commands.atomic_batch((), [step])), use_list=False)
         if is_well_formed(op):
             apply(machine, op)
         else:
@@ -199,8 +199,8 @@ def test_a_guard_notices_a_collection_that_was_created_and_deleted(queue):
 def test_only_a_run_replaces_a_collection_by_a_string(queue):
     puts = [commands.put(b"q", b"v"), commands.put(b"q", b"v", 0), commands.put(b"q", b"v", ttl_ms=5_000)]
     assert {result.status for result in apply(queue, *puts)} == {WRONG_TYPE}
-    intent = (commands.OP_PUT, b"q", b"v", 99, 0, None)
-    entry = Command(commands.KIND_INTENTS, [intent], Stamp(99, 0, "n1", 0), origin=commands.Origin("n2", 7, 0, 1, 99))
+    hint = (commands.OP_PUT, b"q", b"v", 99, 0, None)
+    entry = Command(commands.KIND_HINTS, [hint], Stamp(99, 0, "n1", 0), origin=commands.Origin("n2", 7, 0, 1, 99))
     assert queue.apply(queue.applied_index + 1, 1, entry)[0].status == SUPERSEDED
     run(queue, (steps.PUT, (b"q",), b"v", 0))
     assert (queue.get(b"q").value, len(queue.collections)) == (b"v", 0)
@@ -208,14 +208,14 @@ def test_only_a_run_replaces_a_collection_by_a_string(queue):
 
 def test_a_repeated_run_is_applied_once_even_if_its_results_were_not_kept(queue):
     run(queue, (steps.PUSH, (b"q",), 1, (bytes(100_000),), 0))
-    pop = commands.run((), [(steps.POP, (b"q",), LIST, 1, 1, 0)], once=b"once")
+    pop = commands.atomic_batch((), [(steps.POP, (b"q",), LIST, 1, 1, 0)], idempotency_token=b"once")
     assert [result.status for result in apply(queue, pop, pop)] == [APPLIED, EXPIRED]
     assert len(queue.collections.get(b"q")) == 3
 
 
 def test_without_room_for_a_lease_nothing_is_applied_but_queues_still_drain(queue):
     apply(queue, commands.set_setting("leases_max", 1), commands.grant(5_000))
-    op = commands.run((), [(steps.DELETE, (b"q",)), (steps.PUT, (b"k",), b"v", 5_000)])
+    op = commands.atomic_batch((), [(steps.DELETE, (b"q",)), (steps.PUT, (b"k",), b"v", 5_000)])
     assert queue.apply(queue.applied_index + 1, 1, Command(KIND_OPS, [op], Stamp(9, 0, "n1", 0)))[0].status == FULL
     assert hand_out(queue)
 

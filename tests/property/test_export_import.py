@@ -38,7 +38,9 @@ def several(*parts):
 
 
 def step(action, *arguments):
-    return st.tuples(st.just(action), st.tuples(names), *arguments).map(lambda each: [commands.run((), [each])])
+    return st.tuples(st.just(action), st.tuples(names), *arguments).map(
+        lambda each: [commands.atomic_batch((), [each])]
+    )
 
 
 @st.composite

@@ -1,4 +1,4 @@
-"""The intent log against a plain list, whatever happens to the disk and to the process.
+"""The hint log against a plain list, whatever happens to the disk and to the process.
 
 The model is the list of all records in the order in which they were lined up, each acknowledged or not, and how many of
 them were dropped because the state covered them. A restart may bring back what was dropped (that is noted lazily, and
@@ -28,7 +28,7 @@ from kvstore.node.hinted.hints import Hint
 from kvstore.storage.journal import JournalFailed
 from kvstore.testing.cluster import silence_logs
 from tests.support.store.crash_disk import KEPT, LOST, Fate, PowerLoss
-from tests.support.store.intent_logs import HandClock, OpenLog, node_disk, what
+from tests.support.store.hint_logs import HandClock, OpenLog, node_disk, what
 
 UNLIMITED = 1 << 40
 
@@ -41,11 +41,11 @@ class Known(NamedTuple):
     key: bytes
     value: bytes | None
     stamp: tuple[int, int]
-    once: bytes | None
+    idempotency_key: bytes | None
 
     @classmethod
-    def of(cls, intent: Hint) -> "Known":
-        return cls(intent.epoch, intent.sequence, *what(intent.op), intent.stamp[:2], intent.once)
+    def of(cls, hint: Hint) -> "Known":
+        return cls(hint.epoch, hint.sequence, *what(hint.op), hint.stamp[:2], hint.idempotency_key)
 
 
 KEYS = st.sampled_from([b"a", b"b", b"c"])
@@ -54,7 +54,7 @@ ONCE = st.none() | st.none() | st.sampled_from([b"i", b"j"])
 FAILURES = st.sampled_from([LOST, KEPT, None, None])
 
 
-class IntentLogOnABadDisk(RuleBasedStateMachine):
+class HintLogOnABadDisk(RuleBasedStateMachine):
     """`written[dropped:synced]` is what has to be pending; behind `synced` lies what waits for an fsync."""
 
     steps = 0
@@ -65,9 +65,9 @@ class IntentLogOnABadDisk(RuleBasedStateMachine):
     def begin(self, segment_bytes: int, compact: int) -> None:
         silence_logs()
         self.patches = [
-            mock.patch.object(limits, "INTENT_SEGMENT_BYTES", compact),
-            mock.patch.object(limits, "INTENTS_PENDING_MAX", 25),
-            mock.patch.object(limits, "INTENTS_PENDING_BYTES_MAX", 6_000),
+            mock.patch.object(limits, "HINT_SEGMENT_BYTES", compact),
+            mock.patch.object(limits, "HINTS_PENDING_MAX", 25),
+            mock.patch.object(limits, "HINTS_PENDING_BYTES_MAX", 6_000),
             mock.patch.object(limits, "ENTRY_OPS_MAX", 4),
         ]
         for patch in self.patches:
@@ -89,13 +89,13 @@ class IntentLogOnABadDisk(RuleBasedStateMachine):
 
     # -- what happens to it while it lives
 
-    @rule(key=KEYS, value=VALUES, once=ONCE)
-    def add(self, key: bytes, value: bytes | None, once: bytes | None) -> None:
+    @rule(key=KEYS, value=VALUES, idempotency_key=ONCE)
+    def add(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> None:
         pending = self.written[self.dropped : self.synced]
-        known = [each for each in pending if once is not None and each.once == once]
+        known = [each for each in pending if idempotency_key is not None and each.idempotency_key == idempotency_key]
         count = len(self.log)
         try:
-            future = self.opened.ask(key, value, once)
+            future = self.opened.ask(key, value, idempotency_key)
         except IdempotencyConflict:
             assert known
             assert (known[-1].key, known[-1].value) != (key, value)
@@ -109,7 +109,7 @@ class IntentLogOnABadDisk(RuleBasedStateMachine):
                 assert (known[-1].key, known[-1].value) == (key, value)
                 return
             assert not known
-            self._lined_up(key, value, once)
+            self._lined_up(key, value, idempotency_key)
             self.waiting.append(future)
             return
         assert len(self.log) == count, "what is refused is nowhere"
@@ -233,12 +233,12 @@ class IntentLogOnABadDisk(RuleBasedStateMachine):
         if not hasattr(self, "opened"):
             return
         log, pending = self.log, self.written[self.dropped : self.synced]
-        assert [Known.of(intent) for intent in self.opened.pending()] == pending
+        assert [Known.of(hint) for hint in self.opened.pending()] == pending
         assert len(log) == len(self.written) - self.dropped
-        positions = [intent.position for intent in self.opened.pending()]
+        positions = [hint.position for hint in self.opened.pending()]
         assert positions == sorted(set(positions))
         batch = log.batch()
-        assert [Known.of(intent) for intent in batch] == pending[: len(batch)]
+        assert [Known.of(hint) for hint in batch] == pending[: len(batch)]
         assert bool(batch) == bool(pending)
         for place, each in enumerate(self.written[: self.synced][-30:], max(self.synced - 30, 0)):
             assert log.is_pending(each.epoch, each.sequence) == (place >= self.dropped)
@@ -260,12 +260,14 @@ class IntentLogOnABadDisk(RuleBasedStateMachine):
     def _size(self) -> int:
         return sum(len(each.key) + len(each.value or b"") + 64 for each in self.written[self.dropped :])
 
-    def _lined_up(self, key: bytes, value: bytes | None, once: bytes | None) -> None:
+    def _lined_up(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> None:
         here = [each for each in self.written if each.epoch == self.log.epoch]
         stamp = self.opened.clock.highest()[:2]
         assert stamp > self.highest
         assert stamp > max((each.stamp for each in self.written), default=(0, 0))
-        self.written.append(Known(self.log.epoch, (here[-1].sequence if here else 0) + 1, key, value, stamp, once))
+        self.written.append(
+            Known(self.log.epoch, (here[-1].sequence if here else 0) + 1, key, value, stamp, idempotency_key)
+        )
 
     def _acknowledged(self, waiting: list[Any]) -> None:
         results = [Known.of(future.result()) for future in waiting]
@@ -321,7 +323,7 @@ class IntentLogOnABadDisk(RuleBasedStateMachine):
         self.recovered = self.marks[data.draw(st.integers(max(len(self.marks) - 4, 0), len(self.marks) - 1))]
         self.waiting = []
         self._open()
-        found = [Known.of(intent) for intent in self.opened.pending()]
+        found = [Known.of(hint) for hint in self.opened.pending()]
         self._check_found(found)
         assert self.log.epoch > max([self.recovered[0], *(each.epoch for each in found)])
         self.opened.settle(*self.recovered)
@@ -355,17 +357,17 @@ class IntentLogOnABadDisk(RuleBasedStateMachine):
         self.highest = max([self.highest, *(each.stamp for each in found)])
 
 
-IntentLogOnABadDisk.TestCase.settings = settings(
+HintLogOnABadDisk.TestCase.settings = settings(
     max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
-TestIntentLogOnABadDisk = IntentLogOnABadDisk.TestCase
+TestHintLogOnABadDisk = HintLogOnABadDisk.TestCase
 
 
 @pytest.mark.long
 def test_hint_log_matches_the_model_for_fifty_thousand_steps() -> None:
-    before = IntentLogOnABadDisk.steps
+    before = HintLogOnABadDisk.steps
     run_state_machine_as_test(
-        IntentLogOnABadDisk,
+        HintLogOnABadDisk,
         settings=settings(max_examples=750, stateful_step_count=100, deadline=None, database=None),
     )
-    assert IntentLogOnABadDisk.steps - before >= 50_000
+    assert HintLogOnABadDisk.steps - before >= 50_000

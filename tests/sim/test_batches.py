@@ -71,7 +71,7 @@ def test_batch_writes_share_entries_but_have_separate_results(cluster, name, lev
 def test_every_kind_of_operation_in_one_batch(cluster) -> None:
     leader, follower, _ = leader_and_followers(cluster)
     write_one(cluster, leader, b"pending", b"v")
-    batch(cluster, follower, [put_item(b"k", b"v", once=b"name")])
+    batch(cluster, follower, [put_item(b"k", b"v", idempotency_token=b"name")])
     cluster.run_for(0.5)
     results = batch(
         cluster,
@@ -81,7 +81,7 @@ def test_every_kind_of_operation_in_one_batch(cluster) -> None:
         + [
             put_item(b"one", b"v", ONE),
             put_item(b"all", b"v", ALL),
-            put_item(b"k", b"v", once=b"name"),
+            put_item(b"k", b"v", idempotency_token=b"name"),
             get(b"pending", ALL),
         ],
     )
@@ -98,14 +98,16 @@ def test_isolated_leader_gives_unknown_outcomes_and_retry_applies_once(cluster) 
     leader, _, _ = leader_and_followers(cluster)
     isolate(cluster, leader)
     pending = start_batch(
-        cluster, leader, [put_item(b"k%d" % number, b"v", once=b"%d" % number) for number in range(20)]
+        cluster, leader, [put_item(b"k%d" % number, b"v", idempotency_token=b"%d" % number) for number in range(20)]
     )
     results = cluster.run(pending)
     assert {type(each) for each in results} == {DeadlineExceeded}
     assert set(outcomes(results)) == {"unknown"}
     assert len({id(each) for each in results}) == 20
     heal(cluster)
-    again = batch(cluster, leader, [put_item(b"k%d" % number, b"v", once=b"%d" % number) for number in range(20)])
+    again = batch(
+        cluster, leader, [put_item(b"k%d" % number, b"v", idempotency_token=b"%d" % number) for number in range(20)]
+    )
     assert sorted(each.revision for each in again if isinstance(each, WriteAnswer)) == list(range(1, 21))
     assert {each.version for each in again if isinstance(each, WriteAnswer)} == {1}
 

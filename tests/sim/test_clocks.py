@@ -46,7 +46,7 @@ def execute(cluster, op):
 
 
 def pay(cluster) -> int:
-    return write(cluster, cluster.leader(), b"pay", b"1", once=b"payment-7", timeout_s=5.0).version
+    return write(cluster, cluster.leader(), b"pay", b"1", idempotency_token=b"payment-7", timeout_s=5.0).version
 
 
 def log_time_off_ms(cluster) -> int:

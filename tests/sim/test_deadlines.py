@@ -6,7 +6,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.model import commands, steps
-from kvstore.node.datatypes.runs import RunWriter
+from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.testing import SimCluster
 from tests.support.store.sim_levels import NODES, isolate, leader_and_followers, new_lease, run_until, running
 
@@ -28,7 +28,7 @@ def set_keys(cluster, ttl_ms, *keys, name=None):
     run = [(steps.PUT, (key,), b"v", ttl_ms) for key in keys]
     call(
         cluster,
-        lambda node: RunWriter(node, asyncio.get_running_loop()).write((), run, auth_revision=0, timeout_s=5),
+        lambda node: AtomicBatchWriter(node, asyncio.get_running_loop()).write((), run, auth_revision=0, timeout_s=5),
         name,
     )
     return cluster.time.now + ttl_ms / 1000
@@ -68,7 +68,7 @@ def test_short_time_to_live_is_kept_to_a_few_milliseconds(cluster):
 
 
 def test_first_ttl_raises_feature_level_and_sets_deadline(cluster):
-    run = commands.run((), [(steps.PUT, (b"k",), b"v", 5_000)])
+    run = commands.atomic_batch((), [(steps.PUT, (b"k",), b"v", 5_000)])
     machine = running(cluster, cluster.leader()).machine
     call(cluster, lambda node: node.write(run, timeout_s=2.0), leader_and_followers(cluster)[1])
     assert (machine.feature_level, machine.remaining_ms(b"k"), len(machine.leases)) == (8, 5_000, 0)
@@ -191,7 +191,7 @@ def test_long_lease_survives_an_outage_that_blocks_renewal(cluster):
 
 def test_leases_become_deadlines_once_every_member_knows_them(cluster, monkeypatch):
     leader, absent, _ = leader_and_followers(cluster)
-    call(cluster, lambda node: node.write(commands.run((), ()), timeout_s=2.0))
+    call(cluster, lambda node: node.write(commands.atomic_batch((), ()), timeout_s=2.0))
     monkeypatch.setattr(limits, "LEASES_CHECKPOINTED_AT_ONCE_MAX", 7)
     cluster.kill(absent)
     cluster.run_for(0.5)

@@ -10,7 +10,7 @@ from kvjepsen.mutants.rules import MUTANTS
 from kvstore import limits
 from kvstore.errors import KvError, MembershipRefused, NoLeader, NotAVoter
 from kvstore.node.hinted import handoff
-from kvstore.node.hinted.handoff import CALL_INTENTS, RETIRED_S, Forwarder
+from kvstore.node.hinted.handoff import CALL_HINTS, RETIRED_S, Forwarder
 from kvstore.testing import SimCluster
 from kvstore.testing.disk import KEPT, LOST
 from tests.support.store.sim_levels import (
@@ -40,7 +40,7 @@ def in_a_row(cluster: SimCluster, name: str, receipts: list[str], asked_at: str)
     revisions = [each.revision for each in statuses]
     assert revisions == sorted(set(revisions))
     assert running(cluster, name).machine.revision == len(receipts)
-    assert running(cluster, name).intents_pending == 0
+    assert running(cluster, name).hints_pending == 0
 
 
 # -- forwarding to the leader
@@ -70,7 +70,7 @@ def test_batches_with_lost_responses_apply_once_in_order(cluster, monkeypatch) -
         cluster.network.reset(peer, leader)
         return answer
 
-    running(cluster, leader)._calls.serve(CALL_INTENTS, served)
+    running(cluster, leader)._calls.serve(CALL_HINTS, served)
     away, receipts = sixty_writes(cluster, monkeypatch)
     assert len(lost) >= 30
     for name in NODES:
@@ -146,7 +146,7 @@ def test_writes_pending_from_five_starts_apply_epoch_by_epoch(cluster, end) -> N
             cluster.run(cluster.stop(away))
         cluster.start(away)
         cluster.run_for(0.3)
-        assert running(cluster, away).intents_pending == len(receipts)
+        assert running(cluster, away).hints_pending == len(receipts)
         assert [receipt(cluster, away, each).state for each in receipts] == ["pending"] * len(receipts)
     receipts.append(write_one(cluster, away, b"k3", b"last"))
     assert len({each.rsplit(".", 2)[1] for each in receipts}) == 6
@@ -198,12 +198,12 @@ def test_restored_disk_repeats_nothing_and_applies_new_writes(cluster, starts) -
     isolate(cluster, away)
     replace_disk(cluster, away, copy)
     cluster.run_for(0.5)
-    assert running(cluster, away).intents_pending == 5, "it does not know better yet"
+    assert running(cluster, away).hints_pending == 5, "it does not know better yet"
     new = [write_one(cluster, away, b"new%d" % number, b"v") for number in range(4)]
     heal(cluster, 5.0)
     new += [write_one(cluster, away, b"new%d" % number, b"v") for number in range(4, 8)]
     cluster.run_for(2.0)
-    assert running(cluster, away).intents_pending == 0
+    assert running(cluster, away).hints_pending == 0
     assert running(cluster, leader).machine.revision == before + 8
     assert values(cluster, b"old0", QUORUM) == [b"newer"] * 3
     for name in NODES:
@@ -216,9 +216,9 @@ def test_restored_disk_repeats_nothing_and_applies_new_writes(cluster, starts) -
 def test_idempotency_key_held_by_two_nodes_applies_once(cluster) -> None:
     leader, near, far = leader_and_followers(cluster)
     cluster.partition([leader], [near], [far])
-    here = write_one(cluster, near, b"k", b"v", once=b"same")
-    there = write_one(cluster, far, b"k", b"v", once=b"same")
-    other = write_one(cluster, leader, b"k", b"something else", once=b"same")
+    here = write_one(cluster, near, b"k", b"v", idempotency_token=b"same")
+    there = write_one(cluster, far, b"k", b"v", idempotency_token=b"same")
+    other = write_one(cluster, leader, b"k", b"something else", idempotency_token=b"same")
     heal(cluster)
     statuses = [receipt(cluster, leader, each) for each in (here, there, other)]
     assert running(cluster, leader).machine.revision == 1

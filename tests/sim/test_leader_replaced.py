@@ -53,9 +53,9 @@ def test_idempotent_write_is_retried_at_next_leader_and_applied_once(
     leader, follower, _ = leader_and_followers(cluster)
     if named == "session":
         cluster.run(cluster.call(leader, lambda node: node.open_session(timeout_s=1.0)))
-    once: Any = SESSION if named == "session" else b"name"
+    idempotency_token: Any = SESSION if named == "session" else b"name"
     began = cluster.time.now
-    pending = asked(cluster, follower, b"k", b"v", once=once, timeout_s=DEADLINE_S)
+    pending = asked(cluster, follower, b"k", b"v", idempotency_token=idempotency_token, timeout_s=DEADLINE_S)
     cluster.run_for(0.0001)
     silence(cluster, leader, follower)
     result = cluster.run(pending)
@@ -63,7 +63,7 @@ def test_idempotent_write_is_retried_at_next_leader_and_applied_once(
     assert (result.version, result.outcome) == (1, "committed")
     cluster.resume(leader)
     heal(cluster)
-    again = write(cluster, leader, b"k", b"v", once=once)
+    again = write(cluster, leader, b"k", b"v", idempotency_token=idempotency_token)
     assert again.revision == result.revision
     assert read(cluster, follower, b"k").revision == result.revision
 
@@ -84,7 +84,7 @@ def test_write_without_idempotency_token_is_not_proposed_twice(cluster: SimClust
 @pytest.mark.parametrize("silence", [paused, answers_lost])
 def test_outcome_stays_unknown_without_a_new_leader(cluster: SimCluster, silence: Silence) -> None:
     leader, follower, other = leader_and_followers(cluster)
-    pending = asked(cluster, follower, b"k", b"v", once=b"name", timeout_s=DEADLINE_S)
+    pending = asked(cluster, follower, b"k", b"v", idempotency_token=b"name", timeout_s=DEADLINE_S)
     cluster.run_for(0.0001)
     silence(cluster, leader, follower)
     cluster.kill(leader)  # the connection closes, so the follower would retry if there were a leader
@@ -96,8 +96,8 @@ def test_outcome_stays_unknown_without_a_new_leader(cluster: SimCluster, silence
 
 def test_batch_is_retried_only_if_every_write_is_idempotent(cluster: SimCluster) -> None:
     leader, follower, _ = leader_and_followers(cluster)
-    named = [put_item(b"n%d" % each, b"v", once=b"name %d" % each) for each in range(30)]
-    mixed = [put_item(b"m%d" % each, b"v", once=b"mixed" if each else None) for each in range(2)]
+    named = [put_item(b"n%d" % each, b"v", idempotency_token=b"name %d" % each) for each in range(30)]
+    mixed = [put_item(b"m%d" % each, b"v", idempotency_token=b"mixed" if each else None) for each in range(2)]
     began = cluster.time.now
     first = cluster.call(follower, lambda node: batch_of(node, named, timeout_s=DEADLINE_S))
     second = cluster.call(follower, lambda node: batch_of(node, mixed, timeout_s=DEADLINE_S))

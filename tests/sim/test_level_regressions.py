@@ -31,13 +31,13 @@ def test_reusing_key_of_superseded_write_at_quorum_is_a_conflict() -> None:
     cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
     isolate(cluster, near)
-    late = write_one(cluster, near, b"k", b"red", once=b"X")
+    late = write_one(cluster, near, b"k", b"red", idempotency_token=b"X")
     cluster.run_for(1.0)
     write(cluster, leader, b"k", b"blue")
     heal(cluster)
     assert receipt(cluster, leader, late).state == "superseded"
     with pytest.raises(IdempotencyConflict) as refused:
-        write(cluster, leader, b"k", b"red", once=b"X")
+        write(cluster, leader, b"k", b"red", idempotency_token=b"X")
     assert refused.value.outcome == "not_applied"
     assert value(cluster, leader, b"k") == b"blue"
 
@@ -45,11 +45,11 @@ def test_reusing_key_of_superseded_write_at_quorum_is_a_conflict() -> None:
 def test_retried_write_does_not_hide_a_newer_value() -> None:
     cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
-    write_one(cluster, near, b"k", b"a", once=b"X")
+    write_one(cluster, near, b"k", b"a", idempotency_token=b"X")
     cluster.run_for(1.0)
     write(cluster, leader, b"k", b"b", ALL)
     isolate(cluster, near)
-    write_one(cluster, near, b"k", b"a", once=b"X")
+    write_one(cluster, near, b"k", b"a", idempotency_token=b"X")
     assert value(cluster, near, b"k", ONE) == b"b"
     heal(cluster)
     assert [value(cluster, name, b"k", ONE) for name in NODES] == [b"b"] * 3
@@ -137,7 +137,7 @@ def test_node_is_no_voter_under_another_directorys_identity() -> None:
     assert not node._status.votes_in(Configuration(now.index, others))
 
 
-def test_a_node_without_its_intent_log_refuses_to_start() -> None:
+def test_a_node_without_its_hint_log_refuses_to_start() -> None:
     cluster = three_nodes()
     _, near, _ = leader_and_followers(cluster)
     isolate(cluster, near)
@@ -147,7 +147,7 @@ def test_a_node_without_its_intent_log_refuses_to_start() -> None:
     for name in disk.list("data/intents"):
         disk.remove(f"data/intents/{name}")
     cluster.start(near)
-    with pytest.raises(NodeFailed, match="intent log is missing"):
+    with pytest.raises(NodeFailed, match="hint log is missing"):
         cluster.run_for(1.0)
 
 
@@ -208,11 +208,11 @@ def test_brief_leader_with_fast_clock_forgets_no_idempotency_key() -> None:
     cluster.run_for(5.0)
     leader = cluster.leader()
     assert leader in ("n2", "n3"), "it handed over before it stamped anything"
-    first = write(cluster, "n2", b"k", b"v", once=b"KEY")
+    first = write(cluster, "n2", b"k", b"v", idempotency_token=b"KEY")
     with_power = [name for name in ("n2", "n3") if name != leader]
     cluster.run(cluster.call(leader, lambda node: node.transfer_leader("n1", timeout_s=2.0)))
     cluster.run_for(3.0)
-    again = write(cluster, with_power[0], b"k", b"v", once=b"KEY")
+    again = write(cluster, with_power[0], b"k", b"v", idempotency_token=b"KEY")
     assert (again.revision, again.version) == (first.revision, 1)
     assert running(cluster, "n2").machine.last_stamp.ms < running(cluster, "n2")._clock._clock.wall_ms() + 1_000
 

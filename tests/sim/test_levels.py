@@ -414,12 +414,12 @@ def test_retry_is_deduplicated_by_leader_restored_from_snapshot(cluster) -> None
     session = cluster.run(cluster.call(leader, lambda node: node.open_session(timeout_s=2.0)))
     names = [(session, 1, 1), (session, 2, 1), (session, 3, 1), b"a key"]
     first = [
-        write(cluster, leader, b"counter", b"1", condition=MUST_BE_ABSENT, once=names[0]),
-        write(cluster, leader, b"gone", b"1", once=names[1]),
-        write(cluster, leader, b"gone", None, once=names[2]),
-        write(cluster, leader, b"keyed", b"1", once=names[3]),
+        write(cluster, leader, b"counter", b"1", condition=MUST_BE_ABSENT, idempotency_token=names[0]),
+        write(cluster, leader, b"gone", b"1", idempotency_token=names[1]),
+        write(cluster, leader, b"gone", None, idempotency_token=names[2]),
+        write(cluster, leader, b"keyed", b"1", idempotency_token=names[3]),
     ]
-    one = write_one(cluster, leader, b"one", b"1", once=b"a key of level one")
+    one = write_one(cluster, leader, b"one", b"1", idempotency_token=b"a key of level one")
     cluster.run_for(1.0)
     cluster.kill(away)
     for number in range(400):
@@ -435,19 +435,19 @@ def test_retry_is_deduplicated_by_leader_restored_from_snapshot(cluster) -> None
     revision = running(cluster, away).machine.revision
     for name in (away, leader):
         again = [
-            write(cluster, name, b"counter", b"1", condition=MUST_BE_ABSENT, once=names[0]),
-            write(cluster, name, b"gone", b"1", once=names[1]),
-            write(cluster, name, b"gone", None, once=names[2]),
-            write(cluster, name, b"keyed", b"1", once=names[3]),
+            write(cluster, name, b"counter", b"1", condition=MUST_BE_ABSENT, idempotency_token=names[0]),
+            write(cluster, name, b"gone", b"1", idempotency_token=names[1]),
+            write(cluster, name, b"gone", None, idempotency_token=names[2]),
+            write(cluster, name, b"keyed", b"1", idempotency_token=names[3]),
         ]
         assert [answer.revision for answer in again] == [answer.revision for answer in first]
         assert [answer.version for answer in again] == [answer.version for answer in first]
-        repeated = write_one(cluster, name, b"one", b"1", once=b"a key of level one")
+        repeated = write_one(cluster, name, b"one", b"1", idempotency_token=b"a key of level one")
         cluster.run_for(1.0)
         assert receipt(cluster, name, repeated).revision == receipt(cluster, away, one).revision
     assert running(cluster, away).machine.revision == revision, "nothing was applied again"
     with pytest.raises(PreconditionFailed):
-        write(cluster, away, b"counter", b"1", condition=MUST_BE_ABSENT, once=(session, 4, 1))
+        write(cluster, away, b"counter", b"1", condition=MUST_BE_ABSENT, idempotency_token=(session, 4, 1))
 
 
 def chunks_sent(cluster: SimCluster, sender: str) -> list[SnapshotChunk]:

@@ -10,7 +10,7 @@ from kvstore.node.datatypes.queues import Waiters
 from kvstore.state import steps
 
 SEEDS_WITH_QUEUES = (1, 3, 5, 9, 12, 13, 18, 21)
-WHOLE_RUN = steps.run
+WHOLE_RUN = steps.apply_batch
 
 
 def applied_twice(contents, stamp, guards, to_apply):
@@ -22,7 +22,7 @@ def applied_twice(contents, stamp, guards, to_apply):
     ("fault", "problem"),
     [
         (mock.patch.object(steps._Run, "_put_back", return_value=None), "a job was lost"),
-        (mock.patch.object(steps, "run", applied_twice), "a job is in two places"),
+        (mock.patch.object(steps, "apply_batch", applied_twice), "a job is in two places"),
         (mock.patch.object(Waiters, "_wake", return_value=None), "was not woken"),
     ],
 )

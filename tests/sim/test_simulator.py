@@ -298,7 +298,7 @@ def test_lost_disk_counts_only_for_its_own_identity():
 
     def watch(name: str, identity: str, durable: int, configuration: Configuration) -> Watch:
         monitor = Watch.__new__(Watch)
-        monitor.name, monitor.seat, monitor.identity = name, name, identity
+        monitor.name, monitor.member_name, monitor.identity = name, name, identity
         monitor.journal = SimpleNamespace(
             durable_index=durable, entries=[(b"", index, 1) for index in range(1, 6)], configuration=configuration
         )

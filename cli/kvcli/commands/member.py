@@ -173,7 +173,7 @@ def _warn(old: str, left: "Remains") -> None:
     output.continued(f"the store is at revision {left.revision} and has {left.keys:,} keys")
     if left.uncommitted:
         output.continued(f"possibly uncommitted entries that will be committed: {left.uncommitted:,}")
-    if left.intents:
-        output.continued(f"pending writes at level one that will be kept: {left.intents:,}")
+    if left.hints:
+        output.continued(f"pending writes at level one that will be kept: {left.hints:,}")
     output.continued("acknowledged writes that this member does not have will be lost permanently")
     output.continued("if you can restore a majority of the members, do that instead")

@@ -319,7 +319,7 @@ def _part(item: Item) -> KeyPart:
     part = item.part or KeyPart(item.key, "string", [item.value])
     if item.expires_at_ms is None:
         return part
-    return part._replace(ttl_ms=min(max(item.expires_at_ms - now_ms(), 1), store_limits.RUN_TTL_MS_MAX))
+    return part._replace(ttl_ms=min(max(item.expires_at_ms - now_ms(), 1), store_limits.KEY_TTL_MS_MAX))
 
 
 def _size(item: Item) -> int:

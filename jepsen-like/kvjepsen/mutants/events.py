@@ -30,14 +30,14 @@ def given_and_forgotten() -> Iterator[None]:
 @contextmanager
 def events_appended_twice() -> Iterator[None]:
     """An event is appended as often as it arrives, whatever its name."""
-    once = operations._once
+    once = operations._apply_exactly_once
 
     def applied(contents: Any, entry: Any, op: Any, name: Any) -> OpResult:
         if op[0] == OP_STREAM:
             return operations._EFFECTS[OP_STREAM](contents, entry, "", *op[1:])
         return once(contents, entry, op, name)
 
-    with mock.patch.object(operations, "_once", applied):
+    with mock.patch.object(operations, "_apply_exactly_once", applied):
         yield
 
 

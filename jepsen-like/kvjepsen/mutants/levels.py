@@ -70,7 +70,7 @@ def intents_applied_twice() -> Iterator[None]:
 
 @contextmanager
 def pruned_when_sent() -> Iterator[None]:
-    """An intent is dropped as soon as the leader has it, not once it is applied here."""
+    """A hint is dropped as soon as the leader has it, not once it is applied here."""
     original = Forwarder._serve
 
     async def handle_quietly(self: Forwarder, peer: str, body: list[Any]) -> None:
@@ -78,8 +78,8 @@ def pruned_when_sent() -> Iterator[None]:
             await original(self, peer, body)
 
     async def served(self: Forwarder, peer: str, body: list[Any]) -> list[Any]:
-        if self._site.engine.leads:
-            self._site.loop.create_task(handle_quietly(self, peer, body))
+        if self._context.engine.leads:
+            self._context.loop.create_task(handle_quietly(self, peer, body))
             return [0]
         return await original(self, peer, body)
 
@@ -87,10 +87,10 @@ def pruned_when_sent() -> Iterator[None]:
 
     async def sent(self: Forwarder, epoch: int, sequence: int, ops: list[Any]) -> int:
         index = await send(self, epoch, sequence, ops)
-        intents = self._intents
-        while intents._pending and intents._pending[0][1:3] <= (epoch, sequence + len(ops) - 1):
-            intents._drop(intents._pending.popleft())
-        intents._journal.set_commit(intents.drained_position)
+        hints = self._hints
+        while hints._pending and hints._pending[0][1:3] <= (epoch, sequence + len(ops) - 1):
+            hints._drop(hints._pending.popleft())
+        hints._journal.set_commit(hints.drained_position)
         return index
 
     with mock.patch.object(Forwarder, "_serve", served), mock.patch.object(Forwarder, "_send", sent):
@@ -102,7 +102,7 @@ def no_drain() -> Iterator[None]:
     """Level ALL does not wait for earlier writes at level ONE."""
 
     async def drained(self: Drains, _at: float, *, read: bool) -> tuple[str, ...]:
-        return self._site.engine.configuration.voters
+        return self._context.engine.configuration.voters
 
     with mock.patch.object(Drains, "all", drained):
         yield
@@ -167,7 +167,7 @@ def quorum_read_here() -> Iterator[None]:
     """A QUORUM read is answered from what its node has applied, without asking anybody."""
 
     def request(self: QuorumReads, done: ReadDone) -> bool:
-        done(self._site.engine.applied_index, None)
+        done(self._context.engine.applied_index, None)
         return True
 
     with mock.patch.object(QuorumReads, "request", request):

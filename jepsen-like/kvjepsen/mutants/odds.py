@@ -28,8 +28,8 @@ def half_quorum() -> Iterator[None]:
     original = Writes.decide
 
     async def decide(self: Writes, ops: Sequence[Op], level: Level, *how: Any) -> list[Written | KvError]:
-        voters = len(self._site.engine.configuration.voters)
-        alive = voters - len(self._site.leaders.unreachable())
+        voters = len(self._context.engine.configuration.voters)
+        alive = voters - len(self._context.leaders.unreachable())
         return [
             Written(OpResult(APPLIED, 1, 1), alive, alive)
             if isinstance(fate, KvError)
@@ -50,17 +50,17 @@ def one_by_leader() -> Iterator[None]:
     original = LocalWrites.write_all
 
     def write_all(self: LocalWrites, pending: Pending, ops: Sequence[Op]) -> None:
-        site = self._status._site
+        context = self._status._context
 
         async def later() -> None:
             try:
-                await site.leaders.wait(site.in_s(_PATIENCE_S), read=False)
+                await context.leaders.wait(context.in_s(_PATIENCE_S), read=False)
             except KvError as refused:
                 pending.on_result([refused] * len(ops), 0, NO_ENTRY)
             else:
                 original(self, pending, ops)
 
-        waiting.add(site.loop.create_task(later()))
+        waiting.add(context.loop.create_task(later()))
 
     waiting: set[Any] = set()
     with mock.patch.object(LocalWrites, "write_all", write_all):

@@ -28,7 +28,7 @@ from kvjepsen.odds.trials import (
 )
 from kvjepsen.simulator.run import collected_by_hand, end_with_parent
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError, NotFound
-from kvstore.model.commands import Once
+from kvstore.model.commands import IdempotencyToken
 from kvstore.model.primitives import Level
 from kvstore.model.results import ReadAnswer
 from kvstore.node.context import Expired
@@ -100,11 +100,16 @@ class Simulated:
         self._cluster.start(name)
 
     async def attempt(self, name: str, key: str, value: bytes, level: str, left_s: float) -> Attempt:
-        once: Once = key.encode()
+        idempotency_token: IdempotencyToken = key.encode()
 
         async def put(node: SimNode) -> str | None:
             written = await node.put(
-                key.encode(), value, level=Level(level), condition=None, once=once, timeout_s=left_s
+                key.encode(),
+                value,
+                level=Level(level),
+                condition=None,
+                idempotency_token=idempotency_token,
+                timeout_s=left_s,
             )
             return written.receipt
 

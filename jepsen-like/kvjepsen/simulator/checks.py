@@ -12,7 +12,7 @@ from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, DUPLICATE, GAP, SUPERSEDED, WRONG_EPOCH, OpResult, Receipt, Record
 from kvstore.state.machine import Machine
 
-# Rules for writes at level ONE. (An intent is such a write while it is pending at the node that accepted it.)
+# Rules for writes at level ONE. (A hint is such a write while it is pending at the node that accepted it.)
 #
 # 1. An acknowledged write is in the log exactly once, with its result, unless its node lost its disk. A node whose data
 #    directory was restored from a copy may have given it another receipt, once it learned that its epoch is outdated.
@@ -30,9 +30,9 @@ from kvstore.state.machine import Machine
 
 
 class _Fate:
-    """The outcome of one intent according to the log.
+    """The outcome of one hint according to the log.
 
-    `winner` is the key's revision when the intent was superseded, 0 if it has none. `decided` is the index of the first
+    `winner` is the key's revision when the hint was superseded, 0 if it has none. `decided` is the index of the first
     copy under its idempotency key, from any node; from that index on, this copy has no effect.
     """
 
@@ -87,7 +87,7 @@ class Ones:
                 continue
             receipt = f"{origin.node}.{origin.epoch:x}.{origin.first_sequence + place}"
             if receipt in self._fates:
-                self._wrong = f"the intent {receipt} was applied twice"
+                self._wrong = f"the hint {receipt} was applied twice"
             winner = machine.inspect(op[1])[0] if result.status == SUPERSEDED else 0
             stamp = Stamp(op[-3], op[-2], origin.node, origin.first_sequence + place)
             decided = index if op[-1] is None else self._decided.setdefault(op[-1], index)

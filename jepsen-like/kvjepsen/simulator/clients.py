@@ -14,7 +14,7 @@ from kvjepsen.simulator.events import Events, StreamCall
 from kvjepsen.simulator.plan import DELETE, GET, KEYS, ON_EVENTS, ON_QUEUES, PUT, Operation, Schedule
 from kvjepsen.simulator.queues import Outcome, Queues
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, MembersUnreachable
-from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, Once
+from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, IdempotencyToken
 from kvstore.model.primitives import Level
 from kvstore.testing import InvariantBroken, SimCluster
 from kvstore.testing.cluster import SimNode
@@ -88,29 +88,33 @@ class Clients:
         answered = self._history.begin(operation.kind, key, value, operation.node, operation.level, cluster.time.now)
         if operation.node not in self._voters():
             answered.floor_all, answered.all_began_s = 0, float("-inf")  # level ALL covers only the voters
-        once: Once | None = None
+        idempotency_token: IdempotencyToken | None = None
         if operation.kind in (PUT, DELETE):
             if operation.again is not None:
-                once = value[:16].rstrip(b"x")
+                idempotency_token = value[:16].rstrip(b"x")
             elif session is not None and operation.level != "one":
-                once = session.next()
-        await self._attempts(operation, answered, self._condition(operation, key), once)
+                idempotency_token = session.next()
+        await self._attempts(operation, answered, self._condition(operation, key), idempotency_token)
         self._saw(answered)
 
     async def _attempts(
-        self, operation: Operation, answered: Answered, condition: int | None, once: Once | None
+        self,
+        operation: Operation,
+        answered: Answered,
+        condition: int | None,
+        idempotency_token: IdempotencyToken | None,
     ) -> None:
         """Send the operation. A session retries unknown outcomes; an idempotency key is always sent once more."""
         unknown = False
         names = self._schedule.nodes
         name = operation.node
         for attempt in range(ATTEMPTS_MAX):
-            outcome, answer, start = await self._attempt(operation, name, answered, condition, once)
+            outcome, answer, start = await self._attempt(operation, name, answered, condition, idempotency_token)
             if outcome == "ok":
                 self._accept(operation, answered, answer, start)
                 break
             unknown = unknown or outcome == "unknown"
-            if not isinstance(once, tuple) or outcome != "unknown":
+            if not isinstance(idempotency_token, tuple) or outcome != "unknown":
                 break
             name = names[(names.index(name) + attempt + 1) % len(names)] if name in names else names[0]
         else:
@@ -118,13 +122,15 @@ class Clients:
         if outcome != "ok":
             # An earlier attempt may have been applied even though the last one was rejected.
             self._history.refused(answered, "unknown" if unknown else outcome, self._cluster.time.now)
-        if isinstance(once, bytes) and operation.again is not None:
-            await self._again(operation, answered, condition, once)
+        if isinstance(idempotency_token, bytes) and operation.again is not None:
+            await self._again(operation, answered, condition, idempotency_token)
 
-    async def _again(self, operation: Operation, answered: Answered, condition: int | None, once: bytes) -> None:
+    async def _again(
+        self, operation: Operation, answered: Answered, condition: int | None, idempotency_token: bytes
+    ) -> None:
         """Repeat the request at another node with the same idempotency key; expect the same result, applied once."""
         assert operation.again is not None
-        outcome, answer, start = await self._attempt(operation, operation.again, answered, condition, once)
+        outcome, answer, start = await self._attempt(operation, operation.again, answered, condition, idempotency_token)
         if outcome == "ok":
             if answered.outcome == "ok":
                 if answer.revision is not None and answer.revision != answered.revision:
@@ -139,12 +145,17 @@ class Clients:
             self._history.refused(answered, outcome, self._cluster.time.now)
 
     async def _attempt(
-        self, operation: Operation, name: str, answered: Answered, condition: int | None, once: Once | None
+        self,
+        operation: Operation,
+        name: str,
+        answered: Answered,
+        condition: int | None,
+        idempotency_token: IdempotencyToken | None,
     ) -> tuple[str, Any, int]:
         cluster = self._cluster
         answered.sent.append((name, cluster.time.now))
         start = cluster.starts[name]
-        send = self._request(operation, answered, condition, once)
+        send = self._request(operation, answered, condition, idempotency_token)
 
         def request(node: SimNode) -> Any:
             answered.seen = min(answered.seen, node.machine.revision)
@@ -170,16 +181,28 @@ class Clients:
         return None
 
     def _request(
-        self, operation: Operation, answered: Answered, condition: int | None, once: Once | None
+        self,
+        operation: Operation,
+        answered: Answered,
+        condition: int | None,
+        idempotency_token: IdempotencyToken | None,
     ) -> Callable[[SimNode], Any]:
         level, timeout_s, key = Level(operation.level), operation.timeout_s, answered.key
         if operation.kind == PUT:
             value, ttl_ms = answered.value, round((operation.ttl_s or 0) * 1000)
             return lambda node: node.put(
-                key, value, level=level, condition=condition, once=once, ttl_ms=ttl_ms, timeout_s=timeout_s
+                key,
+                value,
+                level=level,
+                condition=condition,
+                idempotency_token=idempotency_token,
+                ttl_ms=ttl_ms,
+                timeout_s=timeout_s,
             )
         if operation.kind == DELETE:
-            return lambda node: node.delete(key, level=level, condition=condition, once=once, timeout_s=timeout_s)
+            return lambda node: node.delete(
+                key, level=level, condition=condition, idempotency_token=idempotency_token, timeout_s=timeout_s
+            )
         if operation.kind == GET:
             staleness_s = operation.staleness_s
             return lambda node: node.get(key, level=level, max_staleness_s=staleness_s, timeout_s=timeout_s)

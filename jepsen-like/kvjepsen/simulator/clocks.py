@@ -17,7 +17,9 @@ JUMP_ACCEPTED_S: Final = 1.5
 """In place of `limits.CLOCK_JUMP_ACCEPTED_S`, so that a short run has both jumps that are ignored and others."""
 
 _STREAM: Final = b"aging"
-_APPEND: Final = commands.stream(STREAM_ADD, _STREAM, b"", pack_fields([b"v", b"1"]), None, 0, once=b"before the jump")
+_APPEND: Final = commands.stream(
+    STREAM_ADD, _STREAM, b"", pack_fields([b"v", b"1"]), None, 0, idempotency_token=b"before the jump"
+)
 _PREPARATION: Final = (
     commands.set_setting(FEATURE_LEVEL, CLOCK_STEPS),
     _APPEND,

@@ -101,7 +101,9 @@ class Events:
         return call
 
     async def _append(self, operation: Operation, call: StreamCall) -> None:
-        op = stream(STREAM_ADD, STREAM, b"", pack_fields([b"v", call.value]), None, 0, once=call.value[:16])
+        op = stream(
+            STREAM_ADD, STREAM, b"", pack_fields([b"v", call.value]), None, 0, idempotency_token=call.value[:16]
+        )
         level = Level(operation.level)
         unknown = False
         for name in (operation.node, operation.again):

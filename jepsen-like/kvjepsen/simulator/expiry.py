@@ -19,7 +19,7 @@ from kvjepsen.simulator.checks import Broken
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model import commands, steps
 from kvstore.model.features import DEADLINES
-from kvstore.node.datatypes.runs import RunWriter
+from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.state.machine import Machine
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimNode
@@ -157,7 +157,7 @@ async def _create(node: SimNode, kind: str, key: bytes, ttl_ms: int) -> tuple[by
     if kind == "lease":
         keeps_time = node.machine.feature_level >= DEADLINES and ttl_ms > LONG_LEASE_MS
         return (await node.write(commands.grant(ttl_ms), timeout_s=_TIMEOUT_S)).result.revision, keeps_time
-    writer = RunWriter(node, asyncio.get_running_loop())
+    writer = AtomicBatchWriter(node, asyncio.get_running_loop())
     keeps_time = await writer.enable_deadlines(_TIMEOUT_S)
     run: list[steps.Step] = [(steps.PUT, (key,), b"v", ttl_ms)]
     if kind == "list":

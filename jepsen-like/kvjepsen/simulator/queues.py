@@ -19,10 +19,10 @@ from kvjepsen.simulator.checks import REGULAR, Broken, Entry
 from kvjepsen.simulator.plan import ENQUEUE, Operation
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model import commands, steps
-from kvstore.model.commands import OP_RUN, Op
+from kvstore.model.commands import OP_ATOMIC_BATCH, Op
 from kvstore.model.steps import LIST, SORTED_SET, Step
+from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.datatypes.queues import Handouts, Waiters
-from kvstore.node.datatypes.runs import RunWriter
 from kvstore.state.machine import Machine
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimNode
@@ -48,7 +48,7 @@ class _Services:
 
     def __init__(self, node: SimNode) -> None:
         loop = asyncio.get_running_loop()
-        self.writer = RunWriter(node, loop)
+        self.writer = AtomicBatchWriter(node, loop)
         self.waiters = Waiters(node, loop)
         self.handouts = Handouts(self.writer, loop)
 
@@ -172,7 +172,7 @@ class Queues:
 
 
 def _released(ops: Sequence[Op]) -> list[int]:
-    runs = (op[2] for op in ops if op[0] == OP_RUN)
+    runs = (op[2] for op in ops if op[0] == OP_ATOMIC_BATCH)
     return [handout for run in runs for step in run if step[0] == steps.RELEASE for handout in step[2]]
 
 

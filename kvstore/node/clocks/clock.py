@@ -64,7 +64,7 @@ class ClockWatch:
 
     def __init__(
         self,
-        site: NodeContext,
+        context: NodeContext,
         clock: Clock,
         steady: SteadyClock,
         hybrid: HybridClock,
@@ -74,7 +74,7 @@ class ClockWatch:
         alarms: Alarms,
         machine: Callable[[], Machine],
     ) -> None:
-        self._site = site
+        self._context = context
         self._clock = clock
         self._steady = steady
         self._hybrid = hybrid
@@ -88,11 +88,11 @@ class ClockWatch:
         self._led_term: int | None = None
         self._ahead_at_index: int | None = None
         self.offsets_ms: dict[str, float] = {}
-        site.calls.serve(CALL_CLOCK, self._serve)
+        context.calls.serve(CALL_CLOCK, self._serve)
 
     def start(self) -> None:
         """Begin the periodic checks."""
-        self._timer = self._site.loop.call_later(CHECK_EVERY_S, self._check)
+        self._timer = self._context.loop.call_later(CHECK_EVERY_S, self._check)
 
     def close(self) -> None:
         """Stop."""
@@ -103,7 +103,7 @@ class ClockWatch:
 
     def leadership_changed(self) -> None:
         """Start or stop the leader's clocks after a change of leadership."""
-        engine = self._site.engine
+        engine = self._context.engine
         term = engine.status().term if engine.leads else None
         if term == self._led_term:
             return
@@ -116,15 +116,15 @@ class ClockWatch:
         if term is not None:
             self._log_clock.begin()
             self._expiry_clock.lead(term, self._log_clock.unapplied())
-            self._task = self._site.loop.create_task(self._compare())
+            self._task = self._context.loop.create_task(self._compare())
 
     def _check(self) -> None:
         self.start()
         self._bring_hybrid_back()
-        if not self._site.engine.leads:
+        if not self._context.engine.leads:
             self._alarms.keep(CLOCK_DRIFT, ())  # the present leader raises its own
         elif self._task is None:
-            self._task = self._site.loop.create_task(self._compare())
+            self._task = self._context.loop.create_task(self._compare())
 
     def _bring_hybrid_back(self) -> None:
         """Reset a hybrid clock that a wrong wall clock has left far ahead, once no write depends on its value: none is
@@ -135,13 +135,13 @@ class ClockWatch:
         if self._hybrid.highest().ms <= right[0] + 2 * machine.clock_drift_ms_max:
             self._ahead_at_index = None
         elif self._ahead_at_index is None:
-            self._ahead_at_index = self._site.engine.status().last_index
+            self._ahead_at_index = self._context.engine.status().last_index
         elif machine.applied_index >= self._ahead_at_index and not self._hints:
             self._hybrid.reset(*right)
             self._ahead_at_index = None
 
     async def _compare(self) -> None:
-        engine, task = self._site.engine, asyncio.current_task()
+        engine, task = self._context.engine, asyncio.current_task()
         try:
             self.offsets_ms = {engine.name: 0.0}
             self._judge_early()
@@ -159,7 +159,7 @@ class ClockWatch:
 
     def _judge(self) -> bool:
         """Act on the clocks that are known. Returns whether a majority confirms this leader's."""
-        engine, drift_ms = self._site.engine, self._machine().clock_drift_ms_max
+        engine, drift_ms = self._context.engine, self._machine().clock_drift_ms_max
         voters = engine.configuration.voters
         if not engine.leads or 2 * len(self.offsets_ms) <= len(voters):
             return False
@@ -186,14 +186,14 @@ class ClockWatch:
         return False
 
     async def _measure(self, name: str) -> None:
-        peer = self._site.engine.peer(name)
+        peer = self._context.engine.peer(name)
         current = peer is not None and peer.features >= CLOCK_STEPS
         request = self._log_clock.reading() if current else []
         if peer is not None and peer.features >= DEADLINES:
             request += self._expiry_clock.shared() or ()
         began_s, began_ms = self._clock.monotonic(), self._clock.wall_ms()
         try:
-            response = await self._site.calls.call(name, CALL_CLOCK, request, self._site.in_s(RESPONSE_S_MAX))
+            response = await self._context.calls.call(name, CALL_CLOCK, request, self._context.in_s(RESPONSE_S_MAX))
         except (Expired, NotSent, PeerGone, KvError):
             return
         match response:
@@ -209,7 +209,7 @@ class ClockWatch:
         self._judge_early()
 
     async def _serve(self, peer: str, body: list[Any]) -> list[Any]:
-        follows = peer == self._site.engine.leader
+        follows = peer == self._context.engine.leader
         match body[2:]:
             case [int(term), int(expiry_ms)] if follows and 0 <= expiry_ms <= limits.REVISION_MAX:
                 self._expiry_clock.received(term, expiry_ms)

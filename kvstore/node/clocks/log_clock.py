@@ -77,14 +77,14 @@ class LogClock:
 
     def __init__(
         self,
-        site: NodeContext,
+        context: NodeContext,
         wall: SteadyClock,
         hybrid: HybridClock,
         features: Features,
         entries: Sequence[tuple[bytes, int, int]],
         machine: Callable[[], Machine],
     ) -> None:
-        self._site = site
+        self._context = context
         self._wall = wall
         self._hybrid = hybrid
         self._features = features
@@ -164,7 +164,7 @@ class LogClock:
         """Release held writes, unless a step is in progress."""
         if self.holding and self._task is None:
             self.holding = False
-            self._site.engine.kick()
+            self._context.engine.kick()
 
     def correct(self) -> None:
         """This leader's wall clock agrees with a majority: bring log time to it."""
@@ -175,7 +175,7 @@ class LogClock:
             self.set(self._wall.wall_ms())
         else:
             self.holding = True
-            self._task = self._site.loop.create_task(self._close_gap())
+            self._task = self._context.loop.create_task(self._close_gap())
 
     def take_step(self) -> list[tuple[bytes, ProposalDone]]:
         """The entry of a step, if one is to be appended."""
@@ -188,7 +188,7 @@ class LogClock:
             if not step.done():
                 step.set_result(to_ms if error is None else None)
 
-        return [(commands.encode_clock_step(Stamp(to_ms, 0, self._site.engine.name, 0)), done)]
+        return [(commands.encode_clock_step(Stamp(to_ms, 0, self._context.engine.name, 0)), done)]
 
     @property
     def _settled(self) -> bool:
@@ -224,8 +224,8 @@ class LogClock:
         if not wanted:
             self.set(self._wall.wall_ms())
             return
-        step = self._step = self._site.loop.create_future()
-        self._site.engine.kick()
+        step = self._step = self._context.loop.create_future()
+        self._context.engine.kick()
         # Without a time limit: as long as the step may still be applied, no entry may be stamped with the old time.
         if (to_ms := await step) is not None:
             self.set(to_ms)
@@ -235,16 +235,16 @@ class LogClock:
         """Whether all members support clock steps. Waits briefly, because some connect late after a full restart."""
 
         def lacking() -> tuple[list[str], list[str]]:
-            return self._features.lacking(CLOCK_STEPS, self._site.engine.configuration.names)
+            return self._features.lacking(CLOCK_STEPS, self._context.engine.configuration.names)
 
         await self._until(lambda: bool(lacking()[0]) or not lacking()[1])
         return not any(lacking())
 
     async def _until(self, condition: Callable[[], bool]) -> bool:
         """Wait for `condition`; False if it does not come true in time."""
-        deadline = self._site.in_s(limits.CLOCK_STEP_WAIT_S_MAX)
+        deadline = self._context.in_s(limits.CLOCK_STEP_WAIT_S_MAX)
         while not condition():
-            if self._site.loop.time() > deadline:
+            if self._context.loop.time() > deadline:
                 return False
             await asyncio.sleep(_POLL_S)
         return True

@@ -14,7 +14,7 @@ from kvstore import limits
 from kvstore.errors import KvError, NoLeader, NoQuorum
 from kvstore.model.steps import RELEASE, RETURN, Step
 from kvstore.node import queries
-from kvstore.node.datatypes.runs import RunWriter
+from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.store import NodeStore
 from kvstore.util import slices
 
@@ -114,7 +114,7 @@ class Handouts:
     returns to its queue when its lease ends.
     """
 
-    def __init__(self, writer: RunWriter, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, writer: AtomicBatchWriter, loop: asyncio.AbstractEventLoop) -> None:
         self._writer = writer
         self._loop = loop
         self._unsettled: dict[int, list[int]] = {RELEASE: [], RETURN: []}
@@ -137,7 +137,7 @@ class Handouts:
             while steps := [(action, (), tuple(ids)) for action, ids in self._unsettled.items() if ids]:
                 self._unsettled = {RELEASE: [], RETURN: []}
                 if not await self._write(steps):
-                    await asyncio.sleep(limits.RUN_RETRY_S)
+                    await asyncio.sleep(limits.ATOMIC_BATCH_RETRY_S)
         finally:
             self._task = None
 

@@ -25,7 +25,7 @@ from kvstore.model.features import OF_USERS, is_of_user
 from kvstore.model.membership import Configuration
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Level
-from kvstore.model.results import APPLIED, ONCE_CONFLICT, SUPERSEDED, OpResult, Receipt
+from kvstore.model.results import APPLIED, IDEMPOTENCY_CONFLICT, SUPERSEDED, OpResult, Receipt
 from kvstore.node.context import AppliedWaits, Expired, NodeContext, NotSent, PeerGone
 from kvstore.node.hinted.hints import Hint, HintLog
 from kvstore.node.proposals import NotProposed, Proposals
@@ -34,7 +34,7 @@ from kvstore.node.store import NO_ENTRY, Entry, Pending, Result
 from kvstore.state.machine import Machine
 from kvstore.util.request_context import current_context
 
-# The forwarder sends this node's hints (acknowledged writes at level ONE, also called intents) through the log, in
+# The forwarder sends this node's hints (acknowledged writes at level ONE) through the log, in
 # order and exactly once.
 #
 # One batch is in flight at a time. Each batch is built from the writes that the local applied state does not cover, so
@@ -43,7 +43,7 @@ from kvstore.util.request_context import current_context
 
 log = structlog.get_logger()
 
-CALL_INTENTS: Final = "intents"
+CALL_HINTS: Final = "intents"
 RESPONSE_S_MAX: Final = 5.0
 
 
@@ -52,42 +52,42 @@ class Forwarder:
 
     def __init__(
         self,
-        site: NodeContext,
+        context: NodeContext,
         proposals: Proposals,
-        intents: HintLog,
+        hints: HintLog,
         applied: AppliedWaits,
         current_epoch: Callable[[], int],
     ) -> None:
-        self._site = site
+        self._context = context
         self._proposals = proposals
-        self._intents = intents
+        self._hints = hints
         self._applied = applied
         self._current_epoch = current_epoch
         self._task: asyncio.Task[None] | None = None
         self.batches_total = 0
-        site.calls.serve(CALL_INTENTS, self._serve)
+        context.calls.serve(CALL_HINTS, self._serve)
 
     def wake(self) -> None:
         """Start forwarding, unless it is running."""
         if self._task is None:
-            self._task = self._site.loop.create_task(self._run())
+            self._task = self._context.loop.create_task(self._run())
 
     async def _run(self) -> None:
         try:
-            while batch := self._intents.batch():
+            while batch := self._hints.batch():
                 try:
-                    index = await self._send(batch[0].epoch, batch[0].sequence, [intent.op for intent in batch])
+                    index = await self._send(batch[0].epoch, batch[0].sequence, [hint.op for hint in batch])
                     await self._until_applied(index)
                 except (KvError, NotSent, PeerGone, NotProposed, Expired) as failed:
-                    log.debug("intents_wait", pending=len(self._intents), why=repr(failed))
-                    await self._site.leaders.pause()
+                    log.debug("intents_wait", pending=len(self._hints), why=repr(failed))
+                    await self._context.leaders.pause()
                 except Exception:
-                    log.exception("intents_wait", pending=len(self._intents))  # forwarding must survive any failure
-                    await self._site.leaders.pause()
+                    log.exception("intents_wait", pending=len(self._hints))  # forwarding must survive any failure
+                    await self._context.leaders.pause()
                 else:
-                    if self._intents.batch()[:1] == batch[:1]:
-                        self._intents.refused()
-                        await self._site.leaders.pause()  # refused, or not fully applied locally yet
+                    if self._hints.batch()[:1] == batch[:1]:
+                        self._hints.refused()
+                        await self._context.leaders.pause()  # refused, or not fully applied locally yet
         finally:
             self._task = None
 
@@ -96,45 +96,45 @@ class Forwarder:
         self.batches_total += 1
         current = self._current_epoch()
         previous = current if current != epoch else 0
-        leader = self._site.engine.leader
-        at = self._site.in_s(RESPONSE_S_MAX)
-        if self._site.engine.leads:
-            return await self._propose(ops, Origin(self._site.engine.name, epoch, previous, sequence), at)
-        if leader is None or leader == self._site.engine.name:
+        leader = self._context.engine.leader
+        at = self._context.in_s(RESPONSE_S_MAX)
+        if self._context.engine.leads:
+            return await self._propose(ops, Origin(self._context.engine.name, epoch, previous, sequence), at)
+        if leader is None or leader == self._context.engine.name:
             raise NoLeader("no leader is known")
         body = [epoch, previous, sequence, [list(op) for op in ops]]
-        match await self._site.calls.call(leader, CALL_INTENTS, body, at, while_leading=True):
+        match await self._context.calls.call(leader, CALL_HINTS, body, at, while_leading=True):
             case [int(index)]:
                 return index
         raise NoLeader(f"{leader} sent a response in an unknown format")
 
     async def _propose(self, ops: list[Op], origin: Origin, at: float) -> int:
         index: int
-        _, index = await self._site.deadlines.wait(self._proposals.add_intents(ops, origin), at)
+        _, index = await self._context.deadlines.wait(self._proposals.add_hints(ops, origin), at)
         return index
 
     async def _until_applied(self, index: int) -> None:
-        if index > self._site.engine.applied_index:
-            await self._applied.wait(self._site.deadlines, index, self._site.in_s(RESPONSE_S_MAX))
+        if index > self._context.engine.applied_index:
+            await self._applied.wait(self._context.deadlines, index, self._context.in_s(RESPONSE_S_MAX))
 
     async def _serve(self, peer: str, body: list[Any]) -> list[Any]:
-        ops, origin = parse_intents_call(peer, body)
-        if not self._site.engine.leads:
+        ops, origin = parse_hints_call(peer, body)
+        if not self._context.engine.leads:
             raise NoLeader("this node does not lead")
         try:
-            return [await self._propose(ops, origin, self._site.in_s(RESPONSE_S_MAX))]
+            return [await self._propose(ops, origin, self._context.in_s(RESPONSE_S_MAX))]
         except NotProposed:
             raise NoLeader("this node stopped leading before the batch was appended") from None
         except Expired:
             raise NoLeader("the batch was not committed in time") from None
 
     def close(self) -> None:
-        """Stop. Pending writes stay in the intent log."""
+        """Stop. Pending writes stay in the hint log."""
         if self._task is not None:
             self._task.cancel()
 
 
-def parse_intents_call(peer: str, body: list[Any]) -> tuple[list[Op], Origin]:
+def parse_hints_call(peer: str, body: list[Any]) -> tuple[list[Op], Origin]:
     """The operations and origin of a batch that `peer` forwarded. Raises BadRequest if it is malformed."""
     match body:
         case [int(epoch), int(previous), int(first), [*rows]] if (
@@ -144,12 +144,12 @@ def parse_intents_call(peer: str, body: list[Any]) -> tuple[list[Op], Origin]:
         case _:
             raise BadRequest("a forwarded batch is malformed")
     for op in ops:
-        if not operations.is_well_formed_intent(op):
+        if not operations.is_well_formed_hint(op):
             raise BadRequest("a forwarded batch holds a malformed write")
         value = op[2] if len(op) == 6 else b""
         if not 0 < len(op[1]) <= limits.KEY_BYTES_MAX or len(value) > limits.VALUE_BYTES_MAX:
             raise BadRequest("a forwarded batch holds a write that is out of bounds")
-    if sum(map(op_bytes, ops)) > limits.INTENTS_BATCH_BYTES_MAX + limits.VALUE_BYTES_MAX + limits.HTTP_LINE_BYTES_MAX:
+    if sum(map(op_bytes, ops)) > limits.HINTS_BATCH_BYTES_MAX + limits.VALUE_BYTES_MAX + limits.HTTP_LINE_BYTES_MAX:
         raise BadRequest("a forwarded batch is too large")
     return ops, Origin(peer, epoch, previous, first)
 
@@ -164,40 +164,40 @@ ROUND_S_MAX: Final = 1.0
 
 
 class Drains:
-    """`drained` wakes the requests that wait for this node's intents; its owner notifies it of each position."""
+    """`drained` wakes the requests that wait for this node's hints; its owner notifies it of each position."""
 
-    def __init__(self, site: NodeContext, intents: HintLog, drained: AppliedWaits) -> None:
-        self._site = site
-        self._intents = intents
+    def __init__(self, context: NodeContext, hints: HintLog, drained: AppliedWaits) -> None:
+        self._context = context
+        self._hints = hints
         self._drained = drained
         self._waiting: list[asyncio.Future[tuple[str, ...]]] = []
         self._round: asyncio.Task[None] | None = None
         self._unanswered: set[str] = set()
-        site.calls.serve(CALL_DRAIN, self._serve)
+        context.calls.serve(CALL_DRAIN, self._serve)
 
     async def all(self, at: float, *, read: bool) -> tuple[str, ...]:
         """Wait until every voter is drained, and return the voters. Raises MembersUnreachable with the missing ones."""
         while True:
-            unreachable = self._site.engine.unreachable()
+            unreachable = self._context.engine.unreachable()
             if unreachable:
                 raise self._refusal("unreachable", tuple(unreachable), read)
-            voters = self._site.engine.configuration.voters
-            future: asyncio.Future[tuple[str, ...]] = self._site.loop.create_future()
+            voters = self._context.engine.configuration.voters
+            future: asyncio.Future[tuple[str, ...]] = self._context.loop.create_future()
             self._waiting.append(future)
             if self._round is None:
-                self._round = self._site.loop.create_task(self._rounds())
+                self._round = self._context.loop.create_task(self._rounds())
             try:
-                missing: tuple[str, ...] = await self._site.deadlines.wait(future, at)
+                missing: tuple[str, ...] = await self._context.deadlines.wait(future, at)
             except Expired:
                 raise self._refusal("without an answer", tuple(sorted(self._unanswered)), read) from None
-            if not missing and voters == self._site.engine.configuration.voters:
+            if not missing and voters == self._context.engine.configuration.voters:
                 return voters
-            if missing and self._site.loop.time() + ROUND_S_MAX > at:
+            if missing and self._context.loop.time() + ROUND_S_MAX > at:
                 raise self._refusal("unreachable, or busy with writes at level one", missing, read)
-            await self._site.leaders.pause(at)  # a voter may refuse immediately each time
+            await self._context.leaders.pause(at)  # a voter may refuse immediately each time
 
     def _refusal(self, how: str, missing: tuple[str, ...], read: bool) -> KvError:
-        voters = len(self._site.engine.configuration.voters)
+        voters = len(self._context.engine.configuration.voters)
         detail = f"level all needs every voter; {how}: {', '.join(missing)}"
         return write_failures.error(write_failures.NOT_DRAINED, detail, read=read, required=voters, missing=missing)
 
@@ -205,8 +205,8 @@ class Drains:
         try:
             while self._waiting:
                 waiters, self._waiting = self._waiting, []
-                at = self._site.in_s(ROUND_S_MAX)
-                voters = self._site.engine.configuration.voters
+                at = self._context.in_s(ROUND_S_MAX)
+                voters = self._context.engine.configuration.voters
                 self._unanswered = set(voters)
                 answers = await asyncio.gather(*(self._drain_member(name, at) for name in voters))
                 missing = tuple(name for name, drained in zip(voters, answers, strict=True) if not drained)
@@ -218,28 +218,28 @@ class Drains:
 
     async def _drain_member(self, name: str, at: float) -> bool:
         try:
-            if name == self._site.engine.name:
+            if name == self._context.engine.name:
                 await self.own(at)
             else:
-                await self._site.calls.call(name, CALL_DRAIN, [], at)
+                await self._context.calls.call(name, CALL_DRAIN, [], at)
         except (Expired, NotSent, PeerGone, KvError):
             return False
         self._unanswered.discard(name)
         return True
 
     async def own(self, at: float) -> None:
-        """Wait until this node's current intents are applied locally. Raises Expired."""
+        """Wait until this node's current hints are applied locally. Raises Expired."""
         while True:
-            epoch, position = self._intents.epoch, self._intents.last_position
-            if position > self._intents.drained_position:
-                await self._drained.wait(self._site.deadlines, position, at)
-            if epoch == self._intents.epoch:  # otherwise they were moved to a new epoch, after that position
+            epoch, position = self._hints.epoch, self._hints.last_position
+            if position > self._hints.drained_position:
+                await self._drained.wait(self._context.deadlines, position, at)
+            if epoch == self._hints.epoch:  # otherwise they were moved to a new epoch, after that position
                 return
 
     async def _serve(self, _peer: str, _body: list[Any]) -> list[Any]:
-        self._site.fence.check(read=True)
+        self._context.fence.check(read=True)
         try:
-            await self.own(self._site.in_s(ROUND_S_MAX))
+            await self.own(self._context.in_s(ROUND_S_MAX))
         except Expired:
             raise MembersUnreachable("this node's writes at level one are not applied yet") from None
         return []
@@ -270,9 +270,9 @@ class ReceiptId(NamedTuple):
         return f"{self.node}.{self.epoch:x}.{self.sequence}"
 
 
-def receipt_id(node: str, intent: Hint) -> str:
-    """The id of the receipt for `intent` of `node`."""
-    return str(ReceiptId(node, intent.epoch, intent.sequence))
+def receipt_id(node: str, hint: Hint) -> str:
+    """The id of the receipt for `hint` of `node`."""
+    return str(ReceiptId(node, hint.epoch, hint.sequence))
 
 
 def parse_receipt_id(text: str) -> ReceiptId:
@@ -296,16 +296,16 @@ class Receipts:
 
     def __init__(
         self,
-        site: NodeContext,
-        intents: HintLog,
+        context: NodeContext,
+        hints: HintLog,
         machine: Callable[[], Machine],
         catch_up: Callable[[float], Awaitable[None]],
     ) -> None:
-        self._site = site
-        self._intents = intents
+        self._context = context
+        self._hints = hints
         self._machine = machine
         self._catch_up = catch_up
-        site.calls.serve(CALL_RECEIPT, self._serve)
+        context.calls.serve(CALL_RECEIPT, self._serve)
 
     async def get(self, text: str, at: float) -> Receipt:
         """The receipt with this id. Raises BadRequest, and MembersUnreachable if it needs an unreachable origin."""
@@ -313,7 +313,7 @@ class Receipts:
         settled = self._settled(wanted)
         if settled is not None:
             return settled
-        engine = self._site.engine
+        engine = self._context.engine
         if wanted.node == engine.name:
             return await self._own(wanted, at)
         if wanted.node not in engine.configuration.names:
@@ -321,8 +321,8 @@ class Receipts:
             if wanted.node not in engine.configuration.names:
                 return self._settled(wanted) or self._without_result(wanted)
         try:
-            timeout_ms = max(int((at - self._site.loop.time()) * 1000), 1)
-            answer = await self._site.calls.call(
+            timeout_ms = max(int((at - self._context.loop.time()) * 1000), 1)
+            answer = await self._context.calls.call(
                 wanted.node, CALL_RECEIPT, [text, timeout_ms], at, context=current_context()
             )
             return msgspec.convert([text, Level.ONE, *answer], Receipt)
@@ -338,18 +338,18 @@ class Receipts:
     def _settled(self, wanted: ReceiptId) -> Receipt | None:
         """The receipt according to the local applied state, or None."""
         epoch, sequence = wanted.epoch, wanted.sequence
-        if wanted.node == self._site.engine.name:
-            epoch, sequence = self._intents.present_name(epoch, sequence)
-        result = self._machine().intent_result(wanted.node, epoch, sequence)
+        if wanted.node == self._context.engine.name:
+            epoch, sequence = self._hints.present_name(epoch, sequence)
+        result = self._machine().hint_result(wanted.node, epoch, sequence)
         return None if result is None else _of_result(str(wanted), result)
 
     def _pending(self, wanted: ReceiptId) -> Receipt | None:
-        pending = self._intents.is_pending(*self._intents.present_name(wanted.epoch, wanted.sequence))
+        pending = self._hints.is_pending(*self._hints.present_name(wanted.epoch, wanted.sequence))
         return Receipt(str(wanted), Level.ONE, "pending", None, None) if pending else None
 
     async def _own(self, wanted: ReceiptId, at: float) -> Receipt:
         """The receipt at its origin. It catches up before it reports an unknown write: after a restart its state may
-        lack writes that it had already applied and dropped from the intent log.
+        lack writes that it had already applied and dropped from the hint log.
         """
         receipt = self._settled(wanted) or self._pending(wanted)
         if receipt is None:
@@ -362,10 +362,10 @@ class Receipts:
     def _without_result(self, wanted: ReceiptId) -> Receipt:
         """The receipt of a write without a result: either the result has expired, or the write was lost."""
         name = wanted.epoch, wanted.sequence
-        if wanted.node == self._site.engine.name:
-            name = self._intents.present_name(*name)
+        if wanted.node == self._context.engine.name:
+            name = self._hints.present_name(*name)
         machine = self._machine()
-        last = machine.last_intent(wanted.node, name[0])
+        last = machine.last_hint(wanted.node, name[0])
         expired = name[0] < machine.oldest_epoch(wanted.node) if last is None else name[1] <= last
         return Receipt(str(wanted), Level.ONE, "unknown", None, "expired" if expired else "lost")
 
@@ -375,17 +375,17 @@ class Receipts:
                 wanted = parse_receipt_id(text)
             case _:
                 raise BadRequest("a forwarded receipt is malformed", read=True)
-        if wanted.node != self._site.engine.name:
+        if wanted.node != self._context.engine.name:
             raise BadRequest("a receipt of another node", read=True)
-        self._site.fence.check(read=True)
-        receipt = await self._own(wanted, self._site.in_s(timeout_ms / 1000))
+        self._context.fence.check(read=True)
+        receipt = await self._own(wanted, self._context.in_s(timeout_ms / 1000))
         return [receipt.state, receipt.revision, receipt.reason]
 
 
 def _of_result(text: str, result: OpResult) -> Receipt:
     if result.status == SUPERSEDED:
         return Receipt(text, Level.ONE, "superseded", None, None)
-    if result.status == ONCE_CONFLICT:
+    if result.status == IDEMPOTENCY_CONFLICT:
         return Receipt(text, Level.ONE, "superseded", None, "conflict")
     return Receipt(text, Level.ONE, "committed", result.revision if result.status == APPLIED else None, None)
 
@@ -405,28 +405,28 @@ DRAIN_S_MAX: Final = 1.0
 class Retirement:
     """Both sides: the member that retires, and the leader that requests it."""
 
-    def __init__(self, site: NodeContext, drains: Drains, intents: HintLog) -> None:
-        self._site = site
+    def __init__(self, context: NodeContext, drains: Drains, hints: HintLog) -> None:
+        self._context = context
         self._drains = drains
-        self._intents = intents
-        self._until = site.in_s(0.0)
-        site.calls.serve(CALL_RETIRE, self._serve)
+        self._hints = hints
+        self._until = context.in_s(0.0)
+        context.calls.serve(CALL_RETIRE, self._serve)
 
     @property
     def retired(self) -> bool:
         """Whether this member has stopped serving level ONE."""
-        intents = self._intents
-        if intents.retired and self._site.loop.time() > self._until and self._site.engine.leader is not None:
+        hints = self._hints
+        if hints.retired and self._context.loop.time() > self._until and self._context.engine.leader is not None:
             with suppress(StorageFull):
-                intents.retire(False)
-        return intents.retired
+                hints.retire(False)
+        return hints.retired
 
     async def retire(self, name: str, at: float) -> int | None:
         """Retire `name`. Returns the number of its unreplicated writes, or None if it is unreachable."""
         try:
-            if name == self._site.engine.name:
+            if name == self._context.engine.name:
                 return await self._retire()
-            answer = await self._site.calls.call(name, CALL_RETIRE, [], at)
+            answer = await self._context.calls.call(name, CALL_RETIRE, [], at)
         except (Expired, NotSent, PeerGone, KvError):
             return None
         match answer:
@@ -435,13 +435,13 @@ class Retirement:
         return None
 
     async def _retire(self) -> int:
-        self._until = self._site.in_s(RETIRED_S)
-        self._intents.retire(True)
+        self._until = self._context.in_s(RETIRED_S)
+        self._hints.retire(True)
         try:
-            await self._drains.own(self._site.in_s(DRAIN_S_MAX))
+            await self._drains.own(self._context.in_s(DRAIN_S_MAX))
         except Expired:
-            log.info("not_drained", pending=len(self._intents))
-        return len(self._intents)
+            log.info("not_drained", pending=len(self._hints))
+        return len(self._hints)
 
     async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
         if body:
@@ -459,9 +459,9 @@ class VoterStatus:
     everything it had committed when it stopped, and everything committed before it became a voter.
     """
 
-    def __init__(self, site: NodeContext, opened: Opened, retirement: Retirement, committed: Configuration) -> None:
+    def __init__(self, context: NodeContext, opened: Opened, retirement: Retirement, committed: Configuration) -> None:
         """`committed`: the members at the commit index with which this node starts."""
-        self._site = site
+        self._context = context
         self._name = opened.identity.name
         self._identity = opened.identity.identity
         self._retirement = retirement
@@ -475,7 +475,7 @@ class VoterStatus:
         """Whether it is a voter, as far as it knows: the first configuration has no identities."""
         if self._named:
             return True
-        engine = self._site.engine
+        engine = self._context.engine
         own = engine.configuration.member(self._name)
         return own is not None and own.voter and not own.identity and engine.founds
 
@@ -488,9 +488,9 @@ class VoterStatus:
         """The reason to refuse a request, or None. A new node refuses level ONE: it may have lost its disk, in which
         case it lacks data and its writes would never be handed off.
         """
-        if (fenced := self._site.fence.refusal(read=read, level=level)) is not None:
+        if (fenced := self._context.fence.refusal(read=read, level=level)) is not None:
             return fenced
-        if level is not Level.ONE or not (waits_for := self._site.engine.waits_for):
+        if level is not Level.ONE or not (waits_for := self._context.engine.waits_for):
             return None
         return NotAVoter(f"{self._name} is new, and has not heard from {', '.join(waits_for)}", level=level, read=read)
 
@@ -560,21 +560,23 @@ class LocalWrites:
 
     def _enter(self, op: Op) -> "asyncio.Future[Hint]":
         level = Level.ONE
-        body, once = commands.split_once(commands.plain(op))
+        body, idempotency_token = commands.split_token(commands.plain(op))
         if body[0] not in (commands.OP_PUT, commands.OP_DELETE):
             raise BadRequest("a write at level one takes no lease: its node may not know whether the lease exists")
         if body[-1] is not None:
             raise BadRequest("a write at level one takes no condition: its node may not know the present value")
-        if once is not None and not isinstance(once, bytes):
+        if idempotency_token is not None and not isinstance(idempotency_token, bytes):
             raise BadRequest("a write at level one takes an idempotency key, but no session")
-        if is_of_user(once) and self._machine().feature_level < OF_USERS:
+        if is_of_user(idempotency_token) and self._machine().feature_level < OF_USERS:
             raise UpgradeIncomplete("idempotency keys do not belong to users yet", level=level)
         if (refused := self._status.refusal(level, read=False)) is not None:
             raise refused
         if not self._status.acts_alone:
             raise NotAVoter(f"{self._name} is no voter, or about to be removed: ask another node", level=level)
         try:
-            return self._hints.enter(body[0], body[1], body[2] if body[0] == commands.OP_PUT else b"", once)
+            return self._hints.enter(
+                body[0], body[1], body[2] if body[0] == commands.OP_PUT else b"", idempotency_token
+            )
         except KvError as error:
             error.level = level
             raise

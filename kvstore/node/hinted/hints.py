@@ -1,4 +1,4 @@
-"""Hints, also called intents: the writes at level ONE that this node has acknowledged, and their overlay on reads."""
+"""Hints: the writes at level ONE that this node has acknowledged, and their overlay on reads."""
 
 import asyncio
 import os
@@ -24,62 +24,62 @@ from kvstore.model.results import Record
 from kvstore.node.quota import Quota
 from kvstore.state.contents import Shown
 from kvstore.state.machine import Machine
-from kvstore.storage.disk import Beside
+from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.journal import Journal, JournalFailed
 from kvstore.storage.segments import Segment, last_by_other_key
 
 # The overlay holds, by key, the writes that this node has acknowledged at level ONE but not applied yet.
 #
-# A read at level ONE returns an intent if it would win when applied now. Its stamp must not be below that of the key's
+# A read at level ONE returns a hint if it would win when applied now. Its stamp must not be below that of the key's
 # record, its tombstone, or the floor (rule 8 of the state machine). Its idempotency key must not be known to the state:
 # another node may have accepted the same write, and once that copy is applied, the local one has no effect. The result
 # is a prediction and has no revision.
 
 
-class Pending(NamedTuple):
-    """One pending intent of a key; `value` is None for a delete, `once` its idempotency key."""
+class OverlayEntry(NamedTuple):
+    """One pending hint of a key; `value` is None for a delete, `idempotency_key` its idempotency key."""
 
     position: int
     stamp: Stamp
     value: bytes | None
-    once: bytes | None = None
+    idempotency_key: bytes | None = None
 
 
 class OverlaySubscriber(Protocol):
     """Keeps a copy of an overlay."""
 
-    def on_intent_added(self, key: bytes, intent: Pending) -> None:
+    def on_hint_added(self, key: bytes, hint: OverlayEntry) -> None:
         """See `Overlay.add`."""
 
-    def on_intents_removed(self, key: bytes, position: int) -> None:
+    def on_hints_removed(self, key: bytes, position: int) -> None:
         """See `Overlay.remove`."""
 
 
 class Overlay:
-    """Key -> its pending intents, oldest first."""
+    """Key -> its pending hints, oldest first."""
 
     def __init__(self) -> None:
-        self._keys: SortedDict[bytes, deque[Pending]] = SortedDict()
+        self._keys: SortedDict[bytes, deque[OverlayEntry]] = SortedDict()
         self.subscribers: Sequence[OverlaySubscriber] = ()
 
     def __len__(self) -> int:
         return len(self._keys)
 
-    def intents(self) -> list[tuple[bytes, Pending]]:
-        """All intents with their keys; those of one key oldest first."""
+    def hints(self) -> list[tuple[bytes, OverlayEntry]]:
+        """All hints with their keys; those of one key oldest first."""
         return [(key, pending) for key, of_key in self._keys.items() for pending in of_key]
 
-    def add(self, key: bytes, pending: Pending) -> None:
-        """Add an intent that has become durable. Intents arrive in the order of their stamps."""
+    def add(self, key: bytes, pending: OverlayEntry) -> None:
+        """Add a hint that has become durable. Hints arrive in the order of their stamps."""
         of_key = self._keys.get(key)
         if of_key is None:
             of_key = self._keys[key] = deque()
         of_key.append(pending)
         for subscriber in self.subscribers:
-            subscriber.on_intent_added(key, pending)
+            subscriber.on_hint_added(key, pending)
 
     def remove(self, key: bytes, position: int) -> None:
-        """Remove the key's intents up to `position`, which were applied or moved."""
+        """Remove the key's hints up to `position`, which were applied or moved."""
         of_key = self._keys.get(key)
         if of_key is None:
             return
@@ -88,17 +88,17 @@ class Overlay:
         if not of_key:
             del self._keys[key]
         for subscriber in self.subscribers:
-            subscriber.on_intents_removed(key, position)
+            subscriber.on_hints_removed(key, position)
 
     def record(self, machine: Machine, key: bytes) -> Record | None:
         """The record of `key` as a read at level ONE sees it."""
         pending = self.over(machine, key)
         return machine.get(key) if pending is None else as_record(pending)
 
-    def over(self, machine: Machine, key: bytes) -> Pending | None:
-        """The pending intent that a read of `key` shows instead of the applied state, or None."""
+    def over(self, machine: Machine, key: bytes) -> OverlayEntry | None:
+        """The pending hint that a read of `key` shows instead of the applied state, or None."""
         for pending in reversed(self._keys.get(key, ())):
-            if pending.once is None or not machine.remembers(pending.once):
+            if pending.idempotency_key is None or not machine.remembers(pending.idempotency_key):
                 return pending if pending.stamp >= machine.stamp_of(key) else None
         return None
 
@@ -112,30 +112,30 @@ class Overlay:
         return records
 
 
-def as_record(pending: Pending) -> Record | None:
-    """The record that a read returns for an intent, without revisions; None for a delete."""
+def as_record(pending: OverlayEntry) -> Record | None:
+    """The record that a read returns for a hint, without revisions; None for a delete."""
     return None if pending.value is None else Record(pending.value, 0, 0, 0, 0, pending.stamp)
 
 
-# The intent log: writes at level ONE that this node has acknowledged, whether or not they are replicated yet.
+# The hint log: writes at level ONE that this node has acknowledged, whether or not they are replicated yet.
 #
 # It is a journal of its own (checksums, group commit, preallocated room, torn tails: `kvstore.storage.journal`), and
 # nothing durable is ever truncated in it. A write is acknowledged once its record is synced; all that arrive in one
 # turn of the loop share a sync. Its position is its index in that journal.
 #
-# An intent belongs to an *epoch*, a number made at each start of the process, and has a sequence in it. The cluster
-# applies the intents of one epoch in their order, and each once (rules O1 to O5 of `kvstore.state.applied_hints`). An
+# A hint belongs to an *epoch*, a number made at each start of the process, and has a sequence in it. The cluster
+# applies the hints of one epoch in their order, and each once (rules O1 to O5 of `kvstore.state.applied_hints`). An
 # epoch is a rising counter followed by 32 random bits: the counter orders this node's epochs, and the random bits
 # distinguish them from those of other nodes and of copies of this directory.
 #
-# An intent is dropped here only when the state that this node itself has applied covers it (`settle`), and from the
+# A hint is dropped here only when the state that this node itself has applied covers it (`settle`), and from the
 # disk only when a restart would find it applied: until then it would be missing from this node's reads.
 #
 # **A copy of the directory** that was started elsewhere, or restored from a backup, appears in the state as an epoch
 # higher than any in this log. The writes acknowledged since the start then move to a new, higher epoch. Older ones were
 # applied before that epoch began, or belong to the other copy.
 #
-# Records: `[epoch, sequence, op]` with an operation of `commands.KIND_INTENTS`, or `[ms, counter, retired, 0]`: the
+# Records: `[epoch, sequence, op]` with an operation of `commands.KIND_HINTS`, or `[ms, counter, retired, 0]`: the
 # clock's value, because the records that held the last ones are about to be dropped, and whether this member has
 # retired (`retirement`), which a restart must not forget.
 
@@ -156,10 +156,10 @@ class Hint(NamedTuple):
     stamp: Stamp
 
     @property
-    def once(self) -> bytes | None:
+    def idempotency_key(self) -> bytes | None:
         """Its idempotency key."""
-        once: bytes | None = self.op[-1]
-        return once
+        idempotency_key: bytes | None = self.op[-1]
+        return idempotency_key
 
 
 class HintLog:
@@ -179,12 +179,12 @@ class HintLog:
         on_failure: Callable[[Exception], None],
         monotonic: Callable[[], float] = lambda: 0.0,
         synced: Callable[[float], None] = lambda _seconds: None,
-        beside: Callable[[], Beside | None] = lambda: None,
+        executor: Callable[[], DiskExecutor | None] = lambda: None,
         quota: Quota | None = None,
     ) -> None:
         """`machine` returns the applied state, which a snapshot may replace. `wake` is called whenever there is more to
-        forward, `synced` with the duration of each sync. `beside` returns the background executor to use while the disk
-        is too slow for the event loop. Raises CorruptData.
+        forward, `synced` with the duration of each sync. `executor` returns the background executor to use while the
+        disk is too slow for the event loop. Raises CorruptData.
         """
         self._journal = journal
         self._node = node
@@ -197,13 +197,13 @@ class HintLog:
         self._on_failure = on_failure
         self._monotonic = monotonic
         self._synced = synced
-        self._beside = beside
+        self._executor = executor
         self._quota = quota
         self.overlay = Overlay()
         self._pending: deque[Hint] = deque()
         self._bytes = 0
         self._unsynced: list[tuple[Hint, asyncio.Future[Hint]]] = []
-        self._by_once: dict[bytes, Hint] = {}
+        self._by_idempotency_key: dict[bytes, Hint] = {}
         self._spans: dict[int, tuple[int, int]] = {}  # epoch -> (first, last sequence that is pending)
         self._moved: dict[tuple[int, int], tuple[int, int]] = {}
         self._dropped_bytes = 0
@@ -219,9 +219,9 @@ class HintLog:
         self._sequence = 0
 
     def _recover(self) -> int:
-        """Reload the intents from the journal, and return its highest epoch."""
+        """Reload the hints from the journal, and return its highest epoch."""
         highest = 0
-        names: dict[Op, tuple[int, int]] = {}  # an intent that was moved is found again with the same stamp
+        names: dict[Op, tuple[int, int]] = {}  # a hint that was moved is found again with the same stamp
         for command, position, _ in self._journal.entries[1:]:
             epoch, sequence, op, ms, counter = _read_record(command, position)
             if op is None:
@@ -255,19 +255,19 @@ class HintLog:
         """The position of the newest pending write; `drained_position` if none is pending."""
         return self._pending[-1].position if self._pending else self.drained_position
 
-    def enter(self, kind: int, key: bytes, value: bytes, once: bytes | None) -> "asyncio.Future[Hint]":
+    def enter(self, kind: int, key: bytes, value: bytes, idempotency_key: bytes | None) -> "asyncio.Future[Hint]":
         """Accept a write; the future is done once it is durable. The call and the future may raise Overloaded,
         StorageFull or IdempotencyConflict; nothing is stored then.
         """
-        if once is not None and (known := self._by_once.get(once)) is not None:
+        if idempotency_key is not None and (known := self._by_idempotency_key.get(idempotency_key)) is not None:
             done: asyncio.Future[Hint] = self._loop.create_future()
             done.set_result(self._repetition(known, kind, key, value))
             return done
-        if once is not None and self._machine().intent_keys_full:
+        if idempotency_key is not None and self._machine().hint_keys_full:
             full = Overloaded("too many idempotency keys of writes at level one are remembered", retry_after_s=5.0)
             full.names_full = True
             raise full
-        return self._append(kind, key, value, once)
+        return self._append(kind, key, value, idempotency_key)
 
     def _repetition(self, known: Hint, kind: int, key: bytes, value: bytes) -> Hint:
         op = known.op
@@ -276,11 +276,11 @@ class HintLog:
             raise IdempotencyConflict("this idempotency key belongs to another request")
         return known
 
-    def _append(self, kind: int, key: bytes, value: bytes, once: bytes | None) -> "asyncio.Future[Hint]":
-        size = limits.INTENT_OVERHEAD_BYTES + len(key) + len(value)
-        if len(self) >= limits.INTENTS_PENDING_MAX:
+    def _append(self, kind: int, key: bytes, value: bytes, idempotency_key: bytes | None) -> "asyncio.Future[Hint]":
+        size = limits.HINT_OVERHEAD_BYTES + len(key) + len(value)
+        if len(self) >= limits.HINTS_PENDING_MAX:
             raise Overloaded(f"{len(self)} writes at level one wait for a leader already")
-        if self._bytes + size > limits.INTENTS_PENDING_BYTES_MAX:
+        if self._bytes + size > limits.HINTS_PENDING_BYTES_MAX:
             raise Overloaded(f"{self._bytes:,} bytes of writes at level one wait for a leader already")
         if not self._journal.room(size):
             raise StorageFull("this node has no room on disk for another write at level one")
@@ -289,34 +289,34 @@ class HintLog:
         sequence = self._sequence + 1
         stamp = self._clock.next(sequence)
         if kind == OP_PUT:
-            op: Op = (kind, key, value, stamp.ms, stamp.counter, once)
+            op: Op = (kind, key, value, stamp.ms, stamp.counter, idempotency_key)
         else:
-            op = (kind, key, stamp.ms, stamp.counter, once)
-        intent = Hint(self._journal.entries[-1][1] + 1, self.epoch, sequence, op, stamp)
-        self._journal.append(msgpack.packb((self.epoch, sequence, op)), intent.position, self._term)
+            op = (kind, key, stamp.ms, stamp.counter, idempotency_key)
+        hint = Hint(self._journal.entries[-1][1] + 1, self.epoch, sequence, op, stamp)
+        self._journal.append(msgpack.packb((self.epoch, sequence, op)), hint.position, self._term)
         self._sequence = sequence
         future: asyncio.Future[Hint] = self._loop.create_future()
         if not self._unsynced:
             self._loop.call_soon(self._flush)
-        self._unsynced.append((intent, future))
+        self._unsynced.append((hint, future))
         self.due = True
         self._bytes += op_bytes(op)
         return future
 
     def _flush(self) -> None:
         """Sync the buffered writes; in the background if the disk is slow, so that heartbeats are not delayed."""
-        journal, beside = self._journal, self._beside()
-        if journal.under_way:
+        journal, executor = self._journal, self._executor()
+        if journal.background_sync:
             return
-        if beside is not None and self._unsynced and journal.only_entries:
+        if executor is not None and self._unsynced and journal.only_entries:
             with suppress(StorageFull, JournalFailed):  # `_sync` meets the same error, and handles it
-                journal.sync_beside(beside, partial(self._flushed, self._monotonic()))
+                journal.sync_in_background(executor, partial(self._flushed, self._monotonic()))
                 return
         self._sync()
 
     def _flushed(self, began: float) -> None:
         self._synced(self._monotonic() - began)
-        durable = sum(intent.position <= self._journal.durable_index for intent, _ in self._unsynced)
+        durable = sum(hint.position <= self._journal.durable_index for hint, _ in self._unsynced)
         done, self._unsynced = self._unsynced[:durable], self._unsynced[durable:]
         self._acknowledge(done)
         if self._unsynced:
@@ -324,8 +324,8 @@ class HintLog:
 
     def _sync(self, *, reserve: bool = False) -> None:
         """Make the accepted writes durable, then acknowledge them. `reserve`: the disk's reserve may be used."""
-        if self._journal.under_way:
-            self._journal.under_way.finish()
+        if self._journal.background_sync:
+            self._journal.background_sync.finish()
         unsynced, self._unsynced = self._unsynced, []
         if not unsynced:
             return
@@ -346,44 +346,46 @@ class HintLog:
         self._acknowledge(unsynced)
 
     def _acknowledge(self, durable: list[tuple[Hint, "asyncio.Future[Hint]"]]) -> None:
-        for intent, future in durable:
-            self._bytes -= op_bytes(intent.op)
-            self._add_pending(intent)
+        for hint, future in durable:
+            self._bytes -= op_bytes(hint.op)
+            self._add_pending(hint)
             if not future.done():
-                future.set_result(intent)
+                future.set_result(hint)
         self._wake()
 
     def _undo(self, unsynced: list[tuple[Hint, "asyncio.Future[Hint]"]], full: StorageFull) -> None:
         """Undo writes for which the disk had no room after all. None of them was written."""
         self._journal.truncate(unsynced[0][0].position)
         self._sequence = unsynced[0][0].sequence - 1
-        for intent, future in unsynced:
-            self._bytes -= op_bytes(intent.op)
+        for hint, future in unsynced:
+            self._bytes -= op_bytes(hint.op)
             if not future.done():
                 future.set_exception(StorageFull(full.detail))
 
-    def _add_pending(self, intent: Hint) -> None:
-        self._pending.append(intent)
+    def _add_pending(self, hint: Hint) -> None:
+        self._pending.append(hint)
         self.due = True
-        self._bytes += op_bytes(intent.op)
-        first, _ = self._spans.get(intent.epoch, (intent.sequence, 0))
-        self._spans[intent.epoch] = (first, intent.sequence)
-        op, once = intent.op, intent.once
-        self.overlay.add(op[1], Pending(intent.position, intent.stamp, op[2] if op[0] == OP_PUT else None, once))
-        if once is not None:
-            self._by_once[once] = intent
+        self._bytes += op_bytes(hint.op)
+        first, _ = self._spans.get(hint.epoch, (hint.sequence, 0))
+        self._spans[hint.epoch] = (first, hint.sequence)
+        op, idempotency_key = hint.op, hint.idempotency_key
+        self.overlay.add(
+            op[1], OverlayEntry(hint.position, hint.stamp, op[2] if op[0] == OP_PUT else None, idempotency_key)
+        )
+        if idempotency_key is not None:
+            self._by_idempotency_key[idempotency_key] = hint
 
     # -- handoff
 
     def batch(self) -> list[Hint]:
-        """The next intents to forward: of one epoch, in order, bounded."""
+        """The next hints to forward: of one epoch, in order, bounded."""
         taken: list[Hint] = []
         size = 0
-        for intent in islice(self._pending, limits.ENTRY_OPS_MAX):
-            size += op_bytes(intent.op)
-            if taken and (intent.epoch != taken[0].epoch or size > limits.INTENTS_BATCH_BYTES_MAX):
+        for hint in islice(self._pending, limits.ENTRY_OPS_MAX):
+            size += op_bytes(hint.op)
+            if taken and (hint.epoch != taken[0].epoch or size > limits.HINTS_BATCH_BYTES_MAX):
                 break
-            taken.append(intent)
+            taken.append(hint)
         return taken
 
     @property
@@ -392,7 +394,7 @@ class HintLog:
         return bool(self._pending or self._unsynced or self._settled)
 
     def settle(self, applied_index: int, durable_index: int) -> None:
-        """Drop the intents that are applied. This node has applied the log up to `applied_index`, and would have
+        """Drop the hints that are applied. This node has applied the log up to `applied_index`, and would have
         applied it up to `durable_index` after a restart.
         """
         epoch, mark = self._machine().mark(self._node)
@@ -409,7 +411,7 @@ class HintLog:
             self._durable_position = self._settled.popleft()[1]
         self._journal.set_commit(self._durable_position)
         self.due = self.unsettled
-        if self._dropped_bytes > limits.INTENT_SEGMENT_BYTES and not self._unsynced:
+        if self._dropped_bytes > limits.HINT_SEGMENT_BYTES and not self._unsynced:
             self._compact()
 
     def forgotten(self) -> None:
@@ -427,23 +429,23 @@ class HintLog:
         if first.sequence > (mark if first.epoch == epoch else 0) + 1:
             self._start_new_epoch(max(self.epoch, epoch), since=0)
 
-    def _drop(self, intent: Hint) -> None:
-        self.drained_position = intent.position
-        self._bytes -= op_bytes(intent.op)
-        self._dropped_bytes += op_bytes(intent.op)
-        self.overlay.remove(intent.op[1], intent.position)
-        if intent.once is not None and self._by_once.get(intent.once) is intent:
-            del self._by_once[intent.once]
-        last = self._spans[intent.epoch][1]
-        if intent.sequence == last:
-            del self._spans[intent.epoch]
+    def _drop(self, hint: Hint) -> None:
+        self.drained_position = hint.position
+        self._bytes -= op_bytes(hint.op)
+        self._dropped_bytes += op_bytes(hint.op)
+        self.overlay.remove(hint.op[1], hint.position)
+        if hint.idempotency_key is not None and self._by_idempotency_key.get(hint.idempotency_key) is hint:
+            del self._by_idempotency_key[hint.idempotency_key]
+        last = self._spans[hint.epoch][1]
+        if hint.sequence == last:
+            del self._spans[hint.epoch]
         else:
-            self._spans[intent.epoch] = (intent.sequence + 1, last)
+            self._spans[hint.epoch] = (hint.sequence + 1, last)
 
     def _compact(self) -> None:
         """Drop settled records from disk and memory, but keep the clock's last value."""
         self._dropped_bytes = 0
-        if not self._journal.room(limits.INTENT_OVERHEAD_BYTES):
+        if not self._journal.room(limits.HINT_OVERHEAD_BYTES):
             return
         try:
             self._note()
@@ -498,40 +500,38 @@ class HintLog:
         older epochs were applied, or belong to another copy of this directory.
         """
         self._sync()
-        applied = self._machine().intent_result
+        applied = self._machine().hint_result
         own = [
-            intent
-            for intent in self._pending
-            if intent.epoch >= since and applied(self._node, intent.epoch, intent.sequence) is None
+            hint
+            for hint in self._pending
+            if hint.epoch >= since and applied(self._node, hint.epoch, hint.sequence) is None
         ]
         log.error("writes_get_a_new_epoch", above=f"{above:x}", mine=f"{self.epoch:x}", moved=len(own))
         self.epoch = self._first_own_epoch = self._new_epoch(above)
         self._sequence = 0
-        for intent in own:
+        for hint in own:
             self._sequence += 1
             position = self._journal.entries[-1][1] + 1
-            moved = Hint(
-                position, self.epoch, self._sequence, intent.op, intent.stamp._replace(sequence=self._sequence)
-            )
-            self._journal.append(msgpack.packb((self.epoch, self._sequence, intent.op)), position, self._term)
-            self._moved[intent.epoch, intent.sequence] = (self.epoch, self._sequence)
+            moved = Hint(position, self.epoch, self._sequence, hint.op, hint.stamp._replace(sequence=self._sequence))
+            self._journal.append(msgpack.packb((self.epoch, self._sequence, hint.op)), position, self._term)
+            self._moved[hint.epoch, hint.sequence] = (self.epoch, self._sequence)
             self._unsynced.append((moved, self._loop.create_future()))
             self._bytes += op_bytes(moved.op)
         self._sync(reserve=True)
         while self._pending and self._pending[0].epoch != self.epoch:
             self._drop(self._pending.popleft())
-        while len(self._moved) > limits.INTENTS_PENDING_MAX:
+        while len(self._moved) > limits.HINTS_PENDING_MAX:
             del self._moved[next(iter(self._moved))]
 
     # -- receipts
 
     def is_pending(self, epoch: int, sequence: int) -> bool:
-        """Whether this intent was acknowledged here and is not applied here yet."""
+        """Whether this hint was acknowledged here and is not applied here yet."""
         first, last = self._spans.get(epoch, (1, 0))
         return first <= sequence <= last
 
     def present_name(self, epoch: int, sequence: int) -> tuple[int, int]:
-        """The current epoch and sequence number of an intent, which change when it is moved."""
+        """The current epoch and sequence number of a hint, which change when it is moved."""
         name = (epoch, sequence)
         while (moved := self._moved.get(name)) is not None:
             name = moved
@@ -543,7 +543,7 @@ class HintLog:
 
 
 def unapplied(journal: Journal, machine: Machine, node: str) -> int:
-    """The number of writes in the intent log of `node` that are not applied yet. Raises CorruptData."""
+    """The number of writes in the hint log of `node` that are not applied yet. Raises CorruptData."""
     epoch, mark = machine.mark(node)
     records = (_read_record(command, position) for command, position, _ in journal.entries[1:])
     return sum(1 for record in records if record[2] is not None and record[:2] > (epoch, mark))
@@ -562,7 +562,7 @@ def _read_record(command: bytes, position: int) -> tuple[int, int, Op | None, in
 
 
 def _read(command: bytes) -> tuple[int, int, Op | None, int, int]:
-    """The epoch, sequence number, operation and clock value of a record. A record without an intent has no operation,
+    """The epoch, sequence number, operation and clock value of a record. A record without a hint has no operation,
     and the retirement flag as its sequence number. Raises ValueError, TypeError or msgpack.UnpackException if it is
     malformed.
     """
@@ -574,7 +574,7 @@ def _read(command: bytes) -> tuple[int, int, Op | None, int, int]:
             raise ValueError(f"{str(record)[:200]}")
     else:
         epoch, sequence, op = record
-        if not (operations.is_well_formed_intent(op) and min(epoch, sequence) > 0):
+        if not (operations.is_well_formed_hint(op) and min(epoch, sequence) > 0):
             raise ValueError(f"{str(record)[:200]}")
         clock = op[-3:-1]
     numbers = (epoch, sequence, *clock)

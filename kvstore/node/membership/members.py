@@ -41,14 +41,14 @@ CHECK_SETTLED_EVERY_S: Final = 0.5  # while every member votes and has an identi
 class Membership:
     """`identity` is the identity of this node's data directory."""
 
-    def __init__(self, site: NodeContext, applied: AppliedWaits, retirement: Retirement, identity: str) -> None:
-        self._site = site
-        self._engine = site.engine
+    def __init__(self, context: NodeContext, applied: AppliedWaits, retirement: Retirement, identity: str) -> None:
+        self._context = context
+        self._engine = context.engine
         self._applied = applied
         self._retirement = retirement
         self._identity = identity
         self._timer: asyncio.TimerHandle | None = None
-        site.calls.serve(CALL_MEMBERS, self._serve)
+        context.calls.serve(CALL_MEMBERS, self._serve)
 
     async def add(self, name: str, peer: str, timeout_s: float) -> None:
         """Add `name` at `peer` (HOST:PORT) as a learner, which is promoted automatically. Raises KvError."""
@@ -67,7 +67,7 @@ class Membership:
         await self._on_leader([TRANSFER, name or "", ""], timeout_s)
 
     async def _on_leader(self, request: list[str], timeout_s: float) -> int | None:
-        at = self._site.in_s(timeout_s)
+        at = self._context.in_s(timeout_s)
         while True:
             leader = self._engine.leader
             try:
@@ -76,17 +76,17 @@ class Membership:
                     if done:
                         return lost
                 elif leader is not None:
-                    match await self._site.calls.call(leader, CALL_MEMBERS, request, at, context=current_context()):
+                    match await self._context.calls.call(leader, CALL_MEMBERS, request, at, context=current_context()):
                         case [int(lost)]:
                             return lost
                     return None
             except (NotSent, NoLeader):
                 if self._engine.leader == leader:
-                    await self._site.leaders.wait_change(at, read=False)
+                    await self._context.leaders.wait_change(at, read=False)
                 continue
             except (Expired, PeerGone):
                 raise DeadlineExceeded("the leader did not report the outcome of the change in time") from None
-            await self._site.leaders.wait(at, read=False)
+            await self._context.leaders.wait(at, read=False)
 
     async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
         if len(body) != 3 or not all(isinstance(text, str) for text in body):
@@ -94,7 +94,7 @@ class Membership:
         done, lost = False, None
         try:
             if self._engine.leads:
-                done, lost = await self._execute(body, self._site.in_s(limits.TIMEOUT_MS_DEFAULT / 1000))
+                done, lost = await self._execute(body, self._context.in_s(limits.TIMEOUT_MS_DEFAULT / 1000))
         except Expired:
             raise DeadlineExceeded("the change was begun, but not committed in time") from None
         if not done:
@@ -119,7 +119,7 @@ class Membership:
             await self._transfer(None, at)
             return False, None
         lost = await self._unreplicated_writes(name, at, force=detail == FORCE)
-        at = min(at, self._site.in_s(RETIRED_S / 2))  # the removal must be committed before the retirement ends
+        at = min(at, self._context.in_s(RETIRED_S / 2))  # the removal must be committed before the retirement ends
         since_s = await self._await_margin(name, at)  # again: a voter may have failed during the retirement
         await self._change(lambda now: self._without(now, name, since_s), at)
         return True, lost
@@ -129,8 +129,8 @@ class Membership:
         MembershipRefused unless it is 0.
         """
         member = self._engine.configuration.member(name)
-        within_s = min(RETIRE_S_MAX, RETIRE_SHARE_MAX * (at - self._site.loop.time()))
-        left = await self._retirement.retire(name, self._site.in_s(within_s))
+        within_s = min(RETIRE_S_MAX, RETIRE_SHARE_MAX * (at - self._context.loop.time()))
+        left = await self._retirement.retire(name, self._context.in_s(within_s))
         if left is None and (member is None or not member.voter):
             return 0  # a learner acknowledges nothing; one whose promotion was rolled back would have responded
         if left and not force:
@@ -160,7 +160,7 @@ class Membership:
             self._engine.leads
             and not self._leaves_majority(name, self._not_replicating(since_s))
             and self._leaves_majority(name, self._engine.unreachable())
-            and self._site.in_s(2 * CHECK_MARGIN_EVERY_S) < at
+            and self._context.in_s(2 * CHECK_MARGIN_EVERY_S) < at
         ):
             await asyncio.sleep(CHECK_MARGIN_EVERY_S)
         self._check_margin(name, since_s)
@@ -202,7 +202,7 @@ class Membership:
         """Make the change as soon as it can start, and wait until it is committed. `wanted` is evaluated again after
         each wait, because the previous change may have been the same one.
         """
-        future: asyncio.Future[None] = self._site.loop.create_future()
+        future: asyncio.Future[None] = self._context.loop.create_future()
 
         def done(_result: Any, _index: int, error: KvError | None) -> None:
             if not future.done():
@@ -216,12 +216,12 @@ class Membership:
                 raise MembershipRefused(objection.text)
             if not self._engine.leads:
                 raise NoLeader("this node stopped leading before the change had begun")
-        await self._site.deadlines.wait(future, at)
+        await self._context.deadlines.wait(future, at)
 
     async def _more_applied(self, at: float) -> bool:
         """Wait until this node has applied another entry; a temporary objection can only be lifted by one."""
         try:
-            await self._applied.wait(self._site.deadlines, self._engine.applied_index + 1, at)
+            await self._applied.wait(self._context.deadlines, self._engine.applied_index + 1, at)
         except Expired:
             return False
         return True
@@ -231,7 +231,7 @@ class Membership:
             return
         if name is not None and name not in self._engine.configuration.voters:
             raise MembershipRefused(f"{name} is not a voter")
-        future: asyncio.Future[None] = self._site.loop.create_future()
+        future: asyncio.Future[None] = self._context.loop.create_future()
 
         def done(error: KvError | None) -> None:
             if not future.done():
@@ -241,7 +241,7 @@ class Membership:
                     future.set_exception(MembershipRefused(error.detail))
 
         self._engine.transfer(name, done)
-        await self._site.deadlines.wait(future, at)
+        await self._context.deadlines.wait(future, at)
 
     # -- the leader's automatic changes
 
@@ -249,7 +249,7 @@ class Membership:
         """Start the periodic check of the members."""
         settled = all(member.voter and member.identity for member in self._engine.configuration.members)
         delay_s = CHECK_SETTLED_EVERY_S if settled else CHECK_EVERY_S
-        self._timer = self._site.loop.call_later(delay_s, self._check_members)
+        self._timer = self._context.loop.call_later(delay_s, self._check_members)
 
     def close(self) -> None:
         """Stop."""

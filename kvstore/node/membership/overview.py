@@ -73,17 +73,17 @@ class _Survey(NamedTuple):
 class Overview:
     """Queries the members and combines their responses."""
 
-    def __init__(self, site: NodeContext, cluster_id: str, intents: HintLog, alarms: Alarms, priority: int) -> None:
+    def __init__(self, context: NodeContext, cluster_id: str, hints: HintLog, alarms: Alarms, priority: int) -> None:
         self._priority = priority
-        self._site = site
+        self._context = context
         self._cluster_id = cluster_id
-        self._engine = site.engine
-        self._intents = intents
+        self._engine = context.engine
+        self._hints = hints
         self._alarms = alarms
         self.http = ""
         self.digests = Digests()
         self.machine = Machine()
-        site.calls.serve(CALL_STATUS, self._serve)
+        context.calls.serve(CALL_STATUS, self._serve)
 
     def _own(self) -> list[Any]:
         status = self._engine.status()
@@ -94,7 +94,7 @@ class Overview:
             status.last_index,
             self.http,
             shown,
-            len(self._intents),
+            len(self._hints),
             [list(alarm) for alarm in self._alarms],
         ]
 
@@ -106,8 +106,8 @@ class Overview:
             survey.backlogs.update(self._engine.backlogs())
             return self._own()
         try:
-            at = self._site.in_s(STATUS_TIMEOUT_S)
-            response = await self._site.calls.call(name, CALL_STATUS, [WITH_BACKLOGS], at)
+            at = self._context.in_s(STATUS_TIMEOUT_S)
+            response = await self._context.calls.call(name, CALL_STATUS, [WITH_BACKLOGS], at)
             if len(response) > _STATUS_FIELDS:
                 survey.backlogs.update(msgspec.convert(response[_STATUS_FIELDS], dict[str, Backlog]))
             return list(msgspec.convert(response[:_STATUS_FIELDS], _Status))

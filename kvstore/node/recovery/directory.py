@@ -73,7 +73,7 @@ class Opened(NamedTuple):
     journal: Journal
     snapshots: SnapshotStore
     machine: Machine
-    intents: Journal
+    hints: Journal
     vault: Vault = NO_KEYS
 
 
@@ -134,7 +134,7 @@ def open_directory(
         raise CorruptData(
             os.path.join(directory, "intents"),
             0,
-            "the intent log is missing, and with it writes that this node may have acknowledged",
+            "the hint log is missing, and with it writes that this node may have acknowledged",
             "Restore it from a backup, or replace this member by a new one.",
         )
     machine = _recover(directory, journal, snapshots)
@@ -145,16 +145,16 @@ def open_directory(
     below_log = initial if info is None else info.configuration
     journal.set_configuration(membership.folded(journal.entries, below_log))
     journal.sync()
-    intents = Journal.open(
+    hints = Journal.open(
         disk,
         os.path.join(directory, "intents"),
-        segment_bytes=min(segment_bytes, limits.INTENT_SEGMENT_BYTES),
+        segment_bytes=min(segment_bytes, limits.HINT_SEGMENT_BYTES),
         entropy=rng.randbytes,
         vault=vault,
     )
     if not begun:
         write_identity(disk, directory, identity, initial, begun=True)
-    return Opened(identity, initial, journal, snapshots, machine, intents, vault)
+    return Opened(identity, initial, journal, snapshots, machine, hints, vault)
 
 
 def has_identity(disk: Disk, directory: str) -> bool:

@@ -26,7 +26,7 @@ from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import CorruptData, LocalError, NewerFormat
 from kvstore.model import commands
 from kvstore.model.membership import Configuration
-from kvstore.node.hinted.hints import DIRECTORY as INTENTS
+from kvstore.node.hinted.hints import DIRECTORY as HINTS
 from kvstore.node.hinted.hints import unapplied
 from kvstore.node.recovery.directory import (
     IDENTITY_FILE,
@@ -55,7 +55,7 @@ _NEWER: Final = "A newer version of kvstore has written this backup: use that ve
 _NOTHING: Final = frozenset({"lost+found", LOCK, f"{UNFINISHED}.tmp"})
 _SNAPSHOTS: Final = "snapshots"
 # Entries that an interrupted attempt may leave.
-_MADE: Final = frozenset({UNFINISHED, IDENTITY_FILE, f"{IDENTITY_FILE}.tmp", _SNAPSHOTS, INTENTS})
+_MADE: Final = frozenset({UNFINISHED, IDENTITY_FILE, f"{IDENTITY_FILE}.tmp", _SNAPSHOTS, HINTS})
 
 
 class NotEmpty(LocalError):
@@ -80,7 +80,7 @@ class Backup(NamedTuple):
 
 class Remains(NamedTuple):
     """The summary of a surviving member. `last_index` and `last_term` are those of its last log entry; `uncommitted`
-    entries are not known to be committed; `intents` counts its unapplied writes at level ONE.
+    entries are not known to be committed; `hints` counts its unapplied writes at level ONE.
     """
 
     identity: Identity
@@ -89,7 +89,7 @@ class Remains(NamedTuple):
     uncommitted: int
     revision: int
     keys: int
-    intents: int
+    hints: int
     voters: tuple[str, ...]
 
 
@@ -138,7 +138,7 @@ def restore(
         text = f"{cluster_id}\n{backup.snapshot.index} {backup.snapshot.term} {backup.revision} {backup.digest:x}"
         cluster_id = hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
     identity = Identity(cluster_id, bootstrap.name, f"{rng.getrandbits(64):016x}", 0)
-    _write(disk, directory, machine, identity, first_configuration(bootstrap), intents=None, vault=vault)
+    _write(disk, directory, machine, identity, first_configuration(bootstrap), hints=None, vault=vault)
     return identity
 
 
@@ -149,11 +149,11 @@ def examine(disk: Disk, directory: str, bootstrap: Bootstrap, rng: random.Random
     committed = opened.journal.commit_index
     _apply_all(opened)
     machine, name = opened.machine, opened.identity.name
-    intents = unapplied(opened.intents, machine, name)
+    hints = unapplied(opened.hints, machine, name)
     voters = opened.journal.configuration.voters
     keys = len(machine) + len(machine.collections) + len(machine.streams)
     _close(opened)
-    return Remains(opened.identity, index, term, max(index - committed, 0), machine.revision, keys, intents, voters)
+    return Remains(opened.identity, index, term, max(index - committed, 0), machine.revision, keys, hints, voters)
 
 
 def recover(
@@ -176,8 +176,8 @@ def recover(
         identity = opened.identity._replace(
             cluster_id=f"{rng.getrandbits(64):016x}", identity=f"{rng.getrandbits(64):016x}"
         )
-        intents = os.path.join(directory, INTENTS)
-        _write(disk, into, opened.machine, identity, first_configuration(bootstrap), intents=intents, vault=vault)
+        hints = os.path.join(directory, HINTS)
+        _write(disk, into, opened.machine, identity, first_configuration(bootstrap), hints=hints, vault=vault)
     finally:
         _close(opened)
     return identity
@@ -221,7 +221,7 @@ def _open(disk: Disk, directory: str, bootstrap: Bootstrap, rng: random.Random, 
 
 
 def _close(opened: Opened) -> None:
-    opened.intents.close()
+    opened.hints.close()
     opened.journal.close()
 
 
@@ -242,10 +242,10 @@ def _write(
     identity: Identity,
     members: Configuration,
     *,
-    intents: str | None,
+    hints: str | None,
     vault: Vault,
 ) -> None:
-    """Write the new directory, marked as unfinished until it is durable. `intents`: an intent log to copy into it."""
+    """Write the new directory, marked as unfinished until it is durable. `hints`: a hint log to copy into it."""
     entries = set(disk.list(directory)) - _NOTHING if disk.exists(directory) else set()
     if entries and not (UNFINISHED in entries and entries <= _MADE):
         raise NotEmpty(f"{directory}: there is something in it already; name a new directory")
@@ -254,8 +254,8 @@ def _write(
     with hold(directory):
         write_whole(disk, directory, UNFINISHED, [b"A new cluster is being made here.\n"])
         _remove_attempt(disk, directory)
-        if intents is not None:
-            _copy_files(disk, intents, os.path.join(directory, INTENTS))
+        if hints is not None:
+            _copy_files(disk, hints, os.path.join(directory, HINTS))
         index, term = machine.applied_index, machine.applied_term
         configuration = Configuration(index, members.members)
         writer = SnapshotStore(disk, os.path.join(directory, _SNAPSHOTS), vault).writer(index, term, configuration)
@@ -271,7 +271,7 @@ def _remove_attempt(disk: Disk, directory: str) -> None:
     """Remove the files of an interrupted attempt."""
     if has_identity(disk, directory):
         disk.remove(os.path.join(directory, IDENTITY_FILE))
-    for part in (_SNAPSHOTS, INTENTS):
+    for part in (_SNAPSHOTS, HINTS):
         below = os.path.join(directory, part)
         for name in disk.list(below) if disk.exists(below) else ():
             disk.remove(os.path.join(below, name))

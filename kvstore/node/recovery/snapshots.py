@@ -199,13 +199,13 @@ class Backups:
 
     def __init__(
         self,
-        site: NodeContext,
+        context: NodeContext,
         compaction: Compaction,
         offload: Offload,
         machine: Callable[[], Machine],
         catch_up: Callable[[float], Awaitable[None]],
     ) -> None:
-        self._site = site
+        self._context = context
         self._compaction = compaction
         self._offload = offload
         self._machine = machine
@@ -216,12 +216,12 @@ class Backups:
         """A backup with everything that was acknowledged before (QUORUM), or that this node has applied (ONE). Raises
         Overloaded, StorageFull, DeadlineExceeded.
         """
-        self._site.fence.check(read=True, level=level)
+        self._context.fence.check(read=True, level=level)
         if self._open >= limits.BACKUPS_MAX:
             raise Overloaded(f"{self._open} backups are being read from this node already", read=True)
         self._open += 1
         try:
-            info, file = await self._fresh(level, self._site.in_s(timeout_s))
+            info, file = await self._fresh(level, self._context.in_s(timeout_s))
         except BaseException:
             self._ended()
             raise
@@ -243,7 +243,7 @@ class Backups:
 
 # Key rotation: files that use another key than the active one are replaced, even without any writes.
 #
-# The log and the intent log start a new segment at once, and a snapshot is taken with the active key. After followers
+# The log and the hint log start a new segment at once, and a snapshot is taken with the active key. After followers
 # have had some time to fetch the old segments, these are dropped, including the tail that is usually kept. Until then
 # `in_use` reports the keys that are still needed. Backups are not rewritten.
 
@@ -257,7 +257,7 @@ class KeyRotation:
         loop: asyncio.AbstractEventLoop,
         vault: Vault,
         journal: Journal,
-        intents: HintLog,
+        hints: HintLog,
         snapshots: SnapshotStore,
         compaction: Compaction,
         machine: Callable[[], Machine],
@@ -267,7 +267,7 @@ class KeyRotation:
         self._loop = loop
         self._vault = vault
         self._journal = journal
-        self._intents = intents
+        self._hints = hints
         self._snapshots = snapshots
         self._compaction = compaction
         self._machine = machine
@@ -296,7 +296,7 @@ class KeyRotation:
 
     def in_use(self) -> Mapping[int, int]:
         """The number of files by key number; 0 stands for unencrypted files."""
-        files = Counter(segment.key_id for segment in (*self._journal.segments, *self._intents.segments))
+        files = Counter(segment.key_id for segment in (*self._journal.segments, *self._hints.segments))
         if (newest := self._snapshots.latest()) is not None:
             files[newest.key_id] += 1
         return files
@@ -329,7 +329,7 @@ class KeyRotation:
 
     async def _renew(self) -> None:
         self._journal.renew()
-        self._intents.renew(self._vault.active)
+        self._hints.renew(self._vault.active)
         machine, behind = self._machine(), last_by_other_key(self._journal.segments, self._vault.active)
         newest = self._snapshots.latest()
         lacks = not self._snapshots.current or (behind and (newest is None or newest.index < behind))

@@ -174,7 +174,7 @@ def blocking(kind: int, *, timeout_at: int = -1, sources: slice = slice(None)) -
                 except Overloaded:
                     if services.loop.time() >= until:
                         raise
-                    await client.wait_while_connected(asyncio.sleep(limits.RUN_RETRY_S, result=True))
+                    await client.wait_while_connected(asyncio.sleep(limits.ATOMIC_BATCH_RETRY_S, result=True))
                 else:
                     return None if reply is NIL_ARRAY else reply
 

@@ -111,7 +111,9 @@ OPERATIONS = (
     log.checked(log.put(b"k", b"v"), 6),
     log.put(b"k", b"v", ttl_ms=60_000),
     log.open_session("alice"),
-    log.stream(streams.STREAM_ADD, b"s", b"", streams.pack_fields((b"total", b"19.9")), None, 0, once=b"order 71"),
+    log.stream(
+        streams.STREAM_ADD, b"s", b"", streams.pack_fields((b"total", b"19.9")), None, 0, idempotency_token=b"order 71"
+    ),
     log.stream(streams.STREAM_ADD, b"s", EVENT, b"", (streams.TRIM_EVENTS, 100, 0), 1),
     log.stream(streams.STREAM_TRIM, b"s", (streams.TRIM_BELOW, EVENT, 10)),
     log.stream(streams.STREAM_DELETE, b"s", (EVENT,)),
@@ -137,7 +139,7 @@ if HAS_DEADLINES:
 if features.LEVEL >= 8:
     OPERATIONS += (log.run([], [(steps.STRING_INCREMENT, (b"k",), -2, 1)]),)
 
-INTENTS = [
+HINTS = [
     (log.OP_PUT, b"k", b"v", STAMP.ms, 0, None),
     (log.OP_PUT, b"k", b"w", STAMP.ms, 1, b"order 70"),
     (log.OP_DELETE, b"k", STAMP.ms, 2, None),
@@ -183,7 +185,7 @@ def main() -> None:
     greetings = [(each, messages.encode_greeting(each)) for each in GREETINGS]
     spoken = [(each, messages.encode_message(each)) for each in MESSAGES]
     entries = [*(log.encode([each], STAMP) for each in OPERATIONS), log.encode(list(OPERATIONS), STAMP)]
-    entries.append(log.encode_intents(INTENTS, STAMP, ORIGIN))
+    entries.append(log.encode_hints(HINTS, STAMP, ORIGIN))
     entries.append(log.encode_clock_step(STAMP))
     if HAS_DEADLINES:
         entries.append(log.encode([log.put(b"k", b"v")], STAMP, log.ClockReading(86_400_000, resumed=True)))

@@ -88,7 +88,7 @@ async def test_an_element_is_not_released_by_a_node_that_was_cut_off(server, red
     monkeypatch.setattr(limits, "REDIS_RECEIVED_AFTER_S", 600)
     await redis("RPUSH q a")
     assert await redis("LPOP q") == "a"
-    handouts, writer = server.server._services.handouts, server.server._services.changes.runs
+    handouts, writer = server.server._services.handouts, server.server._services.changes.atomic_batches
     attempts = []
 
     async def fail_once(*arguments, **options):
@@ -135,7 +135,7 @@ async def test_transaction_is_recomputed_if_its_reads_change(server, redis):
 
     def interfere(op):
         del server.store._judged
-        server.store._apply(commands.run((), [(steps.PUSH, (b"q",), 0, (b"b",), 0)]))
+        server.store._apply(commands.atomic_batch((), [(steps.PUSH, (b"q",), 0, (b"b",), 0)]))
         return server.store._apply(op)
 
     server.store._judged = interfere
@@ -195,7 +195,7 @@ async def test_a_renamed_key_keeps_the_lease_that_this_node_has_granted(server, 
 async def test_set_replaces_a_collection_that_this_node_had_not_seen(server, redis):
     def interfere(op):
         del server.store._judged
-        server.store._apply(commands.run((), [(steps.PUSH, (b"k",), 0, (b"a",), 0)]))
+        server.store._apply(commands.atomic_batch((), [(steps.PUSH, (b"k",), 0, (b"a",), 0)]))
         return server.store._apply(op)
 
     server.store._judged = interfere

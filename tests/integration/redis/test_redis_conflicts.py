@@ -33,7 +33,7 @@ async def distant(server, redis, monkeypatch):
     """A client of a second node. Before each of its writes arrives, `redis` sends INCR n, and has 50 ms for it."""
     other = RedisServer(server.store, Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
     await other.start()
-    runs, near = other._services.changes.runs, []
+    runs, near = other._services.changes.atomic_batches, []
     write = runs.write
 
     async def delayed(*arguments, **options):
@@ -104,7 +104,7 @@ async def test_script_reruns_if_a_large_collection_changes_concurrently(server, 
     async def interfere(self, words):
         monkeypatch.setattr(_ScriptCommands, "execute", execute)
         reply = await execute(self, words)
-        server.store._apply(commands.run((), [(steps.LIST_TRIM, (b"list",), 50, -1)]))
+        server.store._apply(commands.atomic_batch((), [(steps.LIST_TRIM, (b"list",), 50, -1)]))
         return reply
 
     monkeypatch.setattr(_ScriptCommands, "execute", interfere)
@@ -114,7 +114,7 @@ async def test_script_reruns_if_a_large_collection_changes_concurrently(server, 
 
 async def test_loop_steps_are_merged_in_order(redis, monkeypatch):
     pytest.importorskip("lupa")
-    monkeypatch.setattr("kvstore.model.steps.RUN_STEPS_MAX", 12)
+    monkeypatch.setattr("kvstore.model.steps.ATOMIC_BATCH_STEPS_MAX", 12)
     script = """for i = 1, 90 do
         redis.call(i == 80 and 'lpush' or 'rpush', 'list', i)
         redis.call('hset', 'hash', i % 2, i)

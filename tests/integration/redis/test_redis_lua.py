@@ -124,7 +124,7 @@ async def test_a_script_is_atomic_in_transactions_and_databases(server, redis):
 
     def interfere(op):
         del server.store._judged
-        server.store._apply(commands.run((), [(steps.PUSH, (b"__db2__:q",), 1, (b"urgent",), 0)]))
+        server.store._apply(commands.atomic_batch((), [(steps.PUSH, (b"__db2__:q",), 1, (b"urgent",), 0)]))
         return server.store._apply(op)
 
     await redis("RPUSH q e")

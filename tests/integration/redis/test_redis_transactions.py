@@ -119,7 +119,7 @@ async def test_watch_works_with_older_members(fixture: RedisFixture) -> None:
 
 async def test_invalid_transactions_are_refused(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REDIS_QUEUED_COMMANDS_MAX", 8)
-    monkeypatch.setattr(steps, "RUN_STEPS_MAX", 7)
+    monkeypatch.setattr(steps, "ATOMIC_BATCH_STEPS_MAX", 7)
     monkeypatch.setattr(limits, "TXN_OPS_MAX", 7)
     wire = await fixture.wire()
     assert error_text(await wire.ask("EXEC")) == "ERR EXEC without MULTI"

@@ -34,7 +34,7 @@ async def redis(server, monkeypatch):
     await redis("ZADD", "ranked", *sorted([*range(LENGTH)] * 2))
     await redis("SET", "large", "x" * 100_000)
     await redis.transaction(*["XADD stream * f v"] * 200)
-    monkeypatch.setattr(limits, "RUN_WORK_UNITS_MAX", 100 * work.CHANGE)
+    monkeypatch.setattr(limits, "ATOMIC_BATCH_WORK_UNITS_MAX", 100 * work.CHANGE)
     return redis
 
 
@@ -99,7 +99,7 @@ def test_the_state_machine_enforces_the_documented_bound(searches, status):
     machine, queue = Machine(), List()
     queue.elements.extend([b"job"] * 100_000)
     machine.collections.store(b"q", queue)
-    op = commands.run((), [(steps.LIST_REMOVE, (b"q",), 1, b"job")] * searches)
+    op = commands.atomic_batch((), [(steps.LIST_REMOVE, (b"q",), 1, b"job")] * searches)
     (result,) = machine.apply(
         machine.applied_index + 1, 1, commands.decode(commands.encode([op], Stamp(1, 0, "n1", 0)))
     )

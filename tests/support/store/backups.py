@@ -7,7 +7,7 @@ from kvstore.model.membership import Configuration, Member
 from kvstore.state.machine import Machine
 from kvstore.storage.disk import OsDisk
 from kvstore.storage.snapshots import SnapshotStore
-from tests.support.store.machines import apply, apply_intents, intent_put
+from tests.support.store.machines import apply, apply_hints, hint_put
 
 OLD = Configuration(1, (Member("n1", "127.0.0.1:9", "", True, "old"),))
 
@@ -18,8 +18,8 @@ def busy_machine() -> Machine:
     for number in range(700):
         apply(machine, put(b"%04d" % number, b"v%d" % number), at=1_000 + number)
     apply(machine, delete(b"0003"), grant(5_000), open_session(), at=3_000)
-    apply(machine, put(b"leased", b"x", lease=1), put(b"once", b"y", once=b"name"), at=3_001)
-    apply_intents(machine, Origin("n2", 7, 0, 1), intent_put(b"one", b"z", 3_002), at=3_002)
+    apply(machine, put(b"leased", b"x", lease=1), put(b"once", b"y", idempotency_token=b"name"), at=3_001)
+    apply_hints(machine, Origin("n2", 7, 0, 1), hint_put(b"one", b"z", 3_002), at=3_002)
     apply(machine, compact(12), at=3_003)
     return machine
 

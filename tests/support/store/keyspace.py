@@ -39,7 +39,7 @@ def apply(store: MemoryStore, op: Op):
 
 
 def run(store: MemoryStore, *steps: Step) -> None:
-    apply(store, commands.run((), steps))
+    apply(store, commands.atomic_batch((), steps))
 
 
 def fill(store: MemoryStore, *keys: KeyPart) -> None:

@@ -8,8 +8,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from kvstore.model.membership import Configuration
-from kvstore.model.membership import Member as Seat
+from kvstore.model.membership import Configuration, Member
 from kvstore.raft import membership
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.interfaces import ProposalDone
@@ -41,8 +40,8 @@ class LabNode:
         self.slow_disk = False  # what is begun beside the loop ends with `finish`
         self.under_way: tuple[Callable[[], None], Callable[[OSError | None], None]] | None = None
         self.journal = Journal.open(disk, "/journal", segment_bytes=lab.segment_bytes)
-        seats = tuple(Seat(each, "", "", not joins or each != name, "") for each in sorted({*lab.names, name}))
-        initial = Configuration(0 if joins else 1, seats)
+        members = tuple(Member(each, "", "", not joins or each != name, "") for each in sorted({*lab.names, name}))
+        initial = Configuration(0 if joins else 1, members)
         self.journal.set_configuration(membership.folded(self.journal.entries, initial))
         self.journal.sync()
         self.snapshots = SnapshotStore(disk, "/snapshots")
@@ -57,7 +56,7 @@ class LabNode:
             host=self,
             applied_index=1,
             initial=initial,
-            beside=self,
+            executor=self,
             synced=lambda _seconds: None,
         )
 

@@ -6,7 +6,7 @@ from typing import Any
 import msgpack
 
 from kvstore.model.commands import (
-    KIND_INTENTS,
+    KIND_HINTS,
     KIND_OPS,
     ClockReading,
     Command,
@@ -14,7 +14,7 @@ from kvstore.model.commands import (
     Origin,
     decode,
     encode,
-    encode_intents,
+    encode_hints,
 )
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import OpResult
@@ -77,24 +77,24 @@ def apply(machine: Machine, *ops: Op, at: int = 0, node: str = "n1", clock_ms: i
     return machine.apply(machine.applied_index + 1, machine.applied_term or 1, decode(data))
 
 
-def apply_intents(machine: Machine, origin: Origin, *ops: Op, at: int = 0) -> list[OpResult]:
+def apply_hints(machine: Machine, origin: Origin, *ops: Op, at: int = 0) -> list[OpResult]:
     """An entry of one node's level ONE writes. If `origin` does not tell the leader's wall clock, it is at log time."""
     origin = origin._replace(wall_ms=origin.wall_ms or max(at, machine.last_stamp.ms))
-    data = encode_intents(list(ops), Stamp(at, 0, "n1", 0), origin)
+    data = encode_hints(list(ops), Stamp(at, 0, "n1", 0), origin)
     return machine.apply(machine.applied_index + 1, machine.applied_term or 1, decode(data))
 
 
-def intent_put(key: bytes, value: bytes, ms: int, counter: int = 0, once: bytes | None = None) -> Op:
+def hint_put(key: bytes, value: bytes, ms: int, counter: int = 0, idempotency_key: bytes | None = None) -> Op:
     """A level ONE put with the stamp that its node gave it."""
-    return (0, key, value, ms, counter, once)
+    return (0, key, value, ms, counter, idempotency_key)
 
 
-def intent_delete(key: bytes, ms: int, counter: int = 0, once: bytes | None = None) -> Op:
+def hint_delete(key: bytes, ms: int, counter: int = 0, idempotency_key: bytes | None = None) -> Op:
     """A level ONE delete with the stamp that its node gave it."""
-    return (1, key, ms, counter, once)
+    return (1, key, ms, counter, idempotency_key)
 
 
 def command(*ops: Any, stamp: Any = None, origin: Any = None, session: Any = None) -> Command:
     """An envelope that may be malformed: it does not pass through the codec."""
     stamp = Stamp(5, 0, "n1", 0) if stamp is None else stamp
-    return Command(KIND_OPS if origin is None else KIND_INTENTS, list(ops), stamp, session, origin)
+    return Command(KIND_OPS if origin is None else KIND_HINTS, list(ops), stamp, session, origin)

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from kvstore.model import commands
-from kvstore.model.commands import Once
+from kvstore.model.commands import IdempotencyToken
 from kvstore.model.primitives import Level
 from kvstore.model.results import ReadAnswer, Receipt, WriteAnswer
 from kvstore.node.node import Node
@@ -73,17 +73,23 @@ def asked(
     value: bytes | None,
     level: Level = QUORUM,
     *,
-    once: Once | None = None,
+    idempotency_token: IdempotencyToken | None = None,
     condition: int | None = None,
     timeout_s: float = 2.0,
 ) -> Any:
     """Start a put, or a delete if `value` is None."""
     if value is None:
         return cluster.call(
-            name, lambda node: node.delete(key, level=level, condition=condition, once=once, timeout_s=timeout_s)
+            name,
+            lambda node: node.delete(
+                key, level=level, condition=condition, idempotency_token=idempotency_token, timeout_s=timeout_s
+            ),
         )
     return cluster.call(
-        name, lambda node: node.put(key, value, level=level, condition=condition, once=once, timeout_s=timeout_s)
+        name,
+        lambda node: node.put(
+            key, value, level=level, condition=condition, idempotency_token=idempotency_token, timeout_s=timeout_s
+        ),
     )
 
 
@@ -93,9 +99,11 @@ def write(cluster: SimCluster, name: str, key: bytes, value: bytes | None, level
     return answer
 
 
-def write_one(cluster: SimCluster, name: str, key: bytes, value: bytes | None, once: bytes | None = None) -> str:
+def write_one(
+    cluster: SimCluster, name: str, key: bytes, value: bytes | None, idempotency_token: bytes | None = None
+) -> str:
     """The receipt of a write at level ONE."""
-    answer = write(cluster, name, key, value, ONE, once=once)
+    answer = write(cluster, name, key, value, ONE, idempotency_token=idempotency_token)
     assert (answer.outcome, answer.acked, answer.revision) == ("pending", 1, None)
     receipt: str = answer.receipt
     return receipt

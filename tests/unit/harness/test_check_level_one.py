@@ -3,18 +3,18 @@
 import pytest
 
 from kvjepsen.simulator.checks import Answered, Broken, History
-from kvstore.model.commands import Op, Origin, encode_intents
+from kvstore.model.commands import Op, Origin, encode_hints
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
-from tests.support.store.machines import intent_delete, intent_put
+from tests.support.store.machines import hint_delete, hint_put
 
 KEY = b"k"
 MINE = 1_000
 
 
 def entry(index: int, node: str, *ops: Op) -> tuple[bytes, int, int]:
-    """A log entry that holds a node's first intents."""
-    return b"\0" + encode_intents(list(ops), Stamp(MINE, 0, "n3", 0), Origin(node, 1, 0, 1, MINE)), index, 1
+    """A log entry that holds a node's first hints."""
+    return b"\0" + encode_hints(list(ops), Stamp(MINE, 0, "n3", 0), Origin(node, 1, 0, 1, MINE)), index, 1
 
 
 def write(history: History, kind: str, at_s: float, *nodes: str, receipt: str | None) -> Answered:
@@ -32,7 +32,7 @@ def read(history: History, shown: Record | None, began_s: float, at_s: float, re
     return answered
 
 
-PUT = intent_put(KEY, b"mine", 10)
+PUT = hint_put(KEY, b"mine", 10)
 WITHOUT = "without a write of its own node"
 
 
@@ -49,7 +49,10 @@ def test_pending_copy_of_a_delete_may_hide_the_write() -> None:
     write(history, "put", 1.0, "n1", receipt="n1.1.1")
     write(history, "delete", 2.0, "n2", "n1", receipt="n2.1.1")
     read(history, None, 3.0, 3.0, 0, 1)
-    log = [entry(2, "n1", PUT, intent_delete(KEY, 12, once=b"o")), entry(3, "n2", intent_delete(KEY, 11, once=b"o"))]
+    log = [
+        entry(2, "n1", PUT, hint_delete(KEY, 12, idempotency_key=b"o")),
+        entry(3, "n2", hint_delete(KEY, 11, idempotency_key=b"o")),
+    ]
     history.check(log, frozenset())
 
 
@@ -59,7 +62,10 @@ def test_delete_already_applied_elsewhere_cannot_hide_the_write() -> None:
     write(history, "put", 1.0, "n1", receipt="n1.1.1")
     write(history, "delete", 2.0, "n2", "n1", receipt="n2.1.1")
     read(history, None, 3.0, 3.0, 1, 2)
-    log = [entry(2, "n2", intent_delete(KEY, 9, once=b"o")), entry(3, "n1", PUT, intent_delete(KEY, 12, once=b"o"))]
+    log = [
+        entry(2, "n2", hint_delete(KEY, 9, idempotency_key=b"o")),
+        entry(3, "n1", PUT, hint_delete(KEY, 12, idempotency_key=b"o")),
+    ]
     with pytest.raises(Broken, match=WITHOUT):
         history.check(log, frozenset())
 
@@ -74,7 +80,7 @@ def test_delete_counts_only_between_write_and_read_response(at_s: float, holds: 
     if not deleted_first:
         write(history, "delete", at_s, "n1", receipt="n1.1.2")
     read(history, None, 2.0, 3.0, 0, 1)
-    ops = (intent_delete(KEY, 5), PUT) if deleted_first else (PUT, intent_delete(KEY, 12))
+    ops = (hint_delete(KEY, 5), PUT) if deleted_first else (PUT, hint_delete(KEY, 12))
     if holds:
         history.check([entry(2, "n1", *ops)], frozenset())
     else:
@@ -88,11 +94,11 @@ def test_write_applied_through_another_nodes_copy_need_not_show(copied: bool) ->
     history = History()
     write(history, "put", 1.0, "n1", "n2", receipt="n1.1.1")
     read(history, Record(b"other", 1, 2, 2, 0, Stamp(20, 0, "n3", 1)), 3.0, 3.0, 2, 3)
-    once = b"o" if copied else None
+    idempotency_token = b"o" if copied else None
     log = [
-        entry(2, "n2", intent_put(KEY, b"mine" if copied else b"first", 9, once=once)),
-        entry(3, "n3", intent_put(KEY, b"other", 20)),
-        entry(4, "n1", intent_put(KEY, b"mine", 30, once=once)),
+        entry(2, "n2", hint_put(KEY, b"mine" if copied else b"first", 9, idempotency_key=idempotency_token)),
+        entry(3, "n3", hint_put(KEY, b"other", 20)),
+        entry(4, "n1", hint_put(KEY, b"mine", 30, idempotency_key=idempotency_token)),
     ]
     if copied:
         history.check(log, frozenset())

@@ -338,7 +338,7 @@ def test_routes_are_unique_and_head_accompanies_get() -> None:
 def test_idempotency_key_and_session_headers_are_parsed(
     keys: tuple[str, ...], sessions: tuple[str, ...], expected: object
 ) -> None:
-    assert parse.once(keys, sessions) == expected
+    assert parse.idempotency_token(keys, sessions) == expected
 
 
 @pytest.mark.parametrize(
@@ -366,7 +366,7 @@ def test_idempotency_key_and_session_headers_are_parsed(
 )
 def test_invalid_idempotency_key_or_session_header_is_refused(keys: tuple[str, ...], sessions: tuple[str, ...]) -> None:
     with pytest.raises(BadRequest) as refused:
-        parse.once(keys, sessions)
+        parse.idempotency_token(keys, sessions)
     assert refused.value.outcome == "not_applied"
 
 

@@ -62,4 +62,4 @@ def test_old_log_entries_decode_and_encode_identically(told: dict[str, Any]) -> 
         elif command.origin is None:
             assert commands.encode(list(command.ops), command.stamp, command.clock) == data
         else:
-            assert commands.encode_intents(list(command.ops), command.stamp, command.origin) == data
+            assert commands.encode_hints(list(command.ops), command.stamp, command.origin) == data

@@ -12,7 +12,7 @@ from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Stamp
 from kvstore.storage.journal import Journal, JournalFailed
 from tests.support.store.crash_disk import KEPT, LOST, CrashDisk
-from tests.support.store.intent_logs import DIRECTORY, SEGMENT_BYTES, HandClock, OpenLog, node_disk, what
+from tests.support.store.hint_logs import DIRECTORY, SEGMENT_BYTES, HandClock, OpenLog, node_disk, what
 
 
 def used_bytes(disk: CrashDisk) -> int:
@@ -89,7 +89,7 @@ def test_clock_stays_above_the_last_stamp_after_wall_clock_regression() -> None:
 
 
 def test_hints_beyond_the_count_limit_get_429_and_are_dropped(monkeypatch) -> None:
-    monkeypatch.setattr(limits, "INTENTS_PENDING_MAX", 3)
+    monkeypatch.setattr(limits, "HINTS_PENDING_MAX", 3)
     disk = node_disk()
     opened = OpenLog(disk)
     futures = [opened.ask(b"k", b"v") for _ in range(3)]
@@ -107,7 +107,7 @@ def test_hints_beyond_the_count_limit_get_429_and_are_dropped(monkeypatch) -> No
 
 
 def test_hints_beyond_the_byte_limit_are_refused_until_some_settle(monkeypatch) -> None:
-    monkeypatch.setattr(limits, "INTENTS_PENDING_BYTES_MAX", 3_000)
+    monkeypatch.setattr(limits, "HINTS_PENDING_BYTES_MAX", 3_000)
     opened = OpenLog(node_disk())
     opened.add(b"k", bytes(2_000))
     opened.ask(b"k", bytes(100))
@@ -125,7 +125,7 @@ def test_a_disk_without_room_gives_507_and_nothing_is_kept() -> None:
     opened.add(b"k")
     fill(disk)
     taken = 1
-    while opened.journal.room(limits.INTENT_OVERHEAD_BYTES + 51):
+    while opened.journal.room(limits.HINT_OVERHEAD_BYTES + 51):
         opened.add(b"k", bytes(50))
         taken += 1
     with pytest.raises(StorageFull) as refused:
@@ -151,7 +151,7 @@ def test_disk_full_at_fsync_gives_507_to_all_waiters(monkeypatch) -> None:
     assert opened.failures == []
     disk.capacity_bytes = 1 << 40
     assert opened.add(b"k").sequence == 2, "their numbers are free again"
-    assert [intent.sequence for intent in OpenLog(disk.after_crash(LOST), incarnation=2).pending()] == [1, 2]
+    assert [hint.sequence for hint in OpenLog(disk.after_crash(LOST), incarnation=2).pending()] == [1, 2]
 
 
 def test_a_failed_fsync_acknowledges_nothing_and_stops_the_node() -> None:
@@ -206,9 +206,9 @@ def test_a_batch_is_of_one_epoch_in_order_and_bounded(monkeypatch) -> None:
     assert opened.log.batch() == older[2:]
     opened.settle(older[3].epoch, older[3].sequence)
     assert opened.log.batch() == newer
-    monkeypatch.setattr(limits, "INTENTS_BATCH_BYTES_MAX", 2 * op_bytes(newer[0].op))
+    monkeypatch.setattr(limits, "HINTS_BATCH_BYTES_MAX", 2 * op_bytes(newer[0].op))
     assert opened.log.batch() == newer[:2]
-    monkeypatch.setattr(limits, "INTENTS_BATCH_BYTES_MAX", 1)
+    monkeypatch.setattr(limits, "HINTS_BATCH_BYTES_MAX", 1)
     assert opened.log.batch() == newer[:1], "never none, or it would never go on"
 
 
@@ -230,14 +230,16 @@ def test_settling_prunes_exactly_what_is_covered_and_the_overlay_follows(covered
     left = everything[covered:]
     assert opened.pending() == left
     assert len(opened.log) == len(left)
-    for place, intent in enumerate(everything):
-        assert opened.log.is_pending(intent.epoch, intent.sequence) == (place >= covered)
-    newest = {what(intent.op)[0]: intent for intent in left}
+    for place, hint in enumerate(everything):
+        assert opened.log.is_pending(hint.epoch, hint.sequence) == (place >= covered)
+    newest = {what(hint.op)[0]: hint for hint in left}
     shown = {key: of_key[-1].position for key, of_key in opened.log.overlay._keys.items()}
-    assert shown == {key: intent.position for key, intent in newest.items()}
+    assert shown == {key: hint.position for key, hint in newest.items()}
     kept = sorted(pending.position for of_key in opened.log.overlay._keys.values() for pending in of_key)
-    assert kept == [intent.position for intent in left]
-    assert set(opened.log._by_once) == {intent.once for intent in left if intent.once is not None}
+    assert kept == [hint.position for hint in left]
+    assert set(opened.log._by_idempotency_key) == {
+        hint.idempotency_key for hint in left if hint.idempotency_key is not None
+    }
     assert opened.log.drained_position == (everything[covered - 1].position if covered else 1)
     # Told once more, as every applied entry does, it changes nothing; nor does an older word.
     if covered:
@@ -249,19 +251,19 @@ def test_settling_prunes_exactly_what_is_covered_and_the_overlay_follows(covered
 def test_settled_hints_are_not_pending_after_a_clean_restart() -> None:
     disk = node_disk()
     opened = OpenLog(disk)
-    intents = [opened.add(b"k%d" % number) for number in range(6)]
-    opened.settle(intents[3].epoch, intents[3].sequence)
+    hints = [opened.add(b"k%d" % number) for number in range(6)]
+    opened.settle(hints[3].epoch, hints[3].sequence)
     opened.close()
-    assert OpenLog(disk, incarnation=2).pending() == intents[4:]
+    assert OpenLog(disk, incarnation=2).pending() == hints[4:]
 
 
 def test_drain_waits_for_the_last_hint_not_a_clock_record(monkeypatch) -> None:
     """A clock record is not a write, so a wait for it to be applied would never end."""
-    monkeypatch.setattr(limits, "INTENT_SEGMENT_BYTES", 500)
+    monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 500)
     opened = OpenLog(node_disk())
-    intents = [opened.add(b"k", bytes(250)) for _ in range(3)]
-    opened.settle(intents[1].epoch, intents[1].sequence)
-    assert opened.journal.entries[-1][1] > intents[2].position, "the clock was noted behind it"
+    hints = [opened.add(b"k", bytes(250)) for _ in range(3)]
+    opened.settle(hints[1].epoch, hints[1].sequence)
+    assert opened.journal.entries[-1][1] > hints[2].position, "the clock was noted behind it"
     waited_for = opened.log.last_position
     opened.settle_all()
     assert opened.log.drained_position >= waited_for
@@ -271,7 +273,7 @@ def test_drain_waits_for_the_last_hint_not_a_clock_record(monkeypatch) -> None:
 
 
 def test_files_and_memory_stay_bounded_under_sustained_writes(monkeypatch) -> None:
-    monkeypatch.setattr(limits, "INTENT_SEGMENT_BYTES", 8_000)
+    monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 8_000)
     disk = node_disk()
     opened = OpenLog(disk, segment_bytes=32_000)
     most_bytes = most_entries = 0
@@ -284,11 +286,11 @@ def test_files_and_memory_stay_bounded_under_sustained_writes(monkeypatch) -> No
     assert most_bytes <= 5 * 32_000, "of 600,000 that were written"
     assert most_entries < 600, "of 3,000"
     assert len(disk.list(DIRECTORY)) <= 5
-    assert (opened.log._bytes, len(opened.log), opened.log._by_once, opened.log._spans) == (0, 0, {}, {})
+    assert (opened.log._bytes, len(opened.log), opened.log._by_idempotency_key, opened.log._spans) == (0, 0, {}, {})
 
 
 def test_the_clock_survives_the_compaction_of_all_records_that_held_it(monkeypatch) -> None:
-    monkeypatch.setattr(limits, "INTENT_SEGMENT_BYTES", 4_000)
+    monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 4_000)
     disk = node_disk()
     opened = OpenLog(disk, HandClock(70_000))
     last = opened.add(b"k")
@@ -304,7 +306,7 @@ def test_the_clock_survives_the_compaction_of_all_records_that_held_it(monkeypat
 
 
 def test_a_failed_write_while_compacting_stops_the_node(monkeypatch) -> None:
-    monkeypatch.setattr(limits, "INTENT_SEGMENT_BYTES", 100)
+    monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 100)
     disk = node_disk()
     opened = OpenLog(disk)
     opened.add(b"k", bytes(200))
@@ -323,7 +325,7 @@ def test_a_failed_write_of_a_member_that_retires_stops_the_node() -> None:
 
 
 def test_without_room_for_the_clock_nothing_is_compacted_and_nothing_fails(monkeypatch) -> None:
-    monkeypatch.setattr(limits, "INTENT_SEGMENT_BYTES", 100)
+    monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 100)
     disk = node_disk()
     opened = OpenLog(disk)
     opened.add(b"k", bytes(200))
@@ -336,7 +338,7 @@ def test_without_room_for_the_clock_nothing_is_compacted_and_nothing_fails(monke
 
 
 def test_retirement_survives_restarts_and_compaction_until_revoked(monkeypatch) -> None:
-    monkeypatch.setattr(limits, "INTENT_SEGMENT_BYTES", 1_000)
+    monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 1_000)
     disk = node_disk()
     opened = OpenLog(disk)
     assert not opened.log.retired
@@ -358,7 +360,7 @@ def test_failure_to_persist_retirement_is_reported_and_blocks_writes() -> None:
     disk = node_disk()
     opened = OpenLog(disk)
     fill(disk)
-    while opened.journal.fits(limits.INTENT_OVERHEAD_BYTES, kept=True):
+    while opened.journal.fits(limits.HINT_OVERHEAD_BYTES, kept=True):
         opened.journal.append(bytes(200), opened.journal.entries[-1][1] + 1, 1)
         opened.journal.sync(reserve=True)
 
@@ -397,9 +399,9 @@ def test_copy_moves_its_own_hints_above_the_other_process_epoch() -> None:
     after.append(future.result())
     moved = copy.pending()
     assert copy.log.epoch > foreign
-    assert [what(intent.op) for intent in moved] == [what(intent.op) for intent in after]
-    assert [(intent.epoch, intent.sequence) for intent in moved] == [(copy.log.epoch, n) for n in (1, 2, 3, 4)]
-    assert [intent.stamp[:2] for intent in moved] == [intent.stamp[:2] for intent in after]
+    assert [what(hint.op) for hint in moved] == [what(hint.op) for hint in after]
+    assert [(hint.epoch, hint.sequence) for hint in moved] == [(copy.log.epoch, n) for n in (1, 2, 3, 4)]
+    assert [hint.stamp[:2] for hint in moved] == [hint.stamp[:2] for hint in after]
     for old, new in zip(after, moved, strict=True):
         assert copy.log.present_name(old.epoch, old.sequence) == (new.epoch, new.sequence)
         assert not copy.log.is_pending(old.epoch, old.sequence)
@@ -447,7 +449,7 @@ def test_hint_applied_under_its_old_id_is_not_moved() -> None:
     copy, _, after, foreign = copied()
     copy.machine.applied.add((after[0].epoch, after[0].sequence))
     copy.settle(foreign, 3)
-    assert [what(intent.op) for intent in copy.pending()] == [what(intent.op) for intent in after[1:]]
+    assert [what(hint.op) for hint in copy.pending()] == [what(hint.op) for hint in after[1:]]
 
 
 def test_forgotten_node_starts_anew_with_its_pending_hints() -> None:
@@ -457,8 +459,8 @@ def test_forgotten_node_starts_anew_with_its_pending_hints() -> None:
     opened.machine.at = 0, 0
     opened.log.forgotten()
     moved = opened.pending()
-    assert [what(intent.op) for intent in moved] == [what(intent.op) for intent in acknowledged[2:]]
-    assert [intent.sequence for intent in moved] == [1, 2]
+    assert [what(hint.op) for hint in moved] == [what(hint.op) for hint in acknowledged[2:]]
+    assert [hint.sequence for hint in moved] == [1, 2]
     assert moved[0].epoch > acknowledged[0].epoch
 
 
@@ -483,7 +485,7 @@ def test_duplicate_of_a_remembered_write_is_not_visible() -> None:
 
 def test_keyed_writes_are_refused_while_too_many_keys_are_remembered() -> None:
     opened = OpenLog(node_disk())
-    opened.machine.intent_keys_full = True
+    opened.machine.hint_keys_full = True
     with pytest.raises(Overloaded, match="idempotency keys"):
         opened.ask(b"k", b"v", b"once")
     assert opened.add(b"k").sequence == 1
@@ -541,7 +543,7 @@ def test_the_records_of_this_build_are_read_back() -> None:
         [1 << 32, 2, [1, b"k", 6, 1, b"once"]],
     )
     opened = OpenLog(disk, incarnation=2)
-    assert [intent.stamp for intent in opened.pending()] == [Stamp(5, 0, "n1", 1), Stamp(6, 1, "n1", 2)]
+    assert [hint.stamp for hint in opened.pending()] == [Stamp(5, 0, "n1", 1), Stamp(6, 1, "n1", 2)]
     assert opened.clock.highest()[:2] == (900, 4)
     assert opened.log.retired
 

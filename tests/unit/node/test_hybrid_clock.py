@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.model.primitives import HybridClock, Stamp
-from tests.support.store.intent_logs import HandClock
+from tests.support.store.hint_logs import HandClock
 
 DRIFT_MS = 100
 

@@ -12,8 +12,8 @@ from kvstore.node.writes import InFlightLimit
 
 def window(bytes_max: int) -> tuple[InFlightLimit, asyncio.AbstractEventLoop]:
     loop = asyncio.get_running_loop()
-    site = SimpleNamespace(loop=loop, deadlines=Deadlines(loop, bucket_s=0.001))
-    return InFlightLimit(cast(NodeContext, site), bytes_max), loop
+    context = SimpleNamespace(loop=loop, deadlines=Deadlines(loop, bucket_s=0.001))
+    return InFlightLimit(cast(NodeContext, context), bytes_max), loop
 
 
 async def settle() -> None:

@@ -104,12 +104,12 @@ async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
 
     engine = SimpleNamespace(leads=True, leader="n1", name="n1", status=lambda: SimpleNamespace(term=1))
     calls = SimpleNamespace(serve=lambda *_, **__: None)
-    site: Any = SimpleNamespace(
+    context: Any = SimpleNamespace(
         loop=loop, engine=engine, calls=calls, deadlines=SimpleNamespace(wait=wait), in_s=lambda seconds: seconds
     )
     ends: asyncio.Future[Any] = loop.create_future()
     proposals: Any = SimpleNamespace(add=lambda _op: ends)
-    keeper = LeaseKeeper(site, proposals, None, lambda: machine, lambda: 0, caught_up)
+    keeper = LeaseKeeper(context, proposals, None, lambda: machine, lambda: 0, caught_up)
     apply(machine, grant(60_000))
     keeper.leadership_changed()
     await asyncio.sleep(0)

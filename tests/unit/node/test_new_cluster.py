@@ -15,7 +15,7 @@ from kvstore.model.commands import (
     Origin,
     consume,
     encode,
-    encode_intents,
+    encode_hints,
     grant,
     open_session,
     put,
@@ -42,14 +42,14 @@ from kvstore.state.machine import Compacted, Machine
 from kvstore.storage.backup_files import BackupDisk, Ending
 from kvstore.storage.disk import OsDisk, OsFile
 from tests.support.store.backups import busy_machine, write
-from tests.support.store.machines import apply, intent_put, load
+from tests.support.store.machines import apply, hint_put, load
 
 MEMBERS = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
 
 
 def opened(directory: Path, name: str, members: dict[str, str] = MEMBERS) -> Opened:
     found = open_directory(OsDisk(), str(directory), Bootstrap(name, members, "token"), random.Random(1))
-    found.intents.close()
+    found.hints.close()
     found.journal.close()
     return found
 
@@ -97,7 +97,7 @@ def test_restored_cluster_keeps_the_state_and_skips_far_ahead(tmp_path: Path) ->
     with pytest.raises(Compacted):
         state.changes(machine.revision, 10)
     assert state.mark("n2") == (7, 1)
-    assert state.intent_result("n2", 7, 1) == machine.intent_result("n2", 7, 1)
+    assert state.hint_result("n2", 7, 1) == machine.hint_result("n2", 7, 1)
     assert state.remembers(b"name")
 
 
@@ -262,15 +262,15 @@ def old_member(directory: Path) -> None:
     journal.append(NO_OP, 2, 3)
     journal.append(REGULAR + encode([put(b"a", b"committed")], Stamp(1_000, 0, "n1", 0)), 3, 3)
     own = Origin("n1", 5, 0, 1, 1_001)
-    applied = encode_intents([intent_put(b"one", b"applied", 1_001)], Stamp(1_001, 0, "n1", 0), own)
+    applied = encode_hints([hint_put(b"one", b"applied", 1_001)], Stamp(1_001, 0, "n1", 0), own)
     journal.append(REGULAR + applied, 4, 3)
     journal.set_commit(4)
     journal.append(REGULAR + encode([put(b"b", b"perhaps")], Stamp(1_002, 0, "n1", 0)), 5, 3)
     journal.sync(force_commit=True)
-    found.intents.append(msgpack.packb((5, 1, intent_put(b"one", b"applied", 1_001))), 2, 1)
-    found.intents.append(msgpack.packb((5, 2, intent_put(b"two", b"pending", 1_003))), 3, 1)
-    found.intents.sync()
-    found.intents.close()
+    found.hints.append(msgpack.packb((5, 1, hint_put(b"one", b"applied", 1_001))), 2, 1)
+    found.hints.append(msgpack.packb((5, 2, hint_put(b"two", b"pending", 1_003))), 3, 1)
+    found.hints.sync()
+    found.hints.close()
     journal.close()
 
 
@@ -278,7 +278,7 @@ def test_surviving_member_is_inspected_and_recovered_with_all_its_data(tmp_path:
     old_member(tmp_path / "old")
     alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
     left = examine(OsDisk(), str(tmp_path / "old"), alone, random.Random(1))
-    assert (left.last_index, left.last_term, left.uncommitted, left.intents) == (5, 3, 1, 1)
+    assert (left.last_index, left.last_term, left.uncommitted, left.hints) == (5, 3, 1, 1)
     assert (left.revision, left.keys, left.voters) == (3, 3, ("n1", "n2", "n3"))
     recover(OsDisk(), str(tmp_path / "old"), str(tmp_path / "new"), alone, random.Random(2))
     found = opened(tmp_path / "new", "n1", {"n1": "127.0.0.1:7"})
@@ -290,7 +290,7 @@ def test_surviving_member_is_inspected_and_recovered_with_all_its_data(tmp_path:
     assert [state.get(key).value for key in (b"a", b"b", b"one")] == [b"committed", b"perhaps", b"applied"]
     assert state.revision == 3 + REVISIONS_SKIPPED
     assert state.mark("n1") == (5, 1)
-    assert len(found.intents.entries) == 3
+    assert len(found.hints.entries) == 3
 
 
 def test_failed_recovery_changes_nothing(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ MEMBERS = tuple(b"m%d" % number for number in range(100))
 
 
 def run(action, name, *arguments):
-    return commands.run((), [(action, (name,), *arguments)])
+    return commands.atomic_batch((), [(action, (name,), *arguments)])
 
 
 @pytest.fixture(scope="module")

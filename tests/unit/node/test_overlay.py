@@ -5,13 +5,13 @@ import pytest
 from kvstore.model.commands import Origin, delete, put
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
-from kvstore.node.hinted.hints import Overlay, Pending, as_record
+from kvstore.node.hinted.hints import Overlay, OverlayEntry, as_record
 from kvstore.state.machine import Machine
-from tests.support.store.machines import apply, apply_intents, intent_delete, intent_put, small_machine
+from tests.support.store.machines import apply, apply_hints, hint_delete, hint_put, small_machine
 
 
-def pending(position: int, ms: int, value: bytes | None = b"mine", node: str = "n1") -> Pending:
-    return Pending(position, Stamp(ms, 0, node, position), value)
+def pending(position: int, ms: int, value: bytes | None = b"mine", node: str = "n1") -> OverlayEntry:
+    return OverlayEntry(position, Stamp(ms, 0, node, position), value)
 
 
 def test_a_read_shows_the_newest_pending_write_of_a_key_and_nothing_for_others() -> None:
@@ -67,12 +67,12 @@ def test_pending_write_below_the_tombstone_floor_is_hidden() -> None:
 def test_pending_write_with_the_same_stamp_as_the_record_is_shown() -> None:
     """Only lower stamps are superseded. The overlay and the state machine must also agree on equal stamps."""
     machine, overlay = Machine(), Overlay()
-    apply_intents(machine, Origin("n1", 1, 0, 1), intent_put(b"k", b"applied", 10), at=20)
+    apply_hints(machine, Origin("n1", 1, 0, 1), hint_put(b"k", b"applied", 10), at=20)
     stamp = machine.get(b"k").stamp
     assert stamp == Stamp(10, 0, "n1", 1)
-    overlay.add(b"k", Pending(2, stamp, b"mine"))
+    overlay.add(b"k", OverlayEntry(2, stamp, b"mine"))
     assert overlay.over(machine, b"k") is not None
-    overlay.add(b"k", Pending(2, Stamp(10, 0, "n0", 99), b"mine"))
+    overlay.add(b"k", OverlayEntry(2, Stamp(10, 0, "n0", 99), b"mine"))
     assert overlay.over(machine, b"k") is None
 
 
@@ -80,13 +80,17 @@ def test_duplicate_of_a_write_applied_by_another_node_is_hidden() -> None:
     """n2's deletion was applied, so that of n1 under the same idempotency key changes nothing, and its put is next."""
     machine, overlay = Machine(), Overlay()
     overlay.add(b"k", pending(2, 10, b"mine"))
-    overlay.add(b"k", Pending(3, Stamp(12, 0, "n1", 3), None, b"once"))
+    overlay.add(b"k", OverlayEntry(3, Stamp(12, 0, "n1", 3), None, b"once"))
     assert overlay.over(machine, b"k").value is None
-    apply_intents(machine, Origin("n2", 1, 0, 1), intent_delete(b"k", 9, once=b"once"), at=20)
+    apply_hints(machine, Origin("n2", 1, 0, 1), hint_delete(b"k", 9, idempotency_key=b"once"), at=20)
     assert overlay.over(machine, b"k").value == b"mine"
     assert list(overlay.shown(machine, b"", None)) == [b"k"]
-    apply_intents(
-        machine, Origin("n1", 1, 0, 1), intent_put(b"k", b"mine", 10), intent_delete(b"k", 12, once=b"once"), at=21
+    apply_hints(
+        machine,
+        Origin("n1", 1, 0, 1),
+        hint_put(b"k", b"mine", 10),
+        hint_delete(b"k", 12, idempotency_key=b"once"),
+        at=21,
     )
     assert machine.get(b"k").value == b"mine"
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from kvstore.model.commands import delete, put
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
-from kvstore.node.hinted.hints import Overlay, Pending
+from kvstore.node.hinted.hints import Overlay, OverlayEntry
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply
 
@@ -58,7 +58,7 @@ def cases(draw: st.DrawFn) -> Case:
     # Of the pending writes, some are older than what was applied.
     writes = st.tuples(KEY, st.none() | st.binary(max_size=3), st.sampled_from([10, 90]))
     for position, (key, value, ms) in enumerate(sorted(draw(st.lists(writes, max_size=8)), key=lambda each: each[2])):
-        overlay.add(key, Pending(position, Stamp(ms, position, "n1", position), value))
+        overlay.add(key, OverlayEntry(position, Stamp(ms, position, "n1", position), value))
         if ms < floors.get(key, 0):
             continue
         if value is None:
@@ -135,7 +135,7 @@ def test_many_pending_deletes_do_not_empty_a_page() -> None:
     for number in range(200):
         apply(machine, put(b"%03d" % number, b"v"), at=APPLIED_MS)
     for number in range(150):
-        overlay.add(b"%03d" % number, Pending(number, Stamp(90, number, "n1", number), None))
+        overlay.add(b"%03d" % number, OverlayEntry(number, Stamp(90, number, "n1", number), None))
     page, count, following = with_overlay(machine, overlay, b"", None, 10, None, False)
     assert [key for key, _ in page] == [b"%03d" % number for number in range(150, 160)]
     assert (count, following) == (50, b"159")

@@ -16,7 +16,7 @@ POP = (steps.POP, (QUEUE,), steps.LIST, 0, 1, 10_000)
 
 
 def run(*to_apply, guards=()):
-    return commands.run(guards, to_apply)
+    return commands.atomic_batch(guards, to_apply)
 
 
 def record(job, size=100, name=b"__db1__:unacked"):

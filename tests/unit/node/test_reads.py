@@ -42,11 +42,20 @@ async def reads() -> Reads:
     deadlines, engine, fence = Deadlines(loop, bucket_s=0.001), cast(Engine, _Follower()), Fence("n1", loop, Alarms())
     calls = _Broken(loop, deadlines, lambda _peer, _message: False, first_id=1)
     leaders = LeaderWatch(loop, deadlines, engine, fence, patience_s=1.0)
-    site = NodeContext(loop, deadlines, engine, calls, leaders, fence)
+    context = NodeContext(loop, deadlines, engine, calls, leaders, fence)
     status = SimpleNamespace(refusal=lambda *_, **__: None, acts_alone=True, serves_from=0)
     some: Any = None
     return Reads(
-        site, Machine(), some, cast(Any, status), QuorumReads(site), some, some, AppliedWaits(), AppliedWaits(), int
+        context,
+        Machine(),
+        some,
+        cast(Any, status),
+        QuorumReads(context),
+        some,
+        some,
+        AppliedWaits(),
+        AppliedWaits(),
+        int,
     )
 
 

@@ -19,9 +19,9 @@ def test_an_id_is_read_back_as_it_was_written(node: str, epoch: int, sequence: i
     assert parse_receipt_id(str(found)) == found
 
 
-def test_the_id_of_an_intent_names_its_node_epoch_and_sequence() -> None:
-    intent = Hint(9, 0x1DEADBEEF, 12, (1, b"k", 5, 0, None), Stamp(5, 0, "n1.eu", 12))
-    assert receipt_id("n1.eu", intent) == "n1.eu.1deadbeef.12"
+def test_the_id_of_a_hint_names_its_node_epoch_and_sequence() -> None:
+    hint = Hint(9, 0x1DEADBEEF, 12, (1, b"k", 5, 0, None), Stamp(5, 0, "n1.eu", 12))
+    assert receipt_id("n1.eu", hint) == "n1.eu.1deadbeef.12"
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,11 @@ EVENT = (b"", pack_fields([b"f", b"v"]), None, 0)
     ("setting", "counted", "first", "second"),
     [
         ("leases_max", "leases", commands.grant(5_000), commands.grant(5_000)),
-        ("idempotency_keys_max", "idempotency keys", *(commands.put(b"k", b"v", once=key) for key in (b"a", b"b"))),
+        (
+            "idempotency_keys_max",
+            "idempotency keys",
+            *(commands.put(b"k", b"v", idempotency_token=key) for key in (b"a", b"b")),
+        ),
         (
             "streams_max",
             "streams",
@@ -44,7 +48,7 @@ def test_refusal_by_an_older_leader_names_the_candidates():
 def test_result_of_a_step_stays_as_older_members_store_it():
     machine = with_settings(Machine(), streams_max=1)
     apply(machine, commands.stream(STREAM_ADD, b"a", *EVENT))
-    (result,) = apply(machine, commands.run((), [(steps.STREAM, (b"b",), STREAM_BOUND, (1, 0, 0, 0))]))
+    (result,) = apply(machine, commands.atomic_batch((), [(steps.STREAM, (b"b",), STREAM_BOUND, (1, 0, 0, 0))]))
     assert steps.unpack_results(result.detail) == ((steps.NO_ERROR, (STREAM_FULL, 0, 0, b"")),)
 
 

@@ -54,10 +54,10 @@ def stalled_writes() -> tuple[Writes, Proposals]:
     calls = Calls(loop, deadlines, lambda _peer, _message: False, first_id=1)
     fence = Fence("n1", loop, Alarms())
     leaders = LeaderWatch(loop, deadlines, engine, fence, patience_s=1.0)
-    site = NodeContext(loop, deadlines, engine, calls, leaders, fence)
+    context = NodeContext(loop, deadlines, engine, calls, leaders, fence)
     proposals = Proposals(loop, engine, lambda: ZERO_STAMP, lambda: 0)
     return Writes(
-        site, proposals, cast(Drains, None), cast(HybridClock, None), Features(site, Machine), cast(Any, None)
+        context, proposals, cast(Drains, None), cast(HybridClock, None), Features(context, Machine), cast(Any, None)
     ), proposals
 
 
@@ -100,9 +100,9 @@ async def test_abandoned_hints_do_not_stay_queued() -> None:
     """Each member hands over up to a megabyte of them again every few seconds, for as long as the disks are full."""
     writes, proposals = stalled_writes()
     for _ in range(20):
-        batch = proposals.add_intents([commands.put(b"k", b"v")], Origin("n2", 1, 0, 1))
+        batch = proposals.add_hints([commands.put(b"k", b"v")], Origin("n2", 1, 0, 1))
         with pytest.raises(Expired):
-            await writes._site.deadlines.wait(batch, in_s(0.001))
+            await writes._context.deadlines.wait(batch, in_s(0.001))
     assert len(proposals._batches) <= 1
 
 
@@ -179,7 +179,7 @@ async def test_batch_refuses_only_operations_that_an_old_member_lacks() -> None:
         return [[[0, 1, 1, b"", 2, 2]], 1, 1]
 
     writes._clock = cast(HybridClock, SimpleNamespace(resume=lambda ms, counter: None))
-    writes._site.calls.call = call  # type: ignore[method-assign]
+    writes._context.calls.call = call  # type: ignore[method-assign]
     new, plain = await written(writes, ops, in_s(5))
     assert isinstance(new, UpgradeIncomplete)
     assert plain == OpResult(0, 1, 1)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.raft.reads import Freshness, TokenClock
+from kvstore.raft.reads import StalenessTracker, TokenClock
 
 NEVER = float("-inf")
 
@@ -48,7 +48,7 @@ def test_a_token_is_never_taken_for_a_later_moment(start_s: float, after_s: floa
 
 
 def test_freshness_is_that_of_the_last_applied_commit() -> None:
-    freshness = Freshness()
+    freshness = StalenessTracker()
     assert freshness.as_of(1_000) == NEVER
     freshness.record(10, 5.0)
     freshness.record(12, 6.0)
@@ -60,7 +60,7 @@ def test_freshness_is_that_of_the_last_applied_commit() -> None:
 
 
 def test_idle_heartbeats_refresh_without_adding_records() -> None:
-    freshness = Freshness()
+    freshness = StalenessTracker()
     for turn in range(10_000):
         freshness.record(10, float(turn))
     assert len(freshness._records) == 1
@@ -68,7 +68,7 @@ def test_idle_heartbeats_refresh_without_adding_records() -> None:
 
 
 def test_late_message_does_not_reduce_freshness() -> None:
-    freshness = Freshness()
+    freshness = StalenessTracker()
     freshness.record(10, 5.0)
     assert freshness.as_of(10) == 5.0
     freshness.record(8, 3.0)
@@ -76,7 +76,7 @@ def test_late_message_does_not_reduce_freshness() -> None:
 
 
 def test_slow_follower_keeps_bounded_records_and_recovers() -> None:
-    freshness = Freshness()
+    freshness = StalenessTracker()
     for index in range(1_000):
         freshness.record(index, float(index))
     assert len(freshness._records) <= 64
@@ -111,7 +111,7 @@ def histories(draw: st.DrawFn) -> list[Word]:
 def test_unreliable_delivery_never_overestimates_freshness(words: list[Word], data: st.DataObject) -> None:
     """The bound is the latest confirmation time of any received report whose commit index has been applied."""
     arrivals = data.draw(st.lists(st.sampled_from(words), max_size=40))
-    freshness, arrived, applied, before = Freshness(), [], 0, NEVER
+    freshness, arrived, applied, before = StalenessTracker(), [], 0, NEVER
     for report in arrivals:
         freshness.record(report.commit, report.confirmed_s)
         arrived.append(report)
@@ -128,7 +128,7 @@ def test_unreliable_delivery_never_overestimates_freshness(words: list[Word], da
 
 @given(words=histories(), data=st.data())
 def test_in_order_reports_give_exact_freshness(words: list[Word], data: st.DataObject) -> None:
-    freshness, arrived, applied = Freshness(), [], 0
+    freshness, arrived, applied = StalenessTracker(), [], 0
     for report in words:
         freshness.record(report.commit, report.confirmed_s)
         arrived.append(report)

@@ -81,7 +81,7 @@ def test_a_token_that_is_corrected_before_the_first_election_takes_effect(tmp_pa
         bootstrap = bootstrap_of(load(settings))
         opened = open_directory(OsDisk(), str(tmp_path), bootstrap, random.Random(1), segment_bytes=1 << 20)
         opened.journal.close()
-        opened.intents.close()
+        opened.hints.close()
         assert opened.identity.cluster_id == cluster_id(settings)
 
 

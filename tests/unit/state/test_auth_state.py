@@ -110,12 +110,14 @@ def test_retry_gets_original_result_after_auth_changes() -> None:
     machine = guarded()
     session = apply(machine, checked(commands.open_session(), machine.auth.revision))[0].revision
     seen = machine.auth.revision
-    for once in (b"name", (session, 1, 1)):
-        op = checked(put(b"a/1", b"v", once=once), seen)
+    for idempotency_token in (b"name", (session, 1, 1)):
+        op = checked(put(b"a/1", b"v", idempotency_token=idempotency_token), seen)
         (first,) = apply(machine, op)
-        change(machine, ROLE_ADD, f"r{seen}-{type(once).__name__}")
+        change(machine, ROLE_ADD, f"r{seen}-{type(idempotency_token).__name__}")
         assert apply(machine, op) == [first]
-        fresh = checked(put(b"a/1", b"w", once=b"other" if once == b"name" else (session, 2, 1)), seen)
+        fresh = checked(
+            put(b"a/1", b"w", idempotency_token=b"other" if idempotency_token == b"name" else (session, 2, 1)), seen
+        )
         assert apply(machine, fresh)[0].status == AUTH_OLD
         seen = machine.auth.revision
         assert apply(machine, checked(fresh[2], seen))[0].status == APPLIED  # a refusal is not remembered
@@ -288,9 +290,9 @@ def test_malformed_auth_operations_are_rejected(op: Any) -> None:
 
 
 def test_checked_wrapper_preserves_operation_properties() -> None:
-    op = checked(put(b"k", b"v", once=b"name"), 7)
+    op = checked(put(b"k", b"v", idempotency_token=b"name"), 7)
     assert is_well_formed(op)
-    assert commands.has_once(op)
+    assert commands.has_token(op)
     assert frees_room(checked(commands.delete(b"k"), 7))
     assert not frees_room(op)
     assert op_bytes(op) > op_bytes(op[2])

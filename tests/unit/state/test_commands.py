@@ -21,10 +21,10 @@ OPS = (
     | st.builds(commands.open_session)
     | st.builds(commands.close_session, NUMBERS)
 )
-KEYS_OF_INTENTS = st.none() | st.binary(min_size=1, max_size=256)
-INTENTS = st.tuples(
-    st.just(0), st.binary(max_size=20), st.binary(max_size=200), NUMBERS, NUMBERS, KEYS_OF_INTENTS
-) | st.tuples(st.just(1), st.binary(max_size=20), NUMBERS, NUMBERS, KEYS_OF_INTENTS)
+KEYS_OF_HINTS = st.none() | st.binary(min_size=1, max_size=256)
+HINTS = st.tuples(
+    st.just(0), st.binary(max_size=20), st.binary(max_size=200), NUMBERS, NUMBERS, KEYS_OF_HINTS
+) | st.tuples(st.just(1), st.binary(max_size=20), NUMBERS, NUMBERS, KEYS_OF_HINTS)
 ORIGIN = commands.Origin("n2", 2**64 - 1, 0, 1)
 STAMPS = st.builds(
     Stamp, st.integers(0, 2**63), st.integers(0, 2**31), st.text(max_size=8).filter(str.isprintable), st.integers(0, 9)
@@ -44,12 +44,12 @@ def test_command_round_trips(ops: list[commands.Op], stamp: Stamp) -> None:
     assert type(command.stamp) is Stamp
 
 
-@given(ops=st.lists(INTENTS, max_size=20), stamp=STAMPS, first=NUMBERS)
-def test_intents_round_trip(ops: list[commands.Op], stamp: Stamp, first: int) -> None:
+@given(ops=st.lists(HINTS, max_size=20), stamp=STAMPS, first=NUMBERS)
+def test_hints_round_trip(ops: list[commands.Op], stamp: Stamp, first: int) -> None:
     origin = ORIGIN._replace(first_sequence=first)
-    command = commands.decode(commands.encode_intents(ops, stamp, origin))
+    command = commands.decode(commands.encode_hints(ops, stamp, origin))
     assert list(command.ops) == ops
-    assert command == Command(commands.KIND_INTENTS, command.ops, stamp, None, origin)
+    assert command == Command(commands.KIND_HINTS, command.ops, stamp, None, origin)
     assert type(command.origin) is commands.Origin
 
 
@@ -139,7 +139,7 @@ def test_op_bytes_bounds_encoded_size_of_operations(ops: list[commands.Op]) -> N
     assert len(commands.encode(ops, STAMP)) <= envelope + sum(op_bytes(op) for op in ops)
 
 
-@given(ops=st.lists(INTENTS, min_size=1, max_size=20))
-def test_op_bytes_bounds_encoded_size_of_intents(ops: list[commands.Op]) -> None:
-    envelope = len(commands.encode_intents([], STAMP, ORIGIN)) + 4
-    assert len(commands.encode_intents(ops, STAMP, ORIGIN)) <= envelope + sum(op_bytes(op) for op in ops)
+@given(ops=st.lists(HINTS, min_size=1, max_size=20))
+def test_op_bytes_bounds_encoded_size_of_hints(ops: list[commands.Op]) -> None:
+    envelope = len(commands.encode_hints([], STAMP, ORIGIN)) + 4
+    assert len(commands.encode_hints(ops, STAMP, ORIGIN)) <= envelope + sum(op_bytes(op) for op in ops)

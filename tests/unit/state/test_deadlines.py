@@ -17,7 +17,7 @@ from kvstore.state.deadlines import DEADLINE_BYTES
 from kvstore.state.leases import LEASE_BYTES
 from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot
-from tests.support.store.machines import apply, apply_intents, header_of, intent_put, load
+from tests.support.store.machines import apply, apply_hints, header_of, hint_put, load
 
 HOUR_MS = 3_600_000
 EVENT = (b"", pack_fields([b"n", b"1"]), None, 0)
@@ -29,7 +29,7 @@ CREATE = {
 
 
 def run(*to_apply):
-    return commands.run((), to_apply)
+    return commands.atomic_batch((), to_apply)
 
 
 def put(key, ttl_ms):
@@ -91,7 +91,7 @@ def test_put_keeps_the_deadline_only_if_it_keeps_the_lease():
     apply(machine, run(put(b"k", 300)), clock_ms=0)
     apply(machine, commands.put(b"k", b"w", lease=KEEP_LEASE), run(put(b"k", steps.KEEP_TTL)), clock_ms=100)
     assert machine.remaining_ms(b"k") == 200
-    apply_intents(machine, Origin("n2", 7, 0, 1), intent_put(b"k", b"x", 500))
+    apply_hints(machine, Origin("n2", 7, 0, 1), hint_put(b"k", b"x", 500))
     assert machine.remaining_ms(b"k") is None
 
 

@@ -11,7 +11,7 @@ from tests.support.store.machines import apply, load
 
 
 def write(machine, *to_apply, guarded=()):
-    apply(machine, commands.run([machine.guard_of(name) for name in guarded], to_apply), clock_ms=0)
+    apply(machine, commands.atomic_batch([machine.guard_of(name) for name in guarded], to_apply), clock_ms=0)
 
 
 def put(key, ttl_ms=0):

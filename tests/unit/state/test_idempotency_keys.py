@@ -3,19 +3,27 @@
 import pytest
 
 from kvstore.model.commands import Origin, delete, key_of_user, put
-from kvstore.model.results import APPLIED, FULL, NOT_FOUND, ONCE_CONFLICT, PRECONDITION_FAILED, SUPERSEDED, OpResult
+from kvstore.model.results import (
+    APPLIED,
+    FULL,
+    IDEMPOTENCY_CONFLICT,
+    NOT_FOUND,
+    PRECONDITION_FAILED,
+    SUPERSEDED,
+    OpResult,
+)
 from kvstore.state.machine import Machine
 from tests.support.store.machines import (
     apply,
-    apply_intents,
+    apply_hints,
     contents_of,
-    intent_delete,
-    intent_put,
+    hint_delete,
+    hint_put,
     load,
     small_machine,
 )
 
-CONFLICT = OpResult(ONCE_CONFLICT, 0, 0)
+CONFLICT = OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
 REFUSED = OpResult(FULL, 0, 0, b"idempotency_keys_max")
 
 
@@ -93,11 +101,11 @@ def test_keys_and_sessions_have_bounds_of_their_own() -> None:
     assert machine.answers_kept == 2
 
 
-def test_an_intent_is_remembered_above_the_bound() -> None:
+def test_a_hint_is_remembered_above_the_bound() -> None:
     machine = small_machine(idempotency_keys_max=1)
     apply(machine, put(b"k", b"1", None, b"1"), at=1_000)
-    intents = [intent_put(b"k", b"2", 1_001, 0, b"2"), intent_delete(b"k", 1_002, 0, b"3")]
-    assert apply_intents(machine, origin(), *intents, at=1_000) == [OpResult(APPLIED, 2, 2), OpResult(APPLIED, 3, 0)]
+    hints = [hint_put(b"k", b"2", 1_001, 0, b"2"), hint_delete(b"k", 1_002, 0, b"3")]
+    assert apply_hints(machine, origin(), *hints, at=1_000) == [OpResult(APPLIED, 2, 2), OpResult(APPLIED, 3, 0)]
     assert machine.answers_kept == 3
     assert apply(machine, put(b"k", b"2", None, b"2"), delete(b"k", None, b"3"), put(b"k", b"4", None, b"4")) == [
         OpResult(APPLIED, 2, 2),
@@ -108,46 +116,46 @@ def test_an_intent_is_remembered_above_the_bound() -> None:
 
 def test_two_nodes_that_hold_one_key_execute_it_once() -> None:
     machine = Machine()
-    one = apply_intents(machine, Origin("n2", 7, 0, 1), intent_put(b"k", b"v", 1_000, 0, b"once"), at=1_000)
-    other = apply_intents(machine, Origin("n3", 8, 0, 1), intent_put(b"k", b"v", 1_005, 3, b"once"), at=1_010)
+    one = apply_hints(machine, Origin("n2", 7, 0, 1), hint_put(b"k", b"v", 1_000, 0, b"once"), at=1_000)
+    other = apply_hints(machine, Origin("n3", 8, 0, 1), hint_put(b"k", b"v", 1_005, 3, b"once"), at=1_010)
     assert one == other == [OpResult(APPLIED, 1, 1)]
     assert machine.mark("n3") == (8, 1)
-    assert machine.intent_result("n3", 8, 1) == OpResult(APPLIED, 1, 0)
-    different = apply_intents(machine, Origin("n4", 9, 0, 1), intent_put(b"k", b"w", 1_020, 0, b"once"), at=1_020)
+    assert machine.hint_result("n3", 8, 1) == OpResult(APPLIED, 1, 0)
+    different = apply_hints(machine, Origin("n4", 9, 0, 1), hint_put(b"k", b"w", 1_020, 0, b"once"), at=1_020)
     assert different == [CONFLICT]
-    assert machine.intent_result("n4", 9, 1) == CONFLICT
+    assert machine.hint_result("n4", 9, 1) == CONFLICT
     assert machine.revision == 1
 
 
-def test_an_intent_and_a_clients_write_share_their_keys() -> None:
+def test_a_hint_and_a_clients_write_share_their_keys() -> None:
     machine = Machine()
     apply(machine, delete(b"absent", None, b"gone"), put(b"k", b"v", 0, b"conditional"), at=1_000)
-    results = apply_intents(
+    results = apply_hints(
         machine,
         origin(),
-        intent_delete(b"absent", 1_001, 0, b"gone"),
-        intent_put(b"k", b"v", 1_001, 0, b"conditional"),
+        hint_delete(b"absent", 1_001, 0, b"gone"),
+        hint_put(b"k", b"v", 1_001, 0, b"conditional"),
         at=1_000,
     )
     # The first request had a condition, so this one differs.
     assert results == [OpResult(NOT_FOUND, 0, 0), CONFLICT]
     assert machine.tombstone_count == 0
-    assert machine.intent_result("n2", 7, 1) == OpResult(NOT_FOUND, 0, 0)
+    assert machine.hint_result("n2", 7, 1) == OpResult(NOT_FOUND, 0, 0)
 
 
-def test_a_superseded_intent_stays_superseded_under_its_key() -> None:
+def test_a_superseded_hint_stays_superseded_under_its_key() -> None:
     machine = Machine()
     apply(machine, put(b"k", b"new"), at=1_000)
-    assert apply_intents(machine, origin(), intent_put(b"k", b"old", 900, 0, b"once"), at=1_000) == [
+    assert apply_hints(machine, origin(), hint_put(b"k", b"old", 900, 0, b"once"), at=1_000) == [
         OpResult(SUPERSEDED, 0, 0)
     ]
     assert apply(machine, put(b"k", b"old", None, b"once")) == [OpResult(SUPERSEDED, 0, 0)]
     assert machine.revision == 1
 
 
-def test_keys_of_intents_expire_by_the_time_of_their_entry() -> None:
+def test_keys_of_hints_expire_by_the_time_of_their_entry() -> None:
     machine = small_machine(idempotency_window_ms=100, clock_drift_ms_max=1_000)
-    apply_intents(machine, origin(), intent_put(b"k", b"v", 400, 0, b"once"), at=1_000)
+    apply_hints(machine, origin(), hint_put(b"k", b"v", 400, 0, b"once"), at=1_000)
     apply(machine, at=1_099)
     assert machine.answers_kept == 1
     apply(machine, at=1_100)
@@ -185,5 +193,5 @@ def test_key_is_recognized_after_auth_is_enabled_or_disabled(first_of_user: bool
     assert apply(machine, put(b"k", b"v", None, after), at=1_050) == first_results
     assert apply(machine, put(b"k", b"other", None, after), at=1_099) == [CONFLICT]
     # The same holds for a write at level ONE, which is handed off later.
-    assert apply_intents(machine, origin(), intent_put(b"k", b"v", 1_000, 0, after)) == first_results
+    assert apply_hints(machine, origin(), hint_put(b"k", b"v", 1_000, 0, after)) == first_results
     assert apply(machine, put(b"k", b"v", None, after), at=1_100) == [OpResult(APPLIED, 2, 2)]

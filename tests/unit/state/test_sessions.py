@@ -10,8 +10,8 @@ from kvstore.model.results import (
     APPLIED,
     EXPIRED,
     FULL,
+    IDEMPOTENCY_CONFLICT,
     NOT_FOUND,
-    ONCE_CONFLICT,
     PRECONDITION_FAILED,
     OpResult,
     bound_reached,
@@ -41,7 +41,7 @@ def test_session_numbers_rise_and_are_never_reused() -> None:
 def test_a_session_that_was_closed_or_never_opened_executes_nothing(number: int) -> None:
     machine = Machine()
     apply(machine, close_session(opened(machine)))
-    assert apply(machine, put(b"k", b"v", once=(number, 1, 1))) == GONE
+    assert apply(machine, put(b"k", b"v", idempotency_token=(number, 1, 1))) == GONE
     assert (len(machine), machine.revision) == (0, 0)
 
 
@@ -49,28 +49,30 @@ def test_session_expires_exactly_at_the_end_of_its_window() -> None:
     for late, expected in ((99, OpResult(APPLIED, 1, 1)), (100, GONE[0])):
         machine = small_machine(session_window_ms=100)
         session = opened(machine, at=1_000)
-        assert apply(machine, put(b"k", b"v", once=(session, 1, 1)), at=1_000 + late) == [expected]
+        assert apply(machine, put(b"k", b"v", idempotency_token=(session, 1, 1)), at=1_000 + late) == [expected]
         assert machine.sessions_open == (expected.status == APPLIED)
 
 
 def test_every_use_renews_a_session_even_one_that_executes_nothing() -> None:
     machine = small_machine(session_window_ms=100)
     session = opened(machine, at=1_000)
-    apply(machine, put(b"k", b"v", once=(session, 2, 2)), at=1_090)
-    apply(machine, put(b"k", b"v", once=(session, 2, 2)), at=1_180)
-    apply(machine, put(b"k", b"v", once=(session, 1, 2)), at=1_270)
-    assert apply(machine, put(b"k", b"w", once=(session, 2, 2)), at=1_360) == [OpResult(ONCE_CONFLICT, 0, 0)]
+    apply(machine, put(b"k", b"v", idempotency_token=(session, 2, 2)), at=1_090)
+    apply(machine, put(b"k", b"v", idempotency_token=(session, 2, 2)), at=1_180)
+    apply(machine, put(b"k", b"v", idempotency_token=(session, 1, 2)), at=1_270)
+    assert apply(machine, put(b"k", b"w", idempotency_token=(session, 2, 2)), at=1_360) == [
+        OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
+    ]
     assert machine.sessions_open == 1
 
 
 def test_sessions_expire_in_order_of_last_use() -> None:
     machine = small_machine(session_window_ms=100)
     first, second = opened(machine, at=1_000), opened(machine, at=1_010)
-    apply(machine, put(b"k", b"v", once=(first, 1, 1)), at=1_050)
+    apply(machine, put(b"k", b"v", idempotency_token=(first, 1, 1)), at=1_050)
     apply(machine, at=1_110)
     assert machine.sessions_open == 1
-    assert apply(machine, put(b"k", b"v", once=(second, 1, 1))) == GONE
-    assert apply(machine, put(b"k", b"v", once=(first, 1, 1))) == [OpResult(APPLIED, 1, 1)]
+    assert apply(machine, put(b"k", b"v", idempotency_token=(second, 1, 1))) == GONE
+    assert apply(machine, put(b"k", b"v", idempotency_token=(first, 1, 1))) == [OpResult(APPLIED, 1, 1)]
 
 
 def test_shortened_window_applies_from_the_next_entry() -> None:
@@ -85,7 +87,7 @@ def test_shortened_window_applies_from_the_next_entry() -> None:
 def test_backward_clock_jump_neither_expires_nor_renews_sessions() -> None:
     machine = small_machine(session_window_ms=100)
     session = opened(machine, at=1_000)
-    apply(machine, put(b"k", b"v", once=(session, 1, 1)), at=10)
+    apply(machine, put(b"k", b"v", idempotency_token=(session, 1, 1)), at=10)
     assert machine.last_stamp.ms == 1_000
     apply(machine, at=1_099)
     assert machine.sessions_open == 1
@@ -113,7 +115,7 @@ def test_retry_gets_the_first_result_despite_later_changes() -> None:
 
 def test_retry_within_one_entry_is_deduplicated() -> None:
     machine = Machine()
-    write = put(b"k", b"v", once=(opened(machine), 1, 1))
+    write = put(b"k", b"v", idempotency_token=(opened(machine), 1, 1))
     assert apply(machine, write, write, write) == [OpResult(APPLIED, 1, 1)] * 3
     assert machine.revision == 1
 
@@ -130,7 +132,7 @@ def test_another_request_under_a_sequence_is_a_conflict() -> None:
         put(b"k", b"v", 1, name),
         delete(b"k", None, name),
     ]
-    assert apply(machine, *others) == [OpResult(ONCE_CONFLICT, 0, 0)] * len(others)
+    assert apply(machine, *others) == [OpResult(IDEMPOTENCY_CONFLICT, 0, 0)] * len(others)
     assert machine.revision == 1
     assert apply(machine, put(b"k", b"v", None, name)) == [OpResult(APPLIED, 1, 1)]
 
@@ -138,7 +140,9 @@ def test_another_request_under_a_sequence_is_a_conflict() -> None:
 def test_sessions_do_not_share_sequences() -> None:
     machine = Machine()
     one, other = opened(machine), opened(machine)
-    assert apply(machine, put(b"k", b"1", once=(one, 1, 1)), put(b"k", b"2", once=(other, 1, 1))) == [
+    assert apply(
+        machine, put(b"k", b"1", idempotency_token=(one, 1, 1)), put(b"k", b"2", idempotency_token=(other, 1, 1))
+    ) == [
         OpResult(APPLIED, 1, 1),
         OpResult(APPLIED, 2, 2),
     ]
@@ -147,7 +151,9 @@ def test_sessions_do_not_share_sequences() -> None:
 def test_sequences_may_come_in_any_order_above_the_floor() -> None:
     machine = Machine()
     session = opened(machine)
-    results = [apply(machine, put(b"k", b"%d" % each, once=(session, each, 1)))[0] for each in (5, 2, 9, 1)]
+    results = [
+        apply(machine, put(b"k", b"%d" % each, idempotency_token=(session, each, 1)))[0] for each in (5, 2, 9, 1)
+    ]
     assert [each.revision for each in results] == [1, 2, 3, 4]
 
 
@@ -156,76 +162,85 @@ def test_sequence_below_the_floor_is_forgotten_and_never_executed(answers: int) 
     machine = Machine()
     session = opened(machine)
     for sequence in range(1, answers + 1):
-        apply(machine, put(b"k", b"v", once=(session, sequence, 1)))
+        apply(machine, put(b"k", b"v", idempotency_token=(session, sequence, 1)))
     assert machine.answers_kept == answers
     floor = answers - 1
-    assert apply(machine, put(b"k", b"v", once=(session, answers, floor))) == [OpResult(APPLIED, answers, answers)]
+    assert apply(machine, put(b"k", b"v", idempotency_token=(session, answers, floor))) == [
+        OpResult(APPLIED, answers, answers)
+    ]
     assert machine.answers_kept == 2
     # The floor never decreases, and every sequence below it counts as answered.
     for sequence in (1, floor - 1):
-        assert apply(machine, put(b"k", b"v", once=(session, sequence, 1))) == GONE
-    assert apply(machine, put(b"k", b"v", once=(session, 0, 0))) == GONE
+        assert apply(machine, put(b"k", b"v", idempotency_token=(session, sequence, 1))) == GONE
+    assert apply(machine, put(b"k", b"v", idempotency_token=(session, 0, 0))) == GONE
     assert machine.revision == answers
 
 
 def test_a_write_below_its_own_floor_is_not_executed() -> None:
     machine = Machine()
     session = opened(machine)
-    assert apply(machine, put(b"k", b"v", once=(session, 4, 5))) == GONE
-    assert apply(machine, put(b"k", b"v", once=(session, 4, 1))) == GONE
-    assert apply(machine, put(b"k", b"v", once=(session, 5, 1))) == [OpResult(APPLIED, 1, 1)]
+    assert apply(machine, put(b"k", b"v", idempotency_token=(session, 4, 5))) == GONE
+    assert apply(machine, put(b"k", b"v", idempotency_token=(session, 4, 1))) == GONE
+    assert apply(machine, put(b"k", b"v", idempotency_token=(session, 5, 1))) == [OpResult(APPLIED, 1, 1)]
 
 
 def test_full_session_refuses_writes_without_evicting_results() -> None:
     machine = small_machine(session_answers_max=3)
     one, other = opened(machine), opened(machine)
-    writes = [put(b"k", b"v", once=(one, sequence, 1)) for sequence in (1, 2, 3, 4)]
+    writes = [put(b"k", b"v", idempotency_token=(one, sequence, 1)) for sequence in (1, 2, 3, 4)]
     first = apply(machine, *writes)
     assert [each.status for each in first] == [APPLIED, APPLIED, APPLIED, FULL]
     assert apply(machine, *writes) == first
-    assert apply(machine, put(b"k", b"v", once=(other, 1, 1)))[0].status == APPLIED
+    assert apply(machine, put(b"k", b"v", idempotency_token=(other, 1, 1)))[0].status == APPLIED
     # The refused write was not executed, so it succeeds once there is room.
-    assert apply(machine, put(b"k", b"v", once=(one, 4, 2))) == [OpResult(APPLIED, 5, 5)]
+    assert apply(machine, put(b"k", b"v", idempotency_token=(one, 4, 2))) == [OpResult(APPLIED, 5, 5)]
 
 
 def test_the_answers_of_all_sessions_are_bounded() -> None:
     machine = small_machine(answers_max=3)
     one, other = opened(machine), opened(machine)
-    apply(machine, *(put(b"k", b"v", once=(one, sequence, 1)) for sequence in (1, 2, 3)))
-    assert apply(machine, put(b"k", b"w", once=(other, 1, 1))) == [bound_reached("answers_max")]
-    assert apply(machine, put(b"k", b"v", once=(one, 1, 1))) == [OpResult(APPLIED, 1, 1)]
+    apply(machine, *(put(b"k", b"v", idempotency_token=(one, sequence, 1)) for sequence in (1, 2, 3)))
+    assert apply(machine, put(b"k", b"w", idempotency_token=(other, 1, 1))) == [bound_reached("answers_max")]
+    assert apply(machine, put(b"k", b"v", idempotency_token=(one, 1, 1))) == [OpResult(APPLIED, 1, 1)]
     apply(machine, close_session(one))
     assert machine.answers_kept == 0
-    assert apply(machine, put(b"k", b"w", once=(other, 1, 1))) == [OpResult(APPLIED, 4, 4)]
+    assert apply(machine, put(b"k", b"w", idempotency_token=(other, 1, 1))) == [OpResult(APPLIED, 4, 4)]
 
 
 def test_answers_of_expired_sessions_make_room() -> None:
     machine = small_machine(answers_max=2, session_window_ms=100)
     old = opened(machine, at=1_000)
-    apply(machine, put(b"k", b"v", once=(old, 1, 1)), put(b"k", b"v", once=(old, 2, 1)), at=1_000)
+    apply(
+        machine,
+        put(b"k", b"v", idempotency_token=(old, 1, 1)),
+        put(b"k", b"v", idempotency_token=(old, 2, 1)),
+        at=1_000,
+    )
     young = opened(machine, at=1_050)
-    assert apply(machine, put(b"k", b"v", once=(young, 1, 1)), at=1_099) == [bound_reached("answers_max")]
-    assert apply(machine, put(b"k", b"v", once=(young, 1, 1)), at=1_100)[0].status == APPLIED
+    assert apply(machine, put(b"k", b"v", idempotency_token=(young, 1, 1)), at=1_099) == [bound_reached("answers_max")]
+    assert apply(machine, put(b"k", b"v", idempotency_token=(young, 1, 1)), at=1_100)[0].status == APPLIED
     assert machine.answers_kept == 1
 
 
 def test_unused_session_is_evicted_for_a_new_one() -> None:
     machine = small_machine(sessions_max=2)
     used, unused = opened(machine), opened(machine)
-    apply(machine, put(b"k", b"v", once=(used, 1, 1)))
+    apply(machine, put(b"k", b"v", idempotency_token=(used, 1, 1)))
     assert opened(machine) == 3
-    assert apply(machine, put(b"k", b"v", once=(unused, 1, 1)))[0].status == EXPIRED
-    assert apply(machine, put(b"k", b"v", once=(used, 2, 2)))[0].status == APPLIED
+    assert apply(machine, put(b"k", b"v", idempotency_token=(unused, 1, 1)))[0].status == EXPIRED
+    assert apply(machine, put(b"k", b"v", idempotency_token=(used, 2, 2)))[0].status == APPLIED
 
 
 def test_few_sessions_cannot_keep_out_all_others() -> None:
     machine = small_machine(answers_max=64, session_answers_max=32)
     greedy = opened(machine)
-    held = [apply(machine, put(b"k", b"v", once=(greedy, number, 1)))[0].status for number in range(1, 41)]
+    held = [apply(machine, put(b"k", b"v", idempotency_token=(greedy, number, 1)))[0].status for number in range(1, 41)]
     assert held.count(APPLIED) == 32
     others = [opened(machine) for _ in range(3)]
     got = [
-        [apply(machine, put(b"k", b"v", once=(other, number, 1)))[0].status for number in range(1, 33)].count(APPLIED)
+        [
+            apply(machine, put(b"k", b"v", idempotency_token=(other, number, 1)))[0].status for number in range(1, 33)
+        ].count(APPLIED)
         for other in others
     ]
     assert got == [16, 16, 0]
@@ -234,9 +249,14 @@ def test_few_sessions_cannot_keep_out_all_others() -> None:
 def test_the_number_of_sessions_is_bounded() -> None:
     machine = small_machine(sessions_max=2, session_window_ms=100)
     first, second = opened(machine, at=1_000), opened(machine, at=1_050)
-    assert apply(machine, put(b"k", b"v", once=(first, 1, 1)), put(b"k", b"v", once=(second, 1, 1)), at=1_055)
+    assert apply(
+        machine,
+        put(b"k", b"v", idempotency_token=(first, 1, 1)),
+        put(b"k", b"v", idempotency_token=(second, 1, 1)),
+        at=1_055,
+    )
     assert apply(machine, open_session(), at=1_060) == [bound_reached("sessions_max")]
-    assert apply(machine, put(b"k", b"v", once=(first, 2, 2)))[0].status == APPLIED
+    assert apply(machine, put(b"k", b"v", idempotency_token=(first, 2, 2)))[0].status == APPLIED
     assert apply(machine, close_session(second), open_session()) == [OpResult(APPLIED, 3, 0), OpResult(APPLIED, 3, 0)]
     # The first session's window restarted with its use at 1,060.
     assert opened(machine, at=1_160) == 4
@@ -253,7 +273,7 @@ def test_high_write_rate_stays_exactly_once_with_few_results_kept() -> None:
     for entry in range(1_000):
         turn, place = divmod(entry, len(sessions))
         session, floor = sessions[place], 100 * turn + 1
-        writes = [put(b"count/%d" % session, b"", once=(session, floor + k, floor)) for k in range(100)]
+        writes = [put(b"count/%d" % session, b"", idempotency_token=(session, floor + k, floor)) for k in range(100)]
         results = apply(machine, *writes, at=5 * entry)
         assert {result.status for result in results} == {APPLIED}
         kept_max = max(kept_max, machine.answers_kept)
@@ -272,7 +292,9 @@ def test_idempotency_keys_are_refused_once_their_table_is_full() -> None:
     taken = sum(
         result.status == APPLIED
         for entry in range(1_010)
-        for result in apply(machine, *(put(b"k", b"", once=b"%d/%d" % (entry, k)) for k in range(100)), at=5_000)
+        for result in apply(
+            machine, *(put(b"k", b"", idempotency_token=b"%d/%d" % (entry, k)) for k in range(100)), at=5_000
+        )
     )
     assert taken == machine.settings["idempotency_keys_max"]
 
@@ -303,10 +325,10 @@ def test_longest_idle_session_makes_room_and_its_retry_is_not_applied() -> None:
     machine = evicting_machine(sessions_max=3)
     (of_node,) = (result.revision for result in apply(machine, open_session(NODE_USER), at=1_000))
     sessions = [of_node, opened(machine), opened(machine)]
-    apply(machine, *(put(b"k", b"v", once=(each, 1, 1)) for each in sessions), at=1_000)
+    apply(machine, *(put(b"k", b"v", idempotency_token=(each, 1, 1)) for each in sessions), at=1_000)
     assert apply(machine, open_session(), at=5_999) == [bound_reached("sessions_max")]  # it may still be retrying
     assert opened(machine, at=6_000) == 4
-    retries = apply(machine, *(put(b"k", b"v", once=(each, 1, 1)) for each in sessions))
+    retries = apply(machine, *(put(b"k", b"v", idempotency_token=(each, 1, 1)) for each in sessions))
     assert [result.status for result in retries] == [APPLIED, EXPIRED, APPLIED]
     assert machine.get(b"k").version == 3
 
@@ -314,13 +336,13 @@ def test_longest_idle_session_makes_room_and_its_retry_is_not_applied() -> None:
 def test_answers_of_idle_sessions_do_not_restrict_an_active_one() -> None:
     machine = evicting_machine(answers_max=64, session_answers_max=31)
     for session in [opened(machine, at=1_000) for _ in range(4)]:
-        apply(machine, *(put(b"k", b"v", once=(session, number, 1)) for number in range(1, 17)))
+        apply(machine, *(put(b"k", b"v", idempotency_token=(session, number, 1)) for number in range(1, 17)))
     active = opened(machine, at=6_000)
-    results = apply(machine, *(put(b"k", b"v", once=(active, number, 1)) for number in range(1, 32)))
+    results = apply(machine, *(put(b"k", b"v", idempotency_token=(active, number, 1)) for number in range(1, 32)))
     assert {result.status for result in results} == {APPLIED}
 
 
 def test_no_session_is_evicted_below_its_feature_level() -> None:
     machine = small_machine(sessions_max=1)
-    apply(machine, put(b"k", b"v", once=(opened(machine, at=1_000), 1, 1)))
+    apply(machine, put(b"k", b"v", idempotency_token=(opened(machine, at=1_000), 1, 1)))
     assert apply(machine, open_session(), at=60_000) == [bound_reached("sessions_max")]

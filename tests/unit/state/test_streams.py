@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from kvstore.errors import StreamFull
-from kvstore.model.commands import Op, consume, delete, key_of_user, put, stream, with_once
+from kvstore.model.commands import Op, consume, delete, key_of_user, put, stream, with_token
 from kvstore.model.features import STREAMS
 from kvstore.model.operations import is_well_formed, required_level, within_limits
 from kvstore.model.results import (
@@ -269,7 +269,7 @@ def test_only_new_events_and_acknowledgements_are_steps(step: Any) -> None:
 
 def test_refused_append_can_be_retried_and_applies_once() -> None:
     machine = with_group(b"a", events=1)
-    named = with_once(add(b"b"), key_of_user("ann", b"once"))
+    named = with_token(add(b"b"), key_of_user("ann", b"once"))
     assert one(machine, named, 50).status == STREAM_FULL
     read(machine)
     one(machine, stream(GROUP_ACK, S, b"g", (parse_id("1"),)))

@@ -14,11 +14,11 @@ from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot
 from tests.support.store.machines import (
     apply,
-    apply_intents,
+    apply_hints,
     contents_of,
     header_of,
-    intent_delete,
-    intent_put,
+    hint_delete,
+    hint_put,
     load,
     small_machine,
     with_header,
@@ -36,14 +36,14 @@ def with_everything(rows: int = 3) -> Machine:
         at = 10_000 + number
         apply(machine, open_session(), put(b"s%d" % number, b"v", None, (number, 5, 2)), at=at)
         apply(machine, put(b"k%d" % number, b"v", None, b"key %d" % number), at=at)
-        intents = [
-            intent_put(b"i%d" % number, b"v", at),
-            intent_put(b"i", b"old", 1),
-            intent_delete(b"d%d" % number, at),
+        hints = [
+            hint_put(b"i%d" % number, b"v", at),
+            hint_put(b"i", b"old", 1),
+            hint_delete(b"d%d" % number, at),
         ]
-        apply_intents(machine, Origin(f"n{number % 5}", 70, 0, 1), *intents, at=at)
+        apply_hints(machine, Origin(f"n{number % 5}", 70, 0, 1), *hints, at=at)
     node, (epoch, _) = "n1", machine.mark("n1")
-    apply_intents(machine, Origin(node, 71, epoch, 1), intent_put(b"i", b"v", 11_000, 0, b"of an intent"))
+    apply_hints(machine, Origin(node, 71, epoch, 1), hint_put(b"i", b"v", 11_000, 0, b"of an intent"))
     apply(machine, put(b"k", b"w", 9, (1, 6, 2)), delete(b"nothing", None, (1, 7, 2)), open_session())
     apply(machine, close_session(rows + 1))
     first, _ = apply(machine, grant(5_000), grant(6_000))
@@ -67,11 +67,11 @@ def follow(machine: Machine) -> list[Any]:
             open_session(),
             at=10_500,
         ),
-        apply_intents(machine, Origin("n1", 70, 0, 1), intent_put(b"i", b"again", 10_900), at=10_501),
-        apply_intents(machine, Origin("n1", 71, 70, 1), intent_put(b"i", b"v", 11_000), at=10_502),
-        apply_intents(machine, Origin("n1", 71, 70, 3), intent_put(b"i", b"gap", 11_000), at=10_503),
-        apply_intents(machine, Origin("n2", 70, 0, 4), intent_put(b"d1", b"below the floor", 2), at=10_504),
-        [machine.intent_result(node, epoch, n) for node in ("n1", "n2") for epoch in (70, 71) for n in range(6)],
+        apply_hints(machine, Origin("n1", 70, 0, 1), hint_put(b"i", b"again", 10_900), at=10_501),
+        apply_hints(machine, Origin("n1", 71, 70, 1), hint_put(b"i", b"v", 11_000), at=10_502),
+        apply_hints(machine, Origin("n1", 71, 70, 3), hint_put(b"i", b"gap", 11_000), at=10_503),
+        apply_hints(machine, Origin("n2", 70, 0, 4), hint_put(b"d1", b"below the floor", 2), at=10_504),
+        [machine.hint_result(node, epoch, n) for node in ("n1", "n2") for epoch in (70, 71) for n in range(6)],
         machine.stamp_floor,
     ]
     for at in (11_000, 11_001, 11_002, 11_500, 11_999, 12_000, 12_001, 12_500):
@@ -172,8 +172,8 @@ def test_snapshot_is_unaffected_by_changes_while_draining() -> None:
             at=at,
         )
         epoch, mark = machine.mark("n2")
-        apply_intents(machine, Origin("n2", epoch, 0, mark + 1), intent_put(b"i", b"w", at), intent_put(b"i", b"", 1))
-        apply_intents(machine, Origin("n3", 100 + step, machine.mark("n3")[0], 1), intent_delete(b"d", at))
+        apply_hints(machine, Origin("n2", epoch, 0, mark + 1), hint_put(b"i", b"w", at), hint_put(b"i", b"", 1))
+        apply_hints(machine, Origin("n3", 100 + step, machine.mark("n3")[0], 1), hint_delete(b"d", at))
         seen += [frame for frame in [next(frames, None)] if frame is not None]
     seen += frames
     assert len(seen) >= len(expected)
@@ -207,9 +207,14 @@ def replaced(kind: int, rows: Any) -> list[bytes]:
     """A snapshot whose frame of this kind holds these rows, under a header that counts them."""
     machine = Machine()
     apply(
-        machine, open_session(), open_session(), put(b"k", b"v", once=(2, 1, 1)), put(b"k", b"v", once=b"key"), at=1_000
+        machine,
+        open_session(),
+        open_session(),
+        put(b"k", b"v", idempotency_token=(2, 1, 1)),
+        put(b"k", b"v", idempotency_token=b"key"),
+        at=1_000,
     )
-    apply_intents(machine, Origin("n2", 7, 0, 1), intent_put(b"k", b"w", 1_001))
+    apply_hints(machine, Origin("n2", 7, 0, 1), hint_put(b"k", b"w", 1_001))
     apply(machine, grant(5_000), grant(6_000), put(b"k", b"x", lease=1), compact(3))
     frames = [msgpack.packb((kind, rows)) if msgpack.unpackb(each)[0] == kind else each for each in machine.snapshot()]
     name = {

@@ -45,7 +45,7 @@ class _Session:
         return next(iter(self.in_flight), self.last + 1)
 
 
-class RunWriter:
+class AtomicBatchWriter:
     """Writes the runs of one node's clients."""
 
     def __init__(self, store: NodeStore, loop: asyncio.AbstractEventLoop) -> None:
@@ -95,12 +95,14 @@ class RunWriter:
             steps = [with_ttl_at_least(step, limits.LEASE_TTL_MS_MIN) for step in steps]
         session = await self._usable_session(timeout_s / 2)
         if session is None:
-            op = commands.checked(commands.run(guards, steps), auth_revision)
+            op = commands.checked(commands.atomic_batch(guards, steps), auth_revision)
             return await self._attempts(op, level, until)
         session.used_s = self._loop.time()
         sequence = session.last = session.last + 1
         session.in_flight[sequence] = None
-        op = commands.checked(commands.run(guards, steps, (session.number, sequence, session.floor)), auth_revision)
+        op = commands.checked(
+            commands.atomic_batch(guards, steps, (session.number, sequence, session.floor)), auth_revision
+        )
         try:
             return await self._attempts(op, level, until)
         except (IdempotencyExpired, IdempotencyConflict):
@@ -120,13 +122,13 @@ class RunWriter:
             except KvError as error:
                 if error.outcome == "unknown":
                     unknown = error
-                    retry = commands.has_once(op) and not isinstance(error, IdempotencyExpired)
+                    retry = commands.has_token(op) and not isinstance(error, IdempotencyExpired)
                 else:
                     retry = isinstance(error, _TRANSIENT)
-                if not retry or self._loop.time() + limits.RUN_RETRY_S >= until:
+                if not retry or self._loop.time() + limits.ATOMIC_BATCH_RETRY_S >= until:
                     # A refusal says nothing about an earlier attempt.
                     raise (unknown if unknown is not None and error.outcome == "not_applied" else error) from None
-            await asyncio.sleep(limits.RUN_RETRY_S)
+            await asyncio.sleep(limits.ATOMIC_BATCH_RETRY_S)
 
     async def _usable_session(self, timeout_s: float) -> _Session | None:
         """The session for the next run. None if none opens in time or it is full: the run is then sent only once."""
@@ -141,7 +143,11 @@ class RunWriter:
                 self._opening = self._loop.create_task(self._open(timeout_s))
             await asyncio.shield(self._opening)
         session = self._session
-        return None if session is None or session.last - session.floor >= limits.RUN_SESSION_WRITES_MAX else session
+        return (
+            None
+            if session is None or session.last - session.floor >= limits.ATOMIC_BATCH_SESSION_WRITES_MAX
+            else session
+        )
 
     async def _open(self, timeout_s: float) -> None:
         try:

@@ -57,19 +57,19 @@ class HandClock:
 
 
 class HandMachine:
-    """What an intent log asks of the applied state: where its node's intents are, and which keys are known."""
+    """What a hint log asks of the applied state: where its node's hints are, and which keys are known."""
 
     def __init__(self, epoch: int = 0, mark: int = 0) -> None:
         self.at = epoch, mark
         self.applied: set[tuple[int, int]] = set()
         self.keys: set[bytes] = set()
-        self.intent_keys_full = False
+        self.hint_keys_full = False
 
     def mark(self, node: str) -> tuple[int, int]:
         assert node == NODE
         return self.at
 
-    def intent_result(self, _node: str, epoch: int, sequence: int) -> OpResult | None:
+    def hint_result(self, _node: str, epoch: int, sequence: int) -> OpResult | None:
         return OpResult(APPLIED, sequence, 1) if (epoch, sequence) in self.applied else None
 
     def remembers(self, key: bytes) -> bool:
@@ -124,15 +124,15 @@ class OpenLog:
     def _woken(self) -> None:
         self.wakes += 1
 
-    def ask(self, key: bytes, value: bytes | None, once: bytes | None = None) -> "asyncio.Future[Hint]":
+    def ask(self, key: bytes, value: bytes | None, idempotency_key: bytes | None = None) -> "asyncio.Future[Hint]":
         """Request a put, or a delete if `value` is None. The result is known after the next turn, unless the write is
         refused or already known. Raises the refusal."""
         kind = OP_DELETE if value is None else OP_PUT
-        return self.log.enter(kind, key, value or b"", once)
+        return self.log.enter(kind, key, value or b"", idempotency_key)
 
-    def add(self, key: bytes, value: bytes | None = b"v", once: bytes | None = None) -> Hint:
+    def add(self, key: bytes, value: bytes | None = b"v", idempotency_key: bytes | None = None) -> Hint:
         """The same in a turn of its own, acknowledged."""
-        future = self.ask(key, value, once)
+        future = self.ask(key, value, idempotency_key)
         self.loop.turn()
         return future.result()
 
@@ -156,5 +156,5 @@ class OpenLog:
 
 
 def what(op: Op) -> tuple[bytes, bytes | None]:
-    """The key that an intent's operation writes, and the value, None for a delete."""
+    """The key that a hint's operation writes, and the value, None for a delete."""
     return op[1], op[2] if op[0] == OP_PUT else None

@@ -25,8 +25,8 @@ from kvstore.model.results import (
     EXPIRED,
     FULL,
     GAP,
+    IDEMPOTENCY_CONFLICT,
     NOT_FOUND,
-    ONCE_CONFLICT,
     PRECONDITION_FAILED,
     SUPERSEDED,
     WRONG_EPOCH,
@@ -87,7 +87,7 @@ class Model:
         self.keys = [each for each in self.keys if entry.ms - each["ms"] < SMALL["idempotency_window_ms"]]
         if command.origin is None:
             return [self._client(op, entry) for op in command.ops]
-        return self._intents(command.origin, list(command.ops), entry)
+        return self._hints(command.origin, list(command.ops), entry)
 
     # Clients
 
@@ -106,12 +106,12 @@ class Model:
             closed = len(left) < len(self.sessions)
             self.sessions = left
             return OpResult(APPLIED if closed else NOT_FOUND, self.revision, 0)
-        request, once = request_and_once(op)
-        if once is None:
+        request, idempotency_token = request_and_once(op)
+        if idempotency_token is None:
             return self._execute(request, entry)
-        if isinstance(once, bytes):
-            return self._keyed(request, once, entry)
-        number, sequence, floor = once
+        if isinstance(idempotency_token, bytes):
+            return self._keyed(request, idempotency_token, entry)
+        number, sequence, floor = idempotency_token
         return self._in_session(request, number, sequence, floor, entry)
 
     def _in_session(self, request: Request, number: int, sequence: int, floor: int, entry: Stamp) -> OpResult:
@@ -128,7 +128,7 @@ class Model:
             return OpResult(EXPIRED, 0, 0)
         if sequence in session["answers"]:
             first, result = session["answers"][sequence]
-            return result if first == request else OpResult(ONCE_CONFLICT, 0, 0)
+            return result if first == request else OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
         share = SMALL["session_answers_max"]
         if 2 * self.answers() >= SMALL["answers_max"]:
             share = SCARCE_SHARE
@@ -142,7 +142,7 @@ class Model:
     def _keyed(self, request: Request, key: bytes, entry: Stamp) -> OpResult:
         for each in self.keys:
             if each["key"] == key:
-                return each["result"] if each["request"] == request else OpResult(ONCE_CONFLICT, 0, 0)
+                return each["result"] if each["request"] == request else OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
         if len([each for each in self.keys if not each["one"]]) >= SMALL["idempotency_keys_max"]:
             return OpResult(FULL, 0, 0, b"idempotency_keys_max")
         result = self._execute(request, entry)
@@ -169,7 +169,7 @@ class Model:
 
     # Level ONE writes
 
-    def _intents(self, origin: Origin, ops: list[Op], entry: Stamp) -> list[OpResult]:
+    def _hints(self, origin: Origin, ops: list[Op], entry: Stamp) -> list[OpResult]:
         known = self.origin(origin.node)
         current = known["epoch"] if known else 0
         if origin.epoch != current:
@@ -196,18 +196,18 @@ class Model:
                 results.append(OpResult(DUPLICATE, 0, 0))
                 continue
             assert sequence == known["mark"] + 1
-            result = self._intent(op, origin.node, sequence, entry, origin.wall_ms)
+            result = self._hint(op, origin.node, sequence, entry, origin.wall_ms)
             known["mark"] = sequence
             known["results"][origin.epoch].append(result)
             results.append(result)
         return results
 
-    def _intent(self, op: Op, node: str, sequence: int, entry: Stamp, wall_ms: int) -> OpResult:
-        kind, key, ms, counter, once = op[0], op[1], op[-3], op[-2], op[-1]
+    def _hint(self, op: Op, node: str, sequence: int, entry: Stamp, wall_ms: int) -> OpResult:
+        kind, key, ms, counter, idempotency_token = op[0], op[1], op[-3], op[-2], op[-1]
         request: Request = (kind, key, op[2] if kind == commands.OP_PUT else b"", None)
         for each in self.keys:
-            if once is not None and each["key"] == once:
-                return each["result"] if each["request"] == request else OpResult(ONCE_CONFLICT, 0, 0)
+            if idempotency_token is not None and each["key"] == idempotency_token:
+                return each["result"] if each["request"] == request else OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
         # Of those that are bounded, and so share one time, the node's own order decides.
         bound = max((wall_ms + SMALL["clock_drift_ms_max"], 0), (entry.ms, entry.counter))
         ms, counter = min((ms, counter), bound)
@@ -219,8 +219,10 @@ class Model:
             result = self._write(key, op[2], stamp)
         else:
             result = self._bury(key, stamp)
-        if once is not None:
-            self.keys.append({"key": once, "ms": entry.ms, "request": request, "result": result, "one": True})
+        if idempotency_token is not None:
+            self.keys.append(
+                {"key": idempotency_token, "ms": entry.ms, "request": request, "result": result, "one": True}
+            )
         return result
 
     # Both
@@ -307,7 +309,7 @@ IN_SESSION = st.tuples(
 SESSION = st.tuples(st.just("open")) | st.tuples(st.just("close"), st.integers(-1, 3))
 REPEATED = st.tuples(st.just("again"), st.integers(0, 19))
 CLIENT_OPS = st.lists(IN_SESSION | KEYED | PLAIN | SESSION | REPEATED | IN_SESSION | REPEATED, min_size=1, max_size=5)
-INTENTS = st.lists(
+HINTS = st.lists(
     st.tuples(KEYS, st.none() | VALUES, st.integers(-40, 40), st.integers(0, 2), st.none() | st.none() | ONCE_KEYS),
     min_size=1,
     max_size=4,
@@ -337,7 +339,7 @@ class MachineOnce(RuleBasedStateMachine):
         self.results: list[list[OpResult]] = []
         self.sent: list[Op] = []
         self.epochs: dict[str, list[tuple[int, int]]] = {node: [] for node in NODES}
-        self.intents: dict[tuple[str, int], list[Op]] = {}
+        self.hints: dict[tuple[str, int], list[Op]] = {}
         self.epochs_made = 0
         self.draining: Generator[bytes, None, None] | None = None
         self.drained: list[bytes] = []
@@ -357,7 +359,7 @@ class MachineOnce(RuleBasedStateMachine):
 
     @rule(
         node=st.sampled_from(NODES),
-        drawn=INTENTS,
+        drawn=HINTS,
         wait=WAITS,
         behind=st.sampled_from([0, 0, 0, -5, -40, 3, 20]),
         place=st.sampled_from([0, 0, 0, 0, 0, -1, -2, -9, 1, 3]),
@@ -374,7 +376,7 @@ class MachineOnce(RuleBasedStateMachine):
         epoch: str,
         previous: str,
     ) -> None:
-        """A batch of a node's intents: the next ones, some of them again, too late or too early, of an older epoch."""
+        """A batch of a node's hints: the next ones, some of them again, too late or too early, of an older epoch."""
         if not self.epochs[node]:
             self._begin_epoch(node, 0)
         known = self.epochs[node]
@@ -384,14 +386,14 @@ class MachineOnce(RuleBasedStateMachine):
         named = {"true": named, "none": 0, "its own": number}[previous]
         current, mark = self.model.mark(node)
         first = max(1, (mark if current == number else 0) + 1 + place)
-        log = self.intents.setdefault((node, number), [])
+        log = self.hints.setdefault((node, number), [])
         count = len(drawn)
         while len(log) < first + count - 1:
-            log.append(self._intent(*drawn[len(log) % count]))
+            log.append(self._hint(*drawn[len(log) % count]))
         stamp = self._stamp(wait, "n1")
         origin = Origin(node, number, named, first, max(0, stamp.ms + behind))
         ops = log[first - 1 : first - 1 + count]
-        self._apply(Command(commands.KIND_INTENTS, ops, stamp, None, origin))
+        self._apply(Command(commands.KIND_HINTS, ops, stamp, None, origin))
 
     @rule(node=st.sampled_from(NODES), follows=st.sampled_from(["applied"] * 4 + ["own", "zero"]))
     def restart(self, node: str, follows: str) -> None:
@@ -403,20 +405,20 @@ class MachineOnce(RuleBasedStateMachine):
     def forged_predecessor(self, place: int, wait: int) -> None:
         """An epoch that was there before comes again, and names the present one as the one before it."""
         current = self.model.mark(FORGER)[0]
-        epochs = [number for number, _ in self.epochs[FORGER] if (FORGER, number) in self.intents and number != current]
+        epochs = [number for number, _ in self.epochs[FORGER] if (FORGER, number) in self.hints and number != current]
         if not epochs:
             return
         number = epochs[place % len(epochs)]
-        ops = self.intents[FORGER, number][:2]
+        ops = self.hints[FORGER, number][:2]
         origin = Origin(FORGER, number, current, 1)
-        self._apply(Command(commands.KIND_INTENTS, ops, self._stamp(wait, "n2"), None, origin))
+        self._apply(Command(commands.KIND_HINTS, ops, self._stamp(wait, "n2"), None, origin))
 
     @rule(node=st.sampled_from(NODES), wait=WAITS)
     def empty_batch(self, node: str, wait: int) -> None:
         """A node starts a new epoch and forwards no writes in it."""
         self._begin_epoch(node, self.model.mark(node)[0])
         origin = Origin(node, *self.epochs[node][-1], 1)
-        self._apply(Command(commands.KIND_INTENTS, [], self._stamp(wait, "n3"), None, origin))
+        self._apply(Command(commands.KIND_HINTS, [], self._stamp(wait, "n3"), None, origin))
 
     @rule()
     def skip(self) -> None:
@@ -456,7 +458,7 @@ class MachineOnce(RuleBasedStateMachine):
 
     @rule()
     def receipts(self) -> None:
-        """Results of intents: the true one or none, and none forgotten before the bound says so."""
+        """Results of hints: the true one or none, and none forgotten before the bound says so."""
         for known in self.model.origins:
             epochs = [epoch for epoch, results in known["results"].items() if results or epoch == known["epoch"]]
             for epoch, results in known["results"].items():
@@ -464,8 +466,8 @@ class MachineOnce(RuleBasedStateMachine):
                 younger = list(known["results"].values())[list(known["results"]).index(epoch) + 1 :]
                 later = sum(max(runs_from_the_end(others), default=-1) + 1 for others in younger)
                 for sequence, result in enumerate(results, 1):
-                    found = self.machine.intent_result(known["node"], epoch, sequence)
-                    assert found == self.replica.intent_result(known["node"], epoch, sequence)
+                    found = self.machine.hint_result(known["node"], epoch, sequence)
+                    assert found == self.replica.hint_result(known["node"], epoch, sequence)
                     if found is None:
                         forgotten = known["node"] == FORGER or epoch not in epochs[-EPOCHS_KEPT:]
                         assert forgotten or later + behind[sequence - 1] >= SMALL["receipt_runs_max"]
@@ -473,10 +475,10 @@ class MachineOnce(RuleBasedStateMachine):
                         assert found == OpResult(result.status, result.revision if result.status == APPLIED else 0, 0)
                         assert epoch in epochs[-EPOCHS_KEPT:]
                         assert behind[sequence - 1] < SMALL["receipt_runs_max"] + RUNS_SLACK
-                assert self.machine.intent_result(known["node"], epoch, len(results) + 1) is None
+                assert self.machine.hint_result(known["node"], epoch, len(results) + 1) is None
         for node in NODES:
             if self.model.origin(node) is None:
-                assert self.machine.intent_result(node, self.epochs_made, 1) is None
+                assert self.machine.hint_result(node, self.epochs_made, 1) is None
 
     # -- what must be true after each of them
 
@@ -517,21 +519,29 @@ class MachineOnce(RuleBasedStateMachine):
         if kind == "again":
             return self.sent[-1 - drawn[1] % len(self.sent)] if self.sent else open_session()
         _, key, value, condition, *name = drawn
-        once: Any = None
+        idempotency_token: Any = None
         if kind == "keyed":
-            once = name[0]
+            idempotency_token = name[0]
         elif kind == "session":
             number = max(0, self.model.next_session - 1 - name[0])
             floors = [each["floor"] for each in self.model.sessions if each["number"] == number] or [1]
-            once = (number, max(0, floors[0] + name[1]), floors[0] + name[2])
-        op = delete(key, condition, once) if value is None else put(key, value, condition, once)
-        if once is not None:
+            idempotency_token = (number, max(0, floors[0] + name[1]), floors[0] + name[2])
+        op = (
+            delete(key, condition, idempotency_token)
+            if value is None
+            else put(key, value, condition, idempotency_token)
+        )
+        if idempotency_token is not None:
             self.sent.append(op)
         return op
 
-    def _intent(self, key: bytes, value: bytes | None, offset: int, counter: int, once: bytes | None) -> Op:
+    def _hint(self, key: bytes, value: bytes | None, offset: int, counter: int, idempotency_token: bytes | None) -> Op:
         ms = max(0, self.now_ms + offset)
-        return (1, key, ms, counter, once) if value is None else (0, key, value, ms, counter, once)
+        return (
+            (1, key, ms, counter, idempotency_token)
+            if value is None
+            else (0, key, value, ms, counter, idempotency_token)
+        )
 
     def _begin_epoch(self, node: str, previous: int) -> None:
         self.epochs_made += 1
@@ -554,7 +564,7 @@ class MachineOnce(RuleBasedStateMachine):
     def _bytes(self, command: Command) -> bytes:
         if command.origin is None:
             return commands.encode(list(command.ops), command.stamp)
-        return commands.encode_intents(list(command.ops), command.stamp, command.origin)
+        return commands.encode_hints(list(command.ops), command.stamp, command.origin)
 
     def _check_once(self, command: Command, results: list[OpResult], revision: int, digest: int) -> None:
         """Independent of the model: each revision has one request, and each request has at most one."""
@@ -583,10 +593,14 @@ class MachineOnce(RuleBasedStateMachine):
             if command.origin.node == FORGER:
                 return None
             return (command.origin.node, command.origin.epoch, command.origin.first_sequence + place)
-        once = request_and_once(op)[1]
-        if once is None:
+        idempotency_token = request_and_once(op)[1]
+        if idempotency_token is None:
             return None
-        return ("key", once) if isinstance(once, bytes) else ("session", once[0], once[1])
+        return (
+            ("key", idempotency_token)
+            if isinstance(idempotency_token, bytes)
+            else ("session", idempotency_token[0], idempotency_token[1])
+        )
 
     def _catch_up(self) -> None:
         """The replica becomes what the snapshot and the entries behind it make."""
