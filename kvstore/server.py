@@ -29,7 +29,7 @@ from kvstore.encryption.envelope import NO_KEYS, KeyReloader, Vault, open_vault
 from kvstore.encryption.keys import KeySource
 from kvstore.errors import KvError, LocalError, StorageFull
 from kvstore.http.server import HttpServer
-from kvstore.node.context import CERTIFICATES, ENCRYPTION_KEYS, Alarm
+from kvstore.node.alarms import CERTIFICATES, ENCRYPTION_KEYS, Alarm
 from kvstore.node.membership.connections import Connections
 from kvstore.node.node import Node
 from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups

@@ -47,7 +47,7 @@ from kvstore.model.primitives import Level, Stamp, prefix_end
 from kvstore.model.results import Record
 from kvstore.model.streams import GROUP_ACK, STREAM_ADD, show_id
 from kvstore.model.transactions import STEP_GET, STEP_RANGE, Comparison, Step
-from kvstore.node import queries, writes
+from kvstore.node import awaited_writes, queries
 from kvstore.util.memory_budget import MemoryBudget
 
 _RELATIONS: Final = {
@@ -225,7 +225,7 @@ async def transact(services: Services, request: Request, raw_key: str, query: st
     except transactions.BadTransaction as wrong:
         raise BadRequest(str(wrong)) from wrong
     op = transactions.transaction(comparisons, then, otherwise, idempotency_token)
-    answer = await writes.transact(services.store, op, level=level, timeout_s=timeout_s - took_s)
+    answer = await awaited_writes.transact(services.store, op, level=level, timeout_s=timeout_s - took_s)
     taken = then if answer.succeeded else otherwise
     results = await _results(services.budget, answer.answers, taken, structured_offer(request))
     answer_body = TxnAnswerBody(

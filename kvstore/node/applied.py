@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable
 
 from kvstore.node.clocks.expiry_clock import ExpiryClock
-from kvstore.node.context import AppliedWaits, Deadlines
 from kvstore.node.datatypes.streams import StreamWaits
+from kvstore.node.deadlines import AppliedWaits, Deadlines
 from kvstore.node.store import CollectionsListener
 from kvstore.node.watches import Watches
 from kvstore.state.machine import Machine
@@ -13,8 +13,10 @@ from kvstore.util.memory_budget import MemoryBudget
 
 
 class AppliedState:
-    """The part of `NodeStore` that a node and a worker's replica have in common. They call `_notify_applied` after each
-    entry that they apply to `machine`, and `_notify_replaced` after `_set_machine` with the state of a snapshot.
+    """The owner of a process's state machine (`MachineOwner`), and the base class of a node and of a worker's replica.
+
+    Subclasses call `_notify_applied` after each entry that they apply. To install a snapshot they call `_set_machine`,
+    then `_notify_replaced`.
     """
 
     def __init__(
@@ -24,11 +26,11 @@ class AppliedState:
         self.deadlines = deadlines
         self.budget = MemoryBudget(loop.time)
         self._set_machine(machine)
-        self.expiry_clock = ExpiryClock(monotonic, lambda: self.machine)
+        self.expiry_clock = ExpiryClock(monotonic, self)
         self.clock_ms = self.expiry_clock.now_ms
-        self.watches = Watches(deadlines, self.budget, lambda: self.machine)
+        self.watches = Watches(deadlines, self.budget, self)
         self.end_watches = self.watches.close
-        self._stream_waits = StreamWaits(loop, deadlines, lambda: self.machine)
+        self._stream_waits = StreamWaits(loop, deadlines, self)
         self.wait_for_events = self._stream_waits.wait
         self._auth_revision = machine.auth.revision
         self._auth_waits = AppliedWaits()

@@ -4,7 +4,6 @@ Which keys are due is decided when the entry is applied (`kvstore.state.expiry`)
 """
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -12,9 +11,9 @@ from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model import commands
 from kvstore.node.clocks.expiry_clock import ExpiryClock
-from kvstore.node.context import Expired, NodeContext
+from kvstore.node.context import NodeContext
+from kvstore.node.deadlines import Expired
 from kvstore.node.proposals import NotProposed, Proposals
-from kvstore.state.machine import Machine
 
 
 class KeyExpiry:
@@ -22,13 +21,11 @@ class KeyExpiry:
     eviction.
     """
 
-    def __init__(
-        self, context: NodeContext, proposals: Proposals, clock: ExpiryClock, machine: Callable[[], Machine]
-    ) -> None:
+    def __init__(self, context: NodeContext, proposals: Proposals, clock: ExpiryClock) -> None:
         self._context = context
         self._proposals = proposals
         self._clock = clock
-        self._machine = machine
+        self._state = context.state
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._paused_until = 0.0
@@ -38,7 +35,7 @@ class KeyExpiry:
     @property
     def overdue_s(self) -> float:
         """How long ago the nearest deadline of a key has passed; 0 if it has not."""
-        return max(self._clock.now_ms() - self._machine().deadlines.find_earliest(), 0) / 1000
+        return max(self._clock.now_ms() - self._state.machine.deadlines.find_earliest(), 0) / 1000
 
     def check(self) -> None:
         """Bring the timer forward if necessary. To be called when entries were applied or the leader has changed."""
@@ -54,17 +51,17 @@ class KeyExpiry:
 
     def _wait_ms(self) -> int | None:
         """The time until an entry may be needed; None if this node has none to propose."""
-        deadlines = self._machine().deadlines
+        deadlines = self._state.machine.deadlines
         if not self._context.engine.leads or not len(deadlines):
             return None
-        if self._clock.resuming or self._machine().eviction_pending:
+        if self._clock.resuming or self._state.machine.eviction_pending:
             return 0
         log_at_ms = deadlines.clock_ms + int(limits.EXPIRY_CLOCK_LOG_S * 1000)
         return max(min(deadlines.earliest_ms + 1, log_at_ms) - self._clock.now_ms(), 0)
 
     def _fire(self) -> None:
         self._timer = None
-        self._machine().deadlines.find_earliest()
+        self._state.machine.deadlines.find_earliest()
         if self._wait_ms() == 0:
             self._in_flight = True
             self._proposals.add(commands.expire_keys(limits.KEYS_EXPIRED_AT_ONCE_MAX)).add_done_callback(self._done)
@@ -76,7 +73,7 @@ class KeyExpiry:
         if proposal.cancelled() or proposal.exception() is not None:
             pause_s = limits.EXPIRY_RETRY_S if self._context.engine.leads else 0.0
         else:
-            machine = self._machine()
+            machine = self._state.machine
             is_behind = machine.deadlines.find_earliest() < machine.deadlines.clock_ms or machine.eviction_pending
             pause_s = 0.0 if is_behind else limits.EXPIRY_PAUSE_S
         self._paused_until = self._context.in_s(pause_s)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from kvstore import limits
-from kvstore.state.machine import Machine
+from kvstore.state.machine import MachineOwner
 from kvstore.util import slices
 
 # The heap is rebuilt when it holds this many more ended leases than live ones.
@@ -25,18 +25,18 @@ class LeaseTimers:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        machine: Callable[[], Machine],
+        state: MachineOwner,
         clock_ms: Callable[[], int],
         on_due: Callable[[list[int]], None],
     ) -> None:
         self._loop = loop
-        self._machine = machine
+        self._state = state
         self._clock_ms = clock_ms
         self._on_due = on_due
         self._ends: dict[int, float] = {}
         self._heap: list[tuple[float, int]] = []
-        self._next_id = machine().leases.next_id
-        self._credits = machine().deadlines.credits
+        self._next_id = state.machine.leases.next_id
+        self._credits = state.machine.deadlines.credits
         self._stalled_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._armed_at = self._timer_at = 0.0
@@ -45,14 +45,14 @@ class LeaseTimers:
         """Long leases that lacked a checkpoint when their timers started."""
         self.needs_checkpoints = False
         """Whether one of those was granted in this term."""
-        self._loading = loop.create_task(self._load(list(machine().leases)))
+        self._loading = loop.create_task(self._load(list(state.machine.leases)))
 
     def __len__(self) -> int:
         return len(self._heap)
 
     def granted(self) -> None:
         """Start the timers of leases that were granted since the last call."""
-        leases, lacking = self._machine().leases, len(self.without_checkpoint)
+        leases, lacking = self._state.machine.leases, len(self.without_checkpoint)
         self._start(range(self._next_id, leases.next_id))
         self._next_id = leases.next_id
         self.needs_checkpoints |= len(self.without_checkpoint) > lacking
@@ -91,12 +91,12 @@ class LeaseTimers:
 
     def _first_s(self, lease: int) -> float:
         """A lease's initial time: its checkpointed remainder, but at least min(TTL, LONG_LEASE_MS) (rule 2)."""
-        machine = self._machine()
+        machine = self._state.machine
         least_ms = min(machine.leases.ttl_ms(lease) or 0, limits.LONG_LEASE_MS)
         return max(machine.lease_remaining_ms(lease, self._clock_ms()) or 0, least_ms) / 1000
 
     def _start(self, leases: Iterable[int]) -> None:
-        machine, now = self._machine(), self._now()
+        machine, now = self._state.machine, self._now()
         for lease in leases:
             ttl_ms = machine.leases.ttl_ms(lease)
             if ttl_ms is None:
@@ -144,8 +144,8 @@ class LeaseTimers:
     def _fire(self) -> None:
         now = self._now()
         self._timer = None
-        if self._credits != self._machine().deadlines.credits and self._loading.done():
-            self._credits = self._machine().deadlines.credits
+        if self._credits != self._state.machine.deadlines.credits and self._loading.done():
+            self._credits = self._state.machine.deadlines.credits
             self._reload()
         if not self._paused and (due := self._take_due(now)):
             self._paused = True
@@ -153,7 +153,7 @@ class LeaseTimers:
         self._arm()
 
     def _take_due(self, now: float) -> list[int]:
-        leases, heap = self._machine().leases, self._heap
+        leases, heap = self._state.machine.leases, self._heap
         due: list[int] = []
         keys = 0
         for _ in range(limits.LEASES_EXPIRED_AT_ONCE_MAX):

@@ -26,11 +26,12 @@ from kvstore.errors import BadRequest, DeadlineExceeded, KvError, LeaseNotFound,
 from kvstore.model import commands
 from kvstore.model.features import DEADLINES
 from kvstore.model.results import APPLIED, LeaseAnswer
-from kvstore.node.context import Expired, NodeContext, NotSent, PeerGone
+from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node.context import NodeContext
+from kvstore.node.deadlines import Expired
 from kvstore.node.lease_timers import LeaseTimers
 from kvstore.node.proposals import Features, NotProposed, Proposals
 from kvstore.raft.interfaces import Engine
-from kvstore.state.machine import Machine
 
 log = structlog.get_logger()
 
@@ -45,7 +46,6 @@ class LeaseKeeper:
         context: NodeContext,
         proposals: Proposals,
         features: Features,
-        machine: Callable[[], Machine],
         clock_ms: Callable[[], int],
         catch_up: Callable[[float], Awaitable[None]],
     ) -> None:
@@ -53,7 +53,7 @@ class LeaseKeeper:
         self._engine: Engine = context.engine
         self._proposals = proposals
         self._features = features
-        self._machine = machine
+        self._state = context.state
         self._clock_ms = clock_ms
         self._catch_up = catch_up
         # Used on the leader only.
@@ -72,7 +72,7 @@ class LeaseKeeper:
         if not ttl_ms:
             raise LeaseNotFound("there is no such lease", read=True)
         await self._catch_up(at)
-        return LeaseAnswer(lease, ttl_ms, left_ms, tuple(self._machine().lease_keys(lease)))
+        return LeaseAnswer(lease, ttl_ms, left_ms, tuple(self._state.machine.lease_keys(lease)))
 
     async def remaining_ms(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
         """The remaining time of each lease, 0 for one that does not exist."""
@@ -141,7 +141,7 @@ class LeaseKeeper:
         timers = self._timers
         if timers is None or self._engine.status().term != term or not self._engine.leads:
             raise NoLeader("this node does not lead, or has only begun to")
-        granted = self._machine().leases
+        granted = self._state.machine.leases
         ttls_ms = {lease: ttl_ms for lease in leases if (ttl_ms := granted.ttl_ms(lease))}
         if renew:
             await self._renew(timers, term, ttls_ms, at)
@@ -155,7 +155,7 @@ class LeaseKeeper:
         for lease, ttl_ms in ttls_ms.items():
             timers.renew(lease, ttl_ms / 1000)
         long = [(lease, ttl_ms) for lease, ttl_ms in ttls_ms.items() if ttl_ms > limits.LONG_LEASE_MS]
-        if not long or self._machine().feature_level < DEADLINES:
+        if not long or self._state.machine.feature_level < DEADLINES:
             return
         try:
             results, _ = await self._context.deadlines.wait(self._proposals.add(commands.checkpoint(term, long)), at)
@@ -188,7 +188,7 @@ class LeaseKeeper:
     def overdue(self) -> bool:
         """Whether a lease still exists although its time is over. For the same tests: it looks at every lease."""
         timers = self._timers
-        return timers is not None and not all(map(timers.remaining_s, self._machine().leases))
+        return timers is not None and not all(map(timers.remaining_s, self._state.machine.leases))
 
     def close(self) -> None:
         """Stop expiring leases."""
@@ -204,7 +204,7 @@ class LeaseKeeper:
         while self._timers is None:
             with suppress(KvError):
                 await self._catch_up(self._context.in_s(limits.EXPIRY_RETRY_S))
-                self._timers = LeaseTimers(self._context.loop, self._machine, self._clock_ms, self._expire)
+                self._timers = LeaseTimers(self._context.loop, self._state, self._clock_ms, self._expire)
             if not self._engine.leads:
                 return
         timers = self._timers
@@ -216,7 +216,7 @@ class LeaseKeeper:
     async def _checkpoint(self, timers: LeaseTimers, term: int) -> None:
         if timers.needs_checkpoints and (raise_level := self._features.before(commands.checkpoint(term, ()))):
             await self._proposals.add(raise_level)
-        machine = self._machine()
+        machine = self._state.machine
         while (waiting := timers.without_checkpoint) and machine.feature_level >= DEADLINES:
             some = waiting[-limits.LEASES_CHECKPOINTED_AT_ONCE_MAX :]
             del waiting[-len(some) :]

@@ -18,14 +18,26 @@ from kvstore.model.commands import Op
 from kvstore.model.membership import Configuration, majority
 from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ClusterView, Receipt
+from kvstore.node.alarms import Alarms
+from kvstore.node.all_reads import AllReads
 from kvstore.node.applied import AppliedState
+from kvstore.node.awaited_writes import write_one
+from kvstore.node.calls import Calls
 from kvstore.node.clocks.clock import ClockWatch, resume_clock
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
-from kvstore.node.context import Alarms, AppliedWaits, Calls, Deadlines, Expired, Fence, LeaderWatch, NodeContext
+from kvstore.node.context import NodeContext
 from kvstore.node.datatypes.streams import claim_refusal
+from kvstore.node.deadlines import AppliedWaits, Deadlines, Expired
 from kvstore.node.expiry import KeyExpiry
-from kvstore.node.hinted.handoff import Drains, Forwarder, LocalWrites, Receipts, Retirement, VoterStatus
-from kvstore.node.hinted.hints import HintLog, OverlayEntry, OverlaySubscriber
+from kvstore.node.fence import Fence
+from kvstore.node.hinted.drains import Drains
+from kvstore.node.hinted.handoff import Forwarder
+from kvstore.node.hinted.hints import HintLog
+from kvstore.node.hinted.local_writes import LocalWrites, VoterStatus
+from kvstore.node.hinted.overlay import OverlayEntry, OverlaySubscriber
+from kvstore.node.hinted.receipts import Receipts
+from kvstore.node.hinted.retirement import Retirement
+from kvstore.node.leader_watch import LeaderWatch
 from kvstore.node.leases import LeaseKeeper
 from kvstore.node.membership.catch_up import CatchUp
 from kvstore.node.membership.members import Membership
@@ -35,13 +47,16 @@ from kvstore.node.membership.removal import RemovalCheck
 from kvstore.node.op_work import changes_of
 from kvstore.node.proposals import Features, Proposals
 from kvstore.node.quota import Quota
-from kvstore.node.reads import AllReads, QuorumReads, Reads
+from kvstore.node.read_index import QuorumReads
+from kvstore.node.reads import Reads
+from kvstore.node.recovery.backups import Backup, Backups
 from kvstore.node.recovery.directory import Bootstrap, Opened, first_configuration
 from kvstore.node.recovery.disk_recovery import DiskRecovery
-from kvstore.node.recovery.snapshots import Backup, Backups, Compaction, KeyRotation, Offload
+from kvstore.node.recovery.key_rotation import KeyRotation
+from kvstore.node.recovery.snapshots import Compaction, Offload
 from kvstore.node.store import Written
 from kvstore.node.watches import Watch, Watched
-from kvstore.node.writes import Writes, write_one
+from kvstore.node.writes import Writes
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.core import REGULAR
 from kvstore.raft.follower import Diverged
@@ -135,136 +150,145 @@ class Node(AppliedState):
             synced=synced,
             trace=self.trace.note,
         )
-        self._calls = Calls(
-            loop, self.deadlines, self.engine.send, first_id=rng.getrandbits(60), traces=self._traces, slow=slow
-        )
-        self._catch_up = CatchUp(self.engine, clock, lambda: self.machine)
+        self._journal = opened.journal
+        self._snapshots = opened.snapshots
+        self._init_context(settings, rng, slow)
+        self._init_clocks(opened, clock)
+        self._init_hints(opened, rng, hints_executor, hints_synced)
+        self._init_writes(committed)
+        self._init_reads()
+        self._init_expiry(clock)
+        self._init_membership(opened, settings, clock)
+        self._init_snapshots(opened, settings, offload)
+
+    # -- construction: each step uses the services of the earlier ones
+
+    def _init_context(self, settings: RaftSettings, rng: random.Random, slow: SlowRequests | None) -> None:
+        loop, deadlines, engine = self._loop, self.deadlines, self.engine
+        self._calls = Calls(loop, deadlines, engine.send, first_id=rng.getrandbits(60), traces=self._traces, slow=slow)
         self.alarms = Alarms()
-        self.quota = Quota(self.name, lambda: self.machine, self.alarms)
+        self.quota = Quota(self.name, self, self.alarms)
         self.fence = Fence(self.name, loop, self.alarms)
-        self._leaders = LeaderWatch(
-            loop, self.deadlines, self.engine, self.fence, patience_s=2 * settings.election_s_max
-        )
-        context = self._context = NodeContext(loop, self.deadlines, self.engine, self._calls, self._leaders, self.fence)
-        steady = self.clock = SteadyClock(clock, lambda: self.machine.clock_drift_ms_max)
-        self._clock = HybridClock(steady, self.name, steady.drift_ms_max)
+        self._leaders = LeaderWatch(loop, deadlines, engine, self.fence, patience_s=2 * settings.election_s_max)
+        self._context = NodeContext(loop, deadlines, engine, self._calls, self._leaders, self.fence, self)
+        self._features = Features(self._context)
+
+    def _init_clocks(self, opened: Opened, clock: Clock) -> None:
+        self.clock = SteadyClock(clock, lambda: self.machine.clock_drift_ms_max)
+        self._clock = HybridClock(self.clock, self.name, self.clock.drift_ms_max)
         resume_clock(self._clock, opened)
+        self._log_clock = LogClock(self._context, self.clock, self._clock, self._features, opened.journal.entries)
         self.stamp = self._clock.highest
-        features = Features(context, lambda: self.machine)
-        self._log_clock = LogClock(context, steady, self._clock, features, opened.journal.entries, lambda: self.machine)
-        self._proposals = Proposals(
-            loop,
-            self.engine,
-            self._log_clock.next_stamp,
-            self._log_clock.now_ms,
-            clock.monotonic,
-            committed,
-            self.expiry_clock.reading,
-            lambda op: changes_of(op, self.machine),
-        )
+        self.observe_stamp = self._clock.observe
+
+    def _init_hints(
+        self, opened: Opened, rng: random.Random, executor: DiskExecutor, synced: Callable[[float], None]
+    ) -> None:
         self._hints = HintLog(
             journal=opened.hints,
             node=self.name,
             incarnation=opened.identity.incarnation,
             rng=rng,
-            loop=loop,
+            loop=self._loop,
             clock=self._clock,
-            machine=lambda: self.machine,
+            state=self,
             wake=lambda: self.forwarder.wake(),
             on_failure=self.failed,
-            monotonic=clock.monotonic,
-            synced=hints_synced,
-            executor=lambda: hints_executor if self.engine.disk.slow else None,
+            monotonic=self.clock.monotonic,
+            synced=synced,
+            executor=lambda: executor if self.engine.disk.slow else None,
             quota=self.quota,
         )
-        self._hints.settle(opened.machine.applied_index, opened.journal.durable_commit)
-        self.forwarder = Forwarder(
-            context, self._proposals, self._hints, self._applied_waits, lambda: self.machine.mark(self.name)[0]
+        self._hints.settle(self.machine.applied_index, opened.journal.durable_commit)
+        self._drains = Drains(self._context, self._hints, self._drained_waits)
+        self._retirement = Retirement(self._context, self._drains, self._hints)
+        committed_members = self.engine.configuration_at(opened.journal.commit_index)
+        self._status = VoterStatus(self._context, opened, self._retirement, committed_members)
+
+    def _init_writes(self, committed: Callable[[float], None]) -> None:
+        self._proposals = Proposals(
+            self._loop,
+            self.engine,
+            self._log_clock.next_stamp,
+            self._log_clock.now_ms,
+            self.clock.monotonic,
+            committed,
+            self.expiry_clock.reading,
+            lambda op: changes_of(op, self.machine),
         )
-        self._drains = Drains(context, self._hints, self._drained_waits)
-        self._retirement = Retirement(context, self._drains, self._hints)
-        committed_then = self.engine.configuration_at(opened.journal.commit_index)
-        self._status = VoterStatus(context, opened, self._retirement, committed_then)
-        local = LocalWrites(self.name, self._hints, self._status, lambda: self.machine)
+        self.forwarder: Forwarder = Forwarder(self._context, self._proposals, self._hints, self._applied_waits)
         self._writes = Writes(
-            context,
+            self._context,
             self._proposals,
             self._drains,
             self._clock,
-            features,
-            local,
+            self._features,
+            LocalWrites(self.name, self._hints, self._status, self),
             lambda op: claim_refusal(self.machine, op),
         )
-        self.read_index = QuorumReads(context)
-        all_reads = AllReads(
-            context, self._drains, self.read_index, self._applied_waits, self.alarms, lambda: self.machine
-        )
-        self.reads = Reads(
-            context,
-            self.machine,
+        self.submit = self._writes.submit
+
+    def _init_reads(self) -> None:
+        self.read_index = QuorumReads(self._context)
+        self.reads = reads = Reads(
+            self._context,
             self._hints,
             self._status,
             self.read_index,
-            all_reads,
+            AllReads(self._context, self._drains, self.read_index, self._applied_waits, self.alarms),
             self._clock,
             self._applied_waits,
             self._revision_waits,
             self.clock_ms,
         )
-        catch_up = self.reads.catch_up
-        self.leases = LeaseKeeper(context, self._proposals, features, lambda: self.machine, self.clock_ms, catch_up)
-        self.expiry = KeyExpiry(context, self._proposals, self.expiry_clock, lambda: self.machine)
-        # The part of NodeStore that the services implement themselves.
-        self.submit, self.view, self.read = self._writes.submit, self.reads.view, self.reads.read
-        self.freshen, self.read_now, self.record_now = self.reads.wait, self.reads.read_now, self.reads.record_now
-        self.keep_alive, self.lease = self.leases.keep_alive, self.leases.lease
-        self.remaining_ms = self.leases.remaining_ms
-        self.observe_stamp = self._clock.observe
-        self._receipts = Receipts(context, self._hints, lambda: self.machine, catch_up)
+        self._receipts = Receipts(self._context, self._hints, reads.catch_up)
+        self.view, self.read, self.freshen = reads.view, reads.read, reads.wait
+        self.read_now, self.record_now = reads.read_now, reads.record_now
+
+    def _init_expiry(self, clock: Clock) -> None:
+        context = self._context
+        self.leases = leases = LeaseKeeper(context, self._proposals, self._features, self.clock_ms, self.reads.catch_up)
+        self.keep_alive, self.lease, self.remaining_ms = leases.keep_alive, leases.lease, leases.remaining_ms
+        self.expiry = KeyExpiry(context, self._proposals, self.expiry_clock)
         self.clock_watch = ClockWatch(
-            context,
-            clock,
-            steady,
-            self._clock,
-            self._log_clock,
-            self.expiry_clock,
-            self._hints,
-            self.alarms,
-            lambda: self.machine,
+            context, clock, self.clock, self._clock, self._log_clock, self.expiry_clock, self._hints, self.alarms
         )
-        self.membership = Membership(context, self._applied_waits, self._retirement, opened.identity.identity)
+
+    def _init_membership(self, opened: Opened, settings: RaftSettings, clock: Clock) -> None:
+        context, identity = self._context, opened.identity
+        self._catch_up = CatchUp(self.engine, clock, self)
+        self.membership = Membership(context, self._applied_waits, self._retirement, identity.identity)
         self.removal = RemovalCheck(context)
-        self._priority_handover = PriorityHandover(loop, self.engine, self.alarms, settings.priority)
-        self._overview = Overview(context, opened.identity.cluster_id, self._hints, self.alarms, settings.priority)
-        self._overview.machine = opened.machine
+        self._priority_handover = PriorityHandover(self._loop, self.engine, self.alarms, settings.priority)
+        self._overview = Overview(context, identity.cluster_id, self._hints, self.alarms, settings.priority)
+
+    def _init_snapshots(self, opened: Opened, settings: RaftSettings, offload: Offload) -> None:
         self.compaction = Compaction(
-            loop=loop,
+            loop=self._loop,
             deadlines=self.deadlines,
             journal=opened.journal,
             snapshots=opened.snapshots,
             log_bytes=settings.snapshot_log_bytes,
-            state_bytes=opened.machine.size_bytes,
+            state_bytes=self.machine.size_bytes,
             offload=offload,
             configuration_at=self.engine.configuration_at,
             done=self._compacted,
         )
+        self._compaction_step_bytes = self._bytes_applied = settings.snapshot_log_bytes // 64
         self.renewal = KeyRotation(
-            loop=loop,
+            loop=self._loop,
             vault=opened.vault,
             journal=opened.journal,
             hints=self._hints,
             snapshots=opened.snapshots,
             compaction=self.compaction,
-            machine=lambda: self.machine,
+            state=self,
             on_failure=self.failed,
         )
         self._disk_recovery = DiskRecovery(
-            loop, self.engine, self._proposals, opened.snapshots, self.compaction, lambda: self.machine
+            self._loop, self.engine, self._proposals, opened.snapshots, self.compaction, self
         )
-        self.backups = Backups(context, self.compaction, offload, lambda: self.machine, catch_up)
-        self._journal = opened.journal
-        self._snapshots = opened.snapshots
-        self._compaction_step_bytes = self._bytes_applied = settings.snapshot_log_bytes // 64
+        self.backups = Backups(self._context, self.compaction, offload, self.reads.catch_up)
 
     # -- start and stop
 
@@ -558,7 +582,6 @@ class Node(AppliedState):
         for frame in frames:
             loader.add(frame)
         self._set_machine(loader.finish())
-        self._overview.machine = self.reads.machine = self.machine
         self._hints.due = True
         self._overview.digests.clear()
         self._notify_replaced()

@@ -17,11 +17,11 @@ from kvstore.model.permissions import Need
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import RangeAnswer, ReadAnswer, Record
 from kvstore.model.settings import with_defaults
-from kvstore.node.hinted.hints import Overlay
+from kvstore.node.hinted.overlay import Overlay
 from kvstore.state.auth import Auth
-from kvstore.state.contents import NOTHING_SHOWN
 from kvstore.state.machine import Compacted as NotKept
 from kvstore.state.machine import Machine
+from kvstore.state.past import NOTHING_SHOWN
 from kvstore.state.stream import Stream
 from kvstore.util import slices
 

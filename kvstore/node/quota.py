@@ -14,7 +14,7 @@ Q4. When the consumers' reserve is used up, pops are refused, but never those re
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from kvstore import limits, write_failures
@@ -38,11 +38,11 @@ from kvstore.model.commands import (
 from kvstore.model.operations import frees_room, op_bytes
 from kvstore.model.settings import database_bytes_max
 from kvstore.model.transactions import STEP_GET, STEP_RANGE
-from kvstore.node.context import DATA_FULL, DATA_NEARLY_FULL, Alarm, Alarms
+from kvstore.node.alarms import DATA_FULL, DATA_NEARLY_FULL, Alarm, Alarms
 from kvstore.node.protection import is_held, protected_prefixes
 from kvstore.state.databases import database_of
-from kvstore.state.keyspace import KEY_OVERHEAD_BYTES
-from kvstore.state.machine import Machine
+from kvstore.state.machine import MachineOwner
+from kvstore.state.records import KEY_OVERHEAD_BYTES
 
 # These have replicated bounds of their own, and recovery needs them: to log in, to revoke the permissions of a runaway
 # client, to drain a stream.
@@ -76,17 +76,17 @@ class _Reserve:
 class Quota:
     """The bounds as one node enforces them. There is none on the whole store until `bytes_max` is set."""
 
-    def __init__(self, node: str, machine: Callable[[], Machine], alarms: Alarms) -> None:
+    def __init__(self, node: str, state: MachineOwner, alarms: Alarms) -> None:
         self.bytes_max = limits.DATA_BYTES_MAX
         self._node = node
-        self._machine = machine
+        self._state = state
         self._alarms = alarms
         self._reserves: dict[int, _Reserve] = {}  # of the bounds that are reached
         self._protected: tuple[bytes, ...] = ()
 
     def put_refusal(self, key: bytes, pending_bytes: int) -> KvError | None:
         """The error for a put at level ONE, given `pending_bytes` that are not applied yet; None if it may proceed."""
-        machine = self._machine()
+        machine = self._state.machine
         if machine.data_bytes + pending_bytes >= self.bytes_max:
             return self._error(_STORE)
         database = database_of(key)
@@ -94,7 +94,7 @@ class Quota:
 
     def is_reached(self) -> bool:
         """Whether any bound is reached. To be called before `refusal`, and again after entries were applied."""
-        machine = self._machine()
+        machine = self._state.machine
         reached = machine.full_databases()
         if (size := machine.data_bytes) >= self.bytes_max:
             reached[_STORE] = (size, self.bytes_max)
@@ -132,7 +132,7 @@ class Quota:
 
     def _is_record(self, name: bytes, step: steps.Step) -> bool:
         """Whether `step` may be a consumer's bookkeeping: a non-queue change in a database with hand-outs (Q3)."""
-        queues = self._machine().collections.handed_out
+        queues = self._state.machine.collections.handed_out
         return step[0] in _RECORDS and name not in queues and database_of(name) in map(database_of, queues)
 
     def _is_lock_or_protected(self, op: Op, name: bytes, part: Op) -> bool:
@@ -146,7 +146,7 @@ class Quota:
             conditional = part[0] == steps.PUT and part[3] > 0 and any(guard[0] == name for guard in op[1])
             return part[0] == steps.EXPIRE or (conditional and len(part[2]) <= limits.REDIS_LOCK_VALUE_BYTES_MAX)
         lease = part[4] if part[0] == OP_PUT_LEASED else part[3] if part[0] == OP_PUT and part is not op else 0
-        is_leased = lease > 0 or (lease == KEEP_LEASE and is_held(self._machine(), name))
+        is_leased = lease > 0 or (lease == KEEP_LEASE and is_held(self._state.machine, name))
         return is_leased and len(part[2]) <= limits.LOCK_VALUE_BYTES_MAX
 
     def _error(self, scope: int, more: str = "") -> KvError:
@@ -154,12 +154,12 @@ class Quota:
             reached = f"stored data has reached 'data_bytes_max' of {self._node} ({_mib(self.bytes_max)})"
         else:
             setting = database_bytes_max(scope)
-            reached = f"database {scope} has reached {setting!r} ({_mib(self._machine().settings[setting])})"
+            reached = f"database {scope} has reached {setting!r} ({_mib(self._state.machine.settings[setting])})"
         return write_failures.error(write_failures.DATA_FULL, f"{reached}{more}; delete keys or raise the setting")
 
     def update_alarms(self) -> None:
         """Raise the alarm that fits the size of the data, and clear the other one."""
-        size = self._machine().data_bytes
+        size = self._state.machine.data_bytes
         usage = f"stored data takes {_mib(size)} of memory, and 'data_bytes_max' is {_mib(self.bytes_max)}"
         full = size >= self.bytes_max
         for code, active, detail in (

@@ -27,10 +27,10 @@ from kvstore import limits
 from kvstore.errors import Compacted, Overloaded
 from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.results import Change, Record
-from kvstore.node.context import Deadlines
+from kvstore.node.deadlines import Deadlines
 from kvstore.state.changes import RawChange
-from kvstore.state.keyspace import record_of
-from kvstore.state.machine import Machine
+from kvstore.state.machine import MachineOwner
+from kvstore.state.records import record_of
 from kvstore.util import slices
 from kvstore.util.memory_budget import Account, MemoryBudget
 
@@ -188,7 +188,7 @@ class Watch:
 
     def wake(self) -> None:
         """Request a progress notification for the present revision; see kvstore.node.store.Watch."""
-        self._progress_at = self._watches.machine().revision
+        self._progress_at = self._watches.state.machine.revision
         if self.progress_due:
             self.wake_reader()
         elif self.ended is None:
@@ -391,11 +391,11 @@ async def _offer(batch: Batch, watches: list[Watch], among: Container[Watch]) ->
 class Watches:
     """All watches of this process. One task dispatches changes to them, and runs only while there are any."""
 
-    def __init__(self, deadlines: Deadlines, budget: MemoryBudget, machine: Callable[[], Machine]) -> None:
+    def __init__(self, deadlines: Deadlines, budget: MemoryBudget, state: MachineOwner) -> None:
         self._loop = deadlines.loop
         self.budget = budget
         self._deadlines = deadlines
-        self.machine = machine
+        self.state = state
         self.active = 0
         """The number of watches that are not paused. `applied` need not be called while it is 0."""
         self.lagged_total = 0
@@ -426,7 +426,7 @@ class Watches:
         """A watch of the changes at revision `start` and above. Raises Compacted, or Overloaded."""
         if len(self._all) >= limits.WATCHES_MAX:
             raise Overloaded(f"{len(self._all)} watches are open on this node", read=True, retry_after_s=5.0)
-        compacted = self.machine().compacted
+        compacted = self.state.machine.compacted
         if start <= compacted:
             raise Compacted.at(compacted + 1, f"the history begins at revision {compacted + 1}")
         watch = Watch(self, self._deadlines, watched.simplified(), start)
@@ -436,7 +436,7 @@ class Watches:
     def waiting(self) -> tuple[int, int]:
         """The number of queued changes, and the lag in revisions of the slowest watch."""
         changes = behind = 0
-        revision = self.machine().revision
+        revision = self.state.machine.revision
         for watch in list(self._all):
             queued, current = watch.queued
             changes += queued
@@ -445,7 +445,7 @@ class Watches:
 
     def applied(self) -> None:
         """Capture the changes that were applied since the last call, and have them dispatched."""
-        if self.active and self._captured < self.machine().revision:
+        if self.active and self._captured < self.state.machine.revision:
             self._capture()
             self._start()
 
@@ -505,7 +505,7 @@ class Watches:
 
     async def _run(self) -> None:
         try:
-            while self._unsynced.watches or (self.active and self.dispatched < self.machine().revision):
+            while self._unsynced.watches or (self.active and self.dispatched < self.state.machine.revision):
                 await self._dispatch_backlog()
                 if self._unsynced.watches:
                     await self._scan_history()
@@ -515,11 +515,11 @@ class Watches:
             self._task, self._scanned = None, limits.REVISION_MAX
 
     def _skip_to_present(self) -> None:
-        self.dispatched = self._dispatching = self._captured = self.machine().revision
+        self.dispatched = self._dispatching = self._captured = self.state.machine.revision
 
     def _capture(self) -> None:
         """Copy new changes to the backlog. Those that do not fit are captured later, if the history still has them."""
-        machine, room = self.machine(), limits.WATCH_BACKLOG_CHANGES_MAX - len(self._backlog)
+        machine, room = self.state.machine, limits.WATCH_BACKLOG_CHANGES_MAX - len(self._backlog)
         if room > 0 and self._captured >= machine.compacted:
             changes = machine.changes(self._captured, room)
             self._backlog += changes
@@ -527,7 +527,7 @@ class Watches:
 
     async def _dispatch_backlog(self) -> None:
         self._capture()
-        if not self._backlog and self._captured < self.machine().compacted:
+        if not self._backlog and self._captured < self.state.machine.compacted:
             # A snapshot or a compaction has removed changes. The scan ends the watches that needed them.
             synced = list(self._synced.watches)
             for watch in synced:
@@ -546,7 +546,7 @@ class Watches:
         watches cannot keep the others from catching up.
         """
         await slices.take(1 + len(self._unsynced.watches) // _LOOKUPS_PER_ITEM)
-        machine, waiting = self.machine(), self._unsynced.watches
+        machine, waiting = self.state.machine, self._unsynced.watches
         if not waiting:
             return
         ahead = [watch for watch in waiting if watch.position >= self._scanned]
@@ -589,7 +589,7 @@ class Watches:
                 if watch.overflowed:
                     watch.end(Ended("lagged", watch.position + 1))
                 else:
-                    watch.end(Ended("compacted", self.machine().compacted + 1))
+                    watch.end(Ended("compacted", self.state.machine.compacted + 1))
 
     async def _report_progress(self) -> None:
         async for part in slices.split(list(self.awaiting_progress)):

@@ -5,7 +5,7 @@ from typing import NamedTuple
 from kvstore import limits
 from kvstore.raft.core import Core
 from kvstore.raft.disk_speed import DiskSpeed
-from kvstore.raft.reads import TokenClock
+from kvstore.raft.staleness import TokenClock
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotStore
 from kvstore.telemetry.logging import Trace, untraced

@@ -6,7 +6,7 @@ from kvstore.errors import CorruptData, StorageFull
 from kvstore.raft import membership, rules
 from kvstore.raft.context import Context
 from kvstore.raft.core import FOLLOWER, KINDS, LEADER, REGULAR
-from kvstore.raft.reads import UNCONFIRMED_US, StalenessTracker
+from kvstore.raft.staleness import UNCONFIRMED_US, StalenessTracker
 from kvstore.storage import journal_format as form
 from kvstore.storage.snapshots import IncomingSnapshot, SnapshotInfo
 from kvstore.transport.messages import (

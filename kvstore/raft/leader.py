@@ -1,4 +1,8 @@
-"""The leader: replicates the log, commits entries, confirms reads, and checks that it still has a majority."""
+"""The leader: replicates the log, commits entries, confirms reads, and checks that it still has a majority.
+
+One `Leadership` object exists for each term that this node leads. It sends entries and snapshots within flow-control
+limits, handles the replies, and reports when every voter meets level ALL.
+"""
 
 from collections.abc import Iterable
 from operator import attrgetter
@@ -11,7 +15,8 @@ from kvstore.raft import rules
 from kvstore.raft.context import Context
 from kvstore.raft.interfaces import AllDone, Backlog, ReadDone
 from kvstore.raft.progress import Progress, SnapshotSending
-from kvstore.raft.reads import UNCONFIRMED_US, ReadRounds
+from kvstore.raft.reads import ReadRounds
+from kvstore.raft.staleness import UNCONFIRMED_US
 from kvstore.transport.messages import (
     COMMIT_NOTICES,
     NO_MESSAGE,
@@ -23,11 +28,6 @@ from kvstore.transport.messages import (
     SnapshotChunk,
     SnapshotReply,
 )
-
-# One `Leadership` object exists for each term that this node leads.
-#
-# It sends entries and snapshots within flow-control limits, handles the replies (rules R3, R4), confirms reads (R11)
-# and reports when every voter meets level ALL.
 
 _logger = structlog.get_logger()
 

@@ -33,16 +33,19 @@ from typing import Any, Final
 from kvstore import limits, write_failures
 from kvstore.errors import NoLeader, StorageFull
 from kvstore.model.membership import Configuration, Member
+from kvstore.raft.admission import Appender
+from kvstore.raft.applier import Applier
 from kvstore.raft.context import Context, RaftSettings
 from kvstore.raft.core import LEADER, ROLE_NAMES, Core
 from kvstore.raft.disk_speed import DiskSpeed
 from kvstore.raft.elections import Elections, FirstElection
 from kvstore.raft.follower import EngineFault, Follower
 from kvstore.raft.interfaces import AllDone, Backlog, Host, Loop, Objection, ProposalDone, ReadDone, Status
+from kvstore.raft.journal_sync import JournalSync
 from kvstore.raft.leader import Leadership
 from kvstore.raft.membership import ActiveConfiguration
-from kvstore.raft.proposals import Appender, Applier, JournalSync, PendingProposals
-from kvstore.raft.reads import FreshnessWaiters, TokenClock
+from kvstore.raft.proposals import PendingProposals
+from kvstore.raft.staleness import FreshnessWaiters, TokenClock
 from kvstore.raft.timer import StepTimer
 from kvstore.raft.tracing import Seen, trace_change, why_it_ends
 from kvstore.raft.transfer import LeadershipTransfer, best_target

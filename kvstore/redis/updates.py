@@ -1,10 +1,20 @@
-"""Commands whose writes depend on what they read, one after the other for each key; and times to live."""
+"""Commands whose writes depend on what they read, written with conditions.
+
+1. The commands are computed on this node's applied state. It may be behind; the conditions will detect that.
+2. If they change something, all of it is written in one run, or in a transaction before the upgrade, that holds
+   only if every key that they read is unchanged. Otherwise they are computed again on a fresh state, a bounded
+   number of times. A write whose outcome is unknown is never computed again.
+3. If they change nothing, the reply must be of a state as fresh as the level requires: it is computed once more on
+   such a state.
+
+So one round through the log is enough if no other node changes the key. Calls of this node's clients on one key wait
+for each other, and those that wait together are computed one on top of the other and written once (`single`). Calls
+that keep losing to those of other nodes claim their keys (`kvstore.redis.claims`).
+"""
 
 import asyncio
-import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from types import CoroutineType
 from typing import Final, NamedTuple, Protocol, TypeVar
@@ -39,106 +49,17 @@ from kvstore.node.store import NodeStore
 from kvstore.redis.batching import Batcher
 from kvstore.redis.claims import Claims
 from kvstore.redis.key_leases import KeyLeases
+from kvstore.redis.key_locks import KeyQueue
 from kvstore.redis.lua import ScriptAborted
 from kvstore.redis.replies import CommandError, Reply, TooMuchWork, error_reply, too_large
 from kvstore.redis.view import Call, Deferred, NewTtl, Outdated, Put, RemainingTtlNeeded, View
 from kvstore.util import slices
 
-# Whose turn it is to change a key, among the clients of this node: first come, first served.
-#
-# Commands that read and write are kept right by the comparisons of their transactions. Without turns, the clients of
-# one node would make each other's comparisons fail.
-
-
-class KeyQueue:
-    """A queue for each key that is being changed. Bounded by the connections: one command each."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self._queues: dict[bytes, deque[asyncio.Future[None]]] = {}
-
-    def __len__(self) -> int:
-        return len(self._queues)
-
-    @asynccontextmanager
-    async def hold(self, keys: Iterable[bytes]) -> AsyncIterator[None]:
-        """Around what changes `keys`. Raises CommandError if they are busy for too long."""
-        held: list[bytes] = []
-        try:
-            try:
-                async with asyncio.timeout(limits.REDIS_COMMAND_S_MAX):
-                    # All take them in one order, to avoid deadlocks.
-                    for key in sorted(set(keys)):
-                        await self._take(key)
-                        held.append(key)
-            except TimeoutError:
-                raise CommandError("a key was busy for too long; nothing was applied", "CONTENDED") from None
-            yield
-        finally:
-            for key in held:
-                self._give(key)
-
-    async def _take(self, key: bytes) -> None:
-        queue = self._queues.get(key)
-        if queue is None:
-            self._queues[key] = deque()
-            return
-        turn: asyncio.Future[None] = self._loop.create_future()
-        queue.append(turn)
-        try:
-            await turn
-        except BaseException:
-            if turn.done() and not turn.cancelled():
-                self._give(key)  # its turn has just come
-            else:
-                with suppress(ValueError):  # it may have been passed over already
-                    queue.remove(turn)
-            raise
-
-    def _give(self, key: bytes) -> None:
-        queue = self._queues[key]
-        while queue:
-            turn = queue.popleft()
-            if not turn.done():
-                turn.set_result(None)
-                return
-        del self._queues[key]
-
-
-def ttl_ms_of(amount: int, unit_ms: int, command: str) -> int:
-    """A time to live in milliseconds. Raises CommandError."""
-    ttl_ms = amount * unit_ms
-    if not 0 < ttl_ms < (1 << 63) - time.time() * 1_000:
-        raise invalid_time(command)
-    if ttl_ms > limits.KEY_TTL_MS_MAX:
-        days = limits.KEY_TTL_MS_MAX // 86_400_000
-        raise CommandError(f"invalid expire time in '{command}' command: a time to live is {days:,} days at most")
-    return ttl_ms
-
-
-def invalid_time(command: str) -> CommandError:
-    """What Redis says of a time to live that cannot be one."""
-    return CommandError(f"invalid expire time in '{command}' command")
-
-
-# Commands whose writes depend on what they read, written with conditions.
-#
-# 1. The commands are computed on this node's applied state. It may be behind; the conditions will detect that.
-# 2. If they change something, all of it is written in one run, or in a transaction before the upgrade, that holds
-#    only if every key that they read is unchanged. Otherwise they are computed again on a fresh state, a bounded
-#    number of times. A write whose outcome is unknown is never computed again.
-# 3. If they change nothing, the reply must be of a state as fresh as the level requires: it is computed once more on
-#    such a state.
-#
-# So one round through the log is enough if no other node changes the key. Calls of this node's clients on one key wait
-# for each other, and those that wait together are computed one on top of the other and written once (`single`). Calls
-# that keep losing to those of other nodes claim their keys (`kvstore.redis.claims`).
-
 T = TypeVar("T")
+_log = structlog.get_logger("kvstore.redis")
+
 
 _CALL_ITEMS: Final = 8
-
-_log = structlog.get_logger("kvstore.redis")
 
 
 class Watched(NamedTuple):

@@ -16,7 +16,7 @@ from kvstore.config import ServerConfig
 from kvstore.encryption.envelope import KeyReloader, Vault
 from kvstore.model.features import LEVEL
 from kvstore.model.membership import majority
-from kvstore.node.context import CERTIFICATE_EXPIRED, Alarm
+from kvstore.node.alarms import CERTIFICATE_EXPIRED, Alarm
 from kvstore.node.node import Node
 from kvstore.node.recovery.backup_schedule import ScheduledBackups
 from kvstore.node.watches import Watches

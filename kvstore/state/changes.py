@@ -15,17 +15,14 @@ from typing import TYPE_CHECKING, Final
 from kvstore.model.commands import KEEP_LEASE, NO_LEASE
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.settings import HISTORY_BYTES_MAX, HISTORY_REVISIONS_MAX, TOMBSTONES_MAX
-from kvstore.state.keyspace import (
-    DIGEST_MASK,
+from kvstore.state.digest import DIGEST_MASK, RawStamp, raw_stamp, tombstone_hasher
+from kvstore.state.records import (
     KEY_OVERHEAD_BYTES,
     PackedRecord,
-    RawStamp,
     RecordPacker,
     metadata,
-    raw_stamp,
     record_stamp,
     stored_bytes,
-    tombstone_hasher,
     value_bytes,
 )
 

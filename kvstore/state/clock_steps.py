@@ -13,7 +13,7 @@ C4. After a step back, what was written before counts as written no later than t
 from collections.abc import Sequence
 from typing import Any, Final
 
-from kvstore.state.keyspace import RawStamp
+from kvstore.state.digest import RawStamp
 
 # Both decide what applying does, so they are part of the format.
 AGES_PAUSED_MS: Final = 600_000

@@ -21,7 +21,8 @@ from kvstore.model.steps import LIST, SORTED_SET
 from kvstore.state.collection import TYPES, Collection
 from kvstore.state.databases import DatabaseSizes
 from kvstore.state.deadline_index import DeadlineIndex
-from kvstore.state.keyspace import DIGEST_MASK, Keyspace, Walk
+from kvstore.state.digest import DIGEST_MASK
+from kvstore.state.keyspace import Keyspace, Walk
 from kvstore.state.leases import Leases
 
 # Part of the format: it decides whether a guard holds.

@@ -1,15 +1,11 @@
-"""The replicated contents: the current state, views of past revisions, and the reset for a new cluster."""
+"""Everything that is replicated, as one plain object: what `machine` changes, and what `snapshot` writes and reads."""
 
-from collections import OrderedDict
 from typing import Final
 
-from sortedcontainers import SortedDict
-
-from kvstore.limits import PAST_KEYS_MAX, REDIS_DATABASES
+from kvstore.limits import REDIS_DATABASES
 from kvstore.model.commands import ClockReading
 from kvstore.model.features import CLOCK_STEPS, DEADLINES, FEATURE_LEVEL
 from kvstore.model.primitives import ZERO_STAMP
-from kvstore.model.results import Record
 from kvstore.model.settings import (
     CLOCK_DRIFT_MS_MAX,
     HISTORY_BYTES_MAX,
@@ -25,12 +21,13 @@ from kvstore.state.clock_steps import ClockSteps
 from kvstore.state.collections import Collections
 from kvstore.state.databases import DatabaseSizes
 from kvstore.state.deadlines import DEADLINE_BYTES, Deadlines
-from kvstore.state.keyspace import DIGEST_MASK, Keyspace, PackedRecord, RawStamp, RawTombstone, raw_stamp, record_of
+from kvstore.state.digest import DIGEST_MASK, RawStamp, raw_stamp
+from kvstore.state.idempotency_keys import IdempotencyKeys
+from kvstore.state.keyspace import Keyspace
 from kvstore.state.leases import Leases
-from kvstore.state.sessions import IdempotencyKeys, Sessions
+from kvstore.state.records import PackedRecord, RawTombstone
+from kvstore.state.sessions import Sessions
 from kvstore.state.streams import Moment, Streams
-
-# Everything that is replicated, as one plain object: what `machine` changes, and what `snapshot` writes and reads.
 
 _DEFAULT_HISTORY_BYTES: Final = default_settings()[HISTORY_BYTES_MAX]
 
@@ -160,120 +157,3 @@ class Contents:
     def whole_digest(self) -> int:
         """`digest` with the streams, collections and deadlines, which keep their own."""
         return (self.digest + self.streams.digest + self.collections.digest + self.deadlines.digest) & DIGEST_MASK
-
-
-# A past revision is read as the current state, overlaid with the old records of the keys that have changed since.
-#
-# A key's first change after the revision holds the record that it had then. A paging reader requests the same revision
-# repeatedly, so the last few overlays are cached and extended with newer changes only. Such a reader can continue after
-# a compaction, because the overlay already holds the records that it needs.
-
-_KEPT: Final = 8
-_TOO_LARGE: Final = -1  # as `upto`: below every compacted revision
-
-Shown = SortedDict[bytes, Record | None]
-"""Records that override the current ones in a read; None hides a key."""
-
-NOTHING_SHOWN: Final[Shown] = SortedDict()
-
-
-class Past:
-    """The overlays of a few revisions, in the order of their last use."""
-
-    __slots__ = ("_overlays", "_preparing")
-
-    def __init__(self) -> None:
-        self._overlays: OrderedDict[int, _Overlay] = OrderedDict()
-        self._preparing: tuple[int, _Overlay] | None = None
-
-    def prepare(self, contents: Contents, revision: int, limit: int) -> bool:
-        """Whether `at` has at most about `limit` changes left to process.
-
-        If not, processes that many for the revision that was requested first, so that only one overlay is built at a
-        time.
-        """
-        overlay = self._overlays.get(revision)
-        if _is_close(contents, revision if overlay is None else overlay.upto, limit):
-            return True
-        if self._preparing is None:
-            self._preparing = revision, overlay or _Overlay(revision)
-        revision, overlay = self._preparing
-        if overlay.upto >= contents.history.compacted:
-            overlay.extend(contents, limit)
-        if _is_close(contents, overlay.upto, limit):
-            self._preparing = None
-            self._keep(revision, overlay)
-        return False
-
-    def _keep(self, revision: int, overlay: "_Overlay") -> None:
-        self._overlays.pop(revision, None)
-        if len(self._overlays) >= _KEPT:
-            self._overlays.popitem(last=False)
-        self._overlays[revision] = overlay
-
-    def at(self, contents: Contents, revision: int) -> Shown | None:
-        """The keys that have changed after `revision`, each with its record then; None if that is not known any
-        more.
-        """
-        overlay = self._overlays.pop(revision, None) or _Overlay(revision)
-        if overlay.upto < contents.history.compacted:
-            return None
-        overlay.extend(contents, len(contents.history))
-        if overlay.upto == _TOO_LARGE:
-            return None
-        self._keep(revision, overlay)
-        return overlay.shown
-
-
-def _is_close(contents: Contents, upto: int, limit: int) -> bool:
-    """Whether an overlay that reaches `upto` lacks at most `limit` changes, or cannot be completed."""
-    return upto < contents.history.compacted or contents.history.count_after(upto) <= limit
-
-
-class _Overlay:
-    """The keys that changed in the revisions after one, up to another."""
-
-    __slots__ = ("shown", "upto")
-
-    def __init__(self, revision: int) -> None:
-        self.upto = revision
-        self.shown: Shown = SortedDict()
-
-    def extend(self, contents: Contents, limit: int) -> None:
-        """Add the next `limit` changes, in whole revisions."""
-        changes = contents.history.after(self.upto, limit)
-        for _, key, _, before, _ in changes:
-            if key not in self.shown:
-                self.shown[key] = None if before is None else record_of(before)
-        self.upto = changes[-1][0] if changes else max(self.upto, contents.revision)
-        if len(self.shown) > PAST_KEYS_MAX:
-            self.upto, self.shown = _TOO_LARGE, SortedDict()
-
-
-# How a new cluster takes over the contents of a backup, or of a member that has lost its majority.
-#
-# N1. Revisions continue far above any that the old cluster can have reached, so that they never go backwards for its
-#     clients. The history is compacted, so that a watch or a read of it fails with Compacted.
-# N2. The id counters skip ahead too, so a lease or session that the old cluster issued after the backup never belongs
-#     to another client here.
-# N3. Everything else stays: records, tombstones, stamps, leases, deadlines, sessions, idempotency keys, and the marks
-#     and results of level ONE writes. Retries get the same results. The receipt of a missing write says "lost": its
-#     sequence is above the mark, or its epoch is neither kept nor older than those that are. The time since the backup
-#     counts as downtime (rule D5 of `deadlines`).
-# N4. Users and roles stay, but signing keys do not, so tokens of one cluster are invalid in the other. With `opened`,
-#     auth is disabled in the new cluster; this restores access after root's password is lost.
-
-REVISIONS_SKIPPED: Final = 1_000_000_000
-
-
-def reset_for_new_cluster(contents: Contents, *, opened: bool = False) -> None:
-    """Skip revisions and ids ahead, and drop the history and the signing keys (rules N1 to N4)."""
-    contents.revision += REVISIONS_SKIPPED
-    contents.history = History()
-    contents.history.compacted = contents.revision
-    contents.leases.next_id += REVISIONS_SKIPPED
-    contents.sessions.next_number += REVISIONS_SKIPPED
-    contents.deadlines.resumed_term = 0  # the new cluster has terms of its own
-    before = contents.auth.digest
-    contents.auth.reset_for_new_cluster(opened=opened)
-    contents.digest = (contents.digest - before + contents.auth.digest) & DIGEST_MASK

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from hashlib import blake2b
 from typing import Final, Generic, TypeVar
 
-from kvstore.state.keyspace import DIGEST_MASK
+from kvstore.state.digest import DIGEST_MASK
 
 N = TypeVar("N", bytes, int)
 

@@ -10,9 +10,9 @@ from kvstore.model.steps import Step, StepResult
 from kvstore.state import changes, steps, work
 from kvstore.state.contents import Contents
 from kvstore.state.deadline_index import DeadlineIndex
-from kvstore.state.keyspace import record_packer
 from kvstore.state.machine import Machine
 from kvstore.state.overlay import overlay
+from kvstore.state.records import record_packer
 
 # Above the id of every real lease, so that the draft's hand-outs collide with none.
 _FIRST_LEASE: Final = 1 << 62

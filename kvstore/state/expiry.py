@@ -9,7 +9,8 @@ from kvstore.model.primitives import DATABASE_PREFIXES
 from kvstore.state import changes, steps
 from kvstore.state.contents import Contents
 from kvstore.state.deadlines import DEADLINE_BYTES, Expiring
-from kvstore.state.keyspace import DIGEST_MASK, RawStamp, metadata, record_of, record_packer, record_stamp, stored_bytes
+from kvstore.state.digest import DIGEST_MASK, RawStamp
+from kvstore.state.records import metadata, record_of, record_packer, record_stamp, stored_bytes
 
 # Part of the format. Freeing a collection takes time in proportion to its length.
 _ELEMENTS_DELETED_AT_ONCE_MAX: Final = 100_000

@@ -10,8 +10,8 @@ from kvstore.model import steps
 from kvstore.model.dumps import KeyInfo, KeyType, database_of
 from kvstore.model.primitives import database_prefix
 from kvstore.state.deadlines import DEADLINE_BYTES
-from kvstore.state.keyspace import KEY_OVERHEAD_BYTES
 from kvstore.state.machine import Machine
+from kvstore.state.records import KEY_OVERHEAD_BYTES
 
 # A string can share its name with a stream. The stream comes first, because restoring it replaces a string.
 STREAM: Final = 0

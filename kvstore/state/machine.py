@@ -37,7 +37,7 @@ from heapq import merge
 from itertools import filterfalse
 from operator import countOf
 from types import MappingProxyType
-from typing import Any
+from typing import Any, Protocol
 
 from kvstore.model.commands import KIND_CLOCK, Command
 from kvstore.model.features import FEATURE_LEVEL
@@ -50,19 +50,15 @@ from kvstore.state import changes, expiry, steps
 from kvstore.state.auth import Auth
 from kvstore.state.changes import RawChange
 from kvstore.state.collections import Collections
-from kvstore.state.contents import NOTHING_SHOWN, Contents, Past, Shown, reset_for_new_cluster
+from kvstore.state.contents import Contents
 from kvstore.state.deadlines import Deadlines
-from kvstore.state.keyspace import (
-    RawStamp,
-    raw_stamp,
-    record_of,
-    record_packer,
-    record_stamp,
-    span,
-    tombstone_hasher,
-)
+from kvstore.state.digest import RawStamp, raw_stamp, tombstone_hasher
+from kvstore.state.keyspace import span
 from kvstore.state.leases import Leases
+from kvstore.state.new_cluster import reset_for_new_cluster
 from kvstore.state.operations import apply_hints, apply_operations
+from kvstore.state.past import NOTHING_SHOWN, Past, Shown
+from kvstore.state.records import record_of, record_packer, record_stamp
 from kvstore.state.snapshot import SnapshotLoader, snapshot
 from kvstore.state.streams import Streams
 
@@ -542,3 +538,11 @@ def _stamp_after(last: RawStamp, wanted: Stamp) -> RawStamp:
     if wanted > last:
         return raw_stamp(wanted)
     return (last[0], last[1] + 1, wanted.node, 0)
+
+
+class MachineOwner(Protocol):
+    """Holds the current state machine. Services keep the owner, because installing a snapshot replaces the machine."""
+
+    @property
+    def machine(self) -> Machine:
+        """The current state machine. Do not keep it across an `await`."""

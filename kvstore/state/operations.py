@@ -69,7 +69,8 @@ from kvstore.model.settings import (
 )
 from kvstore.state import changes, expiry, steps
 from kvstore.state.contents import Contents
-from kvstore.state.keyspace import DIGEST_MASK, PackedRecord, RawStamp, RecordPacker, metadata, record_packer
+from kvstore.state.digest import DIGEST_MASK, RawStamp
+from kvstore.state.records import PackedRecord, RecordPacker, metadata, record_packer
 from kvstore.state.transactions import transact
 
 _new: Final = tuple.__new__

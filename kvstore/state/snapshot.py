@@ -42,16 +42,14 @@ from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.state.changes import RawChange
 from kvstore.state.clock_steps import ClockSteps
 from kvstore.state.contents import Contents
-from kvstore.state.keyspace import (
-    DIGEST_MASK,
+from kvstore.state.digest import DIGEST_MASK, RawStamp, tombstone_hasher
+from kvstore.state.records import (
     KEY_OVERHEAD_BYTES,
     PackedRecord,
-    RawStamp,
     RawTombstone,
     metadata,
     record_of,
     record_packer,
-    tombstone_hasher,
     value_bytes,
 )
 

@@ -21,7 +21,8 @@ from kvstore.state.collection import TYPES, Collection, Hash, List, Set, SortedS
 from kvstore.state.collections import Handout
 from kvstore.state.contents import Contents
 from kvstore.state.deadlines import is_pinned, renamed
-from kvstore.state.keyspace import RawStamp, record_of, record_packer
+from kvstore.state.digest import RawStamp
+from kvstore.state.records import record_of, record_packer
 
 # Part of the format: these decide what applying a run does.
 ELEMENTS_MAX: Final = 1_000_000

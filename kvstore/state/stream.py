@@ -21,7 +21,7 @@ from kvstore.model.streams import (
     id_after,
     unpack_fields,
 )
-from kvstore.state.keyspace import DIGEST_MASK
+from kvstore.state.digest import DIGEST_MASK
 
 UNKNOWN: Final = -1
 

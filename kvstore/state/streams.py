@@ -65,7 +65,7 @@ from kvstore.model.streams import (
     pack_delivered,
 )
 from kvstore.state.databases import DatabaseSizes
-from kvstore.state.keyspace import DIGEST_MASK
+from kvstore.state.digest import DIGEST_MASK
 from kvstore.state.stream import EVENT_BYTES, UNKNOWN, Bounds, Consumer, Group, Pending, Stream
 
 _CHECK_MS: Final = 1_000

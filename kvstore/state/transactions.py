@@ -30,7 +30,8 @@ from kvstore.model.transactions import (
 )
 from kvstore.state import changes
 from kvstore.state.contents import Contents
-from kvstore.state.keyspace import PackedRecord, RawStamp, RecordPacker, metadata, record_of, value_bytes
+from kvstore.state.digest import RawStamp
+from kvstore.state.records import PackedRecord, RecordPacker, metadata, record_of, value_bytes
 
 _FIELDS: Final = {TARGET_CREATE_REVISION: 0, TARGET_MOD_REVISION: 1, TARGET_VERSION: 2, TARGET_LEASE: 3}
 

@@ -15,7 +15,7 @@ from kvstore.model import steps, streams
 from kvstore.model.steps import EVENTS, HASH, LIST, SET, SORTED_SET, Step
 from kvstore.state.collection import Collection, List, SortedSet, index_range
 from kvstore.state.contents import Contents
-from kvstore.state.keyspace import record_of
+from kvstore.state.records import record_of
 from kvstore.state.stream import Stream
 
 COMPARE: Final = 1

@@ -16,7 +16,7 @@ from kvstore.model import permissions
 from kvstore.model.commands import Op
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import AUTH_OLD, ClusterView, OpResult
-from kvstore.node.hinted import hints
+from kvstore.node.hinted.overlay import OverlayEntry
 from kvstore.node.node import Node
 from kvstore.node.queries import Query
 from kvstore.node.store import NO_ENTRY, Backup, Entry, Pending, Result
@@ -182,7 +182,7 @@ class Feed:
             self._auth_revision = self._node.auth.revision
             self.link.flush()
 
-    def on_hint_added(self, key: bytes, hint: hints.OverlayEntry) -> None:
+    def on_hint_added(self, key: bytes, hint: OverlayEntry) -> None:
         """See `Subscriber`."""
         self._send_change(self.link.pack("hint_added", key, hint))
 

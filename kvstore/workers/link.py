@@ -17,7 +17,7 @@ import structlog
 
 from kvstore import limits, write_failures
 from kvstore.errors import DeadlineExceeded, InternalError, KvError, NoLeader, Overloaded, from_problem
-from kvstore.node.context import Deadlines
+from kvstore.node.deadlines import Deadlines
 
 log = structlog.get_logger("kvstore.workers")
 

@@ -23,12 +23,13 @@ from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import ZERO_STAMP, Level, Stamp
 from kvstore.model.results import ClusterView, LeaseAnswer, OpResult, ReadAnswer, Receipt, Record
 from kvstore.node.applied import AppliedState
-from kvstore.node.hinted import hints
+from kvstore.node.awaited_writes import write_one
+from kvstore.node.hinted.overlay import Overlay, OverlayEntry
 from kvstore.node.queries import Query, State, execute
 from kvstore.node.reads import Fresh
 from kvstore.node.store import NO_ENTRY, Entry, Pending, Result, Written
 from kvstore.node.watches import Watch, Watched
-from kvstore.node.writes import SAME_DEADLINE_S, parts, write_one
+from kvstore.node.writes import SAME_DEADLINE_S, parts
 from kvstore.raft.interfaces import Status
 from kvstore.state.machine import Machine, MachineLoader
 from kvstore.transport.messages import Peer
@@ -119,7 +120,7 @@ class Replica(AppliedState):
         self.consensus = ConsensusView(name, lambda: self.machine.applied_index)
         self.failed_write_bytes = 0
         self._loader: MachineLoader | None = None
-        self._overlay = hints.Overlay()
+        self._overlay = Overlay()
         self._stamp = ZERO_STAMP
         # The requests of this loop iteration, by what they must have in common to be sent as one.
         self._reads: dict[tuple[Level, int], list[Pending]] = {}
@@ -165,7 +166,7 @@ class Replica(AppliedState):
 
     def _add_hint(self, key: bytes, hint: Sequence[Any]) -> None:
         position, stamp, value, idempotency_key = hint
-        self._overlay.add(key, hints.OverlayEntry(position, Stamp(*stamp), value, idempotency_key))
+        self._overlay.add(key, OverlayEntry(position, Stamp(*stamp), value, idempotency_key))
 
     def _set_stamp(self, *fields: Any) -> None:
         self._stamp = Stamp(*fields)

@@ -23,7 +23,7 @@ from kvfleet.process.runner import Assignment, Runner
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.rows import Check
 from kvstore.client import AsyncClient
-from kvstore.state.keyspace import record_of
+from kvstore.state.records import record_of
 from tests.integration.http_fixture import HttpFixture
 from tests.support.steady import eventually
 

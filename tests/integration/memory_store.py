@@ -35,13 +35,13 @@ from kvstore.model.results import (
     Record,
 )
 from kvstore.node import queries
-from kvstore.node.context import Deadlines
-from kvstore.node.hinted import hints
-from kvstore.node.hinted.handoff import parse_receipt_id
+from kvstore.node.awaited_writes import write_one
+from kvstore.node.deadlines import Deadlines
+from kvstore.node.hinted.overlay import Overlay, OverlayEntry
+from kvstore.node.hinted.receipts import parse_receipt_id
 from kvstore.node.queries import Query, State
 from kvstore.node.store import Entry, Pending, Result, Written
 from kvstore.node.watches import Watch, Watched, Watches
-from kvstore.node.writes import write_one
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
 from kvstore.telemetry.logging import ProtocolTrace
@@ -241,7 +241,7 @@ class MemoryStore:
         await self._enter("watch", key, prefix, start, timeout_s)
         if self.watches is None:
             loop = asyncio.get_running_loop()
-            self.watches = Watches(Deadlines(loop), self.budget, lambda: self.machine)
+            self.watches = Watches(Deadlines(loop), self.budget, self)
         return self.watches.open(Watched(key, prefix, within), self.revision + 1 if start is None else start)
 
     async def backup(self, *, level: Level, timeout_s: float) -> "MemoryBackup":
@@ -356,10 +356,10 @@ class MemoryStore:
     def _state(self, level: Level) -> State:
         overlay = None
         if level is Level.ONE and self.pending:
-            overlay = hints.Overlay()
+            overlay = Overlay()
             for position, op in enumerate(self.pending):
                 value = op[2] if op[0] == commands.OP_PUT else None
-                overlay.add(op[1], hints.Pending(position, Stamp(op[-3], op[-2], self.name, 0), value))
+                overlay.add(op[1], OverlayEntry(position, Stamp(op[-3], op[-2], self.name, 0), value))
         return State(self.machine, overlay, self.name, self.stamp(), self.now_ms)
 
     def _hint(self, body: Op, idempotency_token: IdempotencyToken | None) -> str:

@@ -36,7 +36,8 @@ from kvstore.model.results import (
 from kvstore.state import applied_hints as origins_module
 from kvstore.state import sessions as sessions_module
 from kvstore.state import snapshot as snapshot_module
-from kvstore.state.keyspace import raw_stamp, record_packer, tombstone_hasher
+from kvstore.state.digest import raw_stamp, tombstone_hasher
+from kvstore.state.records import record_packer
 from tests.support.store.machines import contents_of, load, small_machine
 
 SMALL = {

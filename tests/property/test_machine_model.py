@@ -14,8 +14,9 @@ from kvstore.model.commands import OP_PUT, Command, Op, delete, put
 from kvstore.model.primitives import ZERO_STAMP, Stamp
 from kvstore.model.results import APPLIED, NOT_FOUND, PRECONDITION_FAILED, OpResult, Record
 from kvstore.state import snapshot as snapshot_module
-from kvstore.state.keyspace import raw_stamp, record_packer, tombstone_hasher
+from kvstore.state.digest import raw_stamp, tombstone_hasher
 from kvstore.state.machine import Machine
+from kvstore.state.records import record_packer
 
 TOMBSTONES_MAX = 3
 

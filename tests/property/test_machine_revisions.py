@@ -40,8 +40,8 @@ from kvstore.model.results import (
     OpResult,
 )
 from kvstore.model.transactions import STEP_GET, STEP_RANGE, BadTransaction, check, transaction
-from kvstore.state.keyspace import record_of
 from kvstore.state.machine import Compacted, Machine
+from kvstore.state.records import record_of
 from tests.support.store.machines import apply, contents_of, load, small_machine
 
 SMALL = {

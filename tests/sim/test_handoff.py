@@ -10,7 +10,8 @@ from kvjepsen.mutants.rules import MUTANTS
 from kvstore import limits
 from kvstore.errors import KvError, MembershipRefused, NoLeader, NotAVoter
 from kvstore.node.hinted import handoff
-from kvstore.node.hinted.handoff import CALL_HINTS, RETIRED_S, Forwarder
+from kvstore.node.hinted.handoff import CALL_HINTS, Forwarder
+from kvstore.node.hinted.retirement import RETIRED_S
 from kvstore.testing import SimCluster
 from kvstore.testing.disk import KEPT, LOST
 from tests.support.store.sim_levels import (

@@ -7,7 +7,8 @@ import pytest
 from kvstore.errors import Divergence, IdempotencyConflict, KvError, NotAVoter
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Stamp
-from kvstore.node.hinted.handoff import CALL_DRAIN, RETIRED_S
+from kvstore.node.hinted.drains import CALL_DRAIN
+from kvstore.node.hinted.retirement import RETIRED_S
 from kvstore.testing import NodeFailed, SimCluster
 from tests.support.store.sim_levels import (
     ALL,

@@ -78,7 +78,9 @@ def keepalives_unlogged() -> Iterator[None]:
 @contextmanager
 def checkpoints_ignored() -> Iterator[None]:
     """A new leader gives every lease its whole time to live."""
-    with mock.patch.object(LeaseTimers, "_first_s", lambda self, lease: self._machine().leases.ttl_ms(lease) / 1000):
+    with mock.patch.object(
+        LeaseTimers, "_first_s", lambda self, lease: self._state.machine.leases.ttl_ms(lease) / 1000
+    ):
         yield
 
 

@@ -10,17 +10,20 @@ from unittest import mock
 
 from kvstore.errors import KvError
 from kvstore.model.primitives import HybridClock
-from kvstore.node.hinted.handoff import Drains, Forwarder
-from kvstore.node.hinted.hints import HintLog, Overlay
-from kvstore.node.reads import QuorumReads
+from kvstore.node.hinted.drains import Drains
+from kvstore.node.hinted.handoff import Forwarder
+from kvstore.node.hinted.hints import HintLog
+from kvstore.node.hinted.overlay import Overlay
+from kvstore.node.read_index import QuorumReads
 from kvstore.raft.follower import Follower
 from kvstore.raft.interfaces import ReadDone
 from kvstore.raft.leader import Leadership
 from kvstore.state import changes
 from kvstore.state.applied_hints import AppliedHints, _Runs
 from kvstore.state.contents import Contents
-from kvstore.state.keyspace import RawStamp
-from kvstore.state.sessions import IdempotencyKeys, Sessions
+from kvstore.state.digest import RawStamp
+from kvstore.state.idempotency_keys import IdempotencyKeys
+from kvstore.state.sessions import Sessions
 from kvstore.transport.messages import Append
 
 

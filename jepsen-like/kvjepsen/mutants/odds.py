@@ -15,7 +15,7 @@ from kvstore.errors import KvError
 from kvstore.model.commands import Op
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
-from kvstore.node.hinted.handoff import LocalWrites
+from kvstore.node.hinted.local_writes import LocalWrites
 from kvstore.node.store import NO_ENTRY, Pending, Written
 from kvstore.node.writes import Writes
 

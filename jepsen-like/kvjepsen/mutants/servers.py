@@ -22,7 +22,7 @@ from kvstore.model.results import APPLIED
 from kvstore.model.transactions import TARGET_CREATE_REVISION
 from kvstore.node.datatypes.queues import Handouts
 from kvstore.node.lease_timers import LeaseTimers
-from kvstore.node.reads import QuorumReads
+from kvstore.node.read_index import QuorumReads
 from kvstore.node.watches import Batch, Event, Watch
 from kvstore.raft import rules
 from kvstore.raft.interfaces import ReadDone
@@ -36,7 +36,7 @@ from kvstore.redis.view import Call, View
 from kvstore.state import changes, operations, transactions
 from kvstore.state.collection import List
 from kvstore.state.contents import Contents
-from kvstore.state.keyspace import metadata
+from kvstore.state.records import metadata
 from kvstore.storage.disk import OsFile
 from kvstore.storage.journal import Journal
 from kvstore.util.slices import Budget

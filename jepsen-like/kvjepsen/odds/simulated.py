@@ -31,7 +31,7 @@ from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError, N
 from kvstore.model.commands import IdempotencyToken
 from kvstore.model.primitives import Level
 from kvstore.model.results import ReadAnswer
-from kvstore.node.context import Expired
+from kvstore.node.deadlines import Expired
 from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster
 from kvstore.testing.cluster import SimNode, silence_logs
 

@@ -36,7 +36,7 @@ from kvcluster.supervisor import Cluster, NotReady
 from kvjepsen import held_disk
 from kvstore.node.node import Node
 from kvstore.raft.leader import Leadership
-from kvstore.state.keyspace import metadata, record_of
+from kvstore.state.records import metadata, record_of
 from kvstore.storage.disk import OsDisk, OsFile
 from kvstore.util.atomic_file import write_atomically
 from kvstore.util.clock import SystemClock

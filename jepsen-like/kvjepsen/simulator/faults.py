@@ -13,7 +13,7 @@ from kvjepsen.simulator.checks import Forgotten
 from kvjepsen.simulator.clocks import Clocks
 from kvjepsen.simulator.plan import SET_CLOCK, SLOW_LINK, SLOW_SYNC, Fault
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
-from kvstore.node.context import Expired
+from kvstore.node.deadlines import Expired
 from kvstore.node.node import Node
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import PORT

@@ -29,7 +29,7 @@ from kvjepsen.simulator.plan import PUT, SET_CLOCK, SLOW_LINK, Operation, Schedu
 from kvjepsen.simulator.queues import Outcome
 from kvstore import limits
 from kvstore.errors import KvError
-from kvstore.node.context import DIVERGENCE
+from kvstore.node.alarms import DIVERGENCE
 from kvstore.raft import membership
 from kvstore.state import snapshot
 from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster

@@ -1,7 +1,7 @@
 """The hybrid clock of a node after a restart, and the comparison of the voters' wall clocks."""
 
 import asyncio
-from collections.abc import Callable, Sized
+from collections.abc import Sized
 from statistics import median
 from typing import Any, Final
 
@@ -12,12 +12,14 @@ from kvstore.errors import BadRequest, KvError
 from kvstore.model import commands
 from kvstore.model.features import CLOCK_STEPS, DEADLINES
 from kvstore.model.primitives import HybridClock, Stamp
+from kvstore.node.alarms import CLOCK_DRIFT, Alarm, Alarms
+from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
-from kvstore.node.context import CLOCK_DRIFT, Alarm, Alarms, Expired, NodeContext, NotSent, PeerGone
+from kvstore.node.context import NodeContext
+from kvstore.node.deadlines import Expired
 from kvstore.node.recovery.directory import Opened
 from kvstore.raft.core import REGULAR
-from kvstore.state.machine import Machine
 from kvstore.util.clock import Clock
 
 
@@ -72,7 +74,6 @@ class ClockWatch:
         expiry_clock: ExpiryClock,
         hints: Sized,
         alarms: Alarms,
-        machine: Callable[[], Machine],
     ) -> None:
         self._context = context
         self._clock = clock
@@ -82,7 +83,7 @@ class ClockWatch:
         self._expiry_clock = expiry_clock
         self._hints = hints
         self._alarms = alarms
-        self._machine = machine
+        self._state = context.state
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._led_term: int | None = None
@@ -130,7 +131,7 @@ class ClockWatch:
         """Reset a hybrid clock that a wrong wall clock has left far ahead, once no write depends on its value: none is
         pending here, and all that the log held when it was found ahead has been applied.
         """
-        machine = self._machine()
+        machine = self._state.machine
         right = max(machine.last_time, (self._steady.wall_ms(), 0))
         if self._hybrid.highest().ms <= right[0] + 2 * machine.clock_drift_ms_max:
             self._ahead_at_index = None
@@ -159,7 +160,7 @@ class ClockWatch:
 
     def _judge(self) -> bool:
         """Act on the clocks that are known. Returns whether a majority confirms this leader's."""
-        engine, drift_ms = self._context.engine, self._machine().clock_drift_ms_max
+        engine, drift_ms = self._context.engine, self._state.machine.clock_drift_ms_max
         voters = engine.configuration.voters
         if not engine.leads or 2 * len(self.offsets_ms) <= len(voters):
             return False
@@ -202,7 +203,7 @@ class ClockWatch:
             case _:
                 return
         took_ms = (self._clock.monotonic() - began_s) * 1000
-        if took_ms > ROUND_TRIP_PART_OF_DRIFT * self._machine().clock_drift_ms_max:
+        if took_ms > ROUND_TRIP_PART_OF_DRIFT * self._state.machine.clock_drift_ms_max:
             return
         self._hybrid.observe(Stamp(ms, counter, name, 0))
         self.offsets_ms[name] = float(wall_ms - (began_ms + took_ms / 2))
@@ -215,7 +216,7 @@ class ClockWatch:
                 self._expiry_clock.received(term, expiry_ms)
         match body[:2]:
             case [int(index), int(log_ms)] if 0 <= log_ms <= limits.REVISION_MAX:
-                if follows and index == self._machine().applied_index:
+                if follows and index == self._state.machine.applied_index:
                     self._log_clock.set(log_ms)
             case []:
                 if follows:  # an older version, whose log time is the wall clock

@@ -17,7 +17,7 @@ from kvstore.model import commands
 from kvstore.model.commands import KIND_OPS, ClockReading, Op
 from kvstore.model.features import DEADLINES, FEATURE_LEVEL
 from kvstore.raft.core import REGULAR
-from kvstore.state.machine import Machine
+from kvstore.state.machine import MachineOwner
 
 # Monotonic clocks run at slightly different rates. An old estimate is discounted by this share of its age when it is
 # compared with a new reading, so that a fast follower does not get ahead of the leader during a long term.
@@ -28,9 +28,9 @@ _RAISE_LEVEL: Final = commands.set_setting(FEATURE_LEVEL, DEADLINES)
 class ExpiryClock:
     """`monotonic` returns seconds."""
 
-    def __init__(self, monotonic: Callable[[], float], machine: Callable[[], Machine]) -> None:
+    def __init__(self, monotonic: Callable[[], float], state: MachineOwner) -> None:
         self._monotonic = monotonic
-        self._machine = machine
+        self._state = state
         self._term = -1
         self._offset_ms = 0.0  # the estimate minus the monotonic clock
         self._observed_at_ms = 0.0
@@ -49,7 +49,7 @@ class ExpiryClock:
 
     def applied(self) -> None:
         """Entries have been applied."""
-        deadlines = self._machine().deadlines
+        deadlines = self._state.machine.deadlines
         reading = deadlines.clock_term, deadlines.clock_ms
         if reading != self._applied:
             self._applied = reading
@@ -59,13 +59,13 @@ class ExpiryClock:
 
     def replaced(self) -> None:
         """The state has been loaded from a snapshot."""
-        machine = self._machine()
+        machine = self._state.machine
         self._applied = machine.deadlines.clock_term, machine.deadlines.clock_ms
         self._observe(machine.applied_term, machine.deadlines.clock_ms)
 
     def received(self, term: int, ms: int) -> None:
         """Record a result of the leader's `shared`. It counts only once this log is known to match that leader's."""
-        if term == self._machine().applied_term:
+        if term == self._state.machine.applied_term:
             self._observe(term, ms)
             self._is_current = True
 
@@ -104,12 +104,12 @@ class ExpiryClock:
 
     def reading(self, ops: Sequence[Op]) -> ClockReading | None:
         """The reading for the next entry, which has `ops`; None before the one that raises the feature level to 8."""
-        self._is_logged = self._is_logged or self._machine().feature_level >= DEADLINES or _RAISE_LEVEL in ops
+        self._is_logged = self._is_logged or self._state.machine.feature_level >= DEADLINES or _RAISE_LEVEL in ops
         return ClockReading(self.now_ms(), self._resumed) if self._is_logged else None
 
     def shared(self) -> tuple[int, int] | None:
         """(term, reading) for followers. None until a downtime is logged: a successor would not know of it."""
-        machine = self._machine()
+        machine = self._state.machine
         if machine.applied_term != self._led_term or (self.resuming and len(machine.deadlines)):
             return None
         return self._led_term, self.now_ms()

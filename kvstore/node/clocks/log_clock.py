@@ -27,7 +27,6 @@ from kvstore.node.context import NodeContext
 from kvstore.node.proposals import Features
 from kvstore.raft.core import REGULAR
 from kvstore.raft.interfaces import ProposalDone
-from kvstore.state.machine import Machine
 from kvstore.util.clock import Clock
 
 log = structlog.get_logger()
@@ -82,18 +81,17 @@ class LogClock:
         hybrid: HybridClock,
         features: Features,
         entries: Sequence[tuple[bytes, int, int]],
-        machine: Callable[[], Machine],
     ) -> None:
         self._context = context
         self._wall = wall
         self._hybrid = hybrid
         self._features = features
         self._entries = entries
-        self._machine = machine
+        self._state = context.state
         self._task: asyncio.Task[None] | None = None
         self._step: asyncio.Future[int | None] | None = None
         self._offset_ms = 0.0  # log time minus the monotonic clock
-        self._applied_time = machine().last_time
+        self._applied_time = self._state.machine.last_time
         self._inherited_index = 0  # the last stamped entry that was not applied when this node became the leader
         self.holding = False
         self.set(self._applied_time[0])
@@ -132,15 +130,15 @@ class LogClock:
 
     def reading(self) -> list[int]:
         """For followers: the applied index that a reading is valid for (0: none), and the reading."""
-        return [self._machine().applied_index if self._settled else 0, self.now_ms()]
+        return [self._state.machine.applied_index if self._settled else 0, self.now_ms()]
 
     def unapplied(self) -> Sequence[tuple[bytes, int, int]]:
         """The entries of the log that are not applied yet, last first."""
-        return self._entries[max(self._machine().applied_index + 1 - self._entries[0][1], 0) :][::-1]
+        return self._entries[max(self._state.machine.applied_index + 1 - self._entries[0][1], 0) :][::-1]
 
     def begin(self) -> None:
         """This node has become the leader. If log time needs a correction, writes wait for `release`."""
-        machine = self._machine()
+        machine = self._state.machine
         stamped = ((command, index) for command, index, _ in self.unapplied() if command[:1] == REGULAR)
         last, self._inherited_index = next(stamped, (None, 0))
         founding = last is None and not machine.last_time[0]
@@ -152,7 +150,7 @@ class LogClock:
 
     def end(self) -> None:
         """This node is not the leader any more. Whether a step in its log takes effect is not known yet."""
-        self._applied_time = self._machine().last_time
+        self._applied_time = self._state.machine.last_time
         if not self._settled:
             self.set(self._applied_time[0])
         if self._task is not None:
@@ -196,11 +194,11 @@ class LogClock:
         return self._task is None and self._all_applied()
 
     def _all_applied(self) -> bool:
-        return self._machine().applied_index == self._entries[-1][1]
+        return self._state.machine.applied_index == self._entries[-1][1]
 
     def _gap_ms(self) -> int:
         """How far the wall clock is ahead of log time. Writes at level ONE may have carried stamps a little further."""
-        machine, log_ms = self._machine(), self.now_ms()
+        machine, log_ms = self._state.machine, self.now_ms()
         if machine.applied_index >= self._inherited_index:  # before that, a step back may still be applied
             log_ms = max(log_ms, machine.last_time[0] - self._wall.drift_ms_max())
         return self._wall.wall_ms() - log_ms
@@ -217,7 +215,7 @@ class LogClock:
                 self.release()
 
     async def _step_or_follow(self) -> None:
-        machine, gap_ms = self._machine(), self._gap_ms()
+        machine, gap_ms = self._state.machine, self._gap_ms()
         wanted = abs(gap_ms) > limits.CLOCK_GAP_MS_MAX
         if wanted and machine.feature_level < CLOCK_STEPS:
             wanted = (gap_ms < 0 or machine.has_expiring_data) and await self._all_know_steps()

@@ -15,10 +15,10 @@ from kvstore.model.primitives import prefix_end
 from kvstore.model.results import Record
 from kvstore.node.queries import Query, State
 from kvstore.state import dumps, inventory
-from kvstore.state.contents import Shown
 from kvstore.state.dumps import Copies, Copy, Cursor
 from kvstore.state.inventory import Counts, Position
 from kvstore.state.machine import Machine
+from kvstore.state.past import Shown
 
 _CopyId = tuple[Position, int]
 

@@ -24,9 +24,9 @@ from kvstore.model.streams import (
     unpack_delivered,
 )
 from kvstore.node import queries
-from kvstore.node.context import Deadlines, Expired
+from kvstore.node.deadlines import Deadlines, Expired
 from kvstore.node.store import DataStore
-from kvstore.state.machine import Machine
+from kvstore.state.machine import Machine, MachineOwner
 from kvstore.state.stream import Stream
 from kvstore.util.clock import SystemClock
 
@@ -59,10 +59,10 @@ def claim_refusal(machine: Machine, op: Op) -> StreamFull | None:
 class StreamWaits:
     """The readers and consumers that wait for events on this node."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, deadlines: Deadlines, machine: Callable[[], Machine]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, deadlines: Deadlines, state: MachineOwner) -> None:
         self._loop = loop
         self._deadlines = deadlines
-        self._machine = machine
+        self._state = state
         # (stream, group or None) -> its waiters, in order of arrival.
         self._waiting: dict[tuple[bytes, bytes | None], dict[asyncio.Future[None], None]] = {}
         self.waits = 0
@@ -96,7 +96,7 @@ class StreamWaits:
 
     def _has_more(self, name: bytes, group: bytes | None, after: EventId) -> bool:
         """Whether there is an event after `after`, or one that the group has not received, or no such group."""
-        stream = self._machine().streams.get(name)
+        stream = self._state.machine.streams.get(name)
         if group is None:
             return stream is not None and stream.newest_id > after
         consumers = None if stream is None else stream.groups.get(group)
@@ -104,7 +104,7 @@ class StreamWaits:
 
     def applied(self) -> None:
         """Wakes the waiters of the streams that the last entry has appended to."""
-        appended = self._machine().streams.appended
+        appended = self._state.machine.streams.appended
         if not appended:
             return
         if self._waiting:
@@ -121,7 +121,7 @@ class StreamWaits:
         """Wakes the longest-waiting consumer of a group if there is an event for it; all of them if the group was
         removed.
         """
-        stream = self._machine().streams.get(key[0])
+        stream = self._state.machine.streams.get(key[0])
         if stream is None or key[1] not in stream.groups:
             for each in self._waiting.get(key, ()):
                 _wake(each)

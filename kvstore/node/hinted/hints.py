@@ -1,18 +1,38 @@
-"""Hints: the writes at level ONE that this node has acknowledged, and their overlay on reads."""
+"""The hint log: writes at level ONE that this node has acknowledged, whether or not they are replicated yet.
+
+It is a journal of its own (checksums, group commit, preallocated room, torn tails: `kvstore.storage.journal`), and
+nothing durable is ever truncated in it. A write is acknowledged once its record is synced; all that arrive in one
+turn of the loop share a sync. Its position is its index in that journal.
+
+A hint belongs to an *epoch*, a number made at each start of the process, and has a sequence in it. The cluster
+applies the hints of one epoch in their order, and each once (rules O1 to O5 of `kvstore.state.applied_hints`). An
+epoch is a rising counter followed by 32 random bits: the counter orders this node's epochs, and the random bits
+distinguish them from those of other nodes and of copies of this directory.
+
+A hint is dropped here only when the state that this node itself has applied covers it (`settle`), and from the
+disk only when a restart would find it applied: until then it would be missing from this node's reads.
+
+**A copy of the directory** that was started elsewhere, or restored from a backup, appears in the state as an epoch
+higher than any in this log. The writes acknowledged since the start then move to a new, higher epoch. Older ones were
+applied before that epoch began, or belong to the other copy.
+
+Records: `[epoch, sequence, op]` with an operation of `commands.KIND_HINTS`, or `[ms, counter, retired, 0]`: the
+clock's value, because the records that held the last ones are about to be dropped, and whether this member has
+retired (`retirement`), which a restart must not forget.
+"""
 
 import asyncio
 import os
 import random
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 import msgpack
 import structlog
-from sortedcontainers import SortedDict
 
 from kvstore import limits
 from kvstore.errors import CorruptData, IdempotencyConflict, Overloaded, StorageFull
@@ -20,126 +40,15 @@ from kvstore.model import operations
 from kvstore.model.commands import OP_PUT, Op, request_digest
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import HybridClock, Stamp
-from kvstore.model.results import Record
+from kvstore.node.hinted.overlay import Overlay, OverlayEntry
 from kvstore.node.quota import Quota
-from kvstore.state.contents import Shown
-from kvstore.state.machine import Machine
+from kvstore.state.machine import Machine, MachineOwner
 from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.journal import Journal, JournalFailed
 from kvstore.storage.segments import Segment, last_by_other_key
 
-# The overlay holds, by key, the writes that this node has acknowledged at level ONE but not applied yet.
-#
-# A read at level ONE returns a hint if it would win when applied now. Its stamp must not be below that of the key's
-# record, its tombstone, or the floor (rule 8 of the state machine). Its idempotency key must not be known to the state:
-# another node may have accepted the same write, and once that copy is applied, the local one has no effect. The result
-# is a prediction and has no revision.
-
-
-class OverlayEntry(NamedTuple):
-    """One pending hint of a key; `value` is None for a delete, `idempotency_key` its idempotency key."""
-
-    position: int
-    stamp: Stamp
-    value: bytes | None
-    idempotency_key: bytes | None = None
-
-
-class OverlaySubscriber(Protocol):
-    """Keeps a copy of an overlay."""
-
-    def on_hint_added(self, key: bytes, hint: OverlayEntry) -> None:
-        """See `Overlay.add`."""
-
-    def on_hints_removed(self, key: bytes, position: int) -> None:
-        """See `Overlay.remove`."""
-
-
-class Overlay:
-    """Key -> its pending hints, oldest first."""
-
-    def __init__(self) -> None:
-        self._keys: SortedDict[bytes, deque[OverlayEntry]] = SortedDict()
-        self.subscribers: Sequence[OverlaySubscriber] = ()
-
-    def __len__(self) -> int:
-        return len(self._keys)
-
-    def hints(self) -> list[tuple[bytes, OverlayEntry]]:
-        """All hints with their keys; those of one key oldest first."""
-        return [(key, pending) for key, of_key in self._keys.items() for pending in of_key]
-
-    def add(self, key: bytes, pending: OverlayEntry) -> None:
-        """Add a hint that has become durable. Hints arrive in the order of their stamps."""
-        of_key = self._keys.get(key)
-        if of_key is None:
-            of_key = self._keys[key] = deque()
-        of_key.append(pending)
-        for subscriber in self.subscribers:
-            subscriber.on_hint_added(key, pending)
-
-    def remove(self, key: bytes, position: int) -> None:
-        """Remove the key's hints up to `position`, which were applied or moved."""
-        of_key = self._keys.get(key)
-        if of_key is None:
-            return
-        while of_key and of_key[0].position <= position:
-            of_key.popleft()
-        if not of_key:
-            del self._keys[key]
-        for subscriber in self.subscribers:
-            subscriber.on_hints_removed(key, position)
-
-    def record(self, machine: Machine, key: bytes) -> Record | None:
-        """The record of `key` as a read at level ONE sees it."""
-        pending = self.over(machine, key)
-        return machine.get(key) if pending is None else as_record(pending)
-
-    def over(self, machine: Machine, key: bytes) -> OverlayEntry | None:
-        """The pending hint that a read of `key` shows instead of the applied state, or None."""
-        for pending in reversed(self._keys.get(key, ())):
-            if pending.idempotency_key is None or not machine.remembers(pending.idempotency_key):
-                return pending if pending.stamp >= machine.stamp_of(key) else None
-        return None
-
-    def shown(self, machine: Machine, start: bytes, end: bytes | None) -> Shown:
-        """The records that replace the applied ones in a read of this range; see `Machine.range`."""
-        records: Shown = SortedDict()
-        for key in self._keys.irange(start, end, inclusive=(True, False)):
-            pending = self.over(machine, key)
-            if pending is not None:
-                records[key] = as_record(pending)
-        return records
-
-
-def as_record(pending: OverlayEntry) -> Record | None:
-    """The record that a read returns for a hint, without revisions; None for a delete."""
-    return None if pending.value is None else Record(pending.value, 0, 0, 0, 0, pending.stamp)
-
-
-# The hint log: writes at level ONE that this node has acknowledged, whether or not they are replicated yet.
-#
-# It is a journal of its own (checksums, group commit, preallocated room, torn tails: `kvstore.storage.journal`), and
-# nothing durable is ever truncated in it. A write is acknowledged once its record is synced; all that arrive in one
-# turn of the loop share a sync. Its position is its index in that journal.
-#
-# A hint belongs to an *epoch*, a number made at each start of the process, and has a sequence in it. The cluster
-# applies the hints of one epoch in their order, and each once (rules O1 to O5 of `kvstore.state.applied_hints`). An
-# epoch is a rising counter followed by 32 random bits: the counter orders this node's epochs, and the random bits
-# distinguish them from those of other nodes and of copies of this directory.
-#
-# A hint is dropped here only when the state that this node itself has applied covers it (`settle`), and from the
-# disk only when a restart would find it applied: until then it would be missing from this node's reads.
-#
-# **A copy of the directory** that was started elsewhere, or restored from a backup, appears in the state as an epoch
-# higher than any in this log. The writes acknowledged since the start then move to a new, higher epoch. Older ones were
-# applied before that epoch began, or belong to the other copy.
-#
-# Records: `[epoch, sequence, op]` with an operation of `commands.KIND_HINTS`, or `[ms, counter, retired, 0]`: the
-# clock's value, because the records that held the last ones are about to be dropped, and whether this member has
-# retired (`retirement`), which a restart must not forget.
-
 log = structlog.get_logger()
+
 
 DIRECTORY: Final = "intents"
 _RANDOM_BITS: Final = 32
@@ -174,7 +83,7 @@ class HintLog:
         rng: random.Random,
         loop: asyncio.AbstractEventLoop,
         clock: HybridClock,
-        machine: Callable[[], Machine],
+        state: MachineOwner,
         wake: Callable[[], None],
         on_failure: Callable[[Exception], None],
         monotonic: Callable[[], float] = lambda: 0.0,
@@ -182,7 +91,7 @@ class HintLog:
         executor: Callable[[], DiskExecutor | None] = lambda: None,
         quota: Quota | None = None,
     ) -> None:
-        """`machine` returns the applied state, which a snapshot may replace. `wake` is called whenever there is more to
+        """`wake` is called whenever there is more to
         forward, `synced` with the duration of each sync. `executor` returns the background executor to use while the
         disk is too slow for the event loop. Raises CorruptData.
         """
@@ -192,7 +101,7 @@ class HintLog:
         self._rng = rng
         self._loop = loop
         self._clock = clock
-        self._machine = machine
+        self._state = state
         self._wake = wake
         self._on_failure = on_failure
         self._monotonic = monotonic
@@ -214,7 +123,7 @@ class HintLog:
         # (log index applied, position settled by then), until a restart would find that index applied too.
         self._settled: deque[tuple[int, int]] = deque()
         highest = self._recover()
-        self.epoch = self._new_epoch(max(highest, machine().mark(node)[0]), incarnation)
+        self.epoch = self._new_epoch(max(highest, state.machine.mark(node)[0]), incarnation)
         self._first_own_epoch = self.epoch
         self._sequence = 0
 
@@ -263,7 +172,7 @@ class HintLog:
             done: asyncio.Future[Hint] = self._loop.create_future()
             done.set_result(self._repetition(known, kind, key, value))
             return done
-        if idempotency_key is not None and self._machine().hint_keys_full:
+        if idempotency_key is not None and self._state.machine.hint_keys_full:
             full = Overloaded("too many idempotency keys of writes at level one are remembered", retry_after_s=5.0)
             full.names_full = True
             raise full
@@ -397,7 +306,7 @@ class HintLog:
         """Drop the hints that are applied. This node has applied the log up to `applied_index`, and would have
         applied it up to `durable_index` after a restart.
         """
-        epoch, mark = self._machine().mark(self._node)
+        epoch, mark = self._state.machine.mark(self._node)
         if epoch > self.epoch:
             self._start_new_epoch(epoch, since=self._first_own_epoch)
         pending, before = self._pending, self.drained_position
@@ -425,7 +334,7 @@ class HintLog:
         """
         if not self._pending:
             return
-        first, (epoch, mark) = self._pending[0], self._machine().mark(self._node)
+        first, (epoch, mark) = self._pending[0], self._state.machine.mark(self._node)
         if first.sequence > (mark if first.epoch == epoch else 0) + 1:
             self._start_new_epoch(max(self.epoch, epoch), since=0)
 
@@ -500,7 +409,7 @@ class HintLog:
         older epochs were applied, or belong to another copy of this directory.
         """
         self._sync()
-        applied = self._machine().hint_result
+        applied = self._state.machine.hint_result
         own = [
             hint
             for hint in self._pending

@@ -1,9 +1,7 @@
 """Whether a node that has started has caught up with the cluster: a condition of readiness."""
 
-from collections.abc import Callable
-
 from kvstore.raft.node import RaftNode
-from kvstore.state.machine import Machine
+from kvstore.state.machine import MachineOwner
 from kvstore.util.clock import Clock
 
 
@@ -12,10 +10,10 @@ class CatchUp:
     lags later is reported by its staleness, and is not taken out of service for it.
     """
 
-    def __init__(self, engine: RaftNode, clock: Clock, machine: Callable[[], Machine]) -> None:
+    def __init__(self, engine: RaftNode, clock: Clock, state: MachineOwner) -> None:
         self._engine = engine
         self._clock = clock
-        self._machine = machine
+        self._state = state
         self._started_s = clock.monotonic()
         self._complete = False
 
@@ -26,7 +24,7 @@ class CatchUp:
             engine = self._engine
             if engine.leads:
                 # A leader's first entry follows everything that was committed before its election.
-                self._complete = self._machine().applied_term == engine.term
+                self._complete = self._state.machine.applied_term == engine.term
             else:
                 self._complete = engine.staleness_s() <= self._clock.monotonic() - self._started_s
         return self._complete

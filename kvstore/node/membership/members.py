@@ -13,14 +13,10 @@ import structlog
 from kvstore import limits
 from kvstore.errors import BadRequest, DeadlineExceeded, KvError, MembershipRefused, NoLeader
 from kvstore.model.membership import Configuration, Member, majority
-from kvstore.node.context import (
-    AppliedWaits,
-    Expired,
-    NodeContext,
-    NotSent,
-    PeerGone,
-)
-from kvstore.node.hinted.handoff import RETIRED_S, Retirement
+from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node.context import NodeContext
+from kvstore.node.deadlines import AppliedWaits, Expired
+from kvstore.node.hinted.retirement import RETIRED_S, Retirement
 from kvstore.raft import membership
 from kvstore.util.request_context import current_context
 

@@ -12,16 +12,10 @@ import msgspec
 from kvstore.errors import KvError
 from kvstore.model.membership import Member
 from kvstore.model.results import ClusterView, MemberView
-from kvstore.node.context import (
-    DIVERGENCE,
-    Alarm,
-    Alarms,
-    Expired,
-    NodeContext,
-    NotSent,
-    PeerGone,
-    odd_ones,
-)
+from kvstore.node.alarms import DIVERGENCE, Alarm, Alarms, odd_ones
+from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node.context import NodeContext
+from kvstore.node.deadlines import Expired
 from kvstore.node.hinted.hints import HintLog
 from kvstore.raft.interfaces import Backlog
 from kvstore.state.machine import Machine
@@ -82,12 +76,12 @@ class Overview:
         self._alarms = alarms
         self.http = ""
         self.digests = Digests()
-        self.machine = Machine()
+        self._state = context.state
         context.calls.serve(CALL_STATUS, self._serve)
 
     def _own(self) -> list[Any]:
         status = self._engine.status()
-        shown = sorted(self.digests.shown(self.machine).items())
+        shown = sorted(self.digests.shown(self._state.machine).items())
         return [
             status.role,
             status.applied_index,
@@ -134,7 +128,7 @@ class Overview:
             status.leader,
             status.term,
             status.commit_index,
-            self.machine.revision,
+            self._state.machine.revision,
             [
                 self._member(member, response, status.match.get(member.name), at, survey)
                 for member, response in zip(members, answers, strict=True)

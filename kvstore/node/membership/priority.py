@@ -10,7 +10,7 @@ from typing import Final
 import structlog
 
 from kvstore import limits
-from kvstore.node.context import Alarms
+from kvstore.node.alarms import Alarms
 from kvstore.raft.leader import Leadership
 from kvstore.raft.node import RaftNode
 

@@ -9,7 +9,9 @@ import asyncio
 from typing import Any, Final
 
 from kvstore.errors import KvError
-from kvstore.node.context import Expired, NodeContext, NotSent, PeerGone
+from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node.context import NodeContext
+from kvstore.node.deadlines import Expired
 
 CALL_MEMBERSHIP: Final = "membership"
 _RESPONSE_S_MAX: Final = 1.0

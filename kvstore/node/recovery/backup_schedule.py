@@ -25,8 +25,8 @@ from kvstore import limits
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import CorruptData, KvError
 from kvstore.model.primitives import Level
-from kvstore.node.context import BACKUP_FAILED, Alarm, Alarms
-from kvstore.node.recovery.snapshots import Backup, Backups
+from kvstore.node.alarms import BACKUP_FAILED, Alarm, Alarms
+from kvstore.node.recovery.backups import Backup, Backups
 from kvstore.storage.disk import Disk, File
 from kvstore.storage.snapshots import check_snapshot
 

@@ -6,7 +6,6 @@ too, because a journal does that only as it syncs, and a follower may have neede
 """
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 
 import structlog
@@ -14,11 +13,11 @@ import structlog
 from kvstore import limits
 from kvstore.errors import KvError, StorageFull
 from kvstore.model import commands
-from kvstore.node.context import Expired
+from kvstore.node.deadlines import Expired
 from kvstore.node.proposals import NotProposed, Proposals
 from kvstore.node.recovery.snapshots import Compaction
 from kvstore.raft.node import RaftNode
-from kvstore.state.machine import Machine
+from kvstore.state.machine import MachineOwner
 from kvstore.storage.snapshots import SnapshotStore
 
 log = structlog.get_logger()
@@ -34,14 +33,14 @@ class DiskRecovery:
         proposals: Proposals,
         snapshots: SnapshotStore,
         compaction: Compaction,
-        machine: Callable[[], Machine],
+        state: MachineOwner,
     ) -> None:
         self._loop = loop
         self._engine = engine
         self._proposals = proposals
         self._snapshots = snapshots
         self._compaction = compaction
-        self._machine = machine
+        self._state = state
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -58,9 +57,9 @@ class DiskRecovery:
         while True:
             await asyncio.sleep(limits.DISK_RECOVERY_CHECK_S)
             if not self._engine.full:
-                self._compaction.consider_shrinkage(self._machine())
-            elif self._machine().applied_index > attempted_index:
-                attempted_index = self._machine().applied_index
+                self._compaction.consider_shrinkage(self._state.machine)
+            elif self._state.machine.applied_index > attempted_index:
+                attempted_index = self._state.machine.applied_index
                 # A failed snapshot is logged and counted by `Compaction`.
                 with suppress(KvError, OSError, Expired, NotProposed):
                     await self._take_snapshot()
@@ -72,7 +71,7 @@ class DiskRecovery:
 
     async def _take_snapshot(self) -> None:
         try:
-            _, file = await self._compaction.fresh(self._machine, self._loop.time() + limits.TIMEOUT_MS_MAX / 1000)
+            _, file = await self._compaction.fresh(self._state, self._loop.time() + limits.TIMEOUT_MS_MAX / 1000)
             file.close()
         except StorageFull:
             await self._drop_history()
@@ -81,7 +80,7 @@ class DiskRecovery:
         """A snapshot includes the history, which holds the values that were just deleted. If that is what keeps the
         cluster from taking writes, the leader compacts it.
         """
-        machine = self._machine()
+        machine = self._state.machine
         worthwhile = machine.history_bytes >= limits.DISK_RECOVERY_HISTORY_BYTES_MIN
         if worthwhile and self._engine.storage_full() and machine.data_bytes < self._snapshots.free_bytes():
             log.warning(

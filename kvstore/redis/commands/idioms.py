@@ -12,8 +12,8 @@ from kvstore.model.commands import NO_LEASE
 from kvstore.redis.command import integer
 from kvstore.redis.commands.keys import ttl_of
 from kvstore.redis.commands.strings import increment
+from kvstore.redis.commands.ttl import ttl_ms_of
 from kvstore.redis.replies import OK, Reply
-from kvstore.redis.updates import ttl_ms_of
 from kvstore.redis.view import NewTtl, View
 
 

@@ -8,8 +8,8 @@ from kvstore.model.steps import STRING, STRING_INCREMENT
 from kvstore.redis.command import INTEGER_MAX, INTEGER_MIN, Client, Command, integer, options, upper, value_of
 from kvstore.redis.commands.keys import EXPIRY_OPTIONS, ttl_of
 from kvstore.redis.commands.rows import add_decimals, number
+from kvstore.redis.commands.ttl import invalid_time, ttl_ms_of
 from kvstore.redis.replies import OK, CommandError, Reply, syntax_error, wrong_number
-from kvstore.redis.updates import invalid_time, ttl_ms_of
 from kvstore.redis.view import NewTtl, Ttl, View
 
 

@@ -31,7 +31,7 @@ from kvstore.model.auth import (
 from kvstore.model.features import OF_USERS
 from kvstore.model.operations import required_level
 from kvstore.model.primitives import prefix_end
-from kvstore.node.context import Alarm
+from kvstore.node.alarms import Alarm
 from tests.integration.accounts import KEY, RECORD, ROOT_PASSWORD
 from tests.integration.http_fixture import HttpFixture
 from tests.integration.permission_table import OPEN_ROUTES

@@ -9,7 +9,7 @@ from kvstore.model.commands import OP_DELETE, OP_PUT, Op
 from kvstore.model.primitives import HybridClock
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.node.hinted.hints import Hint, HintLog
-from kvstore.state.machine import Machine
+from kvstore.state.machine import MachineOwner
 from kvstore.storage.journal import Journal
 from tests.support.store.crash_disk import CrashDisk
 
@@ -113,7 +113,7 @@ class OpenLog:
             journal=self.journal,
             node=NODE,
             incarnation=incarnation,
-            machine=lambda: cast(Machine, self.machine),
+            state=cast(MachineOwner, self),
             rng=rng,
             loop=self.loop,
             clock=self.clock,

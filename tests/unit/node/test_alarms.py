@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.node.context import odd_ones
+from kvstore.node.alarms import odd_ones
 
 
 @pytest.mark.parametrize(

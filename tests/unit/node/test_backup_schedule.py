@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.node.context import Alarms
+from kvstore.node.alarms import Alarms
 from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups
 from kvstore.storage.disk import OsDisk
 

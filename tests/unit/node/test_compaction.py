@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.errors import InternalError
 from kvstore.model.membership import Configuration
-from kvstore.node.context import Deadlines
+from kvstore.node.deadlines import Deadlines
 from kvstore.node.recovery.snapshots import Compaction
 from kvstore.state.machine import Machine
 
@@ -48,5 +48,5 @@ async def test_snapshot_waiter_gets_the_error_and_starts_no_second_snapshot() ->
         done=lambda _: None,
     )
     with pytest.raises(InternalError):
-        await compaction.fresh(Machine, loop.time() + 60)
+        await compaction.fresh(SimpleNamespace(machine=Machine()), loop.time() + 60)
     assert (snapshots.tried, compaction.failed_total) == (1, 1)

@@ -1,6 +1,6 @@
 """One timer for all deadlines, in virtual time."""
 
-from kvstore.node.context import Deadlines, Expired
+from kvstore.node.deadlines import Deadlines, Expired
 from kvstore.testing.loop import SimLoop, VirtualTime
 
 

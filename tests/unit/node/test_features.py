@@ -38,7 +38,7 @@ def features(machine: Machine, **peers: int | None) -> Features:
     connections = {name: None if level is None else SimpleNamespace(features=level) for name, level in peers.items()}
     members = tuple(Member(name, "", "", True, "") for name in ("n1", *peers))
     engine = SimpleNamespace(name="n1", peer=connections.get, configuration=Configuration(1, members))
-    return Features(cast(NodeContext, SimpleNamespace(engine=engine)), lambda: machine)
+    return Features(cast(NodeContext, SimpleNamespace(engine=engine, state=SimpleNamespace(machine=machine))))
 
 
 SET: Op = set_setting("history_revisions_max", 500)

@@ -6,8 +6,9 @@ from typing import cast
 
 import pytest
 
-from kvstore.node.context import Deadlines, Expired, NodeContext
-from kvstore.node.writes import InFlightLimit
+from kvstore.node.context import NodeContext
+from kvstore.node.deadlines import Deadlines, Expired
+from kvstore.node.in_flight_limit import InFlightLimit
 
 
 def window(bytes_max: int) -> tuple[InFlightLimit, asyncio.AbstractEventLoop]:

@@ -49,7 +49,7 @@ def timers_of(machine: Machine, loop: Loop, due: list[int]) -> LeaseTimers:
         due.extend(leases)
         timers.resume()
 
-    timers = LeaseTimers(loop, lambda: machine, lambda: 0, expire)
+    timers = LeaseTimers(loop, SimpleNamespace(machine=machine), lambda: 0, expire)
     return timers
 
 
@@ -105,11 +105,16 @@ async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
     engine = SimpleNamespace(leads=True, leader="n1", name="n1", status=lambda: SimpleNamespace(term=1))
     calls = SimpleNamespace(serve=lambda *_, **__: None)
     context: Any = SimpleNamespace(
-        loop=loop, engine=engine, calls=calls, deadlines=SimpleNamespace(wait=wait), in_s=lambda seconds: seconds
+        loop=loop,
+        engine=engine,
+        calls=calls,
+        deadlines=SimpleNamespace(wait=wait),
+        in_s=lambda seconds: seconds,
+        state=SimpleNamespace(machine=machine),
     )
     ends: asyncio.Future[Any] = loop.create_future()
     proposals: Any = SimpleNamespace(add=lambda _op: ends)
-    keeper = LeaseKeeper(context, proposals, None, lambda: machine, lambda: 0, caught_up)
+    keeper = LeaseKeeper(context, proposals, None, lambda: 0, caught_up)
     apply(machine, grant(60_000))
     keeper.leadership_changed()
     await asyncio.sleep(0)

@@ -37,8 +37,8 @@ from kvstore.model.streams import (
 from kvstore.node.recovery.directory import Bootstrap, Opened, Unfinished, open_directory
 from kvstore.node.recovery.new_cluster import NotEmpty, examine, held, inspect, recover, restore, verify
 from kvstore.raft.core import NO_OP, REGULAR
-from kvstore.state.contents import REVISIONS_SKIPPED
 from kvstore.state.machine import Compacted, Machine
+from kvstore.state.new_cluster import REVISIONS_SKIPPED
 from kvstore.storage.backup_files import BackupDisk, Ending
 from kvstore.storage.disk import OsDisk, OsFile
 from tests.support.store.backups import busy_machine, write

@@ -6,7 +6,7 @@ from kvstore import limits
 from kvstore.model import commands, steps
 from kvstore.model.commands import KEEP_LEASE, OP_PUT
 from kvstore.model.transactions import transaction
-from kvstore.node.context import Alarms
+from kvstore.node.alarms import Alarms
 from kvstore.node.quota import Quota
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply
@@ -35,7 +35,7 @@ class FullStore:
             commands.put(b"__protected__/config/", b""),
         )
         apply(self.machine, *setup, jobs, commands.put(CACHED, bytes(50_000)), clock_ms=0)
-        self.quota = Quota("n1", lambda: self.machine, Alarms())
+        self.quota = Quota("n1", self, Alarms())
         self.quota.bytes_max = 40_000
 
     def refusal(self, op):

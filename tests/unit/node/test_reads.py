@@ -9,8 +9,14 @@ from structlog.testing import capture_logs
 
 from kvstore.errors import InternalError, KvError
 from kvstore.model.primitives import Level
-from kvstore.node.context import Alarms, AppliedWaits, Calls, Deadlines, Fence, LeaderWatch, NodeContext
-from kvstore.node.reads import Fresh, QuorumReads, Reads
+from kvstore.node.alarms import Alarms
+from kvstore.node.calls import Calls
+from kvstore.node.context import NodeContext
+from kvstore.node.deadlines import AppliedWaits, Deadlines
+from kvstore.node.fence import Fence
+from kvstore.node.leader_watch import LeaderWatch
+from kvstore.node.read_index import QuorumReads
+from kvstore.node.reads import Fresh, Reads
 from kvstore.raft.interfaces import Engine
 from kvstore.state.machine import Machine
 
@@ -42,12 +48,11 @@ async def reads() -> Reads:
     deadlines, engine, fence = Deadlines(loop, bucket_s=0.001), cast(Engine, _Follower()), Fence("n1", loop, Alarms())
     calls = _Broken(loop, deadlines, lambda _peer, _message: False, first_id=1)
     leaders = LeaderWatch(loop, deadlines, engine, fence, patience_s=1.0)
-    context = NodeContext(loop, deadlines, engine, calls, leaders, fence)
+    context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=Machine()))
     status = SimpleNamespace(refusal=lambda *_, **__: None, acts_alone=True, serves_from=0)
     some: Any = None
     return Reads(
         context,
-        Machine(),
         some,
         cast(Any, status),
         QuorumReads(context),

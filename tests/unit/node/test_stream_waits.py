@@ -1,13 +1,14 @@
 """Consumers that wait for events of their group."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from kvstore.model.commands import Op, stream
 from kvstore.model.streams import FIRST_ID, GROUP_CREATE, GROUP_DESTROY, STREAM_ADD, STREAM_REMOVE, pack_fields
-from kvstore.node.context import Deadlines
 from kvstore.node.datatypes.streams import StreamWaits
+from kvstore.node.deadlines import Deadlines
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply
 
@@ -17,7 +18,7 @@ S = b"orders"
 async def waiting(count: int) -> tuple[Machine, StreamWaits, list[asyncio.Future[bool]]]:
     """Some consumers of a group that has had every event."""
     loop, machine = asyncio.get_running_loop(), Machine()
-    keeper = StreamWaits(loop, Deadlines(loop, 0.001), lambda: machine)
+    keeper = StreamWaits(loop, Deadlines(loop, 0.001), SimpleNamespace(machine=machine))
     apply(machine, stream(GROUP_CREATE, S, b"g", FIRST_ID, -1, 1))
     keeper.applied()
     waiters = [asyncio.ensure_future(keeper.wait({S: FIRST_ID}, group=b"g", timeout_s=30)) for _ in range(count)]

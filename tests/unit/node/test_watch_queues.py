@@ -1,9 +1,10 @@
 """A single watch: progress requests are answered promptly, and resuming on another node repeats no change."""
 
 import asyncio
+from types import SimpleNamespace
 
 from kvstore.model.commands import delete, put
-from kvstore.node.context import Deadlines
+from kvstore.node.deadlines import Deadlines
 from kvstore.node.watches import Ended, Watched, Watches
 from kvstore.state.machine import Machine
 from kvstore.util.memory_budget import MemoryBudget
@@ -17,7 +18,7 @@ def in_s(seconds: float) -> float:
 
 def watches_of(machine: Machine) -> Watches:
     loop = asyncio.get_running_loop()
-    return Watches(Deadlines(loop, bucket_s=0.001), MemoryBudget(loop.time), lambda: machine)
+    return Watches(Deadlines(loop, bucket_s=0.001), MemoryBudget(loop.time), SimpleNamespace(machine=machine))
 
 
 async def test_progress_request_during_catch_up_reports_the_revision_reached() -> None:

@@ -23,10 +23,16 @@ from kvstore.model.commands import Origin
 from kvstore.model.membership import Configuration, Member
 from kvstore.model.primitives import ZERO_STAMP, HybridClock, Level
 from kvstore.model.results import OpResult
-from kvstore.node.context import Alarms, Calls, Deadlines, Expired, Fence, LeaderWatch, NodeContext
-from kvstore.node.hinted.handoff import Drains
+from kvstore.node.alarms import Alarms
+from kvstore.node.awaited_writes import submit_future
+from kvstore.node.calls import Calls
+from kvstore.node.context import NodeContext
+from kvstore.node.deadlines import Deadlines, Expired
+from kvstore.node.fence import Fence
+from kvstore.node.hinted.drains import Drains
+from kvstore.node.leader_watch import LeaderWatch
 from kvstore.node.proposals import Features, Proposals
-from kvstore.node.writes import Writes, submit_future
+from kvstore.node.writes import Writes
 from kvstore.raft.interfaces import Engine
 from kvstore.state.machine import Machine
 
@@ -54,10 +60,10 @@ def stalled_writes() -> tuple[Writes, Proposals]:
     calls = Calls(loop, deadlines, lambda _peer, _message: False, first_id=1)
     fence = Fence("n1", loop, Alarms())
     leaders = LeaderWatch(loop, deadlines, engine, fence, patience_s=1.0)
-    context = NodeContext(loop, deadlines, engine, calls, leaders, fence)
+    context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=Machine()))
     proposals = Proposals(loop, engine, lambda: ZERO_STAMP, lambda: 0)
     return Writes(
-        context, proposals, cast(Drains, None), cast(HybridClock, None), Features(context, Machine), cast(Any, None)
+        context, proposals, cast(Drains, None), cast(HybridClock, None), Features(context), cast(Any, None)
     ), proposals
 
 

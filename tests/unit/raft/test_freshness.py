@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.raft.reads import StalenessTracker, TokenClock
+from kvstore.raft.staleness import StalenessTracker, TokenClock
 
 NEVER = float("-inf")
 

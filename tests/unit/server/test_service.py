@@ -15,7 +15,7 @@ from kvstore.model.auth import AUTH_ENABLE, ROLE_ADD, ROLE_GRANT, USER_ADD, USER
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.node import queries
-from kvstore.node.writes import submit_future
+from kvstore.node.awaited_writes import submit_future
 from kvstore.service import Service, Store
 from tests.integration.memory_store import MemoryStore
 

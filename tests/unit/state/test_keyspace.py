@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from kvstore.model.commands import put
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
-from kvstore.state import keyspace
-from kvstore.state.keyspace import metadata, record_of, record_packer, record_stamp, value_bytes
+from kvstore.state import records
 from kvstore.state.machine import Machine
+from kvstore.state.records import metadata, record_of, record_packer, record_stamp, value_bytes
 from tests.support.store.machines import apply, load, small_machine
 
 BIGGEST = (1 << 64) - 1
@@ -35,11 +35,11 @@ def test_packed_record_round_trips(key, value, revisions, stamp) -> None:
 
 
 def test_nodes_beyond_the_number_table_are_stored_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keyspace, "_NODES_MAX", len(keyspace._NAMES) + 1)
+    monkeypatch.setattr(records, "_NODES_MAX", len(records._NAMES) + 1)
     for name in ("the last with a number", "one too many", "another"):
         check(b"k", b"v", (5, 5, 1, 0), (1, 0, name, 0))
         check(b"k", b"v", (5, 6, 2, 7), (1, 0, name, 3))
-    assert "another" not in keyspace._NUMBERS
+    assert "another" not in records._NUMBERS
 
 
 @pytest.mark.parametrize("restored", [False, True])

@@ -1,0 +1,96 @@
+"""Alarms.
+
+An alarm needs an operator's attention. It stands until its source clears it or the process ends, and every node shows
+it.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from typing import Final, NamedTuple
+
+import structlog
+
+from kvstore.limits import ALARMS_MAX
+
+log = structlog.get_logger()
+
+
+DIVERGENCE: Final = "divergence"
+CLOCK_DRIFT: Final = "clock_drift"
+BACKUP_FAILED: Final = "backup_failed"
+ENCRYPTION_KEYS: Final = "encryption_keys"
+CERTIFICATES: Final = "certificates"
+RUNS_TWICE: Final = "runs_twice"
+DATA_NEARLY_FULL: Final = "data_nearly_full"
+DATA_FULL: Final = "data_full"
+CERTIFICATE_EXPIRED: Final = "certificate_expired"
+REMOVED: Final = "removed"
+CODES: Final = (
+    DIVERGENCE,
+    CLOCK_DRIFT,
+    BACKUP_FAILED,
+    ENCRYPTION_KEYS,
+    CERTIFICATES,
+    RUNS_TWICE,
+    DATA_NEARLY_FULL,
+    DATA_FULL,
+    CERTIFICATE_EXPIRED,
+    REMOVED,
+)
+
+
+class Alarm(NamedTuple):
+    """`code` names the problem, `node` the affected member; `detail` is for the operator."""
+
+    code: str
+    node: str
+    detail: str
+
+
+class Alarms:
+    """The newest alarm for each code and node, up to ALARMS_MAX."""
+
+    def __init__(self) -> None:
+        self._raised: dict[tuple[str, str], Alarm] = {}
+
+    def __iter__(self) -> Iterator[Alarm]:
+        return iter(list(self._raised.values()))
+
+    def __len__(self) -> int:
+        return len(self._raised)
+
+    def set(self, alarm: Alarm) -> None:
+        """Raises an alarm, or updates its detail."""
+        place = alarm.code, alarm.node
+        if place not in self._raised:
+            if len(self._raised) >= ALARMS_MAX:
+                return
+            log.error("alarm", code=alarm.code, node=alarm.node, detail=alarm.detail)
+        self._raised[place] = alarm
+
+    def clear(self, code: str, node: str) -> None:
+        """Clears an alarm."""
+        self._raised.pop((code, node), None)
+
+    def keep(self, code: str, nodes: Collection[str]) -> None:
+        """Clears the alarms of `code`, except those about `nodes`."""
+        for raised in [raised for raised in self._raised if raised[0] == code and raised[1] not in nodes]:
+            del self._raised[raised]
+
+    def counts(self) -> dict[str, float]:
+        """The number of alarms of every code, for metrics."""
+        counts: dict[str, float] = dict.fromkeys(CODES, 0)
+        for alarm in self._raised.values():
+            counts[alarm.code] += 1
+        return counts
+
+
+def odd_ones(held: Mapping[str, object], own: str) -> list[str]:
+    """The nodes whose content differs from the most common one. In a tie the content of `own`, this node, counts as
+    right, because it follows the leader.
+    """
+    counts = Counter(held.values())
+    most = max(counts.values())
+    likely = [content for content, count in counts.items() if count == most]
+    right = held[own] if held.get(own) in likely else likely[0]
+    return [name for name, content in held.items() if content != right]

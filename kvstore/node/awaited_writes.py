@@ -1,0 +1,86 @@
+"""Writes for coroutines: futures and awaitable functions on top of the callback interface `Writer.submit`."""
+
+import asyncio
+import copy
+from collections.abc import Sequence
+from typing import Any
+
+from kvstore.errors import (
+    BadRequest,
+    KvError,
+)
+from kvstore.model.commands import Op
+from kvstore.model.operations import OPERATIONS
+from kvstore.model.primitives import Level
+from kvstore.model.results import (
+    TxnAnswer,
+    WriteAnswer,
+)
+from kvstore.model.transactions import unpacked
+from kvstore.node.refusals import refusal
+from kvstore.node.store import DataStore, Entry, Pending, Result, Writer, Written
+from kvstore.util.request_context import REQUEST, RequestContext, context_of
+
+
+class _AwaitedWrite(Pending):
+    """Lets a coroutine await a write. The future gives the result of each operation, errors too, and the entry."""
+
+    __slots__ = ("_request", "future")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.future: asyncio.Future[tuple[Sequence[Any], Entry]] = loop.create_future()
+        self._request = REQUEST.get()
+
+    def on_result(self, results: Sequence[Result], first: int, entry: Entry) -> None:
+        if not self.future.done():
+            self.future.set_result((results[first : first + self.count], entry))
+
+    def context(self) -> RequestContext | None:
+        return None if self._request is None else context_of(*self._request)
+
+
+def submit_future(
+    writer: Writer, ops: Sequence[Op], level: Level, at: float
+) -> "asyncio.Future[tuple[Sequence[Result], Entry]]":
+    """Submits `ops`. The future gives the result of each, errors too, and their entry."""
+    waiting = _AwaitedWrite(asyncio.get_running_loop())
+    writer.submit(waiting, ops, level, at)
+    return waiting.future
+
+
+async def write_one(writer: Writer, op: Op, level: Level, timeout_s: float) -> Written:
+    """`kvstore.node.store.DataStore.write`, by way of `writer.submit`."""
+    if level is Level.ONE:
+        raise BadRequest(f"a {OPERATIONS[op[0]].name} is ordered by the log, so level one cannot take it; use quorum")
+    (result,), entry = await submit_future(writer, (op,), level, asyncio.get_running_loop().time() + timeout_s)
+    assert not isinstance(result, str)
+    if isinstance(result, KvError):
+        raise without_traceback(result)
+    if (refused := refusal(result, level, entry.leader, of=op)) is not None:
+        raise without_traceback(refused)
+    return Written(result, entry.required, entry.acked)
+
+
+def write_answer(op: Op, level: Level, result: Result, entry: Entry) -> WriteAnswer | KvError:
+    """The result of a put or a delete, as a client sees it."""
+    if isinstance(result, KvError):
+        return result
+    if isinstance(result, str):
+        return WriteAnswer(op[1], None, None, level, 1, 1, "pending", result)
+    return refusal(result, level, entry.leader, of=op) or WriteAnswer(
+        op[1], result.revision, result.version, level, entry.required, entry.acked, "committed", None
+    )
+
+
+async def transact(store: DataStore, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> TxnAnswer:
+    """Writes a transaction (`kvstore.model.transactions`) and unpacks its result."""
+    result, required, acked = await store.write(op, level=level, timeout_s=timeout_s)
+    succeeded, answers = unpacked(result.detail)
+    return TxnAnswer(succeeded, result.revision, level, required, acked, answers)
+
+
+def without_traceback(error: KvError) -> KvError:
+    """A copy without traceback. An error that is kept by a frame of its own traceback is a reference cycle, which holds
+    the values of the write until the next full garbage collection.
+    """
+    return copy.copy(error.with_traceback(None))

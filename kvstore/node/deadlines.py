@@ -1,0 +1,140 @@
+"""Deadlines of waiting requests, and waits for an applied index.
+
+One timer serves all deadlines, because a timer for each request would cost more than the request. Waiters are kept in
+buckets of time, and a bucket that is due fails those that are left. A waiter is a future or a `Pending`.
+"""
+
+import asyncio
+import copy
+import heapq
+from typing import Any, Final
+
+from kvstore.errors import DeadlineExceeded
+
+_SWEEP_S_MAX: Final = 1.0  # empty buckets are dropped at least this often
+_TIMER_RESOLUTION_S: Final = 0.001  # a timer may fire this early
+
+
+class Expired(Exception):
+    """The deadline passed before the future was done."""
+
+
+class Deadlines:
+    """Fails futures at their deadline, at most `bucket_s` late."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, bucket_s: float = 0.05) -> None:
+        self.loop = loop
+        self._bucket_s = bucket_s
+        # In order of arrival, so that they also fail in that order.
+        self._buckets: dict[int, dict[Any, None]] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = 0.0
+
+    def enter(self, waiting: Any, at: float) -> dict[Any, None]:
+        """Fails `waiting` with Expired at loop time `at`, unless it has been removed from the returned
+        bucket by then.
+        """
+        number = int(at / self._bucket_s) + 1
+        bucket = self._buckets.get(number)
+        if bucket is None:
+            bucket = self._buckets[number] = {}
+            self._schedule(number)
+        bucket[waiting] = None
+        return bucket
+
+    def _schedule(self, number: int) -> None:
+        """Makes sure that a sweep runs when bucket `number` is due. One that is overdue already gets `bucket_s`, in
+        which the last step of a request mostly completes.
+        """
+        due, now = number * self._bucket_s, self.loop.time()
+        if due <= now:
+            due = now + self._bucket_s
+        if self._timer is not None:
+            if self._timer_at <= due:
+                return
+            self._timer.cancel()
+        self._timer_at = min(due, now + _SWEEP_S_MAX)
+        self._timer = self.loop.call_later(self._timer_at - now + _TIMER_RESOLUTION_S, self._sweep)
+
+    async def wait(self, future: "asyncio.Future[Any]", at: float) -> Any:
+        """The result of `future`, which fails with Expired at loop time `at`."""
+        bucket = self.enter(future, at)
+        try:
+            return await future
+        except Exception as error:
+            # The callers' frames hold the future, and the future its exception. With those frames in its traceback that
+            # is a reference cycle, which would keep the values of a failed write until the next full collection.
+            raise copy.copy(error.with_traceback(None)) from None
+        finally:
+            bucket.pop(future, None)
+
+    def _sweep(self) -> None:
+        self._timer = None
+        now = int(self.loop.time() / self._bucket_s)
+        for number in [number for number, bucket in self._buckets.items() if number <= now or not bucket]:
+            for future in list(self._buckets.pop(number)):
+                if not future.done():
+                    future.set_exception(Expired())
+        if self._buckets:
+            self._schedule(min(self._buckets))
+
+    def close(self) -> None:
+        """Forget all deadlines."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._buckets.clear()
+
+
+NOT_CAUGHT_UP: Final = "this node did not catch up in time"
+
+
+class AppliedWaits:
+    """Futures that wait until the state machine has applied an index, or reached a revision."""
+
+    def __init__(self) -> None:
+        self.waiting: list[tuple[int, int, Any]] = []
+        """A heap of (position, sequence number, future)."""
+        self._count = 0
+        self._forgotten = 0
+
+    def add(self, position: int, future: Any) -> None:
+        """Completes `future`, or a `Pending`, once `position` is reached."""
+        self._count += 1
+        heapq.heappush(self.waiting, (position, self._count, future))
+
+    async def wait(self, deadlines: Deadlines, position: int, at: float) -> None:
+        """Return once `position` is reached. Raises Expired at loop time `at`."""
+        future: asyncio.Future[None] = deadlines.loop.create_future()
+        self.add(position, future)
+        try:
+            await deadlines.wait(future, at)
+        except Expired:
+            self.forget()
+            raise
+
+    async def catch_up(self, deadlines: Deadlines, wanted: int, present: int, at: float) -> None:
+        """For a read: returns once `wanted` is reached, at once if `present` has. Raises DeadlineExceeded."""
+        if wanted > present:
+            try:
+                await self.wait(deadlines, wanted, at)
+            except Expired:
+                raise DeadlineExceeded(NOT_CAUGHT_UP, read=True) from None
+
+    def __len__(self) -> int:
+        return len(self.waiting)
+
+    def forget(self) -> None:
+        """A waiter has timed out. Such waiters are removed once they are half of all, so that they never pile up."""
+        self._forgotten += 1
+        if 2 * self._forgotten > len(self.waiting):
+            self.waiting = [entry for entry in self.waiting if not entry[2].done()]
+            heapq.heapify(self.waiting)
+            self._forgotten = 0
+
+    def reached(self, position: int) -> None:
+        """Completes the waiters up to `position`."""
+        while self.waiting and self.waiting[0][0] <= position:
+            future = heapq.heappop(self.waiting)[2]
+            if not future.done():
+                future.set_result(None)

@@ -1,0 +1,108 @@
+"""A drain waits until every voter has applied the writes that it had acknowledged at level ONE.
+
+Every request at level ALL starts with one. A voter responds once its applied state covers what it had acknowledged
+when it received the call. Waiting requests share a round, but never join one that was already sent.
+"""
+
+import asyncio
+from typing import Any, Final
+
+from kvstore import write_failures
+from kvstore.errors import (
+    KvError,
+    MembersUnreachable,
+)
+from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node.context import NodeContext
+from kvstore.node.deadlines import AppliedWaits, Expired
+from kvstore.node.hinted.hints import HintLog
+
+CALL_DRAIN: Final = "drain"
+ROUND_S_MAX: Final = 1.0
+
+
+class Drains:
+    """`drained` wakes the requests that wait for this node's hints; its owner notifies it of each position."""
+
+    def __init__(self, context: NodeContext, hints: HintLog, drained: AppliedWaits) -> None:
+        self._context = context
+        self._hints = hints
+        self._drained = drained
+        self._waiting: list[asyncio.Future[tuple[str, ...]]] = []
+        self._round: asyncio.Task[None] | None = None
+        self._unanswered: set[str] = set()
+        context.calls.serve(CALL_DRAIN, self._serve)
+
+    async def all(self, at: float, *, read: bool) -> tuple[str, ...]:
+        """Wait until every voter is drained, and return the voters. Raises MembersUnreachable with the missing ones."""
+        while True:
+            unreachable = self._context.engine.unreachable()
+            if unreachable:
+                raise self._refusal("unreachable", tuple(unreachable), read)
+            voters = self._context.engine.configuration.voters
+            future: asyncio.Future[tuple[str, ...]] = self._context.loop.create_future()
+            self._waiting.append(future)
+            if self._round is None:
+                self._round = self._context.loop.create_task(self._rounds())
+            try:
+                missing: tuple[str, ...] = await self._context.deadlines.wait(future, at)
+            except Expired:
+                raise self._refusal("without an answer", tuple(sorted(self._unanswered)), read) from None
+            if not missing and voters == self._context.engine.configuration.voters:
+                return voters
+            if missing and self._context.loop.time() + ROUND_S_MAX > at:
+                raise self._refusal("unreachable, or busy with writes at level one", missing, read)
+            await self._context.leaders.pause(at)  # a voter may refuse immediately each time
+
+    def _refusal(self, how: str, missing: tuple[str, ...], read: bool) -> KvError:
+        voters = len(self._context.engine.configuration.voters)
+        detail = f"level all needs every voter; {how}: {', '.join(missing)}"
+        return write_failures.error(write_failures.NOT_DRAINED, detail, read=read, required=voters, missing=missing)
+
+    async def _rounds(self) -> None:
+        try:
+            while self._waiting:
+                waiters, self._waiting = self._waiting, []
+                at = self._context.in_s(ROUND_S_MAX)
+                voters = self._context.engine.configuration.voters
+                self._unanswered = set(voters)
+                answers = await asyncio.gather(*(self._drain_member(name, at) for name in voters))
+                missing = tuple(name for name, drained in zip(voters, answers, strict=True) if not drained)
+                for future in waiters:
+                    if not future.done():
+                        future.set_result(missing)
+        finally:
+            self._round = None
+
+    async def _drain_member(self, name: str, at: float) -> bool:
+        try:
+            if name == self._context.engine.name:
+                await self.own(at)
+            else:
+                await self._context.calls.call(name, CALL_DRAIN, [], at)
+        except (Expired, NotSent, PeerGone, KvError):
+            return False
+        self._unanswered.discard(name)
+        return True
+
+    async def own(self, at: float) -> None:
+        """Wait until this node's current hints are applied locally. Raises Expired."""
+        while True:
+            epoch, position = self._hints.epoch, self._hints.last_position
+            if position > self._hints.drained_position:
+                await self._drained.wait(self._context.deadlines, position, at)
+            if epoch == self._hints.epoch:  # otherwise they were moved to a new epoch, after that position
+                return
+
+    async def _serve(self, _peer: str, _body: list[Any]) -> list[Any]:
+        self._context.fence.check(read=True)
+        try:
+            await self.own(self._context.in_s(ROUND_S_MAX))
+        except Expired:
+            raise MembersUnreachable("this node's writes at level one are not applied yet") from None
+        return []
+
+    def close(self) -> None:
+        """Cancel the current round."""
+        if self._round is not None:
+            self._round.cancel()

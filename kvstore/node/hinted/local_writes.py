@@ -1,0 +1,155 @@
+"""Whether this node may serve level ONE by itself, and the writes that it accepts at that level."""
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any, Final
+
+from kvstore import write_failures
+from kvstore.errors import (
+    BadRequest,
+    KvError,
+    NotAVoter,
+    UpgradeIncomplete,
+)
+from kvstore.model import commands
+from kvstore.model.commands import Op
+from kvstore.model.features import OF_USERS, is_of_user
+from kvstore.model.membership import Configuration
+from kvstore.model.primitives import Level
+from kvstore.node.context import NodeContext
+from kvstore.node.hinted.hints import Hint, HintLog
+from kvstore.node.hinted.receipts import receipt_id
+from kvstore.node.hinted.retirement import Retirement
+from kvstore.node.recovery.directory import Opened
+from kvstore.node.store import NO_ENTRY, Entry, Pending, Result
+from kvstore.state.machine import MachineOwner
+
+
+class VoterStatus:
+    """Whether this node serves level ONE locally: it must be a voter, with this directory, and not retired.
+
+    A voter counts for level ALL, so it must apply the writes acknowledged at ALL before it serves a read at ONE:
+    everything it had committed when it stopped, and everything committed before it became a voter.
+    """
+
+    def __init__(self, context: NodeContext, opened: Opened, retirement: Retirement, committed: Configuration) -> None:
+        """`committed`: the members at the commit index with which this node starts."""
+        self._context = context
+        self._name = opened.identity.name
+        self._identity = opened.identity.identity
+        self._retirement = retirement
+        journal = opened.journal
+        self._named = self.votes_in(journal.configuration)
+        self.serves_from = journal.commit_index if self.votes_in(committed) else journal.configuration.index
+        """The log index that a read at level ONE waits for."""
+
+    @property
+    def _votes(self) -> bool:
+        """Whether it is a voter, as far as it knows: the first configuration has no identities."""
+        if self._named:
+            return True
+        engine = self._context.engine
+        own = engine.configuration.member(self._name)
+        return own is not None and own.voter and not own.identity and engine.founds
+
+    @property
+    def acts_alone(self) -> bool:
+        """Whether it serves level ONE locally. A removed member is not notified, and misses later writes at ALL."""
+        return self._votes and not self._retirement.retired
+
+    def refusal(self, level: Level, *, read: bool) -> KvError | None:
+        """The reason to refuse a request, or None. A new node refuses level ONE: it may have lost its disk, in which
+        case it lacks data and its writes would never be handed off.
+        """
+        if (fenced := self._context.fence.refusal(read=read, level=level)) is not None:
+            return fenced
+        if level is not Level.ONE or not (waits_for := self._context.engine.waits_for):
+            return None
+        return NotAVoter(f"{self._name} is new, and has not heard from {', '.join(waits_for)}", level=level, read=read)
+
+    def members_changed(self, configuration: Configuration) -> None:
+        """Adapt to a new configuration."""
+        before, self._named = self._votes, self.votes_in(configuration)
+        if self._named and not before:
+            self.serves_from = configuration.index
+
+    def votes_in(self, configuration: Configuration) -> bool:
+        """Whether `configuration` lists this directory as a voter. A wiped node that replays the log finds a voter of
+        its name in it, but with another identity.
+        """
+        return any(
+            member.voter and member.name == self._name and member.identity == self._identity
+            for member in configuration.members
+        )
+
+
+_AT_ONE: Final = Entry(0, 1, 1)
+
+
+class LocalWrites:
+    """Writes at level ONE, which this node acknowledges by itself."""
+
+    def __init__(self, name: str, hints: HintLog, status: VoterStatus, state: MachineOwner) -> None:
+        self._name = name
+        self._hints = hints
+        self._status = status
+        self._state = state
+
+    def write_all(self, pending: Pending, ops: Sequence[Op]) -> None:
+        """Accept `ops` together, so that they share a sync of the hint log. `pending` receives their receipts."""
+        pending.level, pending.count, pending.ended = Level.ONE, len(ops), True
+        results: list[Any] = []
+        for op in ops:
+            try:
+                results.append(self._enter(op))
+            except KvError as refused:
+                results.append(refused)
+        entered = [place for place, each in enumerate(results) if not isinstance(each, KvError)]
+        left = len(entered)
+        if not left:
+            pending.on_result(results, 0, NO_ENTRY)
+            return
+
+        def done(_result_of: "asyncio.Future[Hint]") -> None:
+            nonlocal left
+            left -= 1
+            if not left:
+                for place in entered:
+                    results[place] = self._result_of(results[place])
+                pending.on_result(results, 0, _AT_ONE)
+
+        for place in entered:
+            results[place].add_done_callback(done)
+
+    def _result_of(self, taken: "asyncio.Future[Hint]") -> Result:
+        """The result of a write at level ONE, once it is durable locally or has failed."""
+        if taken.cancelled():
+            return write_failures.error(write_failures.STOPPED, level=Level.ONE)
+        if (failed := taken.exception()) is None:
+            return receipt_id(self._name, taken.result())
+        assert isinstance(failed, KvError)
+        failed.level = Level.ONE
+        return failed
+
+    def _enter(self, op: Op) -> "asyncio.Future[Hint]":
+        level = Level.ONE
+        body, idempotency_token = commands.split_token(commands.plain(op))
+        if body[0] not in (commands.OP_PUT, commands.OP_DELETE):
+            raise BadRequest("a write at level one takes no lease: its node may not know whether the lease exists")
+        if body[-1] is not None:
+            raise BadRequest("a write at level one takes no condition: its node may not know the present value")
+        if idempotency_token is not None and not isinstance(idempotency_token, bytes):
+            raise BadRequest("a write at level one takes an idempotency key, but no session")
+        if is_of_user(idempotency_token) and self._state.machine.feature_level < OF_USERS:
+            raise UpgradeIncomplete("idempotency keys do not belong to users yet", level=level)
+        if (refused := self._status.refusal(level, read=False)) is not None:
+            raise refused
+        if not self._status.acts_alone:
+            raise NotAVoter(f"{self._name} is no voter, or about to be removed: ask another node", level=level)
+        try:
+            return self._hints.enter(
+                body[0], body[1], body[2] if body[0] == commands.OP_PUT else b"", idempotency_token
+            )
+        except KvError as error:
+            error.level = level
+            raise

@@ -1,0 +1,99 @@
+"""The overlay holds, by key, the writes that this node has acknowledged at level ONE but not applied yet.
+
+A read at level ONE returns a hint if it would win when applied now. Its stamp must not be below that of the key's
+record, its tombstone, or the floor (rule 8 of the state machine). Its idempotency key must not be known to the state:
+another node may have accepted the same write, and once that copy is applied, the local one has no effect. The result
+is a prediction and has no revision.
+"""
+
+from collections import deque
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
+
+from sortedcontainers import SortedDict
+
+from kvstore.model.primitives import Stamp
+from kvstore.model.results import Record
+from kvstore.state.machine import Machine
+from kvstore.state.past import Shown
+
+
+class OverlayEntry(NamedTuple):
+    """One pending hint of a key; `value` is None for a delete, `idempotency_key` its idempotency key."""
+
+    position: int
+    stamp: Stamp
+    value: bytes | None
+    idempotency_key: bytes | None = None
+
+
+class OverlaySubscriber(Protocol):
+    """Keeps a copy of an overlay."""
+
+    def on_hint_added(self, key: bytes, hint: OverlayEntry) -> None:
+        """See `Overlay.add`."""
+
+    def on_hints_removed(self, key: bytes, position: int) -> None:
+        """See `Overlay.remove`."""
+
+
+class Overlay:
+    """Key -> its pending hints, oldest first."""
+
+    def __init__(self) -> None:
+        self._keys: SortedDict[bytes, deque[OverlayEntry]] = SortedDict()
+        self.subscribers: Sequence[OverlaySubscriber] = ()
+
+    def __len__(self) -> int:
+        return len(self._keys)
+
+    def hints(self) -> list[tuple[bytes, OverlayEntry]]:
+        """All hints with their keys; those of one key oldest first."""
+        return [(key, pending) for key, of_key in self._keys.items() for pending in of_key]
+
+    def add(self, key: bytes, pending: OverlayEntry) -> None:
+        """Add a hint that has become durable. Hints arrive in the order of their stamps."""
+        of_key = self._keys.get(key)
+        if of_key is None:
+            of_key = self._keys[key] = deque()
+        of_key.append(pending)
+        for subscriber in self.subscribers:
+            subscriber.on_hint_added(key, pending)
+
+    def remove(self, key: bytes, position: int) -> None:
+        """Remove the key's hints up to `position`, which were applied or moved."""
+        of_key = self._keys.get(key)
+        if of_key is None:
+            return
+        while of_key and of_key[0].position <= position:
+            of_key.popleft()
+        if not of_key:
+            del self._keys[key]
+        for subscriber in self.subscribers:
+            subscriber.on_hints_removed(key, position)
+
+    def record(self, machine: Machine, key: bytes) -> Record | None:
+        """The record of `key` as a read at level ONE sees it."""
+        pending = self.over(machine, key)
+        return machine.get(key) if pending is None else as_record(pending)
+
+    def over(self, machine: Machine, key: bytes) -> OverlayEntry | None:
+        """The pending hint that a read of `key` shows instead of the applied state, or None."""
+        for pending in reversed(self._keys.get(key, ())):
+            if pending.idempotency_key is None or not machine.remembers(pending.idempotency_key):
+                return pending if pending.stamp >= machine.stamp_of(key) else None
+        return None
+
+    def shown(self, machine: Machine, start: bytes, end: bytes | None) -> Shown:
+        """The records that replace the applied ones in a read of this range; see `Machine.range`."""
+        records: Shown = SortedDict()
+        for key in self._keys.irange(start, end, inclusive=(True, False)):
+            pending = self.over(machine, key)
+            if pending is not None:
+                records[key] = as_record(pending)
+        return records
+
+
+def as_record(pending: OverlayEntry) -> Record | None:
+    """The record that a read returns for a hint, without revisions; None for a delete."""
+    return None if pending.value is None else Record(pending.value, 0, 0, 0, 0, pending.stamp)

@@ -1,0 +1,158 @@
+"""A receipt reports the outcome of a write at level ONE.
+
+Its id consists of the node that acknowledged the write (the origin), its epoch and its sequence number. Results are
+replicated, so any node can report an applied write. Only the origin knows whether a write is pending or lost.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from kvstore import limits
+from kvstore.errors import (
+    BadRequest,
+    InternalError,
+    MembersUnreachable,
+)
+from kvstore.model.primitives import Level
+from kvstore.model.results import APPLIED, IDEMPOTENCY_CONFLICT, SUPERSEDED, OpResult, Receipt
+from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node.context import NodeContext
+from kvstore.node.deadlines import Expired
+from kvstore.node.hinted.hints import Hint, HintLog
+from kvstore.util.request_context import current_context
+
+CALL_RECEIPT: Final = "receipt"
+_NUMBER_MAX: Final = (1 << 63) - 1
+
+
+class ReceiptId(NamedTuple):
+    """`node.epoch.sequence`, the epoch in hexadecimal digits."""
+
+    node: str
+    epoch: int
+    sequence: int
+
+    def __str__(self) -> str:
+        return f"{self.node}.{self.epoch:x}.{self.sequence}"
+
+
+def receipt_id(node: str, hint: Hint) -> str:
+    """The id of the receipt for `hint` of `node`."""
+    return str(ReceiptId(node, hint.epoch, hint.sequence))
+
+
+def parse_receipt_id(text: str) -> ReceiptId:
+    """The reverse of `str`. Raises BadRequest."""
+    parts = text.rsplit(".", 2)
+    try:
+        node, epoch, sequence = parts[0], int(parts[1], 16), int(parts[2])
+    except (IndexError, ValueError):
+        raise BadRequest("a receipt's id looks like NODE.EPOCH.SEQUENCE", read=True) from None
+    parsed = ReceiptId(node, epoch, sequence)
+    in_bounds = 0 < len(node) <= limits.NAME_CHARS_MAX and 0 < epoch <= _NUMBER_MAX and 0 < sequence <= _NUMBER_MAX
+    if str(parsed) != text or not in_bounds:
+        raise BadRequest("a receipt's id looks like NODE.EPOCH.SEQUENCE", read=True)
+    return parsed
+
+
+class Receipts:
+    """Looks up receipts, locally or at the origin.
+
+    `catch_up` waits until this node has applied everything that was acknowledged before.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        hints: HintLog,
+        catch_up: Callable[[float], Awaitable[None]],
+    ) -> None:
+        self._context = context
+        self._hints = hints
+        self._state = context.state
+        self._catch_up = catch_up
+        context.calls.serve(CALL_RECEIPT, self._serve)
+
+    async def get(self, text: str, at: float) -> Receipt:
+        """The receipt with this id. Raises BadRequest, and MembersUnreachable if it needs an unreachable origin."""
+        wanted = parse_receipt_id(text)
+        settled = self._settled(wanted)
+        if settled is not None:
+            return settled
+        engine = self._context.engine
+        if wanted.node == engine.name:
+            return await self._own(wanted, at)
+        if wanted.node not in engine.configuration.names:
+            await self._catch_up(at)
+            if wanted.node not in engine.configuration.names:
+                return self._settled(wanted) or self._without_result(wanted)
+        try:
+            timeout_ms = max(int((at - self._context.loop.time()) * 1000), 1)
+            answer = await self._context.calls.call(
+                wanted.node, CALL_RECEIPT, [text, timeout_ms], at, context=current_context()
+            )
+            return msgspec.convert([text, Level.ONE, *answer], Receipt)
+        except msgspec.ValidationError:
+            raise InternalError(f"{wanted.node} sent a response in an unknown format", read=True) from None
+        except (Expired, NotSent, PeerGone):
+            raise MembersUnreachable(
+                f"only {wanted.node} knows whether this write is still pending, and it cannot be reached",
+                read=True,
+                missing=(wanted.node,),
+            ) from None
+
+    def _settled(self, wanted: ReceiptId) -> Receipt | None:
+        """The receipt according to the local applied state, or None."""
+        epoch, sequence = wanted.epoch, wanted.sequence
+        if wanted.node == self._context.engine.name:
+            epoch, sequence = self._hints.present_name(epoch, sequence)
+        result = self._state.machine.hint_result(wanted.node, epoch, sequence)
+        return None if result is None else _of_result(str(wanted), result)
+
+    def _pending(self, wanted: ReceiptId) -> Receipt | None:
+        pending = self._hints.is_pending(*self._hints.present_name(wanted.epoch, wanted.sequence))
+        return Receipt(str(wanted), Level.ONE, "pending", None, None) if pending else None
+
+    async def _own(self, wanted: ReceiptId, at: float) -> Receipt:
+        """The receipt at its origin. It catches up before it reports an unknown write: after a restart its state may
+        lack writes that it had already applied and dropped from the hint log.
+        """
+        receipt = self._settled(wanted) or self._pending(wanted)
+        if receipt is None:
+            await self._catch_up(at)
+            receipt = self._settled(wanted) or self._pending(wanted)
+        if receipt is not None:
+            return receipt
+        return self._without_result(wanted)
+
+    def _without_result(self, wanted: ReceiptId) -> Receipt:
+        """The receipt of a write without a result: either the result has expired, or the write was lost."""
+        name = wanted.epoch, wanted.sequence
+        if wanted.node == self._context.engine.name:
+            name = self._hints.present_name(*name)
+        machine = self._state.machine
+        last = machine.last_hint(wanted.node, name[0])
+        expired = name[0] < machine.oldest_epoch(wanted.node) if last is None else name[1] <= last
+        return Receipt(str(wanted), Level.ONE, "unknown", None, "expired" if expired else "lost")
+
+    async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
+        match body:
+            case [str(text), int(timeout_ms)] if 0 < timeout_ms <= limits.TIMEOUT_MS_MAX:
+                wanted = parse_receipt_id(text)
+            case _:
+                raise BadRequest("a forwarded receipt is malformed", read=True)
+        if wanted.node != self._context.engine.name:
+            raise BadRequest("a receipt of another node", read=True)
+        self._context.fence.check(read=True)
+        receipt = await self._own(wanted, self._context.in_s(timeout_ms / 1000))
+        return [receipt.state, receipt.revision, receipt.reason]
+
+
+def _of_result(text: str, result: OpResult) -> Receipt:
+    if result.status == SUPERSEDED:
+        return Receipt(text, Level.ONE, "superseded", None, None)
+    if result.status == IDEMPOTENCY_CONFLICT:
+        return Receipt(text, Level.ONE, "superseded", None, "conflict")
+    return Receipt(text, Level.ONE, "committed", result.revision if result.status == APPLIED else None, None)

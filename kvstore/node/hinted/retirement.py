@@ -1,0 +1,77 @@
+"""Retirement: a member that is about to be removed stops serving level ONE, and hands off its pending writes.
+
+The log does not notify a removed member. It would keep acknowledging writes that are never replicated, and serving
+reads that miss later writes at ALL. So the leader retires it first; it responds with the number of writes it has
+left. If it is not removed after all, it resumes once it has a leader after RETIRED_S, which a removed member never
+has. Retirement survives a restart, because the member may have been removed meanwhile.
+"""
+
+from contextlib import suppress
+from typing import Any, Final
+
+import structlog
+
+from kvstore.errors import (
+    BadRequest,
+    KvError,
+    StorageFull,
+)
+from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node.context import NodeContext
+from kvstore.node.deadlines import Expired
+from kvstore.node.hinted.drains import Drains
+from kvstore.node.hinted.hints import HintLog
+
+log = structlog.get_logger()
+
+
+CALL_RETIRE: Final = "retire"
+RETIRED_S: Final = 30.0
+DRAIN_S_MAX: Final = 1.0
+
+
+class Retirement:
+    """Both sides: the member that retires, and the leader that requests it."""
+
+    def __init__(self, context: NodeContext, drains: Drains, hints: HintLog) -> None:
+        self._context = context
+        self._drains = drains
+        self._hints = hints
+        self._until = context.in_s(0.0)
+        context.calls.serve(CALL_RETIRE, self._serve)
+
+    @property
+    def retired(self) -> bool:
+        """Whether this member has stopped serving level ONE."""
+        hints = self._hints
+        if hints.retired and self._context.loop.time() > self._until and self._context.engine.leader is not None:
+            with suppress(StorageFull):
+                hints.retire(False)
+        return hints.retired
+
+    async def retire(self, name: str, at: float) -> int | None:
+        """Retire `name`. Returns the number of its unreplicated writes, or None if it is unreachable."""
+        try:
+            if name == self._context.engine.name:
+                return await self._retire()
+            answer = await self._context.calls.call(name, CALL_RETIRE, [], at)
+        except (Expired, NotSent, PeerGone, KvError):
+            return None
+        match answer:
+            case [int(left)]:
+                return left
+        return None
+
+    async def _retire(self) -> int:
+        self._until = self._context.in_s(RETIRED_S)
+        self._hints.retire(True)
+        try:
+            await self._drains.own(self._context.in_s(DRAIN_S_MAX))
+        except Expired:
+            log.info("not_drained", pending=len(self._hints))
+        return len(self._hints)
+
+    async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
+        if body:
+            raise BadRequest("a request to retire has no body")
+        return [await self._retire()]

@@ -1,0 +1,122 @@
+"""Reads at level QUORUM are linearizable on any node, by ReadIndex (rule R11). Nothing is written to the log.
+
+On a follower, all waiting reads share one request to the leader. A read never joins a request that has been sent.
+"""
+
+import asyncio
+from functools import partial
+from typing import Any, Final
+
+import structlog
+
+from kvstore.errors import (
+    DeadlineExceeded,
+    InternalError,
+    KvError,
+    NoLeader,
+)
+from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node.context import NodeContext
+from kvstore.node.deadlines import Expired
+from kvstore.raft.interfaces import ReadDone
+
+log = structlog.get_logger()
+
+
+CALL_READ_INDEX: Final = "read_index"
+RETRY_S: Final = 1.0
+NOT_CONFIRMED: Final = "no majority confirmed the leader in time"
+NODE_FAULT: Final = "the node has failed; see its log"
+
+
+class QuorumReads:
+    """Finds the index that a linearizable read must wait for."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._engine = context.engine
+        self._waiting: list[ReadDone] = []
+        self._requesting: asyncio.Task[None] | None = None
+        self.questions_total = 0
+        self.forwarded_total = 0
+        context.calls.serve(CALL_READ_INDEX, self._serve)
+
+    def request(self, done: ReadDone) -> bool:
+        """Calls `done` with the read index, which covers every write acknowledged before this call, or with an error.
+        Returns False, and does not call it, if no leader is known.
+        """
+        if self._engine.leads:
+            self._engine.read_index(done)
+        elif self._engine.leader not in (None, self._engine.name):
+            self._waiting.append(done)
+            if self._requesting is None:
+                self._requesting = self._context.loop.create_task(self._request_from_leader())
+        else:
+            return False
+        return True
+
+    async def index(self, at: float) -> int:
+        """The read index, with retries until loop time `at`. Raises KvError."""
+        while True:
+            future: asyncio.Future[int] = self._context.loop.create_future()
+            if not self.request(partial(_finish, future)):
+                await self._context.leaders.wait(at, read=True)
+                continue
+            try:
+                index: int = await self._context.deadlines.wait(future, at)
+            except Expired:
+                raise DeadlineExceeded(NOT_CONFIRMED, read=True) from None
+            except (NoLeader, NotSent, PeerGone):
+                # A read changes nothing, so it is simply retried.
+                if self._context.loop.time() >= at:
+                    raise DeadlineExceeded("no leader confirmed the read in time", read=True) from None
+                if self._engine.leader is not None and not self._engine.leads:
+                    await self._context.leaders.pause(at)
+            else:
+                return index
+
+    async def _request_from_leader(self) -> None:
+        """Sends one request to the leader for all waiting reads, until none is left."""
+        try:
+            while self._waiting:
+                waiting, self._waiting = self._waiting, []
+                self.questions_total += 1
+                self.forwarded_total += len(waiting)
+                leader = self._engine.leader
+                index = 0
+                failure: KvError | None = None
+                try:
+                    if leader is None or leader == self._engine.name:
+                        raise NoLeader("the leader changed", read=True)
+                    at = self._context.in_s(RETRY_S)
+                    (index,) = await self._context.calls.call(leader, CALL_READ_INDEX, [], at, while_leading=True)
+                except Expired:
+                    failure = NoLeader(f"the leader {leader} did not answer", read=True)
+                except (KvError, NotSent, PeerGone) as error:
+                    failure = error if isinstance(error, NoLeader) else NoLeader(str(error), read=True)
+                except Exception:
+                    log.exception("read_index_failed")
+                    failure = InternalError(NODE_FAULT, read=True)
+                for done in waiting:
+                    done(index, failure)
+        finally:
+            self._requesting = None
+
+    async def _serve(self, _peer: str, _body: list[Any]) -> list[Any]:
+        future: asyncio.Future[int] = self._context.loop.create_future()
+        self._engine.read_index(partial(_finish, future))
+        try:
+            index = await self._context.deadlines.wait(future, self._context.in_s(RETRY_S))
+        except Expired:
+            raise NoLeader("no majority confirmed the leader in time", read=True) from None
+        self._engine.send_commit()
+        return [index]
+
+
+def _finish(future: "asyncio.Future[int]", index: int, error: BaseException | None) -> None:
+    if future.done():
+        return
+    if error is None:
+        future.set_result(index)
+    else:
+        future.set_exception(error)

@@ -1,0 +1,89 @@
+"""A backup is the node's newest snapshot, taken first if it does not cover the applied state.
+
+It is read from disk at the client's pace, so a slow reader delays nothing. It lacks writes at level ONE that have not
+reached the leader. With encryption, reading it takes the key that was active on this node.
+"""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from kvstore import limits
+from kvstore.errors import DeadlineExceeded, InternalError, Overloaded
+from kvstore.model.primitives import Level
+from kvstore.node.context import NodeContext
+from kvstore.node.deadlines import Expired
+from kvstore.node.recovery.snapshots import Compaction, Offload
+from kvstore.storage.disk import File
+from kvstore.storage.snapshots import SnapshotInfo
+
+
+class Backup:
+    """An open backup; the caller closes it."""
+
+    def __init__(self, info: SnapshotInfo, file: File, offload: Offload, closed: Callable[[], None]) -> None:
+        self.index, self.term, self.size = info.index, info.term, info.size
+        self._file: File | None = file
+        self._offload = offload
+        self._closed = closed
+
+    async def read(self, offset: int) -> bytes:
+        """The next chunk from `offset`; empty at the end."""
+        if self._file is None:
+            raise ValueError("this backup was closed")
+        data: bytes = await self._offload(partial(self._file.pread, limits.SNAPSHOT_CHUNK_BYTES, offset))
+        return data
+
+    def close(self) -> None:
+        """Release the file. Idempotent."""
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+            self._closed()
+
+
+class Backups:
+    """Opens backups, a bounded number at a time. `catch_up` waits until this node has applied everything that was
+    acknowledged before.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        compaction: Compaction,
+        offload: Offload,
+        catch_up: Callable[[float], Awaitable[None]],
+    ) -> None:
+        self._context = context
+        self._compaction = compaction
+        self._offload = offload
+        self._state = context.state
+        self._catch_up = catch_up
+        self._open = 0
+
+    async def take(self, level: Level, timeout_s: float) -> Backup:
+        """A backup with everything that was acknowledged before (QUORUM), or that this node has applied (ONE). Raises
+        Overloaded, StorageFull, DeadlineExceeded.
+        """
+        self._context.fence.check(read=True, level=level)
+        if self._open >= limits.BACKUPS_MAX:
+            raise Overloaded(f"{self._open} backups are being read from this node already", read=True)
+        self._open += 1
+        try:
+            info, file = await self._fresh(level, self._context.in_s(timeout_s))
+        except BaseException:
+            self._ended()
+            raise
+        return Backup(info, file, self._offload, self._ended)
+
+    async def _fresh(self, level: Level, at: float) -> tuple[SnapshotInfo, File]:
+        try:
+            if level is not Level.ONE:
+                await self._catch_up(at)
+            return await self._compaction.fresh(self._state, at)
+        except Expired:
+            raise DeadlineExceeded("the backup's snapshot was not written in time; retry shortly", read=True) from None
+        except OSError as failed:
+            raise InternalError(f"the snapshot for it cannot be written: {failed}", read=True) from failed
+
+    def _ended(self) -> None:
+        self._open -= 1

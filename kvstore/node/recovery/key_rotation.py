@@ -1,0 +1,118 @@
+"""Key rotation: files that use another key than the active one are replaced, even without any writes.
+
+The log and the hint log start a new segment at once, and a snapshot is taken with the active key. After followers
+have had some time to fetch the old segments, these are dropped, including the tail that is usually kept. Until then
+`in_use` reports the keys that are still needed. Backups are not rewritten.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Mapping
+
+import structlog
+
+from kvstore import limits
+from kvstore.encryption.envelope import Vault
+from kvstore.errors import KvError
+from kvstore.node.deadlines import Expired
+from kvstore.node.hinted.hints import HintLog
+from kvstore.node.recovery.snapshots import Compaction
+from kvstore.state.machine import MachineOwner
+from kvstore.storage.journal import Journal
+from kvstore.storage.segments import last_by_other_key
+from kvstore.storage.snapshots import SnapshotStore
+
+log = structlog.get_logger()
+
+
+class KeyRotation:
+    """The key rotation of one node. Does nothing without keys."""
+
+    def __init__(
+        self,
+        *,
+        loop: asyncio.AbstractEventLoop,
+        vault: Vault,
+        journal: Journal,
+        hints: HintLog,
+        snapshots: SnapshotStore,
+        compaction: Compaction,
+        state: MachineOwner,
+        on_failure: Callable[[Exception], None],
+        settle_s: float = limits.ENCRYPTION_SETTLE_S,
+    ) -> None:
+        self._loop = loop
+        self._vault = vault
+        self._journal = journal
+        self._hints = hints
+        self._snapshots = snapshots
+        self._compaction = compaction
+        self._state = state
+        self._on_failure = on_failure
+        self._settle_s = settle_s
+        self._rotated = asyncio.Event()
+        self._since_s = 0.0
+        self._task: asyncio.Task[None] | None = None
+        self._complained = False
+
+    def start(self) -> None:
+        """Start, and also replace the files that an earlier process left."""
+        if self._vault.has_keys:
+            self.rotated()
+            self._task = self._loop.create_task(self._run())
+
+    def rotated(self) -> None:
+        """Notify it that the active key has changed."""
+        self._since_s = self._loop.time()
+        self._rotated.set()
+
+    def close(self) -> None:
+        """Stop."""
+        if self._task is not None:
+            self._task.cancel()
+
+    def in_use(self) -> Mapping[int, int]:
+        """The number of files by key number; 0 stands for unencrypted files."""
+        files = Counter(segment.key_id for segment in (*self._journal.segments, *self._hints.segments))
+        if (newest := self._snapshots.latest()) is not None:
+            files[newest.key_id] += 1
+        return files
+
+    @property
+    def done(self) -> bool:
+        """Whether all files use the active key."""
+        return set(self.in_use()) == {self._vault.active}
+
+    async def _run(self) -> None:
+        while True:
+            await self._rotated.wait()
+            self._rotated.clear()
+            if self.done:
+                continue
+            while not self.done:
+                try:
+                    await self._renew()
+                except (KvError, OSError, Expired) as failed:
+                    if not self._complained:
+                        log.warning("renewal_waits", error=str(failed), active=self._vault.active)
+                    self._complained = True
+                except Exception as failed:  # a failed journal, for example, must stop the node
+                    self._on_failure(failed)
+                    return
+                # Polled: it may be waiting for disk space, for entries to be applied, or for followers.
+                await asyncio.sleep(limits.ENCRYPTION_RENEWAL_S)
+            self._complained = False
+            log.info("all_files_by_active_key", active=self._vault.active)
+
+    async def _renew(self) -> None:
+        self._journal.renew()
+        self._hints.renew(self._vault.active)
+        machine, behind = self._state.machine, last_by_other_key(self._journal.segments, self._vault.active)
+        newest = self._snapshots.latest()
+        lacks = not self._snapshots.current or (behind and (newest is None or newest.index < behind))
+        if lacks and machine.applied_index >= behind:
+            at = self._loop.time() + limits.TIMEOUT_MS_MAX / 1000
+            newest, file = await self._compaction.fresh(self._state, at)
+            file.close()
+        if behind and newest is not None and self._loop.time() >= self._since_s + self._settle_s:
+            self._journal.compact(min(behind, newest.index, machine.applied_index), 0)

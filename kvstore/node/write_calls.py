@@ -1,0 +1,108 @@
+"""The calls in which a follower forwards writes to the leader: their names, bodies, responses and errors."""
+
+from typing import Any, Final
+
+from kvstore import limits, write_failures
+from kvstore.errors import (
+    BadRequest,
+    KvError,
+    from_problem,
+)
+from kvstore.model.commands import Op
+from kvstore.model.operations import LEADER_ONLY, is_well_formed, within_limits
+from kvstore.model.primitives import Level
+from kvstore.model.results import (
+    OpResult,
+)
+from kvstore.node.store import Written
+
+CALL_WRITE: Final = "write"
+"""Forwards one operation. The first releases send this."""
+
+CALL_WRITES: Final = "writes"
+
+
+Attempt = Written | KvError | None
+"""The outcome of one operation; None if it was not proposed anywhere."""
+
+
+def wire_of(written: Written) -> list[Any]:
+    """A successful write as it is sent to a peer."""
+    return [*written.result, written.required, written.acked]
+
+
+def written_of(wire: Any) -> Written | None:
+    """The inverse of `wire_of`; None for anything else."""
+    match wire:
+        case [int(), int(), int(), bytes(), int(required), int(acked)]:
+            return Written(OpResult(*wire[:4]), required, acked)
+    return None
+
+
+def encode_attempt(attempt: Attempt) -> list[Any] | dict[str, Any] | None:
+    """The outcome of one operation as it is sent to the follower."""
+    if isinstance(attempt, Written):
+        return wire_of(attempt)
+    return None if attempt is None else attempt.to_problem()
+
+
+def decode_attempt(leader: str, wire: Any) -> Attempt:
+    """The inverse of `encode_attempt`, for a response from `leader`."""
+    if wire is None:
+        return None
+    if isinstance(wire, dict):
+        return from_problem(wire)
+    return written_of(wire) or unparsable(leader)
+
+
+def parse_write_call(body: list[Any]) -> tuple[list[Op], Level, int]:
+    """The single operation, level and timeout in milliseconds of a forwarded write. Raises BadRequest."""
+    match body:
+        case [[*_] as op, name, timeout_ms]:
+            return parse_writes_call([[op], name, timeout_ms])
+    raise BadRequest("a forwarded write is malformed")
+
+
+def parse_writes_call(body: list[Any]) -> tuple[list[Op], Level, int]:
+    """The operations, level and timeout in milliseconds of forwarded writes. Raises BadRequest."""
+    match body:
+        case [[*items], str(name), int(timeout_ms)] if 0 < len(items) <= limits.BATCH_PART_OPS_MAX:
+            ops = [forwarded_op(item) for item in items if isinstance(item, list)]
+        case _:
+            raise BadRequest("forwarded writes are malformed")
+    if len(ops) != len(items) or name not in (Level.QUORUM, Level.ALL) or not 0 < timeout_ms <= limits.TIMEOUT_MS_MAX:
+        raise BadRequest("forwarded writes have no valid form, level or timeout")
+    return ops, Level(name), timeout_ms
+
+
+def forwarded_op(fields: list[Any]) -> Op:
+    """An operation that a peer forwarded. Raises BadRequest for anything malformed."""
+    op: Op = _as_tuples(fields)
+    if not is_well_formed(op) or op[0] in LEADER_ONLY or not within_limits(op):
+        raise BadRequest("a forwarded write is malformed or out of bounds")
+    return op
+
+
+def _as_tuples(part: Any) -> Any:
+    """Operations consist of tuples, but arrive as lists."""
+    return tuple(map(_as_tuples, part)) if isinstance(part, list) else part
+
+
+def leader_lost(leader: str) -> KvError:
+    """The error of a write that was in flight when the connection to `leader` ended."""
+    return write_failures.error(
+        write_failures.LEADER_GONE,
+        f"the connection to the leader {leader} ended before its response arrived; the write may have taken effect",
+    )
+
+
+def final_error(error: KvError, lost_leader: str | None) -> KvError:
+    """A refusal of a retry does not prove that `lost_leader` has not proposed the write: its outcome stays unknown."""
+    return leader_lost(lost_leader) if lost_leader is not None and error.outcome == "not_applied" else error
+
+
+def unparsable(leader: str) -> KvError:
+    """The error of a write whose response from `leader` this build cannot parse."""
+    return write_failures.error(
+        write_failures.LEADER_GONE, f"the leader {leader} answered in a form that is not known here"
+    )

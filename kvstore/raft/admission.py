@@ -1,0 +1,65 @@
+"""Admission of proposals to the leader's log when disks are nearly full.
+
+A put is accepted while a majority has room without its reserve; a delete while a majority has room in the reserve.
+Two bounds keep accepted entries from filling the disks:
+
+- The uncommitted entries never exceed what a follower that reported room can still store, including part of its
+  reserve. So a burst never gets stuck at a follower and blocks all later deletes.
+- While a majority has no room, only one burst of deletes is in flight, no larger than the reserves that were reported
+  free. So the log never ends in entries that cannot be committed, which would block a new leader's no-op and with it
+  every read.
+"""
+
+from kvstore import limits, write_failures
+from kvstore.raft.context import Context
+from kvstore.raft.core import REGULAR
+from kvstore.raft.interfaces import Host
+from kvstore.raft.leader import Leadership
+from kvstore.raft.proposals import PendingProposals
+
+
+class Appender:
+    """Takes proposals from the host and appends them, as many as the disks of a majority can take. `requested`: the
+    host has proposals that were not taken yet.
+    """
+
+    def __init__(self, context: Context, host: Host, pending: PendingProposals) -> None:
+        self._context = context
+        self._host = host
+        self._pending = pending
+        self.requested = False
+
+    def take(self, lead: Leadership) -> bool:
+        """Append the waiting proposals. False if this node is full but a majority is not, so another should lead."""
+        context = self._context
+        if context.full or context.reserve_used or not context.journal.ample(context.burst_bytes):
+            context.check_room()
+        full = lead.storage_full
+        if context.full and not full:
+            return False
+        uncommitted = context.journal.bytes_since(context.core.commit_index)
+        if not full:
+            if uncommitted < context.burst_bytes:
+                self._append(full=False, bytes_max=limits.STEP_BYTES_MAX)
+        elif lead.reserve_used or context.reserve_used:
+            self._append(full=True, bytes_max=0)
+        elif not uncommitted:
+            self._append(full=True, bytes_max=context.burst_bytes)
+        return True
+
+    def _append(self, *, full: bool, bytes_max: int) -> None:
+        core, journal = self._context.core, self._context.journal
+        index, size = journal.entries[-1][1], 0
+        self.requested = False
+        for command, done in self._host.proposals(full=full):
+            size += len(command)
+            if full and (size > bytes_max or not journal.fits(len(REGULAR) + len(command))):
+                refusal = write_failures.error(
+                    write_failures.STORAGE_FULL,
+                    "the disks of a majority are full, and what is kept for deletes is used up",
+                )
+                self._pending.refuse(done, refusal)
+                continue
+            index += 1
+            journal.append(REGULAR + command, index, core.term)
+            self._pending.add(index, core.term, done)

@@ -1,0 +1,41 @@
+"""Applying committed entries in slices, so that a long backlog never keeps a node from answering its peers."""
+
+from kvstore import limits
+from kvstore.raft.context import Context
+from kvstore.raft.core import REGULAR
+from kvstore.raft.interfaces import Host
+from kvstore.raft.proposals import PendingProposals
+from kvstore.util.clock import Clock
+
+
+class Applier:
+    """Applies committed entries to the host. An exception from the host propagates and stops the node."""
+
+    def __init__(self, context: Context, clock: Clock, host: Host, pending: PendingProposals) -> None:
+        self._context = context
+        self._clock = clock
+        self._host = host
+        self._pending = pending
+
+    def slice(self) -> None:
+        """Apply a slice of the committed entries, bounded in count and time."""
+        core, host, entries = self._context.core, self._host, self._context.journal.entries
+        first, last = (
+            core.applied_index + 1,
+            min(core.commit_index, core.applied_index + limits.APPLY_SLICE_ENTRIES_MAX),
+        )
+        if last < first:
+            return
+        until = self._clock.monotonic() + limits.APPLY_SLICE_S_MAX if last > first else 0.0
+        base = entries[0][1]
+        for command, index, term in entries[first - base : last + 1 - base]:
+            result = None
+            if command[:1] == REGULAR:
+                result = host.apply(index, term, command[1:])
+            else:
+                host.skip(index, term)
+            core.applied_index = index
+            self._pending.applied(index, term, result)
+            if index < last and self._clock.monotonic() > until:
+                break
+        host.applied(core.applied_index)

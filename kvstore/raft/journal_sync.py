@@ -1,0 +1,78 @@
+"""When and where the journal is synced.
+
+The journal is synced either inline in the step or in the background. A leader syncs entries in the background because
+its followers write at the same time. On a slow disk a follower does too, so that it keeps responding to heartbeats
+and reads; on a fast one, handing the sync to a thread would cost more than it saves.
+"""
+
+from collections.abc import Callable
+from functools import partial
+
+from kvstore.raft.context import Context
+from kvstore.raft.leader import Leadership
+from kvstore.storage.disk import DiskExecutor
+from kvstore.transport.messages import AppendReply
+from kvstore.util.clock import Clock
+
+
+class JournalSync:
+    """`took` receives the duration of each sync in seconds; `synced` is called when one that may let this member commit
+    or acknowledge entries has ended, or has failed.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        clock: Clock,
+        executor: DiskExecutor,
+        took: Callable[[float], None],
+        synced: Callable[[], None],
+    ) -> None:
+        self._context = context
+        self._clock = clock
+        self._executor = executor
+        self._took = took
+        self._synced = synced
+
+    def sync(self, lead: Leadership | None, *, commit_too: bool, waited_for: bool) -> None:
+        """Sync the buffered records, or start a background sync.
+
+        `commit_too`: sync even if only the commit index has changed. `waited_for`: be durable on return. Raises
+        StorageFull, and JournalFailed, also for an earlier background sync.
+        """
+        journal = self._context.journal
+        if journal.failed:
+            journal.check()
+        force = commit_too and journal.commit_index > journal.durable_commit
+        if not waited_for and self._may_sync_in_background(lead, force):
+            if (journal.dirty or force) and not journal.background_sync:
+                began = self._clock.monotonic()
+                journal.sync_in_background(self._executor, partial(self._ended, began))
+                self._context.disk.syncing_since_s = began
+        elif journal.dirty or force or journal.background_sync:
+            began = self._clock.monotonic()
+            # The reserve is for records accepted on a full disk: votes, terms, and entries that free space.
+            journal.sync(force_commit=force, reserve=True)
+            self._measure(began)
+            if lead is not None and not lead.peers:
+                self._synced()  # the only voter commits by its own fsync, at the next step
+
+    def _may_sync_in_background(self, lead: Leadership | None, force: bool) -> bool:
+        """Whether the sync may run in the background: only entries are buffered, and no held message needs it."""
+        context = self._context
+        if not context.journal.only_entries:
+            return False
+        if lead is not None:
+            return bool(lead.peers) and not context.held and (context.disk.slow or not force)
+        return context.disk.slow and all(type(message) is AppendReply for _, _, message in context.held)
+
+    def _ended(self, began: float) -> None:
+        self._context.disk.syncing_since_s = None
+        self._measure(began)
+        self._context.acknowledge_rest()
+        self._synced()
+
+    def _measure(self, began: float) -> None:
+        ended = self._clock.monotonic()
+        self._context.disk.observe(began, ended)
+        self._took(ended - began)

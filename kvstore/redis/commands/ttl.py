@@ -1,0 +1,22 @@
+"""Validation of the times to live that commands take."""
+
+import time
+
+from kvstore import limits
+from kvstore.redis.replies import CommandError
+
+
+def ttl_ms_of(amount: int, unit_ms: int, command: str) -> int:
+    """A time to live in milliseconds. Raises CommandError."""
+    ttl_ms = amount * unit_ms
+    if not 0 < ttl_ms < (1 << 63) - time.time() * 1_000:
+        raise invalid_time(command)
+    if ttl_ms > limits.KEY_TTL_MS_MAX:
+        days = limits.KEY_TTL_MS_MAX // 86_400_000
+        raise CommandError(f"invalid expire time in '{command}' command: a time to live is {days:,} days at most")
+    return ttl_ms
+
+
+def invalid_time(command: str) -> CommandError:
+    """What Redis says of a time to live that cannot be one."""
+    return CommandError(f"invalid expire time in '{command}' command")

@@ -1,0 +1,68 @@
+"""Whose turn it is to change a key, among the clients of this node: first come, first served.
+
+Commands that read and write are kept right by the comparisons of their transactions. Without turns, the clients of
+one node would make each other's comparisons fail.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
+
+from kvstore import limits
+from kvstore.redis.replies import CommandError
+
+
+class KeyQueue:
+    """A queue for each key that is being changed. Bounded by the connections: one command each."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._queues: dict[bytes, deque[asyncio.Future[None]]] = {}
+
+    def __len__(self) -> int:
+        return len(self._queues)
+
+    @asynccontextmanager
+    async def hold(self, keys: Iterable[bytes]) -> AsyncIterator[None]:
+        """Around what changes `keys`. Raises CommandError if they are busy for too long."""
+        held: list[bytes] = []
+        try:
+            try:
+                async with asyncio.timeout(limits.REDIS_COMMAND_S_MAX):
+                    # All take them in one order, to avoid deadlocks.
+                    for key in sorted(set(keys)):
+                        await self._take(key)
+                        held.append(key)
+            except TimeoutError:
+                raise CommandError("a key was busy for too long; nothing was applied", "CONTENDED") from None
+            yield
+        finally:
+            for key in held:
+                self._give(key)
+
+    async def _take(self, key: bytes) -> None:
+        queue = self._queues.get(key)
+        if queue is None:
+            self._queues[key] = deque()
+            return
+        turn: asyncio.Future[None] = self._loop.create_future()
+        queue.append(turn)
+        try:
+            await turn
+        except BaseException:
+            if turn.done() and not turn.cancelled():
+                self._give(key)  # its turn has just come
+            else:
+                with suppress(ValueError):  # it may have been passed over already
+                    queue.remove(turn)
+            raise
+
+    def _give(self, key: bytes) -> None:
+        queue = self._queues[key]
+        while queue:
+            turn = queue.popleft()
+            if not turn.done():
+                turn.set_result(None)
+                return
+        del self._queues[key]

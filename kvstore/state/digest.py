@@ -1,0 +1,63 @@
+"""The digest: 64 bits that say whether two nodes hold the same content, kept up to date by every applied operation.
+
+It is the sum modulo 2^64 of one hash for each record and each tombstone. A sum can be corrected in place (take the
+old hash out, put the new one in), does not depend on the order of the operations, and, unlike exclusive or, notices
+an entry that is counted twice.
+
+The hash is BLAKE2b with 8 bytes of output, over everything that an entry consists of. CRC32C was measured against it.
+A CRC is linear: if plain CRCs are combined by exclusive or, swapping the values of two keys goes unnoticed. With the
+mixing that prevents this it takes as long for common values (100 bytes: 570 ns against 600 ns; 1 MiB: 40 us against
+1.1 ms), and a value still counts with 32 bits only. Each entry keeps its hash, so that an overwritten value is never
+hashed again; that costs 8 bytes a key.
+"""
+
+from collections.abc import Callable
+from hashlib import blake2b
+from struct import Struct
+from typing import Final
+
+from kvstore.model.primitives import Stamp
+
+DIGEST_MASK: Final = (1 << 64) - 1
+
+RawStamp = tuple[int, int, str, int]
+"""A stamp as a plain tuple, which the garbage collector stops tracking; that matters with a million records."""
+
+RECORD_TAG: Final = 1
+TOMBSTONE_TAG: Final = 2
+
+_EMPTY: Final = blake2b(digest_size=8)
+
+# Variable fields are length-prefixed, so that different entries never have the same bytes.
+_pack_stamp = Struct("<QQQI").pack
+pack_record_fields = Struct("<BIQQQQ").pack
+_pack_tombstone = Struct("<BIQ").pack
+
+TombstoneHash = Callable[[bytes, int], int]
+
+
+def raw_stamp(stamp: Stamp) -> RawStamp:
+    """`stamp` as a plain tuple."""
+    ms, counter, node, sequence = stamp
+    return (ms, counter, node, sequence)
+
+
+def tombstone_hasher(stamp: RawStamp) -> TombstoneHash:
+    """A function (key, revision) -> hash, for tombstones that carry `stamp`."""
+    base = stamped_hash(stamp)
+
+    def tombstone_hash(key: bytes, revision: int) -> int:
+        state = base.copy()
+        state.update(_pack_tombstone(TOMBSTONE_TAG, len(key), revision) + key)
+        return int.from_bytes(state.digest(), "little")
+
+    return tombstone_hash
+
+
+def stamped_hash(stamp: RawStamp) -> blake2b:
+    """A hash object that has consumed `stamp`. Callers copy it for each entry with that stamp."""
+    ms, counter, node, sequence = stamp
+    name = node.encode()
+    state = _EMPTY.copy()
+    state.update(_pack_stamp(ms, counter, sequence, len(name)) + name)
+    return state

@@ -1,0 +1,97 @@
+"""A past revision is read as the current state, overlaid with the old records of the keys that have changed since.
+
+A key's first change after the revision holds the record that it had then. A paging reader requests the same revision
+repeatedly, so the last few overlays are cached and extended with newer changes only. Such a reader can continue after
+a compaction, because the overlay already holds the records that it needs.
+"""
+
+from collections import OrderedDict
+from typing import Final
+
+from sortedcontainers import SortedDict
+
+from kvstore.limits import PAST_KEYS_MAX
+from kvstore.model.results import Record
+from kvstore.state.contents import Contents
+from kvstore.state.records import record_of
+
+_KEPT: Final = 8
+_TOO_LARGE: Final = -1  # as `upto`: below every compacted revision
+
+Shown = SortedDict[bytes, Record | None]
+"""Records that override the current ones in a read; None hides a key."""
+
+NOTHING_SHOWN: Final[Shown] = SortedDict()
+
+
+class Past:
+    """The overlays of a few revisions, in the order of their last use."""
+
+    __slots__ = ("_overlays", "_preparing")
+
+    def __init__(self) -> None:
+        self._overlays: OrderedDict[int, _Overlay] = OrderedDict()
+        self._preparing: tuple[int, _Overlay] | None = None
+
+    def prepare(self, contents: Contents, revision: int, limit: int) -> bool:
+        """Whether `at` has at most about `limit` changes left to process.
+
+        If not, processes that many for the revision that was requested first, so that only one overlay is built at a
+        time.
+        """
+        overlay = self._overlays.get(revision)
+        if _is_close(contents, revision if overlay is None else overlay.upto, limit):
+            return True
+        if self._preparing is None:
+            self._preparing = revision, overlay or _Overlay(revision)
+        revision, overlay = self._preparing
+        if overlay.upto >= contents.history.compacted:
+            overlay.extend(contents, limit)
+        if _is_close(contents, overlay.upto, limit):
+            self._preparing = None
+            self._keep(revision, overlay)
+        return False
+
+    def _keep(self, revision: int, overlay: "_Overlay") -> None:
+        self._overlays.pop(revision, None)
+        if len(self._overlays) >= _KEPT:
+            self._overlays.popitem(last=False)
+        self._overlays[revision] = overlay
+
+    def at(self, contents: Contents, revision: int) -> Shown | None:
+        """The keys that have changed after `revision`, each with its record then; None if that is not known any
+        more.
+        """
+        overlay = self._overlays.pop(revision, None) or _Overlay(revision)
+        if overlay.upto < contents.history.compacted:
+            return None
+        overlay.extend(contents, len(contents.history))
+        if overlay.upto == _TOO_LARGE:
+            return None
+        self._keep(revision, overlay)
+        return overlay.shown
+
+
+def _is_close(contents: Contents, upto: int, limit: int) -> bool:
+    """Whether an overlay that reaches `upto` lacks at most `limit` changes, or cannot be completed."""
+    return upto < contents.history.compacted or contents.history.count_after(upto) <= limit
+
+
+class _Overlay:
+    """The keys that changed in the revisions after one, up to another."""
+
+    __slots__ = ("shown", "upto")
+
+    def __init__(self, revision: int) -> None:
+        self.upto = revision
+        self.shown: Shown = SortedDict()
+
+    def extend(self, contents: Contents, limit: int) -> None:
+        """Add the next `limit` changes, in whole revisions."""
+        changes = contents.history.after(self.upto, limit)
+        for _, key, _, before, _ in changes:
+            if key not in self.shown:
+                self.shown[key] = None if before is None else record_of(before)
+        self.upto = changes[-1][0] if changes else max(self.upto, contents.revision)
+        if len(self.shown) > PAST_KEYS_MAX:
+            self.upto, self.shown = _TOO_LARGE, SortedDict()

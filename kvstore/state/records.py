@@ -1,0 +1,160 @@
+"""The forms of records and tombstones: plain tuples to work with; a record is packed into one `bytes` where it is kept.
+
+Records are most of a node's memory, and as a tuple the numbers in one take more than a common value. There are two
+layouts: one for what was put once and then left alone, as most keys of a large store are, and one for the rest. A
+record that fits neither stays a tuple: stamps out of range, and values so long that a copy would cost more than it
+saves.
+
+Tuples never are NamedTuples: the garbage collector stops tracking plain ones, so that its full collections do not
+walk millions of objects.
+"""
+
+from collections.abc import Callable
+from itertools import count
+from struct import Struct
+from typing import Final, cast
+
+from kvstore.model.primitives import Stamp
+from kvstore.model.results import Record
+from kvstore.state.digest import RECORD_TAG, RawStamp, pack_record_fields, stamped_hash
+
+RawRecord = tuple[bytes, int, int, int, int, RawStamp, int]
+"""(value, create_revision, mod_revision, version, lease, stamp, hash)"""
+
+RawTombstone = tuple[RawStamp, int, int]
+"""(stamp, revision, hash)"""
+
+PackedRecord = object
+"""A record in its stored form; opaque outside this module."""
+
+KEY_OVERHEAD_BYTES: Final = 256
+"""What a record takes in memory besides its key and value."""
+
+RecordPacker = Callable[[bytes, bytes, int, int, int, int], tuple[PackedRecord, int]]
+
+PACKED_VALUE_BYTES_MAX: Final = 4_096
+
+# Both layouts begin with layout, node and clock. A record that was put once continues with hash, mod_revision, value;
+# any other with sequence, hash, create_revision, mod_revision, version, lease, value.
+_ONCE: Final = 0
+_WHOLE: Final = 1
+_pack_once = Struct("<BHQ").pack
+_pack_whole = Struct("<BHQQ").pack
+_unpack_once = Struct("<BHQQQ").unpack_from
+_unpack_whole = Struct("<BHQQQQQQQ").unpack_from
+_unpack_stamp = Struct("<BHQQ").unpack_from
+_unpack_once_metadata = Struct("<11xQQ").unpack_from
+_unpack_whole_metadata = Struct("<19xQQQQQ").unpack_from
+_ONCE_BYTES: Final = 27
+_WHOLE_BYTES: Final = 59
+
+# The positions of these numbers in the hashed bytes.
+_MOD_REVISION: Final = slice(13, 21)
+_REVISIONS: Final = slice(5, None)
+
+# The clock of a stamp: its milliseconds above its counter.
+_MS_MAX: Final = (1 << 44) - 1
+_COUNTER_BITS: Final = 20
+_COUNTER_MAX: Final = (1 << _COUNTER_BITS) - 1
+
+# The node names of stamps, interned as numbers and shared by all states in this process.
+_NODES_MAX: Final = 1 << 16
+_NAMES: Final[dict[int, str]] = {}
+_NUMBERS: Final[dict[str, int]] = {}
+_next_number = count().__next__
+
+
+def _node_number(node: str) -> int | None:
+    """The number of `node`; None once there are too many names."""
+    number = _next_number()
+    if number >= _NODES_MAX:
+        return None
+    # Two threads that load snapshots may come here at once. Then a name has two numbers, and both stand for it.
+    _NAMES[number] = node
+    return _NUMBERS.setdefault(node, number)
+
+
+def record_packer(stamp: RawStamp) -> RecordPacker:
+    """A function (key, value, create_revision, mod_revision, version, lease) -> (record as it is kept, hash), for
+    records that carry `stamp`.
+
+    One for all operations of an envelope: the stamp is hashed and packed once.
+    """
+    base = stamped_hash(stamp)
+    ms, counter, node, sequence = stamp
+    value_bytes_max, once, whole = -1, b"", b""
+    number = _NUMBERS.get(node)
+    if number is None:
+        number = _node_number(node)
+    if number is not None and ms <= _MS_MAX and counter <= _COUNTER_MAX:
+        value_bytes_max = PACKED_VALUE_BYTES_MAX
+        clock = ms << _COUNTER_BITS | counter
+        whole = _pack_whole(_WHOLE, number, clock, sequence)
+        once = b"" if sequence else _pack_once(_ONCE, number, clock)
+
+    def pack(
+        key: bytes, value: bytes, create_revision: int, mod_revision: int, version: int, lease: int
+    ) -> tuple[PackedRecord, int]:
+        numbers = pack_record_fields(RECORD_TAG, len(key), create_revision, mod_revision, version, lease)
+        state = base.copy()
+        state.update(numbers + key)
+        state.update(value)
+        digest = state.digest()
+        summand = int.from_bytes(digest, "little")
+        if len(value) > value_bytes_max:
+            return (value, create_revision, mod_revision, version, lease, stamp, summand), summand
+        if version == 1 and once and not lease and create_revision == mod_revision:
+            return once + digest + numbers[_MOD_REVISION] + value, summand
+        return whole + digest + numbers[_REVISIONS] + value, summand
+
+    return pack
+
+
+def metadata(record: PackedRecord) -> tuple[int, int, int, int, int]:
+    """(create_revision, mod_revision, version, lease, hash) of a record."""
+    if isinstance(record, bytes):
+        if record[0] == _ONCE:
+            digest, mod_revision = _unpack_once_metadata(record)
+            return mod_revision, mod_revision, 1, 0, digest
+        digest, create_revision, mod_revision, version, lease = _unpack_whole_metadata(record)
+        return create_revision, mod_revision, version, lease, digest
+    _, create_revision, mod_revision, version, lease, _, digest = cast(RawRecord, record)
+    return create_revision, mod_revision, version, lease, digest
+
+
+def record_stamp(record: PackedRecord) -> RawStamp:
+    """The stamp of a record."""
+    if isinstance(record, bytes):
+        _, node, clock, sequence = _unpack_stamp(record)
+        return clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NAMES[node], sequence if record[0] else 0
+    return cast(RawRecord, record)[5]
+
+
+def value_bytes(record: PackedRecord) -> int:
+    """The length of a record's value."""
+    if isinstance(record, bytes):
+        return len(record) - (_ONCE_BYTES if record[0] == _ONCE else _WHOLE_BYTES)
+    return len(cast(RawRecord, record)[0])
+
+
+def stored_bytes(key: bytes, record: PackedRecord) -> int:
+    """An estimate of the memory that a key takes with its record."""
+    return KEY_OVERHEAD_BYTES + len(key) + value_bytes(record)
+
+
+_new: Final = tuple.__new__
+
+
+def record_of(record: PackedRecord) -> Record:
+    """Unpack a stored record into a public `Record`."""
+    # tuple.__new__, because the NamedTuple constructor would add 50% to the cost of each key read.
+    if isinstance(record, bytes):
+        if record[0] == _ONCE:
+            _, node, clock, _, mod = _unpack_once(record)
+            stamp = _new(Stamp, (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NAMES[node], 0))
+            return _new(Record, (record[_ONCE_BYTES:], mod, mod, 1, 0, stamp))
+        _, node, clock, sequence, _, create, mod, version, lease = _unpack_whole(record)
+        stamp = _new(Stamp, (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NAMES[node], sequence))
+        return _new(Record, (record[_WHOLE_BYTES:], create, mod, version, lease, stamp))
+    value, create, mod, version, lease, raw, _ = cast(RawRecord, record)
+    return _new(Record, (value, create, mod, version, lease, _new(Stamp, raw)))
