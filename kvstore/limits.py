@@ -121,6 +121,14 @@ TURN_ITEMS_MAX: Final = 2_048
 SLICE_ITEMS_MAX: Final = 512
 SLICE_SMALL_ITEMS_MAX: Final = 64
 SLICE_ITEM_BYTES: Final = 1_024
+# During a long turn a node sends keepalives: the CPU time between two checks, and the turn after which it stops.
+BUSY_CHECK_CPU_S: Final = 0.02
+BUSY_TURN_S_MAX: Final = 30.0
+# The cycle collector: the time between two scans of new objects, and the growth of a process, beyond that of its data,
+# that causes a scan of all objects.
+GC_INTERVAL_S: Final = 0.2
+GC_GROWTH_MEMORY_SHARE: Final = 0.125
+GC_GROWTH_BYTES_MAX: Final = 512 << 20
 # The lag of the event loop: how often it is sampled, and for how long its maximum is kept.
 LOOP_LAG_SAMPLE_S: Final = 0.05
 LOOP_LAG_RECENT_S: Final = 300.0

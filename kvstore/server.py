@@ -2,7 +2,6 @@
 
 import asyncio
 import errno
-import gc
 import logging
 import os
 import random
@@ -45,6 +44,8 @@ from kvstore.node.recovery.directory import (
 from kvstore.raft.context import RaftSettings
 from kvstore.redis import RedisServer
 from kvstore.runtime import memory, monitoring, protocols, reachability
+from kvstore.runtime.garbage import GarbageCollector
+from kvstore.runtime.keepalives import BusyKeepalives
 from kvstore.runtime.loop_lag import LoopLag
 from kvstore.runtime.monitoring import Monitor
 from kvstore.runtime.open_files import raise_limit
@@ -325,6 +326,11 @@ class Server:
         self._closers.append(transport.close)
         await peers.start(transport)
         self._closers.append(peers.close)
+        keepalives = BusyKeepalives(
+            self._loop, SystemClock().monotonic, config.heartbeat_ms / 1000, transport.send_keepalives
+        )
+        keepalives.start()
+        self._closers.append(keepalives.close)
 
     def _start_background_work(self, identity: Identity, vault: Vault, tls: CertificateReloader | None) -> None:
         node = self._node
@@ -339,7 +345,9 @@ class Server:
         for job in jobs:
             job.start()
             self._closers.append(job.close)
-        self._run_until_closed(memory.return_free_memory(lambda: node.machine.size_bytes + node.journal_bytes))
+        collector = GarbageCollector(self._memory_bytes(), self._used_bytes, lambda: node.failed_write_bytes)
+        self._run_until_closed(collector.run())
+        self._run_until_closed(memory.return_free_memory(self._used_bytes))
         if "etcd" in self._protocols:
             from kvstore.etcd.history import raise_history_bounds
 
@@ -349,6 +357,10 @@ class Server:
             self._run_until_closed(self._join())
         if node.engine.waits_for:
             self._run_until_closed(self._log_missing_members())
+
+    def _used_bytes(self) -> int:
+        """An estimate of the memory that the state and the log take."""
+        return self._node.machine.size_bytes + self._node.journal_bytes
 
     def _memory_bytes(self) -> int:
         """The memory for one copy of the state. Each worker has its own."""
@@ -363,7 +375,6 @@ class Server:
         self._loop.add_signal_handler(signal.SIGHUP, self._reload)
         sys.setswitchinterval(SWITCH_S)
         protocols.tune_garbage_collector()
-        gc.freeze()  # everything loaded by now stays, so the collector need not scan it
 
     def _reload(self) -> None:
         log.info("reads_files_anew", advice="certificates and keys alone; for other settings restart the node")

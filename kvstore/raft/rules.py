@@ -36,7 +36,7 @@ R14 A node's own stall is not the silence of a peer. A follower reads what has a
     and a leader does not count the time in which it sent no heartbeat.
 R15 Bulk data between a leader and its follower carries keepalives of the term in which it was sent, and its arrival
     counts as contact for R7, R8 and R10. It never counts for reads, staleness or changes of members. A former leader
-    sends no keepalives, so its traffic prevents no election.
+    sends no keepalives, so its traffic prevents no election. A node that is busy in a long turn sends them too.
 """
 
 from collections.abc import Collection, Sequence

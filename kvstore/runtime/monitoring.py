@@ -1,7 +1,6 @@
 """A server's periodic checks, and the metrics that it publishes about its parts."""
 
 import asyncio
-import gc
 import os
 import time
 from collections.abc import Callable
@@ -38,22 +37,6 @@ COMPARE_EVERY_S: Final = 15.0
 STALLED_S_MIN: Final = 2.0
 
 
-class FailedWriteCollector:
-    """An error that a protocol raises again can hold its request in a reference cycle. Python's collector counts
-    objects, not bytes, so a few thousand failed writes of a megabyte would never trigger it.
-    """
-
-    def __init__(self, failed_bytes: Callable[[], int]) -> None:
-        self._failed_bytes = failed_bytes
-        self._collected_at_bytes = 0
-
-    def check(self) -> None:
-        """Collects garbage if enough writes have failed since the last time."""
-        if self._failed_bytes() - self._collected_at_bytes >= limits.FAILED_WRITES_UNCOLLECTED_BYTES_MAX:
-            self._collected_at_bytes = self._failed_bytes()
-            gc.collect()
-
-
 class Monitor:
     """Periodic checks for conditions that no request would reveal: stored data near its bound, an expired certificate,
     the node's removal, and on the leader a stalled commit index and replicas that differ.
@@ -66,7 +49,6 @@ class Monitor:
         self._timer: asyncio.TimerHandle | None = None
         self._peer_check: asyncio.Task[None] | None = None
         self._compared_s = loop.time()
-        self._collector = FailedWriteCollector(lambda: node.failed_write_bytes)
         self._position = (0, 0)
         self._waiting_since_s: float | None = None
         self._stall_logged = False
@@ -89,7 +71,6 @@ class Monitor:
     def _check(self) -> None:
         self.start()
         self._node.quota.update_alarms()
-        self._collector.check()
         self._check_commit()
         if self._tls is not None:
             self._check_certificate(self._tls.contexts.expires_s)

@@ -231,6 +231,12 @@ class PeerTransport:
         stats.bytes_out += size
         return True
 
+    def send_keepalives(self) -> None:
+        """Send each connected peer its keepalive, if it has one now."""
+        for peer in list(self._ready):
+            if (keepalive := self._keepalive(peer)) is not None:
+                self.send(peer, keepalive)
+
     def peer(self, name: str) -> Peer | None:
         link = self._ready.get(name)
         return None if link is None else link.peer

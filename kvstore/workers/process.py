@@ -1,7 +1,6 @@
 """A worker's process: the client protocols and the service layer, on a replica of the node's state."""
 
 import asyncio
-import gc
 import logging
 import os
 import signal
@@ -21,6 +20,7 @@ from kvstore.config import ServerConfig
 from kvstore.errors import LocalError
 from kvstore.node.clocks.log_clock import SteadyClock
 from kvstore.runtime import memory, monitoring, protocols
+from kvstore.runtime.garbage import GarbageCollector
 from kvstore.telemetry.audit import AuditSink
 from kvstore.telemetry.logging import dropped_lines
 from kvstore.telemetry.logging import set_up as set_up_logging
@@ -35,7 +35,6 @@ _HASH_S_MAX: Final = 60.0
 _LAST_RESPONSES_S: Final = 0.05
 """How long a worker without a link goes on, to send the errors of the requests that were in flight."""
 _MESSAGE_BYTES_MAX: Final = 256
-_GARBAGE_CHECK_S: Final = 1.0
 
 
 class _AuditForwarder(AuditSink):
@@ -129,12 +128,18 @@ class _Process:
         structlog.contextvars.bind_contextvars(worker=number)
         metrics = await self._start_protocols(config, replica, cluster_id, addresses)
         await replica.loaded
-        self._set_up_process(monitoring.FailedWriteCollector(lambda: replica.failed_write_bytes))
+        self._loop.add_signal_handler(signal.SIGTERM, link.notify, "terminate")
+        memory_bytes = memory.memory_bytes() // (1 + config.workers)
+        collector = GarbageCollector(
+            memory_bytes, lambda: replica.machine.size_bytes, lambda: replica.failed_write_bytes
+        )
+        collecting = self._loop.create_task(collector.run())
         self._connections.setblocking(False)
         self._loop.add_reader(self._connections, self._receive_connections)
         link.notify("serving")
         trimming = self._loop.create_task(memory.return_free_memory(lambda: replica.machine.size_bytes))
         await self._draining.wait()
+        collecting.cancel()
         trimming.cancel()
         self._receive_connections()
         await asyncio.gather(*(server.close() for server in self._servers.values()))
@@ -178,12 +183,3 @@ class _Process:
                 self._servers[protocol].listener.adopt(_socket(descriptors[0]), on_closed)
             else:
                 on_closed()  # this process has no free descriptor, so the kernel has closed the connection
-
-    def _set_up_process(self, collector: monitoring.FailedWriteCollector) -> None:
-        self._loop.add_signal_handler(signal.SIGTERM, self._link.notify, "terminate")
-        gc.freeze()  # everything loaded by now stays, so the collector need not scan it
-        self._collect_garbage(collector)
-
-    def _collect_garbage(self, collector: monitoring.FailedWriteCollector) -> None:
-        self._loop.call_later(_GARBAGE_CHECK_S, self._collect_garbage, collector)
-        collector.check()

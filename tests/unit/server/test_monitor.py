@@ -52,7 +52,6 @@ def made() -> Iterator[tuple[Monitor, Engine, Clockwork, ProtocolTrace]]:
         engine=engine,
         trace=trace,
         cluster=cluster,
-        failed_write_bytes=0,
         quota=quota,
     )
     yield Monitor(node, loop), engine, loop, trace  # type: ignore[arg-type]
@@ -117,14 +116,3 @@ async def test_the_leader_compares_the_members_and_a_follower_checks_its_members
 def test_peers_are_checked_one_check_at_a_time(made: tuple[Monitor, Engine, Clockwork, ProtocolTrace]) -> None:
     advance(made, 40)
     assert len(made[2].tasks) == 1
-
-
-def test_failed_writes_trigger_a_collection_by_their_size(
-    made: tuple[Monitor, Engine, Clockwork, ProtocolTrace], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    collections: list[None] = []
-    monkeypatch.setattr(monitoring, "gc", SimpleNamespace(collect=lambda: collections.append(None)))
-    for mebibytes, expected in ((31, 0), (32, 1), (40, 1), (64, 2)):
-        made[0]._node.failed_write_bytes = mebibytes << 20  # type: ignore[misc]
-        advance(made, 2)
-        assert len(collections) == expected

@@ -1,0 +1,55 @@
+"""Python's cycle collector, scheduled so that its pauses do not grow with the data or with the number of clients.
+
+A full collection visits every element of every container: about 0.1 s for a million keys. So each object is scanned
+while it is young, and then frozen. Reference counting still frees frozen objects; only a cycle that outlives its first
+scan stays. A full collection finds those, and runs only when the process has grown by more than its data explains.
+"""
+
+import asyncio
+import gc
+import resource
+import sys
+from collections.abc import Callable
+
+from kvstore import limits
+
+
+def peak_resident_bytes() -> int:
+    """The most memory that this process has had."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1_024)
+
+
+class GarbageCollector:
+    """For a process that may use `memory_bytes`. `data_bytes` estimates the memory of its state and log.
+    `failed_bytes` is the size of all failed writes: an error that is raised again can hold its request in a cycle.
+    """
+
+    def __init__(self, memory_bytes: int, data_bytes: Callable[[], int], failed_bytes: Callable[[], int]) -> None:
+        self._growth_bytes_max = min(int(memory_bytes * limits.GC_GROWTH_MEMORY_SHARE), limits.GC_GROWTH_BYTES_MAX)
+        self._data_bytes = data_bytes
+        self._failed_bytes = failed_bytes
+        self._peak_data_bytes = 0
+        self._collected_at = (self._overhead_bytes(), failed_bytes())
+
+    async def run(self) -> None:
+        """Collect until cancelled."""
+        gc.freeze()  # everything that is loaded by now stays
+        while True:
+            await asyncio.sleep(limits.GC_INTERVAL_S)
+            self.collect()
+
+    def collect(self) -> None:
+        """Scan the objects that are new since the last call, or all of them if garbage may have piled up."""
+        overhead_bytes, failed_bytes = self._overhead_bytes(), self._failed_bytes()
+        grown, failed = overhead_bytes - self._collected_at[0], failed_bytes - self._collected_at[1]
+        # The estimate of the data is less exact the larger it is.
+        is_unexplained = grown >= max(self._growth_bytes_max, self._peak_data_bytes)
+        if is_unexplained or min(grown, failed) >= limits.FAILED_WRITES_UNCOLLECTED_BYTES_MAX:
+            self._collected_at = (overhead_bytes, failed_bytes)
+            gc.unfreeze()
+        gc.collect()
+        gc.freeze()
+
+    def _overhead_bytes(self) -> int:
+        self._peak_data_bytes = max(self._peak_data_bytes, self._data_bytes())
+        return peak_resident_bytes() - self._peak_data_bytes

@@ -1,0 +1,81 @@
+"""A node sends keepalives while one turn of its event loop lasts long."""
+
+import signal
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore import limits
+from kvstore.runtime.keepalives import BusyKeepalives, is_interruptible
+
+HEARTBEAT_S = 1 / 16
+
+
+def stack(*modules):
+    """The innermost frame of calls through these modules, the outermost first."""
+    frame = None
+    for module in modules:
+        frame = SimpleNamespace(f_globals={"__name__": module}, f_back=frame)
+    return frame
+
+
+APPLYING = stack("kvstore.server", "kvstore.raft.node", "kvstore.state.collection", "sortedcontainers.sortedlist")
+
+
+class Node:
+    """The keepalives of a node, on a clock and an event loop that the test drives."""
+
+    def __init__(self):
+        self.now_s, self.sent = 0.0, 0
+        self.keepalives = BusyKeepalives(self, lambda: self.now_s, HEARTBEAT_S, self.send)
+
+    def call_later(self, _delay_s, callback):
+        self.turn = callback
+
+    def send(self):
+        self.sent += 1
+
+    def work(self, seconds, frame=APPLYING):
+        for _ in range(int(seconds * 64)):
+            self.now_s += 1 / 64
+            self.keepalives.on_signal(signal.SIGVTALRM, frame)
+
+
+@pytest.fixture
+def node(monkeypatch):
+    monkeypatch.setattr(signal, "setitimer", lambda *_: None)
+    node = Node()
+    node.keepalives.start()
+    yield node
+    node.keepalives.close()
+
+
+def test_short_turns_send_none(node):
+    for _ in range(100):
+        node.work(HEARTBEAT_S / 2)
+        node.turn()
+    assert node.sent == 0
+
+
+def test_a_long_turn_sends_one_for_each_heartbeat(node):
+    node.work(40 * HEARTBEAT_S)
+    assert node.sent == 40
+
+
+def test_an_endless_turn_stops_sending(node):
+    node.work(limits.BUSY_TURN_S_MAX)
+    sent = node.sent
+    node.work(10)
+    assert node.sent == sent
+
+
+def test_none_is_sent_in_the_middle_of_another_message(node):
+    node.work(1, stack("kvstore.redis.connection", "kvstore.transport.peers", "kvstore.tls.stream", "ssl"))
+    assert node.sent == 0
+    node.work(1 / 64)
+    assert node.sent == 1
+
+
+@pytest.mark.parametrize("modules", [(), ("asyncio.runners",), ("kvstore.server", "uvloop")])
+def test_the_event_loop_itself_is_not_interrupted(modules):
+    assert not is_interruptible(stack(*modules))

@@ -1,0 +1,62 @@
+"""The cycle collector scans an object once, unless the process grows without reason."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore.runtime import garbage
+
+MIB = 1 << 20
+
+
+class Process:
+    """A process with 2 GiB of memory, whose `gc` counts the objects that each collection scans."""
+
+    def __init__(self, monkeypatch):
+        self.resident, self.data, self.failed = 60 * MIB, 0, 0
+        self.young, self.frozen, self.scanned = 0, 0, 0
+        monkeypatch.setattr(garbage, "peak_resident_bytes", lambda: self.resident)
+        monkeypatch.setattr(garbage, "gc", SimpleNamespace(collect=self.scan, freeze=self.freeze, unfreeze=self.thaw))
+        self.collector = garbage.GarbageCollector(2_048 * MIB, lambda: self.data, lambda: self.failed)
+
+    def scan(self):
+        self.scanned = self.young
+
+    def freeze(self):
+        self.young, self.frozen = 0, self.frozen + self.young
+
+    def thaw(self):
+        self.young, self.frozen = self.young + self.frozen, 0
+
+    def grow(self, objects, *, resident=0, data=0, failed=0):
+        """The number of objects that the next collection scans."""
+        self.young += objects
+        self.resident += resident * MIB
+        self.data += data * MIB
+        self.failed += failed * MIB
+        self.collector.collect()
+        return self.scanned
+
+
+@pytest.fixture
+def process(monkeypatch):
+    return Process(monkeypatch)
+
+
+def test_growing_and_shrinking_data_is_scanned_once(process):
+    assert [process.grow(100, resident=150, data=100) for _ in range(10)] == [100] * 10
+    assert process.grow(1, data=-1_000) == 1
+
+
+def test_growth_without_data_causes_one_full_collection(process):
+    assert [process.grow(100, resident=100) for _ in range(4)] == [100, 100, 300, 100]
+
+
+def test_failed_writes_cause_one_sooner_if_the_process_has_grown(process):
+    assert process.grow(100, failed=64) == 100
+    assert process.grow(100, resident=32) == 200
+    assert process.grow(100, resident=32) == 100
+
+
+def test_the_peak_is_in_bytes():
+    assert 8 * MIB < garbage.peak_resident_bytes() < 1 << 40
