@@ -50,6 +50,7 @@ R7. `ttl_ms` becomes a deadline (`kvstore.state.deadlines`); before feature leve
 
 import math
 from collections.abc import Callable, Sequence
+from operator import call, countOf
 from typing import Any, Final
 
 import msgpack
@@ -199,15 +200,15 @@ def _is_guard(guard: Any) -> bool:
 def _is_step(step: Any) -> bool:
     if type(step) is not tuple or len(step) < 2 or type(step[0]) is not int or step[0] not in _SHAPES:
         return False
-    action, names, *arguments = step
-    count, *checks = _SHAPES[action]
+    action, names, arguments = step[0], step[1], step[2:]
+    count, checks = _SHAPES[action][0], _SHAPES[action][1:]
     if not _are_bytes(names) or not all(names) or not (len(names) == count if count >= 0 else names):
         return False
     if action == STREAM:
         return len(arguments) == 2 and streams.known_stream(arguments[0], names[0], arguments[1])
     if action == CONSUME:
         return len(arguments) == 2 and streams.known_consume(arguments[0], names[0], arguments[1])
-    return len(arguments) == len(checks) and all(check(each) for check, each in zip(checks, arguments, strict=True))
+    return len(arguments) == len(checks) and all(map(call, checks, arguments))
 
 
 def _is_bytes(value: Any) -> bool:
@@ -215,7 +216,7 @@ def _is_bytes(value: Any) -> bool:
 
 
 def _are_bytes(values: Any) -> bool:
-    return type(values) is tuple and all(type(value) is bytes for value in values)
+    return type(values) is tuple and countOf(map(type, values), bytes) == len(values)
 
 
 def _are_pairs(values: Any) -> bool:

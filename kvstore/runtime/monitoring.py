@@ -9,7 +9,6 @@ from typing import Final
 import structlog
 
 import kvstore
-from kvstore import limits
 from kvstore.auth import Authenticator
 from kvstore.config import ServerConfig
 from kvstore.encryption.envelope import KeyReloader, Vault

@@ -6,18 +6,17 @@ do snapshots.
 
 import math
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from hashlib import blake2b
 from itertools import chain, islice
-from operator import indexOf
-from struct import Struct
+from operator import indexOf, itemgetter
+from struct import Struct, unpack
 from typing import Any, ClassVar, Final, Self
 from zlib import crc32
 
-from sortedcontainers import SortedList
-
 from kvstore.model.steps import HASH, LIST, SET, SORTED_SET
+from kvstore.state.ranking import Ranking
 from kvstore.state.scan_index import UNINDEXED_MAX, ScanIndex
 
 _pack_score: Final = Struct("<d").pack
@@ -29,6 +28,16 @@ def _hash(first: bytes, second: bytes) -> int:
     state = _new_hash()
     state.update(b"%d:%b%b" % (len(first), first, second))
     return int.from_bytes(state.digest(), "little")
+
+
+def _hash_sum(firsts: Iterable[bytes], seconds: Iterable[bytes]) -> int:
+    """`sum(map(_hash, firsts, seconds))`, in half the time."""
+    digests = []
+    for first, second in zip(firsts, seconds, strict=False):
+        state = _new_hash()
+        state.update(b"%d:%b%b" % (len(first), first, second))
+        digests.append(state.digest())
+    return sum(unpack(f"<{len(digests)}Q", b"".join(digests)))
 
 
 def _link(left: bytes, right: bytes) -> int:
@@ -50,11 +59,11 @@ def _share(left: bytes | None, element: bytes, right: bytes | None) -> int:
 
 def _end_share(neighbour: bytes | None, elements: Sequence[bytes], *, left: bool) -> int:
     """What `elements` add to a list's checksum at one of its ends, next to `neighbour`. They are in list order."""
-    beginnings = [element[:_LINKED_BYTES] for element in elements]
+    long = [element for element in elements if len(element) > _LINKED_BYTES]
+    beginnings = [element[:_LINKED_BYTES] for element in elements] if long else list(elements)
     if neighbour is not None:
         beginnings.insert(len(beginnings) if left else 0, neighbour[:_LINKED_BYTES])
-    share = sum(map(_hash, beginnings, islice(beginnings, 1, None)))
-    return share + sum([_hash(b"", element) for element in elements if len(element) > _LINKED_BYTES])
+    return _hash_sum(beginnings, islice(beginnings, 1, None)) + sum([_hash(b"", element) for element in long])
 
 
 def index_range(start: int, stop: int, length: int) -> range:
@@ -141,8 +150,7 @@ class List(Collection):
     def push(self, elements: Sequence[bytes], *, left: bool) -> None:
         """Add elements at one end, one after the other."""
         self._count_end(elements[::-1] if left else elements, 1, left=left)
-        for position, element in enumerate(elements, len(self.elements)):
-            self.elements.insert(0 if left else position, element)
+        (self.elements.extendleft if left else self.elements.extend)(elements)
 
     def pop(self, count: int, *, left: bool) -> list[bytes]:
         """Remove `count` elements at one end, one after the other."""
@@ -228,7 +236,7 @@ class Scannable(Collection):
         self._index: ScanIndex | None = None
 
     def members(self) -> Iterable[bytes]:
-        """All members, in the order of insertion."""
+        """All members. Those of a hash or set are in the order of insertion."""
         raise NotImplementedError
 
     def copy(self) -> Self:
@@ -242,15 +250,16 @@ class Scannable(Collection):
             return 0, [member for member in self.members() if crc32(member) >= cursor]
         return self._index.page(cursor, count)
 
-    def _on_added(self, member: bytes) -> None:
-        if self._index is not None:
-            self._index.add(member)
-        elif len(self) > UNINDEXED_MAX:
+    def _on_added(self, members: Sequence[bytes]) -> None:
+        if len(self) > UNINDEXED_MAX and (self._index is None or 2 * len(members) > len(self)):
             self._index = ScanIndex(self.members())
+        elif self._index is not None:
+            for member in members:
+                self._index.add(member)
 
-    def _on_removed(self, member: bytes) -> None:
+    def _on_removed(self, members: Sequence[bytes]) -> None:
         if self._index is not None:
-            self._index.remove(member)
+            self._index.remove_all(members)
 
 
 class Hash(Scannable):
@@ -275,36 +284,35 @@ class Hash(Scannable):
         return chain.from_iterable(self.fields.items())
 
     def load(self, flat: Sequence[Any]) -> None:
-        for field, value in zip(flat[::2], flat[1::2], strict=True):
-            self.put(b"" + field, b"" + value)
+        self.put_all({b"" + field: b"" + value for field, value in zip(flat[::2], flat[1::2], strict=True)})
 
     def copy(self) -> Self:
         copied = super().copy()
         copied.fields = self.fields.copy()
         return copied
 
-    def put(self, field: bytes, value: bytes) -> bool:
-        """Set a field; True if it is new."""
-        old = self.fields.get(field)
-        self.fields[field] = value
-        if old is None:
-            self._on_added(field)
-        else:
-            self._count(field, old, -1)
-        self._count(field, value, 1)
-        return old is None
+    def put_all(self, fields: Mapping[bytes, bytes]) -> None:
+        """Set fields."""
+        own = self.fields
+        replaced = {field: own[field] for field in fields if field in own}
+        own.update(fields)
+        if replaced:
+            self._count(replaced, -1)
+        self._count(fields, 1)
+        self._on_added([field for field in fields if field not in replaced])
 
-    def discard(self, field: bytes) -> bool:
-        """Remove a field; True if it existed."""
-        old = self.fields.pop(field, None)
-        if old is not None:
-            self._count(field, old, -1)
-            self._on_removed(field)
-        return old is not None
+    def discard_all(self, members: Iterable[bytes]) -> int:
+        """Remove fields. Returns how many of them existed."""
+        own = self.fields
+        removed = {field: own.pop(field) for field in members if field in own}
+        self._count(removed, -1)
+        self._on_removed(list(removed))
+        return len(removed)
 
-    def _count(self, field: bytes, value: bytes, sign: int) -> None:
-        self.checksum += sign * _hash(field, value)
-        self.size += sign * (len(field) + len(value) + self._OVERHEAD_BYTES)
+    def _count(self, fields: Mapping[bytes, bytes], sign: int) -> None:
+        values = fields.values()
+        self.checksum += sign * _hash_sum(fields, values)
+        self.size += sign * (sum(map(len, fields)) + sum(map(len, values)) + self._OVERHEAD_BYTES * len(fields))
 
 
 class Set(Hash):
@@ -327,7 +335,7 @@ class SortedSet(Scannable):
     def __init__(self) -> None:
         super().__init__()
         self.scores: dict[bytes, float] = {}
-        self.order: SortedList[tuple[float, bytes]] = SortedList()
+        self.order = Ranking()
 
     def __len__(self) -> int:
         return len(self.scores)
@@ -339,50 +347,56 @@ class SortedSet(Scannable):
         return (part for score, member in self.order for part in (member, score))
 
     def load(self, flat: Sequence[Any]) -> None:
-        for member, score in zip(flat[::2], flat[1::2], strict=True):
-            if type(score) is not float or math.isnan(score):
-                raise ValueError("a score is not a number")
-            self.put(b"" + member, score)
+        if any(type(score) is not float or math.isnan(score) for score in flat[1::2]):
+            raise ValueError("a score is not a number")
+        self.put_all({b"" + member: score for member, score in zip(flat[::2], flat[1::2], strict=True)})
 
     def copy(self) -> Self:
         copied = super().copy()
-        copied.scores, copied.order = self.scores.copy(), SortedList(self.order)
+        copied.scores, copied.order = self.scores.copy(), self.order.copy()
         return copied
 
-    def put(self, member: bytes, score: float) -> bool:
-        """Set a member's score; True if the member is new."""
-        old = self.scores.get(member)
-        self.scores[member] = score
-        if old is None:
-            self._on_added(member)
-        else:
-            self.order.remove((old, member))
-            self._count(member, old, -1)
-        self.order.add((score, member))
-        self._count(member, score, 1)
-        return old is None
+    def put_all(self, scores: Mapping[bytes, float]) -> None:
+        """Set the scores of members."""
+        own = self.scores
+        replaced = {member: own[member] for member in scores if member in own}
+        own.update(scores)
+        if replaced:
+            self._unrank(replaced)
+        for member, score in scores.items():
+            self.order.add((score, member))
+        self._count(list(scores), scores.values(), 1)
+        self._on_added([member for member in scores if member not in replaced])
 
-    def discard(self, member: bytes) -> bool:
-        """Remove a member; True if it existed."""
-        score = self.scores.pop(member, None)
-        if score is not None:
+    def discard_all(self, members: Iterable[bytes]) -> int:
+        """Remove members. Returns how many of them existed."""
+        own = self.scores
+        removed = {member: own.pop(member) for member in members if member in own}
+        self._unrank(removed)
+        self._on_removed(list(removed))
+        return len(removed)
+
+    def _unrank(self, scores: Mapping[bytes, float]) -> None:
+        for member, score in scores.items():
             self.order.remove((score, member))
-            self._count(member, score, -1)
-            self._on_removed(member)
-        return score is not None
+        self._count(list(scores), scores.values(), -1)
 
     def delete_range(self, ranks: range) -> None:
-        """Remove the members at `ranks`."""
-        if len(ranks) == len(self):
-            self.scores.clear()
-            self._index = None
-            self.size = self.checksum = 0
-        else:
-            for score, member in self.slice(ranks):
-                del self.scores[member]
-                self._count(member, score, -1)
-                self._on_removed(member)
+        """Remove the members at `ranks`. Only they are hashed, or only the others if those are fewer."""
+        keeps_few = 2 * len(ranks) > len(self)
+        entries = self.order[: ranks.start] + self.order[ranks.stop :] if keeps_few else self.slice(ranks)
+        members, scores = list(map(itemgetter(1), entries)), map(itemgetter(0), entries)
         del self.order[ranks.start : ranks.stop]
+        if keeps_few:
+            self.scores = dict(zip(members, scores, strict=True))
+            self.size, self.checksum, self._index = 0, 0, None
+            self._count(members, self.scores.values(), 1)
+            self._on_added(members)
+        else:
+            for member in members:
+                del self.scores[member]
+            self._count(members, scores, -1)
+            self._on_removed(members)
 
     def slice(self, ranks: range) -> list[tuple[float, bytes]]:
         """(score, member) at `ranks`, ascending."""
@@ -399,9 +413,9 @@ class SortedSet(Scannable):
             return len(self.order)
         return self.order.bisect_left((math.nextafter(score, math.inf), b""))
 
-    def _count(self, member: bytes, score: float, sign: int) -> None:
-        self.checksum += sign * _hash(member, _pack_score(score))
-        self.size += sign * (len(member) + self._OVERHEAD_BYTES)
+    def _count(self, members: Sequence[bytes], scores: Iterable[float], sign: int) -> None:
+        self.checksum += sign * _hash_sum(members, map(_pack_score, scores))
+        self.size += sign * (sum(map(len, members)) + self._OVERHEAD_BYTES * len(members))
 
 
 TYPES: Final[dict[int, type[Collection]]] = {LIST: List, HASH: Hash, SET: Set, SORTED_SET: SortedSet}

@@ -12,6 +12,7 @@ hashed again; that costs 8 bytes a key.
 """
 
 from collections.abc import Callable
+from functools import lru_cache
 from hashlib import blake2b
 from struct import Struct
 from typing import Final
@@ -42,6 +43,7 @@ def raw_stamp(stamp: Stamp) -> RawStamp:
     return (ms, counter, node, sequence)
 
 
+@lru_cache(maxsize=1)  # the keys of one entry share their stamp
 def tombstone_hasher(stamp: RawStamp) -> TombstoneHash:
     """A function (key, revision) -> hash, for tombstones that carry `stamp`."""
     base = stamped_hash(stamp)

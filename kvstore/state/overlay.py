@@ -6,7 +6,7 @@ order too. It is valid only while its base is unchanged.
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Iterator, MutableMapping, Sequence
 from heapq import merge
 from itertools import chain, filterfalse, islice
 from typing import Any, Final, Generic, TypeVar, cast
@@ -69,9 +69,6 @@ class _Mapping(MutableMapping[bytes, V], Generic[V]):
         else:
             del self.added[key]
 
-    def clear(self) -> None:
-        self._base, self._updated, self.removed, self.added = {}, {}, {}, {}
-
 
 class _Index:
     """A `ScanIndex`: the pages of `base`, corrected by the changes in `members`."""
@@ -83,7 +80,8 @@ class _Index:
     def add(self, member: bytes) -> None:
         """No-op: `members` has already recorded the change."""
 
-    remove = add
+    def remove_all(self, members: Sequence[bytes]) -> None:
+        """Likewise."""
 
     def page(self, cursor: int, count: int) -> tuple[int, list[bytes]]:
         end, page = self._base.scan(cursor, count)
@@ -148,6 +146,12 @@ class _Deque:
         end, position = self._end_with(position, position)
         end.insert(position, element)
 
+    def extend(self, elements: Sequence[bytes]) -> None:
+        self._right.extend(elements)
+
+    def extendleft(self, elements: Sequence[bytes]) -> None:
+        self._left.extendleft(elements)
+
     def __delitem__(self, position: int) -> None:
         end, position = self._end_with(position, position + 1)
         del end[position]
@@ -204,7 +208,10 @@ class _Order:
         return list(islice(self._from(chosen.start), len(chosen))) if chosen else []
 
     def __delitem__(self, ranks: slice) -> None:
-        if len(range(len(self))[ranks]) == len(self):
-            self._base, self._removed, self._added = SortedList(), SortedList(), SortedList()
+        chosen = range(len(self))[ranks]
+        if 2 * len(chosen) > len(self):
+            kept = self[: chosen.start] + self[chosen.stop :]
+            self._base, self._removed, self._added = SortedList(kept), SortedList(), SortedList()
+            return
         for entry in self[ranks]:
             self.remove(entry)

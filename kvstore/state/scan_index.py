@@ -5,7 +5,9 @@ exactly once. The index is derived from the members; it is in no snapshot and no
 """
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from itertools import filterfalse
 from typing import Final
 from zlib import crc32
 
@@ -13,6 +15,8 @@ UNINDEXED_MAX: Final = 512
 """A collection gets an index when it grows beyond this."""
 
 _BUCKET_MAX: Final = 256
+# Removing one member from its bucket takes as long as filtering so many.
+_FILTERED_PER_REMOVAL: Final = 16
 CRC_END: Final = 1 << 32
 
 
@@ -22,9 +26,15 @@ class ScanIndex:
     __slots__ = ("_buckets", "_starts")
 
     def __init__(self, members: Iterable[bytes] = ()) -> None:
+        ordered, begin = sorted(members, key=crc32), 0
         self._starts = [0]
-        self._buckets = [sorted(members)]
-        self._split(0)
+        self._buckets: list[list[bytes]] = []
+        for end in range(_BUCKET_MAX // 2, len(ordered), _BUCKET_MAX // 2):
+            if (start := crc32(ordered[end])) != crc32(ordered[end - 1]):
+                self._starts.append(start)
+                self._buckets.append(sorted(ordered[begin:end]))
+                begin = end
+        self._buckets.append(sorted(ordered[begin:]))
 
     def copy(self) -> "ScanIndex":
         """An independent copy."""
@@ -40,13 +50,21 @@ class ScanIndex:
         if len(bucket) > _BUCKET_MAX:
             self._split(position)
 
-    def remove(self, member: bytes) -> None:
-        """Remove a member that is present."""
-        position = bisect_right(self._starts, crc32(member)) - 1
-        bucket = self._buckets[position]
-        del bucket[bisect_left(bucket, member)]
-        if not bucket and position:
-            del self._starts[position], self._buckets[position]
+    def remove_all(self, members: Sequence[bytes]) -> None:
+        """Remove distinct members that are present."""
+        starts, buckets = self._starts, self._buckets
+        ends = list(map(partial(bisect_right, starts), map(crc32, members)))
+        touched = sorted(set(ends), reverse=True)
+        if len(members) * _FILTERED_PER_REMOVAL > len(touched) * _BUCKET_MAX:
+            is_removed = set(members).__contains__
+            for end in touched:
+                buckets[end - 1] = list(filterfalse(is_removed, buckets[end - 1]))
+        else:
+            for end, member in zip(ends, members, strict=True):
+                del buckets[end - 1][bisect_left(buckets[end - 1], member)]
+        for end in touched:
+            if end > 1 and not buckets[end - 1]:
+                del starts[end - 1], buckets[end - 1]
 
     def page(self, cursor: int, count: int) -> tuple[int, list[bytes]]:
         """(next cursor, the `count` members from `cursor` on); the cursor is 0 at the end. Members with equal CRCs

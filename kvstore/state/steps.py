@@ -228,7 +228,7 @@ class _Run:
 
     def _reserve(self, parts: Sequence[Any]) -> None:
         """Count `parts` against the bound on the results."""
-        size = sum(_PART_BYTES + (len(part) if type(part) is bytes else 0) for part in parts)
+        size = _PART_BYTES * len(parts) + sum([len(part) for part in parts if type(part) is bytes])
         if size > self._room:
             raise _StepError(steps.RESULT_TOO_LARGE)
         self._room -= size
@@ -366,9 +366,8 @@ class _Run:
             self._store(name, queue, filled=True)
             return
         ranking = self._or_new(name, SortedSet)
-        for member, score in zip(elements[::2], elements[1::2], strict=True):
-            if member not in ranking.scores:
-                ranking.put(member, score)
+        returned = zip(elements[::2], elements[1::2], strict=True)
+        ranking.put_all({member: score for member, score in returned if member not in ranking.scores})
         self._store(name, ranking, filled=True)
 
     def move(self, from_left: int, to_left: int, source_name: bytes, target_name: bytes) -> bytes | None:
@@ -437,9 +436,8 @@ class _Run:
         new = {field: value for field, value in fields.items() if field not in target.fields}
         _check_room(target, len(new))
         written = new if only_new else fields
-        for field, value in written.items():
-            target.put(field, value)
         if written:
+            target.put_all(written)
             self._store(name, target)
         return len(new)
 
@@ -461,16 +459,15 @@ class _Run:
                 planned[member] = last
                 added, updated = added + (old is None), updated + (old is not None)
         _check_room(target, added)
-        for member, score in planned.items():
-            target.put(member, score)
         if planned:
+            target.put_all(planned)
             self._store(name, target, filled=True)
         return added, updated, last
 
     def remove(self, kind: int, members: Sequence[bytes], name: bytes) -> int:
         target = self._or_new(name, TYPES[kind])
         assert isinstance(target, Hash | SortedSet)
-        removed = sum(map(target.discard, members))
+        removed = target.discard_all(members)
         if removed:
             self._store(name, target)
         return removed

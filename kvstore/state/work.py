@@ -30,6 +30,7 @@ COMPARED_BYTES_PER_UNIT: Final = 256
 _SHIFTED_ELEMENTS_PER_UNIT: Final = 16
 _UNCOUNTED_MATCHES_MAX: Final = 16
 _EXAMINED_PER_CLAIM: Final = 10
+_FREE: Final = (steps.PUT, steps.DELETE)  # a run has tens of thousands of these
 
 
 class Budget:
@@ -59,6 +60,8 @@ def exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
         return False
     budget, estimator = Budget(), Estimator(contents)
     for step in to_apply:
+        if step[0] in _FREE:
+            continue
         budget.spend(estimator.work(step))
         if budget.exceeded:
             return True

@@ -89,7 +89,7 @@ def random_op(rng, machine, guards):
     name, lease = rng.choice(NAMES), rng.choice([*machine.leases, 1])
     if rng.random() < 0.8:
         chosen = [random_step(rng, machine) for _ in range(rng.randint(1, 4))]
-        return commands.run(rng.sample(guards, rng.random() < 0.2), chosen)
+        return commands.atomic_batch(rng.sample(guards, rng.random() < 0.2), chosen)
     add = commands.stream(streams.STREAM_ADD, name, b"", EVENT, None, 0)
     return rng.choice(
         [

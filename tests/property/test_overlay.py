@@ -32,8 +32,8 @@ def member_change(rng, length, kind):
     ranks = range(start, min(start + rng.choice((1, 2, 2, 3, 99)), length))
     return rng.choice(
         [
-            *[lambda target: target.put(name, value)] * 4,
-            *[lambda target: target.discard(name)] * 4,
+            *[lambda target: target.put_all({name: value})] * 4,
+            *[lambda target: target.discard_all([name])] * 4,
             lambda target: kind is SortedSet and target.delete_range(ranks),
         ]
     )

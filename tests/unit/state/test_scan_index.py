@@ -14,7 +14,7 @@ from kvstore.state.scan_index import ScanIndex
 def filled(kind, count):
     collection = kind()
     for number in range(count):
-        collection.put(b"m%d" % number, b"" if kind is Hash else float(number))
+        collection.put_all({b"m%d" % number: b"" if kind is Hash else float(number)})
     return collection
 
 
@@ -30,8 +30,8 @@ def test_scan_returns_each_stable_member_once_despite_changes(kind, count):
         if not cursor:
             break
         for _ in range(30):
-            collection.put(b"new%d" % chance.randrange(500), b"" if kind is Hash else chance.random())
-            collection.discard(member := b"m%d" % chance.randrange(count))
+            collection.put_all({b"new%d" % chance.randrange(500): b"" if kind is Hash else chance.random()})
+            collection.discard_all([member := b"m%d" % chance.randrange(count)])
             lasting.discard(member)
         collection = collection.copy()
     assert len(seen) == len(set(seen))
@@ -58,7 +58,7 @@ def test_members_with_equal_crcs_stay_on_one_page():
     with mock.patch.object(scan_index, "crc32", lambda member: 7 if member < b"z" else 9):
         index = ScanIndex([b"z", *(b"%d" % number for number in range(300))])
         index.add(b"a")
-        index.remove(b"0")
+        index.remove_all([b"0"])
         cursor, page = index.page(0, 10)
         assert (cursor, len(page)) == (9, 300)
         assert index.page(cursor, 10) == (0, [b"z"])

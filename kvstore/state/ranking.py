@@ -1,0 +1,34 @@
+"""The order of a sorted set: a `SortedList` that copies and deletes whole sublists instead of single elements."""
+
+from typing import TYPE_CHECKING, Any, Self
+
+from sortedcontainers import SortedList
+
+if TYPE_CHECKING:
+    _Entries = SortedList[tuple[float, bytes]]
+else:
+    _Entries = SortedList
+
+
+class Ranking(_Entries):
+    """(score, member), ascending."""
+
+    def copy(self) -> Self:
+        """An independent copy, without comparing the entries again."""
+        own: Any = self
+        copied: Any = type(self)()
+        copied._lists, copied._maxes, copied._len = list(map(list.copy, own._lists)), own._maxes.copy(), own._len
+        return copied  # type: ignore[no-any-return]
+
+    def __delitem__(self, ranks: int | slice) -> None:
+        own: Any = self
+        chosen = range(len(self))[ranks]
+        if isinstance(chosen, int) or chosen.step != 1 or len(chosen) < own._load:
+            super().__delitem__(ranks)
+            return
+        (first, start), (last, end) = own._pos(chosen[0]), own._pos(chosen[-1])
+        kept = [part for part in (own._lists[first][:start], own._lists[last][end + 1 :]) if part]
+        own._lists[first : last + 1] = kept
+        own._maxes[first : last + 1] = [part[-1] for part in kept]
+        own._len -= len(chosen)
+        own._index.clear()
