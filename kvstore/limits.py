@@ -230,6 +230,8 @@ SENTINEL_CHECK_S: Final = 0.25
 SENTINEL_CUT_OFF_CHECKS: Final = 8
 SENTINEL_ELECTION_POLL_S: Final = 0.025
 SENTINEL_ELECTION_POLLS_MAX: Final = 40
+# A gap between two checks from which on the process counts as paused, and its clients may have failed over.
+SENTINEL_PAUSE_S_MIN: Final = 1.0
 # Commands between MULTI and EXEC, and keys that are watched for it.
 REDIS_QUEUED_COMMANDS_MAX: Final = 10_000
 REDIS_WATCHED_KEYS_MAX: Final = 10_000

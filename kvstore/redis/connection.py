@@ -24,6 +24,7 @@ from kvstore.model.commands import OP_PUT, Op, plain
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
+from kvstore.net.listener import peer_has_closed
 from kvstore.node.store import Result
 from kvstore.redis.access import Access, need_of
 from kvstore.redis.channels import Message
@@ -133,6 +134,10 @@ class Connection(asyncio.Protocol):
             return
         if self._deliveries.sent:
             self._deliveries.on_sign_of_life()
+        if self.services.sentinel.may_have_failed_over(self.services.loop.time()) and peer_has_closed(self._transport):
+            # The client has given up, and may have written newer values at another node.
+            self._abort()
+            return
         self.session.active_s = monotonic()
         self._input.feed(data)
 

@@ -5,6 +5,7 @@ outdated answer costs one hop and never a write.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol
 
@@ -72,6 +73,8 @@ class Sentinel:
         self._ready = ready
         self._addresses: dict[str, Address] = {}
         self._failed_checks = 0
+        self._check_due_s = math.inf
+        self._paused_until_s = -math.inf
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -116,11 +119,18 @@ class Sentinel:
             await asyncio.sleep(limits.SENTINEL_ELECTION_POLL_S)
         return self.master()
 
+    def may_have_failed_over(self, now_s: float) -> bool:
+        """Whether this process has just woken from a pause during which clients may have moved to another node."""
+        paused = now_s > self._check_due_s or now_s < self._paused_until_s
+        return paused and len(self.consensus.configuration.members) > 1
+
     def monitor(self, on_switch: Callable[[Instance, Instance], None], on_cut_off: Callable[[], None]) -> None:
         """Until `close`, report each change of master (old, new), and each time that this node loses the cluster."""
-        self._timer = asyncio.get_running_loop().call_later(
-            limits.SENTINEL_CHECK_S, self.monitor, on_switch, on_cut_off
-        )
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(limits.SENTINEL_CHECK_S, self.monitor, on_switch, on_cut_off)
+        due_s, self._check_due_s = self._check_due_s, loop.time() + limits.SENTINEL_PAUSE_S_MIN
+        if loop.time() > due_s:
+            self._paused_until_s = self._check_due_s  # input from the pause is read over several turns
         # Checks are counted instead of seconds, so that a stall of this process is not taken for a partition.
         self._failed_checks = 0 if self._ready() is None else self._failed_checks + 1
         old, new = self.last_master, self.master()
@@ -135,3 +145,4 @@ class Sentinel:
         """Stop monitoring."""
         if self._timer is not None:
             self._timer.cancel()
+        self._check_due_s = math.inf

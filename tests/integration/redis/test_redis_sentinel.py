@@ -1,6 +1,7 @@
 """Sentinel's commands and the connections that a node closes, on a cluster view that the tests control."""
 
 import asyncio
+import socket
 
 import pytest
 import redis.asyncio
@@ -120,6 +121,29 @@ async def test_partitioned_node_closes_connections_except_at_level_one(server, c
             await connection.read()
     assert await local("GET k") is None
     assert await (await server.connect())("SENTINEL get-master-addr-by-name mymaster") is None
+
+
+def send_and_close(server, command):
+    """Blocks the event loop, so the server finds the command and the end of the connection together."""
+    with socket.create_connection(server.server.address) as connection:
+        connection.sendall(command)
+
+
+@pytest.mark.parametrize(("members", "value"), [(3, "newer"), (1, "abandoned")])
+async def test_paused_member_drops_commands_of_clients_that_have_disconnected(server, view, client, members, value):
+    view.configuration = Configuration(1, view.configuration.members[:members])
+    await client("SET k newer")
+    send_and_close(server, b"SET k abandoned\r\n")
+    client.write("SET waiting 1")
+    asyncio.get_running_loop().advance(10)
+    assert await client.read() == "OK"
+    await eventually(lambda: server.server._services.connections_total == 2 and len(server.server.sessions()) == 1)
+    assert await client("GET k") == value
+
+
+async def test_commands_of_a_disconnected_client_are_executed_without_a_pause(server):
+    send_and_close(server, b"SET k v\r\n")
+    await eventually(lambda: server.store.machine.get(b"k") is not None)
 
 
 async def test_stopping_node_answers_received_commands_without_errors(server, client):

@@ -7,8 +7,9 @@ const note = (event, job) =>
   appendFileSync(`${process.env.JOBS_DIR}/events`, `${Number(process.hrtime.bigint()) / 1e9} ${event} ${job} ${process.pid}\n`);
 
 async function double(job) {
-  await redis.set("job", 2 * job);
-  return Number(await redis.get("job"));
+  // A key for each job: a write that got no reply may take effect after its retry, and so after the next job's write.
+  await redis.set(`job:${job}`, 2 * job);
+  return Number(await redis.get(`job:${job}`));
 }
 
 async function main([count, pause]) {
