@@ -13,9 +13,9 @@ import structlog
 
 from kvstore import limits
 from kvstore.runtime import protocols
-from tests.support.stall_proof_loop import StallProofLoop
+from tests.support.plugins.stall_proof_loop import StallProofLoop
 
-pytest_plugins = ["kvcluster.pytest_plugin", "tests.support.early_failures", "tests.support.stalls"]
+pytest_plugins = ["kvcluster.pytest_plugin", "tests.support.plugins.early_failures", "tests.support.plugins.stalls"]
 
 # grpcio's fork handlers start threads in the child, which sometimes abort it before exec. No child here uses grpcio.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"

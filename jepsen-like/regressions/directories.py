@@ -6,12 +6,12 @@ from kvstore.model import commands
 from kvstore.model.primitives import Stamp
 from kvstore.node.recovery.directory import Bootstrap, Opened, open_directory
 from kvstore.storage.snapshots import SnapshotInfo
-from tests.support.store.crash_disk import CrashDisk
+from kvstore.testing.disk import SimDisk
 
 SEGMENT_BYTES = 16 << 10
 
 
-def opened(disk: CrashDisk) -> Opened:
+def opened(disk: SimDisk) -> Opened:
     """Recover the directory of node a, which works alone, as a start of the server does."""
     alone = Bootstrap("a", {"a": "a:1"}, "")
     return open_directory(disk, "data", alone, random.Random(1), segment_bytes=SEGMENT_BYTES)

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.storage.journal import Journal
+from kvstore.testing.disk import LOST, SimFile
 from kvstore.transport import messages as wire
 from regressions.published import published
 from regressions.schedules import followers, restart
-from tests.support.store.crash_disk import LOST, CrashFile
 from tests.support.store.lab import Lab
 
 
@@ -28,17 +28,17 @@ def test_published_engine_acknowledges_unsynced_entries(tmp_path: Path) -> None:
 
 
 def test_kvstore_acknowledges_nothing_before_it_is_synced(monkeypatch: pytest.MonkeyPatch) -> None:
-    syncs: list[CrashFile] = []
-    sync = CrashFile.sync
+    syncs: list[SimFile] = []
+    sync = SimFile.sync
 
-    def counted(file: CrashFile) -> None:
+    def counted(file: SimFile) -> None:
         syncs.append(file)
         sync(file)
 
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     follower = followers(lab, leader)[0]
-    monkeypatch.setattr(CrashFile, "sync", counted)
+    monkeypatch.setattr(SimFile, "sync", counted)
     outcome = leader.propose(b"x")
     assert len(syncs) == 1
     lab.deliver((leader.name, follower.name))

@@ -7,8 +7,8 @@ Here: `Journal.compact` removes whole segments behind the snapshot; the suffix i
 from pathlib import Path
 
 from kvstore.storage.journal import Journal
+from kvstore.testing.disk import KEPT, LOST, PowerLoss, SimDisk
 from regressions.published import published
-from tests.support.store.crash_disk import KEPT, LOST, CrashDisk, PowerLoss
 
 SEGMENT_BYTES = 16 << 10
 ENTRIES = 200
@@ -24,7 +24,7 @@ def test_the_published_engine_loses_acknowledged_entries(tmp_path: Path) -> None
     assert {run["acknowledged"] for run in runs} == {10}
 
 
-def compacted(disk: CrashDisk, crash_after: int | None) -> bool:
+def compacted(disk: SimDisk, crash_after: int | None) -> bool:
     """Fill a journal, cut it behind a snapshot, with the power going in the middle; whether that happened."""
     journal = Journal.open(disk, "/journal", segment_bytes=SEGMENT_BYTES)
     for index in range(2, ENTRIES + 1):
@@ -43,12 +43,12 @@ def compacted(disk: CrashDisk, crash_after: int | None) -> bool:
 
 
 def test_kvstore_loses_nothing_in_a_crash_at_any_point() -> None:
-    whole = CrashDisk()
+    whole = SimDisk()
     assert not compacted(whole, None)
     assert Journal.open(whole, "/journal", segment_bytes=SEGMENT_BYTES).entries[0][1] > 1, "nothing was cut"
     crashes = 0
     for crash_after in range(1, 1_000):
-        disk = CrashDisk()
+        disk = SimDisk()
         if not compacted(disk, crash_after):
             break
         crashes += 1

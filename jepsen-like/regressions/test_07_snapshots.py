@@ -10,9 +10,9 @@ import os
 import pytest
 
 from kvstore.errors import CorruptData
+from kvstore.testing.disk import LOST, SimDisk
 from regressions import directories
 from regressions.published import published
-from tests.support.store.crash_disk import LOST, CrashDisk
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +32,7 @@ def test_the_published_engine_starts_empty_on_a_damaged_dump(observed: dict[str,
     assert observed["keys_after_restart"] == 0
 
 
-class NotedDisk(CrashDisk):
+class NotedDisk(SimDisk):
     """A disk that records its operations."""
 
     def __init__(self) -> None:
@@ -60,7 +60,7 @@ def test_kvstore_syncs_a_snapshot_before_renaming_and_never_forks(monkeypatch: p
 
 
 def test_kvstore_refuses_to_start_on_a_damaged_snapshot() -> None:
-    disk = CrashDisk()
+    disk = SimDisk()
     node = directories.opened(disk)
     directories.write(node, 20)
     directories.apply(node, 20)

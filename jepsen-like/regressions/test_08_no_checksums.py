@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.errors import CorruptData
+from kvstore.testing.disk import SimDisk
 from regressions import directories, published
-from tests.support.store.crash_disk import CrashDisk
 
 TINY_BYTES = 1 << 20
 
@@ -30,7 +30,7 @@ def test_the_published_engine_reads_an_altered_value(tmp_path: Path) -> None:
 
 
 def test_kvstore_refuses_to_start_on_an_altered_entry() -> None:
-    disk = CrashDisk()
+    disk = SimDisk()
     node = directories.opened(disk)
     directories.write(node, 10, b"a value that was acknowledged")
     node.journal.close()

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.testing.disk import KEPT, LOST, Fate, SimDisk
 from regressions import directories
 from regressions.published import published
-from tests.support.store.crash_disk import KEPT, LOST, CrashDisk, Fate
 
 
 def test_published_engine_loses_entries_acknowledged_after_the_snapshot(tmp_path: Path) -> None:
@@ -23,7 +23,7 @@ def test_published_engine_loses_entries_acknowledged_after_the_snapshot(tmp_path
 
 @pytest.mark.parametrize("fate", [LOST, KEPT])
 def test_kvstore_keeps_every_acknowledged_entry(fate: Fate) -> None:
-    disk = CrashDisk()
+    disk = SimDisk()
     node = directories.opened(disk)
     directories.write(node, 10)
     directories.apply(node, 7)

@@ -8,11 +8,11 @@ Here: `Following.snapshot_chunk` ignores a snapshot at or below the commit index
 import pytest
 
 from kvstore.errors import CorruptData
+from kvstore.testing.disk import SimDisk
 from kvstore.transport import messages as wire
 from regressions import directories
 from regressions.published import published
 from regressions.schedules import followers
-from tests.support.store.crash_disk import CrashDisk
 from tests.support.store.lab import Lab
 
 
@@ -60,7 +60,7 @@ def test_kvstore_answers_and_ignores_a_late_snapshot() -> None:
 
 
 def test_kvstore_refuses_to_start_without_its_snapshot() -> None:
-    disk = CrashDisk()
+    disk = SimDisk()
     node = directories.opened(disk)
     directories.write(node, 50, bytes(1_000))
     directories.apply(node, 45)

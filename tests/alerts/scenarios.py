@@ -16,7 +16,7 @@ from kvcluster.topology import HOST, free_ports
 from kvstore.tls import authority
 from tests.alerts.lab import Lab
 from tests.support.commands import environment
-from tests.support.pki import made_days_ago
+from tests.support.security.pki import issued_days_ago
 
 PASSWORD: Final = "root's password"
 _BIG: Final = 1 << 20
@@ -236,7 +236,7 @@ def certificate_of_a_week(lab: Lab) -> Iterator[None]:
 def certificate_that_expires(lab: Lab) -> Iterator[None]:
     tls = lab.cluster.topology.tls
     assert tls is not None
-    with made_days_ago(1 - 15 / 86_400):
+    with issued_days_ago(1 - 15 / 86_400):
         authority.make_node(tls.directory, "n1", days=1, force=True)
     yield
     authority.make_node(tls.directory, "n1", force=True)

@@ -20,9 +20,9 @@ from typing import NamedTuple
 from kvcluster.lifecycle import bring_up
 from kvcluster.topology import HOST, free_ports
 from tests.bench.procs import Meter, Servers, Usage
-from tests.support.pki import Pki
 from tests.support.programs.etcd import MISSING, PROGRAM
 from tests.support.programs.kubernetes import CONFIG_MAPS, ControlPlane, FakeKubelet, install, roll_out, set_up_store
+from tests.support.security.pki import Pki
 
 CLIENTS = 8
 

@@ -18,7 +18,7 @@ from kvstore.client import Client
 from tests.support.harness.chaos_runs import write_run
 from tests.support.programs.chromium import CHROMIUM, SANDBOX
 from tests.support.steady import STEADY
-from tests.support.web_page import Watched
+from tests.support.web_page import MonitoredPage
 
 PLAYWRIGHT = importlib.util.find_spec("playwright") is not None
 
@@ -67,16 +67,16 @@ def kv(cluster: Cluster) -> Iterator[Client]:
 
 
 @pytest.fixture
-def page(browser: Any, cluster: Cluster) -> Iterator[Watched]:
+def page(browser: Any, cluster: Cluster) -> Iterator[MonitoredPage]:
     """The page of the first node, at the size of a desk."""
-    watched = Watched(browser, cluster.endpoints[0])
+    watched = MonitoredPage(browser, cluster.endpoints[0])
     yield watched
     watched.close()
 
 
 @pytest.fixture
-def phone(browser: Any, cluster: Cluster) -> Iterator[Watched]:
+def phone(browser: Any, cluster: Cluster) -> Iterator[MonitoredPage]:
     """The same on a phone, in the dark."""
-    watched = Watched(browser, cluster.endpoints[0], width=390, height=844, scheme="dark")
+    watched = MonitoredPage(browser, cluster.endpoints[0], width=390, height=844, scheme="dark")
     yield watched
     watched.close()

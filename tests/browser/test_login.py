@@ -7,7 +7,7 @@ import pytest
 
 from kvcluster.supervisor import Cluster
 from kvstore.client import Client
-from tests.support.web_page import Watched
+from tests.support.web_page import MonitoredPage
 
 SECRET = "long enough"
 
@@ -35,7 +35,7 @@ def log_in(page: Any, user: str, password: str) -> None:
     page.get_by_role("button", name="Log in", exact=True).click()
 
 
-def test_logged_in_user_determines_what_is_visible(page: Watched, guarded: Client) -> None:
+def test_logged_in_user_determines_what_is_visible(page: MonitoredPage, guarded: Client) -> None:
     shown = page.go()
     log_in(shown, "app", "not the password")
     dialog = shown.get_by_role("dialog")

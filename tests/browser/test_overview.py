@@ -25,7 +25,7 @@ from kvfleet.events.schedules import Run, RunState, Schedule
 from kvfleet.registry import rows
 from kvfleet.registry.rows import HealthState, HealthStatus, Host, HostInstances, Roles, ServiceInstance
 from kvstore.client import Client
-from tests.support.web_page import VIEWS, Watched
+from tests.support.web_page import VIEWS, MonitoredPage
 
 NONE = "\N{EN DASH}"
 
@@ -37,7 +37,7 @@ def cells(page: Any, table: str) -> list[list[str]]:
     return body.evaluate("body => [...body.rows].map(row => [...row.cells].map(cell => cell.innerText.trim()))")
 
 
-def test_the_overview_shows_members_and_charts_and_keeps_raft_in_the_details(page: Watched, kv: Client) -> None:
+def test_the_overview_shows_members_and_charts_and_keeps_raft_in_the_details(page: MonitoredPage, kv: Client) -> None:
     shown = page.go()
     shown.get_by_text("is the leader. The cluster can lose 1 node.").wait_for()
     assert shown.get_by_role("list", name="Members").locator("strong").all_inner_texts() == ["n1", "n2", "n3"]
@@ -81,7 +81,7 @@ def fleet(kv: Client) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("fleet")
-def test_services_and_schedules_share_one_table_with_failures_first(page: Watched, kv: Client) -> None:
+def test_services_and_schedules_share_one_table_with_failures_first(page: MonitoredPage, kv: Client) -> None:
     shown = page.go()
     shown.get_by_role("region", name="Services").get_by_text("3 failing").wait_for()
     page.go("services")
@@ -105,7 +105,7 @@ def test_services_and_schedules_share_one_table_with_failures_first(page: Watche
 
 
 @pytest.mark.usefixtures("fleet")
-def test_a_canary_shows_its_share_and_the_rest_of_its_watch(page: Watched, kv: Client) -> None:
+def test_a_canary_shows_its_share_and_the_rest_of_its_watch(page: MonitoredPage, kv: Client) -> None:
     traffic = Traffic(8, 0.1, phase=Phase.WATCHING, since_ms=1_000, watch_ms=300_000, silent_since_ms=121_000)
     rollout = Rollout(7, (Deployment(8, "api==1.5", DeploymentStatus.IN_PROGRESS, 0, 0),), traffic=traffic)
     kv.put(f"{releases.SERVICES}api", msgspec.json.encode(Service(8, 3, held=1, held_range=(1, 4))), level="all")
@@ -118,7 +118,7 @@ def test_a_canary_shows_its_share_and_the_rest_of_its_watch(page: Watched, kv: C
     ]
 
 
-def test_locks_are_listed_with_holder_and_waiters(page: Watched, kv: Client) -> None:
+def test_locks_are_listed_with_holder_and_waiters(page: MonitoredPage, kv: Client) -> None:
     leases = [kv.grant(600) for _ in range(3)]
     first = kv.put(f"jobs/nightly/{leases[1]:016x}", "web-2", lease=leases[1])  # as the Python client names it
     kv.put(f"jobs/nightly/{leases[0]:x}", "web-1", lease=leases[0])  # as etcd's clients do
@@ -136,13 +136,13 @@ def test_locks_are_listed_with_holder_and_waiters(page: Watched, kv: Client) -> 
         kv.revoke(lease)
 
 
-def test_durations_have_whole_units(page: Watched) -> None:
+def test_durations_have_whole_units(page: MonitoredPage) -> None:
     script = """import("/ui/format.js").then(({ age, seconds }) =>
         [age(0, 61200), age(0, 999), age(0, 7199000), age(5, 0), seconds(120), seconds(61.2), seconds(0.00125)])"""
     assert page.go("receipts").evaluate(script) == ["1 min", "0 s", "1 h", "0 s", "2 min", "1 min 1 s", "1.25 ms"]
 
 
-def test_every_view_can_be_reached_without_scrolling_sideways(page: Watched) -> None:
+def test_every_view_can_be_reached_without_scrolling_sideways(page: MonitoredPage) -> None:
     shown = page.go("receipts")
     links = shown.get_by_role("navigation").get_by_role("link")
     for width in (1440, 1024, 390):

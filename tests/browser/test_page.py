@@ -9,10 +9,10 @@ from kvcluster.supervisor import Cluster
 from kvstore import availability
 from kvstore.client import Client, KeyPart
 from tests.support import commands
-from tests.support.web_page import AXE, VIEWS, Watched, button, pick, serious
+from tests.support.web_page import AXE, VIEWS, MonitoredPage, accessibility_violations, button, pick
 
 
-def test_the_tree_stays_open_while_keys_are_saved_added_and_deleted(page: Watched, kv: Client) -> None:
+def test_the_tree_stays_open_while_keys_are_saved_added_and_deleted(page: MonitoredPage, kv: Client) -> None:
     for name in ("open/shop/color", "open/shop/size", "open/mail/host"):
         kv.put(name, "1")
     shown = page.go("keys?prefix=open%2f")
@@ -42,7 +42,7 @@ def test_the_tree_stays_open_while_keys_are_saved_added_and_deleted(page: Watche
     tree_is("shop/", "color", "logo", "size")
 
 
-def test_replacing_valid_json_by_broken_json_asks_first(page: Watched, kv: Client) -> None:
+def test_replacing_valid_json_by_broken_json_asks_first(page: MonitoredPage, kv: Client) -> None:
     kv.put("limits", '{"burst": 5}')
     shown = page.go("keys?key=limits")
     dialog = shown.get_by_role("dialog", name="Save invalid JSON?")
@@ -58,7 +58,7 @@ def test_replacing_valid_json_by_broken_json_asks_first(page: Watched, kv: Clien
     assert kv.get_value("limits") == b'{"burst": 5,}'
 
 
-def test_a_key_is_put_seen_in_the_tree_edited_and_deleted(page: Watched, kv: Client) -> None:
+def test_a_key_is_put_seen_in_the_tree_edited_and_deleted(page: MonitoredPage, kv: Client) -> None:
     shown = page.go("keys")
     button(shown, "New key").click()
     shown.get_by_label("Key", exact=True).fill("shop/teas/assam")
@@ -84,7 +84,7 @@ def test_a_key_is_put_seen_in_the_tree_edited_and_deleted(page: Watched, kv: Cli
     assert kv.get(b"shop/teas/assam") is None
 
 
-def test_an_edit_whose_condition_fails_says_that_nothing_was_changed(page: Watched, kv: Client) -> None:
+def test_an_edit_whose_condition_fails_says_that_nothing_was_changed(page: MonitoredPage, kv: Client) -> None:
     kv.put(b"raced", b"1")
     shown = page.go("keys?key=raced")
     button(shown, "Edit").click()
@@ -97,7 +97,7 @@ def test_an_edit_whose_condition_fails_says_that_nothing_was_changed(page: Watch
     assert kv.get_value(b"raced") == b"2"
 
 
-def test_a_write_at_level_one_is_pending_and_its_receipt_is_followed(page: Watched, kv: Client) -> None:
+def test_a_write_at_level_one_is_pending_and_its_receipt_is_followed(page: MonitoredPage, kv: Client) -> None:
     shown = page.go("keys")
     button(shown, "New key").click()
     shown.get_by_label("Key", exact=True).fill("hasty")
@@ -114,7 +114,7 @@ def test_a_write_at_level_one_is_pending_and_its_receipt_is_followed(page: Watch
     assert kv.get_value(b"hasty") == b"at once"
 
 
-def test_a_link_to_a_key_opens_its_folder_and_text_finds_keys_anywhere(page: Watched, kv: Client) -> None:
+def test_a_link_to_a_key_opens_its_folder_and_text_finds_keys_anywhere(page: MonitoredPage, kv: Client) -> None:
     for name in (b"links/deep/down/Target", b"links/deep/other", b"links/target-2"):
         kv.put(name, b"x")
     shown = page.go("keys?key=links%2Fdeep%2Fdown%2FTarget")
@@ -132,7 +132,7 @@ def test_a_link_to_a_key_opens_its_folder_and_text_finds_keys_anywhere(page: Wat
     shown.get_by_text("No key contains nowhere and begins with links/.").wait_for()
 
 
-def test_databases_and_colons_are_folders_and_a_collection_shows_its_elements(page: Watched, kv: Client) -> None:
+def test_databases_and_colons_are_folders_and_a_collection_shows_its_elements(page: MonitoredPage, kv: Client) -> None:
     kv.restore([KeyPart(b"__db7__::1:session%d" % number, "string", [b"x"], 7_200_000) for number in range(40)])
     kv.restore([KeyPart(b"__db7__:user:ada", "hash", [(b"f%d" % number, b"<b>\xff") for number in range(150)])])
     shown = page.go("keys?prefix=__db7")
@@ -153,7 +153,7 @@ def test_databases_and_colons_are_folders_and_a_collection_shows_its_elements(pa
     kv.delete_keys("__db7__:")
 
 
-def test_usage_leads_from_a_database_to_its_largest_key(page: Watched, kv: Client) -> None:
+def test_usage_leads_from_a_database_to_its_largest_key(page: MonitoredPage, kv: Client) -> None:
     kv.put(b"usage", b"x")
     kv.restore([KeyPart(b"__db8__:jobs:mail", "list", [bytes(1 << 20)]), KeyPart(b"__db8__:tags", "set", [b"x"])])
     shown = page.go("usage")
@@ -165,7 +165,7 @@ def test_usage_leads_from_a_database_to_its_largest_key(page: Watched, kv: Clien
     kv.delete_keys("__db8__:")
 
 
-def test_bytes_that_are_no_text_are_shown_and_edited_as_bytes(page: Watched, kv: Client) -> None:
+def test_bytes_that_are_no_text_are_shown_and_edited_as_bytes(page: MonitoredPage, kv: Client) -> None:
     kv.put(b"raw/\xff\x00", bytes(range(256)))
     kv.put(b"raw/lines", b"a\r\nb")
     shown = page.go("keys?prefix=raw%2f")
@@ -190,7 +190,7 @@ def test_bytes_that_are_no_text_are_shown_and_edited_as_bytes(page: Watched, kv:
 HOSTILE = b"<img src=x onerror=alert(1)>"
 
 
-def test_hostile_keys_and_values_are_text_everywhere(page: Watched, kv: Client) -> None:
+def test_hostile_keys_and_values_are_text_everywhere(page: MonitoredPage, kv: Client) -> None:
     value = b"<script>alert(2)</script><b>"
     lease = kv.grant(600)
     kv.put(HOSTILE, value, lease=lease)
@@ -210,7 +210,7 @@ def test_hostile_keys_and_values_are_text_everywhere(page: Watched, kv: Client) 
     kv.revoke(lease)
 
 
-def test_the_history_has_every_change_and_brings_a_value_back(page: Watched, kv: Client) -> None:
+def test_the_history_has_every_change_and_brings_a_value_back(page: MonitoredPage, kv: Client) -> None:
     for value in (b"red", b"green"):
         kv.put(b"colour", value)
     kv.delete(b"colour")
@@ -227,7 +227,7 @@ def test_the_history_has_every_change_and_brings_a_value_back(page: Watched, kv:
     assert kv.get_value(b"colour") == b"red"
 
 
-def test_a_watch_shows_changes_as_they_happen(page: Watched, kv: Client) -> None:
+def test_a_watch_shows_changes_as_they_happen(page: MonitoredPage, kv: Client) -> None:
     shown = page.go("watch")
     shown.get_by_text("Watching all keys.").wait_for()
     kv.put(b"live/0", b"seen without a click")
@@ -247,7 +247,7 @@ def test_a_watch_shows_changes_as_they_happen(page: Watched, kv: Client) -> None
     shown.get_by_text("Stopped.").wait_for()
 
 
-def test_streams_are_shown_with_their_group_backlogs(page: Watched, kv: Client) -> None:
+def test_streams_are_shown_with_their_group_backlogs(page: MonitoredPage, kv: Client) -> None:
     kv.add_group("orders/new", "billing", after="0")
     for number in range(3):
         kv.publish("orders/new", {"n": str(number)})
@@ -268,7 +268,7 @@ def test_streams_are_shown_with_their_group_backlogs(page: Watched, kv: Client) 
     shown.get_by_text("No streams.").wait_for()
 
 
-def test_a_lease_is_granted_kept_alive_and_revoked(page: Watched, kv: Client) -> None:
+def test_a_lease_is_granted_kept_alive_and_revoked(page: MonitoredPage, kv: Client) -> None:
     shown = page.go("leases")
     shown.get_by_label("TTL in seconds", exact=True).fill("120")
     button(shown, "Grant a lease").click()
@@ -292,7 +292,7 @@ def test_a_lease_is_granted_kept_alive_and_revoked(page: Watched, kv: Client) ->
     assert kv.get(b"leased") is None
 
 
-def test_calculator_matches_the_library(page: Watched) -> None:
+def test_calculator_matches_the_library(page: MonitoredPage) -> None:
     shown = page.go("odds")
     shown.get_by_label("Numbers of nodes", exact=True).fill("3,4")
     shown.get_by_label("Down, % of the time", exact=True).fill("10")
@@ -311,7 +311,7 @@ def test_calculator_matches_the_library(page: Watched) -> None:
     served.nth(0).filter(has_text="ONE is available").wait_for()
 
 
-def test_a_report_is_shown_and_can_do_nothing_else(page: Watched) -> None:
+def test_a_report_is_shown_and_can_do_nothing_else(page: MonitoredPage) -> None:
     shown = page.go("reports")
     button(shown, "Open kill-7").click()
     report = shown.frame_locator("iframe")
@@ -325,10 +325,10 @@ def test_a_report_is_shown_and_can_do_nothing_else(page: Watched) -> None:
     assert frame.evaluate("fetch('/v1/kv').then(() => 'answered', () => 'refused')") == "refused"
     shown.get_by_role("button", name="All reports").click()
     shown.get_by_text("1 report", exact=True).wait_for()
-    page.wrong = [each for each in page.wrong if "connect" not in each and "'/v1/kv'" not in each]
+    page.problems = [each for each in page.problems if "connect" not in each and "'/v1/kv'" not in each]
 
 
-def test_charts_are_drawn_from_the_metrics(page: Watched, kv: Client) -> None:
+def test_charts_are_drawn_from_the_metrics(page: MonitoredPage, kv: Client) -> None:
     shown = page.go("activity")
     quorum = shown.get_by_role("figure", name="Requests by level").get_by_role("listitem").filter(has_text="quorum")
     latency = shown.get_by_role("figure", name="Latency")
@@ -345,7 +345,7 @@ def test_charts_are_drawn_from_the_metrics(page: Watched, kv: Client) -> None:
     assert shown.locator("canvas").count() == 9
 
 
-def test_charts_include_history_from_before_the_page_was_opened(page: Watched) -> None:
+def test_charts_include_history_from_before_the_page_was_opened(page: MonitoredPage) -> None:
     asked: list[str] = []
     page.page.on("request", lambda request: asked.append(request.url))
     minute = [
@@ -362,7 +362,7 @@ def test_charts_include_history_from_before_the_page_was_opened(page: Watched) -
     assert sum(url.endswith("/v1/metrics/recent") for url in asked) == 1
 
 
-def test_everything_is_reached_by_the_keyboard(page: Watched, kv: Client) -> None:
+def test_everything_is_reached_by_the_keyboard(page: MonitoredPage, kv: Client) -> None:
     kv.put(b"keyboard/deep/key", b"typed")
     shown = page.go("keys?prefix=keyboard")
     shown.get_by_text("keyboard/", exact=True).wait_for()
@@ -395,7 +395,7 @@ def test_everything_is_reached_by_the_keyboard(page: Watched, kv: Client) -> Non
     assert kv.get_value(b"keyboard/deep/key") == b"typed, by hand"
 
 
-def test_a_phone_has_room_for_every_view(phone: Watched, kv: Client) -> None:
+def test_a_phone_has_room_for_every_view(phone: MonitoredPage, kv: Client) -> None:
     kv.put(b"phone/" + b"long" * 40, b"v" * 500)
     for view in (*VIEWS, "keys?prefix=phone&key=phone%2f" + "long" * 40):
         shown = phone.go(view)
@@ -409,7 +409,7 @@ def test_a_phone_has_room_for_every_view(phone: Watched, kv: Client) -> None:
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_axe_finds_no_serious_violation(browser: Any, cluster: Cluster, kv: Client, scheme: str) -> None:
     kv.put(b"axe/key", b'{"a": 1}')
-    watched = Watched(browser, cluster.endpoints[0], scheme=scheme)
+    watched = MonitoredPage(browser, cluster.endpoints[0], scheme=scheme)
     found = {}
     for view in (*VIEWS, "keys?prefix=axe&key=axe%2fkey", "watch?prefix=axe"):
         shown = watched.go(view)
@@ -422,13 +422,13 @@ def test_axe_finds_no_serious_violation(browser: Any, cluster: Cluster, kv: Clie
             shown.get_by_role("log").locator(".event").first.wait_for()
         else:
             shown.locator("main > :not(h1):visible").first.wait_for()
-        if wrong := serious(shown):
+        if wrong := accessibility_violations(shown):
             found[view] = wrong
     assert found == {}
     watched.close()
 
 
-def test_overview_shows_down_members_and_loss_of_its_own_node(page: Watched, cluster: Cluster) -> None:
+def test_overview_shows_down_members_and_loss_of_its_own_node(page: MonitoredPage, cluster: Cluster) -> None:
     shown = page.go()
     shown.get_by_text("The cluster can lose 1 node.").wait_for()
     leader = cluster.wait_leader()
@@ -467,7 +467,7 @@ def test_overview_shows_down_members_and_loss_of_its_own_node(page: Watched, clu
 
 @pytest.mark.long
 def test_without_a_majority_the_page_says_so_and_reads_at_level_one(
-    page: Watched, cluster: Cluster, kv: Client
+    page: MonitoredPage, cluster: Cluster, kv: Client
 ) -> None:
     kv.put(b"alone", b"1", level="all")  # so that the last one alive has applied it
     for name in ("n2", "n3"):

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client, Put
-from tests.support.web_page import Watched
+from tests.support.web_page import MonitoredPage
 
 KEYS = 100_000
 EVENTS = 10_000
@@ -45,7 +45,7 @@ def never_deaf(browser: Any) -> Iterator[None]:
     assert max(tasks) < DEAF_MS_MAX
 
 
-def test_a_hundred_thousand_keys_in_one_folder(browser: Any, page: Watched, kv: Client) -> None:
+def test_a_hundred_thousand_keys_in_one_folder(browser: Any, page: MonitoredPage, kv: Client) -> None:
     fill(kv, "many/flat/", KEYS)
     shown = page.go("keys?prefix=many%2f")
     folder = shown.get_by_role("treeitem").filter(has=shown.get_by_text("flat/", exact=True))
@@ -73,7 +73,7 @@ def test_a_hundred_thousand_keys_in_one_folder(browser: Any, page: Watched, kv: 
     shown.get_by_text("small/", exact=True).wait_for()
 
 
-def test_ten_thousand_events(browser: Any, page: Watched, kv: Client) -> None:
+def test_ten_thousand_events(browser: Any, page: MonitoredPage, kv: Client) -> None:
     shown = page.go("watch?prefix=burst")
     shown.get_by_text("Watching the prefix").wait_for()
     with never_deaf(browser):

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from kvcluster.lifecycle import bring_up
-from tests.support.web_page import VIEWS, Watched
+from tests.support.web_page import VIEWS, MonitoredPage
 
 
 @pytest.mark.long
@@ -15,7 +15,7 @@ def test_every_view_and_watches_work_over_tls(browser: Any, tmp_path: Path) -> N
     try:
         endpoint = cluster.endpoints[0]
         assert endpoint.startswith("https://")
-        page = Watched(browser, endpoint)
+        page = MonitoredPage(browser, endpoint)
         for view in VIEWS:
             page.go(view)
         shown = page.go()

@@ -12,7 +12,7 @@ import pytest
 from kvcluster import probe
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import NO_ENV, Cluster
-from tests.support.forked_nodes import forked_nodes
+from tests.support.cluster.forked_nodes import forked_nodes
 from tests.support.programs.etcd import Clients, Missing
 from tests.support.programs.kubernetes import install
 from tests.support.steady import STEADY

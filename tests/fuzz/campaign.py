@@ -24,7 +24,7 @@ from tests.fuzz.eyes import Eyes, NodeDied, risen
 from tests.fuzz.http2 import ETCD_KEY
 from tests.fuzz.load import PREFIX, Load
 from tests.fuzz.requests import HTTP_KEY, REDIS_KEY
-from tests.support.api_fuzz import CONFIG, Fuzzed, fuzz
+from tests.support.openapi.fuzzing import CONFIG, FuzzResult, fuzz
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PASSWORD: Final = "password of nobody"
@@ -233,7 +233,7 @@ class Campaign:
             if self.target.tls:
                 options += ["--tls-verify", "false"]
             begun = time.monotonic()
-            ran: Fuzzed = await asyncio.to_thread(
+            ran: FuzzResult = await asyncio.to_thread(
                 fuzz,
                 node.http,
                 folder,

@@ -5,15 +5,15 @@ from collections.abc import AsyncIterator
 import pytest
 
 from kvstore.http import connection
-from tests.integration.http_fixture import HttpFixture
+from tests.support.servers.http_server import HttpFixture
 
 
 @pytest.fixture
-async def fixture(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[HttpFixture]:
+async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[HttpFixture]:
     monkeypatch.setitem(connection._CONNECTION_BOUNDS, "lingering_time", 0.05)
-    fixture = HttpFixture()
-    await fixture.server.start()
-    yield fixture
-    for wire in fixture.wires:
-        wire.writer.close()
-    await fixture.server.close()
+    node = HttpFixture()
+    await node.server.start()
+    yield node
+    for conn in node.connections:
+        conn.writer.close()
+    await node.server.close()

@@ -15,7 +15,7 @@ from kvcli.transfer.importer import Importer
 from kvstore import limits
 from kvstore.model import commands, steps, streams
 from kvstore.model.streams import event_id
-from tests.integration.memory_store import MemoryStore
+from tests.support.servers.memory_store import MemoryStore
 from tests.support.store.keyspace import apply, contents, new_store, serving
 
 DAY_MS = 86_400_000
@@ -112,7 +112,7 @@ def test_export_and_import_give_an_equal_store(examples: int) -> None:
         source, target = store_of(operations, deadlines), new_store()
         source.now_ms += DAY_MS // 2 * deadlines
         apply(source, commands.expire_keys(0))
-        target.let_pass(DAY_MS)  # no delivery lies in its future
+        target.advance_log_time(DAY_MS)  # no delivery lies in its future
         with patch.multiple(limits, DUMP_ELEMENTS_MAX=elements_max, DUMP_BYTES_MAX=bytes_max):
             asyncio.run(copy(source, target, form))
         original, copied = contents(source.machine), contents(target.machine)

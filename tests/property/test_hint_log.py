@@ -27,8 +27,8 @@ from kvstore.errors import IdempotencyConflict, Overloaded, StorageFull
 from kvstore.node.hinted.hints import Hint
 from kvstore.storage.journal import JournalFailed
 from kvstore.testing.cluster import silence_logs
-from tests.support.store.crash_disk import KEPT, LOST, Fate, PowerLoss
-from tests.support.store.hint_logs import HandClock, OpenLog, node_disk, what
+from kvstore.testing.disk import KEPT, LOST, Fate, PowerLoss
+from tests.support.store.hint_logs import HintLogFixture, ManualClock, key_and_value, node_disk
 
 UNLIMITED = 1 << 40
 
@@ -45,7 +45,7 @@ class Known(NamedTuple):
 
     @classmethod
     def of(cls, hint: Hint) -> "Known":
-        return cls(hint.epoch, hint.sequence, *what(hint.op), hint.stamp[:2], hint.idempotency_key)
+        return cls(hint.epoch, hint.sequence, *key_and_value(hint.op), hint.stamp[:2], hint.idempotency_key)
 
 
 KEYS = st.sampled_from([b"a", b"b", b"c"])
@@ -74,7 +74,7 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
             patch.start()
         self.segment_bytes = segment_bytes
         self.disk = node_disk()
-        self.wall = HandClock(1_000)
+        self.wall = ManualClock(1_000)
         self.starts = 0
         self.written: list[Known] = []
         self.waiting: list[Any] = []
@@ -95,7 +95,7 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
         known = [each for each in pending if idempotency_key is not None and each.idempotency_key == idempotency_key]
         count = len(self.log)
         try:
-            future = self.opened.ask(key, value, idempotency_key)
+            future = self.opened.submit(key, value, idempotency_key)
         except IdempotencyConflict:
             assert known
             assert (known[-1].key, known[-1].value) != (key, value)
@@ -193,7 +193,7 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
         disk.capacity_bytes = UNLIMITED
         disk.crash_at = disk.operations + data.draw(st.integers(1, 12))
         with contextlib.suppress(PowerLoss):
-            OpenLog(disk, self.wall, incarnation=self.starts + 1, segment_bytes=self.segment_bytes)
+            HintLogFixture(disk, self.wall, incarnation=self.starts + 1, segment_bytes=self.segment_bytes)
         self._restart(disk.after_crash(data.draw(st.randoms()).randrange), data)
 
     @rule(data=st.data())
@@ -210,7 +210,7 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
     def fail(self, data: st.DataObject, operation: str) -> None:
         """An operation on the disk fails: nothing is acknowledged any more, the node stops and is started again."""
         try:
-            future = self.opened.ask(b"a", b"1")
+            future = self.opened.submit(b"a", b"1")
         except (Overloaded, StorageFull):
             return
         self._lined_up(b"a", b"1", None)
@@ -308,7 +308,7 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
 
     def _open(self) -> None:
         self.starts += 1
-        self.opened = OpenLog(
+        self.opened = HintLogFixture(
             self.disk,
             self.wall,
             incarnation=self.starts,

@@ -25,7 +25,7 @@ from kvstore.storage.disk import OsDisk
 from kvstore.storage.encrypted_file import check_if_sealed
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotStore
-from tests.support.store.backups import busy_machine, write
+from tests.support.store.backups import busy_machine, write_backup
 from tests.support.store.vaults import vault
 
 MEMORY_BYTES_MAX = 24 << 20
@@ -257,4 +257,4 @@ def test_mutation_seeds_are_valid(tmp_path: Path) -> None:
         read_snapshot(snapshot(how), keys)
     with pytest.raises(CorruptData):
         read_snapshot(snapshot("plain")[:-1], NO_KEYS)
-    assert verify(OsDisk(), write(busy_machine(), tmp_path / "snapshots"))[0].keys > 600
+    assert verify(OsDisk(), write_backup(busy_machine(), tmp_path / "snapshots"))[0].keys > 600

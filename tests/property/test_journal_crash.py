@@ -6,23 +6,23 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from kvstore.storage.journal import Journal
-from tests.support.store.crash_disk import LOST, CrashDisk, PowerLoss
-from tests.support.store.journal_crashes import SEEDS, JournalOnABadDisk, fates, workload
-from tests.support.store.journal_model import DIRECTORY, Promise, node_disk
+from kvstore.testing.disk import LOST, PowerLoss, SimDisk
+from tests.support.store.journal_crashes import SEEDS, JournalCrashMachine, crash_outcomes, workload
+from tests.support.store.journal_model import DIRECTORY, JournalModel, node_disk
 
 SEGMENT_BYTES = 8192 + 900
 
 
-def run_until_crash(crash_at: int | None) -> tuple[CrashDisk, Promise | None]:
+def run_until_crash(crash_at: int | None) -> tuple[SimDisk, JournalModel | None]:
     disk = node_disk()
     disk.crash_at = crash_at
-    promise = None
+    model = None
     try:
-        promise = Promise(disk, SEGMENT_BYTES)
-        workload(promise)
+        model = JournalModel(disk, SEGMENT_BYTES)
+        workload(model)
     except PowerLoss:
         pass
-    return disk, promise
+    return disk, model
 
 
 OPERATIONS = run_until_crash(None)[0].operations
@@ -30,55 +30,55 @@ OPERATIONS = run_until_crash(None)[0].operations
 
 @pytest.mark.parametrize("crash_at", range(1, OPERATIONS + 2))
 def test_power_loss_at_any_disk_operation_loses_nothing_acknowledged(crash_at: int) -> None:
-    disk, promise = run_until_crash(crash_at)
-    if promise is None:
-        for fate in fates():
+    disk, model = run_until_crash(crash_at)
+    if model is None:
+        for fate in crash_outcomes():
             found = disk.after_crash(fate)
             assert Journal.open(found, DIRECTORY, segment_bytes=SEGMENT_BYTES).entries == [(b"\x01", 1, 0)]
         return
-    kept = promise.remember()
-    for fate in fates():
-        promise.recall(kept)
+    kept = model.save_states()
+    for fate in crash_outcomes():
+        model.restore_states(kept)
         found = disk.after_crash(fate)
-        promise.reopen(found)
-        promise.append(b"\0goes on")
-        promise.sync()
-        promise.reopen(found.after_crash(LOST))
+        model.reopen(found)
+        model.append(b"\0goes on")
+        model.sync()
+        model.reopen(found.after_crash(LOST))
 
 
 @pytest.mark.parametrize("crash_at", range(1, OPERATIONS + 2))
 def test_data_recovered_after_a_kill_survives_later_power_loss(crash_at: int) -> None:
-    disk, promise = run_until_crash(crash_at)
+    disk, model = run_until_crash(crash_at)
     disk.crash_at = None
-    if promise is None:
-        promise = Promise(disk, SEGMENT_BYTES)
-    promise.reopen(disk)
-    promise.reopen(disk.after_crash(LOST))
+    if model is None:
+        model = JournalModel(disk, SEGMENT_BYTES)
+    model.reopen(disk)
+    model.reopen(disk.after_crash(LOST))
 
 
 @pytest.mark.parametrize("crash_at", range(2, OPERATIONS + 2, 5))
 def test_power_lost_again_during_recovery_loses_nothing_either(crash_at: int) -> None:
-    disk, promise = run_until_crash(crash_at)
-    if promise is None:
+    disk, model = run_until_crash(crash_at)
+    if model is None:
         return
-    kept = promise.remember()
+    kept = model.save_states()
     for seed in SEEDS:
         fate = random.Random(seed).randrange
         once = disk.after_crash(fate)
         for again_at in range(1, 40):
             twice = once.copy()
             twice.crash_at = again_at
-            promise.recall(kept)
+            model.restore_states(kept)
             try:
-                promise.reopen(twice)
+                model.reopen(twice)
                 break
             except PowerLoss:
-                promise.reopen(twice.after_crash(fate))
+                model.reopen(twice.after_crash(fate))
         else:
             pytest.fail("recovery never ended")
 
 
-TestJournalOnABadDisk = JournalOnABadDisk.TestCase
+TestJournalOnABadDisk = JournalCrashMachine.TestCase
 TestJournalOnABadDisk.settings = settings(
     max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )

@@ -9,28 +9,28 @@ from hypothesis.stateful import initialize, rule
 
 from kvstore.errors import StorageFull
 from kvstore.storage.journal import Journal
-from tests.support.store.crash_disk import KEPT, LOST, CrashDisk, PowerLoss
-from tests.support.store.journal_crashes import JournalOnABadDisk, fates, workload
-from tests.support.store.journal_model import DIRECTORY, Promise, node_disk
+from kvstore.testing.disk import KEPT, LOST, PowerLoss, SimDisk
+from tests.support.store.journal_crashes import JournalCrashMachine, crash_outcomes, workload
+from tests.support.store.journal_model import DIRECTORY, JournalModel, node_disk
 from tests.support.store.vaults import ring, vault
 
 SEGMENT_BYTES = 8192 + 1200
 
 
-def run_until_crash(crash_at: int | None) -> tuple[CrashDisk, Promise | None]:
+def run_until_crash(crash_at: int | None) -> tuple[SimDisk, JournalModel | None]:
     disk = node_disk()
     disk.crash_at = crash_at
-    promise = None
+    model = None
     try:
-        promise = Promise(disk, SEGMENT_BYTES, vault(7, 8, 9))
-        workload(promise)
-        promise.vault.replace(ring(8, 7, 9))
-        promise.renew()
-        promise.append(b"\0by another key")
-        promise.sync()
+        model = JournalModel(disk, SEGMENT_BYTES, vault(7, 8, 9))
+        workload(model)
+        model.vault.replace(ring(8, 7, 9))
+        model.renew()
+        model.append(b"\0by another key")
+        model.sync()
     except PowerLoss:
         pass
-    return disk, promise
+    return disk, model
 
 
 OPERATIONS = run_until_crash(None)[0].operations
@@ -38,36 +38,36 @@ OPERATIONS = run_until_crash(None)[0].operations
 
 @pytest.mark.parametrize("crash_at", range(1, OPERATIONS + 2, 3))
 def test_power_lost_before_a_disk_operation_loses_nothing_of_an_encrypted_journal(crash_at: int) -> None:
-    disk, promise = run_until_crash(crash_at)
-    if promise is None:
+    disk, model = run_until_crash(crash_at)
+    if model is None:
         found = disk.after_crash(KEPT)
         journal = Journal.open(found, DIRECTORY, segment_bytes=SEGMENT_BYTES, vault=vault(7))
         assert journal.entries == [(b"\x01", 1, 0)]
         return
-    kept = promise.remember()
-    for fate in fates()[:4]:
-        promise.recall(kept)
+    kept = model.save_states()
+    for fate in crash_outcomes()[:4]:
+        model.restore_states(kept)
         found = disk.after_crash(fate)
-        promise.reopen(found)
-        promise.append(b"\0goes on")
-        promise.sync()
-        promise.reopen(found.after_crash(LOST))
+        model.reopen(found)
+        model.append(b"\0goes on")
+        model.sync()
+        model.reopen(found.after_crash(LOST))
 
 
-class EncryptedJournalOnABadDisk(JournalOnABadDisk):
+class EncryptedJournalOnABadDisk(JournalCrashMachine):
     """With another active key now and then, or none."""
 
     @initialize(segment_bytes=st.sampled_from([8192 + 400, 8192 + 1200, 20_000]))
     def begin(self, segment_bytes: int) -> None:
         self.disk = node_disk()
-        self.promise = Promise(self.disk, segment_bytes, vault(1, 2))
+        self.model = JournalModel(self.disk, segment_bytes, vault(1, 2))
 
     @rule(active=st.sampled_from([0, 1, 2]), renew=st.booleans())
     def rotate(self, active: int, renew: bool) -> None:
-        self.promise.vault.replace(ring(1, 2, active=active))
+        self.model.vault.replace(ring(1, 2, active=active))
         if renew:
             try:
-                self.promise.renew()
+                self.model.renew()
             except StorageFull:
                 assert self.disk.capacity_bytes < 1 << 40
 
@@ -80,11 +80,11 @@ TestEncryptedJournalOnABadDisk.settings = settings(
 
 def test_nothing_that_was_written_can_be_read_on_the_disk() -> None:
     disk = node_disk()
-    promise = Promise(disk, SEGMENT_BYTES, vault(3))
+    model = JournalModel(disk, SEGMENT_BYTES, vault(3))
     marker = random.Random(1).randbytes(40)
-    promise.append(b"\0" + marker)
-    promise.sync()
-    promise.journal.close()
+    model.append(b"\0" + marker)
+    model.sync()
+    model.journal.close()
     found = b"".join(disk.open(f"{DIRECTORY}/{name}").pread(1 << 20, 0) for name in disk.list(DIRECTORY))
     assert marker not in found
     assert len(found) > SEGMENT_BYTES

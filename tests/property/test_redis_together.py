@@ -14,7 +14,7 @@ from kvstore.redis.view import Call
 from kvstore.service import Service
 from kvstore.telemetry.meters import RedisMeter
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.memory_store import MemoryStore
+from tests.support.servers.memory_store import MemoryStore
 
 KEYS = st.sampled_from([b"a", b"b", b"c"])
 VALUES = st.sampled_from([b"", b"1", b"-7", b"x", b"9223372036854775807", b"long" * 50])

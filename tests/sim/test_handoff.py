@@ -18,7 +18,6 @@ from tests.support.store.sim_levels import (
     ALL,
     NODES,
     QUORUM,
-    asked,
     heal,
     isolate,
     leader_and_followers,
@@ -26,6 +25,7 @@ from tests.support.store.sim_levels import (
     receipt,
     replace_disk,
     running,
+    start_write,
     states,
     value,
     values,
@@ -323,7 +323,7 @@ def test_removed_node_refuses_writes_at_level_one(cluster, restarted) -> None:
 def test_a_leader_that_is_removed_hands_over_its_writes_too(cluster) -> None:
     leader, near, _ = leader_and_followers(cluster)
     receipts = [write_one(cluster, leader, b"k%d" % number, b"v") for number in range(5)]
-    asked(cluster, near, b"other", b"v")
+    start_write(cluster, near, b"other", b"v")
     _, lost = cluster.run(cluster.call(near, lambda node: node.remove_member(leader, force=False, timeout_s=8.0)))
     assert lost == 0
     assert [receipt(cluster, near, each).state for each in receipts] == ["committed"] * 5

@@ -10,13 +10,13 @@ from kvstore.model.results import WriteAnswer
 from kvstore.testing import SimCluster
 from tests.support.store.sim_levels import (
     QUORUM,
-    asked,
     batch_of,
     heal,
     leader_and_followers,
     new_lease,
     put_item,
     read,
+    start_write,
     three_nodes,
     value,
     write,
@@ -55,7 +55,7 @@ def test_idempotent_write_is_retried_at_next_leader_and_applied_once(
         cluster.run(cluster.call(leader, lambda node: node.open_session(timeout_s=1.0)))
     idempotency_token: Any = SESSION if named == "session" else b"name"
     began = cluster.time.now
-    pending = asked(cluster, follower, b"k", b"v", idempotency_token=idempotency_token, timeout_s=DEADLINE_S)
+    pending = start_write(cluster, follower, b"k", b"v", idempotency_token=idempotency_token, timeout_s=DEADLINE_S)
     cluster.run_for(0.0001)
     silence(cluster, leader, follower)
     result = cluster.run(pending)
@@ -70,7 +70,7 @@ def test_idempotent_write_is_retried_at_next_leader_and_applied_once(
 
 def test_write_without_idempotency_token_is_not_proposed_twice(cluster: SimCluster) -> None:
     leader, follower, _ = leader_and_followers(cluster)
-    pending = asked(cluster, follower, b"k", b"v", timeout_s=DEADLINE_S)
+    pending = start_write(cluster, follower, b"k", b"v", timeout_s=DEADLINE_S)
     cluster.run_for(0.0001)
     answers_lost(cluster, leader, follower)
     with pytest.raises(DeadlineExceeded) as result:
@@ -84,7 +84,7 @@ def test_write_without_idempotency_token_is_not_proposed_twice(cluster: SimClust
 @pytest.mark.parametrize("silence", [paused, answers_lost])
 def test_outcome_stays_unknown_without_a_new_leader(cluster: SimCluster, silence: Silence) -> None:
     leader, follower, other = leader_and_followers(cluster)
-    pending = asked(cluster, follower, b"k", b"v", idempotency_token=b"name", timeout_s=DEADLINE_S)
+    pending = start_write(cluster, follower, b"k", b"v", idempotency_token=b"name", timeout_s=DEADLINE_S)
     cluster.run_for(0.0001)
     silence(cluster, leader, follower)
     cluster.kill(leader)  # the connection closes, so the follower would retry if there were a leader

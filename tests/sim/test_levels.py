@@ -19,7 +19,6 @@ from tests.support.store.sim_levels import (
     ONE,
     QUORUM,
     alarms,
-    asked,
     heal,
     isolate,
     leader_and_followers,
@@ -27,6 +26,7 @@ from tests.support.store.sim_levels import (
     read,
     receipt,
     running,
+    start_write,
     states,
     value,
     values,
@@ -189,7 +189,7 @@ def test_level_all_is_refused_while_a_voter_is_unreachable(cluster) -> None:
 
 def test_voter_silent_after_drain_gives_504_committed_naming_it(cluster) -> None:
     leader, _, away = leader_and_followers(cluster)
-    pending = asked(cluster, leader, b"k", b"v", ALL, timeout_s=1.0)
+    pending = start_write(cluster, leader, b"k", b"v", ALL, timeout_s=1.0)
     until = cluster.time.now + 1.0
     while running(cluster, leader).engine.status().last_index == running(cluster, away).engine.status().last_index:
         cluster.run_for(0.0002)
@@ -296,7 +296,7 @@ class Counting:
         while True:
             number += 1
             try:
-                await asked(self._cluster, self._name, b"n", b"%d" % number)
+                await start_write(self._cluster, self._name, b"n", b"%d" % number)
             except KvError:
                 continue
             self._acknowledged.append((self._cluster.time.now, number))

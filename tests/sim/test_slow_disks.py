@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, asked, others, running, value, write
+from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, others, running, start_write, value, write
 
 
 def slow_down(cluster, sync_s, names=NODES):
@@ -33,7 +33,7 @@ def test_a_leader_is_elected_on_slow_disks(cluster, sync_s):
 
 def test_a_leader_with_a_fast_disk_keeps_followers_with_slow_ones(cluster):
     slow_down(cluster, 0.5, others(cluster.leader()))
-    asked(cluster, cluster.leader(), b"k", b"first")
+    start_write(cluster, cluster.leader(), b"k", b"first")
     cluster.run_for(5.0)
     elections = cluster.invariants.elections_total
     for number in range(10):
@@ -47,7 +47,7 @@ def test_a_read_does_not_wait_for_the_sync_of_a_write(cluster, level):
     for name in NODES:
         write(cluster, name, b"k", b"old", level, timeout_s=5.0)
     cluster.run_for(3.0)
-    pending = asked(cluster, cluster.leader(), b"k", b"new", level)
+    pending = start_write(cluster, cluster.leader(), b"k", b"new", level)
     cluster.run_for(0.05)
     assert value(cluster, cluster.leader(), b"k", timeout_s=0.1) == b"old"
     assert not pending.done()

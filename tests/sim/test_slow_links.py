@@ -12,7 +12,16 @@ from kvstore.raft.context import RaftSettings
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.transport.messages import Return
-from tests.support.store.sim_levels import NODES, QUORUM, asked, leader_and_followers, others, read, running, write
+from tests.support.store.sim_levels import (
+    NODES,
+    QUORUM,
+    leader_and_followers,
+    others,
+    read,
+    running,
+    start_write,
+    write,
+)
 
 BYTES_PER_S = 400_000
 NOISE = random.Random(0).randbytes(4 << 20)  # does not compress
@@ -44,7 +53,9 @@ def leaderships(cluster):
 
 def write_bulk(cluster, via, size):
     count = 800_000 // size
-    writes = [asked(cluster, via, b"k%d" % number, noise(number, size), timeout_s=30.0) for number in range(count)]
+    writes = [
+        start_write(cluster, via, b"k%d" % number, noise(number, size), timeout_s=30.0) for number in range(count)
+    ]
     cluster.run(asyncio.gather(*writes, return_exceptions=True))
     return [each.exception() for each in writes if each.exception()]
 
@@ -98,7 +109,7 @@ def test_bulk_data_of_a_former_leader_prevents_no_election(cluster, monkeypatch)
 def test_keepalives_confirm_no_read_and_refresh_no_state(cluster):
     leader = cluster.leader()
     slow_down(cluster)
-    asked(cluster, leader, b"k", noise(0, 600_000), timeout_s=30.0)
+    start_write(cluster, leader, b"k", noise(0, 600_000), timeout_s=30.0)
     cluster.run_for(0.1)
     with pytest.raises(DeadlineExceeded):
         read(cluster, leader, b"other", QUORUM, timeout_s=1.0)
@@ -109,7 +120,7 @@ def test_keepalives_confirm_no_read_and_refresh_no_state(cluster):
 def test_member_is_reachable_while_its_response_waits_behind_entries(cluster):
     leader, _, frozen = leader_and_followers(cluster)
     slow_down(cluster)
-    asked(cluster, leader, b"k", noise(0, 600_000), timeout_s=30.0)
+    start_write(cluster, leader, b"k", noise(0, 600_000), timeout_s=30.0)
     cluster.run_for(0.1)
     cluster.pause(frozen)
     view = cluster.run(cluster.call(leader, Node.cluster))
@@ -131,7 +142,7 @@ def return_member(cluster):
 def write_steadily(cluster, leader, seconds):
     """Overwrites a key at a quarter of the link's speed, which is half of what each of two followers gets."""
     for number in range(int(seconds * 10)):
-        asked(cluster, leader, b"hot", noise(number, 10_000), timeout_s=30.0)
+        start_write(cluster, leader, b"hot", noise(number, 10_000), timeout_s=30.0)
         cluster.run_for(0.1)
 
 

@@ -9,7 +9,7 @@ from kvstore.client import Client, Leader
 from kvstore.model.results import Record
 
 
-def kept(client: Client) -> None:
+def accepted_calls(client: Client) -> None:
     assert_type(client.get_value("k", level="one"), bytes | None)
     assert_type(client.get_value("k", default=b""), bytes)
     assert_type(client.get_text("k", "none"), str)
@@ -23,7 +23,7 @@ def kept(client: Client) -> None:
     assert_type(client.lock("k")(len)("text"), int)
 
 
-def refused(client: Client) -> None:
+def rejected_calls(client: Client) -> None:
     client.put("k", "v", levle="one")  # type: ignore[call-arg]
     client.put("k", "v", level="qourum")  # type: ignore[arg-type]
     client.put("k", 1)  # type: ignore[arg-type]

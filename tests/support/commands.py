@@ -17,12 +17,12 @@ SOURCES = os.pathsep.join(str(ROOT / part) for part in (".", "cli", "cluster", "
 
 def environment() -> dict[str, str]:
     """This process's environment with these sources, no `kv` settings, and default output buffering."""
-    ours = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
-    ours.pop("PYTHONUNBUFFERED", None)
-    return ours | {"PYTHONPATH": SOURCES}
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
+    inherited.pop("PYTHONUNBUFFERED", None)
+    return inherited | {"PYTHONPATH": SOURCES}
 
 
-def with_kv(directory: Path) -> dict[str, str]:
+def environment_with_kv(directory: Path) -> dict[str, str]:
     """The same, in which `kv` is that of these sources and `python` the one that has what they need.
 
     Both are put into `directory`/bin, which is made.

@@ -7,7 +7,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from tests.support.commands import ROOT, reserved_ports, with_kv
+from tests.support.commands import ROOT, environment_with_kv, reserved_ports
 
 # A block that nothing runs says why behind its language: ```sh norun: needs a printer
 _NOT_RUN: Final = "norun: "
@@ -85,7 +85,7 @@ def run_commands(
         shell = subprocess.Popen(
             ["bash", "-c", _PRELUDE + script],
             cwd=directory,
-            env=with_kv(directory) | variables,
+            env=environment_with_kv(directory) | variables,
             stdout=log,
             stderr=subprocess.STDOUT,
         )

@@ -34,7 +34,7 @@ from kvstore.model.settings import CHANGEABLE
 from kvstore.redis import RedisServer
 from kvstore.redis.commands import COMMANDS
 from kvstore.telemetry.metrics import ROWS, Metrics
-from tests.integration.memory_store import MemoryStore
+from tests.support.servers.memory_store import MemoryStore
 
 GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "public"
 
@@ -71,7 +71,7 @@ MODULES: dict[str, tuple[str, ...] | None] = {
     **{f"kvjepsen.checking.{name}": ("check",) for name in CHECKERS},
 }
 # Classes that nobody imports, but everybody gets: by what hands them out, since their own names may change.
-HANDED_OUT = (
+RETURNED_CLASSES = (
     "kvstore.client.AsyncClient.add_member()",
     "kvstore.client.AsyncClient.add_member().members",
     "kvstore.client.AsyncClient.get()",
@@ -85,13 +85,13 @@ HANDED_OUT = (
 )
 PACKAGES = ("kvstore", "kvcli", "kvcluster", "kvfleet", "kvjepsen")
 # Methods that are called by how something is written: `with`, `for`, `await`, comparisons, ...
-SPELT = {
+SPECIAL_METHODS = {
     f"__{name}__"
     for name in re.findall(
         r"\w+", "enter exit aenter aexit iter next aiter anext await call len getitem contains eq ne lt gt"
     )
 }
-ERROR_FACTS = ("code", "status", "exit_code", "default_outcome")
+ERROR_ATTRIBUTES = ("code", "status", "exit_code", "default_outcome")
 
 
 # -- Python
@@ -112,12 +112,12 @@ def python(*, everything: bool = True) -> Table:
     bases: dict[int, set[str]] = {id(each): {name} for name, each in vars(builtins).items() if each is not object}
     for name, each in named.items():
         bases.setdefault(id(each), set()).add(name)
-    handed_out = {path: cls for path in HANDED_OUT if (cls := _handed_out(path))}
-    for name, each in (named | handed_out).items():
+    returned = {path: cls for path in RETURNED_CLASSES if (cls := _returned_class(path))}
+    for name, each in (named | returned).items():
         if inspect.isclass(each):
             found |= _class(name, each, bases, everything=everything)
         else:
-            found[name] = _called(each) if inspect.isfunction(each) else frozenset()
+            found[name] = _signature_words(each) if inspect.isfunction(each) else frozenset()
     return found | dict.fromkeys(modules, frozenset())
 
 
@@ -139,28 +139,34 @@ def _names(module: ModuleType, *, everything: bool) -> Iterator[str]:
         return (name for name in {*dir(module), *filter(str.isidentifier, recorded)} if not name.startswith("_"))
     if hasattr(module, "__all__"):
         return iter(module.__all__)
-    made = set()
+    defined = set()
     for node in ast.parse(inspect.getsource(module)).body:
         targets = (
             node.targets if isinstance(node, ast.Assign) else [node.target] if isinstance(node, ast.AnnAssign) else []
         )
-        made |= {target.id for target in targets if isinstance(target, ast.Name)}
-        made |= {node.name} if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) else set()
-    return (name for name in made if not name.startswith("_"))
+        defined |= {target.id for target in targets if isinstance(target, ast.Name)}
+        defined |= {node.name} if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) else set()
+    return (name for name in defined if not name.startswith("_"))
 
 
-def _handed_out(path: str) -> type | None:
+def _returned_class(path: str) -> type | None:
     """The class of what a method returns, `path` ending in (), or of an attribute. None if it is not there."""
     owner, _, member = path.removesuffix("()").rpartition(".")
-    if owner in HANDED_OUT:
-        holder: Any = _handed_out(owner)
+    if owner in RETURNED_CLASSES:
+        holder: Any = _returned_class(owner)
     elif owner in MODULES:
         holder = _module(owner)
     else:
         module, _, name = owner.rpartition(".")
         holder = getattr(_module(module), name, None)
-    kept = inspect.getattr_static(holder, member, None)
-    getter = kept.fget if isinstance(kept, property) else getattr(holder, member, None) if path.endswith("()") else None
+    attribute = inspect.getattr_static(holder, member, None)
+    getter = (
+        attribute.fget
+        if isinstance(attribute, property)
+        else getattr(holder, member, None)
+        if path.endswith("()")
+        else None
+    )
     hints = typing.get_type_hints(getter or holder) if holder else {}
     found = _classes(hints.get("return" if getter else member))
     return found.pop() if len(found) == 1 else None
@@ -174,43 +180,47 @@ def _classes(hint: Any) -> set[type]:
 
 
 def _class(path: str, cls: type, bases: dict[int, set[str]], *, everything: bool) -> Table:
-    above = {f"is {name}" for base in cls.__mro__[1:] for name in bases.get(id(base), ())}
+    ancestors = {f"is {name}" for base in cls.__mro__[1:] for name in bases.get(id(base), ())}
     facts = {
-        f"{name} {getattr(cls, name)}" for name in ERROR_FACTS if issubclass(cls, Exception) and hasattr(cls, name)
+        f"{name} {getattr(cls, name)}" for name in ERROR_ATTRIBUTES if issubclass(cls, Exception) and hasattr(cls, name)
     }
-    found = {path: frozenset(above | facts | (_called(cls) if _made_by_people(path, cls) else set()))}
+    found = {
+        path: frozenset(ancestors | facts | (_signature_words(cls) if _has_public_constructor(path, cls) else set()))
+    }
     for base in cls.__mro__:
-        promised_there = base is not cls and id(base) in bases
-        if not everything and (promised_there or base.__module__.split(".")[0] not in PACKAGES):
+        recorded_elsewhere = base is not cls and id(base) in bases
+        if not everything and (recorded_elsewhere or base.__module__.split(".")[0] not in PACKAGES):
             continue
-        members = {*vars(base), *inspect.get_annotations(base), *_set_on_self(base)}
+        members = {*vars(base), *inspect.get_annotations(base), *_instance_attributes(base)}
         for name in members:
-            if name.startswith("_") and name not in SPELT:
+            if name.startswith("_") and name not in SPECIAL_METHODS:
                 continue
-            kept = inspect.getattr_static(cls, name, None)
-            method = inspect.isroutine(kept) or isinstance(kept, classmethod | staticmethod)
-            told = name == "__call__" or name not in SPELT
+            attribute = inspect.getattr_static(cls, name, None)
+            method = inspect.isroutine(attribute) or isinstance(attribute, classmethod | staticmethod)
+            has_signature = name == "__call__" or name not in SPECIAL_METHODS
             found[f"{path}.{name}"] = (
-                _called(kept, method=not isinstance(kept, staticmethod)) if method and told else frozenset()
+                _signature_words(attribute, method=not isinstance(attribute, staticmethod))
+                if method and has_signature
+                else frozenset()
             )
     return found
 
 
-def _made_by_people(path: str, cls: type) -> bool:
+def _has_public_constructor(path: str, cls: type) -> bool:
     """Whether objects are made by calling the class, in a way that is its own."""
-    if path in HANDED_OUT or issubclass(cls, Enum) or getattr(cls, "_is_protocol", False):
+    if path in RETURNED_CLASSES or issubclass(cls, Enum) or getattr(cls, "_is_protocol", False):
         return False
     own = [vars(base) for base in cls.__mro__ if base.__module__.split(".")[0] in PACKAGES]
     return issubclass(cls, msgspec.Struct) or any("__init__" in each or "__new__" in each for each in own)
 
 
-def _set_on_self(cls: type) -> Iterator[str]:
+def _instance_attributes(cls: type) -> Iterator[str]:
     """Attributes that the constructor gives to each object."""
-    made = vars(cls).get("__init__")
-    if not inspect.isfunction(made) or made.__module__.split(".")[0] not in PACKAGES:
+    constructor = vars(cls).get("__init__")
+    if not inspect.isfunction(constructor) or constructor.__module__.split(".")[0] not in PACKAGES:
         return
     try:
-        tree = ast.parse(textwrap.dedent(inspect.getsource(made)))
+        tree = ast.parse(textwrap.dedent(inspect.getsource(constructor)))
     except (OSError, TypeError):  # made by a decorator
         return
     for node in ast.walk(tree):
@@ -218,7 +228,7 @@ def _set_on_self(cls: type) -> Iterator[str]:
             yield node.attr
 
 
-def _called(function: Any, *, method: bool = False) -> frozenset[str]:
+def _signature_words(function: Any, *, method: bool = False) -> frozenset[str]:
     """Its parameters as they would be written, with ... for any default, and whether it is awaited."""
     function = getattr(function, "__func__", function)
     try:
@@ -254,7 +264,7 @@ def command_line() -> Table:
                 arguments += 1
                 found[f"{name} argument {arguments}"] = words
             else:
-                found |= {f"{name} {spelt}": words for spelt in (*each.opts, *each.secondary_opts)}
+                found |= {f"{name} {flag}": words for flag in (*each.opts, *each.secondary_opts)}
     output = CliRunner().invoke(cli, ["help", "options"]).output
     return found | {f"variable {name}": frozenset() for name in re.findall(r"\bKV_[A-Z_]+\b", output)}
 
@@ -294,11 +304,11 @@ def http() -> Table:
                 found[f"{name} {mark}{each['name']}"] = frozenset(words | _types(each["schema"], document, "takes"))
             if body := operation.get("requestBody"):
                 found |= _content(f"{name} body", body["content"], document, "takes")
-            for status, answer in operation["responses"].items():
-                if "$ref" not in answer:  # the others are errors, which have one shape
+            for status, response in operation["responses"].items():
+                if "$ref" not in response:  # the others are errors, which have one shape
                     found[f"{name} {status}"] = frozenset()
-                    found |= _headers(f"{name} {status} header", answer["headers"], document)
-                    found |= _content(f"{name} {status}", answer.get("content", {}), document, "gives")
+                    found |= _headers(f"{name} {status} header", response["headers"], document)
+                    found |= _content(f"{name} {status}", response.get("content", {}), document, "gives")
     problem = {"$ref": "#/components/schemas/ProblemBody"}
     return _with_variants(
         found | _content("error", {"application/problem+json": {"schema": problem}}, document, "gives")
@@ -389,7 +399,7 @@ def metrics() -> Table:
 
 
 # What stands before a subcommand or an option.
-FORMS = {
+LEADING_ARGUMENTS = {
     "CLIENT": (),
     "COMMAND": (),
     "CONFIG": (),
@@ -408,10 +418,10 @@ def redis() -> Table:
     words |= {
         word for path in folder.rglob("*.py") for word in re.findall(r'"([A-Z][A-Z-]+)"', path.read_text("utf-8"))
     }
-    return found | dict.fromkeys(asyncio.run(_known(sorted(words))), frozenset())
+    return found | dict.fromkeys(asyncio.run(_recognized_words(sorted(words))), frozenset())
 
 
-async def _known(words: list[str]) -> list[str]:
+async def _recognized_words(words: list[str]) -> list[str]:
     """The words that the server answers differently from an unknown word."""
     server = RedisServer(MemoryStore(), Metrics(), listen=("127.0.0.1", 0), shutdown_s=1.0, drain_s=0.0)
     await server.start()
@@ -420,19 +430,19 @@ async def _known(words: list[str]) -> list[str]:
             reader, writer = await asyncio.open_connection(*server.address)
             replies = hiredis.Reader()
 
-            async def ask(*command: str) -> str:
+            async def call(*command: str) -> str:
                 writer.write(hiredis.pack_command(command))
                 while (reply := replies.gets()) is False:
                     replies.feed(await reader.read(65_536))
                 return repr(reply)
 
             found = []
-            for name, before in FORMS.items():
-                for behind in ((), ("1",), ("1", "1")):
-                    unknown = await ask(name, *before, "NONSENSE", *behind)
+            for name, before in LEADING_ARGUMENTS.items():
+                for after in ((), ("1",), ("1", "1")):
+                    unknown = await call(name, *before, "NONSENSE", *after)
                     for word in words:
-                        told = await ask(name, *before, word, *behind)
-                        if "not supported" not in told and _without(word, told) != _without(word, unknown):
+                        response = await call(name, *before, word, *after)
+                        if "not supported" not in response and _without(word, response) != _without(word, unknown):
                             found.append(f"{name} {word}")
             writer.close()
             return found

@@ -21,38 +21,38 @@ PATIENCE_MS = 60_000.0
 AXE = Path(__file__).resolve().parents[1] / "browser/node_modules/axe-core/axe.min.js"
 
 # An answer that is an error is told on the console, whatever the page makes of it.
-_TOLD_ANYWAY = "Failed to load resource:"
+_HTTP_ERROR_MESSAGE = "Failed to load resource:"
 
 
-class Watched:
+class MonitoredPage:
     """A page of `endpoint` in a context of its own, which believes every certificate: users tell browsers of a CA."""
 
     def __init__(
         self, browser: Any, endpoint: str, *, width: int = 1280, height: int = 800, scheme: str = "light"
     ) -> None:
         self.endpoint = endpoint
-        self.wrong: list[str] = []
+        self.problems: list[str] = []
         self._context = browser.new_context(
             viewport={"width": width, "height": height}, color_scheme=scheme, ignore_https_errors=True
         )
         self._context.set_default_timeout(PATIENCE_MS)
         self.page = self._context.new_page()
-        self.page.on("console", self._said)
-        self.page.on("pageerror", lambda error: self.wrong.append(f"error: {error}"))
-        self.page.on("dialog", self._asked)
-        self.page.on("request", self._requested)
+        self.page.on("console", self._on_console)
+        self.page.on("pageerror", lambda error: self.problems.append(f"error: {error}"))
+        self.page.on("dialog", self._on_dialog)
+        self.page.on("request", self._on_request)
 
-    def _said(self, message: Any) -> None:
-        if not message.text.startswith(_TOLD_ANYWAY):
-            self.wrong.append(f"console: {message.type}: {message.text}")
+    def _on_console(self, message: Any) -> None:
+        if not message.text.startswith(_HTTP_ERROR_MESSAGE):
+            self.problems.append(f"console: {message.type}: {message.text}")
 
-    def _asked(self, dialog: Any) -> None:
-        self.wrong.append(f"dialog: {dialog.message}")
+    def _on_dialog(self, dialog: Any) -> None:
+        self.problems.append(f"dialog: {dialog.message}")
         dialog.dismiss()
 
-    def _requested(self, request: Any) -> None:
+    def _on_request(self, request: Any) -> None:
         if not request.url.startswith((self.endpoint + "/", "data:")):
-            self.wrong.append(f"request: {request.url}")
+            self.problems.append(f"request: {request.url}")
 
     def go(self, view: str = "") -> Any:
         """Opens a view, its parameters behind a question mark; the page, once the head of the view is there."""
@@ -65,7 +65,7 @@ class Watched:
 
     def close(self) -> None:
         self._context.close()
-        assert self.wrong == []
+        assert self.problems == []
 
 
 def button(page: Any, name: str) -> Any:
@@ -80,7 +80,7 @@ def pick(page: Any, *path: str) -> None:
         page.get_by_role("treeitem").filter(has=page.get_by_text(name, exact=True)).click()
 
 
-def serious(page: Any) -> list[str]:
+def accessibility_violations(page: Any) -> list[str]:
     """What axe finds to be a serious or critical violation."""
     page.evaluate(AXE.read_text(encoding="utf-8"))
     found = page.evaluate("axe.run(document, {resultTypes: ['violations']})")

@@ -11,7 +11,7 @@ import pytest
 
 from kvcluster.supervisor import Cluster
 from kvjepsen.run.observer import converge
-from tests.support.cluster_commands import kv, kv_json, nodes_with_roles, stop
+from tests.support.cli.cluster_commands import kv, kv_json, nodes_with_roles, stop
 
 
 @pytest.fixture(scope="module")

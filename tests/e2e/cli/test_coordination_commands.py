@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
-from tests.support.kv_command import Captured, Kv
+from tests.support.cli.kv_command import Captured, Kv
 
 
 def test_data_commands_work_against_a_cluster(
@@ -77,7 +77,7 @@ def test_lock_and_elect(kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPa
     assert holding.stdout.readline() == "held\n"
     kv("lock", "l", "--wait", "0.2", "--", "true", code=4)
     holder = f"held by pid {holding.pid} on {socket.gethostname()} (token "
-    assert f"the lock is {holder}" in kv.said[-1].decode()
+    assert f"the lock is {holder}" in kv.output[-1].decode()
     waiting = kv.start("lock", "l", "--", "echo", "mine")
     assert waiting.stderr is not None
     assert holder in waiting.stderr.readline()

@@ -13,7 +13,7 @@ from kvcli.help.shapes import ELSEWHERE, SHAPES
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import HOST, free_ports
 from kvstore.client import Client
-from tests.support.shapes import shape_of
+from tests.support.cli.json_shapes import shape_of
 
 
 class Ran(NamedTuple):

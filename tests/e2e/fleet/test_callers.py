@@ -19,10 +19,10 @@ from kvfleet.proxy.haproxy import program
 from kvfleet.proxy.haproxy_config import Backend, Frontend, Server, configuration
 from kvfleet.registry.checks import Probe
 from kvstore.config import Address
+from tests.support.cluster.namespaces import Host, Network, skip_reason
 from tests.support.commands import environment
 from tests.support.fleet.proxied import APPLICATION, ProxiedHost, needs_haproxy, service_table
-from tests.support.namespaces import Host, Network, missing
-from tests.support.pki import Pki
+from tests.support.security.pki import Pki
 from tests.support.steady import wait_for
 
 pytestmark = [pytest.mark.long, needs_haproxy]
@@ -117,7 +117,7 @@ def get(host: Host, url: str, *options: str) -> int:
 
 @pytest.mark.root
 def test_firewall_blocks_bypassing_haproxy(open_directory: Path) -> None:
-    if why := missing() or ("" if shutil.which("nft", path="/usr/sbin:/sbin") else "needs nftables"):
+    if why := skip_reason() or ("" if shutil.which("nft", path="/usr/sbin:/sbin") else "needs nftables"):
         pytest.skip(why)
     with Network(open_directory, ["web", "lb", "other"]) as hosts:
         web, lb, other = hosts.values()
@@ -171,7 +171,7 @@ def test_firewall_blocks_bypassing_haproxy(open_directory: Path) -> None:
 
 @pytest.mark.root
 def test_an_agent_without_the_privilege_refuses_the_service_and_says_why(open_directory: Path) -> None:
-    if why := missing() or ("" if shutil.which("nft", path="/usr/sbin:/sbin") else "needs nftables"):
+    if why := skip_reason() or ("" if shutil.which("nft", path="/usr/sbin:/sbin") else "needs nftables"):
         pytest.skip(why)
     with Network(open_directory, ["web"]) as hosts:
         web, cli = hosts["web"], (sys.executable, "-m", "kvcli")

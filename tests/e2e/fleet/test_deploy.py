@@ -19,9 +19,9 @@ import pytest
 from kvcli.help.shapes import ELSEWHERE
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
+from tests.support.cli.json_shapes import shape_of
 from tests.support.fleet import wheels
 from tests.support.fleet.callers import Told, call
-from tests.support.shapes import shape_of
 from tests.support.steady import wait_for
 
 pytestmark = [

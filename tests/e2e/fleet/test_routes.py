@@ -10,7 +10,7 @@ import pytest
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
 from tests.support.fleet.proxied import needs_haproxy, proxied_host
-from tests.support.pki import Pki
+from tests.support.security.pki import Pki
 from tests.support.steady import wait_for
 
 pytestmark = [pytest.mark.long, needs_haproxy]

@@ -17,7 +17,7 @@ from kvjepsen.run import access, runner
 from kvjepsen.run.access import Access
 from kvjepsen.run.plan import Plan
 from kvstore.client import Client
-from tests.support.secret_spellings import spellings
+from tests.support.security.tokens import secret_encodings
 from tests.support.store.vaults import line
 
 pytestmark = pytest.mark.long
@@ -77,7 +77,7 @@ def test_a_sealed_run_of_the_harness_shows_no_secret(
 
     token = given[0].token
     assert token is not None
-    secrets = [MARKER.encode(), token.encode(), token.rpartition(".")[2].encode(), *spellings(KEY)]
+    secrets = [MARKER.encode(), token.encode(), token.rpartition(".")[2].encode(), *secret_encodings(KEY)]
     assert not [each for each in secrets if each in repr((given[0], plan, result)).encode()]
     files = [path for path in out.rglob("*") if path.is_file()]
     assert {"history.jsonl", "results.json", "report.html", "log"} <= {path.name for path in files}

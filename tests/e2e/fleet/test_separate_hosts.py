@@ -26,7 +26,7 @@ print(urllib.request.urlopen(f"http://{sys.argv[1]}:8500/v1/health/service/shop?
 def test_no_request_fails_during_host_and_store_failures(fleet: Fleet) -> None:
     command = ["--command", "LISTEN=0.0.0.0 exec python -m shop", "--health", "/up", "--route", "/", "--replicas", "3"]
     fleet.deploy("deploy", "wheels/shop-1.0-py3-none-any.whl", *command)
-    fleet.deploy("config", "set", "shop", "--secret", "TOKEN", told="correct horse")
+    fleet.deploy("config", "set", "shop", "--secret", "TOKEN", stdin="correct horse")
     assert fleet.deploy("run", "shop", "--", "printenv", "TOKEN") == "correct horse\n"
     wait_for(lambda: len(fleet.instances()) == 3, within_s=120)
     found = fleet.instances()

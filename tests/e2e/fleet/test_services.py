@@ -16,9 +16,9 @@ from kvcli.help.shapes import ELSEWHERE
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
 from kvfleet.agent.settings import load
+from tests.support.cli.json_shapes import shape_of
 from tests.support.fleet.hosts import PATIENCE_S, Host
 from tests.support.pages import blocks, run_commands
-from tests.support.shapes import shape_of
 from tests.support.steady import wait_for
 
 CONFIG = """

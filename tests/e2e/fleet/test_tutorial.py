@@ -18,7 +18,7 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
 from kvfleet.build import installers
 from kvfleet.process import shim
-from tests.support.commands import with_kv
+from tests.support.commands import environment_with_kv
 from tests.support.fleet.example_projects import DJANGO, FASTAPI, commit, migration
 from tests.support.pages import blocks
 from tests.support.steady import wait_for
@@ -40,7 +40,9 @@ class Team:
         self.directory, self._stack = directory, stack
         self.proxy, self.database, *self._listeners = free_ports(5)
         # Packages come from an index, so the authorities are needed that other tests do without (tests/run.sh).
-        self.env = {name: value for name, value in with_kv(directory).items() if not name.startswith("SSL_CERT_")}
+        self.env = {
+            name: value for name, value in environment_with_kv(directory).items() if not name.startswith("SSL_CERT_")
+        }
         self.env |= {"KV_ENDPOINTS": endpoints, "KV_AGENT": f"http://127.0.0.1:{self._listeners[0]}"}
         texts = [block.text for block in blocks("docs/services/tutorial.md")]
         replacements = {

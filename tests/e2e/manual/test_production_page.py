@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.alerts.rules import rules
-from tests.support import namespaces
+from tests.support.cluster import namespaces
 from tests.support.pages import blocks
 from tests.support.programs import systemd
 from tests.support.programs.empty_hosts import Site, fill_index, site
@@ -28,7 +28,7 @@ def test_the_set_up_has_eleven_plain_commands() -> None:
 
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[Site]:
-    if why := systemd.missing() or namespaces.missing():
+    if why := systemd.missing() or namespaces.skip_reason():
         pytest.skip(why)
     if not all(shutil.which(program, path="/usr/bin") for program in ("prometheus", "curl")):
         pytest.skip("needs prometheus and curl: cluster/install-extras.sh")

@@ -16,8 +16,8 @@ from kvstore.errors import Compacted
 from kvstore.node.recovery.new_cluster import verify
 from kvstore.state.new_cluster import REVISIONS_SKIPPED
 from kvstore.storage.disk import OsDisk
-from tests.support.joiners import Joiners
-from tests.support.kv_command import Captured, Kv
+from tests.support.cli.kv_command import Captured, Kv
+from tests.support.cluster.nodes import ExtraNodes
 from tests.support.steady import STEADY, wait_for
 
 PATIENCE_S = 60.0
@@ -191,8 +191,8 @@ def test_surviving_member_becomes_a_cluster_that_others_join(
     old = cluster.topology.data_dir("n1")
     mine = kv("put", "mine", "pending", "--level", "one", "-o", "raw", "--endpoints", node.http).strip()
     recover = ["member", "recover", str(old), "--name", "n1", "--data-dir", str(tmp_path / "n1")]
-    joiners = Joiners(tmp_path, STEADY)
-    recover += ["--listen-peer", joiners.choose("n1")]
+    joiners = ExtraNodes(tmp_path, STEADY)
+    recover += ["--listen-peer", joiners.reserve_addresses("n1")]
     kv(*recover, "--yes", code=7)  # it still runs
     cluster.kill("n1")
     kv(*recover, stdin="n\n", code=4)
@@ -210,7 +210,7 @@ def test_surviving_member_becomes_a_cluster_that_others_join(
         assert receipt["revision"] > written
         assert kv.json("put", "next", "x", *at)["revision"] > written + REVISIONS_SKIPPED
         for name in ("n4", "n5"):
-            kv("member", "add", name, joiners.choose(name), *at)
+            kv("member", "add", name, joiners.reserve_addresses(name), *at)
             joiners.start(name, joiners.http["n1"])
             wait_for(lambda: kv.json("status", *at)["members"][-1]["voter"])
         assert kv.json("put", "color", "blue", "--level", "all", *at)["acked"] == 3

@@ -14,10 +14,10 @@ import redis
 
 from kvcli.connection import profile
 from kvcli.help.shapes import ELSEWHERE
-from tests.support.commands import environment, reserved_ports, with_kv
-from tests.support.kv_command import Kv
+from tests.support.cli.json_shapes import shape_of
+from tests.support.cli.kv_command import Kv
+from tests.support.commands import environment, environment_with_kv, reserved_ports
 from tests.support.pages import blocks
-from tests.support.shapes import shape_of
 from tests.support.steady import STEADY, wait_for
 
 pytestmark = pytest.mark.long
@@ -98,7 +98,7 @@ def test_members_are_added_removed_and_replaced_and_a_survivor_is_restored(nodes
 
 def test_the_ca_is_replaced_while_the_nodes_run(nodes: Nodes, tmp_path: Path) -> None:
     (block,) = (each for each in blocks("docs/operations/running.md") if "kv-production/ca" in each.text)
-    old_ca, env = Path("kv-production/ca/ca.pem").read_text(), with_kv(tmp_path)
+    old_ca, env = Path("kv-production/ca/ca.pem").read_text(), environment_with_kv(tmp_path)
     for rounds, line in enumerate(block.text.splitlines(), 1):
         subprocess.run(["bash", "-ec", line], env=env, check=True)
         for name in nodes.running:

@@ -8,7 +8,7 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvstore.client import AsyncClient
 from kvstore.limits import SEGMENT_BYTES, VALUE_BYTES_MAX
-from tests.support.single_node import serve
+from tests.support.cluster.nodes import serve_until_refused
 from tests.support.steady import eventually
 
 VALUE = b"v" * 1_000
@@ -42,7 +42,7 @@ async def test_a_flipped_bit_in_the_journal_below_the_last_durable_mark(steady_c
     (segment,) = (cluster.topology.data_dir("n1") / "journal").glob("*.seg")
     place = segment.read_bytes().index(VALUE) + 500
     flip(segment, place)
-    assert refusal(serve(cluster, "n1"), segment).endswith(".")
+    assert refusal(serve_until_refused(cluster, "n1"), segment).endswith(".")
     flip(segment, place)
     cluster.up()
 
@@ -54,7 +54,7 @@ async def test_a_flipped_bit_in_a_snapshot(kv_cluster: ClusterFactory) -> None:
     cluster.down()
     (snapshot,) = (cluster.topology.data_dir("n1") / "snapshots").glob("*.snap*")
     flip(snapshot, snapshot.stat().st_size // 2)
-    refusal(serve(cluster, "n1"), snapshot)
+    refusal(serve_until_refused(cluster, "n1"), snapshot)
 
 
 async def test_a_missing_snapshot_while_the_log_starts_behind_it(kv_cluster: ClusterFactory) -> None:
@@ -67,11 +67,11 @@ async def test_a_missing_snapshot_while_the_log_starts_behind_it(kv_cluster: Clu
     segments = sorted((cluster.topology.data_dir("n1") / "journal").glob("*.seg"))
     assert not segments[0].name.lstrip("0").startswith("1."), "the log was never cut: the test shows nothing"
     snapshot.rename(snapshot.with_suffix(".away"))
-    refusal(serve(cluster, "n1"), snapshots)
+    refusal(serve_until_refused(cluster, "n1"), snapshots)
 
 
 async def test_two_processes_never_share_a_directory(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1)
-    ended = serve(cluster, "n1")
+    ended = serve_until_refused(cluster, "n1")
     assert ended.returncode == 7
     assert "used by another process" in ended.stderr

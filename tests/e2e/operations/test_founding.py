@@ -8,7 +8,7 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster, NotReady
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
-from tests.support.logs import until_log
+from tests.support.cluster.nodes import wait_for_log
 from tests.support.steady import put_everywhere, wait_for
 
 
@@ -42,7 +42,7 @@ async def test_two_of_three_that_lost_their_disks_wait_for_the_log_of_the_third(
     for name in lost:
         cluster.start(name)
     for name in lost:
-        await until_log(cluster, name, "first_election_waits")
+        await wait_for_log(cluster, name, "first_election_waits")
         async with AsyncClient([cluster.topology.node(name).http]) as client:
             with pytest.raises((KvError, LocalError)):
                 await client.put(b"kept", b"2", timeout_s=1.5)
@@ -60,7 +60,7 @@ async def test_new_cluster_names_missing_members_and_can_proceed_without_them(kv
     for name in present:
         cluster.start(name)
     for name in present:
-        await until_log(cluster, name, "first_election_waits")
+        await wait_for_log(cluster, name, "first_election_waits")
     wait_until_not_ready(cluster, present, f"waits for {missing}")
     told = Cluster.open(cluster.topology.directory, env={"KV_BOOTSTRAP_INCOMPLETE": "true"})
     for name in present:

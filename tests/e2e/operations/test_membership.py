@@ -16,18 +16,17 @@ from kvjepsen.run.ledger import Ledger, audit
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import CannotConnect, MembershipRefused, NotAVoter
+from tests.support.cluster.load import load
+from tests.support.cluster.nodes import ExtraNodes, wait_for_log
 from tests.support.commands import kv
-from tests.support.joiners import Joiners
-from tests.support.load import load
-from tests.support.logs import until_log
 from tests.support.steady import STEADY, eventually
 
 PATIENCE_S = 30.0
 
 
 @pytest.fixture
-def joiners(tmp_path: Path) -> Iterator[Joiners]:
-    started = Joiners(tmp_path, STEADY)
+def joiners(tmp_path: Path) -> Iterator[ExtraNodes]:
+    started = ExtraNodes(tmp_path, STEADY)
     try:
         yield started
     finally:
@@ -52,14 +51,14 @@ def voters(view: dict[str, Any]) -> list[str]:
 
 
 async def test_cluster_grows_and_shrinks_under_load_despite_a_kill(
-    steady_cluster: ClusterFactory, joiners: Joiners
+    steady_cluster: ClusterFactory, joiners: ExtraNodes
 ) -> None:
     cluster = steady_cluster(3)
     first = cluster.topology.endpoints
     ledger = Ledger()
     async with AsyncClient(first, timeout_s=20) as client, load(first, ledger, seed=5):
         for name in ("n4", "n5"):
-            await client.add_member(name, joiners.choose(name))
+            await client.add_member(name, joiners.reserve_addresses(name))
             joiners.start(name, first[0])
             await until(client, lambda view, name=name: name in voters(view))
         await eventually(lambda: len(ledger) > 500)
@@ -81,23 +80,23 @@ async def test_cluster_grows_and_shrinks_under_load_despite_a_kill(
     assert found.findings == []
 
 
-async def test_single_node_adds_a_member_without_a_restart(joiners: Joiners) -> None:
-    joiners.choose("n1")
+async def test_single_node_adds_a_member_without_a_restart(joiners: ExtraNodes) -> None:
+    joiners.reserve_addresses("n1")
     joiners.start("n1")
     async with AsyncClient([joiners.http["n1"]], timeout_s=20) as client:
         await until(client, lambda view: view["leader"] == "n1")
         await client.put(b"from", b"before")
         taken, port = joiners.peer["n1"].rsplit(":", 1)
         with socket.create_server((taken, int(port))):  # a node that is alone leaves its port to others
-            await client.add_member("n2", joiners.choose("n2"))
+            await client.add_member("n2", joiners.reserve_addresses("n2"))
             joiners.start("n2", join=joiners.http["n1"])
-            await joiners.until_log("n1", "cannot_listen_for_peers")
+            await joiners.wait_for_log("n1", "cannot_listen_for_peers")
             assert (await client.put(b"while", b"nobody can come")).outcome == "committed"
         await until(client, lambda view: voters(view) == ["n1", "n2"])
         async with AsyncClient([joiners.http["n2"]], timeout_s=20) as other:
             assert await other.get_value(b"from") == b"before"
             assert (await other.put(b"to", b"both", level="all")).outcome == "committed"
-    assert joiners.end("n2") == 0
+    assert joiners.terminate("n2") == 0
 
 
 async def test_a_wiped_directory_is_refused_under_its_old_name(steady_cluster: ClusterFactory) -> None:
@@ -110,7 +109,7 @@ async def test_a_wiped_directory_is_refused_under_its_old_name(steady_cluster: C
         cluster.kill(victim)
         shutil.rmtree(cluster.topology.data_dir(victim))
         cluster.start(victim)
-        await until_log(cluster, victim, "peer_refuses_us")
+        await wait_for_log(cluster, victim, "peer_refuses_us")
 
         def refused(view: dict[str, Any]) -> bool:
             (away,) = (member for member in view["members"] if member["name"] == victim)
@@ -137,7 +136,7 @@ async def test_leadership_can_be_handed_to_a_named_member(steady_cluster: Cluste
 
 @pytest.mark.long
 async def test_a_running_client_follows_a_cluster_that_moves(
-    steady_cluster: ClusterFactory, joiners: Joiners, monkeypatch: pytest.MonkeyPatch
+    steady_cluster: ClusterFactory, joiners: ExtraNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "DISCOVERY_S_MIN", 2.0)
     cluster = steady_cluster(1)
@@ -152,7 +151,7 @@ async def test_a_running_client_follows_a_cluster_that_moves(
         token, _ = await client.get_token("root", "root's password")
         token_file = cluster.topology.data_dir("n1").parent / "join.token"
         token_file.write_text(token)
-        await client.add_member("n2", joiners.choose("n2"))
+        await client.add_member("n2", joiners.reserve_addresses("n2"))
         joiners.start("n2", cluster.endpoints[0], None, "--join-token-file", str(token_file))
         await until(client, lambda view: "n2" in voters(view) and client._members.candidates)
         async with AsyncClient(joiners.http["n2"], **login) as operator:

@@ -23,7 +23,16 @@ needs_a_network = pytest.mark.skipif(
 @pytest.mark.parametrize("file", ["docker/compose.yml", "kubernetes/statefulset.yml"])
 def test_nodes_find_each_other_by_name_and_survive_leader_loss(file: str, tmp_path: Path) -> None:
     done = subprocess.run(
-        ["unshare", "--net", "--mount", sys.executable, "-m", "tests.support.named_nodes", DEPLOY / file, tmp_path],
+        [
+            "unshare",
+            "--net",
+            "--mount",
+            sys.executable,
+            "-m",
+            "tests.support.cluster.named_nodes",
+            DEPLOY / file,
+            tmp_path,
+        ],
         cwd=ROOT,
         env=os.environ | {"PYTHONPATH": SOURCES},
         capture_output=True,
@@ -36,4 +45,4 @@ def test_nodes_find_each_other_by_name_and_survive_leader_loss(file: str, tmp_pa
     seen = json.loads(done.stdout)
     assert (seen["value"], seen["read"]) == ("after", ["after", "after"])
     # What a node tells clients is the name that its certificate is for, not the address that the name has today.
-    assert seen["told"] == seen["endpoints"]
+    assert seen["advertised"] == seen["endpoints"]

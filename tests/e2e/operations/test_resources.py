@@ -15,7 +15,7 @@ from kvcluster.topology import free_ports
 from kvstore import limits
 from kvstore.client import Client, Put
 from kvstore.errors import KvError, LocalError
-from tests.support.pki import Pki
+from tests.support.security.pki import Pki
 from tests.support.steady import wait_for
 
 FILES = 256

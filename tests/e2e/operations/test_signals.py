@@ -10,8 +10,8 @@ import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
 from kvstore.client import AsyncClient
+from tests.support.cluster.nodes import wait_for_log
 from tests.support.commands import environment
-from tests.support.logs import until_log
 
 
 async def test_node_without_certificates_and_keys_survives_a_reload(kv_cluster: ClusterFactory) -> None:
@@ -19,7 +19,7 @@ async def test_node_without_certificates_and_keys_survives_a_reload(kv_cluster: 
     process = cluster.process("n1")
     assert process is not None
     os.kill(process.pid, signal.SIGHUP)
-    await until_log(cluster, "n1", "reads_files_anew")
+    await wait_for_log(cluster, "n1", "reads_files_anew")
     async with AsyncClient(cluster.endpoints) as client:
         assert (await client.put(b"k", b"v")).outcome == "committed"
     assert cluster.process("n1") == process

@@ -49,12 +49,12 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
 
 @pytest.mark.long
 def test_services_keep_their_processes_whatever_becomes_of_the_agent(machine: Machine) -> None:
-    machine.run("mkdir -p /opt/kvstore/bin /etc/kvstore; cat > /opt/kvstore/bin/kv", told=KV)
+    machine.run("mkdir -p /opt/kvstore/bin /etc/kvstore; cat > /opt/kvstore/bin/kv", stdin=KV)
     machine.run("chmod 755 /opt/kvstore/bin/kv")
     machine.run("id kvstore || useradd --system --home-dir /var/lib/kvstore --shell /usr/sbin/nologin kvstore")
     for unit in ("kvstore@.service", "kv-agent.service"):
-        machine.run(f"cat > /etc/systemd/system/{unit}", told=(DEPLOY / "systemd" / unit).read_text())
-    machine.run("cat > /etc/kvstore/agent.toml", told=AGENT)
+        machine.run(f"cat > /etc/systemd/system/{unit}", stdin=(DEPLOY / "systemd" / unit).read_text())
+    machine.run("cat > /etc/kvstore/agent.toml", stdin=AGENT)
     machine.run("echo KV_ENDPOINTS=http://127.0.0.1:8480 > /etc/kvstore/agent.env")
     machine.run("echo KV_LISTEN=127.0.0.1:8480 > /etc/kvstore/n1.env")
     machine.run("systemctl daemon-reload; systemctl enable --now kvstore@n1 kv-agent")

@@ -16,8 +16,8 @@ from kvstore.errors import Forbidden, KvError, Unauthenticated
 from kvstore.http.routes import ROUTES
 from kvstore.node.recovery.new_cluster import verify
 from kvstore.storage.disk import OsDisk
-from tests.support.kv_command import Captured, Kv
-from tests.support.secret_spellings import spellings
+from tests.support.cli.kv_command import Captured, Kv
+from tests.support.security.tokens import secret_encodings
 from tests.support.steady import wait_for
 
 ROOT_PASSWORD = "MARKER-root-password-5f1c"
@@ -95,8 +95,8 @@ def test_auth_is_enabled_used_and_disabled(
     # Passwords and tokens are nowhere at all, signing keys and hashes in the data of nodes only.
     run("snapshot", "save", str(tmp_path / "backup"))
     auth = verify(OsDisk(), str(tmp_path / "backup"))[1].auth
-    secrets = [each for _, key in auth.keys for each in spellings(key)]
-    secrets += [each for user in auth.users.values() for each in spellings(user.password)]
+    secrets = [each for _, key in auth.keys for each in secret_encodings(key)]
+    secrets += [each for user in auth.users.values() for each in secret_encodings(user.password)]
     anywhere = [b"MARKER", token.encode(), token.rpartition(".")[2].encode()]
     logs = 0
     for path in cluster.topology.directory.rglob("*"):
@@ -113,8 +113,8 @@ def test_auth_is_enabled_used_and_disabled(
     assert b"app/1" in audit
     metrics = [urllib.request.urlopen(f"{node.http}/metrics").read() for node in cluster.topology.nodes]
     # What kv token prints is the one place where a token is meant to be.
-    said = [each for each in kv.said if each.strip() != token.encode()]
-    assert len(said) == len(kv.said) - 1
+    said = [each for each in kv.output if each.strip() != token.encode()]
+    assert len(said) == len(kv.output) - 1
     processes = filter(None, map(cluster.process, cluster.topology.names))
     arguments = [Path(f"/proc/{process.pid}/cmdline").read_bytes() for process in processes]
     assert sum(b"serve" in each and str(cluster.topology.directory).encode() in each for each in arguments) == 3

@@ -15,7 +15,7 @@ from kvcluster.topology import HOST, NodeSpec
 from kvstore.client import AsyncClient, Client
 from kvstore.errors import Forbidden
 from kvstore.model.auth import VERBS
-from tests.integration.permission_table import OPERATIONS, Http
+from tests.support.security.permission_table import OPERATIONS, Http
 
 PASSWORD = "password of nobody"
 

@@ -13,8 +13,8 @@ import pytest
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvstore.client import AsyncClient
-from tests.support.kv_command import Captured, Kv
-from tests.support.single_node import serve
+from tests.support.cli.kv_command import Captured, Kv
+from tests.support.cluster.nodes import serve_until_refused
 from tests.support.store.vaults import line
 
 MARKER = b"PLANTED-3f9c1e77"
@@ -121,7 +121,7 @@ async def test_missing_or_wrong_key_stops_the_start_and_changes_nothing(
     before = {path.name: path.read_bytes() for path in journal.iterdir()}
 
     def refused() -> str:
-        ended: subprocess.CompletedProcess[str] = serve(cluster, "n1")
+        ended: subprocess.CompletedProcess[str] = serve_until_refused(cluster, "n1")
         assert ended.returncode == 7, ended.stderr
         assert {path.name: path.read_bytes() for path in journal.iterdir()} == before
         return ended.stderr

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
-from tests.support.api_fuzz import fuzz
+from tests.support.openapi.fuzzing import fuzz
 
 
 def ask(url: str, method: str = "GET", body: bytes | None = None) -> bytes:

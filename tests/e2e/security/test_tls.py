@@ -24,10 +24,10 @@ from kvstore.client import AsyncClient, Tls
 from kvstore.errors import CannotConnect
 from kvstore.tls import authority
 from kvstore.transport import messages
-from tests.support.cluster_commands import nodes_with_roles, stop
+from tests.support.cli.cluster_commands import nodes_with_roles, stop
+from tests.support.cluster.nodes import ExtraNodes
 from tests.support.commands import kv
-from tests.support.joiners import Joiners
-from tests.support.pki import Pki
+from tests.support.security.pki import Pki
 from tests.support.steady import STEADY
 
 PATIENCE_S = 20.0
@@ -133,11 +133,11 @@ async def test_a_node_joins_a_cluster_with_tls_by_its_own_certificate(
     there = cluster.topology.tls
     assert there is not None
     made = authority.make_node(there.directory, "n9")
-    joiners = Joiners(tmp_path)
+    joiners = ExtraNodes(tmp_path)
     try:
         async with AsyncClient(cluster.endpoints, tls=cluster.tls, timeout_s=20.0) as client:
             await client.put(b"k", b"v")
-            await client.add_member("n9", joiners.choose("n9"))
+            await client.add_member("n9", joiners.reserve_addresses("n9"))
             flags = ("--tls-cert", str(made.cert), "--tls-key", str(made.key), "--tls-ca", str(there.ca))
             joiners.start("n9", cluster.endpoints[0], None, *flags)
             async with asyncio.timeout(PATIENCE_S):

@@ -19,7 +19,7 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, free_ports
 from kvstore.client import AsyncClient, Client, Get, KeyPart, Put, txn
 from kvstore.http.routes import ROUTES, TEMPLATES
-from tests.support.kv_command import Captured, Kv
+from tests.support.cli.kv_command import Captured, Kv
 
 PATIENCE_S = 30.0
 

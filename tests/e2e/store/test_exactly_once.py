@@ -98,7 +98,7 @@ async def test_lost_batch_or_reply_is_retried_and_applied_once(kv_cluster: Clust
     await converge(cluster)
     assert await hanging.ledger.findings(cluster) == []
     assert 2 * hanging.lost >= times
-    assert sum(1 for _ in hanging.ledger.ones()) > times
+    assert sum(1 for _ in hanging.ledger.level_one_writes()) > times
 
 
 async def ones(cluster: Cluster, name: str, ledger: HintLedger, stem: str, count: int) -> None:

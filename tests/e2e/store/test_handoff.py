@@ -122,7 +122,7 @@ async def test_killing_the_last_node_after_202_loses_and_duplicates_nothing(
     await last.run(kills)
     await converge(cluster)
     assert await last.ledger.findings(cluster) == []
-    assert sum(1 for _ in last.ledger.ones()) >= 2 * last.kills
+    assert sum(1 for _ in last.ledger.level_one_writes()) >= 2 * last.kills
     assert last.handing_over > 0
 
 
@@ -172,4 +172,4 @@ async def test_on_the_wrong_side_of_a_partition_the_later_write_wins(
         await converge(cluster)  # the findings come from reads at ONE on every node
         assert await ledger.findings(cluster) == []
         for kind, (_, superseded) in LATER_WINS.items():
-            assert sum(made.superseded for made in ledger.of(kind + b"/%d" % number)) == superseded, kind
+            assert sum(made.superseded for made in ledger.writes_of(kind + b"/%d" % number)) == superseded, kind

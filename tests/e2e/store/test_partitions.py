@@ -19,8 +19,8 @@ from kvjepsen.run.ledger import Ledger, audit
 from kvjepsen.run.observer import converge
 from kvstore.client import AsyncClient
 from kvstore.errors import NoLeader, NoQuorum
+from tests.support.cluster.load import load
 from tests.support.commands import kv
-from tests.support.load import load
 from tests.support.steady import eventually
 
 PATIENCE_S = 30.0

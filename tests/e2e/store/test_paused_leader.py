@@ -23,7 +23,7 @@ from kvjepsen.run.ledger import Ledger
 from kvjepsen.run.observer import CHANGE_S_MAX, Connection, converge, next_leader
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
-from tests.support.load import load
+from tests.support.cluster.load import load
 from tests.support.steady import put_everywhere
 
 KEY = "paused"

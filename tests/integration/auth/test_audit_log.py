@@ -21,12 +21,12 @@ from kvstore.model.auth import AUTH_ENABLE
 from kvstore.redis import RedisServer
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.accounts import KEY, RECORD, ROOT_PASSWORD
-from tests.support.http_auth import Guarded, body
 from tests.support.pages import blocks
+from tests.support.servers.accounts import ROOT_PASSWORD, ROOT_PASSWORD_RECORD, SIGNING_KEY
+from tests.support.servers.http_server import AuthHttpFixture, json_body
 
 
-class Audited(Guarded):
+class Audited(AuthHttpFixture):
     """Adds an audit log that records everything, and a Redis server."""
 
     def __init__(self, path: Path, kinds: tuple[str, ...]) -> None:
@@ -45,23 +45,23 @@ class Audited(Guarded):
 
 
 @pytest.fixture
-async def fixture(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Audited]:
-    fixture = Audited(tmp_path / "audit.log", getattr(request, "param", AUDIT_KINDS))
-    await fixture.server.start()
-    await fixture.redis.start()
-    yield fixture
-    for wire in fixture.wires:
-        wire.writer.close()
-    await fixture.server.close()
-    await fixture.redis.close()
-    fixture.audit.close()
-    fixture.gate.close()
+async def node(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Audited]:
+    node = Audited(tmp_path / "audit.log", getattr(request, "param", AUDIT_KINDS))
+    await node.server.start()
+    await node.redis.start()
+    yield node
+    for conn in node.connections:
+        conn.writer.close()
+    await node.server.close()
+    await node.redis.close()
+    node.audit.close()
+    node.gate.close()
 
 
-async def test_entry_records_user_operation_target_and_outcome(fixture: Audited) -> None:
-    assert (await fixture.of("r-write", "PUT", "/v1/kv/a/9", "X-Request-Id: mine", body=b"MARKER")).status == 200
-    assert (await fixture.of("r-write", "PUT", "/v1/kv/b%2F9?level=one", body=b"MARKER")).status == 403
-    (allowed, refused) = await fixture.entries()
+async def test_entry_records_user_operation_target_and_outcome(node: Audited) -> None:
+    assert (await node.request_as("r-write", "PUT", "/v1/kv/a/9", "X-Request-Id: mine", body=b"MARKER")).status == 200
+    assert (await node.request_as("r-write", "PUT", "/v1/kv/b%2F9?level=one", body=b"MARKER")).status == 403
+    (allowed, refused) = await node.entries()
     (documented,) = (
         json.loads(block.text) for block in blocks("docs/operations/security.md") if block.language == "json"
     )
@@ -87,18 +87,18 @@ async def test_entry_records_user_operation_target_and_outcome(fixture: Audited)
     assert (refused["keys"], refused["revision"]) == (["b/9"], None)
 
 
-async def test_batches_transactions_ranges_logins_and_unknown_callers_are_logged(fixture: Audited) -> None:
+async def test_batches_transactions_ranges_logins_and_unknown_callers_are_logged(node: Audited) -> None:
     ops = [{"op": "put", "key": "a/5", "value": "MARKER"}, {"op": "delete", "key": "b/1"}]
-    await fixture.of("r-write", "POST", "/v1/batch", body=body(ops=ops))
+    await node.request_as("r-write", "POST", "/v1/batch", body=json_body(ops=ops))
     steps = [{"op": "put", "key": "a/6", "value": "MARKER"}, {"op": "delete_range", "prefix": "a/7"}]
-    await fixture.of("root", "POST", "/v1/txn", body=body(then=steps))
-    await fixture.of("root", "DELETE", "/v1/kv?prefix=a/7")
-    await fixture.ask("POST", "/v1/auth/token", body=body(user="root", password=ROOT_PASSWORD))
-    await fixture.ask("POST", "/v1/auth/token", body=body(user="root", password="MARKER wrong"))
-    await fixture.ask("GET", "/v1/kv/a/1", "Authorization: Bearer MARKER")
-    entries = await fixture.entries()
-    assert "MARKER" not in fixture.path.read_text()
-    assert ROOT_PASSWORD not in fixture.path.read_text()
+    await node.request_as("root", "POST", "/v1/txn", body=json_body(then=steps))
+    await node.request_as("root", "DELETE", "/v1/kv?prefix=a/7")
+    await node.request("POST", "/v1/auth/token", body=json_body(user="root", password=ROOT_PASSWORD))
+    await node.request("POST", "/v1/auth/token", body=json_body(user="root", password="MARKER wrong"))
+    await node.request("GET", "/v1/kv/a/1", "Authorization: Bearer MARKER")
+    entries = await node.entries()
+    assert "MARKER" not in node.path.read_text()
+    assert ROOT_PASSWORD not in node.path.read_text()
     batch, txn, range_, login, token, wrong, refused_token, unknown = entries
     assert (batch["keys"], batch["refused"]) == (["a/5", "b/1"], 1)
     assert (txn["keys"], txn["revision"]) == (["a/6", "a/7"], 4)
@@ -108,11 +108,11 @@ async def test_batches_transactions_ranges_logins_and_unknown_callers_are_logged
     assert (unknown["user"], unknown["code"], unknown["what"]) == (None, "unauthenticated", "GET /v1/kv/{key}")
 
 
-async def test_redis_commands_are_logged(fixture: Audited) -> None:
-    reader, writer = await asyncio.open_connection(*fixture.redis.address)
+async def test_redis_commands_are_logged(node: Audited) -> None:
+    reader, writer = await asyncio.open_connection(*node.redis.address)
     requests = [
         ("GET", "a/1"),
-        ("AUTH", fixture.token("r-write")),
+        ("AUTH", node.token("r-write")),
         ("SET", "a/1", "MARKER"),
         ("SET", "b/1", "MARKER"),
         ("MULTI",),
@@ -125,41 +125,39 @@ async def test_redis_commands_are_logged(fixture: Audited) -> None:
         while replies.gets() is False:
             replies.feed(await asyncio.wait_for(reader.read(4_096), 5))
     writer.close()
-    logged = [(each["what"], each["user"], each["code"], each.get("keys")) for each in await fixture.entries()]
+    logged = [(each["what"], each["user"], each["code"], each.get("keys")) for each in await node.entries()]
     assert logged == [
         ("GET", None, "NOAUTH", ["a/1"]),
         ("SET", "r-write", None, ["a/1"]),
         ("SET", "r-write", "NOPERM", ["b/1"]),
         ("SET", "r-write", None, ["a/2"]),
     ]
-    assert "MARKER" not in fixture.path.read_text()
+    assert "MARKER" not in node.path.read_text()
 
 
-@pytest.mark.parametrize("fixture", [AUDIT_DEFAULT, ()], indirect=True, ids=["default", "nothing"])
-async def test_only_configured_kinds_are_logged(fixture: Audited) -> None:
-    await fixture.of("root", "GET", "/v1/kv/a/1")
-    await fixture.of("root", "PUT", "/v1/kv/a/1", body=b"x")
-    await fixture.of("root", "GET", "/v1/auth/users")
-    await fixture.of("r-write", "GET", "/v1/kv/a/1")
-    await fixture.of("root", "GET", "/livez")
-    logged = [(each["what"], each["status"]) for each in await fixture.entries()]
+@pytest.mark.parametrize("node", [AUDIT_DEFAULT, ()], indirect=True, ids=["default", "nothing"])
+async def test_only_configured_kinds_are_logged(node: Audited) -> None:
+    await node.request_as("root", "GET", "/v1/kv/a/1")
+    await node.request_as("root", "PUT", "/v1/kv/a/1", body=b"x")
+    await node.request_as("root", "GET", "/v1/auth/users")
+    await node.request_as("r-write", "GET", "/v1/kv/a/1")
+    await node.request_as("root", "GET", "/livez")
+    logged = [(each["what"], each["status"]) for each in await node.entries()]
     assert logged == (
-        [("PUT /v1/kv/{key}", 200), ("GET /v1/auth/users", 200), ("GET /v1/kv/{key}", 403)]
-        if fixture.audit.kinds
-        else []
+        [("PUT /v1/kv/{key}", 200), ("GET /v1/auth/users", 200), ("GET /v1/kv/{key}", 403)] if node.audit.kinds else []
     )
 
 
 async def test_without_auth_entries_have_no_user(tmp_path: Path) -> None:
-    fixture = Audited(tmp_path / "audit.log", AUDIT_DEFAULT)
-    await fixture.server.start()
-    await fixture.of("root", "POST", "/v1/auth/disable")
-    await fixture.ask("PUT", "/v1/kv/a/1", body=b"x")
-    last = (await fixture.entries())[-1]
+    node = Audited(tmp_path / "audit.log", AUDIT_DEFAULT)
+    await node.server.start()
+    await node.request_as("root", "POST", "/v1/auth/disable")
+    await node.request("PUT", "/v1/kv/a/1", body=b"x")
+    last = (await node.entries())[-1]
     assert (last["user"], last["what"], last["outcome"]) == (None, "PUT /v1/kv/{key}", "committed")
-    for wire in fixture.wires:
-        wire.writer.close()
-    await fixture.server.close()
+    for conn in node.connections:
+        conn.writer.close()
+    await node.server.close()
 
 
 def test_every_route_has_an_audit_kind_or_is_exempt() -> None:
@@ -183,8 +181,8 @@ def test_every_route_has_an_audit_kind_or_is_exempt() -> None:
         "/metrics",
     }
     assert {kind_of(route) for route in ROUTES} - {None} | {"refused"} == set(AUDIT_KINDS)
-    assert (AUTH_ENABLE, len(KEY)) == (0, limits.SIGNING_KEY_BYTES)
-    assert RECORD
+    assert (AUTH_ENABLE, len(SIGNING_KEY)) == (0, limits.SIGNING_KEY_BYTES)
+    assert ROOT_PASSWORD_RECORD
 
 
 def test_files_are_rotated_and_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,8 +11,8 @@ from kvstore.model import commands
 from kvstore.model.auth import AUTH_ENABLE, READ, ROLE_ADD, ROLE_GRANT, USER_ADD, USER_GRANT
 from kvstore.redis import RedisServer
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.memory_store import MemoryStore
-from tests.support.pki import Pki
+from tests.support.security.pki import Pki
+from tests.support.servers.memory_store import MemoryStore
 
 
 async def failed(client: AsyncClient, key: bytes) -> type[Exception] | None:
@@ -33,8 +33,8 @@ async def test_common_name_identifies_the_user(tmp_path: Path) -> None:
         (AUTH_ENABLE, bytes(32), b"record"),
     ):
         op = commands.checked(commands.auth(action, *arguments), store.auth.revision)  # type: ignore[arg-type]
-        assert store._apply(op).status == 0
-    reloader, authenticator = pki.keeper("n1"), Authenticator(store)
+        assert store.apply(op).status == 0
+    reloader, authenticator = pki.reloader("n1"), Authenticator(store)
     http = HttpServer(
         store, Metrics(), listen=("127.0.0.1", 0), tls=reloader, gate=authenticator, shutdown_s=1.0, drain_s=0.05
     )

@@ -11,7 +11,7 @@ from kvstore.client import AsyncClient
 from kvstore.config import ConfigError, load
 from kvstore.errors import Unauthenticated
 from kvstore.server import Server
-from tests.integration.http_fixture import Wire
+from tests.support.servers.http_server import HttpConnection
 from tests.support.steady import PATIENCE_S, STEADY, eventually
 
 PASSWORD = "correct horse"
@@ -40,12 +40,12 @@ def client_of(server: Server, **login: str) -> AsyncClient:
 
 
 async def exchange(server: Server, protocol: str, request: bytes) -> bytes:
-    wire = Wire(*await asyncio.open_connection(*server._protocols[protocol].address))
+    conn = HttpConnection(*await asyncio.open_connection(*server._protocols[protocol].address))
     try:
-        await wire.send(request)
-        return await wire.reader.readline()
+        await conn.send(request)
+        return await conn.reader.readline()
     finally:
-        wire.writer.close()
+        conn.writer.close()
 
 
 def http(method: str, path: str, body: str = "") -> bytes:

@@ -24,11 +24,11 @@ from kvstore.redis import RedisServer
 from kvstore.redis.access import BY_ITSELF
 from kvstore.redis.commands import COMMANDS
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.accounts import Accounts
-from tests.integration.etcd_fixture import Alone
-from tests.integration.http_fixture import Wire
-from tests.integration.permission_table import OPEN_ROUTES, OPERATIONS, Etcd, Http, Operation, Redis
 from tests.support.programs.etcd import channel
+from tests.support.security.permission_table import OPEN_ROUTES, OPERATIONS, Etcd, Http, Operation, Redis
+from tests.support.servers.accounts import Accounts
+from tests.support.servers.etcd_server import FakeConsensus
+from tests.support.servers.http_server import HttpConnection
 
 ALLOWED, FORBIDDEN, UNAUTHENTICATED = "allowed", "forbidden", "unauthenticated"
 LOCAL: dict[str, Any] = {"listen": ("127.0.0.1", 0), "shutdown_s": 2.0}
@@ -40,34 +40,34 @@ Send = Callable[[Any, str | None], Awaitable[str]]
 
 
 @asynccontextmanager
-async def running(server: Any) -> AsyncIterator[Callable[[], Awaitable[Wire]]]:
+async def running(server: Any) -> AsyncIterator[Callable[[], Awaitable[HttpConnection]]]:
     """Yields a function that opens a connection."""
-    wires: list[Wire] = []
+    conns: list[HttpConnection] = []
 
-    async def connect() -> Wire:
-        wires.append(Wire(*await asyncio.open_connection(*server.address)))
-        return wires[-1]
+    async def connect() -> HttpConnection:
+        conns.append(HttpConnection(*await asyncio.open_connection(*server.address)))
+        return conns[-1]
 
     await server.start()
     try:
         yield connect
     finally:
-        for wire in wires:
-            wire.writer.close()
+        for conn in conns:
+            conn.writer.close()
         await server.close()
 
 
 async def first_response(
-    wire: Wire, method: str, target: str, token: str | None, body: bytes
+    conn: HttpConnection, method: str, target: str, token: str | None, body: bytes
 ) -> tuple[int, str, bytes]:
     """Status, head and body; of a streamed body, the first chunk."""
     authorization = "" if token is None else f"Authorization: Bearer {token}\r\n"
     head = f"{method} {target} HTTP/1.1\r\nHost: x\r\n{authorization}Content-Length: {len(body)}\r\n\r\n"
-    await wire.send(head.encode() + body)
-    head = (await wire.reader.readuntil(b"\r\n\r\n")).decode()
+    await conn.send(head.encode() + body)
+    head = (await conn.reader.readuntil(b"\r\n\r\n")).decode()
     length = re.search(r"Content-Length: (\d+)", head)
-    size = int(length[1]) if length else int(await wire.reader.readline(), 16)
-    return int(head.split()[1]), head, await wire.reader.readexactly(size)
+    size = int(length[1]) if length else int(await conn.reader.readline(), 16)
+    return int(head.split()[1]), head, await conn.reader.readexactly(size)
 
 
 @asynccontextmanager
@@ -90,12 +90,12 @@ async def by_http(accounts: Accounts) -> AsyncIterator[Send]:
 @asynccontextmanager
 async def by_redis(accounts: Accounts) -> AsyncIterator[Send]:
     async def send(request: Redis, token: str | None) -> str:
-        wire = await connect()
+        conn = await connect()
         if token is not None:
-            await wire.send(hiredis.pack_command(("AUTH", token)))
-            assert await wire.reader.readline() == b"+OK\r\n"
-        await wire.send(hiredis.pack_command(request.words))
-        word = (await wire.reader.readline()).split()[0]
+            await conn.send(hiredis.pack_command(("AUTH", token)))
+            assert await conn.reader.readline() == b"+OK\r\n"
+        await conn.send(hiredis.pack_command(request.words))
+        word = (await conn.reader.readline()).split()[0]
         return {b"-NOPERM": FORBIDDEN, b"-NOAUTH": UNAUTHENTICATED}.get(word, ALLOWED)
 
     async with running(RedisServer(accounts.store, Metrics(), gate=accounts.gate, drain_s=0.05, **LOCAL)) as connect:
@@ -103,7 +103,7 @@ async def by_redis(accounts: Accounts) -> AsyncIterator[Send]:
 
 
 def etcd_server(accounts: Accounts) -> EtcdServer:
-    members = Members(Alone(), "the cluster", lambda: 4096)
+    members = Members(FakeConsensus(), "the cluster", lambda: 4096)
     return EtcdServer(accounts.store, Metrics(), members=members, gate=accounts.gate, drain_s=0.05, **LOCAL)
 
 

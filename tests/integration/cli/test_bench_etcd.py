@@ -10,15 +10,15 @@ from kvcluster.topology import HOST, free_ports
 from kvstore.errors import BadRequest, CannotConnect, DeadlineExceeded, KvError, LocalError, NoQuorum, TooLarge
 from kvstore.etcd.client import EtcdClient
 from kvstore.etcd.proto.rpc_pb2 import PutRequest, RangeRequest
-from tests.integration.etcd_fixture import EtcdFixture
+from tests.support.servers.etcd_server import EtcdFixture
 
 
 @pytest.fixture
 async def etcd() -> AsyncIterator[EtcdFixture]:
-    fixture = EtcdFixture()
-    await fixture.server.start()
-    yield fixture
-    await fixture.server.close()
+    node = EtcdFixture()
+    await node.server.start()
+    yield node
+    await node.server.close()
 
 
 def door(etcd: EtcdFixture) -> str:

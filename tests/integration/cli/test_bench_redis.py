@@ -9,7 +9,7 @@ from kvcli.bench.protocols import Caller, open_callers
 from kvcli.bench.tally import Tally
 from kvcli.connection.credentials import Credentials
 from kvstore.errors import CannotConnect, NoQuorum
-from tests.support.redis_script import Door
+from tests.support.fakes.scripted_redis import ScriptedRedisServer
 
 OK, VALUE = b"+OK\r\n", b"$1\r\nv\r\n"
 
@@ -26,14 +26,14 @@ async def use(caller: Caller) -> None:
 
 @pytest.mark.parametrize("level", ["one", "quorum", "all"])
 async def test_every_connection_chooses_its_level_and_keeps_it(level: str) -> None:
-    server = Door(OK, OK, VALUE, OK, VALUE)
+    server = ScriptedRedisServer(OK, OK, VALUE, OK, VALUE)
     async with server.listening() as address, open_callers(plan(address, level=level)) as (caller,):
         await use(caller)
     assert server.commands == [f"KV.LEVEL {level}".encode(), b"SET k v", b"GET k", b"SET a v", b"GET b"]
 
 
 async def test_every_connection_logs_in_when_credentials_are_given() -> None:
-    server = Door(OK, OK, OK)
+    server = ScriptedRedisServer(OK, OK, OK)
     known = replace(plan("127.0.0.1:1"), credentials=Credentials("a-token"))
     async with server.listening() as address, open_callers(replace(known, redis_endpoints=(address,))) as (caller,):
         await caller.put(b"k", b"v")
@@ -41,7 +41,7 @@ async def test_every_connection_logs_in_when_credentials_are_given() -> None:
 
 
 async def test_clients_are_spread_over_endpoints_with_one_connection_each() -> None:
-    servers = [Door(*[OK] * 6), Door(*[OK] * 6)]
+    servers = [ScriptedRedisServer(*[OK] * 6), ScriptedRedisServer(*[OK] * 6)]
     async with (
         servers[0].listening() as one,
         servers[1].listening() as other,
@@ -53,7 +53,7 @@ async def test_clients_are_spread_over_endpoints_with_one_connection_each() -> N
 
 
 async def test_failed_pipeline_commands_are_reported_by_outcome() -> None:
-    server = Door(OK, OK, b"-NOQUORUM x\r\n", b"-UNKNOWNOUTCOME x\r\n", b"-NOQUORUM x\r\n", None)
+    server = ScriptedRedisServer(OK, OK, b"-NOQUORUM x\r\n", b"-UNKNOWNOUTCOME x\r\n", b"-NOQUORUM x\r\n", None)
     tally = Tally(["batch"])
     async with server.listening() as address, open_callers(plan(address)) as (caller,):
         operations = [("put", b"a"), ("put", b"b"), ("put", b"c"), ("get", b"d"), ("put", b"e")]
@@ -68,13 +68,16 @@ async def test_failed_pipeline_commands_are_reported_by_outcome() -> None:
 
 
 async def test_refusal_raises_the_same_error_as_over_http() -> None:
-    async with Door(OK, b"-NOQUORUM x\r\n").listening() as address, open_callers(plan(address)) as (caller,):
+    async with (
+        ScriptedRedisServer(OK, b"-NOQUORUM x\r\n").listening() as address,
+        open_callers(plan(address)) as (caller,),
+    ):
         with pytest.raises(NoQuorum):
             await caller.put(b"k", b"v")
 
 
 async def test_foreign_server_is_not_measured_by_mistake() -> None:
-    server = Door(b"-ERR unknown command 'KV.LEVEL'\r\n")
+    server = ScriptedRedisServer(b"-ERR unknown command 'KV.LEVEL'\r\n")
     async with server.listening() as address, open_callers(plan(address)) as (caller,):
         with pytest.raises(CannotConnect, match="KV.LEVEL"):
             await caller.put(b"k", b"v")

@@ -13,8 +13,8 @@ import pytest
 
 from kvcli.process.child import run_while_held
 from kvcli.process.terminal import Terminal
-from tests.support.held_lock import Held
-from tests.support.job_shell import Typist
+from tests.support.cli.terminal import JobTerminal
+from tests.support.fakes.held_lock import FakeHeldLock
 
 PATIENCE_S = 30.0
 
@@ -30,8 +30,8 @@ def signals_as_on_a_terminal() -> Iterator[None]:
         signal.signal(number, handler)
 
 
-async def run(*command: str, held: Held | None = None, **environment: str) -> int:
-    return await asyncio.wait_for(run_while_held(command, environment, held or Held(), "the lock"), PATIENCE_S)
+async def run(*command: str, held: FakeHeldLock | None = None, **environment: str) -> int:
+    return await asyncio.wait_for(run_while_held(command, environment, held or FakeHeldLock(), "the lock"), PATIENCE_S)
 
 
 def state(pid: Path) -> str:
@@ -117,7 +117,7 @@ async def test_losing_the_lock_ends_the_command_and_its_descendants(
 ) -> None:
     # Another client may hold the lock already, so the usual grace period does not apply.
     monkeypatch.setattr("kvcli.process.child.CHILD_GRACE_S_MAX", 600.0)
-    pid, held = tmp_path / "pid", Held(0.0)
+    pid, held = tmp_path / "pid", FakeHeldLock(0.0)
     script = f"trap '' TERM; sleep 600 & echo $! > {pid}; wait"  # both processes ignore SIGTERM
     assert await run("sh", "-c", script, held=held) == 5
     assert ended(pid)
@@ -125,7 +125,7 @@ async def test_losing_the_lock_ends_the_command_and_its_descendants(
 
 
 async def test_command_ends_before_the_lease_can_expire() -> None:
-    held = Held(10.0, passing=True)
+    held = FakeHeldLock(10.0, passing=True)
     assert await run("sleep", "600", held=held) == 5
     assert held.remaining_seconds == pytest.approx(2.0)
 
@@ -133,7 +133,7 @@ async def test_command_ends_before_the_lease_can_expire() -> None:
 RUN = """
 import asyncio, sys
 from kvcli.process.child import run_while_held
-from tests.support.held_lock import Held
+from tests.support.fakes.held_lock import Held
 held = Held(float(sys.argv[1]), passing=sys.argv[1] != "60")
 sys.exit(asyncio.run(run_while_held(sys.argv[2:], {}, held, "the lock")))
 """
@@ -159,43 +159,43 @@ def test_command_is_signalled_when_the_parent_is_killed() -> None:
 
 
 def test_terminal_input_suspend_and_interrupt_reach_the_command() -> None:
-    with Typist(*runner(sys.executable, "-c", READER)) as typist:
-        typist.type("one\n")
-        typist.sees("<got one, in the foreground>")
+    with JobTerminal(*runner(sys.executable, "-c", READER)) as tty:
+        tty.type("one\n")
+        tty.expect("<got one, in the foreground>")
         for _ in range(2):
-            typist.type("\x1a")  # Ctrl-Z
-            typist.sees("<stopped, the terminal was the job's>")
-            typist.type("two\n")
-            typist.sees("<got two, in the foreground>")
-        typist.type("\x03")  # Ctrl-C
-        typist.sees("<ended 130, the terminal was the job's>")
+            tty.type("\x1a")  # Ctrl-Z
+            tty.expect("<stopped, the terminal was the job's>")
+            tty.type("two\n")
+            tty.expect("<got two, in the foreground>")
+        tty.type("\x03")  # Ctrl-C
+        tty.expect("<ended 130, the terminal was the job's>")
 
 
 def test_background_output_to_a_terminal_does_not_stop_the_parent() -> None:
-    with Typist("sh", "-c", 'stty tostop; exec "$@"', "sh", *runner("sleep", "600", held_s=10)) as typist:
-        typist.sees("the lock is lost; terminating sleep")
-        typist.sees("<ended 5")
-        assert "<stopped" not in typist.shown
+    with JobTerminal("sh", "-c", 'stty tostop; exec "$@"', "sh", *runner("sleep", "600", held_s=10)) as tty:
+        tty.expect("the lock is lost; terminating sleep")
+        tty.expect("<ended 5")
+        assert "<stopped" not in tty.shown
 
 
 def test_ctrl_c_also_reaches_the_calling_script() -> None:
     script = '"$@"; echo went on'
-    with Typist("sh", "-c", script, "sh", *runner(sys.executable, "-c", READER)) as typist:
-        typist.type("one\n")
-        typist.sees("<got one, in the foreground>")
-        typist.type("\x03")
-        typist.sees("<ended")
-        assert "went on" not in typist.shown
+    with JobTerminal("sh", "-c", script, "sh", *runner(sys.executable, "-c", READER)) as tty:
+        tty.type("one\n")
+        tty.expect("<got one, in the foreground>")
+        tty.type("\x03")
+        tty.expect("<ended")
+        assert "went on" not in tty.shown
 
 
 def test_in_a_pipeline_the_terminal_stays_with_its_reader() -> None:
     script = '"$@" | (read line < /dev/tty; echo "<read $line>"; cat)'
-    with Typist("sh", "-c", script, "sh", *runner("sh", "-c", "echo begun > /dev/tty; exec sleep 600")) as typist:
-        typist.sees("begun")
-        typist.type("a page\n")
-        typist.sees("<read a page>")
-        typist.type("\x1a")
-        typist.sees("<stopped")
-        typist.sees("<the job has the terminal>")
-        typist.type("\x03")
-        typist.sees("<ended")
+    with JobTerminal("sh", "-c", script, "sh", *runner("sh", "-c", "echo begun > /dev/tty; exec sleep 600")) as tty:
+        tty.expect("begun")
+        tty.type("a page\n")
+        tty.expect("<read a page>")
+        tty.type("\x1a")
+        tty.expect("<stopped")
+        tty.expect("<the job has the terminal>")
+        tty.type("\x03")
+        tty.expect("<ended")

@@ -21,8 +21,8 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import OpResult
 from kvstore.state.machine import Machine
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.memory_store import MemoryStore
 from tests.support.commands import environment
+from tests.support.servers.memory_store import MemoryStore
 
 ROOT = Path(__file__).parents[3]
 GOLDEN = ROOT / "tests" / "golden" / "cli"
@@ -124,7 +124,7 @@ async def test_output_of_each_command_in_each_mode(kv: Kv, store: MemoryStore, m
     store.alarms.append({"code": "clock_drift", "node": "n1", "detail": "the clock of n1 is +2500 ms from the median"})
     for command in ["status"], ["doctor"]:
         transcripts.append(await transcript(command, code=1 if command == ["doctor"] else 0))
-    store.hand_over()
+    store.commit_pending()
     for command in in_each_mode([["receipt", "n1.e1.1"]]):
         transcripts.append(await transcript(command))
     transcripts.append(await transcript(["receipt", "n1.e1.99"], code=5))
@@ -183,18 +183,18 @@ async def test_refusal_and_unknown_outcome_are_distinguishable(kv: Kv, store: Me
 
 async def test_unknown_outcome_is_resolved_with_the_printed_idempotency_key(kv: Kv, store: MemoryStore) -> None:
     """The error message contains exactly what the user has to type."""
-    judged = store._judged
+    judged = store.apply_submitted
 
     def lost(op: Op) -> OpResult:
         judged(op)
         raise DeadlineExceeded("the connection to the leader ended before its answer came")
 
-    store._judged = lost  # type: ignore[method-assign]
+    store.apply_submitted = lost  # type: ignore[method-assign]
     unknown = await kv("put", "k", "v", "--if-absent")
     key = re.search(r"--idempotency-key (\w+)", unknown.err)
     assert unknown.code == 5
     assert key is not None
-    store._judged = judged  # type: ignore[method-assign]
+    store.apply_submitted = judged  # type: ignore[method-assign]
     assert (await kv("get", "k")).out == b"v"
     again = await kv("put", "k", "v", "--if-absent", "--idempotency-key", key[1])
     assert (again.code, again.out) == (0, b"revision 1, level quorum, acknowledged by 1 (1 needed)\n")
@@ -215,7 +215,7 @@ async def test_level_one_prints_a_receipt_and_the_next_step(kv: Kv, store: Memor
     superseded = asyncio.create_task(kv("receipt", "n1.e1.1", "--wait", "--timeout", "20"))
     while ("receipt", "n1.e1.1") not in [call[:2] for call in store.calls[-2:]]:
         await asyncio.sleep(0.01)
-    store.hand_over()
+    store.commit_pending()
     ended = await superseded
     assert (ended.code, ended.out) == (1, b"superseded\n")
     assert "the write changed nothing" in ended.err
@@ -431,7 +431,7 @@ async def test_bench_at_level_one_needs_no_majority(kv: Kv, store: MemoryStore) 
     assert (done.code, done.err) == (0, "")
     assert json.loads(done.out)["operations"] > 0
     assert {call[2] for call in store.calls if call[0] not in ("cluster", "batch")} == {Level.ONE}
-    store.hand_over()
+    store.commit_pending()
     assert not store.records
 
 

@@ -14,8 +14,8 @@ from kvcli.exit_codes import Exit
 from kvstore.client import AsyncClient
 from kvstore.http.server import HttpServer
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.memory_store import MemoryStore
-from tests.support.commands import with_kv
+from tests.support.commands import environment_with_kv
+from tests.support.servers.memory_store import MemoryStore
 
 PATIENCE_S = 60.0
 
@@ -25,7 +25,7 @@ class Programs:
 
     def __init__(self, endpoint: str, directory: Path) -> None:
         self.env = {
-            **with_kv(directory),
+            **environment_with_kv(directory),
             "KV_ENDPOINTS": endpoint,
             "XDG_STATE_HOME": str(directory / "state"),
             "TERM": "xterm",

@@ -29,7 +29,7 @@ from kvstore.redis.client import RedisClient
 from kvstore.storage.disk import OsDisk
 from kvstore.storage.snapshots import SnapshotStore
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.memory_store import MemoryStore
+from tests.support.servers.memory_store import MemoryStore
 from tests.support.store.keyspace import apply, contents, fill, new_store, run, serving
 
 HOUR_MS = 3_600_000
@@ -237,7 +237,7 @@ async def test_du_shows_databases_prefixes_and_the_largest_keys(kv, store: Memor
 
 
 async def test_a_backup_counts_all_types_and_they_can_be_copied_out(kv, store: MemoryStore, tmp_path: Path) -> None:
-    store.let_pass(4_000_000_000_000)  # the backup's deadlines lie in the future
+    store.advance_log_time(4_000_000_000_000)  # the backup's deadlines lie in the future
     store.backup_bytes, expected = backup_of(store.machine.snapshot(), tmp_path), values(store)
     for command in ("save", "verify"):
         assert "7 keys (2 strings, 4 collections and 1 stream)" in (await kv(f"snapshot {command} backup"))[0]

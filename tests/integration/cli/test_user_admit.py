@@ -7,7 +7,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.errors import Forbidden
 from kvstore.testing import InProcessStore
-from tests.support.kv_command import Kv
+from tests.support.cli.kv_command import Kv
 
 PASSWORD = Path("shop-credentials/password")
 
@@ -25,7 +25,7 @@ def test_profile_may_only_take_and_release_its_locks(kv: Kv, monkeypatch: pytest
     monkeypatch.setenv("KV_NEW_PASSWORD", "long enough")
     kv("auth", "enable")
     assert PASSWORD.stat().st_mode & 0o777 == 0o600
-    assert PASSWORD.read_bytes().strip() not in b"".join(kv.said)
+    assert PASSWORD.read_bytes().strip() not in b"".join(kv.output)
     with Client.from_profile("shop-credentials/client.toml", timeout_s=60) as shop:
         for _ in range(2):
             with shop.lock("locks/shop/job", ttl=600, wait_s=0):

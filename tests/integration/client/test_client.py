@@ -23,8 +23,8 @@ from kvstore.errors import (
 )
 from kvstore.http.server import HttpServer
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.memory_store import MemoryStore
-from tests.support.faulty_servers import cutting, misbehaving, read_request
+from tests.support.fakes.faulty_servers import flaky_proxy, raw_server, read_request
+from tests.support.servers.memory_store import MemoryStore
 
 AWKWARD_KEYS = [b"a//b", b".", b"..", b"a/../b", b"/", b"%2F", b"a b+c", b"?x=1&y#z", b"\xff\xfe\x00", "Tür".encode()]
 
@@ -164,7 +164,7 @@ async def test_write_interrupted_after_arrival_is_reported_and_never_resent() ->
     async def cut(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         arrived.append(await read_request(reader))
 
-    async with misbehaving(cut) as bad, AsyncClient([bad], sessions=False) as client:
+    async with raw_server(cut) as bad, AsyncClient([bad], sessions=False) as client:
         with pytest.raises(ConnectionLost):
             await client.put(b"k", b"v")
     assert len(arrived) == 1
@@ -181,7 +181,7 @@ async def test_write_on_a_closing_keepalive_connection_is_never_resent() -> None
         writer.write(head + body)
         arrived.append(await read_request(reader))
 
-    async with misbehaving(answer_once) as bad, AsyncClient([bad], sessions=False) as client:
+    async with raw_server(answer_once) as bad, AsyncClient([bad], sessions=False) as client:
         await client.put(b"k", b"1")
         with pytest.raises(ConnectionLost):
             await client.put(b"k", b"2", if_revision=1)
@@ -194,7 +194,7 @@ async def test_truncated_response_gives_a_write_an_unknown_outcome() -> None:
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 100\r\n\r\n{")
         await writer.drain()
 
-    async with misbehaving(half) as bad, AsyncClient([bad], sessions=False) as client:
+    async with raw_server(half) as bad, AsyncClient([bad], sessions=False) as client:
         with pytest.raises(ConnectionLost, match="middle of the response"):
             await client.put(b"k", b"v")
 
@@ -203,7 +203,7 @@ async def test_read_fails_over_from_a_silent_node(endpoint: str, store: MemorySt
     async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await asyncio.Event().wait()
 
-    async with misbehaving(silent) as paused, AsyncClient([endpoint]) as writer:
+    async with raw_server(silent) as paused, AsyncClient([endpoint]) as writer:
         await writer.put(b"k", b"v")
         async with AsyncClient([paused, endpoint]) as client:
             assert await client.get_value(b"k") == b"v"
@@ -218,14 +218,14 @@ async def test_write_to_a_silent_node_times_out_with_unknown_outcome(endpoint: s
         await asyncio.Event().wait()
 
     async with (
-        misbehaving(silent) as paused,
+        raw_server(silent) as paused,
         AsyncClient([paused, endpoint], timeout_s=0.3, sessions=False) as client,
     ):
         with pytest.raises(DeadlineExceeded) as caught:
             await client.put(b"k", b"v")
     assert caught.value.outcome == "unknown"
     assert store.calls == []
-    async with misbehaving(silent) as paused, AsyncClient([paused], timeout_s=0.3) as client:
+    async with raw_server(silent) as paused, AsyncClient([paused], timeout_s=0.3) as client:
         with pytest.raises(DeadlineExceeded) as caught:
             await client.put(b"k", b"v", idempotency_key="mine")
         assert caught.value.outcome == "unknown"
@@ -241,7 +241,7 @@ async def test_a_redirect_is_not_followed(endpoint: str, store: MemoryStore) -> 
         writer.write(b"HTTP/1.1 307 Go\r\nLocation: %s/v1/kv/other\r\nContent-Length: 0\r\n\r\n" % endpoint.encode())
         await writer.drain()
 
-    async with misbehaving(redirect) as elsewhere, AsyncClient([elsewhere]) as client:
+    async with raw_server(redirect) as elsewhere, AsyncClient([elsewhere]) as client:
         with pytest.raises(Exception, match="not from kvstore"):
             await client.put(b"k", b"v")
     assert store.calls == []
@@ -261,8 +261,8 @@ async def test_increments_over_a_flaky_link_are_applied_once(endpoint: str, stor
             revision = (await client.put(key, b"%d" % number, if_revision=revision)).revision
 
     async with (
-        cutting(endpoint, rng, 0.2) as one,
-        cutting(endpoint, rng, 0.2) as other,
+        flaky_proxy(endpoint, rng, 0.2) as one,
+        flaky_proxy(endpoint, rng, 0.2) as other,
         AsyncClient([one, other], timeout_s=20) as client,
     ):
         keys = [b"counter/%d" % number for number in range(8)]
@@ -274,13 +274,13 @@ async def test_increments_over_a_flaky_link_are_applied_once(endpoint: str, stor
 
 
 async def test_level_one_writes_over_a_flaky_link_are_applied_once(endpoint: str, store: MemoryStore) -> None:
-    async with cutting(endpoint, random.Random(4), 0.3) as bad, AsyncClient([bad], timeout_s=20) as client:
+    async with flaky_proxy(endpoint, random.Random(4), 0.3) as bad, AsyncClient([bad], timeout_s=20) as client:
         results = [await client.put(b"k%d" % number, b"v", level="one") for number in range(100)]
         assert {(result.outcome, result.revision) for result in results} == {("pending", None)}
         assert client.retries > 10
         assert (await client.wait_receipt(results[0].receipt or "", timeout_s=0.1)).state == "pending"
         waiting = asyncio.create_task(client.wait_receipt(results[99].receipt or "", timeout_s=20))
-        store.hand_over()
+        store.commit_pending()
         receipts = [await client.receipt(result.receipt or "") for result in results]
         assert [(receipt.state, receipt.revision) for receipt in receipts] == [
             ("committed", number) for number in range(1, 101)
@@ -295,7 +295,7 @@ async def test_a_pending_write_is_read_at_level_one_without_a_revision(client: A
     assert record is not None
     assert (record.value, record.mod_revision, written.revision) == (b"v", 0, None)
     assert await client.get(b"k") is None
-    store.hand_over()
+    store.commit_pending()
     record = await client.get(b"k", level="all")
     assert record is not None
     assert record.mod_revision == 1
@@ -303,7 +303,7 @@ async def test_a_pending_write_is_read_at_level_one_without_a_revision(client: A
 
 async def test_session_expiry_of_an_idle_client_is_transparent(client: AsyncClient, store: MemoryStore) -> None:
     first = await client.put(b"k", b"1")
-    store.let_pass(600_001)
+    store.advance_log_time(600_001)
     second = await client.put(b"k", b"2", if_revision=first.revision)
     assert second.version == 2
     assert [call[0] for call in store.calls] == ["open_session", "put", "put", "open_session", "put"]
@@ -345,7 +345,7 @@ async def test_cancellation_coinciding_with_the_timeout_is_not_lost() -> None:
         await asyncio.Event().wait()
 
     loop = asyncio.get_running_loop()
-    async with misbehaving(silent) as paused, AsyncClient([paused], timeout_s=0.2, sessions=False) as client:
+    async with raw_server(silent) as paused, AsyncClient([paused], timeout_s=0.2, sessions=False) as client:
         started = loop.time()
         writing = asyncio.create_task(client.put(b"k", b"v"))
         await arrived.wait()

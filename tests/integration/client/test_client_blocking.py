@@ -28,9 +28,7 @@ from kvstore.client import (
 )
 from kvstore.errors import CannotConnect, ConnectionLost, DeadlineExceeded, NotFound, PreconditionFailed
 from kvstore.model.results import Record
-from tests.support.served_store import Served, served
-
-__all__ = ["served"]
+from tests.support.servers.http_server import ThreadedHttpServer
 
 
 @pytest.fixture
@@ -91,8 +89,8 @@ def test_watch_lease_lock_and_election_match_their_async_versions() -> None:
         assert properties <= public(other).keys()
 
 
-def test_reads_writes_and_errors_match_the_async_client(served: Served) -> None:
-    with Client([served.endpoint]) as client:
+def test_reads_writes_and_errors_match_the_async_client(http_server: ThreadedHttpServer) -> None:
+    with Client([http_server.endpoint]) as client:
         first = client.put(b"k", b"1", if_absent=True)
         with pytest.raises(PreconditionFailed) as refused:
             client.put(b"k", b"2", if_absent=True)
@@ -107,11 +105,11 @@ def test_reads_writes_and_errors_match_the_async_client(served: Served) -> None:
         assert client.cluster().leader == "n1"
         pending = client.put(b"one", b"v", level="one")
         assert client.wait_receipt(pending.receipt or "", timeout_s=0.05).state == "pending"
-    assert served.store.machine.sessions_open == 0
+    assert http_server.store.machine.sessions_open == 0
 
 
-def test_ranges_are_paginated(served: Served) -> None:
-    with Client([served.endpoint]) as client:
+def test_ranges_are_paginated(http_server: ThreadedHttpServer) -> None:
+    with Client([http_server.endpoint]) as client:
         keys = [b"k%04d" % number for number in range(2_500)]
         for key in keys[:25]:
             client.put(key, b"v")
@@ -123,9 +121,9 @@ def test_ranges_are_paginated(served: Served) -> None:
         next(left_early)
 
 
-def test_threads_share_one_client(served: Served) -> None:
+def test_threads_share_one_client(http_server: ThreadedHttpServer) -> None:
     before = len(client_threads())
-    with Client([served.endpoint]) as client:
+    with Client([http_server.endpoint]) as client:
 
         def count(key: bytes) -> None:
             revision = client.put(key, b"0", if_absent=True).revision
@@ -135,7 +133,7 @@ def test_threads_share_one_client(served: Served) -> None:
         with ThreadPoolExecutor(8) as pool:
             list(pool.map(count, [b"counter/%d" % number for number in range(8)]))
         assert len(client_threads()) == before + 1
-    assert served.store.revision == 8 * 21
+    assert http_server.store.revision == 8 * 21
 
 
 def test_deadline_holds_when_no_node_responds(silent: str) -> None:
@@ -185,18 +183,18 @@ def test_close_ends_calls_waiting_in_other_threads(silent: str) -> None:
         client.get(b"k")
 
 
-def test_garbage_collected_client_stops_its_thread(served: Served) -> None:
+def test_garbage_collected_client_stops_its_thread(http_server: ThreadedHttpServer) -> None:
     before = set(client_threads())
-    client = Client([served.endpoint])
+    client = Client([http_server.endpoint])
     (thread,) = set(client_threads()) - before
     del client
     thread.join(10)
     assert not thread.is_alive()
 
 
-def test_client_does_not_need_the_callers_event_loop(served: Served) -> None:
+def test_client_does_not_need_the_callers_event_loop(http_server: ThreadedHttpServer) -> None:
     async def inside() -> bytes | None:
-        with Client([served.endpoint]) as client:
+        with Client([http_server.endpoint]) as client:
             client.put(b"k", b"v")
             return client.get_value(b"k")
 

@@ -8,20 +8,20 @@ import pytest
 
 from kvstore.client import AsyncClient, Client, Event, txn
 from kvstore.errors import EventIdLow, EventNotPending, GroupExists, StreamFull, StreamNotFound
-from tests.integration.http_fixture import HttpFixture
+from tests.support.servers.http_server import HttpFixture
 
 
 @pytest.fixture
-async def fixture() -> AsyncIterator[HttpFixture]:
-    fixture = HttpFixture()
-    await fixture.server.start()
-    yield fixture
-    await fixture.server.close()
+async def node() -> AsyncIterator[HttpFixture]:
+    node = HttpFixture()
+    await node.server.start()
+    yield node
+    await node.server.close()
 
 
 @pytest.fixture
-async def client(fixture: HttpFixture) -> AsyncIterator[AsyncClient]:
-    host, port = fixture.server.address
+async def client(node: HttpFixture) -> AsyncIterator[AsyncClient]:
+    host, port = node.server.address
     async with AsyncClient(f"http://{host}:{port}") as client:
         yield client
 
@@ -102,9 +102,9 @@ async def test_event_is_processed_exactly_once_in_a_transaction(client: AsyncCli
     assert values(await client.events("s")) == ["1", "2"]
 
 
-async def test_blocking_client_supports_streams(fixture: HttpFixture) -> None:
+async def test_blocking_client_supports_streams(node: HttpFixture) -> None:
     def work() -> list[str]:
-        host, port = fixture.server.address
+        host, port = node.server.address
         with Client(f"http://{host}:{port}") as client:
             client.publish("s", {"n": "1"})
             return [next(iter(client.follow("s", after="0"))).text("n")]

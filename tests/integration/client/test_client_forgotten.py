@@ -6,9 +6,7 @@ import sys
 import pytest
 
 from tests.support.commands import environment
-from tests.support.served_store import Served, served
-
-__all__ = ["served"]
+from tests.support.servers.http_server import ThreadedHttpServer
 
 NOT_CLOSED = (
     "a client of kvstore was not closed: write 'with Client(...) as client:' or 'async with AsyncClient(...) as "
@@ -30,11 +28,11 @@ asyncio.run(main())
 """
 
 
-def program(served: Served, text: str) -> "subprocess.CompletedProcess[str]":
+def program(http_server: ThreadedHttpServer, text: str) -> "subprocess.CompletedProcess[str]":
     """Runs a user's program, prefixed with the imports of the clients."""
     return subprocess.run(
         [sys.executable, "-c", "import asyncio, os, sys\nfrom kvstore.client import AsyncClient, Client\n" + text],
-        env=environment() | {"KV_ENDPOINTS": served.endpoint},
+        env=environment() | {"KV_ENDPOINTS": http_server.endpoint},
         capture_output=True,
         text=True,
         timeout=60,
@@ -51,19 +49,19 @@ def program(served: Served, text: str) -> "subprocess.CompletedProcess[str]":
     ],
     ids=["blocking", "made outside", "made inside"],
 )
-def test_unclosed_client_warns_in_one_sentence(served: Served, text: str) -> None:
-    done = program(served, text)
+def test_unclosed_client_warns_in_one_sentence(http_server: ThreadedHttpServer, text: str) -> None:
+    done = program(http_server, text)
     assert (done.returncode, done.stdout, done.stderr) == (0, "b'v'\n", NOT_CLOSED)
 
 
-def test_closed_and_unused_clients_do_not_warn(served: Served) -> None:
-    done = program(served, f"Client(); AsyncClient()\nclient = Client()\n{USED}\nclient.close()")
+def test_closed_and_unused_clients_do_not_warn(http_server: ThreadedHttpServer) -> None:
+    done = program(http_server, f"Client(); AsyncClient()\nclient = Client()\n{USED}\nclient.close()")
     assert (done.returncode, done.stdout, done.stderr) == (0, "b'v'\n", "")
 
 
 @pytest.mark.parametrize("options", ["", "batching=True"])
-def test_use_from_a_second_event_loop_gives_a_clear_error(served: Served, options: str) -> None:
-    done = program(served, f"client = AsyncClient({options})\n" + "asyncio.run(client.put('k', 'v'))\n" * 2)
+def test_use_from_a_second_event_loop_gives_a_clear_error(http_server: ThreadedHttpServer, options: str) -> None:
+    done = program(http_server, f"client = AsyncClient({options})\n" + "asyncio.run(client.put('k', 'v'))\n" * 2)
     assert done.returncode == 1
     assert done.stderr.splitlines()[-1].endswith(
         "this client belongs to another event loop; make one in each: 'async with AsyncClient(...) as client:'"
@@ -72,7 +70,7 @@ def test_use_from_a_second_event_loop_gives_a_clear_error(served: Served, option
     assert "aiohttp" not in done.stderr
     # Closing the client from another loop is allowed, and it can be used again afterwards.
     done = program(
-        served,
+        http_server,
         f"client = AsyncClient({options})\n{USED_ASYNC}" + "asyncio.run(use())\nasyncio.run(client.close())\n" * 2,
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "b'v'\n" * 2, "")
@@ -141,7 +139,9 @@ NOT_STARTED = "The mirror is not started in this process. Use 'await' or 'async 
 @pytest.mark.parametrize(
     ("text", "refusals"), [(FORKED, OF_PARENT * 3), (FORKED_ASYNC, OF_PARENT + NOT_STARTED)], ids=["blocking", "async"]
 )
-def test_forked_child_reconnects_without_affecting_its_parent(served: Served, text: str, refusals: str) -> None:
+def test_forked_child_reconnects_without_affecting_its_parent(
+    http_server: ThreadedHttpServer, text: str, refusals: str
+) -> None:
     # Python 3.12 and later warn of any fork in a process with threads.
-    done = program(served, "import warnings; warnings.filterwarnings('ignore', '.*use of fork')\n" + text)
+    done = program(http_server, "import warnings; warnings.filterwarnings('ignore', '.*use of fork')\n" + text)
     assert (done.returncode, done.stdout, done.stderr) == (0, refusals + "wrote 1 v\nb'w' 2 0\n", "")

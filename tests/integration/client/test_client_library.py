@@ -18,11 +18,7 @@ from kvstore.errors import (
     PreconditionFailed,
     StreamNotFound,
 )
-from tests.integration.http_fixture import HttpFixture
-from tests.support.connected_clients import connect, kv
-from tests.support.served_store import Served, served
-
-__all__ = ["kv", "served"]
+from tests.support.servers.http_server import HttpFixture, ThreadedHttpServer, connect
 
 
 async def test_text_and_json_round_trip_and_absent_key_gives_default(kv: AsyncClient) -> None:
@@ -41,8 +37,8 @@ async def test_text_and_json_round_trip_and_absent_key_gives_default(kv: AsyncCl
 
 
 @pytest.mark.parametrize("batching", [False, True])
-async def test_a_failed_condition_names_the_key(fixture: HttpFixture, batching: bool) -> None:
-    async with connect(fixture, batching=batching) as kv:
+async def test_a_failed_condition_names_the_key(node: HttpFixture, batching: bool) -> None:
+    async with connect(node, batching=batching) as kv:
         revision = (await kv.put("greeting", "hello")).revision
         for call, kind, fact in (
             (kv.put("greeting", "x", if_absent=True), PreconditionFailed, f"already exists (revision {revision})"),
@@ -100,10 +96,10 @@ class LosingResponses(HttpTransport):
 
 @pytest.mark.parametrize("ttl", [None, 60])
 async def test_each_increment_counts_once_under_contention_and_lost_responses(
-    fixture: HttpFixture, ttl: int | None
+    node: HttpFixture, ttl: int | None
 ) -> None:
     async def count() -> list[int]:
-        async with connect(fixture, transport=LosingResponses()) as kv:
+        async with connect(node, transport=LosingResponses()) as kv:
             values = [
                 value for _ in range(2) for value in await asyncio.gather(*(kv.increment("n", ttl=ttl) for _ in "ab"))
             ]
@@ -112,7 +108,7 @@ async def test_each_increment_counts_once_under_contention_and_lost_responses(
 
     counted = await asyncio.gather(*(count() for _ in range(3)))
     assert sorted(value for values in counted for value in values) == list(range(1, 13))
-    assert fixture.store.records[b"n"].value == b"12"
+    assert node.store.records[b"n"].value == b"12"
 
 
 async def test_concurrent_increments_of_one_client_are_one_write(kv: AsyncClient) -> None:
@@ -131,18 +127,18 @@ async def test_counter_keeps_the_ttl_of_its_first_increment(kv: AsyncClient) -> 
     assert await kv.increment("n", ttl=60) == 1
 
 
-async def test_invalid_increment_changes_nothing(kv: AsyncClient, fixture: HttpFixture) -> None:
+async def test_invalid_increment_changes_nothing(kv: AsyncClient, node: HttpFixture) -> None:
     await kv.put("text", "blue")
     with pytest.raises(ValueError, match="The value of 'text' is not an integer. Nothing was changed."):
         await kv.increment("text")
     await kv.put("big", str(2**63 - 2))
     results = await asyncio.gather(kv.increment("big", 2), kv.increment("big"), return_exceptions=True)
     assert (type(results[0]), results[1]) == (OverflowError, 2**63 - 1)
-    fixture.store.fail = NoQuorum("no majority", read=True)
+    node.store.fail = NoQuorum("no majority", read=True)
     with pytest.raises(NoQuorum) as raised:
         await kv.increment("n")
     assert raised.value.outcome == "not_applied"
-    fixture.store.fail = None
+    node.store.fail = None
     assert await kv.increment("n") == 1
 
 
@@ -188,8 +184,8 @@ async def test_a_run_that_lost_its_lock_is_not_recorded(kv: AsyncClient) -> None
 # -- closing
 
 
-async def test_closing_ends_the_loops_of_other_tasks(fixture: HttpFixture) -> None:
-    kv = connect(fixture)
+async def test_closing_ends_the_loops_of_other_tasks(node: HttpFixture) -> None:
+    kv = connect(node)
     await kv.put("k", "v")
     await kv.publish("s", {"n": "1"})
     loops = [kv.watch("k", start=1), kv.follow("s", after="0"), kv.elect("e").observe()]
@@ -201,19 +197,19 @@ async def test_closing_ends_the_loops_of_other_tasks(fixture: HttpFixture) -> No
     assert await asyncio.wait_for(waiting, 60) == ["ended"] * 3
 
 
-async def test_closing_fails_an_increment_in_progress(fixture: HttpFixture) -> None:
-    kv = connect(fixture)
-    fixture.store.gate = asyncio.Event()
+async def test_closing_fails_an_increment_in_progress(node: HttpFixture) -> None:
+    kv = connect(node)
+    node.store.gate = asyncio.Event()
     waiting = asyncio.ensure_future(kv.increment("n"))
-    await fixture.store.entered.wait()
+    await node.store.entered.wait()
     await kv.close()
     with pytest.raises(ConnectionLost):
         await waiting
-    fixture.store.gate.set()
+    node.store.gate.set()
 
 
-def test_closing_ends_the_loops_of_other_threads(served: Served) -> None:
-    with ThreadPoolExecutor(3) as pool, Client(served.endpoint, timeout_s=60) as kv:
+def test_closing_ends_the_loops_of_other_threads(http_server: ThreadedHttpServer) -> None:
+    with ThreadPoolExecutor(3) as pool, Client(http_server.endpoint, timeout_s=60) as kv:
         kv.put("k", "v")
         kv.publish("s", {"n": "1"})
         loops = [kv.watch("k", start=1), kv.follow("s", after="0"), kv.elect("e").observe()]

@@ -10,11 +10,7 @@ import pytest
 from kvstore import limits
 from kvstore.client import AsyncClient, Client, Put, txn
 from kvstore.client.http_transport import HttpTransport
-from tests.integration.http_fixture import HttpFixture
-from tests.support.connected_clients import connect, kv
-from tests.support.served_store import Served, served
-
-__all__ = ["kv", "served"]
+from tests.support.servers.http_server import HttpFixture, ThreadedHttpServer, connect
 
 
 async def test_mirror_has_all_keys_and_applies_revisions_atomically(kv: AsyncClient, monkeypatch) -> None:
@@ -52,9 +48,9 @@ class HeldWatches(HttpTransport):
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-async def test_late_watch_neither_misses_changes_nor_regresses(fixture: HttpFixture, compacted: bool) -> None:
+async def test_late_watch_neither_misses_changes_nor_regresses(node: HttpFixture, compacted: bool) -> None:
     transport = HeldWatches()
-    async with connect(fixture, transport=transport) as kv:
+    async with connect(node, transport=transport) as kv:
         await kv.put("c/gone", "0")
         mirror = await kv.mirror("c/")
         seen = asyncio.Queue()
@@ -92,8 +88,8 @@ async def test_broken_value_or_callback_is_logged_and_mirror_continues(kv: Async
     assert "ZeroDivisionError" in caplog.text
 
 
-def test_blocking_callbacks_may_use_the_client_without_stalling_the_mirror(served: Served) -> None:
-    with Client(served.endpoint, timeout_s=60) as kv:
+def test_blocking_callbacks_may_use_the_client_without_stalling_the_mirror(http_server: ThreadedHttpServer) -> None:
+    with Client(http_server.endpoint, timeout_s=60) as kv:
         settings = kv.mirror("config/")
         with pytest.raises(TypeError, match="For a coroutine function use AsyncClient"):
             settings.on_change(asyncio.sleep)

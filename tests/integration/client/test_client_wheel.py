@@ -13,9 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.served_store import Served, served
-
-__all__ = ["served"]
+from tests.support.servers.http_server import ThreadedHttpServer
 
 ROOT = Path(__file__).resolve().parents[3]
 PROGRAM = """
@@ -44,7 +42,7 @@ def build(project: Path, folder: Path) -> Path:
     return wheel
 
 
-def test_the_client_wheel_works_alone(served: Served, tmp_path: Path) -> None:
+def test_the_client_wheel_works_alone(http_server: ThreadedHttpServer, tmp_path: Path) -> None:
     wheel = build(ROOT / "client-wheel", tmp_path / "dist")
     site = tmp_path / "site"
     with zipfile.ZipFile(wheel) as archive:
@@ -59,7 +57,7 @@ def test_the_client_wheel_works_alone(served: Served, tmp_path: Path) -> None:
     for name in (re.match(r"\w+", requirement)[0] for requirement in declared):
         (site / name).symlink_to(Path(importlib.util.find_spec(name).origin).parent)
     # Without site-packages, the environment and the current folder.
-    command = [sys.executable, "-I", "-S", "-B", "-c", PROGRAM, site, served.endpoint]
+    command = [sys.executable, "-I", "-S", "-B", "-c", PROGRAM, site, http_server.endpoint]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert (done.stdout, done.stderr) == ("blue 1\n", "")
 

@@ -11,7 +11,7 @@ from kvstore.client import Client, DeadlineExceeded, Put, txn
 from kvstore.client.http_transport import HttpTransport
 from kvstore.errors import NoQuorum
 from kvstore.testing import InProcessStore
-from tests.support.scripted_net import problem
+from tests.support.fakes.scripted_transport import problem
 from tests.support.steady import PATIENCE_S, wait_for
 
 

@@ -14,8 +14,8 @@ from kvstore.client.retry import Pacing
 from kvstore.client.txn import Put
 from kvstore.errors import LeaseLost
 from kvstore.util.clock import SystemClock
-from tests.integration.http_fixture import HttpFixture
-from tests.integration.memory_store import MS
+from tests.support.servers.http_server import HttpFixture
+from tests.support.servers.memory_store import WALL_MS
 
 PATIENCE_S = 20.0
 
@@ -23,8 +23,8 @@ Taking = Callable[..., object]
 
 
 @pytest.fixture
-def endpoint(fixture: HttpFixture) -> str:
-    host, port = fixture.server.address
+def endpoint(node: HttpFixture) -> str:
+    host, port = node.server.address
     return f"http://{host}:{port}"
 
 
@@ -49,7 +49,7 @@ KINDS = pytest.mark.parametrize("kind", [lock, election])
 
 @KINDS
 async def test_free_lock_is_acquired_immediately_and_held_lock_names_holder(
-    client: AsyncClient, kind: Callable, fixture: HttpFixture
+    client: AsyncClient, kind: Callable, node: HttpFixture
 ) -> None:
     held, take = kind(client)
     await take(wait_s=0)
@@ -58,7 +58,7 @@ async def test_free_lock_is_acquired_immediately_and_held_lock_names_holder(
         await take(wait_s=0)
     assert isinstance(late.value, LockTimeout)
     assert late.value.holder == Leader(b"me", held.key, held.token)
-    assert late.value.since == datetime.fromtimestamp(MS // 1000, UTC)
+    assert late.value.since == datetime.fromtimestamp(WALL_MS // 1000, UTC)
     assert f"is held by me (token {held.token}, key {held.key.decode()}, since 2023-11-14 22:13:20 UTC)" in str(
         late.value
     )
@@ -116,7 +116,7 @@ async def test_lock_object_is_reusable_and_excludes_its_other_users(client: Asyn
     assert await client.leases() == []
 
 
-async def test_threads_share_a_lock_like_a_threading_lock(fixture: HttpFixture, endpoint: str) -> None:
+async def test_threads_share_a_lock_like_a_threading_lock(node: HttpFixture, endpoint: str) -> None:
     def count() -> int:
         with Client([endpoint], timeout_s=PATIENCE_S) as client, ThreadPoolExecutor(4) as pool:
             shared, together, counter = client.lock("l"), threading.Barrier(4), [0]

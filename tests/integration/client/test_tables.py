@@ -10,7 +10,7 @@ from kvstore.client import AsyncClient
 from kvstore.client.tables import Entry, NotARow, Table
 from kvstore.client.watch import AsyncWatch
 from kvstore.errors import PreconditionFailed
-from tests.integration.http_fixture import HttpFixture
+from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 
 
@@ -21,8 +21,8 @@ class Resource(msgspec.Struct):
 
 
 @pytest.fixture
-async def client(fixture: HttpFixture) -> AsyncIterator[AsyncClient]:
-    host, port = fixture.server.address
+async def client(node: HttpFixture) -> AsyncIterator[AsyncClient]:
+    host, port = node.server.address
     async with AsyncClient([f"http://{host}:{port}"]) as client:
         yield client
 

@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 from kvstore.etcd.methods import METHODS
 from kvstore.etcd.proto import rpc_pb2
 from kvstore.etcd.records import inside, span
-from tests.integration.etcd_fixture import EtcdFixture
-from tests.support.etcd_permissions import RIGHTS, check_rights
 from tests.support.programs.etcd import MISSING, PROGRAM, Etcd, Stub, channel
+from tests.support.security.etcd_permissions import PERMISSION_CASES, check_range_permissions
+from tests.support.servers.etcd_server import EtcdFixture
 
 pytestmark = pytest.mark.skipif(PROGRAM is None, reason=MISSING)
 
@@ -296,14 +296,14 @@ def pair(runner: asyncio.Runner, tmp_path_factory: pytest.TempPathFactory) -> It
     async def side(address: str) -> Side:
         return Side(Stub(channel(address)))
 
-    fixture = EtcdFixture()
-    runner.run(fixture.server.start())
+    node = EtcdFixture()
+    runner.run(node.server.start())
     with Etcd(tmp_path_factory.mktemp("etcd")) as real:
-        theirs, ours = (runner.run(side(at)) for at in (real.address, "{}:{}".format(*fixture.server.address)))
+        theirs, ours = (runner.run(side(at)) for at in (real.address, "{}:{}".format(*node.server.address)))
         yield Pair(theirs, ours)
         for each in (theirs, ours):
             runner.run(each.stub.channel.close())
-    runner.run(fixture.server.close())
+    runner.run(node.server.close())
 
 
 def compare(runner: asyncio.Runner, pair: Pair, sequences: st.SearchStrategy[Any], count: int) -> None:
@@ -327,4 +327,4 @@ def test_watches_match_etcd(runner: asyncio.Runner, pair: Pair, count: int) -> N
 
 def test_permissions_match_etcd(runner: asyncio.Runner, pair: Pair) -> None:
     """etcd's behaviour is the reference. Before 3.5.33, a user who could watch a key could watch all later keys too."""
-    runner.run(check_rights(pair.theirs.stub, [each for each in RIGHTS if each[1][1] != "\0"]))
+    runner.run(check_range_permissions(pair.theirs.stub, [each for each in PERMISSION_CASES if each[1][1] != "\0"]))

@@ -17,9 +17,9 @@ from kvstore.model import commands
 from kvstore.model.primitives import Level
 from kvstore.runtime.early_listener import listen_early
 from kvstore.telemetry.metrics import ROWS
-from tests.integration.etcd_fixture import EtcdFixture, b64
-from tests.integration.http_fixture import Reply, Wire
 from tests.support.request_limits import memory_grows_by_at_most, refuse_all
+from tests.support.servers.etcd_server import EtcdFixture, b64
+from tests.support.servers.http_server import HttpConnection, Reply
 from tests.support.steady import eventually
 from tests.support.store.machines import small_machine
 
@@ -28,32 +28,32 @@ ALL = {"key": "AA==", "range_end": "AA=="}
 
 @pytest.fixture
 async def etcd() -> AsyncIterator[EtcdFixture]:
-    fixture = EtcdFixture()
-    await fixture.server.start()
-    yield fixture
-    for wire in fixture.wires:
-        wire.writer.close()
-    await fixture.server.close()
+    node = EtcdFixture()
+    await node.server.start()
+    yield node
+    for conn in node.connections:
+        conn.writer.close()
+    await node.server.close()
 
 
 async def put(etcd: EtcdFixture, key: str, value: str = "v", **more: Any) -> Any:
     return await etcd.post("kv/put", key=b64(key), value=b64(value), **more)
 
 
-async def begun(etcd: EtcdFixture, **asked: Any) -> Wire:
+async def begun(etcd: EtcdFixture, **asked: Any) -> HttpConnection:
     """Opens a connection and creates a watch on it."""
-    wire = await etcd.wire()
+    conn = await etcd.connect()
     body = json.dumps({"create_request": asked}).encode()
-    await wire.send(b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
-    assert (await wire.reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200")
-    assert (await told(wire))["created"]
-    return wire
+    await conn.send(b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+    assert (await conn.reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200")
+    assert (await told(conn))["created"]
+    return conn
 
 
-async def told(wire: Wire) -> Any:
+async def told(conn: HttpConnection) -> Any:
     """The next response of a stream."""
-    size = int(await wire.reader.readline(), 16)
-    return json.loads((await wire.reader.readexactly(size + 2))[:-2])["result"]
+    size = int(await conn.reader.readline(), 16)
+    return json.loads((await conn.reader.readexactly(size + 2))[:-2])["result"]
 
 
 # -- the form of responses
@@ -109,17 +109,17 @@ async def test_every_error_is_an_object(
     etcd: EtcdFixture, method: str, path: str, body: bytes | None, status: int, code: int
 ) -> None:
     """A client that reads a number in place of an object (Patroni) gives up its leadership."""
-    reply = await etcd.ask(method, path, body=body)
+    reply = await etcd.request(method, path, body=body)
     assert (reply.status, reply.json["code"]) == (status, code)
     assert reply.json["error"] == reply.json["message"] != ""
 
 
 async def test_internal_error_is_also_an_object(etcd: EtcdFixture) -> None:
     etcd.store.fail = ZeroDivisionError("a fault")
-    reply = await etcd.ask("POST", "/v3/kv/put", body=b'{"key":"YQ=="}')
+    reply = await etcd.request("POST", "/v3/kv/put", body=b'{"key":"YQ=="}')
     assert (reply.status, reply.json["code"]) == (500, 13)
     assert "fault" not in reply.json["error"]
-    reply = await etcd.ask("POST", "/v3/lease/keepalive", body=b'{"ID":"1152921504606846977"}')
+    reply = await etcd.request("POST", "/v3/lease/keepalive", body=b'{"ID":"1152921504606846977"}')
     assert (reply.status, reply.json["error"]["grpc_code"], reply.json["error"]["http_code"]) == (500, 13, 500)
 
 
@@ -135,25 +135,25 @@ async def test_loss_of_quorum_sends_clients_to_the_next_node(
 ) -> None:
     monkeypatch.setattr("kvstore.limits.TIMEOUT_MS_DEFAULT", 100)
     etcd.store.fail = error
-    reply = await etcd.ask("POST", "/v3/kv/put", body=b'{"key":"YQ=="}')
+    reply = await etcd.request("POST", "/v3/kv/put", body=b'{"key":"YQ=="}')
     assert (reply.status, reply.json["code"], reply.json["error"]) == (status, 14, text)
 
 
 async def test_connection_is_reused_and_closed_on_an_invalid_head(etcd: EtcdFixture) -> None:
-    wire = await etcd.wire()
+    conn = await etcd.connect()
     for _ in range(2):
-        assert (await wire.ask("POST", "/v3/kv/range", body=b'{"key":"YQ=="}')).status == 200
-    await wire.send(b"nonsense\r\n\r\n")
-    reply: Reply = await wire.reply()
+        assert (await conn.request("POST", "/v3/kv/range", body=b'{"key":"YQ=="}')).status == 200
+    await conn.send(b"nonsense\r\n\r\n")
+    reply: Reply = await conn.reply()
     assert (reply.status, reply.json["code"]) == (400, 3)
-    assert await wire.closed()
+    assert await conn.closed()
 
 
 async def test_cross_origin_requests_are_refused(etcd: EtcdFixture) -> None:
     body = b'{"key":"YQ=="}'
-    reply = await etcd.ask("POST", "/v3/kv/put", "Sec-Fetch-Site: cross-site", "Origin: http://evil", body=body)
+    reply = await etcd.request("POST", "/v3/kv/put", "Sec-Fetch-Site: cross-site", "Origin: http://evil", body=body)
     assert (reply.status, reply.json["code"]) == (403, 7)
-    assert (await etcd.ask("POST", "/v3/kv/put", "Origin: http://evil", body=body)).status == 403
+    assert (await etcd.request("POST", "/v3/kv/put", "Origin: http://evil", body=body)).status == 403
     assert etcd.store.revision == 0
 
 
@@ -163,7 +163,7 @@ async def test_metrics_have_the_names_that_etcd_dashboards_query(etcd: EtcdFixtu
     etcd.metrics.watch("kv_raft_leader_changes_total", lambda: 3)
     await put(etcd, "k")
     await put(etcd, "")
-    lines = (await etcd.ask("GET", "/metrics")).body.decode().splitlines()
+    lines = (await etcd.request("GET", "/metrics")).body.decode().splitlines()
     labels = 'grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"'
     assert {
         "kv_raft_has_leader 1.0",
@@ -180,11 +180,11 @@ async def test_metrics_have_the_names_that_etcd_dashboards_query(etcd: EtcdFixtu
 async def test_private_metrics_require_authentication(etcd: EtcdFixture) -> None:
     await etcd.post("auth/user/add", name="root", password="a long password")
     await etcd.post("auth/enable")
-    assert (await etcd.ask("GET", "/metrics")).status == 200
+    assert (await etcd.request("GET", "/metrics")).status == 200
     etcd.server.services.gate.metrics_private = True
-    assert (await etcd.ask("GET", "/metrics")).json["error"] == "etcdserver: user name is empty"
+    assert (await etcd.request("GET", "/metrics")).json["error"] == "etcdserver: user name is empty"
     token = (await etcd.post("auth/authenticate", name="root", password="a long password"))["token"]
-    assert (await etcd.ask("GET", "/metrics", f"Authorization: {token}")).status == 200
+    assert (await etcd.request("GET", "/metrics", f"Authorization: {token}")).status == 200
 
 
 async def test_granting_to_the_role_root_changes_nothing(etcd: EtcdFixture) -> None:
@@ -206,22 +206,22 @@ async def test_a_client_that_connects_while_the_node_starts_is_served() -> None:
     assert listen_early(*listening.getsockname()) is None  # the server reports that the address is in use
     reader, writer = await asyncio.open_connection(*listening.getsockname())
     writer.write(b"GET /version HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-    fixture = EtcdFixture()
-    await fixture.server.start(listening)
+    node = EtcdFixture()
+    await node.server.start(listening)
     try:
         assert b"etcdserver" in await asyncio.wait_for(reader.read(), 60)
     finally:
         writer.close()
-        await fixture.server.close()
+        await node.server.close()
 
 
 async def test_version_and_health_are_served(etcd: EtcdFixture) -> None:
-    version = (await etcd.ask("GET", "/version")).json
+    version = (await etcd.request("GET", "/version")).json
     assert tuple(map(int, version["etcdserver"].split("."))) >= (3, 5, 13)
     assert version["etcdcluster"] == "3.5.0"
-    assert (await etcd.ask("GET", "/health")).json == {"health": "true", "reason": ""}
+    assert (await etcd.request("GET", "/health")).json == {"health": "true", "reason": ""}
     etcd.store.not_ready = "no leader is known"
-    reply = await etcd.ask("GET", "/health")
+    reply = await etcd.request("GET", "/health")
     assert (reply.status, reply.json["health"]) == (503, "false")
 
 
@@ -327,12 +327,12 @@ async def test_watch_reports_changes_from_a_revision_with_previous_values(etcd: 
     await put(etcd, "a", "1")
     await put(etcd, "b", "1")
     await put(etcd, "a", "2")
-    wire = await begun(etcd, key=b64("a"), start_revision="2", prev_kv=True)
-    first, second = (await told(wire))["events"]
+    conn = await begun(etcd, key=b64("a"), start_revision="2", prev_kv=True)
+    first, second = (await told(conn))["events"]
     assert (first["kv"]["mod_revision"], "prev_kv" in first) == ("2", False)
     assert (second["kv"]["mod_revision"], second["prev_kv"]["value"]) == ("4", b64("1"))
     await etcd.post("kv/deleterange", key=b64("a"))
-    response = await told(wire)
+    response = await told(conn)
     assert response["header"]["revision"] == "5"
     (deleted,) = response["events"]
     assert deleted["kv"] == {"key": b64("a"), "mod_revision": "5"}
@@ -340,7 +340,7 @@ async def test_watch_reports_changes_from_a_revision_with_previous_values(etcd: 
 
 
 async def test_range_watch_omits_keys_outside_the_range(etcd: EtcdFixture) -> None:
-    wire = await begun(etcd, key=b64("ab"), range_end=b64("ad"), filters=["NODELETE"])
+    conn = await begun(etcd, key=b64("ab"), range_end=b64("ad"), filters=["NODELETE"])
     for key in ("aa", "ab", "ad", "ac"):
         await put(etcd, key)
     await etcd.post("kv/deleterange", key=b64("ab"))
@@ -349,7 +349,7 @@ async def test_range_watch_omits_keys_outside_the_range(etcd: EtcdFixture) -> No
     while b64("end") not in keys:
         keys += [
             event["kv"]["key" if event["kv"]["value"] == b64("v") else "value"]
-            for event in (await told(wire))["events"]
+            for event in (await told(conn))["events"]
         ]
     assert keys == [b64("ab"), b64("ac"), b64("end")]
 
@@ -366,48 +366,48 @@ async def test_serializable_read_needs_no_majority(etcd: EtcdFixture) -> None:
 
 async def test_creating_a_watch_needs_no_majority(etcd: EtcdFixture) -> None:
     await put(etcd, "a")
-    wire = await begun(etcd, key=b64("a"))
+    conn = await begun(etcd, key=b64("a"))
     calls = [call[0] for call in etcd.store.calls]
     assert "freshen" not in calls
     assert ("watch", b"a", False, 2) in [call[:4] for call in etcd.store.calls]
     await put(etcd, "a", "2")
-    assert (await told(wire))["events"][0]["kv"]["value"] == b64("2")
+    assert (await told(conn))["events"][0]["kv"]["value"] == b64("2")
 
 
 async def test_watch_can_start_at_the_reported_compact_revision(etcd: EtcdFixture) -> None:
     for key in ("a", "b", "a", "b"):
         await put(etcd, key)
     await etcd.post("kv/compaction", revision=4)
-    wire = await begun(etcd, **ALL, start_revision=2)
-    ended = await told(wire)
+    conn = await begun(etcd, **ALL, start_revision=2)
+    ended = await told(conn)
     assert (ended["canceled"], ended["compact_revision"]) == (True, "4")
-    wire = await begun(etcd, **ALL, start_revision=ended["compact_revision"])
-    assert [event["kv"]["mod_revision"] for event in (await told(wire))["events"]] == ["4"]
-    assert [event["kv"]["mod_revision"] for event in (await told(wire))["events"]] == ["5"]
+    conn = await begun(etcd, **ALL, start_revision=ended["compact_revision"])
+    assert [event["kv"]["mod_revision"] for event in (await told(conn))["events"]] == ["4"]
+    assert [event["kv"]["mod_revision"] for event in (await told(conn))["events"]] == ["5"]
 
 
 async def test_slow_watcher_receives_every_event(etcd: EtcdFixture, monkeypatch: Any) -> None:
     monkeypatch.setattr("kvstore.limits.WATCH_QUEUE_CHANGES_MAX", 2)
-    wire = await begun(etcd, **ALL)
+    conn = await begun(etcd, **ALL)
     for number in range(20):  # without yielding to the reader, so its queue fills
-        etcd.store._apply(commands.put(b"%d" % number, b""))
+        etcd.store.apply(commands.put(b"%d" % number, b""))
     seen: list[int] = []
     while len(seen) < 20:
-        seen += [int(event["kv"]["mod_revision"]) for event in (await told(wire))["events"]]
+        seen += [int(event["kv"]["mod_revision"]) for event in (await told(conn))["events"]]
     assert seen == list(range(2, 22))
 
 
 async def test_slow_watcher_misses_no_compacted_delete(etcd: EtcdFixture, monkeypatch: Any) -> None:
     monkeypatch.setattr("kvstore.limits.WATCH_QUEUE_CHANGES_MAX", 2)
     await put(etcd, "a")
-    wire = await begun(etcd, **ALL)
+    conn = await begun(etcd, **ALL)
     for number in range(2):  # they fill the queue
-        etcd.store._apply(commands.put(b"%d" % number, b""))
+        etcd.store.apply(commands.put(b"%d" % number, b""))
     deleted = etcd.store.revision + 1
-    etcd.store._apply(commands.delete(b"a"))
-    etcd.store._apply(commands.compact(deleted))
-    assert len((await told(wire))["events"]) == 2
-    events = (await told(wire))["events"]
+    etcd.store.apply(commands.delete(b"a"))
+    etcd.store.apply(commands.compact(deleted))
+    assert len((await told(conn))["events"]) == 2
+    events = (await told(conn))["events"]
     assert [(event.get("type"), event["kv"]) for event in events] == [
         ("DELETE", {"key": b64("a"), "mod_revision": str(deleted + 1)})
     ]
@@ -427,15 +427,15 @@ async def test_watch_from_the_compacted_revision_reports_all_its_changes(
     revision = (await etcd.post("kv/txn", success=requests))["header"]["revision"]
     await put(etcd, "b", "again")
     await etcd.post("kv/compaction", revision=revision)
-    wire = await begun(etcd, key=b64("b"), range_end=b64("e"), start_revision=revision)
-    events = (await told(wire))["events"]
+    conn = await begun(etcd, key=b64("b"), range_end=b64("e"), start_revision=revision)
+    events = (await told(conn))["events"]
     assert [(event.get("type", "PUT"), b64decode(event["kv"]["key"])) for event in events] == [
         ("DELETE", b"b"),
         ("PUT", b"c"),
         ("DELETE", b"d"),
     ]
     assert {event["kv"]["mod_revision"] for event in events} == {revision}
-    assert [event["kv"]["value"] for event in (await told(wire))["events"]] == [b64("again")]
+    assert [event["kv"]["value"] for event in (await told(conn))["events"]] == [b64("again")]
 
 
 async def test_watch_is_cancelled_if_tombstones_of_its_start_are_lost(etcd: EtcdFixture) -> None:
@@ -443,25 +443,25 @@ async def test_watch_is_cancelled_if_tombstones_of_its_start_are_lost(etcd: Etcd
     for key in "ab":
         await put(etcd, key)
     revision = int((await etcd.post("kv/deleterange", **ALL))["header"]["revision"])
-    wire = await begun(etcd, **ALL, start_revision=revision)
-    ended = await told(wire)
+    conn = await begun(etcd, **ALL, start_revision=revision)
+    ended = await told(conn)
     assert (ended["canceled"], ended["compact_revision"]) == (True, str(revision + 1))
-    wire = await begun(etcd, **ALL, start_revision=ended["compact_revision"])
+    conn = await begun(etcd, **ALL, start_revision=ended["compact_revision"])
     await put(etcd, "c")
-    assert (await told(wire))["events"][0]["kv"]["key"] == b64("c")
+    assert (await told(conn))["events"][0]["kv"]["key"] == b64("c")
 
 
 async def test_watch_ends_on_disconnect_and_fails_on_node_stop(etcd: EtcdFixture) -> None:
-    wire = await begun(etcd, key=b64("a"))
+    conn = await begun(etcd, key=b64("a"))
     watches = etcd.store.watches
     assert watches is not None
     assert len(watches) == 1
-    wire.writer.close()
+    conn.writer.close()
     await eventually(lambda: len(watches) == 0)
-    wire = await begun(etcd, key=b64("a"))
+    conn = await begun(etcd, key=b64("a"))
     await etcd.server.close()
-    size = int(await wire.reader.readline(), 16)
-    error = json.loads(await wire.reader.readexactly(size))["error"]
+    size = int(await conn.reader.readline(), 16)
+    error = json.loads(await conn.reader.readexactly(size))["error"]
     assert (error["grpc_code"], error["message"]) == (14, "etcdserver: server stopped")
 
 
@@ -480,12 +480,12 @@ async def test_cancelled_watch_with_unread_responses_leaks_no_task(etcd: EtcdFix
 
 
 async def test_disconnected_election_observer_releases_its_watch(etcd: EtcdFixture) -> None:
-    wire, body = await etcd.wire(), json.dumps({"name": b64("nobody")}).encode()
-    await wire.send(
+    conn, body = await etcd.connect(), json.dumps({"name": b64("nobody")}).encode()
+    await conn.send(
         b"POST /v3/election/observe HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
     )
     await eventually(lambda: etcd.store.watches is not None and len(etcd.store.watches) == 1)
-    wire.writer.close()
+    conn.writer.close()
     await eventually(lambda: etcd.store.watches is not None and len(etcd.store.watches) == 0)
 
 

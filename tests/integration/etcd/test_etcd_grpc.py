@@ -15,20 +15,20 @@ from kvstore.etcd.key_calls import KeyCalls
 from kvstore.etcd.proto import health_pb2, lock_pb2, rpc_pb2
 from kvstore.etcd.transactions import Plan
 from kvstore.model.commands import set_setting
-from tests.integration.etcd_fixture import EtcdFixture, b64
-from tests.support.etcd_permissions import ALL, check_rights, create
-from tests.support.http2 import ASKS, TURNS, Client, data, server, turns
-from tests.support.pki import Pki
+from tests.support.fakes.http2_client import REQUEST_HEADERS, TURNS, FrameClient, data, run_until_idle, server
 from tests.support.programs.etcd import Stub, channel
+from tests.support.security.etcd_permissions import ALL_KEYS, check_range_permissions, watch_request
+from tests.support.security.pki import Pki
+from tests.support.servers.etcd_server import EtcdFixture, b64
 from tests.support.steady import eventually
 
 
 @pytest.fixture
 async def etcd() -> AsyncIterator[EtcdFixture]:
-    fixture = EtcdFixture()
-    await fixture.server.start()
-    yield fixture
-    await fixture.server.close()
+    node = EtcdFixture()
+    await node.server.start()
+    yield node
+    await node.server.close()
 
 
 @pytest.fixture
@@ -119,7 +119,7 @@ async def test_caller_is_authorized_by_its_roles(etcd: EtcdFixture, stub: Stub) 
 
 
 async def test_range_read_and_watch_need_grants_covering_the_whole_range(stub: Stub) -> None:
-    await check_rights(stub)
+    await check_range_permissions(stub)
 
 
 async def test_anonymous_read_racing_auth_enable_returns_no_data(etcd: EtcdFixture, stub: Stub) -> None:
@@ -173,7 +173,7 @@ async def test_call_requiring_a_leader_waits_for_an_election(
     wanted = (("hasleader", "true"),)
     etcd.consensus.leader = None
     watch = stub.Watch(metadata=wanted)
-    await watch.write(create(key=b"a"))
+    await watch.write(watch_request(key=b"a"))
     next_response = asyncio.ensure_future(watch.read())
     await asyncio.wait([next_response], timeout=0.1)
     assert not next_response.done()
@@ -212,7 +212,7 @@ async def test_waiting_for_a_leader_does_not_extend_the_deadline(etcd: EtcdFixtu
 async def test_wait_for_a_leader_ends_when_the_client_disconnects(etcd: EtcdFixture, stub: Stub) -> None:
     """Otherwise a client that keeps retrying while there is no leader would leak a waiting call each time."""
     etcd.store.fail = NoLeader("an election")
-    for name, request in (("Put", rpc_pb2.PutRequest(key=b"a")), ("Range", rpc_pb2.RangeRequest(**ALL))):
+    for name, request in (("Put", rpc_pb2.PutRequest(key=b"a")), ("Range", rpc_pb2.RangeRequest(**ALL_KEYS))):
         etcd.store.calls.clear()
         call = getattr(stub, name)(request, timeout=3_600)
         await eventually(lambda: len(etcd.store.calls) > 2)
@@ -225,17 +225,17 @@ async def test_wait_for_a_leader_ends_when_the_client_disconnects(etcd: EtcdFixt
 
 @pytest.mark.parametrize("name", ["Put", "Range"])
 async def test_incomplete_message_fails_only_its_own_call(etcd: EtcdFixture, name: str) -> None:
-    client = Client(server(etcd.server._grpc.serve, KeyCalls(etcd.server.services).begin))
-    asks = dict(ASKS) | {":path": f"/etcdserverpb.KV/{name}", "content-type": "application/grpc"}
+    client = FrameClient(server(etcd.server._grpc.serve, KeyCalls(etcd.server.services).begin))
+    asks = dict(REQUEST_HEADERS) | {":path": f"/etcdserverpb.KV/{name}", "content-type": "application/grpc"}
     for stream, body in ((1, b""), (3, b"\0\0")):
-        client.say(client.headers(stream, asks=asks.items()), data(stream, body, ends=True))
-        assert (await client.answer(stream))[0]["grpc-status"] == "13"
+        client.send(client.headers(stream, pseudo_headers=asks.items()), data(stream, body, ends=True))
+        assert (await client.response(stream))[0]["grpc-status"] == "13"
 
 
 async def test_values_larger_than_a_window_go_both_ways(stub: Stub) -> None:
     values = {b"%02d" % number: bytes([number]) * (1 << 20) for number in range(12)}
     await asyncio.gather(*[stub.put(key, value) for key, value in values.items()])
-    found = await asyncio.gather(*[stub.range(**ALL) for _ in range(3)])
+    found = await asyncio.gather(*[stub.range(**ALL_KEYS) for _ in range(3)])
     for each in found:
         assert {kv.key: kv.value for kv in each.kvs} == values
 
@@ -261,11 +261,11 @@ async def test_response_built_in_parts_equals_one_built_whole(
         {"min_mod_revision": 4, "limit": 3},
         {"max_mod_revision": 7, "limit": 6},
     ):
-        whole = await stub.range(**ALL, **request)
+        whole = await stub.range(**ALL_KEYS, **request)
         as_json = await etcd.post("kv/range", key="AA==", range_end="AA==", **request)
         with monkeypatch.context() as small:
             small.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 2)
-            assert await stub.range(**ALL, **request) == whole
+            assert await stub.range(**ALL_KEYS, **request) == whole
             assert await etcd.post("kv/range", key="AA==", range_end="AA==", **request) == as_json
     assert etcd.server._http2 is not None
     assert etcd.server.budget.used == 0
@@ -278,7 +278,7 @@ async def test_range_read_stops_when_the_client_disconnects(
     for number in range(20):
         await stub.put(b"%d" % number)
     etcd.store.gate = asyncio.Event()
-    call = stub.Range(rpc_pb2.RangeRequest(**ALL))
+    call = stub.Range(rpc_pb2.RangeRequest(**ALL_KEYS))
     etcd.store.calls.clear()
     await eventually(lambda: bool(etcd.store.calls))
     call.cancel()
@@ -297,17 +297,17 @@ async def test_oversized_response_is_refused_with_the_grpc_message(
         await stub.put(key, bytes(1_000))
     for request, expected in (({}, "(3045 vs. 2500)"), ({"sort_target": "MOD"}, "(4050 vs. 2500)")):
         with pytest.raises(grpc.aio.AioRpcError) as refused:
-            await stub.range(**ALL, **request)
+            await stub.range(**ALL_KEYS, **request)
         assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         assert refused.value.details() == f"grpc: trying to send message larger than max {expected}"
-    assert len((await stub.range(**ALL, limit=2)).kvs) == 2
-    shortened = await stub.range(**ALL, limit=10)
+    assert len((await stub.range(**ALL_KEYS, limit=2)).kvs) == 2
+    shortened = await stub.range(**ALL_KEYS, limit=10)
     assert ([kv.key for kv in shortened.kvs], shortened.more, shortened.count) == ([b"a", b"b", b"c"], True, 4)
     as_json = await etcd.post("kv/range", key="AA==", range_end="AA==", limit=10)
     assert (len(as_json["kvs"]), as_json["more"], as_json["count"]) == (3, True, "4")
-    assert len((await stub.range(**ALL, keys_only=True)).kvs) == 4
-    assert len((await stub.range(**ALL, sort_target="MOD", limit=1)).kvs) == 1
-    reply = await etcd.ask("POST", "/v3/kv/range", body=b'{"key":"AA==","range_end":"AA=="}')
+    assert len((await stub.range(**ALL_KEYS, keys_only=True)).kvs) == 4
+    assert len((await stub.range(**ALL_KEYS, sort_target="MOD", limit=1)).kvs) == 1
+    reply = await etcd.request("POST", "/v3/kv/range", body=b'{"key":"AA==","range_end":"AA=="}')
     assert (reply.status, reply.json["code"]) == (429, 8)
 
 
@@ -319,13 +319,13 @@ async def test_large_values_are_sent_without_being_retained(
     values = {key: key * 10_000 for key in (b"a", b"b", b"c", b"d")}
     for key, value in values.items():
         await stub.put(key, value)
-    whole = await stub.range(**ALL)
+    whole = await stub.range(**ALL_KEYS)
     assert ({kv.key: kv.value for kv in whole.kvs}, whole.more) == (values, False)
     monkeypatch.setattr("kvstore.limits.ETCD_RESPONSE_BYTES_MAX", 15_000)
-    shortened = await stub.range(**ALL, limit=10)
+    shortened = await stub.range(**ALL_KEYS, limit=10)
     assert (len(shortened.kvs), shortened.more) == (2, True)
     with pytest.raises(grpc.aio.AioRpcError, match="larger than max"):
-        await stub.range(**ALL)
+        await stub.range(**ALL_KEYS)
 
 
 async def test_every_write_kind_accepts_and_returns_the_largest_value(stub: Stub) -> None:
@@ -368,15 +368,15 @@ async def test_compare_and_swap_responds_as_any_transaction_does(monkeypatch: py
     ]
 
     async def responses() -> tuple[list[Any], int]:
-        fixture, found = EtcdFixture(), []
-        await fixture.server.start()
-        async with channel("{}:{}".format(*fixture.server.address)) as connection:
+        node, found = EtcdFixture(), []
+        await node.server.start()
+        async with channel("{}:{}".format(*node.server.address)) as connection:
             for request in requests:
                 try:
                     found.append(await Stub(connection).Txn(request))
                 except grpc.aio.AioRpcError as error:
                     found.append(error.details())
-        await fixture.server.close()
+        await node.server.close()
         return found, len(plans)
 
     plans: list[Plan] = []
@@ -418,7 +418,7 @@ async def test_history_outlasts_its_default_bounds_unless_they_were_set(etcd: Et
 async def test_one_stream_carries_many_watches(stub: Stub) -> None:
     stream = stub.Watch()
     for key in (b"a", b"b"):
-        await stream.write(create(key=key, prev_kv=True))
+        await stream.write(watch_request(key=key, prev_kv=True))
         assert (await stream.read()).created
     await stub.put(b"b", b"1")
     await stub.put(b"a", b"1")
@@ -451,7 +451,7 @@ async def test_keepalive_stream_renews_leases(stub: Stub) -> None:
 async def test_cancelled_lock_waiter_leaves_the_queue(etcd: EtcdFixture, stub: Stub, ends: str) -> None:
     held = await stub.Lock(lock_pb2.LockRequest(name=b"name"))
     waiting = stub.Lock(lock_pb2.LockRequest(name=b"name"), timeout=0.2 if ends == "deadline" else None)
-    while (await stub.range(**ALL)).count < 2:
+    while (await stub.range(**ALL_KEYS)).count < 2:
         await asyncio.sleep(0.01)
     if ends == "deadline":
         with pytest.raises(grpc.aio.AioRpcError) as late:
@@ -463,9 +463,9 @@ async def test_cancelled_lock_waiter_leaves_the_queue(etcd: EtcdFixture, stub: S
         waiting.cancel()
         await asyncio.sleep(0.2)
         etcd.store.fail = None
-    while (await stub.range(**ALL)).count > 1:
+    while (await stub.range(**ALL_KEYS)).count > 1:
         await asyncio.sleep(0.01)
-    assert (await stub.range(**ALL)).kvs[0].key == held.key
+    assert (await stub.range(**ALL_KEYS)).kvs[0].key == held.key
 
 
 async def test_holder_keeps_the_lock_after_cancelling_a_repeated_request(etcd: EtcdFixture, stub: Stub) -> None:
@@ -481,12 +481,12 @@ async def test_holder_keeps_the_lock_after_cancelling_a_repeated_request(etcd: E
     await asyncio.sleep(0.05)
     etcd.store.gate.set()
     await asyncio.sleep(0.1)
-    assert [kv.key for kv in (await stub.range(**ALL)).kvs] == [held.key]
+    assert [kv.key for kv in (await stub.range(**ALL_KEYS)).kvs] == [held.key]
 
 
 async def test_streams_end_with_an_error_that_makes_clients_fail_over(etcd: EtcdFixture, stub: Stub) -> None:
     watch, keeping = stub.Watch(), stub.LeaseKeepAlive()
-    await watch.write(create(key=b"a"))
+    await watch.write(watch_request(key=b"a"))
     await watch.read()
     await keeping.write(rpc_pb2.LeaseKeepAliveRequest(ID=1))
     await keeping.read()
@@ -501,7 +501,7 @@ async def test_streams_end_with_an_error_that_makes_clients_fail_over(etcd: Etcd
 async def test_cancelled_streams_are_freed(etcd: EtcdFixture, stub: Stub) -> None:
     streams = [stub.Watch() for _ in range(20)]
     for stream in streams:
-        await stream.write(create(key=b"a"))
+        await stream.write(watch_request(key=b"a"))
         await stream.read()
     grpc_door = etcd.server._grpc
     assert len(grpc_door._lasting) == 20
@@ -512,7 +512,7 @@ async def test_cancelled_streams_are_freed(etcd: EtcdFixture, stub: Stub) -> Non
 
 async def test_calls_work_over_tls_with_a_certificate(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "pki")
-    etcd = EtcdFixture(tls=pki.keeper("n1"))
+    etcd = EtcdFixture(tls=pki.reloader("n1"))
     await etcd.server.start()
     cert, key = pki.client("alice")
     credentials = grpc.ssl_channel_credentials(pki.ca.read_bytes(), key.read_bytes(), cert.read_bytes())
@@ -524,11 +524,11 @@ async def test_calls_work_over_tls_with_a_certificate(tmp_path: Path) -> None:
 
 async def test_message_flood_on_one_stream_does_not_starve_others(etcd: EtcdFixture) -> None:
     """An empty message has five bytes and gets no response."""
-    client = Client(server(etcd.server._grpc.serve))
-    asks = dict(ASKS) | {":path": "/etcdserverpb.Watch/Watch", "content-type": "application/grpc"}
-    client.say(client.headers(1, asks=asks.items()), data(1, bytes(15_000)))
-    await turns()
+    client = FrameClient(server(etcd.server._grpc.serve))
+    asks = dict(REQUEST_HEADERS) | {":path": "/etcdserverpb.Watch/Watch", "content-type": "application/grpc"}
+    client.send(client.headers(1, pseudo_headers=asks.items()), data(1, bytes(15_000)))
+    await run_until_idle()
     left = len(client.connection._streams[1].body)
     assert 15_000 - 5 * TURNS * limits.GRPC_MESSAGES_AT_ONCE_MAX <= left < 15_000
     client.transport.close()
-    await turns()
+    await run_until_idle()

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.etcd.proto.rpc_pb2 import PutRequest, RangeRequest
-from tests.integration.etcd_fixture import EtcdFixture, b64
-from tests.support.pki import Pki
+from tests.support.security.pki import Pki
+from tests.support.servers.etcd_server import EtcdFixture, b64
 
 needs_nghttp = pytest.mark.skipif(
     shutil.which("nghttp") is None, reason="nghttp is not here: cluster/install-extras.sh"
@@ -20,10 +20,10 @@ needs_nghttp = pytest.mark.skipif(
 
 @pytest.fixture
 async def etcd() -> AsyncIterator[EtcdFixture]:
-    fixture = EtcdFixture()
-    await fixture.server.start()
-    yield fixture
-    await fixture.server.close()
+    node = EtcdFixture()
+    await node.server.start()
+    yield node
+    await node.server.close()
 
 
 async def run(*command: str | Path) -> str:
@@ -65,7 +65,7 @@ async def test_http2_watch_runs_until_its_client_disconnects(etcd: EtcdFixture) 
 
 async def test_tls_negotiates_http2_and_accepts_http1(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "pki")
-    etcd = EtcdFixture(tls=pki.keeper("n1"))
+    etcd = EtcdFixture(tls=pki.reloader("n1"))
     await etcd.server.start()
     host, port = etcd.server.address
     for option, version in (("--http2", "2"), ("--http1.1", "1.1")):

@@ -9,22 +9,22 @@ from kvstore.client import AsyncClient, LockTimeout
 from kvstore.etcd.proto import lock_pb2
 from kvstore.http import HttpServer
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.etcd_fixture import EtcdFixture
 from tests.support.programs.etcd import Stub, channel
 from tests.support.programs.etcdctl import ETCDCTL, Ctl
+from tests.support.servers.etcd_server import EtcdFixture
 
 
 @pytest.fixture
 async def doors() -> AsyncIterator[tuple[AsyncClient, str]]:
     """An HTTP client and the etcd server's address, both for the same store."""
-    fixture = EtcdFixture()
-    http = HttpServer(fixture.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=1.0)
-    await fixture.server.start()
+    node = EtcdFixture()
+    http = HttpServer(node.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=1.0)
+    await node.server.start()
     await http.start()
     async with AsyncClient("http://{}:{}".format(*http.address)) as client:
-        yield client, "{}:{}".format(*fixture.server.address)
+        yield client, "{}:{}".format(*node.server.address)
     await http.close()
-    await fixture.server.close()
+    await node.server.close()
 
 
 async def taken(client: AsyncClient) -> bool:

@@ -10,8 +10,8 @@ from kvstore import limits
 from kvstore.etcd import events
 from kvstore.etcd.proto.rpc_pb2 import WatchCreateRequest, WatchProgressRequest, WatchRequest
 from kvstore.model import commands
-from tests.integration.etcd_fixture import EtcdFixture
 from tests.support.programs.etcd import Stub
+from tests.support.servers.etcd_server import EtcdFixture
 from tests.support.steady import eventually
 from tests.support.turns import TurnMeter
 
@@ -20,10 +20,10 @@ VALUE = bytes(256 << 10)
 
 @pytest.fixture
 async def etcd():
-    fixture = EtcdFixture()
-    await fixture.server.start()
-    yield fixture
-    await fixture.server.close()
+    node = EtcdFixture()
+    await node.server.start()
+    yield node
+    await node.server.close()
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ async def create(stream, count=1, **fields):
 async def write_while_unread(etcd):
     """Writes 12 MiB, and returns the revisions once the watch has been stuck for longer than the write timeout."""
     for _ in range(48):
-        etcd.store._apply(commands.put(b"k", VALUE))
+        etcd.store.apply(commands.put(b"k", VALUE))
     await eventually(lambda: etcd.store.watches.waiting()[1] > 0)
     await asyncio.sleep(10 * limits.HTTP_WRITE_S_MAX)
     return list(range(2, 50))
@@ -53,7 +53,7 @@ async def write_while_unread(etcd):
 async def test_progress_follows_events_of_all_watches_sharing_one_encoding(etcd, stream):
     await create(stream, 200, key=b"k")
     with mock.patch.object(events, "response_of", wraps=events.response_of) as encode, TurnMeter() as meter:
-        etcd.store._apply(commands.put(b"k", bytes(50_000)))
+        etcd.store.apply(commands.put(b"k", bytes(50_000)))
         await stream.write(WatchRequest(progress_request=WatchProgressRequest()))
         responses = [await stream.read() for _ in range(201)]
     assert sorted(response.watch_id for response in responses[:-1]) == list(range(200))
@@ -78,7 +78,7 @@ async def test_client_that_pauses_beyond_the_history_is_cancelled_as_compacted(e
     await create(stream, key=b"k")
     monkeypatch.setattr(limits, "WATCH_QUEUE_BYTES_MAX", len(VALUE))
     revisions, seen = await write_while_unread(etcd), []
-    etcd.store._apply(commands.compact(etcd.store.revision))
+    etcd.store.apply(commands.compact(etcd.store.revision))
     while not (response := await stream.read()).canceled:
         seen += [event.kv.mod_revision for event in response.events]
     assert seen == revisions[: len(seen)]

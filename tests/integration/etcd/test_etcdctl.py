@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.etcd_fixture import EtcdFixture
-from tests.support.pki import Pki
 from tests.support.programs.etcdctl import ETCDCTL, Ctl
+from tests.support.security.pki import Pki
+from tests.support.servers.etcd_server import EtcdFixture
 
 pytestmark = pytest.mark.skipif(ETCDCTL is None, reason="etcdctl is not here: cluster/install-extras.sh")
 
 
 @pytest.fixture
 async def etcd() -> AsyncIterator[EtcdFixture]:
-    fixture = EtcdFixture()
-    await fixture.server.start()
-    yield fixture
-    await fixture.server.close()
+    node = EtcdFixture()
+    await node.server.start()
+    yield node
+    await node.server.close()
 
 
 @pytest.fixture
@@ -107,7 +107,7 @@ async def test_members_and_their_state_are_shown(ctl: Ctl) -> None:
 
 async def test_etcdctl_connects_over_tls_with_a_certificate(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "pki")
-    etcd = EtcdFixture(tls=pki.keeper("n1", client_auth="required"))
+    etcd = EtcdFixture(tls=pki.reloader("n1", client_auth="required"))
     await etcd.server.start()
     cert, key = pki.client("alice")
     ctl = Ctl(f"https://127.0.0.1:{etcd.server.address[1]}")

@@ -23,8 +23,8 @@ from kvfleet.events.schedules import Run, RunState, Schedule, runs_of, schedules
 from kvfleet.process.program import Program
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
-from tests.integration.deploying import ME, NEVER_HEALTHY, SLEEPER, client, hosts, outcome
-from tests.integration.http_fixture import HttpFixture
+from tests.support.fleet.in_process_hosts import NEVER_HEALTHY, RUN_AS, SLEEPER, client, final_status, hosts
+from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 
 __all__ = ["client", "hosts"]
@@ -45,10 +45,10 @@ async def run(client: AsyncClient, name: str, script: str) -> tuple[int, bytes]:
 
 
 async def test_services_of_an_application_share_code_secrets_and_releases(
-    client: AsyncClient, hosts: Callable, fixture: HttpFixture, tmp_path: Path
+    client: AsyncClient, hosts: Callable, node: HttpFixture, tmp_path: Path
 ) -> None:
     web, back = await hosts("web", ("shop",)), await hosts("back", ("worker",))
-    await eventually(lambda: {b"fleet/status/web", b"fleet/status/back"} <= fixture.store.records.keys())
+    await eventually(lambda: {b"fleet/status/web", b"fleet/status/back"} <= node.store.records.keys())
     deployments, migrations = Deployments(client), tmp_path / "migrations"
     await deployments.configure("shop", {"PASSWORD": Value("hunter2", encrypted=True)})
     spec = replace(
@@ -60,13 +60,13 @@ async def test_services_of_an_application_share_code_secrets_and_releases(
     )
     specs = {"shop": spec, "worker": spec}
     assert await deployments.deploy_application(specs, project(tmp_path, "v1")) == {"shop": 1, "worker": 1}
-    assert await outcome(deployments, "worker", 1) is SUCCESS
+    assert await final_status(deployments, "worker", 1) is SUCCESS
     for host, task_id in ((web, "shop-1-1"), (back, "worker-1-1")):
-        await host.printed(task_id, b"v1 hunter2 1 second")
+        await host.wait_for_output(task_id, b"v1 hunter2 1 second")
     running = web.pids() | back.pids()
 
     await deployments.deploy_application(specs, project(tmp_path, "broken"))
-    assert await outcome(deployments, "worker", 2) is FAILED
+    assert await final_status(deployments, "worker", 2) is FAILED
     latest = (await deployments.history("worker"))[-1]
     assert latest.reason == "service shop: the release command on web ended with status 1"
     assert (latest.log, web.pids() | back.pids()) == (("no table for ***",), running)
@@ -74,15 +74,15 @@ async def test_services_of_an_application_share_code_secrets_and_releases(
     await deployments.deploy_application(
         specs | {"worker": replace(spec, command="exit 3", check=NEVER_HEALTHY)}, project(tmp_path, "v3")
     )
-    assert await outcome(deployments, "shop", 3) is FAILED
+    assert await final_status(deployments, "shop", 3) is FAILED
     assert (await deployments.history("shop"))[-1].reason == "service worker: worker-3-1 on back: ended with status 3"
-    assert await outcome(deployments, "shop", await deployments.rollback("worker")) is SUCCESS
+    assert await final_status(deployments, "shop", await deployments.rollback("worker")) is SUCCESS
     assert migrations.read_text().split() == ["v1", "broken", "v3"]  # once each, and not for a rollback
     await eventually(lambda: [len([*(tmp_path / name / "releases").iterdir()]) for name in ("web", "back")] == [1, 1])
 
 
 async def test_one_off_command_runs_in_the_serving_release(
-    client: AsyncClient, hosts: Callable, fixture: HttpFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    client: AsyncClient, hosts: Callable, node: HttpFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "FLEET_LOG_ASKED_BYTES_MAX", 1_000)
     one, deployments = await hosts("one"), Deployments(client)
@@ -90,7 +90,7 @@ async def test_one_off_command_runs_in_the_serving_release(
         await run(client, "shop", "true")
     await deployments.configure("shop", {"COLOR": Value("blue")})
     await deployments.deploy("shop", SLEEPER, code=project(tmp_path, "v1"))
-    assert await outcome(deployments, "shop", 1) is SUCCESS
+    assert await final_status(deployments, "shop", 1) is SUCCESS
     numbers = "".join(f"{number}\n" for number in range(1, 801)).encode()
     assert await run(client, "shop", "cat version; echo $COLOR >&2; seq 800; exit 7") == (7, b"v1\nblue\n" + numbers)
 
@@ -100,20 +100,20 @@ async def test_one_off_command_runs_in_the_serving_release(
     interrupted.cancel()
     await asyncio.gather(interrupted, return_exceptions=True)
     await eventually(lambda: (tmp_path / "ended").exists() and not [*(tmp_path / "one" / "jobs").iterdir()])
-    assert not [key for key in fixture.store.records if key.startswith(b"fleet/job/")]
+    assert not [key for key in node.store.records if key.startswith(b"fleet/job/")]
 
-    scheduled = ScheduledRuns(client, "one", lambda: "a", ("*",), tmp_path, ME, one.assignments.task_in_release)
+    scheduled = ScheduledRuns(client, "one", lambda: "a", ("*",), tmp_path, RUN_AS, one.assignments.task_in_release)
     await scheduled.begin()
     one.stack.push_async_callback(scheduled.end)
     program = Program(command=f"echo $(cat version) $COLOR $SCHEDULE > {tmp_path}/seen")
     await schedules_of(client).put("tidy", Schedule(cron="0 0 1 1 *", program=program, service="shop"))
     await runs_of(client).put("tidy", Run(due_ms=1, state=RunState.DUE))
-    await eventually(lambda: b"done" in fixture.store.records[runs_of(client).key("tidy")].value)
+    await eventually(lambda: b"done" in node.store.records[runs_of(client).key("tidy")].value)
     assert (tmp_path / "seen").read_text() == "v1 blue tidy\n"
 
 
 async def test_bundles_are_removed_with_their_releases(
-    client: AsyncClient, fixture: HttpFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    client: AsyncClient, node: HttpFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "FLEET_BUNDLES_KEPT", 2)
     monkeypatch.setattr(bundles, "_PART_BYTES", 50)
@@ -131,7 +131,7 @@ async def test_bundles_are_removed_with_their_releases(
         else:
             assert await bundles.download(client, "shop", code.bundle) == code.archive
     await deployments.remove("shop")
-    assert not [key for key in fixture.store.records if key.startswith(b"fleet/bundle/")]
+    assert not [key for key in node.store.records if key.startswith(b"fleet/bundle/")]
 
 
 async def test_application_cannot_be_split(client: AsyncClient) -> None:

@@ -61,9 +61,19 @@ from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, MembershipRefused, NotFound, PreconditionFailed, Unavailable
 from kvstore.telemetry.metrics import AGENT_ROWS
-from tests.integration.deploying import ME, NEVER_HEALTHY, SLEEPER, Host, client, hosts, known, outcome, written
-from tests.integration.http_fixture import HttpFixture
 from tests.support.fleet import wheels
+from tests.support.fleet.in_process_hosts import (
+    NEVER_HEALTHY,
+    RUN_AS,
+    SLEEPER,
+    Host,
+    client,
+    final_status,
+    hosts,
+    stored_values,
+    wait_until_placeable,
+)
+from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 
 __all__ = ["client", "hosts"]
@@ -73,24 +83,24 @@ async def test_good_release_replaces_the_current_one_and_bad_release_does_not(
     client: AsyncClient, hosts: Callable
 ) -> None:
     one, other = await hosts("one"), await hosts("other")
-    await known(one, other)
+    await wait_until_placeable(one, other)
     deployments = Deployments(client)
     first = await deployments.deploy("shop", ServiceSpec(**{**_fields(SLEEPER), "replicas": 2}))
-    assert await outcome(deployments, "shop", first) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", first) is DeploymentStatus.SUCCESS
     assert [*one.pids(), *other.pids()] == ["shop-1-1", "shop-1-2"]
     before = one.pids() | other.pids()
 
     bad = await deployments.deploy(
         "shop", ServiceSpec(**{**_fields(SLEEPER), "command": "echo boom; exit 3", "check": NEVER_HEALTHY})
     )
-    assert await outcome(deployments, "shop", bad) is DeploymentStatus.FAILED
+    assert await final_status(deployments, "shop", bad) is DeploymentStatus.FAILED
     latest = (await deployments.history("shop"))[-1]
     assert latest.reason.endswith("ended with status 3")
     assert "boom" in latest.log
     await eventually(lambda: one.pids() | other.pids() == before)
 
     again = await deployments.rollback("shop", first)
-    assert await outcome(deployments, "shop", again) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", again) is DeploymentStatus.SUCCESS
     await eventually(lambda: [*one.pids(), *other.pids()] == ["shop-3-1", "shop-3-2"])
     await deployments.scale("shop", 3)
     await eventually(lambda: len(one.pids() | other.pids()) == 3)
@@ -124,7 +134,7 @@ def _fields(spec: ServiceSpec) -> dict[str, object]:
 
 
 async def test_agent_deploys_only_with_the_callers_permissions(
-    client: AsyncClient, hosts: Callable, fixture: HttpFixture
+    client: AsyncClient, hosts: Callable, node: HttpFixture
 ) -> None:
     host = await hosts("one")
     endpoint = client.endpoints[0]
@@ -135,7 +145,7 @@ async def test_agent_deploys_only_with_the_callers_permissions(
         reported.append(token)
         return AsyncClient([endpoint], token=token)
 
-    DeployApi(host.runner, host.assignments, ME, client_of).add_to(application)
+    DeployApi(host.runner, host.assignments, RUN_AS, client_of).add_to(application)
     runner = web.AppRunner(application)
     await runner.setup()
     host.stack.push_async_callback(runner.cleanup)
@@ -144,7 +154,7 @@ async def test_agent_deploys_only_with_the_callers_permissions(
         spec = {"command": "exec sleep 1000", "strategy": {"min_ready_s": 0}}
         assert await agent.ask("POST", "/v1/deployments/shop", spec) == {"service": "shop", "release": 1}
         await eventually(lambda: len(host.pids()) == 1)
-        await eventually(lambda: fixture.store.records[b"fleet/rollout/shop"].value.count(b"success") == 1)
+        await eventually(lambda: node.store.records[b"fleet/rollout/shop"].value.count(b"success") == 1)
         assert (await agent.ask("GET", "/v1/deployments"))["deployments"]["shop"]["status"] == "success"
         assert await agent.ask("PUT", "/v1/deployments/shop/replicas", {"replicas": 2})
         await eventually(lambda: len(host.pids()) == 2)
@@ -164,7 +174,7 @@ async def test_agent_deploys_only_with_the_callers_permissions(
         await statuses_of(client).put("gone", HostStatus(("*",)))
         assert await agent.ask("DELETE", "/v1/hosts/gone") == {"host": "gone", "instances": []}
         assert await agent.ask("DELETE", "/v1/deployments/shop") == {"service": "shop"}
-        await eventually(lambda: not host.pids() and b"fleet/rollout/shop" not in fixture.store.records)
+        await eventually(lambda: not host.pids() and b"fleet/rollout/shop" not in node.store.records)
         with pytest.raises(BadRequest, match="unknown field"):
             await agent.ask("POST", "/v1/deployments/shop", {"comand": "x"})
         with pytest.raises(NotFound):
@@ -188,7 +198,7 @@ async def test_unused_environments_are_removed(
     await hosts("one")
     deployments = Deployments(client)
     number = await deployments.deploy("shop", SLEEPER, requirements="shop==1 --hash=sha256:00")
-    assert await outcome(deployments, "shop", number) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", number) is DeploymentStatus.SUCCESS
     left = {path.name for path in directory.iterdir()}
     assert (len(left), "newest" in left) == (2, True)
 
@@ -209,7 +219,7 @@ async def test_failed_start_leaves_nothing_behind(
     full = Mock(side_effect=OSError(errno.ENOSPC, "the disk is full"))
     monkeypatch.setattr(one.runner.supervisor, "start", full)
     deployments = Deployments(client)
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.FAILED
+    assert await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.FAILED
     assert "the disk is full" in (await deployments.history("shop"))[-1].reason
     await eventually(lambda: not one.agent.instances and not one.runner.problems)
 
@@ -276,37 +286,37 @@ async def test_setting_applies_to_the_newest_release_during_its_rollout(client: 
 
 
 async def test_settings_and_secrets_reach_only_the_hosts_of_a_service(
-    client: AsyncClient, hosts: Callable, tmp_path: Path, fixture: HttpFixture
+    client: AsyncClient, hosts: Callable, tmp_path: Path, node: HttpFixture
 ) -> None:
     one = await hosts("one", ("shop",))
     outsider = await hosts("outsider", ("news",))
     deployments = Deployments(client)
-    await eventually(lambda: b"fleet/status/one" in fixture.store.records)
+    await eventually(lambda: b"fleet/status/one" in node.store.records)
     assert await deployments.configure("shop", {"COLOR": Value("blue")}) == (1, 0)
     spec = msgspec.structs.replace(SLEEPER, command=SHOWS, env={"CERTIFICATE": "/dev/null"})
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
     given = {"PASSWORD": Value("hunter2-hunter2", encrypted=True), "CERTIFICATE": Value("x509-x509", True, True)}
     given["BEGINNING"] = Value("hunter2", encrypted=True)
     version, release = await deployments.configure("shop", given)
-    assert (version, await outcome(deployments, "shop", release)) == (2, DeploymentStatus.SUCCESS)
+    assert (version, await final_status(deployments, "shop", release)) == (2, DeploymentStatus.SUCCESS)
     lines = b"blue hunter2-hunter2", b"x509-x509"
-    await one.printed(f"shop-{release}-1", *lines)
+    await one.wait_for_output(f"shop-{release}-1", *lines)
 
     # A host that joins later gets the key from the first host, with the next release.
     other = await hosts("other", ("shop",))
-    await known(one, other, outsider)
+    await wait_until_placeable(one, other, outsider)
     release = await deployments.deploy("shop", msgspec.structs.replace(spec, replicas=2))
-    assert await outcome(deployments, "shop", release) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", release) is DeploymentStatus.SUCCESS
     (task,) = other.pids()
-    await other.printed(task, *lines)
+    await other.wait_for_output(task, *lines)
 
     # Secrets that a failing service prints stay on its own host.
     broken = msgspec.structs.replace(spec, command="echo $PASSWORD >&2; exit 1", check=NEVER_HEALTHY)
     bad = await deployments.deploy("shop", broken)
-    assert await outcome(deployments, "shop", bad) is DeploymentStatus.FAILED
+    assert await final_status(deployments, "shop", bad) is DeploymentStatus.FAILED
     assert "***" in (await deployments.history("shop"))[-1].log
     await outsider.stack.aclose()  # so that its temporary files do not vanish while they are read
-    stored = b"".join(record.value for record in fixture.store.records.values())
+    stored = b"".join(record.value for record in node.store.records.values())
     kept = b"".join(path.read_bytes() for path in (tmp_path / "outsider").rglob("*") if path.is_file())
     kept += b"".join(
         (tmp_path / name / file).read_bytes() for name in ("one", "other") for file in ("run.json", "agent.json")
@@ -343,28 +353,28 @@ PRINTS = msgspec.structs.replace(SLEEPER, command="echo $PASSWORD; exec sleep 10
 
 async def test_reinstalled_host_reads_secrets_only_after_approval(client: AsyncClient, hosts: Callable) -> None:
     one, other = await hosts("one"), await hosts("other")
-    await known(one, other)
+    await wait_until_placeable(one, other)
     deployments = Deployments(client)
     before = await key_of(client, "one")
     await deployments.configure("shop", {"PASSWORD": Value("hunter2", encrypted=True)})
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
     assert (len(one.pids()), len(other.pids())) == (1, 1)
     with pytest.raises(BadRequest, match="one has no other key than at the last deployment of shop"):
         await deployments.trust("shop", "one")
 
     one = await reinstalled(client, hosts, one)
     await key_of(client, "one", before)
-    await known(one, other)
+    await wait_until_placeable(one, other)
     assert await deployments.changed_hosts("shop") == ["one"]
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
     await eventually(lambda: (len(one.pids()), len(other.pids())) == (0, 2))
     with pytest.raises(CannotOpen):
         one.assignments._keys._key("shop")
 
-    assert await outcome(deployments, "shop", await deployments.trust("shop", "one")) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", await deployments.trust("shop", "one")) is DeploymentStatus.SUCCESS
     await eventually(lambda: (len(one.pids()), len(other.pids())) == (1, 1))
     (task,) = one.pids()
-    await one.printed(task, b"hunter2")
+    await one.wait_for_output(task, b"hunter2")
     assert await deployments.changed_hosts("shop") == []
 
 
@@ -374,7 +384,7 @@ async def test_undecryptable_secrets_can_be_set_again(client: AsyncClient, hosts
     before = await key_of(client, "one")
     await deployments.configure("shop", password | {"TOKEN": Value("t", encrypted=True)})
     spec = msgspec.structs.replace(PRINTS, replicas=1)
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
 
     one = await reinstalled(client, hosts, one)
     await key_of(client, "one", before)
@@ -384,8 +394,8 @@ async def test_undecryptable_secrets_can_be_set_again(client: AsyncClient, hosts
         await deployments.configure("shop", password | {"TOKEN": None})
     await deployments.trust("shop", "one")
     _, release = await deployments.configure("shop", password | {"TOKEN": None})
-    assert await outcome(deployments, "shop", release) is DeploymentStatus.SUCCESS
-    await one.printed(f"shop-{release}-1", b"hunter2")
+    assert await final_status(deployments, "shop", release) is DeploymentStatus.SUCCESS
+    await one.wait_for_output(f"shop-{release}-1", b"hunter2")
 
 
 async def test_invalid_host_key_does_not_block_secrets_for_other_hosts(client: AsyncClient, hosts: Callable) -> None:
@@ -396,19 +406,21 @@ async def test_invalid_host_key_does_not_block_secrets_for_other_hosts(client: A
     deployments = Deployments(client)
     await deployments.configure("shop", {"PASSWORD": Value("hunter2", encrypted=True)})
     spec = msgspec.structs.replace(PRINTS, replicas=1)
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
 
 
 async def test_removed_service_leaves_nothing_and_can_be_redeployed(
-    client: AsyncClient, hosts: Callable, fixture: HttpFixture
+    client: AsyncClient, hosts: Callable, node: HttpFixture
 ) -> None:
     one, other = await hosts("one"), await hosts("other")
-    await known(one, other)
+    await wait_until_placeable(one, other)
     deployments = Deployments(client)
-    assert await outcome(deployments, "news", await deployments.deploy("news", SLEEPER)) is DeploymentStatus.SUCCESS
+    assert (
+        await final_status(deployments, "news", await deployments.deploy("news", SLEEPER)) is DeploymentStatus.SUCCESS
+    )
     given = {"PASSWORD": Value("hunter2", encrypted=True), "CERTIFICATE": Value("x509", True, True)}
     await deployments.configure("shop", given)
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
     await read_logs(client, "shop", 1)
     assert len(one.pids() | other.pids()) == 3
 
@@ -416,10 +428,10 @@ async def test_removed_service_leaves_nothing_and_can_be_redeployed(
     async with asyncio.timeout(60):
         await deployments.ended("shop")
     assert {task_id[:6] for task_id in one.pids() | other.pids()} == {"news-1"}
-    assert [key for key in fixture.store.records if b"shop" in key] == []
+    assert [key for key in node.store.records if b"shop" in key] == []
     memories = [host.assignments._file.path for host in (one, other)]
     memories += [path.with_name("service_keys.json") for path in memories]
-    await eventually(lambda: not any(b"shop" in record.value for record in fixture.store.records.values()))
+    await eventually(lambda: not any(b"shop" in record.value for record in node.store.records.values()))
     await eventually(lambda: not any("shop" in path.read_text() for path in memories))
     with pytest.raises(NotFound, match="no service 'shop' is deployed"):
         await deployments.remove("shop")
@@ -427,18 +439,20 @@ async def test_removed_service_leaves_nothing_and_can_be_redeployed(
 
     spec = msgspec.structs.replace(SLEEPER, command="echo anew; exec sleep 1000", replicas=2)
     number = await deployments.deploy("shop", spec)
-    assert (number, await outcome(deployments, "shop", number)) == (1, DeploymentStatus.SUCCESS)
+    assert (number, await final_status(deployments, "shop", number)) == (1, DeploymentStatus.SUCCESS)
     for host in (one, other):
         (task,) = (each for each in host.pids() if each.startswith("shop"))
-        await host.printed(task, b"anew")
+        await host.wait_for_output(task, b"anew")
 
 
 async def test_next_controller_resumes_a_removal(client: AsyncClient, hosts: Callable) -> None:
     one = await hosts("one")
     deployments = Deployments(client)
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    assert (
+        await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    )
     await one.controller.end()
-    waits = asyncio.create_task(outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)))
+    waits = asyncio.create_task(final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)))
     await deployments.remove("shop")
     await deployments.remove("shop")  # a retry after a lost response
     with pytest.raises(PreconditionFailed, match="shop was removed, and its instances are still ending"):
@@ -457,7 +471,9 @@ async def test_returning_host_runs_the_new_release_with_a_reused_number(client: 
     """While the host was away, its service was removed and deployed again."""
     one = await hosts("one")
     deployments = Deployments(client)
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    assert (
+        await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    )
     await one.stack.aclose()
     await client.delete_range(prefix="fleet/")
     anew = msgspec.structs.replace(SLEEPER, command="echo anew; exec sleep 1000")
@@ -471,11 +487,11 @@ async def test_instance_crashing_on_only_one_host_moves_to_another(
     client: AsyncClient, hosts: Callable, tmp_path: Path
 ) -> None:
     one, other = await hosts("one"), await hosts("other")
-    await known(one, other)
+    await wait_until_placeable(one, other)
     deployments = Deployments(client)
     command = f"[ ! -e {tmp_path}/$SERVICE_ID ] || exit 3; exec sleep 1000"
     spec = msgspec.structs.replace(SLEEPER, command=command, replicas=2)
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
     (bad,), (good,) = one.pids(), other.pids()
     (tmp_path / bad).touch()
     os.kill(one.pids()[bad], signal.SIGKILL)
@@ -500,14 +516,14 @@ async def test_controller_without_a_store_reports_each_problem_once(
 
 
 async def test_removed_host_is_unlisted_and_its_instances_move(
-    client: AsyncClient, hosts: Callable, fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
+    client: AsyncClient, hosts: Callable, node: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fleet_limits, "FLEET_LOST_S", 0.5)
     one, other = await hosts("one"), await hosts("other")
-    await known(one, other)
+    await wait_until_placeable(one, other)
     deployments = Deployments(client)
     spec = msgspec.structs.replace(SLEEPER, replicas=2)
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
     (left,) = other.pids()
     await eventually(lambda: len(one.agent.registry.service("shop").healthy) == 2)
     with pytest.raises(MembershipRefused, match="the agent of other is alive; end it first"):
@@ -518,14 +534,14 @@ async def test_removed_host_is_unlisted_and_its_instances_move(
     await eventually(lambda: one.agent.registry.silent == ["other"])
     assert [each.id for each in await remove_host(client, "other")] == [left]
     await eventually(lambda: not one.agent.registry.silent and len(one.pids()) == 2)
-    await eventually(lambda: fixture.store.records[b"fleet/run/other"].value == b"{}")
-    assert sorted(key for key in fixture.store.records if key.endswith(b"/other")) == [b"fleet/run/other"]
+    await eventually(lambda: node.store.records[b"fleet/run/other"].value == b"{}")
+    assert sorted(key for key in node.store.records if key.endswith(b"/other")) == [b"fleet/run/other"]
     with pytest.raises(NotFound, match="no host 'other' is known"):
         await remove_host(client, "other")
 
     again = await hosts("other")  # it can still come back
     await eventually(lambda: not again.pids())
-    await known(one, again)
+    await wait_until_placeable(one, again)
     assert len(one.pids()) == 2
     await deployments.scale("shop", 4)
     await eventually(lambda: (len(one.pids()), len(again.pids())) == (2, 2))
@@ -568,20 +584,20 @@ async def test_waiter_learns_that_its_release_was_superseded(client: AsyncClient
 
 
 async def test_logs_are_read_across_hosts_without_plaintext_in_the_store(
-    client: AsyncClient, hosts: Callable, fixture: HttpFixture
+    client: AsyncClient, hosts: Callable, node: HttpFixture
 ) -> None:
     one, other = await hosts("one"), await hosts("other")
-    await known(one, other)
+    await wait_until_placeable(one, other)
     deployments = Deployments(client)
     spec = msgspec.structs.replace(SLEEPER, command="seq 1000; echo from $SERVICE_ID; exec sleep 1000", replicas=2)
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
     (mine,), (theirs,) = one.pids(), other.pids()
     for host, task_id in ((one, mine), (other, theirs)):
-        await host.printed(task_id, f"from {task_id}".encode())
+        await host.wait_for_output(task_id, f"from {task_id}".encode())
     response = await read_logs(client, "shop", 2, but="one", within_s=60)
     assert response == {"other": {theirs: ["1000", f"from {theirs}"]}}
-    assert b'"said"' in written(fixture)
-    assert b"from shop-" not in written(fixture)
+    assert b'"said"' in stored_values(node)
+    assert b"from shop-" not in stored_values(node)
     assert await read_logs(client, "news", 2) == {}
     found = await read_logs(client, "shop", 1, within_s=60)
     assert found == {"one": {mine: [f"from {mine}"]}, "other": {theirs: [f"from {theirs}"]}}
@@ -606,9 +622,11 @@ async def test_release_avoids_ids_used_by_the_host_file(client: AsyncClient, hos
     one = await hosts("one", local=own)
     await eventually(lambda: one.pids().get("shop-1-1") is not None)
     pid = one.pids()["shop-1-1"]
-    await known(one)
+    await wait_until_placeable(one)
     deployments = Deployments(client)
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    assert (
+        await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    )
     assert [*one.pids()] == ["shop-1-1", "shop-1-2"]
     # A controller with outdated information.
     await one.controller.end()
@@ -622,7 +640,9 @@ async def test_release_avoids_ids_used_by_the_host_file(client: AsyncClient, hos
 async def test_host_file_service_avoids_ids_used_by_a_release(client: AsyncClient, hosts: Callable) -> None:
     one = await hosts("one")
     deployments = Deployments(client)
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    assert (
+        await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    )
     await one.stack.aclose()
     with pytest.raises(WrongSettings, match=r"\[service.shop-1\]: shop-1-1 is an instance of shop, which is deployed"):
         await hosts("one", local=started({"shop-1": OwnService(command="exec sleep 1000")}))
@@ -633,8 +653,10 @@ async def test_unreadable_release_stops_no_other_service(client: AsyncClient, ho
     await deployments.deploy("a", SLEEPER)
     await client.put("fleet/release/a/1", b"?")
     await hosts("one")
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
-    assert await outcome(deployments, "a", await deployments.deploy("a", SLEEPER)) is DeploymentStatus.SUCCESS
+    assert (
+        await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    )
+    assert await final_status(deployments, "a", await deployments.deploy("a", SLEEPER)) is DeploymentStatus.SUCCESS
 
 
 async def test_temporarily_full_disk_stops_neither_services_nor_their_supervision(
@@ -642,7 +664,9 @@ async def test_temporarily_full_disk_stops_neither_services_nor_their_supervisio
 ) -> None:
     one = await hosts("one")
     deployments = Deployments(client)
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    assert (
+        await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    )
     before = one.pids()
     full = OSError(errno.ENOSPC, "the disk is full")
     with monkeypatch.context() as patch:

@@ -15,8 +15,8 @@ from kvfleet.registry.checks import Checker
 from kvfleet.registry.rows import Check, HealthState, ServiceInstance, edit_instance, instances_of
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Forbidden, KvError, NotFound, RouteNotFound, StreamFull, UpgradeIncomplete
-from tests.integration.deploying import connected
-from tests.integration.http_fixture import HttpFixture
+from tests.support.fleet.in_process_hosts import wait_until_connected
+from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 
 QUICK = Check(tcp=True, interval_s=0.1, timeout_s=60.0, rise=1, fall=2)
@@ -27,8 +27,8 @@ def instance(name: str, port: int, **more: object) -> ServiceInstance:
 
 
 @pytest.fixture
-async def client(fixture: HttpFixture) -> AsyncIterator[AsyncClient]:
-    host, port = fixture.server.address
+async def client(node: HttpFixture) -> AsyncIterator[AsyncClient]:
+    host, port = node.server.address
     async with AsyncClient([f"http://{host}:{port}"]) as client:
         yield client
 
@@ -42,7 +42,7 @@ async def agents(client: AsyncClient, tmp_path: Path, monkeypatch: pytest.Monkey
         agent = Agent(client, tmp_path / name, name=name, address="127.0.0.1")
         await agent.begin()
         started.append(agent)
-        await connected(agent)
+        await wait_until_connected(agent)
         return agent
 
     yield start

@@ -18,19 +18,19 @@ from kvfleet.registry.agent import Agent
 from kvfleet.registry.rows import Roles, hosts_of
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Forbidden, NotFound
-from tests.integration.deploying import connected
-from tests.integration.http_fixture import HttpFixture
+from tests.support.fleet.in_process_hosts import wait_until_connected
+from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 
 
 @pytest.fixture
-async def agent(fixture: HttpFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Agent]:
+async def agent(node: HttpFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Agent]:
     monkeypatch.setattr(limits, "FLEET_PUBLISH_S_MIN", 0.01)
-    host, port = fixture.server.address
+    host, port = node.server.address
     async with AsyncClient([f"http://{host}:{port}"]) as client:
         agent = Agent(client, tmp_path, name="one", address="127.0.0.1", roles=Roles({"zone": "a"}))
         await agent.begin()
-        await connected(agent)
+        await wait_until_connected(agent)
         yield agent
         await agent.end()
 
@@ -205,8 +205,8 @@ async def test_agent_that_never_reached_the_store_responds_with_errors(
         assert (response.status, await response.text()) == (500, "No cluster leader")
 
 
-async def test_an_agent_that_restarts_with_other_roles_publishes_them(fixture: HttpFixture, tmp_path: Path) -> None:
-    host, port = fixture.server.address
+async def test_an_agent_that_restarts_with_other_roles_publishes_them(node: HttpFixture, tmp_path: Path) -> None:
+    host, port = node.server.address
     async with AsyncClient([f"http://{host}:{port}"]) as client, hosts_of(client).cache() as hosts:
         for roles in (Roles(), Roles(events=True)):
             agent = Agent(client, tmp_path, name="one", address="127.0.0.1", roles=roles)

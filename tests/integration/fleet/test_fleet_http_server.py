@@ -9,7 +9,7 @@ from aiohttp import web
 
 from kvfleet.agent.http_server import HttpServer
 from kvstore import limits
-from tests.integration.http_fixture import Wire
+from tests.support.servers.http_server import HttpConnection
 from tests.support.steady import eventually
 
 LONG_S = 600.0
@@ -23,7 +23,7 @@ class Served:
         application = web.Application()
         application.add_routes([web.get("/", self._at_once), web.get("/held", self._held)])
         self.server = HttpServer(application, ("127.0.0.1", 0), **options)
-        self.wires: list[Wire] = []
+        self.connections: list[HttpConnection] = []
 
     async def _at_once(self, _request: web.Request) -> web.Response:
         return web.Response(text="ok")
@@ -33,20 +33,20 @@ class Served:
         await self.release.wait()
         return web.Response(text="released")
 
-    async def connect(self) -> Wire:
-        self.wires.append(Wire(*await asyncio.open_connection(*self.server.listener.address)))
-        return self.wires[-1]
+    async def connect(self) -> HttpConnection:
+        self.connections.append(HttpConnection(*await asyncio.open_connection(*self.server.listener.address)))
+        return self.connections[-1]
 
-    async def admitted(self) -> Wire:
-        wire = await self.connect()
-        assert (await wire.ask("GET", "/")).status == 200
-        return wire
+    async def admitted(self) -> HttpConnection:
+        conn = await self.connect()
+        assert (await conn.request("GET", "/")).status == 200
+        return conn
 
-    async def holding(self) -> Wire:
-        wire = await self.connect()
-        await wire.send(b"GET /held HTTP/1.1\r\nHost: x\r\n\r\n")
+    async def holding(self) -> HttpConnection:
+        conn = await self.connect()
+        await conn.send(b"GET /held HTTP/1.1\r\nHost: x\r\n\r\n")
         await self.entered.wait()
-        return wire
+        return conn
 
 
 @asynccontextmanager
@@ -58,8 +58,8 @@ async def serving(**options) -> AsyncIterator[Served]:
             yield served
     finally:
         served.release.set()
-        for wire in served.wires:
-            wire.writer.close()
+        for conn in served.connections:
+            conn.writer.close()
         await served.server.close()
 
 
@@ -87,20 +87,20 @@ async def test_while_draining_each_connection_gets_one_more_response() -> None:
         closed = asyncio.create_task(served.server.close())
         await eventually(lambda: served.server.closing)
         served.release.set()
-        for wire, response, body in (
-            (idle, await idle.ask("GET", "/"), b"ok"),
+        for conn, response, body in (
+            (idle, await idle.request("GET", "/"), b"ok"),
             (busy, await busy.reply(), b"released"),
         ):
             assert (response.status, response.body, response.headers["Connection"]) == (200, body, "close")
-            assert await wire.reader.read() == b""
+            assert await conn.reader.read() == b""
         await closed
 
 
 async def test_idle_connections_and_endless_requests_do_not_block_close() -> None:
     async with serving(drain_s=0, shutdown_s=0.01) as served:
-        wires = await served.admitted(), await served.holding()
+        conns = await served.admitted(), await served.holding()
         await served.server.close()
-        assert [await wire.reader.read() for wire in wires] == [b"", b""]
+        assert [await conn.reader.read() for conn in conns] == [b"", b""]
         await eventually(lambda: served.server.listener.connections == 0)
 
 

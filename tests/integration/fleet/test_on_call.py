@@ -15,8 +15,15 @@ from kvfleet.deploy.releases import Deployment, DeploymentStatus, Rollout, in_fo
 from kvfleet.deploy.scaling import Scaled, ScalingPolicy
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
-from tests.integration.deploying import SLEEPER, client, hosts, known, outcome, written
-from tests.integration.http_fixture import HttpFixture
+from tests.support.fleet.in_process_hosts import (
+    SLEEPER,
+    client,
+    final_status,
+    hosts,
+    stored_values,
+    wait_until_placeable,
+)
+from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 
 __all__ = ["client", "hosts"]
@@ -93,14 +100,14 @@ async def test_a_restart_skips_no_release_command_or_trial_that_is_due(
 
 
 async def test_logs_are_followed_while_an_instance_leaves_a_drained_host(
-    client: AsyncClient, hosts: Callable, fixture: HttpFixture
+    client: AsyncClient, hosts: Callable, node: HttpFixture
 ) -> None:
     one, deployments = await hosts("one"), Deployments(client)
     await deployments.deploy("shop", replace(SLEEPER, command="echo from $SERVICE_ID; exec sleep 1000"))
-    assert await outcome(deployments, "shop", 1) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", 1) is DeploymentStatus.SUCCESS
     other = await hosts("other")
-    await known(one, other)
-    await one.printed("shop-1-1", b"from shop-1-1")
+    await wait_until_placeable(one, other)
+    await one.wait_for_output("shop-1-1", b"from shop-1-1")
     for refused in (drains.drain(client, "none"), drains.undrain(client, "one")):
         with pytest.raises(NotFound):
             await refused
@@ -112,5 +119,5 @@ async def test_logs_are_followed_while_an_instance_leaves_a_drained_host(
                 break
             await drains.drain(client, "one")
     assert lines == [("one", "from shop-1-1"), ("other", "from shop-1-2")]
-    assert b"from shop-" not in written(fixture)
+    assert b"from shop-" not in stored_values(node)
     await eventually(lambda: not one.pids() and len(other.pids()) == 1)

@@ -32,8 +32,8 @@ from kvfleet.registry.checks import Checker, Health
 from kvfleet.registry.rows import Check, HealthStatus, HostInstances, ServiceInstance
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
-from tests.integration.deploying import SLEEPER, client, hosts, known, outcome
-from tests.integration.http_fixture import HttpFixture
+from tests.support.fleet.in_process_hosts import SLEEPER, client, final_status, hosts, wait_until_placeable
+from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 
 __all__ = ["client", "hosts"]
@@ -169,13 +169,16 @@ async def test_a_full_disk_on_one_host_and_restarts_are_reported(
 ) -> None:
     assert await services(client) is None
     full, other = await hosts("full"), await hosts("other")
-    await known(full, other)
+    await wait_until_placeable(full, other)
     monkeypatch.setattr(
         full.assignments._file, "path", Mock(**{"with_name.side_effect": OSError(errno.ENOSPC, "full")})
     )
     monkeypatch.setattr("kvfleet.host.local_state.write_atomically", lambda path, *_, **__: path.with_name("x"))
     deployments = Deployments(client)
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", replace(SLEEPER, replicas=2))) is SUCCESS
+    assert (
+        await final_status(deployments, "shop", await deployments.deploy("shop", replace(SLEEPER, replicas=2)))
+        is SUCCESS
+    )
     assert (len(full.pids()), len(other.pids())) == (0, 2)
     os.kill(other.pids()["shop-1-1"], signal.SIGKILL)
     fleet = await overview_with(client, lambda fleet: fleet.services["shop"].restarts)
@@ -186,49 +189,47 @@ async def test_a_full_disk_on_one_host_and_restarts_are_reported(
 
 
 async def test_after_a_restore_the_newer_release_keeps_running_and_is_reported(
-    client: AsyncClient, hosts: Callable, fixture: HttpFixture
+    client: AsyncClient, hosts: Callable, node: HttpFixture
 ) -> None:
     one = await hosts("one")
     deployments = Deployments(client)
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is SUCCESS
-    await eventually(lambda: b"prepare" not in fixture.store.records[b"fleet/run/one"].value)
+    assert await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is SUCCESS
+    await eventually(lambda: b"prepare" not in node.store.records[b"fleet/run/one"].value)
     keys = [f"fleet/{table}".encode() for table in ("service/shop", "rollout/shop", "run/one")]
-    backup = {key: fixture.store.records[key] for key in keys}
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is SUCCESS
+    backup = {key: node.store.records[key] for key in keys}
+    assert await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is SUCCESS
     await eventually(lambda: [*one.pids()] == ["shop-2-1"])
     running = one.pids()
     await one.stack.aclose()
     for key, record in backup.items():
         await client.put(key, record.value)
     await client.delete("fleet/release/shop/2")
-    one.assignments._file.state.revision = fixture.store.revision  # as after a restore: later than any of these rows
+    one.assignments._file.state.revision = node.store.revision  # as after a restore: later than any of these rows
     await one.assignments._file.save()
 
     one = await hosts("one")
-    await overview_with(client, lambda _: b"shop-2-1" in fixture.store.records[b"fleet/run/one"].value)
+    await overview_with(client, lambda _: b"shop-2-1" in node.store.records[b"fleet/run/one"].value)
     (problem,) = (await overview(client)).problems
     assert problem.detail.startswith("'shop' runs release 2 on one, which the store does not have")
     assert problem.remedy.endswith("'kv deploy rollback shop --to 1'")
     assert one.pids() == running
     assert await deployments.rollback("shop", 1) == 3
-    assert await outcome(deployments, "shop", 3) is SUCCESS
+    assert await final_status(deployments, "shop", 3) is SUCCESS
     await overview_with(client, lambda fleet: not fleet.problems and [*one.pids()] == ["shop-3-1"])
 
 
 async def test_the_response_to_a_failed_check_is_published_without_secrets(
-    client: AsyncClient, hosts: Callable, fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
+    client: AsyncClient, hosts: Callable, node: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     padding = "x" * (limits.FLEET_TEXT_CHARS_MAX - 32)  # shortening it first would leave a part of the second
     monkeypatch.setattr(Checker, "problem", AsyncMock(return_value=f"500: hunter2-hunter2 {padding} hunter2-hunter2"))
     one, deployments = await hosts("one"), Deployments(client)
     monkeypatch.setattr(one.runner.supervisor, "start", Mock())
-    await eventually(lambda: b"fleet/status/one" in fixture.store.records)
+    await eventually(lambda: b"fleet/status/one" in node.store.records)
     await deployments.configure("shop", {"PASSWORD": Value("hunter2-hunter2", encrypted=True)})
     await deployments.deploy("shop", replace(SLEEPER, health="/up"))
-    await eventually(
-        lambda: any(b"500: " in each.value for key, each in fixture.store.records.items() if b"/at/" in key)
-    )
-    assert not any(b"hunter2" in each.value for each in fixture.store.records.values())
+    await eventually(lambda: any(b"500: " in each.value for key, each in node.store.records.items() if b"/at/" in key))
+    assert not any(b"hunter2" in each.value for each in node.store.records.values())
     assert (await client.events("services", after="0"))[-1].text("reason") == f"500: *** {padding} ***"
     restarted = Agent(client, Path(), name="one", address="127.0.0.1")  # before it has opened the secrets
     assert restarted.redact(one.agent.instances[0], "hunter2-hunter2") == "fails its health check"

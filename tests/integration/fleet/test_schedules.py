@@ -32,7 +32,7 @@ from kvfleet.process.program import Program
 from kvfleet.registry.rows import Host, Roles, hosts_of
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest
-from tests.integration.http_fixture import HttpFixture
+from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 
 USER = "root" if os.geteuid() == 0 else ""
@@ -104,20 +104,20 @@ class Clock:
 
 
 @pytest.fixture
-async def fixture() -> AsyncIterator[HttpFixture]:
+async def node() -> AsyncIterator[HttpFixture]:
     """A store whose clock is right."""
-    fixture = HttpFixture()
-    fixture.store.let_pass(START_MS - fixture.store.machine.last_stamp.ms)
-    await fixture.server.start()
-    yield fixture
-    await fixture.server.close()
+    node = HttpFixture()
+    node.store.advance_log_time(START_MS - node.store.machine.last_stamp.ms)
+    await node.server.start()
+    yield node
+    await node.server.close()
 
 
 @pytest.fixture
-async def client(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
+async def client(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
     monkeypatch.setattr(scheduled_runs, "_RETRY_S", 0.05)
     monkeypatch.setattr(scheduled_runs, "_POLL_S", 0.01)
-    host, port = fixture.server.address
+    host, port = node.server.address
     async with AsyncClient(f"http://{host}:{port}") as client:
         yield client
 
@@ -213,7 +213,7 @@ async def test_run_on_a_dead_host_is_reported_and_retried_only_if_configured(
     assert (entry.row.state, entry.row.attempt) == ((RunState.DUE, 2) if retry else (RunState.LOST, 1))
 
 
-async def test_host_with_a_fast_clock_delays_no_run(fixture: HttpFixture, client: AsyncClient) -> None:
+async def test_host_with_a_fast_clock_delays_no_run(node: HttpFixture, client: AsyncClient) -> None:
     clock = Clock()
     await schedules_of(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=clock.now_ms))
     scheduler = Schedules(client, "h1", clock)
@@ -272,13 +272,13 @@ async def due_at(client: AsyncClient, due_ms: int) -> bool:
     return entry is not None and entry.row.due_ms == due_ms
 
 
-async def test_unclaimed_command_is_not_started_hours_later(fixture: HttpFixture, client: AsyncClient) -> None:
+async def test_unclaimed_command_is_not_started_hours_later(node: HttpFixture, client: AsyncClient) -> None:
     clock = Clock()
     schedule = Schedule(cron="0 0 1 1 *", program=Program(command="true"), since_ms=clock.now_ms)
     await schedules_of(client).put("backup", schedule)
     await runs_of(client).put("backup", Run(clock.now_ms, changed_at_ms=clock.now_ms))
     clock.now_ms += 3_601_000
-    fixture.store.let_pass(3_601_000)
+    node.store.advance_log_time(3_601_000)
     scheduler = Schedules(client, "h1", clock)
     await scheduler.begin()
     await eventually(lambda: client.events(SCHEDULES))

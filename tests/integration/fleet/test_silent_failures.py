@@ -11,7 +11,7 @@ from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.overview import overview
 from kvfleet.deploy.releases import Deployment, DeploymentStatus, HostStatus, Rollout, find_statuses
 from kvfleet.process import shim
-from tests.integration.deploying import SLEEPER, client, hosts, known, outcome
+from tests.support.fleet.in_process_hosts import SLEEPER, client, final_status, hosts, wait_until_placeable
 from tests.support.steady import eventually
 
 __all__ = ["client", "hosts"]
@@ -20,7 +20,7 @@ ENV_FILE = {"PASSWORD": Value("hunter2", encrypted=True), "DEBUG": Value("0", en
 
 
 async def test_same_env_file_changes_nothing_and_short_values_are_not_masked(client, hosts) -> None:
-    await known(host := await hosts("one"))
+    await wait_until_placeable(host := await hosts("one"))
     deployments = Deployments(client)
     assert await deployments.configure("shop", ENV_FILE, if_changed=True) == (1, 0)
     await deployments.configure("shop", {"OTHER": Value("a")})
@@ -30,13 +30,15 @@ async def test_same_env_file_changes_nothing_and_short_values_are_not_masked(cli
     edited = ENV_FILE | {"PASSWORD": Value("hunter3", encrypted=True)}
     assert await deployments.configure("shop", edited, if_changed=True) == (5, 0)
 
-    assert await outcome(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    assert (
+        await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
+    )
     assert host.assignments._preparer.redact("shop/1", "hunter3 at 127.0.0.1") == "*** at 127.0.0.1"
 
-    await known(host, await hosts("late"))
+    await wait_until_placeable(host, await hosts("late"))
     (problem,) = (await overview(client)).problems
     assert problem.detail == "'shop' does not run on 'late', which cannot read its secrets before the next deployment"
-    assert await outcome(deployments, "shop", await deployments.restart("shop")) is DeploymentStatus.SUCCESS
+    assert await final_status(deployments, "shop", await deployments.restart("shop")) is DeploymentStatus.SUCCESS
     assert [each for each in (await overview(client)).problems if "secrets" in each.detail] == []
 
 

@@ -16,7 +16,7 @@ from kvfleet.events.webhooks import Networks, Sender, Webhook, Webhooks, checked
 from kvstore import limits
 from kvstore.client import AsyncClient, Event
 from kvstore.errors import BadRequest, LeaseLost
-from tests.integration.http_fixture import HttpFixture
+from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 from tests.support.store.machines import with_settings
 
@@ -71,18 +71,18 @@ async def receiver() -> AsyncIterator[Receiver]:
 
 
 @pytest.fixture
-async def fixture() -> AsyncIterator[HttpFixture]:
-    fixture = HttpFixture()
-    await fixture.server.start()
-    yield fixture
-    await fixture.server.close()
+async def node() -> AsyncIterator[HttpFixture]:
+    node = HttpFixture()
+    await node.server.start()
+    yield node
+    await node.server.close()
 
 
 @pytest.fixture
-async def client(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
+async def client(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
     monkeypatch.setattr(fleet_limits, "WEBHOOK_PAUSE_S_MIN", 0.01)
     monkeypatch.setattr(webhooks, "_WAIT_S", 0.1)
-    host, port = fixture.server.address
+    host, port = node.server.address
     async with AsyncClient(f"http://{host}:{port}") as client:
         await client.add_group("orders", group_of("billing"), after="0")
         yield client
@@ -135,7 +135,7 @@ async def test_rejected_event_is_resent_with_its_id_before_later_events(
 
 
 async def test_undeliverable_event_becomes_a_dead_letter_and_can_be_replayed(
-    fixture: HttpFixture, client: AsyncClient, receiver: Receiver
+    node: HttpFixture, client: AsyncClient, receiver: Receiver
 ) -> None:
     receiver.answers = [400, 400, 200]
     first, second = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
@@ -151,7 +151,7 @@ async def test_undeliverable_event_becomes_a_dead_letter_and_can_be_replayed(
     assert (bounds["events"], bounds["discard"]) == (10_000, True)
     await acknowledged(client)
     await client.consume("orders", group_of("billing"), "replay", ids=[first])
-    fixture.store.let_pass(10)
+    node.store.advance_log_time(10)
     await eventually(lambda: len(receiver.got) == 4)
     await sender.end()
     assert receiver.ids[3] == first
@@ -177,11 +177,11 @@ def test_unusable_signing_secret_is_refused() -> None:
 
 
 async def test_successor_starts_with_the_pending_events_of_its_predecessor(
-    fixture: HttpFixture, client: AsyncClient, receiver: Receiver
+    node: HttpFixture, client: AsyncClient, receiver: Receiver
 ) -> None:
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(3)]
     await client.consume("orders", group_of("billing"), "dead-host", limit=2)
-    fixture.store.let_pass(10)
+    node.store.advance_log_time(10)
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
     sender = Webhooks(client, "h2")
     await sender.begin()
@@ -191,12 +191,12 @@ async def test_successor_starts_with_the_pending_events_of_its_predecessor(
 
 
 async def test_any_number_of_inherited_pending_events_precede_later_ones(
-    fixture: HttpFixture, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+    node: HttpFixture, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(webhooks, "_AT_ONCE", 2)
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(5)]
     await client.consume("orders", group_of("billing"), "dead-host", limit=5)
-    fixture.store.let_pass(10)
+    node.store.advance_log_time(10)
     ids.append(await client.publish("orders", {"n": "5"}))
     await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
     sender = Webhooks(client, "h2")
@@ -227,7 +227,7 @@ async def test_events_of_a_lost_response_precede_later_ones(
 
 
 async def test_replayed_events_are_delivered_while_new_ones_keep_arriving(
-    fixture: HttpFixture, client: AsyncClient, receiver: Receiver
+    node: HttpFixture, client: AsyncClient, receiver: Receiver
 ) -> None:
     async def publish() -> None:
         while True:
@@ -241,27 +241,27 @@ async def test_replayed_events_are_delivered_while_new_ones_keep_arriving(
     await acknowledged(client)
     publishing = asyncio.create_task(publish())
     await client.consume("orders", group_of("billing"), "replay", ids=[first])
-    fixture.store.let_pass(10)
+    node.store.advance_log_time(10)
     await eventually(lambda: receiver.ids.count(first) == 2)
     publishing.cancel()
     await sender.end()
 
 
 async def test_dead_letter_without_room_is_kept_and_not_resent(
-    fixture: HttpFixture, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+    node: HttpFixture, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(webhooks, "_BEGIN_AGAIN_S", 0.02)
     receiver.answers = [400]
     await client.publish("orders", {"data": "x" * 1_000})
-    fixture.store.machine = with_settings(fixture.store.machine, streams_bytes_max=1_100)
-    host, port = fixture.server.address
+    node.store.machine = with_settings(node.store.machine, streams_bytes_max=1_100)
+    host, port = node.server.address
     async with AsyncClient(f"http://{host}:{port}", timeout_s=0.2) as impatient:
         await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=1))
         sender = Webhooks(impatient, "h1")
         await sender.begin()
         await eventually(lambda: "no room for its dead letter" in sender.problem)
         await asyncio.sleep(0.5)
-        fixture.store.machine = with_settings(fixture.store.machine, streams_bytes_max=1 << 20)
+        node.store.machine = with_settings(node.store.machine, streams_bytes_max=1 << 20)
         async with asyncio.timeout(10):
             while not await client.events("orders.dead"):
                 await asyncio.sleep(0.01)
@@ -435,13 +435,13 @@ async def test_retry_after_of_the_last_attempt_delays_the_next_event(
     assert requests_before_pause == [1]
 
 
-async def test_content_type_decides_that_a_cloud_event_is_structured(client: AsyncClient, fixture: HttpFixture) -> None:
+async def test_content_type_decides_that_a_cloud_event_is_structured(client: AsyncClient, node: HttpFixture) -> None:
     attributes = {"specversion": "1.0", "id": "1", "source": "shop", "type": "ordered"}
     headers = [
         "Content-Type: application/cloudevents+json",
         *(f"ce-{name}: {value}" for name, value in attributes.items()),
     ]
     body = json.dumps(attributes | {"data": {"n": 1}}).encode()
-    assert (await fixture.ask("POST", "/v1/streams/orders", *headers, body=body)).status == 201
+    assert (await node.request("POST", "/v1/streams/orders", *headers, body=body)).status == 201
     (event,) = await client.consume("orders", group_of("billing"), "test")
     assert json.loads(event.fields["data"]) == {"n": 1}

@@ -16,8 +16,8 @@ from kvjepsen.workloads import WORKLOADS, redis
 from kvjepsen.workloads.redis import RedisRegister
 from kvjepsen.workloads.workload import Arena, Seen, Worker
 from kvstore.client import AsyncClient
+from tests.support.fakes.scripted_redis import ScriptedRedisServer
 from tests.support.harness.recorded import lines_of
-from tests.support.redis_script import Door
 
 OK, NIL, QUEUED, NO_ARRAY = b"+OK\r\n", b"$-1\r\n", b"+QUEUED\r\n", b"*-1\r\n"
 DONE = b"*1\r\n+OK\r\n"
@@ -32,7 +32,7 @@ def value(number: int) -> bytes:
 
 @dataclass
 class Recorded:
-    door: Door
+    door: ScriptedRedisServer
     worker: Worker
     sink: io.BytesIO
 
@@ -46,7 +46,7 @@ class Recorded:
 @asynccontextmanager
 async def recorded(*script: bytes | None, seed: int = 0) -> AsyncIterator[Recorded]:
     """A worker connected to a server that sends these replies."""
-    sink, server = io.BytesIO(), Door(*script)
+    sink, server = io.BytesIO(), ScriptedRedisServer(*script)
     arena = Arena(Recorder(sink), {"n1": "http://127.0.0.1:1"}, seed, asyncio.Event(), doors=("redis",))
     async with server.open() as client, AsyncClient(["http://127.0.0.1:1"]) as http:
         yield Recorded(server, Worker(arena, "register-0", "n1", http, random.Random(seed), client), sink)

@@ -29,22 +29,22 @@ from kvstore.http.server import HttpServer
 from kvstore.model.results import Record
 from kvstore.service.batch import execute_batch
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.http_fixture import HttpFixture, golden
-from tests.integration.memory_store import MemoryStore
-from tests.support.faulty_servers import cutting, misbehaving, read_request
+from tests.support.fakes.faulty_servers import flaky_proxy, raw_server, read_request
+from tests.support.servers.http_server import HttpFixture, check_golden
+from tests.support.servers.memory_store import MemoryStore
 
 JSON, MSGPACK = "application/json", "application/msgpack"
 
 
-async def ask(fixture: HttpFixture, ops: list[dict[str, Any]], target: str = "/v1/batch", **members: Any) -> Any:
+async def ask(node: HttpFixture, ops: list[dict[str, Any]], target: str = "/v1/batch", **members: Any) -> Any:
     """The results of a batch in JSON."""
-    reply = await fixture.ask("POST", target, body=json.dumps({"ops": ops, **members}).encode())
+    reply = await node.request("POST", target, body=json.dumps({"ops": ops, **members}).encode())
     assert reply.status == 200, reply.json
     return reply.json["results"]
 
 
 class TestDoor:
-    async def test_batched_operation_gets_the_same_result_as_alone(self, fixture: HttpFixture) -> None:
+    async def test_batched_operation_gets_the_same_result_as_alone(self, node: HttpFixture) -> None:
         ops = [
             {"op": "put", "key": "a", "value": "1", "if_absent": True},
             {"op": "put", "key": "a", "value": "2", "if_absent": True},
@@ -56,63 +56,63 @@ class TestDoor:
             {"op": "delete", "key": "absent"},
         ]
         body = json.dumps({"ops": ops}).encode()
-        await fixture.ask("PUT", "/v1/kv/before", body=b"0")  # a read need not see the writes of its own batch
-        reply = await fixture.ask("POST", "/v1/batch", "X-Request-Id: r1", body=body)
-        golden("batch", reply)
+        await node.request("PUT", "/v1/kv/before", body=b"0")  # a read need not see the writes of its own batch
+        reply = await node.request("POST", "/v1/batch", "X-Request-Id: r1", body=body)
+        check_golden("batch", reply)
         other = HttpFixture()
         await other.server.start()
-        await other.ask("PUT", "/v1/kv/before", body=b"0")
+        await other.request("PUT", "/v1/kv/before", body=b"0")
         alone = [
-            await other.ask("PUT", "/v1/kv/a", "If-None-Match: *", body=b"1"),
-            await other.ask("PUT", "/v1/kv/a", "If-None-Match: *", body=b"2"),
-            await other.ask("PUT", "/v1/kv/b", "If-Match: *", body=b"\xff"),
-            await other.ask("PUT", "/v1/kv/%ff?level=one", body=b"3"),
-            await other.ask("GET", "/v1/kv/before", "Accept: application/json"),
-            await other.ask("GET", "/v1/kv/absent?level=one", "Accept: application/json"),
-            await other.ask("DELETE", "/v1/kv/a", 'If-Match: "2"'),
-            await other.ask("DELETE", "/v1/kv/absent"),
+            await other.request("PUT", "/v1/kv/a", "If-None-Match: *", body=b"1"),
+            await other.request("PUT", "/v1/kv/a", "If-None-Match: *", body=b"2"),
+            await other.request("PUT", "/v1/kv/b", "If-Match: *", body=b"\xff"),
+            await other.request("PUT", "/v1/kv/%ff?level=one", body=b"3"),
+            await other.request("GET", "/v1/kv/before", "Accept: application/json"),
+            await other.request("GET", "/v1/kv/absent?level=one", "Accept: application/json"),
+            await other.request("DELETE", "/v1/kv/a", 'If-Match: "2"'),
+            await other.request("DELETE", "/v1/kv/absent"),
         ]
         expected = [each.json | ({"request_id": None} if "request_id" in each.json else {}) for each in alone]
         assert reply.json["results"] == expected
-        for wire in other.wires:
-            wire.writer.close()
+        for conn in other.connections:
+            conn.writer.close()
         await other.server.close()
 
-    async def test_batch_accepts_and_returns_msgpack(self, fixture: HttpFixture) -> None:
+    async def test_batch_accepts_and_returns_msgpack(self, node: HttpFixture) -> None:
         body = msgspec.msgpack.encode(
             {"ops": [{"op": "put", "key": b"\xff", "value": b"\x00"}, {"op": "get", "key_base64": "/w=="}]}
         )
-        reply = await fixture.ask("POST", "/v1/batch", f"Content-Type: {MSGPACK}", f"Accept: {MSGPACK}", body=body)
+        reply = await node.request("POST", "/v1/batch", f"Content-Type: {MSGPACK}", f"Accept: {MSGPACK}", body=body)
         written, read = msgspec.msgpack.decode(reply.body)["results"]
         assert (reply.status, reply.headers["Content-Type"]) == (200, MSGPACK)
         assert (written["key_base64"], written["revision"]) == ("/w==", 1)
         assert (read["value_base64"], read["mod_revision"]) == ("AA==", 1)
 
-    async def test_query_level_is_the_default_for_operations(self, fixture: HttpFixture) -> None:
+    async def test_query_level_is_the_default_for_operations(self, node: HttpFixture) -> None:
         ops = [{"op": "put", "key": "a", "value": ""}, {"op": "put", "key": "b", "value": "", "level": "all"}]
-        results = await ask(fixture, ops, "/v1/batch?level=one&timeout_ms=900")
+        results = await ask(node, ops, "/v1/batch?level=one&timeout_ms=900")
         assert [(each["level"], each["outcome"]) for each in results] == [("one", "pending"), ("all", "committed")]
-        assert [0 < call[-1] <= 0.9 for call in fixture.store.calls] == [True, True]
+        assert [0 < call[-1] <= 0.9 for call in node.store.calls] == [True, True]
 
-    async def test_writes_with_a_session_or_idempotency_key_are_applied_once(self, fixture: HttpFixture) -> None:
-        session = (await fixture.ask("POST", "/v1/sessions")).json["session"]
+    async def test_writes_with_a_session_or_idempotency_key_are_applied_once(self, node: HttpFixture) -> None:
+        session = (await node.request("POST", "/v1/sessions")).json["session"]
         ops = [
             {"op": "put", "key": "s", "value": "1", "sequence": 1},
             {"op": "put", "key": "s", "value": "2", "sequence": 2},
             {"op": "put", "key": "k", "value": "1", "idempotency_key": "mine"},
         ]
-        first = await ask(fixture, ops, session=session, floor=1)
-        assert await ask(fixture, ops, session=session, floor=1) == first
-        assert fixture.store.revision == 3
+        first = await ask(node, ops, session=session, floor=1)
+        assert await ask(node, ops, session=session, floor=1) == first
+        assert node.store.revision == 3
         ops[2]["value"] = "other"
         ops[1]["sequence"] = 3
-        results = await ask(fixture, ops, session=session, floor=3)
+        results = await ask(node, ops, session=session, floor=3)
         # The first sequence is below the floor, which is refused as a bad request.
         assert [each.get("code") for each in results] == ["bad_request", None, "idempotency_conflict"]
-        late = await ask(fixture, [{"op": "put", "key": "s", "value": "2", "sequence": 2}], session=session, floor=2)
+        late = await ask(node, [{"op": "put", "key": "s", "value": "2", "sequence": 2}], session=session, floor=2)
         assert (late[0]["code"], late[0]["outcome"]) == ("idempotency_expired", "unknown")
 
-    async def test_invalid_operation_fails_alone(self, fixture: HttpFixture) -> None:
+    async def test_invalid_operation_fails_alone(self, node: HttpFixture) -> None:
         ops = [
             {"op": "put", "key": "", "value": "x"},
             {"op": "get", "key": ""},
@@ -126,7 +126,7 @@ class TestDoor:
             {"op": "put", "key": "k", "value": "x", "idempotency_key": ""},
             {"op": "put", "key": "good", "value": "x"},
         ]
-        results = await ask(fixture, ops)
+        results = await ask(node, ops)
         assert [(each.get("status"), each.get("outcome")) for each in results] == [
             (400, "not_applied"),
             (400, None),
@@ -135,7 +135,7 @@ class TestDoor:
             *[(400, "not_applied")] * 6,
             (None, "committed"),
         ]
-        assert set(fixture.store.records) == {b"good"}
+        assert set(node.store.records) == {b"good"}
 
     @pytest.mark.parametrize(
         ("body", "content_type"),
@@ -161,33 +161,31 @@ class TestDoor:
             (b'{"ops": []}', "text/plain"),
         ],
     )
-    async def test_malformed_batch_is_refused_entirely(
-        self, fixture: HttpFixture, body: bytes, content_type: str
-    ) -> None:
-        reply = await fixture.ask("POST", "/v1/batch", f"Content-Type: {content_type}", body=body)
+    async def test_malformed_batch_is_refused_entirely(self, node: HttpFixture, body: bytes, content_type: str) -> None:
+        reply = await node.request("POST", "/v1/batch", f"Content-Type: {content_type}", body=body)
         assert (reply.status, reply.json["code"], reply.json["outcome"]) == (400, "bad_request", "not_applied")
-        assert fixture.store.calls == []
+        assert node.store.calls == []
 
     @pytest.mark.parametrize("header", ["Idempotency-Key: x", "KV-Session: 1/1/1"])
-    async def test_idempotency_header_on_a_whole_batch_is_refused(self, fixture: HttpFixture, header: str) -> None:
-        reply = await fixture.ask("POST", "/v1/batch", header, body=b'{"ops":[]}')
+    async def test_idempotency_header_on_a_whole_batch_is_refused(self, node: HttpFixture, header: str) -> None:
+        reply = await node.request("POST", "/v1/batch", header, body=b'{"ops":[]}')
         assert reply.status == 400
 
-    async def test_invalid_text_in_msgpack_fails_only_its_operation(self, fixture: HttpFixture) -> None:
+    async def test_invalid_text_in_msgpack_fails_only_its_operation(self, node: HttpFixture) -> None:
         ops = [{"op": "put", "key": 7, "value": b"x"}, {"op": "put", "key": b"k", "value": [1]}]
         ops.append({"op": "put", "key_base64": "?", "value": b"x"})
         body = msgspec.msgpack.encode({"ops": ops})
-        reply = await fixture.ask("POST", "/v1/batch", f"Content-Type: {MSGPACK}", body=body)
+        reply = await node.request("POST", "/v1/batch", f"Content-Type: {MSGPACK}", body=body)
         assert [each["status"] for each in reply.json["results"]] == [400, 400, 400]
 
-    async def test_batch_limits_are_enforced(self, fixture: HttpFixture) -> None:
+    async def test_batch_limits_are_enforced(self, node: HttpFixture) -> None:
         most = limits.BATCH_OPS_MAX
-        assert len(await ask(fixture, [{"op": "get", "key": "k"}] * most)) == most
+        assert len(await ask(node, [{"op": "get", "key": "k"}] * most)) == most
         body = json.dumps({"ops": [{"op": "get", "key": "k"}] * (most + 1)}).encode()
-        assert (await fixture.ask("POST", "/v1/batch", body=body)).status == 400
-        reply = await fixture.ask("POST", "/v1/batch", f"Content-Length: {limits.BATCH_BODY_BYTES_MAX + 1}")
+        assert (await node.request("POST", "/v1/batch", body=body)).status == 400
+        reply = await node.request("POST", "/v1/batch", f"Content-Length: {limits.BATCH_BODY_BYTES_MAX + 1}")
         assert (reply.status, reply.json["outcome"]) == (413, "not_applied")
-        assert await ask(fixture, []) == []
+        assert await ask(node, []) == []
 
 
 @pytest.fixture
@@ -299,7 +297,7 @@ class TestBatch:
     async def test_a_session_that_expired_is_replaced(self, endpoint: str, store: MemoryStore) -> None:
         async with AsyncClient([endpoint]) as client:
             await client.batch([Put(b"k", b"1")])
-            store.let_pass(600_001)
+            store.advance_log_time(600_001)
             results = await client.batch([Put(b"k", b"2"), Put(b"l", b"2")])
             assert all(isinstance(each, WriteResult) for each in results)
         assert store.revision == 3
@@ -310,7 +308,7 @@ class TestBatch:
         async def drop(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             arrived.append(await read_request(reader))
 
-        async with misbehaving(drop) as endpoint, AsyncClient([endpoint], sessions=False) as client:
+        async with raw_server(drop) as endpoint, AsyncClient([endpoint], sessions=False) as client:
             results = await client.batch([Put(b"a", b"1"), Put(b"b", b"1")])
         assert [type(each) for each in results] == [ConnectionLost, ConnectionLost]
         assert len(arrived) == 1
@@ -320,7 +318,7 @@ class TestBatch:
         async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await asyncio.Event().wait()
 
-        async with misbehaving(silent) as endpoint, AsyncClient([endpoint], sessions=False) as client:
+        async with raw_server(silent) as endpoint, AsyncClient([endpoint], sessions=False) as client:
             async with asyncio.timeout(5):
                 put, one, get = await client.batch(
                     [Put(b"a", b"1"), Put(b"a", b"1", level="one"), Get(b"a")], timeout_s=0.3
@@ -360,7 +358,7 @@ class TestAutomatic:
         async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await asyncio.Event().wait()
 
-        async with misbehaving(silent) as endpoint, AsyncClient([endpoint], batching=True, sessions=False) as client:
+        async with raw_server(silent) as endpoint, AsyncClient([endpoint], batching=True, sessions=False) as client:
             loop = asyncio.get_running_loop()
             started = loop.time()
 
@@ -424,7 +422,7 @@ class TestAutomatic:
                 revision = (await client.put(key, b"%d" % number, if_revision=revision)).revision
 
         async with contextlib.AsyncExitStack() as stack:
-            lines = [await stack.enter_async_context(cutting(endpoint, rng, 0.3)) for _ in range(2)]
+            lines = [await stack.enter_async_context(flaky_proxy(endpoint, rng, 0.3)) for _ in range(2)]
             client = await stack.enter_async_context(AsyncClient(lines, timeout_s=20, batching=True))
             keys = [b"counter/%d" % number for number in range(8)]
             await asyncio.gather(*(count(client, key) for key in keys))

@@ -12,7 +12,7 @@ from kvstore.http import HttpServer
 from kvstore.http.cross_origin import CrossOrigin
 from kvstore.http.routes import ROUTES
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.http_fixture import HttpFixture
+from tests.support.servers.http_server import HttpFixture
 
 ROUTE = {f"{route.method} {route.path}": route for route in ROUTES}
 READ, WRITE, PAGE = ROUTE["GET /v1/kv/{key}"], ROUTE["PUT /v1/kv/{key}"], ROUTE["GET /ui"]
@@ -115,7 +115,7 @@ def test_allowed_names_and_origins_are_accepted() -> None:
 
 
 @pytest.mark.parametrize("way", ["", "Expect: nothing"], ids=["plain", "aiohttp"])
-async def test_cross_site_request_is_not_executed(fixture: HttpFixture, way: str) -> None:
+async def test_cross_site_request_is_not_executed(node: HttpFixture, way: str) -> None:
     lines = (f"Origin: {EVIL}", *([way] if way else ()))
     for method, target, sent in (
         ("POST", "/v1/txn", b'{"then":[{"op":"put","key":"a","value":"1"}]}'),
@@ -125,35 +125,35 @@ async def test_cross_site_request_is_not_executed(fixture: HttpFixture, way: str
         ("PUT", "/v1/kv/a", b"1"),
         ("DELETE", "/v1/kv?prefix=", b""),
     ):
-        refused = await fixture.ask(method, target, *lines, "Content-Type: text/plain", body=sent)
+        refused = await node.request(method, target, *lines, "Content-Type: text/plain", body=sent)
         assert (refused.status, refused.json["code"], refused.json["outcome"]) == (403, "forbidden", "not_applied")
         assert f"--allowed-origins {EVIL}" in refused.json["detail"]
-    assert fixture.store.calls == []
-    assert not fixture.store.records
-    own = "{}:{}".format(*fixture.server.address)
-    wire = await fixture.wire()
+    assert node.store.calls == []
+    assert not node.store.records
+    own = "{}:{}".format(*node.server.address)
+    conn = await node.connect()
     head = f"PUT /v1/kv/a HTTP/1.1\r\nHost: {own}\r\nOrigin: http://{own}\r\nContent-Length: 1\r\n\r\n"
-    await wire.send(head.encode() + b"1")
-    assert (await wire.reply()).status == 200
+    await conn.send(head.encode() + b"1")
+    assert (await conn.reply()).status == 200
 
 
 async def test_allowed_origin_may_read_its_responses() -> None:
     dash = "https://dash.example"
-    fixture = HttpFixture()
-    fixture.server = HttpServer(fixture.store, Metrics(), listen=("127.0.0.1", 0), allowed_origins=(dash,))
-    await fixture.server.start()
+    node = HttpFixture()
+    node.server = HttpServer(node.store, Metrics(), listen=("127.0.0.1", 0), allowed_origins=(dash,))
+    await node.server.start()
     try:
         asks = "Access-Control-Request-Method: PUT\r\nAccess-Control-Request-Headers: authorization,if-match"
-        may = await fixture.ask("OPTIONS", "/v1/kv/a", f"Origin: {dash}", asks)
+        may = await node.request("OPTIONS", "/v1/kv/a", f"Origin: {dash}", asks)
         assert may.status == 200
         assert may.headers["Access-Control-Allow-Origin"] == dash
         assert "PUT" in may.headers["Access-Control-Allow-Methods"]
         assert may.headers["Access-Control-Allow-Headers"] == "authorization,if-match"
-        put = await fixture.ask("PUT", "/v1/kv/a", f"Origin: {dash}", "Sec-Fetch-Site: cross-site", body=b"1")
+        put = await node.request("PUT", "/v1/kv/a", f"Origin: {dash}", "Sec-Fetch-Site: cross-site", body=b"1")
         assert (put.status, put.headers["Access-Control-Allow-Origin"], put.headers["Vary"]) == (200, dash, "Origin")
         for origin in (EVIL, "null"):
-            other = await fixture.ask("OPTIONS", "/v1/kv/a", f"Origin: {origin}", asks)
+            other = await node.request("OPTIONS", "/v1/kv/a", f"Origin: {origin}", asks)
             assert other.status == 405
             assert "Access-Control-Allow-Origin" not in other.headers
     finally:
-        await fixture.server.close()
+        await node.server.close()

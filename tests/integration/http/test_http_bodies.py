@@ -8,202 +8,202 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import NoQuorum
-from tests.integration.http_fixture import CHUNKED, HttpFixture, exposition
 from tests.support.request_limits import memory_grows_by_at_most, refuse_all
+from tests.support.servers.http_server import CHUNKED, HttpFixture, metrics_text
 from tests.support.steady import eventually
 
 
-async def test_the_largest_value_fits_and_one_byte_more_does_not(fixture: HttpFixture) -> None:
+async def test_the_largest_value_fits_and_one_byte_more_does_not(node: HttpFixture) -> None:
     largest = os.urandom(limits.VALUE_BYTES_MAX)
-    wire = await fixture.wire()
-    assert (await wire.ask("PUT", "/v1/kv/a", body=largest)).status == 200
-    assert (await wire.ask("GET", "/v1/kv/a")).body == largest
-    assert (await wire.ask("PUT", "/v1/kv/empty", body=b"")).status == 200
-    assert (await wire.ask("GET", "/v1/kv/empty")).body == b""
-    over = await fixture.ask("PUT", "/v1/kv/b", body=largest + b"x")
+    conn = await node.connect()
+    assert (await conn.request("PUT", "/v1/kv/a", body=largest)).status == 200
+    assert (await conn.request("GET", "/v1/kv/a")).body == largest
+    assert (await conn.request("PUT", "/v1/kv/empty", body=b"")).status == 200
+    assert (await conn.request("GET", "/v1/kv/empty")).body == b""
+    over = await node.request("PUT", "/v1/kv/b", body=largest + b"x")
     assert (over.status, over.json["code"], over.json["outcome"]) == (413, "too_large", "not_applied")
-    assert b"b" not in fixture.store.records
+    assert b"b" not in node.store.records
 
 
-async def test_oversized_declared_length_is_refused_before_the_body(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    await wire.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1048577\r\nExpect: 100-continue\r\n\r\n")
-    reply = await wire.reply()
+async def test_oversized_declared_length_is_refused_before_the_body(node: HttpFixture) -> None:
+    conn = await node.connect()
+    await conn.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1048577\r\nExpect: 100-continue\r\n\r\n")
+    reply = await conn.reply()
     assert (reply.status, reply.headers["Connection"]) == (413, "close")
 
 
-async def test_a_client_that_waits_for_100_continue_gets_it(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    await wire.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\nExpect: 100-continue\r\n\r\n")
-    assert await wire.reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
-    await wire.send(b"abc")
-    assert (await wire.reply()).status == 200
-    assert fixture.store.records[b"a"].value == b"abc"
+async def test_a_client_that_waits_for_100_continue_gets_it(node: HttpFixture) -> None:
+    conn = await node.connect()
+    await conn.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\nExpect: 100-continue\r\n\r\n")
+    assert await conn.reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
+    await conn.send(b"abc")
+    assert (await conn.reply()).status == 200
+    assert node.store.records[b"a"].value == b"abc"
 
 
 async def test_bodies_over_the_shared_budget_are_refused_before_being_read(
-    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
+    node: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "BUFFER_SMALL_BYTES", 0)
     monkeypatch.setattr(limits, "BUFFER_STALLED_S", 3_600.0)
-    fixture.store.budget.bytes_max = 2_000
-    slow = await fixture.wire()
+    node.store.budget.bytes_max = 2_000
+    slow = await node.connect()
     await slow.send(b"PUT /v1/kv/slow HTTP/1.1\r\nHost: x\r\nContent-Length: 600\r\n\r\n" + b"x" * 100)
-    await eventually(lambda: fixture.server.budget.used == 600)
+    await eventually(lambda: node.server.budget.used == 600)
     for head in (b"Content-Length: 600\r\n\r\n" + b"y", b"Transfer-Encoding: chunked\r\n\r\n192\r\n" + b"y" * 0x192):
-        wire = await fixture.wire()
-        await wire.send(b"PUT /v1/kv/b HTTP/1.1\r\nHost: x\r\n" + head)
-        refused = await wire.reply()
+        conn = await node.connect()
+        await conn.send(b"PUT /v1/kv/b HTTP/1.1\r\nHost: x\r\n" + head)
+        refused = await conn.reply()
         assert (refused.status, refused.json["code"], refused.json["outcome"]) == (429, "overloaded", "not_applied")
         assert refused.json["retry_safe"]
         assert int(refused.headers["Retry-After"]) >= 1
-        assert await wire.closed()
+        assert await conn.closed()
     # A small enough body still gets through, and the whole budget is released.
-    assert (await fixture.ask("PUT", "/v1/kv/small", body=b"z" * 300)).status == 200
+    assert (await node.request("PUT", "/v1/kv/small", body=b"z" * 300)).status == 200
     await slow.send(b"x" * 500)
     assert (await slow.reply()).status == 200
-    assert fixture.server.budget.used == 0
-    assert sorted(fixture.store.records) == [b"slow", b"small"]
+    assert node.server.budget.used == 0
+    assert sorted(node.store.records) == [b"slow", b"small"]
 
 
 async def test_body_budget_is_released_however_a_request_ends(
-    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
+    node: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_READ_S_MAX", 0.05)
     partial = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 600\r\n\r\nx"
-    stops, leaves = await fixture.wire(), await fixture.wire()
+    stops, leaves = await node.connect(), await node.connect()
     await stops.send(partial)
     await leaves.send(partial)
-    await eventually(lambda: fixture.server.budget.used == 1_200)
+    await eventually(lambda: node.server.budget.used == 1_200)
     leaves.writer.transport.abort()
     assert (await stops.reply()).status == 400
-    await eventually(lambda: fixture.server.budget.used == 0)
-    fixture.store.fail = NoQuorum("lost")
-    await fixture.ask("PUT", "/v1/kv/a", body=b"x" * 300_000)
-    assert fixture.server.budget.used == 0
+    await eventually(lambda: node.server.budget.used == 0)
+    node.store.fail = NoQuorum("lost")
+    await node.request("PUT", "/v1/kv/a", body=b"x" * 300_000)
+    assert node.server.budget.used == 0
 
 
-async def test_body_of_a_refused_request_is_freed(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fixture.store, "submit", refuse_all)
-    wire, largest = await fixture.wire(), bytes(limits.VALUE_BYTES_MAX)
+async def test_body_of_a_refused_request_is_freed(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node.store, "submit", refuse_all)
+    conn, largest = await node.connect(), bytes(limits.VALUE_BYTES_MAX)
     with memory_grows_by_at_most(4 * len(largest)):
         for _ in range(20):
-            assert (await wire.ask("PUT", "/v1/kv/a", body=largest)).status == 429
+            assert (await conn.request("PUT", "/v1/kv/a", body=largest)).status == 429
 
 
-async def test_chunked_body_is_reassembled(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    await wire.send(CHUNKED + b"3\r\nabc\r\n")
-    await wire.send(b"2\r\nde\r\n0\r\n\r\n")
-    assert (await wire.reply()).status == 200
-    assert fixture.store.records[b"a"].value == b"abcde"
+async def test_chunked_body_is_reassembled(node: HttpFixture) -> None:
+    conn = await node.connect()
+    await conn.send(CHUNKED + b"3\r\nabc\r\n")
+    await conn.send(b"2\r\nde\r\n0\r\n\r\n")
+    assert (await conn.reply()).status == 200
+    assert node.store.records[b"a"].value == b"abcde"
 
 
-async def test_a_chunked_body_above_the_bound_is_refused(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    await wire.send(CHUNKED + b"100001\r\n" + b"x" * 0x100001 + b"\r\n")
-    reply = await wire.reply()
+async def test_a_chunked_body_above_the_bound_is_refused(node: HttpFixture) -> None:
+    conn = await node.connect()
+    await conn.send(CHUNKED + b"100001\r\n" + b"x" * 0x100001 + b"\r\n")
+    reply = await conn.reply()
     assert (reply.status, reply.json["code"]) == (413, "too_large")
-    assert fixture.store.calls == []
+    assert node.store.calls == []
 
 
 @pytest.mark.parametrize(
     "begun", [CHUNKED + b"5\r\nab", b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nab"]
 )
 async def test_stalled_body_is_refused_after_a_timeout(
-    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch, begun: bytes
+    node: HttpFixture, monkeypatch: pytest.MonkeyPatch, begun: bytes
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_READ_S_MAX", 0.05)
-    wire = await fixture.wire()
-    await wire.send(begun)
-    reply = await wire.reply()
+    conn = await node.connect()
+    await conn.send(begun)
+    reply = await conn.reply()
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (400, "bad_request", "not_applied")
-    assert await wire.closed()
-    assert fixture.store.calls == []
+    assert await conn.closed()
+    assert node.store.calls == []
 
 
-async def test_a_body_cut_off_by_its_client_is_never_applied(fixture: HttpFixture) -> None:
+async def test_a_body_cut_off_by_its_client_is_never_applied(node: HttpFixture) -> None:
     for partial in (CHUNKED + b"5\r\nab", b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nab"):
-        wire = await fixture.wire()
-        await wire.send(partial)
-        wire.writer.close()
-    await eventually(lambda: '_total{method="PUT",route="/v1/kv/{key}",status="400"} 2.0' in exposition(fixture))
-    assert fixture.store.calls == []
+        conn = await node.connect()
+        await conn.send(partial)
+        conn.writer.close()
+    await eventually(lambda: '_total{method="PUT",route="/v1/kv/{key}",status="400"} 2.0' in metrics_text(node))
+    assert node.store.calls == []
 
 
-async def test_a_malformed_chunk_is_never_applied(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_malformed_chunk_is_never_applied(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_READ_S_MAX", 0.05)
-    wire = await fixture.wire()
-    await wire.send(CHUNKED + b"3\r\nabc\r\nzz\r\nGET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
-    assert (await wire.reply()).status == 400
-    assert await wire.closed()
-    assert fixture.store.calls == []
+    conn = await node.connect()
+    await conn.send(CHUNKED + b"3\r\nabc\r\nzz\r\nGET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
+    assert (await conn.reply()).status == 400
+    assert await conn.closed()
+    assert node.store.calls == []
 
 
-async def test_compressed_body_is_stored_unchanged(fixture: HttpFixture) -> None:
-    await fixture.ask("PUT", "/v1/kv/a", "Content-Encoding: gzip", body=b"not gzip at all")
-    assert fixture.store.records[b"a"].value == b"not gzip at all"
+async def test_compressed_body_is_stored_unchanged(node: HttpFixture) -> None:
+    await node.request("PUT", "/v1/kv/a", "Content-Encoding: gzip", body=b"not gzip at all")
+    assert node.store.records[b"a"].value == b"not gzip at all"
 
 
-async def test_request_deadline_includes_the_time_to_receive_the_body(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    await wire.send(b"PUT /v1/kv/late?timeout_ms=50 HTTP/1.1\r\nHost: x\r\nContent-Length: 600\r\n\r\n" + b"x" * 100)
-    reply = await wire.reply()
+async def test_request_deadline_includes_the_time_to_receive_the_body(node: HttpFixture) -> None:
+    conn = await node.connect()
+    await conn.send(b"PUT /v1/kv/late?timeout_ms=50 HTTP/1.1\r\nHost: x\r\nContent-Length: 600\r\n\r\n" + b"x" * 100)
+    reply = await conn.reply()
     assert reply.status == 429
     assert reply.headers["Retry-After"] == "1"
     problem = reply.json
     assert (problem["code"], problem["outcome"], problem["retry_safe"]) == ("overloaded", "not_applied", True)
-    assert fixture.store.records == {}
+    assert node.store.records == {}
 
 
-async def test_stalled_upload_is_evicted_for_another_and_gets_the_reason(fixture: HttpFixture) -> None:
-    budget, now = fixture.store.budget, [0.0]
+async def test_stalled_upload_is_evicted_for_another_and_gets_the_reason(node: HttpFixture) -> None:
+    budget, now = node.store.budget, [0.0]
     budget.bytes_max, budget.clock = 3 << 20, lambda: now[0]
-    stalled = await fixture.wire()
+    stalled = await node.connect()
     await stalled.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000\r\n\r\n")
     await eventually(lambda: budget.used)
     now[0] += limits.BUFFER_STALLED_S + 1
-    assert (await fixture.ask("PUT", "/v1/kv/b", body=bytes(1_000_000))).status == 200
+    assert (await node.request("PUT", "/v1/kv/b", body=bytes(1_000_000))).status == 200
     refused = await stalled.reply()
     assert (refused.status, refused.json["retry_safe"]) == (429, True)
     assert "buffer_bytes_max" in refused.json["detail"]
 
 
-async def test_unread_response_is_charged_and_blocks_large_reads_until_evicted(fixture: HttpFixture) -> None:
-    await fixture.ask("PUT", "/v1/kv/a", body=bytes(1_000_000))
-    await fixture.ask("PUT", "/v1/kv/small", body=b"v")
-    budget, now = fixture.store.budget, [0.0]
+async def test_unread_response_is_charged_and_blocks_large_reads_until_evicted(node: HttpFixture) -> None:
+    await node.request("PUT", "/v1/kv/a", body=bytes(1_000_000))
+    await node.request("PUT", "/v1/kv/small", body=b"v")
+    budget, now = node.store.budget, [0.0]
     budget.bytes_max, budget.clock = 3 << 20, lambda: now[0]
-    unread = await fixture.wire()
+    unread = await node.connect()
     await unread.send(b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n" * 100)
 
     async def refused() -> bool:
-        return (await fixture.ask("GET", "/v1/kv/a")).status == 429
+        return (await node.request("GET", "/v1/kv/a")).status == 429
 
     await eventually(refused)
-    assert (await fixture.ask("GET", "/v1/kv/small")).status == 200
+    assert (await node.request("GET", "/v1/kv/small")).status == 200
 
     def evicted() -> bool:
         now[0] += limits.BUFFER_STALLED_S + 1
         return budget.admits(1_000_000) and budget.evictions["responses"]
 
     await eventually(evicted)
-    assert (await fixture.ask("GET", "/v1/kv/a")).status == 200
+    assert (await node.request("GET", "/v1/kv/a")).status == 200
 
 
 @pytest.mark.parametrize("accept", ["application/json", "application/x-ndjson"])
 async def test_large_range_waits_for_memory_before_it_is_refused(
-    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch, accept: str
+    node: HttpFixture, monkeypatch: pytest.MonkeyPatch, accept: str
 ) -> None:
-    await fixture.ask("PUT", "/v1/kv/a", body=b"x" * 100_000)
-    budget = fixture.store.budget
+    await node.request("PUT", "/v1/kv/a", body=b"x" * 100_000)
+    budget = node.store.budget
     with budget.account("requests") as other:
         other.add(budget.bytes_max // 2)
         monkeypatch.setattr(limits, "BUFFER_WAIT_S_MAX", 0.0)
-        assert (await fixture.ask("GET", "/v1/kv?prefix=a", f"Accept: {accept}")).status == 429
+        assert (await node.request("GET", "/v1/kv?prefix=a", f"Accept: {accept}")).status == 429
         monkeypatch.setattr(limits, "BUFFER_WAIT_S_MAX", 3_600.0)
         with mock.patch.object(budget, "wait_for_room", wraps=budget.wait_for_room) as waiting:
-            reading = asyncio.create_task(fixture.ask("GET", "/v1/kv?prefix=a", f"Accept: {accept}"))
+            reading = asyncio.create_task(node.request("GET", "/v1/kv?prefix=a", f"Accept: {accept}"))
             await eventually(lambda: waiting.called)
     assert (await reading).status == 200
     await eventually(lambda: budget.used == 0)

@@ -7,7 +7,7 @@ import pytest
 from kvstore import limits
 from kvstore.http import HttpServer, connection
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.http_fixture import CHUNKED, HttpFixture
+from tests.support.servers.http_server import CHUNKED, HttpFixture
 from tests.support.steady import eventually
 
 
@@ -22,32 +22,32 @@ from tests.support.steady import eventually
         b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
     ],
 )
-async def test_garbage_gets_a_response_and_closes_the_connection(fixture: HttpFixture, garbage: bytes) -> None:
-    wire = await fixture.wire()
-    await wire.send(garbage)
-    reply = await wire.reply()
+async def test_garbage_gets_a_response_and_closes_the_connection(node: HttpFixture, garbage: bytes) -> None:
+    conn = await node.connect()
+    await conn.send(garbage)
+    reply = await conn.reply()
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
-    assert await wire.closed()
-    assert (await fixture.ask("GET", "/livez")).status == 200
+    assert await conn.closed()
+    assert (await node.request("GET", "/livez")).status == 200
 
 
-async def test_connection_over_the_limit_gets_an_error(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_over_the_limit_gets_an_error(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", 2)
-    first, second = await fixture.wire(), await fixture.wire()
-    for wire in (first, second):
-        assert (await wire.ask("GET", "/livez")).status == 200
-    third = await fixture.wire()
-    refused = await third.ask("PUT", "/v1/kv/a", body=b"x" * 100_000)
+    first, second = await node.connect(), await node.connect()
+    for conn in (first, second):
+        assert (await conn.request("GET", "/livez")).status == 200
+    third = await node.connect()
+    refused = await third.request("PUT", "/v1/kv/a", body=b"x" * 100_000)
     assert (refused.status, refused.json["code"], refused.json["outcome"]) == (429, "overloaded", "not_applied")
     assert (refused.headers["Connection"], refused.headers["Retry-After"]) == ("close", "1")
     assert refused.json["request_id"] == refused.headers["X-Request-Id"]
     assert await third.closed()
-    assert fixture.store.calls == []
-    assert (await first.ask("GET", "/livez")).status == 200
+    assert node.store.calls == []
+    assert (await first.request("GET", "/livez")).status == 200
     second.writer.close()
-    listener = fixture.server.listener
+    listener = node.server.listener
     await eventually(lambda: listener.connections == 1)
-    assert (await fixture.ask("PUT", "/v1/kv/a", body=b"v")).status == 200
+    assert (await node.request("PUT", "/v1/kv/a", body=b"v")).status == 200
 
 
 @pytest.mark.parametrize(
@@ -59,47 +59,47 @@ async def test_connection_over_the_limit_gets_an_error(fixture: HttpFixture, mon
     ],
     ids=["a header too long", "too many headers", "a name too long"],
 )
-async def test_oversized_head_is_refused(fixture: HttpFixture, head: bytes) -> None:
-    wire = await fixture.wire()
-    await wire.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n" + head + b"\r\nContent-Length: 1\r\n\r\nx")
-    reply = await wire.reply()
+async def test_oversized_head_is_refused(node: HttpFixture, head: bytes) -> None:
+    conn = await node.connect()
+    await conn.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n" + head + b"\r\nContent-Length: 1\r\n\r\nx")
+    reply = await conn.reply()
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
-    assert await wire.closed()
-    assert fixture.store.calls == []
+    assert await conn.closed()
+    assert node.store.calls == []
 
 
-async def test_head_sent_byte_by_byte_times_out(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_head_sent_byte_by_byte_times_out(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(connection._CONNECTION_BOUNDS, "keepalive_timeout", 0.3)
-    wire = await fixture.wire()
+    conn = await node.connect()
 
     async def dribble() -> None:
         for byte in b"GET /livez HTTP/1.1\r\nX: " + b"x" * 1_000:
-            await wire.send(bytes((byte,)))
+            await conn.send(bytes((byte,)))
             await asyncio.sleep(0.02)
 
     dribbling = asyncio.create_task(dribble())
     started = asyncio.get_running_loop().time()
-    assert await wire.closed()
+    assert await conn.closed()
     assert asyncio.get_running_loop().time() - started < 5
     dribbling.cancel()
     await asyncio.gather(dribbling, return_exceptions=True)
-    assert (await fixture.ask("GET", "/livez")).status == 200
+    assert (await node.request("GET", "/livez")).status == 200
 
 
-async def test_one_address_does_not_take_all_connections(fixture: HttpFixture) -> None:
+async def test_one_address_does_not_take_all_connections(node: HttpFixture) -> None:
     """The limit is per source address; 127.0.0.2 counts as another address."""
-    listener = fixture.server.listener
+    listener = node.server.listener
     listener.per_address = 2
-    first, second = await fixture.wire(), await fixture.wire()
+    first, second = await node.connect(), await node.connect()
     # A connection that aiohttp takes over still counts.
     await second.send(CHUNKED + b"1\r\nx\r\n0\r\n\r\n")
     assert (await second.reply()).status == 200
-    third = await fixture.wire()
-    refused = await third.ask("GET", "/livez")
+    third = await node.connect()
+    refused = await third.request("GET", "/livez")
     assert (refused.status, refused.json["code"]) == (429, "overloaded")
     assert "2 connections of this address" in refused.json["detail"]
     assert await third.closed()
-    reader, writer = await asyncio.open_connection(*fixture.server.address, local_addr=("127.0.0.2", 0))
+    reader, writer = await asyncio.open_connection(*node.server.address, local_addr=("127.0.0.2", 0))
     writer.write(b"GET /livez HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
     assert (await asyncio.wait_for(reader.read(), 10)).startswith(b"HTTP/1.1 200 ")
     writer.close()
@@ -107,20 +107,20 @@ async def test_one_address_does_not_take_all_connections(fixture: HttpFixture) -
     second.writer.close()
     await eventually(lambda: listener.connections == 0)
     assert len(listener._of_address) == 0
-    assert (await fixture.ask("GET", "/livez")).status == 200
+    assert (await node.request("GET", "/livez")).status == 200
 
 
 async def test_refused_connections_are_limited_and_close_automatically(
-    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
+    node: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", 0)
     monkeypatch.setattr(limits, "HTTP_REFUSALS_MAX", 1)
     monkeypatch.setattr(limits, "HTTP_REFUSAL_S_MAX", 0.05)
-    lingering = await fixture.wire()
+    lingering = await node.connect()
     assert (await lingering.reply()).status == 429
-    listener = fixture.server.listener
+    listener = node.server.listener
     assert len(listener._rejected) == 1
-    beyond = await fixture.wire()
+    beyond = await node.connect()
     assert (await beyond.reply()).status == 429
     assert await beyond.closed()
     assert len(listener._rejected) <= 1
@@ -128,49 +128,49 @@ async def test_refused_connections_are_limited_and_close_automatically(
     await eventually(lambda: not listener._rejected)
 
 
-async def test_pipelined_requests_are_answered_in_order(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
+async def test_pipelined_requests_are_answered_in_order(node: HttpFixture) -> None:
+    conn = await node.connect()
     put = "PUT /v1/kv/k{0} HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nX-Request-Id: r{0}\r\n\r\n{0}"
-    await wire.send("".join(put.format(i % 10) for i in range(100)).encode())
-    assert [(await wire.reply()).headers["X-Request-Id"] for _ in range(100)] == [f"r{i % 10}" for i in range(100)]
+    await conn.send("".join(put.format(i % 10) for i in range(100)).encode())
+    assert [(await conn.reply()).headers["X-Request-Id"] for _ in range(100)] == [f"r{i % 10}" for i in range(100)]
 
 
-async def test_an_old_client_may_keep_its_connection(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
+async def test_an_old_client_may_keep_its_connection(node: HttpFixture) -> None:
+    conn = await node.connect()
     for _ in range(2):
-        await wire.send(b"GET /livez HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
-        assert (await wire.reply()).headers["Connection"] == "keep-alive"
-    await wire.send(b"GET /livez HTTP/1.0\r\n\r\n")
-    assert (await wire.reply()).headers["Connection"] == "close"
-    assert await wire.closed()
+        await conn.send(b"GET /livez HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
+        assert (await conn.reply()).headers["Connection"] == "keep-alive"
+    await conn.send(b"GET /livez HTTP/1.0\r\n\r\n")
+    assert (await conn.reply()).headers["Connection"] == "close"
+    assert await conn.closed()
 
 
 @pytest.mark.parametrize("header", ["", "Expect: nothing\r\n"], ids=["plain", "aiohttp"])
-async def test_write_continues_after_its_client_disconnects(fixture: HttpFixture, header: str) -> None:
-    fixture.store.gate = asyncio.Event()
-    wire = await fixture.wire()
-    await wire.send(f"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n{header}Content-Length: 1\r\n\r\nv".encode())
-    await fixture.store.entered.wait()
-    wire.writer.transport.abort()
-    listener = fixture.server.listener
+async def test_write_continues_after_its_client_disconnects(node: HttpFixture, header: str) -> None:
+    node.store.gate = asyncio.Event()
+    conn = await node.connect()
+    await conn.send(f"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n{header}Content-Length: 1\r\n\r\nv".encode())
+    await node.store.entered.wait()
+    conn.writer.transport.abort()
+    listener = node.server.listener
     await eventually(lambda: not listener.connections)
-    assert b"a" not in fixture.store.records
-    fixture.store.gate.set()
-    await eventually(lambda: b"a" in fixture.store.records)
+    assert b"a" not in node.store.records
+    node.store.gate.set()
+    await eventually(lambda: b"a" in node.store.records)
 
 
-async def test_closing_lets_a_request_finish_and_takes_no_new_ones(fixture: HttpFixture) -> None:
-    fixture.store.gate = asyncio.Event()
-    busy, idle = await fixture.wire(), await fixture.wire()
-    assert (await idle.ask("GET", "/livez")).status == 200
+async def test_closing_lets_a_request_finish_and_takes_no_new_ones(node: HttpFixture) -> None:
+    node.store.gate = asyncio.Event()
+    busy, idle = await node.connect(), await node.connect()
+    assert (await idle.request("GET", "/livez")).status == 200
     await busy.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nv")
-    await fixture.store.entered.wait()
-    address = fixture.server.address
-    closing = asyncio.create_task(fixture.server.close())
+    await node.store.entered.wait()
+    address = node.server.address
+    closing = asyncio.create_task(node.server.close())
     assert await idle.closed()
     with pytest.raises(OSError, match="Connect"):
         await asyncio.open_connection(*address)
-    fixture.store.gate.set()
+    node.store.gate.set()
     reply = await busy.reply()
     assert (reply.status, reply.headers["Connection"]) == (200, "close")
     assert await busy.closed()
@@ -178,20 +178,20 @@ async def test_closing_lets_a_request_finish_and_takes_no_new_ones(fixture: Http
 
 
 async def test_close_does_not_wait_forever() -> None:
-    fixture = HttpFixture()
-    fixture.server = HttpServer(fixture.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=0.05)
-    await fixture.server.start()
-    fixture.store.gate = asyncio.Event()
-    wire = await fixture.wire()
-    await wire.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nv")
-    await fixture.store.entered.wait()
-    await asyncio.wait_for(fixture.server.close(), 5)
-    assert await wire.closed()
-    wire.writer.close()
+    node = HttpFixture()
+    node.server = HttpServer(node.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=0.05)
+    await node.server.start()
+    node.store.gate = asyncio.Event()
+    conn = await node.connect()
+    await conn.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nv")
+    await node.store.entered.wait()
+    await asyncio.wait_for(node.server.close(), 5)
+    assert await conn.closed()
+    conn.writer.close()
 
 
-async def test_address_cannot_be_bound_twice(fixture: HttpFixture) -> None:
-    second = HttpServer(fixture.store, Metrics(), listen=fixture.server.address)
+async def test_address_cannot_be_bound_twice(node: HttpFixture) -> None:
+    second = HttpServer(node.store, Metrics(), listen=node.server.address)
     with pytest.raises(OSError, match="in use"):
         await second.start()
     with pytest.raises(RuntimeError):

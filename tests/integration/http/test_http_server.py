@@ -10,54 +10,54 @@ import pytest
 from kvstore import limits
 from kvstore.errors import DeadlineExceeded, Divergence, MembersUnreachable, NoQuorum, Overloaded
 from kvstore.model.primitives import Level
-from tests.integration.http_fixture import HttpFixture, golden
 from tests.support.pages import blocks
+from tests.support.servers.http_server import HttpFixture, check_golden
 
 
-async def test_responses_have_the_expected_shapes(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
+async def test_responses_have_the_expected_shapes(node: HttpFixture) -> None:
+    conn = await node.connect()
     rid = "X-Request-Id: golden-1"
-    golden("put", await wire.ask("PUT", "/v1/kv/caf%C3%A9?level=all", rid, body=b"au lait"))
-    golden("put_key_base64", await wire.ask("PUT", "/v1/kv/%ff%00", rid, body=b"\xfe"))
-    golden("record", await wire.ask("GET", "/v1/kv/caf%C3%A9", rid, "Accept: application/json"))
-    golden("record_key_base64", await wire.ask("GET", "/v1/kv/%ff%00", rid, "Accept: application/json"))
-    golden("range", await wire.ask("GET", "/v1/kv?limit=1", rid))
-    golden("range_keys_only", await wire.ask("GET", "/v1/kv?keys_only=true", rid))
-    golden("range_count_only", await wire.ask("GET", "/v1/kv?count_only=true", rid))
-    golden("delete", await wire.ask("DELETE", "/v1/kv/caf%C3%A9", rid))
-    golden("cluster", await wire.ask("GET", "/v1/cluster", rid))
-    golden("problem_read_absent", await wire.ask("GET", "/v1/kv/caf%C3%A9", rid))
-    golden("problem_delete_absent", await wire.ask("DELETE", "/v1/kv/caf%C3%A9", rid))
-    golden("problem_bad_level", await wire.ask("PUT", "/v1/kv/a?level=QUORUM", rid, body=b"v"))
-    golden("put_one", await wire.ask("PUT", "/v1/kv/new?level=one", rid, body=b"soon"))
-    golden("delete_one", await wire.ask("DELETE", "/v1/kv/gone?level=one", rid))
-    golden("record_pending", await wire.ask("GET", "/v1/kv/new?level=one", rid, "Accept: application/json"))
-    golden("receipt_pending", await wire.ask("GET", "/v1/receipts/n1.e1.1", rid))
-    fixture.store.hand_over()
-    golden("receipt_committed", await wire.ask("GET", "/v1/receipts/n1.e1.1", rid))
-    golden("receipt_unknown", await wire.ask("GET", "/v1/receipts/n1.e1.9", rid))
-    golden("session_opened", await wire.ask("POST", "/v1/sessions", rid))
-    golden("session_closed", await wire.ask("DELETE", "/v1/sessions/1", rid))
-    golden("problem_expired", await wire.ask("PUT", "/v1/kv/a", rid, "KV-Session: 1/1/1", body=b"v"))
-    await wire.ask("PUT", "/v1/kv/b", "Idempotency-Key: k1", body=b"v")
-    golden("problem_conflict", await wire.ask("PUT", "/v1/kv/b", rid, "Idempotency-Key: k1", body=b"w"))
-    fixture.store.fail = Divergence("n1 and n2 hold different content of this key", level="all", read=True)
-    golden("problem_divergence", await wire.ask("GET", "/v1/kv/a?level=all", rid))
-    fixture.store.fail = NoQuorum("1 of 3 voters can be reached", leader=None, retry_after_s=0.2)
-    golden("problem_no_quorum", await wire.ask("PUT", "/v1/kv/a", rid, body=b"v"))
-    fixture.store.fail = DeadlineExceeded(
+    check_golden("put", await conn.request("PUT", "/v1/kv/caf%C3%A9?level=all", rid, body=b"au lait"))
+    check_golden("put_key_base64", await conn.request("PUT", "/v1/kv/%ff%00", rid, body=b"\xfe"))
+    check_golden("record", await conn.request("GET", "/v1/kv/caf%C3%A9", rid, "Accept: application/json"))
+    check_golden("record_key_base64", await conn.request("GET", "/v1/kv/%ff%00", rid, "Accept: application/json"))
+    check_golden("range", await conn.request("GET", "/v1/kv?limit=1", rid))
+    check_golden("range_keys_only", await conn.request("GET", "/v1/kv?keys_only=true", rid))
+    check_golden("range_count_only", await conn.request("GET", "/v1/kv?count_only=true", rid))
+    check_golden("delete", await conn.request("DELETE", "/v1/kv/caf%C3%A9", rid))
+    check_golden("cluster", await conn.request("GET", "/v1/cluster", rid))
+    check_golden("problem_read_absent", await conn.request("GET", "/v1/kv/caf%C3%A9", rid))
+    check_golden("problem_delete_absent", await conn.request("DELETE", "/v1/kv/caf%C3%A9", rid))
+    check_golden("problem_bad_level", await conn.request("PUT", "/v1/kv/a?level=QUORUM", rid, body=b"v"))
+    check_golden("put_one", await conn.request("PUT", "/v1/kv/new?level=one", rid, body=b"soon"))
+    check_golden("delete_one", await conn.request("DELETE", "/v1/kv/gone?level=one", rid))
+    check_golden("record_pending", await conn.request("GET", "/v1/kv/new?level=one", rid, "Accept: application/json"))
+    check_golden("receipt_pending", await conn.request("GET", "/v1/receipts/n1.e1.1", rid))
+    node.store.commit_pending()
+    check_golden("receipt_committed", await conn.request("GET", "/v1/receipts/n1.e1.1", rid))
+    check_golden("receipt_unknown", await conn.request("GET", "/v1/receipts/n1.e1.9", rid))
+    check_golden("session_opened", await conn.request("POST", "/v1/sessions", rid))
+    check_golden("session_closed", await conn.request("DELETE", "/v1/sessions/1", rid))
+    check_golden("problem_expired", await conn.request("PUT", "/v1/kv/a", rid, "KV-Session: 1/1/1", body=b"v"))
+    await conn.request("PUT", "/v1/kv/b", "Idempotency-Key: k1", body=b"v")
+    check_golden("problem_conflict", await conn.request("PUT", "/v1/kv/b", rid, "Idempotency-Key: k1", body=b"w"))
+    node.store.fail = Divergence("n1 and n2 hold different content of this key", level="all", read=True)
+    check_golden("problem_divergence", await conn.request("GET", "/v1/kv/a?level=all", rid))
+    node.store.fail = NoQuorum("1 of 3 voters can be reached", leader=None, retry_after_s=0.2)
+    check_golden("problem_no_quorum", await conn.request("PUT", "/v1/kv/a", rid, body=b"v"))
+    node.store.fail = DeadlineExceeded(
         "n3 has not confirmed", outcome="committed", level="all", required=3, acked=2, missing=("n3",), leader="n1"
     )
-    golden("problem_level_not_met", await wire.ask("PUT", "/v1/kv/a?level=all", rid, body=b"v"))
+    check_golden("problem_level_not_met", await conn.request("PUT", "/v1/kv/a?level=all", rid, body=b"v"))
 
 
-async def test_value_round_trips_with_all_headers(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
+async def test_value_round_trips_with_all_headers(node: HttpFixture) -> None:
+    conn = await node.connect()
     value = bytes(range(256))
-    assert (await wire.ask("PUT", "/v1/kv/a", body=b"first")).status == 200
-    put = await wire.ask("PUT", "/v1/kv/a", body=value)
+    assert (await conn.request("PUT", "/v1/kv/a", body=b"first")).status == 200
+    put = await conn.request("PUT", "/v1/kv/a", body=value)
     assert put.headers["ETag"] == '"2"'
-    got = await wire.ask("GET", "/v1/kv/a")
+    got = await conn.request("GET", "/v1/kv/a")
     assert (got.status, got.body) == (200, value)
     expected = {
         "Content-Type": "application/octet-stream",
@@ -69,10 +69,10 @@ async def test_value_round_trips_with_all_headers(fixture: HttpFixture) -> None:
         "KV-Stamp": "1700000000000.2.n1.0",
     }
     assert {name: got.headers[name] for name in expected} == expected
-    head = await wire.ask("HEAD", "/v1/kv/a")
+    head = await conn.request("HEAD", "/v1/kv/a")
     assert (head.status, head.body, head.headers["Content-Length"]) == (200, b"", "256")
     assert {name: head.headers[name] for name in expected} == expected
-    assert (await wire.ask("GET", "/v1/kv/a")).body == value
+    assert (await conn.request("GET", "/v1/kv/a")).body == value
 
 
 @pytest.mark.parametrize(
@@ -90,10 +90,10 @@ async def test_value_round_trips_with_all_headers(fixture: HttpFixture) -> None:
         (b"http://x", b"http://x"),
     ],
 )
-async def test_keys_survive_the_wire(fixture: HttpFixture, raw: bytes, key: bytes) -> None:
-    assert (await fixture.ask("PUT", b"/v1/kv/" + raw, body=b"v")).status == 200
-    assert list(fixture.store.records) == [key]
-    assert (await fixture.ask("GET", b"http://anything:1/v1/kv/" + raw)).body == b"v"
+async def test_keys_survive_the_wire(node: HttpFixture, raw: bytes, key: bytes) -> None:
+    assert (await node.request("PUT", b"/v1/kv/" + raw, body=b"v")).status == 200
+    assert list(node.store.records) == [key]
+    assert (await node.request("GET", b"http://anything:1/v1/kv/" + raw)).body == b"v"
 
 
 @pytest.mark.parametrize(
@@ -160,69 +160,69 @@ async def test_keys_survive_the_wire(fixture: HttpFixture, raw: bytes, key: byte
     ],
 )
 async def test_bad_request_gets_a_problem_response_and_the_server_continues(
-    fixture: HttpFixture, method: str, target: str, lines: tuple[str, ...], status: int, code: str
+    node: HttpFixture, method: str, target: str, lines: tuple[str, ...], status: int, code: str
 ) -> None:
-    reply = await fixture.ask(method, target, *lines, body=b"v" if method == "PUT" else None)
+    reply = await node.request(method, target, *lines, body=b"v" if method == "PUT" else None)
     assert (reply.status, reply.headers["Content-Type"]) == (status, "application/problem+json")
     problem = reply.json
     assert (problem["code"], problem["status"]) == (code, status)
     assert problem["request_id"] == reply.headers["X-Request-Id"]
     assert problem["outcome"] in (None, "not_applied")
-    assert fixture.store.calls == []
-    assert (await fixture.ask("GET", "/livez")).status == 200
+    assert node.store.calls == []
+    assert (await node.request("GET", "/livez")).status == 200
 
 
-async def test_a_refused_method_names_the_allowed_ones(fixture: HttpFixture) -> None:
-    reply = await fixture.ask("POST", "/v1/kv/a")
+async def test_a_refused_method_names_the_allowed_ones(node: HttpFixture) -> None:
+    reply = await node.request("POST", "/v1/kv/a")
     assert reply.headers["Allow"] == "DELETE, GET, HEAD, PUT"
 
 
-async def test_conditions_reach_the_store(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    assert (await wire.ask("PUT", "/v1/kv/a", "If-Match: *", body=b"1")).status == 412
-    assert (await wire.ask("PUT", "/v1/kv/a", "If-None-Match: *", body=b"1")).status == 200
-    assert (await wire.ask("PUT", "/v1/kv/a", "If-None-Match: *", body=b"2")).status == 412
-    assert (await wire.ask("PUT", "/v1/kv/a", 'If-Match: "1"', body=b"2")).status == 200
-    failed = await wire.ask("DELETE", "/v1/kv/a", 'If-Match: "1"')
+async def test_conditions_reach_the_store(node: HttpFixture) -> None:
+    conn = await node.connect()
+    assert (await conn.request("PUT", "/v1/kv/a", "If-Match: *", body=b"1")).status == 412
+    assert (await conn.request("PUT", "/v1/kv/a", "If-None-Match: *", body=b"1")).status == 200
+    assert (await conn.request("PUT", "/v1/kv/a", "If-None-Match: *", body=b"2")).status == 412
+    assert (await conn.request("PUT", "/v1/kv/a", 'If-Match: "1"', body=b"2")).status == 200
+    failed = await conn.request("DELETE", "/v1/kv/a", 'If-Match: "1"')
     assert (failed.status, failed.json["code"], failed.json["outcome"]) == (412, "precondition_failed", "not_applied")
-    assert (await wire.ask("DELETE", "/v1/kv/a", 'If-Match: "2"')).status == 200
+    assert (await conn.request("DELETE", "/v1/kv/a", 'If-Match: "2"')).status == 200
 
 
-async def test_unmodified_value_is_not_sent_again(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
+async def test_unmodified_value_is_not_sent_again(node: HttpFixture) -> None:
+    conn = await node.connect()
     for value in (b"1", b"2"):
-        await wire.ask("PUT", "/v1/kv/a", body=value)
+        await conn.request("PUT", "/v1/kv/a", body=value)
     for line in (
         'If-None-Match: "2"',
         'If-None-Match: "1", W/"2"',
         "If-None-Match: *",
         'If-Match: "2"\r\nIf-None-Match: *',
     ):
-        known = await wire.ask("GET", "/v1/kv/a", line)
+        known = await conn.request("GET", "/v1/kv/a", line)
         assert (known.status, known.body, known.headers["ETag"], known.headers["KV-Revision"]) == (304, b"", '"2"', "2")
         assert not known.headers.keys() & {"Content-Length", "Content-Type"}
-        assert (await wire.ask("HEAD", "/v1/kv/a", line)).status == 304
+        assert (await conn.request("HEAD", "/v1/kv/a", line)).status == 304
     for line in ('If-None-Match: "1"', 'If-Match: "2"', 'If-Match: "1", "2"', "If-Match: *"):
-        assert (await wire.ask("GET", "/v1/kv/a", line)).body == b"2"
+        assert (await conn.request("GET", "/v1/kv/a", line)).body == b"2"
     for line in ('If-Match: "1"', 'If-Match: W/"2"'):
-        other = await wire.ask("GET", "/v1/kv/a", line)
+        other = await conn.request("GET", "/v1/kv/a", line)
         assert (other.status, other.json["code"], other.json["outcome"]) == (412, "precondition_failed", None)
     for line in ("If-None-Match: 2", 'If-None-Match: "2', "If-Match: a"):
-        assert (await wire.ask("GET", "/v1/kv/a", line)).status == 400
-    assert (await wire.ask("GET", "/v1/kv/none", "If-None-Match: *")).status == 404
+        assert (await conn.request("GET", "/v1/kv/a", line)).status == 400
+    assert (await conn.request("GET", "/v1/kv/none", "If-None-Match: *")).status == 404
 
 
-async def test_pending_value_has_no_etag(fixture: HttpFixture) -> None:
-    await fixture.ask("PUT", "/v1/kv/new?level=one", body=b"soon")
-    got = await fixture.ask("GET", "/v1/kv/new?level=one", 'If-None-Match: "0", ""')
+async def test_pending_value_has_no_etag(node: HttpFixture) -> None:
+    await node.request("PUT", "/v1/kv/new?level=one", body=b"soon")
+    got = await node.request("GET", "/v1/kv/new?level=one", 'If-None-Match: "0", ""')
     assert (got.status, got.body) == (200, b"soon")
 
 
-async def test_responses_are_not_cacheable(fixture: HttpFixture) -> None:
-    await fixture.ask("PUT", "/v1/kv/a", body=b"1")
+async def test_responses_are_not_cacheable(node: HttpFixture) -> None:
+    await node.request("PUT", "/v1/kv/a", body=b"1")
     for target in ("/v1/kv/a", "/v1/kv/none", "/v1/kv", "/v1/cluster", "/v1/leases", "/metrics", "/nowhere", "/readyz"):
         for accept in ("*/*", "application/x-ndjson"):
-            assert (await fixture.ask("GET", target, f"Accept: {accept}")).headers["Cache-Control"] == "no-store", (
+            assert (await node.request("GET", target, f"Accept: {accept}")).headers["Cache-Control"] == "no-store", (
                 target
             )
 
@@ -240,122 +240,122 @@ async def test_responses_are_not_cacheable(fixture: HttpFixture) -> None:
         ("GET", "/v1/kv", 'If-Match: "1"'),
     ],
 )
-async def test_unsupported_condition_is_refused(fixture: HttpFixture, method: str, target: str, line: str) -> None:
-    refused = await fixture.ask(method, target, line, body=b"{}" if method == "POST" else b"v")
+async def test_unsupported_condition_is_refused(node: HttpFixture, method: str, target: str, line: str) -> None:
+    refused = await node.request(method, target, line, body=b"{}" if method == "POST" else b"v")
     assert (refused.status, refused.json["code"]) == (400, "bad_request")
     assert line.partition(":")[0] in refused.json["detail"]
-    assert fixture.store.calls == []
+    assert node.store.calls == []
 
 
-async def test_level_deadline_and_min_revision_reach_the_store(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    await wire.ask("PUT", "/v1/kv/a?level=all&timeout_ms=1500", body=b"1")
-    await wire.ask("GET", "/v1/kv/a?level=one&min_revision=1")
-    assert fixture.store.calls == [
+async def test_level_deadline_and_min_revision_reach_the_store(node: HttpFixture) -> None:
+    conn = await node.connect()
+    await conn.request("PUT", "/v1/kv/a?level=all&timeout_ms=1500", body=b"1")
+    await conn.request("GET", "/v1/kv/a?level=one&min_revision=1")
+    assert node.store.calls == [
         ("put", b"a", Level.ALL, None, None, pytest.approx(1.5, abs=1)),
         ("get", b"a", Level.ONE, 1, None, pytest.approx(limits.TIMEOUT_MS_DEFAULT / 1_000, abs=1)),
     ]
-    fixture.store.calls.clear()
-    assert (await wire.ask("GET", "/v1/kv/a?level=one&max_staleness_ms=250")).body == b"1"
-    assert (await wire.ask("GET", "/v1/kv/a?level=all")).body == b"1"
-    assert [call[1:5] for call in fixture.store.calls] == [
+    node.store.calls.clear()
+    assert (await conn.request("GET", "/v1/kv/a?level=one&max_staleness_ms=250")).body == b"1"
+    assert (await conn.request("GET", "/v1/kv/a?level=all")).body == b"1"
+    assert [call[1:5] for call in node.store.calls] == [
         (b"a", Level.ONE, None, 0.25),
         (b"a", Level.ALL, None, None),
     ]
 
 
-async def test_level_one_write_is_accepted_with_a_receipt(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    put = await wire.ask("PUT", "/v1/kv/a?level=one", body=b"v")
+async def test_level_one_write_is_accepted_with_a_receipt(node: HttpFixture) -> None:
+    conn = await node.connect()
+    put = await conn.request("PUT", "/v1/kv/a?level=one", body=b"v")
     assert (put.status, put.json["outcome"], put.json["revision"], put.json["version"]) == (202, "pending", None, None)
     assert put.headers["Location"] == f"/v1/receipts/{put.json['receipt']}"
     assert {"ETag", "KV-Revision", "KV-Version"}.isdisjoint(put.headers)
     assert put.headers["KV-Stamp"] == "1700000000000.1.n1.0"
-    receipt = await wire.ask("GET", put.headers["Location"])
+    receipt = await conn.request("GET", put.headers["Location"])
     assert (receipt.status, receipt.json["state"]) == (200, "pending")
     assert receipt.headers["KV-Stamp"] == "1700000000000.1.n1.0"
-    fixture.store.hand_over()
-    committed = (await wire.ask("GET", put.headers["Location"])).json
+    node.store.commit_pending()
+    committed = (await conn.request("GET", put.headers["Location"])).json
     assert (committed["state"], committed["revision"], committed["reason"]) == ("committed", 1, None)
-    assert (await wire.ask("GET", "/v1/kv/a")).headers["ETag"] == '"1"'
+    assert (await conn.request("GET", "/v1/kv/a")).headers["ETag"] == '"1"'
 
 
-async def test_pending_value_has_no_revision_for_conditions(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    await wire.ask("PUT", "/v1/kv/a?level=one", body=b"soon")
-    got = await wire.ask("GET", "/v1/kv/a?level=one")
+async def test_pending_value_has_no_revision_for_conditions(node: HttpFixture) -> None:
+    conn = await node.connect()
+    await conn.request("PUT", "/v1/kv/a?level=one", body=b"soon")
+    got = await conn.request("GET", "/v1/kv/a?level=one")
     assert (got.status, got.body) == (200, b"soon")
     assert {"ETag", "KV-Version"}.isdisjoint(got.headers)
     assert got.headers["KV-Revision"] == "0"
-    assert (await wire.ask("GET", "/v1/kv/a")).status == 404
-    assert (await wire.ask("DELETE", "/v1/kv/a?level=one")).status == 202
-    assert (await wire.ask("GET", "/v1/kv/a?level=one")).status == 404
+    assert (await conn.request("GET", "/v1/kv/a")).status == 404
+    assert (await conn.request("DELETE", "/v1/kv/a?level=one")).status == 202
+    assert (await conn.request("GET", "/v1/kv/a?level=one")).status == 404
 
 
-async def test_level_one_deletes_absent_keys_and_refuses_conditions_and_sessions(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    assert (await wire.ask("DELETE", "/v1/kv/none?level=one")).status == 202
+async def test_level_one_deletes_absent_keys_and_refuses_conditions_and_sessions(node: HttpFixture) -> None:
+    conn = await node.connect()
+    assert (await conn.request("DELETE", "/v1/kv/none?level=one")).status == 202
     for line in ('If-Match: "1"', "If-None-Match: *", "KV-Session: 1/1/1"):
-        refused = await wire.ask("PUT", "/v1/kv/a?level=one", line, body=b"v")
+        refused = await conn.request("PUT", "/v1/kv/a?level=one", line, body=b"v")
         assert (refused.status, refused.json["outcome"]) == (400, "not_applied")
-    assert len(fixture.store.pending) == 1
+    assert len(node.store.pending) == 1
 
 
-async def test_superseded_write_is_reported(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    receipt = (await wire.ask("PUT", "/v1/kv/a?level=one", body=b"late")).json["receipt"]
-    await wire.ask("PUT", "/v1/kv/a", body=b"newer")
-    fixture.store.hand_over()
-    assert (await wire.ask("GET", f"/v1/receipts/{receipt}")).json["state"] == "superseded"
-    assert (await wire.ask("GET", "/v1/kv/a")).body == b"newer"
+async def test_superseded_write_is_reported(node: HttpFixture) -> None:
+    conn = await node.connect()
+    receipt = (await conn.request("PUT", "/v1/kv/a?level=one", body=b"late")).json["receipt"]
+    await conn.request("PUT", "/v1/kv/a", body=b"newer")
+    node.store.commit_pending()
+    assert (await conn.request("GET", f"/v1/receipts/{receipt}")).json["state"] == "superseded"
+    assert (await conn.request("GET", "/v1/kv/a")).body == b"newer"
 
 
-async def test_repeated_idempotency_key_returns_the_first_response(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
+async def test_repeated_idempotency_key_returns_the_first_response(node: HttpFixture) -> None:
+    conn = await node.connect()
     key = "Idempotency-Key: 2b0c-\u00fc"
-    first = await wire.ask("PUT", "/v1/kv/a", key, "If-None-Match: *", body=b"v")
-    again = await wire.ask("PUT", "/v1/kv/a", key, "If-None-Match: *", body=b"v")
+    first = await conn.request("PUT", "/v1/kv/a", key, "If-None-Match: *", body=b"v")
+    again = await conn.request("PUT", "/v1/kv/a", key, "If-None-Match: *", body=b"v")
     assert (first.status, again.status, again.json, again.headers["ETag"]) == (200, 200, first.json, '"1"')
-    assert fixture.store.calls[0][4] == "2b0c-\u00fc".encode()
-    other = await wire.ask("PUT", "/v1/kv/a", key, body=b"w")
+    assert node.store.calls[0][4] == "2b0c-\u00fc".encode()
+    other = await conn.request("PUT", "/v1/kv/a", key, body=b"w")
     assert (other.status, other.json["code"], other.json["outcome"]) == (409, "idempotency_conflict", "not_applied")
-    removed = [await wire.ask("DELETE", "/v1/kv/a", "Idempotency-Key: d") for _ in range(2)]
+    removed = [await conn.request("DELETE", "/v1/kv/a", "Idempotency-Key: d") for _ in range(2)]
     assert [(reply.status, reply.json["revision"]) for reply in removed] == [(200, 2), (200, 2)]
-    assert fixture.store.revision == 2
+    assert node.store.revision == 2
 
 
-async def test_idempotency_key_works_at_level_one(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    replies = [await wire.ask("PUT", "/v1/kv/a?level=one", "Idempotency-Key: k", body=b"v") for _ in range(2)]
+async def test_idempotency_key_works_at_level_one(node: HttpFixture) -> None:
+    conn = await node.connect()
+    replies = [await conn.request("PUT", "/v1/kv/a?level=one", "Idempotency-Key: k", body=b"v") for _ in range(2)]
     assert replies[0].json == replies[1].json
-    assert len(fixture.store.pending) == 1
+    assert len(node.store.pending) == 1
 
 
-async def test_repeated_session_sequence_returns_the_first_response(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    opened = await wire.ask("POST", "/v1/sessions?timeout_ms=700")
-    assert (opened.status, fixture.store.calls) == (201, [("open_session", pytest.approx(0.7, abs=0.7))])
+async def test_repeated_session_sequence_returns_the_first_response(node: HttpFixture) -> None:
+    conn = await node.connect()
+    opened = await conn.request("POST", "/v1/sessions?timeout_ms=700")
+    assert (opened.status, node.store.calls) == (201, [("open_session", pytest.approx(0.7, abs=0.7))])
     session = opened.json["session"]
     line = f"KV-Session: {session}/1/1"
-    first = await wire.ask("PUT", "/v1/kv/a", line, "If-None-Match: *", body=b"v")
-    again = await wire.ask("PUT", "/v1/kv/a", line, "If-None-Match: *", body=b"v")
+    first = await conn.request("PUT", "/v1/kv/a", line, "If-None-Match: *", body=b"v")
+    again = await conn.request("PUT", "/v1/kv/a", line, "If-None-Match: *", body=b"v")
     assert (first.status, again.status, again.json) == (200, 200, first.json)
-    assert (await wire.ask("PUT", "/v1/kv/a", line, body=b"w")).json["code"] == "idempotency_conflict"
-    assert (await wire.ask("PUT", "/v1/kv/a", f"KV-Session: {session}/3/3", body=b"w")).status == 200
-    forgotten = await wire.ask("PUT", "/v1/kv/a", line, "If-None-Match: *", body=b"v")
+    assert (await conn.request("PUT", "/v1/kv/a", line, body=b"w")).json["code"] == "idempotency_conflict"
+    assert (await conn.request("PUT", "/v1/kv/a", f"KV-Session: {session}/3/3", body=b"w")).status == 200
+    forgotten = await conn.request("PUT", "/v1/kv/a", line, "If-None-Match: *", body=b"v")
     assert (forgotten.status, forgotten.json["code"], forgotten.json["outcome"], forgotten.json["retry_safe"]) == (
         409,
         "idempotency_expired",
         "unknown",
         False,
     )
-    assert (await wire.ask("DELETE", f"/v1/sessions/{session}")).status == 200
-    assert (await wire.ask("PUT", "/v1/kv/a", f"KV-Session: {session}/4/4", body=b"x")).json["outcome"] == "unknown"
-    assert fixture.store.records[b"a"].value == b"w"
+    assert (await conn.request("DELETE", f"/v1/sessions/{session}")).status == 200
+    assert (await conn.request("PUT", "/v1/kv/a", f"KV-Session: {session}/4/4", body=b"x")).json["outcome"] == "unknown"
+    assert node.store.records[b"a"].value == b"w"
 
 
-async def test_client_stamp_advances_the_clock_on_every_key_request(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
+async def test_client_stamp_advances_the_clock_on_every_key_request(node: HttpFixture) -> None:
+    conn = await node.connect()
     for counter, method, target in (
         (10, "GET", "/v1/kv/a"),
         (20, "GET", "/v1/kv"),
@@ -364,18 +364,18 @@ async def test_client_stamp_advances_the_clock_on_every_key_request(fixture: Htt
         (50, "DELETE", "/v1/kv/a"),
     ):
         body = b"v" if method == "PUT" else None
-        reply = await wire.ask(method, target, f"KV-Stamp: 1700000000000.{counter}.n2.7", body=body)
+        reply = await conn.request(method, target, f"KV-Stamp: 1700000000000.{counter}.n2.7", body=body)
         assert int(reply.headers["KV-Stamp"].split(".")[1]) >= counter
-    assert (await wire.ask("GET", "/v1/kv/a", "KV-Stamp: 0.0..0")).headers["KV-Stamp"].startswith("1700000000000.")
+    assert (await conn.request("GET", "/v1/kv/a", "KV-Stamp: 0.0..0")).headers["KV-Stamp"].startswith("1700000000000.")
 
 
-async def test_msgpack_has_the_shapes_of_json(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
+async def test_msgpack_has_the_shapes_of_json(node: HttpFixture) -> None:
+    conn = await node.connect()
     for method, target in (("PUT", "/v1/kv/%ff"), ("GET", "/v1/kv/%ff"), ("GET", "/v1/kv"), ("GET", "/v1/cluster")):
         body = b"v" if method == "PUT" else None
-        packed = await wire.ask(method, target, "Accept: application/msgpack", body=body)
+        packed = await conn.request(method, target, "Accept: application/msgpack", body=body)
         assert packed.headers["Content-Type"] == "application/msgpack"
-        plain = await wire.ask(method, target, "Accept: application/json", body=body)
+        plain = await conn.request(method, target, "Accept: application/json", body=body)
         expected = plain.json
         if method == "PUT":
             expected |= {"revision": 1, "version": 1}
@@ -384,65 +384,65 @@ async def test_msgpack_has_the_shapes_of_json(fixture: HttpFixture) -> None:
         assert msgspec.msgpack.decode(packed.body) == expected
 
 
-async def test_store_errors_become_problem_responses(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    fixture.store.fail = Overloaded("too many writes wait", retry_after_s=0.3)
-    reply = await wire.ask("PUT", "/v1/kv/a", body=b"v")
+async def test_store_errors_become_problem_responses(node: HttpFixture) -> None:
+    conn = await node.connect()
+    node.store.fail = Overloaded("too many writes wait", retry_after_s=0.3)
+    reply = await conn.request("PUT", "/v1/kv/a", body=b"v")
     assert (reply.status, reply.headers["Retry-After"], reply.json["outcome"]) == (429, "1", "not_applied")
     assert reply.headers["KV-Stamp"] == "1700000000000.0.n1.0"
-    fixture.store.fail = MembersUnreachable("n3 is down", missing=("n3",), level="all", retry_after_s=2.0)
-    reply = await wire.ask("PUT", "/v1/kv/a?level=all", body=b"v")
+    node.store.fail = MembersUnreachable("n3 is down", missing=("n3",), level="all", retry_after_s=2.0)
+    reply = await conn.request("PUT", "/v1/kv/a?level=all", body=b"v")
     assert (reply.status, reply.headers["Retry-After"], reply.json["missing"]) == (503, "2", ["n3"])
-    fixture.store.fail = DeadlineExceeded("too late")
-    reply = await wire.ask("PUT", "/v1/kv/a", body=b"v")
+    node.store.fail = DeadlineExceeded("too late")
+    reply = await conn.request("PUT", "/v1/kv/a", body=b"v")
     assert (reply.status, reply.json["outcome"], reply.json["retry_safe"]) == (504, "unknown", False)
-    reply = await wire.ask("GET", "/v1/kv/a")
+    reply = await conn.request("GET", "/v1/kv/a")
     assert (reply.status, reply.json["outcome"], reply.json["retry_safe"]) == (504, None, True)
-    reply = await wire.ask("DELETE", "/v1/kv/a")
+    reply = await conn.request("DELETE", "/v1/kv/a")
     assert (reply.status, reply.json["outcome"]) == (504, "unknown")
 
 
-async def test_internal_error_reports_its_request_id_and_no_secrets(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    fixture.store.fail = RuntimeError("password is hunter2")
+async def test_internal_error_reports_its_request_id_and_no_secrets(node: HttpFixture) -> None:
+    conn = await node.connect()
+    node.store.fail = RuntimeError("password is hunter2")
     for method, outcome in (("PUT", "unknown"), ("DELETE", "unknown"), ("GET", None)):
-        reply = await wire.ask(method, "/v1/kv/a", body=b"v" if method == "PUT" else None)
+        reply = await conn.request(method, "/v1/kv/a", body=b"v" if method == "PUT" else None)
         assert (reply.status, reply.json["code"], reply.json["outcome"]) == (500, "internal", outcome)
         assert reply.json["request_id"]
         assert b"hunter2" not in reply.body
         assert b"Traceback" not in reply.body
-    fixture.store.fail = None
-    assert (await wire.ask("PUT", "/v1/kv/a", body=b"v")).status == 200
+    node.store.fail = None
+    assert (await conn.request("PUT", "/v1/kv/a", body=b"v")).status == 200
 
 
-async def test_request_ids_are_echoed_or_generated(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    assert (await wire.ask("GET", "/livez", "X-Request-Id: mine:1/2")).headers["X-Request-Id"] == "mine:1/2"
+async def test_request_ids_are_echoed_or_generated(node: HttpFixture) -> None:
+    conn = await node.connect()
+    assert (await conn.request("GET", "/livez", "X-Request-Id: mine:1/2")).headers["X-Request-Id"] == "mine:1/2"
     made = [
-        (await wire.ask("GET", "/livez", *lines)).headers["X-Request-Id"]
+        (await conn.request("GET", "/livez", *lines)).headers["X-Request-Id"]
         for lines in ((), (), ("X-Request-Id: has space",), ("X-Request-Id: " + "x" * 129,))
     ]
     assert len(set(made)) == 4
     assert all(re.fullmatch(r"[0-9a-f]{12}-[0-9a-f]+", text) for text in made)
 
 
-async def test_health_and_readiness_are_reported(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    assert (await wire.ask("GET", "/livez")).body == b"ok\n"
-    assert (await wire.ask("GET", "/readyz")).status == 200
-    fixture.store.not_ready = "no leader is known yet"
-    reply = await wire.ask("GET", "/readyz")
+async def test_health_and_readiness_are_reported(node: HttpFixture) -> None:
+    conn = await node.connect()
+    assert (await conn.request("GET", "/livez")).body == b"ok\n"
+    assert (await conn.request("GET", "/readyz")).status == 200
+    node.store.not_ready = "no leader is known yet"
+    reply = await conn.request("GET", "/readyz")
     assert (reply.status, reply.json["detail"]) == (503, "no leader is known yet")
-    assert (await wire.ask("HEAD", "/readyz")).body == b""
-    assert (await wire.ask("GET", "/livez")).status == 200
+    assert (await conn.request("HEAD", "/readyz")).body == b""
+    assert (await conn.request("GET", "/livez")).status == 200
 
 
-async def test_metrics_count_by_route_not_by_key(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    await wire.ask("PUT", "/v1/kv/secret-name?level=all", body=b"v")
-    await wire.ask("GET", "/v1/kv/other")
-    await wire.ask("GET", "/made/up")
-    reply = await wire.ask("GET", "/metrics")
+async def test_metrics_count_by_route_not_by_key(node: HttpFixture) -> None:
+    conn = await node.connect()
+    await conn.request("PUT", "/v1/kv/secret-name?level=all", body=b"v")
+    await conn.request("GET", "/v1/kv/other")
+    await conn.request("GET", "/made/up")
+    reply = await conn.request("GET", "/metrics")
     assert reply.headers["Content-Type"].startswith("text/plain")
     text = reply.body.decode()
     for line in (
@@ -466,51 +466,51 @@ async def test_metrics_count_by_route_not_by_key(fixture: HttpFixture) -> None:
         ("DELETE", "/v1/leases/7"),
     ],
 )
-async def test_unknown_lease_is_reported_as_missing(fixture: HttpFixture, method: str, target: str) -> None:
-    reply = await fixture.ask(method, target, body=b"v" if method == "PUT" else None)
+async def test_unknown_lease_is_reported_as_missing(node: HttpFixture, method: str, target: str) -> None:
+    reply = await node.request(method, target, body=b"v" if method == "PUT" else None)
     assert (reply.status, reply.json["code"]) == (404, "lease_not_found")
 
 
-async def test_lease_lifecycle(fixture: HttpFixture) -> None:
-    granted = (await fixture.ask("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')).json
+async def test_lease_lifecycle(node: HttpFixture) -> None:
+    granted = (await node.request("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')).json
     assert granted == {"id": 1, "ttl_seconds": 30.0}
-    assert (await fixture.ask("PUT", "/v1/kv/a?lease=1", body=b"v")).status == 200
-    response = (await fixture.ask("GET", "/v1/leases/1")).json
+    assert (await node.request("PUT", "/v1/kv/a?lease=1", body=b"v")).status == 200
+    response = (await node.request("GET", "/v1/leases/1")).json
     assert (response["id"], response["ttl_seconds"], response["keys"]) == (1, 30.0, [{"key": "a"}])
-    assert (await fixture.ask("GET", "/v1/leases")).json == {"leases": [1]}
-    kept = await fixture.ask("POST", "/v1/leases/keepalive", body=b'{"ids": [1, 9]}')
+    assert (await node.request("GET", "/v1/leases")).json == {"leases": [1]}
+    kept = await node.request("POST", "/v1/leases/keepalive", body=b'{"ids": [1, 9]}')
     assert kept.json == {"leases": [{"id": 1, "ttl_seconds": 30.0}], "gone": [9]}
-    assert (await fixture.ask("POST", "/v1/leases/1/keepalive")).json == {"id": 1, "ttl_seconds": 30.0}
-    assert (await fixture.ask("DELETE", "/v1/leases/1")).json == {"id": 1, "deleted": 1}
-    assert (await fixture.ask("GET", "/v1/kv/a")).status == 404
+    assert (await node.request("POST", "/v1/leases/1/keepalive")).json == {"id": 1, "ttl_seconds": 30.0}
+    assert (await node.request("DELETE", "/v1/leases/1")).json == {"id": 1, "deleted": 1}
+    assert (await node.request("GET", "/v1/kv/a")).status == 404
 
 
-async def test_range_is_counted_and_then_deleted(fixture: HttpFixture) -> None:
+async def test_range_is_counted_and_then_deleted(node: HttpFixture) -> None:
     for key in ("a/1", "a/2", "b"):
-        await fixture.ask("PUT", f"/v1/kv/{key}", body=b"v")
-    counted = (await fixture.ask("DELETE", "/v1/kv?prefix=a/&dry_run=true")).json
+        await node.request("PUT", f"/v1/kv/{key}", body=b"v")
+    counted = (await node.request("DELETE", "/v1/kv?prefix=a/&dry_run=true")).json
     assert counted == {"deleted": 2, "revision": 3, "dry_run": True}
-    assert (await fixture.ask("DELETE", "/v1/kv?prefix=a/")).json == {"deleted": 2, "revision": 4, "dry_run": False}
-    assert list(fixture.store.records) == [b"b"]
+    assert (await node.request("DELETE", "/v1/kv?prefix=a/")).json == {"deleted": 2, "revision": 4, "dry_run": False}
+    assert list(node.store.records) == [b"b"]
 
 
-async def test_past_values_are_readable_only_within_the_retained_history(fixture: HttpFixture) -> None:
+async def test_past_values_are_readable_only_within_the_retained_history(node: HttpFixture) -> None:
     for value in (b"1", b"2", b"3"):
-        await fixture.ask("PUT", "/v1/kv/k", body=value)
-    assert [(await fixture.ask("GET", f"/v1/kv/k?revision={at}")).body for at in (1, 2, 3)] == [b"1", b"2", b"3"]
-    assert (await fixture.ask("GET", "/v1/kv/k?revision=0")).status == 404
-    assert (await fixture.ask("POST", "/v1/compact", body=b'{"revision": 2}')).json == {"revision": 2}
-    gone = await fixture.ask("POST", "/v1/compact", body=b'{"revision": 2}')
+        await node.request("PUT", "/v1/kv/k", body=value)
+    assert [(await node.request("GET", f"/v1/kv/k?revision={at}")).body for at in (1, 2, 3)] == [b"1", b"2", b"3"]
+    assert (await node.request("GET", "/v1/kv/k?revision=0")).status == 404
+    assert (await node.request("POST", "/v1/compact", body=b'{"revision": 2}')).json == {"revision": 2}
+    gone = await node.request("POST", "/v1/compact", body=b'{"revision": 2}')
     assert (gone.status, gone.json["code"]) == (410, "compacted")
 
 
-async def test_documented_curl_commands_work_verbatim(fixture: HttpFixture) -> None:
+async def test_documented_curl_commands_work_verbatim(node: HttpFixture) -> None:
     (commands,) = [b.text for b in blocks("docs/reference/http-api.md") if b.language == "sh" and b.reason is None]
-    host, port = fixture.server.address
+    host, port = node.server.address
     script = commands.replace("http://127.0.0.1:8480", f"http://{host}:{port}").replace("curl ", "curl -fsS ")
     shell = await asyncio.create_subprocess_exec("bash", "-ec", script, stdout=PIPE, stderr=STDOUT)
     output = (await asyncio.wait_for(shell.communicate(), 60))[0].decode()
     assert shell.returncode == 0, output
     assert "red" in output
     assert '"succeeded":true' in output
-    assert sorted(fixture.store.records) == [b"a", b"b", b"hosts/a", b"shape"]
+    assert sorted(node.store.records) == [b"a", b"b", b"hosts/a", b"shape"]

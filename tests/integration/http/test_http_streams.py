@@ -10,109 +10,109 @@ import pytest
 from kvstore import limits
 from kvstore.errors import NoQuorum
 from kvstore.model.primitives import Level
-from tests.integration.http_fixture import HttpFixture
-from tests.integration.memory_store import MemoryBackup
+from tests.support.servers.http_server import HttpFixture
+from tests.support.servers.memory_store import MemoryBackup
 from tests.support.steady import eventually
 
 
-async def test_pages_follow_each_other_in_both_directions(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
+async def test_pages_follow_each_other_in_both_directions(node: HttpFixture) -> None:
+    conn = await node.connect()
     for name in ("a", "b/1", "b/2", "b/3", "c"):
-        await wire.ask("PUT", f"/v1/kv/{name}", body=name.encode())
+        await conn.request("PUT", f"/v1/kv/{name}", body=name.encode())
     for reverse in ("false", "true"):
         seen, cursor = [], ""
         while True:
             more = f"&cursor={cursor}" if cursor else ""
-            page = (await wire.ask("GET", f"/v1/kv?prefix=b/&limit=2&reverse={reverse}{more}")).json
+            page = (await conn.request("GET", f"/v1/kv?prefix=b/&limit=2&reverse={reverse}{more}")).json
             assert page["count"] == 3
             seen += [record["key"] for record in page["records"]]
             cursor = page["cursor"]
             if cursor is None:
                 break
         assert seen == sorted(("b/1", "b/2", "b/3"), reverse=reverse == "true")
-    bounded = (await wire.ask("GET", "/v1/kv?start=b/2&end=c&level=one")).json
+    bounded = (await conn.request("GET", "/v1/kv?start=b/2&end=c&level=one")).json
     assert [record["key"] for record in bounded["records"]] == ["b/2", "b/3"]
 
 
-async def test_ndjson_streams_the_whole_range(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ndjson_streams_the_whole_range(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "RANGE_LIMIT_DEFAULT", 2)
-    wire = await fixture.wire()
-    await wire.ask("PUT", "/v1/kv/%ff", body=b"\xfe")
+    conn = await node.connect()
+    await conn.request("PUT", "/v1/kv/%ff", body=b"\xfe")
     for i in range(5):
-        await wire.ask("PUT", f"/v1/kv/k{i}", body=b'"quoted"\n')
-    reply = await wire.ask("GET", "/v1/kv", "Accept: application/x-ndjson")
+        await conn.request("PUT", f"/v1/kv/k{i}", body=b'"quoted"\n')
+    reply = await conn.request("GET", "/v1/kv", "Accept: application/x-ndjson")
     assert reply.headers["Content-Type"] == "application/x-ndjson"
     lines = [json.loads(line) for line in reply.body.splitlines()]
     assert lines == [{"key": f"k{i}", "value": '"quoted"\n'} for i in range(5)] + [
         {"key_base64": "/w==", "value_base64": "/g=="}
     ]
-    limited = await wire.ask("GET", "/v1/kv?limit=3&keys_only=true&reverse=true", "Accept: application/x-ndjson")
+    limited = await conn.request("GET", "/v1/kv?limit=3&keys_only=true&reverse=true", "Accept: application/x-ndjson")
     assert [json.loads(line) for line in limited.body.splitlines()] == [
         {"key_base64": "/w=="},
         {"key": "k4"},
         {"key": "k3"},
     ]
-    empty = await wire.ask("GET", "/v1/kv?prefix=none", "Accept: application/x-ndjson")
+    empty = await conn.request("GET", "/v1/kv?prefix=none", "Accept: application/x-ndjson")
     assert (empty.status, empty.body) == (200, b"")
-    assert (await wire.ask("HEAD", "/v1/kv", "Accept: application/x-ndjson")).status == 200
-    assert (await wire.ask("GET", "/livez")).status == 200
+    assert (await conn.request("HEAD", "/v1/kv", "Accept: application/x-ndjson")).status == 200
+    assert (await conn.request("GET", "/livez")).status == 200
 
 
 async def test_a_stream_that_fails_midway_ends_as_a_truncated_body(
-    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
+    node: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "RANGE_LIMIT_DEFAULT", 1)
-    wire = await fixture.wire()
+    conn = await node.connect()
     for i in range(2):
-        await wire.ask("PUT", f"/v1/kv/k{i}", body=b"v")
-    first_page = fixture.store.view
+        await conn.request("PUT", f"/v1/kv/k{i}", body=b"v")
+    first_page = node.store.view
 
     async def fails_after_the_first(*args: Any, **options: Any) -> Any:
         page = await first_page(*args, **options)
-        fixture.store.fail = NoQuorum("lost", read=True)
+        node.store.fail = NoQuorum("lost", read=True)
         return page
 
-    monkeypatch.setattr(fixture.store, "view", fails_after_the_first)
-    await wire.send(b"GET /v1/kv HTTP/1.1\r\nHost: x\r\nAccept: application/x-ndjson\r\n\r\n")
-    raw = await asyncio.wait_for(wire.reader.read(), 10)
+    monkeypatch.setattr(node.store, "view", fails_after_the_first)
+    await conn.send(b"GET /v1/kv HTTP/1.1\r\nHost: x\r\nAccept: application/x-ndjson\r\n\r\n")
+    raw = await asyncio.wait_for(conn.reader.read(), 10)
     assert raw.startswith(b"HTTP/1.1 200 ")
     assert b'{"key":"k0","value":"v"}' in raw
     assert not raw.endswith(b"0\r\n\r\n")
 
 
-async def test_an_old_client_gets_a_stream_without_chunks(fixture: HttpFixture) -> None:
-    await fixture.ask("PUT", "/v1/kv/a", body=b"v")
-    wire = await fixture.wire()
-    await wire.send(b"GET /v1/kv HTTP/1.0\r\nConnection: keep-alive\r\nAccept: application/x-ndjson\r\n\r\n")
-    head, body = (await asyncio.wait_for(wire.reader.read(), 10)).split(b"\r\n\r\n", 1)
+async def test_an_old_client_gets_a_stream_without_chunks(node: HttpFixture) -> None:
+    await node.request("PUT", "/v1/kv/a", body=b"v")
+    conn = await node.connect()
+    await conn.send(b"GET /v1/kv HTTP/1.0\r\nConnection: keep-alive\r\nAccept: application/x-ndjson\r\n\r\n")
+    head, body = (await asyncio.wait_for(conn.reader.read(), 10)).split(b"\r\n\r\n", 1)
     assert b"Connection: close" in head
     assert body == b'{"key":"a","value":"v"}\n'
 
 
-async def test_pagination_stays_at_the_revision_of_the_first_page(fixture: HttpFixture) -> None:
+async def test_pagination_stays_at_the_revision_of_the_first_page(node: HttpFixture) -> None:
     for key in "abcd":
-        await fixture.ask("PUT", f"/v1/kv/{key}", body=b"old")
-    first = (await fixture.ask("GET", "/v1/kv?limit=2")).json
-    await fixture.ask("PUT", "/v1/kv/c", body=b"new")
-    await fixture.ask("PUT", "/v1/kv/cc", body=b"new")
-    await fixture.ask("DELETE", "/v1/kv/d")
-    second = (await fixture.ask("GET", f"/v1/kv?limit=2&cursor={first['cursor']}")).json
+        await node.request("PUT", f"/v1/kv/{key}", body=b"old")
+    first = (await node.request("GET", "/v1/kv?limit=2")).json
+    await node.request("PUT", "/v1/kv/c", body=b"new")
+    await node.request("PUT", "/v1/kv/cc", body=b"new")
+    await node.request("DELETE", "/v1/kv/d")
+    second = (await node.request("GET", f"/v1/kv?limit=2&cursor={first['cursor']}")).json
     assert [each["key"] for each in second["records"]] == ["c", "d"]
     assert (second["revision"], second["count"], second["cursor"]) == (4, 4, None)
     assert {each["value_base64"] for each in second["records"]} == {"b2xk"}
 
 
 async def test_watch_reports_events_and_ends_when_its_node_has_no_leader(
-    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
+    node: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a partitioned node would report forever that nothing changes."""
     monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.05)
     for value in (b"1", b"2"):
-        await fixture.ask("PUT", "/v1/kv/k", body=value)
-    await fixture.ask("PUT", "/v1/kv/other", body=b"x")
-    await fixture.ask("DELETE", "/v1/kv/k")
-    fixture.store.not_ready = "no leader is known"
-    reply = await fixture.ask("GET", "/v1/watch?key=k&from=2&previous=true")
+        await node.request("PUT", "/v1/kv/k", body=value)
+    await node.request("PUT", "/v1/kv/other", body=b"x")
+    await node.request("DELETE", "/v1/kv/k")
+    node.store.not_ready = "no leader is known"
+    reply = await node.request("GET", "/v1/watch?key=k&from=2&previous=true")
     assert (reply.status, reply.headers["Content-Type"]) == (200, "text/event-stream")
     assert reply.headers["X-Accel-Buffering"] == "no"
     begins, *blocks = [
@@ -131,82 +131,82 @@ async def test_watch_reports_events_and_ends_when_its_node_has_no_leader(
     assert closed == {"revision": 5}
 
 
-async def test_a_server_that_stops_ends_its_watches_at_once(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    await wire.send(b"GET /v1/watch?prefix= HTTP/1.1\r\nHost: x\r\n\r\n")
-    await fixture.store.entered.wait()
-    await fixture.ask("PUT", "/v1/kv/k", body=b"v")
+async def test_a_server_that_stops_ends_its_watches_at_once(node: HttpFixture) -> None:
+    conn = await node.connect()
+    await conn.send(b"GET /v1/watch?prefix= HTTP/1.1\r\nHost: x\r\n\r\n")
+    await node.store.entered.wait()
+    await node.request("PUT", "/v1/kv/k", body=b"v")
     began = asyncio.get_running_loop().time()
-    await fixture.server.close()
-    reply = await wire.reply()
+    await node.server.close()
+    reply = await conn.reply()
     body = reply.body
     assert reply.headers["Connection"] == "close"  # or shutdown would wait for keep-alive clients
     assert b"event: put" in body
     assert body.endswith(b'id: 1\nevent: closed\ndata: {"revision":2}\n\n')
     assert asyncio.get_running_loop().time() - began < limits.HTTP_SHUTDOWN_S_MAX
-    assert len(fixture.store.watches or ()) == 0
+    assert len(node.store.watches or ()) == 0
 
 
 @pytest.mark.parametrize("header", ["", "Expect: nothing\r\n"], ids=["plain", "aiohttp"])
 async def test_idle_watch_ends_as_soon_as_its_client_disconnects(
-    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch, header: str
+    node: HttpFixture, monkeypatch: pytest.MonkeyPatch, header: str
 ) -> None:
     monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 3_600.0)
-    wire = await fixture.wire()
-    await wire.send(f"GET /v1/watch?key=k HTTP/1.1\r\nHost: x\r\n{header}\r\n".encode())
-    await wire.reader.readuntil(b"id: 0")
-    assert len(fixture.store.watches or ()) == 1
-    wire.writer.close()
-    await eventually(lambda: not fixture.store.watches)
+    conn = await node.connect()
+    await conn.send(f"GET /v1/watch?key=k HTTP/1.1\r\nHost: x\r\n{header}\r\n".encode())
+    await conn.reader.readuntil(b"id: 0")
+    assert len(node.store.watches or ()) == 1
+    conn.writer.close()
+    await eventually(lambda: not node.store.watches)
 
 
-async def test_backup_is_sent_with_its_length_and_then_released(fixture: HttpFixture) -> None:
-    fixture.store.backup_bytes = os.urandom(2_500)
-    wire = await fixture.wire()
+async def test_backup_is_sent_with_its_length_and_then_released(node: HttpFixture) -> None:
+    node.store.backup_bytes = os.urandom(2_500)
+    conn = await node.connect()
     for target in ("/v1/snapshot", "/v1/snapshot?level=one&timeout_ms=100"):
-        reply = await wire.ask("GET", target)
-        assert (reply.status, reply.body) == (200, fixture.store.backup_bytes)
+        reply = await conn.request("GET", target)
+        assert (reply.status, reply.body) == (200, node.store.backup_bytes)
         assert reply.headers["Content-Type"] == "application/octet-stream"
         assert (reply.headers["Content-Length"], reply.headers["KV-Applied-Index"]) == ("2500", "7")
-    head = await wire.ask("HEAD", "/v1/snapshot")
+    head = await conn.request("HEAD", "/v1/snapshot")
     assert (head.status, head.headers["Content-Length"], head.body) == (200, "2500", b"")
-    assert [call[1:] for call in fixture.store.calls if call[0] == "backup"][:2] == [
+    assert [call[1:] for call in node.store.calls if call[0] == "backup"][:2] == [
         (Level.QUORUM, limits.TIMEOUT_MS_DEFAULT / 1000),
         (Level.ONE, 0.1),
     ]
-    assert [backup.open for backup in fixture.store.backups] == [False] * 3
-    old = await fixture.wire()
+    assert [backup.open for backup in node.store.backups] == [False] * 3
+    old = await node.connect()
     await old.send(b"GET /v1/snapshot HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
     reply = await old.reply()
-    assert (reply.body, reply.headers["Connection"]) == (fixture.store.backup_bytes, "keep-alive")
-    assert (await fixture.ask("GET", "/v1/snapshot?level=all")).json["code"] == "bad_request"
+    assert (reply.body, reply.headers["Connection"]) == (node.store.backup_bytes, "keep-alive")
+    assert (await node.request("GET", "/v1/snapshot?level=all")).json["code"] == "bad_request"
 
 
-async def test_backup_read_error_truncates_the_body(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_backup_read_error_truncates_the_body(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemoryBackup, "fails_at", 2_000)
-    fixture.store.backup_bytes = os.urandom(2_500)
-    wire = await fixture.wire()
-    await wire.send(b"GET /v1/snapshot HTTP/1.1\r\nHost: x\r\n\r\n")
-    head = await wire.reader.readuntil(b"\r\n\r\n")
+    node.store.backup_bytes = os.urandom(2_500)
+    conn = await node.connect()
+    await conn.send(b"GET /v1/snapshot HTTP/1.1\r\nHost: x\r\n\r\n")
+    head = await conn.reader.readuntil(b"\r\n\r\n")
     assert b"Content-Length: 2500" in head
-    assert len(await asyncio.wait_for(wire.reader.read(), 10)) == 2_000
-    assert not fixture.store.backups[0].open
+    assert len(await asyncio.wait_for(conn.reader.read(), 10)) == 2_000
+    assert not node.store.backups[0].open
 
 
 @pytest.mark.parametrize("header", ["", "Expect: nothing\r\n"], ids=["plain", "aiohttp"])
 @pytest.mark.parametrize("target", ["/v1/watch?prefix=", "/v1/snapshot"])
-async def test_stream_of_a_disconnected_client_is_closed(fixture: HttpFixture, target: str, header: str) -> None:
-    fixture.store.gate = asyncio.Event()
-    wire = await fixture.wire()
-    await wire.send(f"GET {target} HTTP/1.1\r\nHost: x\r\n{header}\r\n".encode())
-    await asyncio.wait_for(fixture.store.entered.wait(), 10)
-    wire.writer.transport.abort()
+async def test_stream_of_a_disconnected_client_is_closed(node: HttpFixture, target: str, header: str) -> None:
+    node.store.gate = asyncio.Event()
+    conn = await node.connect()
+    await conn.send(f"GET {target} HTTP/1.1\r\nHost: x\r\n{header}\r\n".encode())
+    await asyncio.wait_for(node.store.entered.wait(), 10)
+    conn.writer.transport.abort()
     async with asyncio.timeout(10):
-        connections = fixture.server._connections
+        connections = node.server._connections
         while connections._plain or any(each.transport is not None for each in connections._aiohttp.connections):
             await asyncio.sleep(0)
-        fixture.store.gate.set()
-        while fixture.server.listener.connections or not (fixture.store.watches is not None or fixture.store.backups):
+        node.store.gate.set()
+        while node.server.listener.connections or not (node.store.watches is not None or node.store.backups):
             await asyncio.sleep(0)
-        while len(fixture.store.watches or ()) or any(backup.open for backup in fixture.store.backups):
+        while len(node.store.watches or ()) or any(backup.open for backup in node.store.backups):
             await asyncio.sleep(0)

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from tests.integration.http_fixture import HttpFixture
+from tests.support.servers.http_server import HttpFixture
 
 TXN = b"""{
   "compare": [{"key": "a", "target": "value", "to": "old"}, {"key": "b", "target": "exists", "to": false}],
@@ -14,28 +14,28 @@ TXN = b"""{
 }"""
 
 
-async def test_transaction_executes_exactly_one_branch(fixture: HttpFixture) -> None:
-    await fixture.ask("PUT", "/v1/kv/a", body=b"old")
-    first = (await fixture.ask("POST", "/v1/txn", body=TXN)).json
+async def test_transaction_executes_exactly_one_branch(node: HttpFixture) -> None:
+    await node.request("PUT", "/v1/kv/a", body=b"old")
+    first = (await node.request("POST", "/v1/txn", body=TXN)).json
     assert (first["succeeded"], first["revision"], first["outcome"]) == (True, 2, "committed")
     got, put, inner = first["results"]
     assert (put, got["record"]["value_base64"]) == ({"op": "put", "version": 2}, "b2xk")
     assert inner == {"op": "txn", "succeeded": False, "results": [{"op": "put", "version": 1}]}
-    second = (await fixture.ask("POST", "/v1/txn", body=TXN)).json
+    second = (await node.request("POST", "/v1/txn", body=TXN)).json
     assert (second["succeeded"], second["revision"]) == (False, 2)
     ranged, deleted = second["results"]
     assert (ranged["count"], ranged["more"], [each["key"] for each in ranged["records"]]) == (2, True, ["a"])
     assert deleted == {"op": "delete_range", "deleted": 0}
-    assert fixture.store.records[b"c"].value == b"\xff"
+    assert node.store.records[b"c"].value == b"\xff"
 
 
-async def test_msgpack_transaction_matches_json(fixture: HttpFixture) -> None:
+async def test_msgpack_transaction_matches_json(node: HttpFixture) -> None:
     body = msgspec.msgpack.encode(
         {"then": [{"op": "put", "key": b"\xff", "value": b"\x00"}, {"op": "get", "key": "k"}]}
     )
-    reply = await fixture.ask("POST", "/v1/txn", "Content-Type: application/msgpack", body=body)
+    reply = await node.request("POST", "/v1/txn", "Content-Type: application/msgpack", body=body)
     assert reply.json["results"] == [{"op": "put", "version": 1}, {"op": "get", "record": None}]
-    assert fixture.store.records[b"\xff"].value == b"\x00"
+    assert node.store.records[b"\xff"].value == b"\x00"
 
 
 @pytest.mark.parametrize(
@@ -66,21 +66,21 @@ async def test_msgpack_transaction_matches_json(fixture: HttpFixture) -> None:
         b'{"then": [' + b",".join(b'{"op": "get", "key": "%d"}' % number for number in range(129)) + b"]}",
     ],
 )
-async def test_invalid_transaction_is_refused_entirely(fixture: HttpFixture, body: bytes) -> None:
-    reply = await fixture.ask("POST", "/v1/txn", body=body)
+async def test_invalid_transaction_is_refused_entirely(node: HttpFixture, body: bytes) -> None:
+    reply = await node.request("POST", "/v1/txn", body=body)
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (400, "bad_request", "not_applied")
-    assert fixture.store.calls == []
+    assert node.store.calls == []
 
 
-async def test_a_refused_compaction_says_whether_the_revision_is_past_or_future(fixture: HttpFixture) -> None:
+async def test_a_refused_compaction_says_whether_the_revision_is_past_or_future(node: HttpFixture) -> None:
     async def compact(revision: int) -> str | None:
         body = b'{"revision": %d}' % revision
-        return (await fixture.ask("POST", "/v1/compact", "Content-Type: application/json", body=body)).json.get(
+        return (await node.request("POST", "/v1/compact", "Content-Type: application/json", body=body)).json.get(
             "detail"
         )
 
     for _ in range(2):
-        await fixture.ask("PUT", "/v1/kv/a", body=b"v")
+        await node.request("PUT", "/v1/kv/a", body=b"v")
     assert await compact(2) is None
     assert await compact(2) == "the history is already compacted up to revision 2"
     assert await compact(3) == "revision 3 has not been reached yet"

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import NoLeader
-from tests.integration.http_fixture import HttpFixture, Wire
+from tests.support.servers.http_server import HttpConnection, HttpFixture
 
 HEAD = (
     b"POST /v1/leases/keepalive HTTP/1.1\r\nHost: x\r\n"
@@ -16,95 +16,95 @@ HEAD = (
 )
 
 
-async def begun(fixture: HttpFixture) -> Wire:
-    wire = await fixture.wire()
-    await wire.send(HEAD)
-    head = await asyncio.wait_for(wire.reader.readuntil(b"\r\n\r\n"), 10)
+async def begun(node: HttpFixture) -> HttpConnection:
+    conn = await node.connect()
+    await conn.send(HEAD)
+    head = await asyncio.wait_for(conn.reader.readuntil(b"\r\n\r\n"), 10)
     assert head.startswith(b"HTTP/1.1 200 ")
     assert b"application/x-ndjson" in head
-    return wire
+    return conn
 
 
-async def say(wire: Wire, data: bytes) -> None:
-    await wire.send(b"%x\r\n%b\r\n" % (len(data), data))
+async def say(conn: HttpConnection, data: bytes) -> None:
+    await conn.send(b"%x\r\n%b\r\n" % (len(data), data))
 
 
-async def told(wire: Wire) -> Any:
+async def told(conn: HttpConnection) -> Any:
     """The next line, None at the end."""
-    size = int(await asyncio.wait_for(wire.reader.readline(), 10), 16)
-    line = (await wire.reader.readexactly(size + 2))[:-2]
+    size = int(await asyncio.wait_for(conn.reader.readline(), 10), 16)
+    line = (await conn.reader.readexactly(size + 2))[:-2]
     return json.loads(line) if size else None
 
 
-async def test_each_line_is_answered_as_it_comes(fixture: HttpFixture) -> None:
+async def test_each_line_is_answered_as_it_comes(node: HttpFixture) -> None:
     for _ in range(2):
-        await fixture.ask("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
-    wire = await begun(fixture)
-    await say(wire, b'{"ids": [1, 9]}\n')
-    assert await told(wire) == {"leases": [{"id": 1, "ttl_seconds": 30.0}], "gone": [9]}
-    await say(wire, b'\n{"ids": [2]}\n{"id')  # a line and a half
-    assert await told(wire) == {"leases": [{"id": 2, "ttl_seconds": 30.0}], "gone": []}
-    await say(wire, b's": []}\n')
-    assert await told(wire) == {"leases": [], "gone": []}
-    await wire.send(b"0\r\n\r\n")
-    assert await told(wire) is None
+        await node.request("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
+    conn = await begun(node)
+    await say(conn, b'{"ids": [1, 9]}\n')
+    assert await told(conn) == {"leases": [{"id": 1, "ttl_seconds": 30.0}], "gone": [9]}
+    await say(conn, b'\n{"ids": [2]}\n{"id')  # a line and a half
+    assert await told(conn) == {"leases": [{"id": 2, "ttl_seconds": 30.0}], "gone": []}
+    await say(conn, b's": []}\n')
+    assert await told(conn) == {"leases": [], "gone": []}
+    await conn.send(b"0\r\n\r\n")
+    assert await told(conn) is None
 
 
-async def test_line_after_a_failure_can_succeed(fixture: HttpFixture) -> None:
-    await fixture.ask("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
-    wire = await begun(fixture)
-    fixture.store.fail = NoLeader("nobody leads")
-    await say(wire, b'{"ids": [1]}\n')
-    problem = await told(wire)
+async def test_line_after_a_failure_can_succeed(node: HttpFixture) -> None:
+    await node.request("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
+    conn = await begun(node)
+    node.store.fail = NoLeader("nobody leads")
+    await say(conn, b'{"ids": [1]}\n')
+    problem = await told(conn)
     assert (problem["code"], problem["outcome"]) == ("no_leader", "not_applied")
-    fixture.store.fail = None
-    await say(wire, b'{"ids": [1]}\n')
-    assert (await told(wire))["gone"] == []
+    node.store.fail = None
+    await say(conn, b'{"ids": [1]}\n')
+    assert (await told(conn))["gone"] == []
 
 
 @pytest.mark.parametrize(
     "line",
     [b"no json\n", b'{"ids": [0]}\n', b'{"ids": ["1"]}\n', b"\xff\n", b"[" * 100_000 + b"\n", b'{"other": []}\n'],
 )
-async def test_malformed_line_ends_the_stream_with_a_problem(fixture: HttpFixture, line: bytes) -> None:
-    wire = await begun(fixture)
-    await say(wire, line)
-    assert (await told(wire))["code"] == "bad_request"
-    assert await told(wire) is None
+async def test_malformed_line_ends_the_stream_with_a_problem(node: HttpFixture, line: bytes) -> None:
+    conn = await begun(node)
+    await say(conn, line)
+    assert (await told(conn))["code"] == "bad_request"
+    assert await told(conn) is None
 
 
-async def test_a_line_above_the_bound_ends_the_stream(fixture: HttpFixture) -> None:
-    wire = await begun(fixture)
+async def test_a_line_above_the_bound_ends_the_stream(node: HttpFixture) -> None:
+    conn = await begun(node)
     try:
         for _ in range(limits.LEASES_BODY_BYTES_MAX // (64 << 10) + 2):
-            await say(wire, b"1" * (64 << 10))
+            await say(conn, b"1" * (64 << 10))
     except ConnectionError:
         pass
-    assert "longer than" in (await told(wire))["detail"]
-    assert fixture.server.budget.used == 0
+    assert "longer than" in (await told(conn))["detail"]
+    assert node.server.budget.used == 0
 
 
-async def test_silence_ends_the_stream(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silence_ends_the_stream(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "KEEPALIVE_SILENCE_S_MAX", 0.05)
-    wire = await begun(fixture)
-    assert "no line arrived" in (await told(wire))["detail"]
-    assert await told(wire) is None
+    conn = await begun(node)
+    assert "no line arrived" in (await told(conn))["detail"]
+    assert await told(conn) is None
 
 
-async def test_a_server_that_stops_ends_the_stream_at_once(fixture: HttpFixture) -> None:
-    await fixture.ask("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
-    wire = await begun(fixture)
-    await say(wire, b'{"ids": [1]}\n')
-    assert await told(wire) is not None
-    closing = asyncio.create_task(fixture.server.close())
-    assert await told(wire) is None  # a clean end of the stream, not a dropped connection
+async def test_a_server_that_stops_ends_the_stream_at_once(node: HttpFixture) -> None:
+    await node.request("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
+    conn = await begun(node)
+    await say(conn, b'{"ids": [1]}\n')
+    assert await told(conn) is not None
+    closing = asyncio.create_task(node.server.close())
+    assert await told(conn) is None  # a clean end of the stream, not a dropped connection
     await closing
 
 
-async def test_client_disconnect_leaves_nothing_open(fixture: HttpFixture) -> None:
-    wire = await begun(fixture)
-    await say(wire, b'{"ids": [')
-    wire.writer.transport.abort()
+async def test_client_disconnect_leaves_nothing_open(node: HttpFixture) -> None:
+    conn = await begun(node)
+    await say(conn, b'{"ids": [')
+    conn.writer.transport.abort()
     async with asyncio.timeout(10):
-        while fixture.server.listener.connections or fixture.server.budget.used:
+        while node.server.listener.connections or node.server.budget.used:
             await asyncio.sleep(0)

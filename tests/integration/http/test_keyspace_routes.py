@@ -12,7 +12,7 @@ from kvstore.client.transport import Request
 from kvstore.errors import BadRequest, Compacted, KeyTooLong, TooLarge
 from kvstore.model import steps
 from kvstore.model.dumps import StreamConsumer, StreamEvent
-from tests.integration.memory_store import MemoryStore
+from tests.support.servers.memory_store import MemoryStore
 from tests.support.store.keyspace import contents, fill, new_store, run, serving
 
 ELEMENTS = [b"%d" % number for number in range(25)]

@@ -12,8 +12,8 @@ from kvstore.http import HttpServer
 from kvstore.http.routes import ROUTES
 from kvstore.model import commands
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.memory_store import MemoryStore
-from tests.support.api_fuzz import fuzz
+from tests.support.openapi.fuzzing import fuzz
+from tests.support.servers.memory_store import MemoryStore
 
 KEYS = 20
 ENABLE = "/v1/auth/enable"
@@ -47,8 +47,8 @@ async def served() -> AsyncIterator[Served]:
     served = Served()
     # Leases and keys with small ids and revisions, so that some generated requests hit them.
     for number in range(KEYS):
-        served.store._apply(commands.grant(60_000, None))
-        served.store._apply(commands.put(b"%d" % number, b"v"))
+        served.store.apply(commands.grant(60_000, None))
+        served.store.apply(commands.put(b"%d" % number, b"v"))
     await served.server.start()
     yield served
     await served.server.close()

@@ -22,10 +22,9 @@ from kvstore.http import connection as connections_of
 from kvstore.model.auth import AUTH_DISABLE, AUTH_ENABLE, KEY_ADD, USER_DELETE, USER_PASSWORD, USER_REVOKE
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.accounts import KEY, RECORD
-from tests.integration.http_fixture import HttpFixture
-from tests.support.http_auth import Guarded
-from tests.support.tokens import Clocks, key_set, made, oct_key
+from tests.support.security.tokens import FakeClock, key_set, make_token, oct_key
+from tests.support.servers.accounts import ROOT_PASSWORD_RECORD, SIGNING_KEY
+from tests.support.servers.http_server import AuthHttpFixture, HttpFixture
 
 RID = b"X-Request-Id: r\r\n"
 PLAIN = [
@@ -115,22 +114,22 @@ async def answers(said: list[list[bytes]], *, aiohttp: bool) -> list[object]:
     """The response to each request, without the parts that vary. The requests of one list are sent together, and
     answered before the next list is sent.
     """
-    fixture = HttpFixture()
-    await fixture.server.start()
+    node = HttpFixture()
+    await node.server.start()
     found: list[object] = []
     try:
-        wire = await fixture.wire()
+        conn = await node.connect()
         if aiohttp:  # an incomplete request
-            await wire.send(said[0][0][:1])
-            connections = fixture.server._connections
+            await conn.send(said[0][0][:1])
+            connections = node.server._connections
             assert connections is not None
             async with asyncio.timeout(10):
                 while not connections._aiohttp.connections:
                     await asyncio.sleep(0)
         for number, together in enumerate(said):
-            await wire.send(b"".join(together)[aiohttp and not number :])
+            await conn.send(b"".join(together)[aiohttp and not number :])
             for each in together:
-                status, headers, body = await wire.reply("HEAD" if each.startswith(b"HEAD") else "GET")
+                status, headers, body = await conn.reply("HEAD" if each.startswith(b"HEAD") else "GET")
                 made = headers["X-Request-Id"] != "r"
                 headers = {name: value for name, value in headers.items() if name not in ("Date", "X-Request-Id")}
                 found.append((status, made, headers, re.sub(rb'"request_id":"[0-9a-f]+-[0-9a-f]+"', b"", body)))
@@ -138,11 +137,11 @@ async def answers(said: list[list[bytes]], *, aiohttp: bool) -> list[object]:
                     break
             if headers.get("Connection") == "close":
                 break
-        found.append(await wire.closed())
-        wire.writer.close()
-        assert fixture.server.budget.used == 0
+        found.append(await conn.closed())
+        conn.writer.close()
+        assert node.server.budget.used == 0
     finally:
-        await fixture.server.close()
+        await node.server.close()
     return found
 
 
@@ -189,13 +188,13 @@ async def test_unusual_request_is_handled_the_same_on_both_paths(odd: bytes, sta
     ]
 
 
-class Known(Guarded):
+class Known(AuthHttpFixture):
     """Adds external tokens, manual clocks and an audit log."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__()
         folder.mkdir()
-        self.keys, self.log, self.clocks = folder / "keys", folder / "audit", Clocks()
+        self.keys, self.log, self.clocks = folder / "keys", folder / "audit", FakeClock()
         self.keys.write_bytes(key_set(oct_key("h")))
         self.audit = AuditLog(str(self.log), AUDIT_KINDS, "n1")
         self.gate = Authenticator(
@@ -213,24 +212,24 @@ class Known(Guarded):
         self.clocks.s += 1
 
 
-def enable_again(fixture: Known) -> None:
-    fixture.change(AUTH_DISABLE)
-    fixture.change(AUTH_ENABLE, KEY, RECORD)
+def enable_again(node: Known) -> None:
+    node.change(AUTH_DISABLE)
+    node.change(AUTH_ENABLE, SIGNING_KEY, ROOT_PASSWORD_RECORD)
 
 
 PASSING = ("time", "request_id")
 # An event between two requests, and the statuses of the later requests with our token and with an external one.
 # The first of those requests has an invalid key.
 BETWEEN: dict[str, tuple[Callable[[Known], Any], list[int], list[int]]] = {
-    "nothing": (lambda fixture: None, [400, 200, 200], [400, 200, 200]),
-    "it expires": (lambda fixture: setattr(fixture.clocks, "s", 1_070.0), [401, 401, 401], [400, 200, 200]),
-    "a new password": (lambda fixture: fixture.change(USER_PASSWORD, "r-read", b"x"), [401, 401, 401], [400, 200, 200]),
-    "the user goes": (lambda fixture: fixture.change(USER_DELETE, "r-read"), [401, 401, 401], [401, 401, 401]),
-    "a right goes": (lambda fixture: fixture.change(USER_REVOKE, "r-read", "read"), [400, 403, 403], [400, 403, 403]),
-    "our key goes": (lambda fixture: fixture.change(KEY_ADD, bytes(32), 1), [401, 401, 401], [400, 200, 200]),
-    "their key goes": (lambda fixture: fixture.new_keys("other"), [400, 200, 200], [401, 401, 401]),
-    "another key comes": (lambda fixture: fixture.new_keys("h", "other"), [400, 200, 200], [401, 200, 200]),
-    "auth is disabled": (lambda fixture: fixture.change(AUTH_DISABLE), [400, 200, 200], [400, 200, 200]),
+    "nothing": (lambda node: None, [400, 200, 200], [400, 200, 200]),
+    "it expires": (lambda node: setattr(node.clocks, "s", 1_070.0), [401, 401, 401], [400, 200, 200]),
+    "a new password": (lambda node: node.change(USER_PASSWORD, "r-read", b"x"), [401, 401, 401], [400, 200, 200]),
+    "the user goes": (lambda node: node.change(USER_DELETE, "r-read"), [401, 401, 401], [401, 401, 401]),
+    "a right goes": (lambda node: node.change(USER_REVOKE, "r-read", "read"), [400, 403, 403], [400, 403, 403]),
+    "our key goes": (lambda node: node.change(KEY_ADD, bytes(32), 1), [401, 401, 401], [400, 200, 200]),
+    "their key goes": (lambda node: node.new_keys("other"), [400, 200, 200], [401, 401, 401]),
+    "another key comes": (lambda node: node.new_keys("h", "other"), [400, 200, 200], [401, 200, 200]),
+    "auth is disabled": (lambda node: node.change(AUTH_DISABLE), [400, 200, 200], [400, 200, 200]),
     "auth is enabled again": (enable_again, [401, 401, 401], [400, 200, 200]),
 }
 
@@ -240,115 +239,115 @@ async def test_formerly_valid_token_is_handled_the_same_on_both_paths(between: s
     happens, *expected = BETWEEN[between]
     found: list[object] = []
     for way in ("plain", "aiohttp"):
-        fixture = Known(tmp_path / way)
-        await fixture.server.start()
+        node = Known(tmp_path / way)
+        await node.server.start()
         try:
-            wires = [await fixture.wire(), await fixture.wire()]
+            conns = [await node.connect(), await node.connect()]
             if way == "aiohttp":
-                for wire in wires:
-                    await wire.ask("GET", "/livez", "Expect: more")
-            lines = [f"Authorization: Bearer {token}" for token in (fixture.token("r-read"), made(sub="r-read"))]
+                for conn in conns:
+                    await conn.request("GET", "/livez", "Expect: more")
+            lines = [f"Authorization: Bearer {token}" for token in (node.token("r-read"), make_token(sub="r-read"))]
             for line in lines:
-                assert (await wires[0].ask("GET", "/v1/kv/a/1", line)).status == 200
-            happens(fixture)
+                assert (await conns[0].request("GET", "/v1/kv/a/1", line)).status == 200
+            happens(node)
             for line, statuses in zip(lines, expected, strict=True):
-                requests = zip((*wires, wires[0]), ("%zz", "a/1", "a/1"), strict=True)
-                replies = [await wire.ask("GET", f"/v1/kv/{key}", line) for wire, key in requests]
+                requests = zip((*conns, conns[0]), ("%zz", "a/1", "a/1"), strict=True)
+                replies = [await conn.request("GET", f"/v1/kv/{key}", line) for conn, key in requests]
                 assert [each.status for each in replies] == statuses
                 found.append([(sorted(each.headers), each.status > 200 and each.json["detail"]) for each in replies])
         finally:
-            for wire in fixture.wires:
-                wire.writer.close()
-            await fixture.server.close()
-            fixture.gate.close()
-            await asyncio.to_thread(fixture.audit.close)
-        entries = [json.loads(line) for line in fixture.log.read_text().splitlines()]
+            for conn in node.connections:
+                conn.writer.close()
+            await node.server.close()
+            node.gate.close()
+            await asyncio.to_thread(node.audit.close)
+        entries = [json.loads(line) for line in node.log.read_text().splitlines()]
         found.append([{name: value for name, value in each.items() if name not in PASSING} for each in entries])
-        found.append(fixture.gate.denied_total)
+        found.append(node.gate.denied_total)
     assert found[: len(found) // 2] == found[len(found) // 2 :]
 
 
-def plain(fixture: HttpFixture) -> int:
-    assert fixture.server._connections is not None
-    return len(fixture.server._connections._plain)
+def plain(node: HttpFixture) -> int:
+    assert node.server._connections is not None
+    return len(node.server._connections._plain)
 
 
-async def test_non_plain_request_hands_the_connection_to_aiohttp_permanently(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
+async def test_non_plain_request_hands_the_connection_to_aiohttp_permanently(node: HttpFixture) -> None:
+    conn = await node.connect()
     for _ in range(3):
-        assert (await wire.ask("PUT", "/v1/kv/a", body=b"v")).status == 200
-        assert (await wire.ask("GET", "/v1/kv/a")).body == b"v"
-    assert plain(fixture) == 1
-    assert (await wire.ask("GET", "/livez")).status == 200
+        assert (await conn.request("PUT", "/v1/kv/a", body=b"v")).status == 200
+        assert (await conn.request("GET", "/v1/kv/a")).body == b"v"
+    assert plain(node) == 1
+    assert (await conn.request("GET", "/livez")).status == 200
     assert (
-        await wire.ask("GET", "/v1/kv?prefix=", "Accept: application/x-ndjson")
+        await conn.request("GET", "/v1/kv?prefix=", "Accept: application/x-ndjson")
     ).body == b'{"key":"a","value":"v"}\n'
-    assert plain(fixture) == 1
-    assert (await wire.ask("GET", "/livez", "Expect: more")).status == 200
-    assert plain(fixture) == 0
-    assert (await wire.ask("GET", "/v1/kv/a")).body == b"v"
-    assert fixture.server.listener.connections == 1
+    assert plain(node) == 1
+    assert (await conn.request("GET", "/livez", "Expect: more")).status == 200
+    assert plain(node) == 0
+    assert (await conn.request("GET", "/v1/kv/a")).body == b"v"
+    assert node.server.listener.connections == 1
 
 
-async def test_binary_cloud_event_is_accepted_in_a_plain_request(fixture: HttpFixture) -> None:
+async def test_binary_cloud_event_is_accepted_in_a_plain_request(node: HttpFixture) -> None:
     attributes = ("ce-specversion: 1.0", "CE-Id: 1", "ce-source: shop", "ce-type: ordered")
-    assert (await fixture.ask("POST", "/v1/streams/orders", *attributes, body=b"data")).status == 201
-    assert plain(fixture) == 1
+    assert (await node.request("POST", "/v1/streams/orders", *attributes, body=b"data")).status == 201
+    assert plain(node) == 1
 
 
-async def test_fragmented_value_is_reassembled(fixture: HttpFixture) -> None:
-    wire = await fixture.wire()
-    await wire.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 6\r\n\r\nabc")
+async def test_fragmented_value_is_reassembled(node: HttpFixture) -> None:
+    conn = await node.connect()
+    await conn.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 6\r\n\r\nabc")
     async with asyncio.timeout(10):
-        while plain(fixture):
+        while plain(node):
             await asyncio.sleep(0)
-    await wire.send(b"def")
-    assert (await wire.reply()).status == 200
-    assert fixture.store.records[b"a"].value == b"abcdef"
+    await conn.send(b"def")
+    assert (await conn.reply()).status == 200
+    assert node.store.records[b"a"].value == b"abcdef"
 
 
-async def test_endless_pipelining_gets_backpressure(fixture: HttpFixture) -> None:
-    fixture.store.gate = asyncio.Event()
-    wire = await fixture.wire()
+async def test_endless_pipelining_gets_backpressure(node: HttpFixture) -> None:
+    node.store.gate = asyncio.Event()
+    conn = await node.connect()
     request = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\n" + b"v" * 1000
-    await wire.send(request)
-    await fixture.store.entered.wait()
-    assert fixture.server._connections is not None
-    (connection,) = fixture.server._connections._plain
+    await conn.send(request)
+    await node.store.entered.wait()
+    assert node.server._connections is not None
+    (connection,) = node.server._connections._plain
     ahead, stuck = 0, False
     while not stuck:
         assert ahead < 20_000
         try:
-            await asyncio.wait_for(wire.send(request), 0.5)
+            await asyncio.wait_for(conn.send(request), 0.5)
             ahead += 1
         except TimeoutError:
             stuck = True
     assert len(connection._unread) < limits.HTTP_READ_BUFFER_BYTES + (512 << 10)
-    fixture.store.gate.set()
+    node.store.gate.set()
     for _ in range(ahead + 1):  # the last one is still in the client's buffer
-        assert (await wire.reply()).status == 200
+        assert (await conn.reply()).status == 200
 
 
 async def test_client_that_does_not_read_responses_is_dropped(
-    fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch
+    node: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_WRITE_S_MAX", 0.05)
     value = b"v" * limits.VALUE_BYTES_MAX
-    assert (await fixture.ask("PUT", "/v1/kv/a", body=value)).status == 200
-    wire = await fixture.wire()
-    await wire.send(b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n" * 40)
+    assert (await node.request("PUT", "/v1/kv/a", body=value)).status == 200
+    conn = await node.connect()
+    await conn.send(b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n" * 40)
     async with asyncio.timeout(10):
-        while plain(fixture):
+        while plain(node):
             await asyncio.sleep(0.01)
 
 
-async def test_a_silent_connection_is_closed(fixture: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    wire, other = await fixture.wire(), await fixture.wire()
-    assert (await wire.ask("PUT", "/v1/kv/a", body=b"v")).status == 200
-    assert fixture.server._connections is not None
-    fixture.server._connections._sweep()
-    assert (await wire.ask("GET", "/v1/kv/a")).body == b"v"
+async def test_a_silent_connection_is_closed(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    conn, other = await node.connect(), await node.connect()
+    assert (await conn.request("PUT", "/v1/kv/a", body=b"v")).status == 200
+    assert node.server._connections is not None
+    node.server._connections._sweep()
+    assert (await conn.request("GET", "/v1/kv/a")).body == b"v"
     monkeypatch.setattr(limits, "HTTP_IDLE_S_MAX", -1.0)
-    fixture.server._connections._sweep()
-    assert await wire.closed()
+    node.server._connections._sweep()
+    assert await conn.closed()
     assert await other.closed()

@@ -9,7 +9,7 @@ import pytest
 from kvcli import main
 from kvstore import limits
 from kvstore.node.datatypes.jobs import job_queues
-from tests.support.redis_connection import Server
+from tests.support.servers.redis_server import TextRedisFixture
 
 KEYS = {
     "arq": ["ZADD arq:queue 1 a 2 b 3 c 9000 later", "SET arq:in-progress:a 1", "SET arq:in-progress:elsewhere 1"],
@@ -49,7 +49,7 @@ SIZES = {
 
 
 async def test_the_queues_of_each_library_are_found_in_their_database(monkeypatch):
-    async with Server(7) as server:
+    async with TextRedisFixture(7) as server:
 
         async def listed(database):
             return await server.store.view(job_queues(database, 5_000), timeout_s=60)

@@ -7,14 +7,14 @@ import pytest
 
 from kvstore.errors import CannotConnect, ConnectionLost, DeadlineExceeded, KvError, LocalError
 from kvstore.redis.client import RedisClient, parsed
-from tests.support.redis_script import Door
+from tests.support.fakes.scripted_redis import ScriptedRedisServer
 
 SET = (b"SET", b"k", b"v")
 GET = (b"GET", b"k")
 
 
 async def test_replies_come_in_command_order() -> None:
-    server = Door(b"+OK\r\n", b"$1\r\nv\r\n", b"$-1\r\n", b":7\r\n", b"*2\r\n+OK\r\n$-1\r\n")
+    server = ScriptedRedisServer(b"+OK\r\n", b"$1\r\nv\r\n", b"$-1\r\n", b":7\r\n", b"*2\r\n+OK\r\n$-1\r\n")
     async with server.open() as client:
         found = await client.request(SET, GET, GET, (b"INCR", b"n"), (b"EXEC",), timeout_s=5)
     assert found == [b"OK", b"v", None, 7, [b"OK", None]]
@@ -22,7 +22,7 @@ async def test_replies_come_in_command_order() -> None:
 
 
 async def test_error_takes_the_position_of_its_reply() -> None:
-    server = Door(b"-NOQUORUM none\r\n", b"-UNKNOWNOUTCOME late\r\n", b"-NOQUORUM none\r\n", b"+OK\r\n")
+    server = ScriptedRedisServer(b"-NOQUORUM none\r\n", b"-UNKNOWNOUTCOME late\r\n", b"-NOQUORUM none\r\n", b"+OK\r\n")
     async with server.open() as client:
         *failed, ok = await client.request(SET, SET, GET, SET, timeout_s=5)
     assert [(error.code, error.outcome) for error in failed] == [
@@ -40,7 +40,7 @@ async def test_error_takes_the_position_of_its_reply() -> None:
 async def test_unanswered_command_has_unknown_outcome_and_is_not_resent(
     said: bytes | None, timeout_s: float, error: type[KvError | LocalError]
 ) -> None:
-    server = Door(b"+OK\r\n", said, b"+OK\r\n", b"$1\r\nv\r\n")
+    server = ScriptedRedisServer(b"+OK\r\n", said, b"+OK\r\n", b"$1\r\nv\r\n")
     async with server.open() as client:
         done, *lost = await client.request(SET, (b"SET", b"k", b"2"), timeout_s=timeout_s)
         assert (done, [type(each) for each in lost]) == (b"OK", [error])
@@ -52,7 +52,7 @@ async def test_unanswered_command_has_unknown_outcome_and_is_not_resent(
 
 
 async def test_timed_out_read_has_no_outcome() -> None:
-    async with Door(b"").open() as client:
+    async with ScriptedRedisServer(b"").open() as client:
         with pytest.raises(DeadlineExceeded) as late:
             await client.one(*GET, timeout_s=0.2)
     assert late.value.outcome is None
@@ -64,7 +64,7 @@ async def test_nothing_is_sent_when_no_server_listens() -> None:
 
 
 async def test_every_connection_starts_with_its_setup_commands() -> None:
-    server = Door(b"+OK\r\n", None, b"+OK\r\n", b"+OK\r\n")
+    server = ScriptedRedisServer(b"+OK\r\n", None, b"+OK\r\n", b"+OK\r\n")
     async with server.open((b"KV.LEVEL", b"all")) as client:
         assert [type(each) for each in await client.request(SET, timeout_s=5)] == [ConnectionLost]
         assert await client.one(*SET, timeout_s=5) == b"OK"
@@ -72,7 +72,7 @@ async def test_every_connection_starts_with_its_setup_commands() -> None:
 
 
 async def test_refused_setup_command_prevents_further_commands() -> None:
-    server = Door(b"-ERR no\r\n")
+    server = ScriptedRedisServer(b"-ERR no\r\n")
     async with server.open((b"KV.LEVEL", b"most")) as client:
         with pytest.raises(CannotConnect, match="ERR no"):
             await client.one(*SET, timeout_s=5)
@@ -80,7 +80,7 @@ async def test_refused_setup_command_prevents_further_commands() -> None:
 
 
 async def test_cancelled_call_leaves_no_reply_for_the_next() -> None:
-    server = Door(b"", b"$1\r\nv\r\n")
+    server = ScriptedRedisServer(b"", b"$1\r\nv\r\n")
     async with server.open() as client:
         pending = asyncio.create_task(client.one(b"GET", b"first", timeout_s=60))
         while not server.commands:

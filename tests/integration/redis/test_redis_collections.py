@@ -13,13 +13,13 @@ from kvstore import limits
 from kvstore.errors import DeadlineExceeded, NoQuorum, Overloaded, UpgradeIncomplete
 from kvstore.model import commands, steps
 from kvstore.model.operations import required_level
-from tests.support.redis_connection import Server
+from tests.support.servers.redis_server import TextRedisFixture
 from tests.support.steady import eventually
 
 
 @pytest.fixture
 async def server(request):
-    async with Server(getattr(request, "param", 7)) as server:
+    async with TextRedisFixture(getattr(request, "param", 7)) as server:
         yield server
 
 
@@ -134,11 +134,11 @@ async def test_transaction_is_recomputed_if_its_reads_change(server, redis):
     await redis("RPUSH q a")
 
     def interfere(op):
-        del server.store._judged
-        server.store._apply(commands.atomic_batch((), [(steps.PUSH, (b"q",), 0, (b"b",), 0)]))
-        return server.store._apply(op)
+        del server.store.apply_submitted
+        server.store.apply(commands.atomic_batch((), [(steps.PUSH, (b"q",), 0, (b"b",), 0)]))
+        return server.store.apply(op)
 
-    server.store._judged = interfere
+    server.store.apply_submitted = interfere
     assert await redis.transaction("RPUSH q c", "LRANGE q 0 -1") == [3, ["a", "b", "c"]]
 
 
@@ -177,7 +177,7 @@ async def test_streams_are_keys_like_any_other(server, redis):
     assert (await redis("GET s")).startswith("-WRONGTYPE")
     assert [await redis(each) for each in ("EXPIRE s 100", "RENAME s t", "TTL t", "XLEN t")] == [1, "OK", 100, 1]
     server.store.now_ms += 100_001
-    server.store._apply(commands.expire_keys(1))
+    server.store.apply(commands.expire_keys(1))
     assert await redis("EXISTS t") == 0
     assert [await redis(each) for each in ("XADD s 1-1 f v", "DEL s", "XLEN s")] == ["1-1", 1, 0]
     assert [await redis(each) for each in ("XADD s 1-1 f v", "SET s v")] == ["1-1", "OK"]
@@ -194,11 +194,11 @@ async def test_a_renamed_key_keeps_the_lease_that_this_node_has_granted(server, 
 
 async def test_set_replaces_a_collection_that_this_node_had_not_seen(server, redis):
     def interfere(op):
-        del server.store._judged
-        server.store._apply(commands.atomic_batch((), [(steps.PUSH, (b"k",), 0, (b"a",), 0)]))
-        return server.store._apply(op)
+        del server.store.apply_submitted
+        server.store.apply(commands.atomic_batch((), [(steps.PUSH, (b"k",), 0, (b"a",), 0)]))
+        return server.store.apply(op)
 
-    server.store._judged = interfere
+    server.store.apply_submitted = interfere
     assert [await redis("SET k v"), await redis("GET k")] == ["OK", "v"]
 
 
@@ -281,9 +281,9 @@ async def test_mixed_version_cluster_refuses_only_new_features(server, redis):
     def older_member(op):
         if required_level(op) > 6:
             raise UpgradeIncomplete("n2 must be upgraded")
-        return server.store._apply(op)
+        return server.store.apply(op)
 
-    server.store._judged = older_member
+    server.store.apply_submitted = older_member
     for command in ("RPUSH q a", "HSET h f v", "PUBLISH c m", "RENAME a b"):
         assert (await redis(command)).startswith("-UPGRADEINCOMPLETE n2 must be upgraded")
     await redis("XGROUP CREATE s g $ MKSTREAM")
@@ -297,11 +297,11 @@ async def test_push_with_unknown_outcome_is_retried_and_applied_once(server, red
     await redis("RPUSH q a")
 
     def lose_result(op):
-        del server.store._judged
-        server.store._apply(op)
+        del server.store.apply_submitted
+        server.store.apply(op)
         raise DeadlineExceeded("the leader is gone")
 
-    server.store._judged = lose_result
+    server.store.apply_submitted = lose_result
     assert [await redis("RPUSH q b"), await redis("LLEN q")] == [2, 2]
 
 
@@ -371,7 +371,7 @@ async def test_flush_spares_held_locks_and_protected_prefixes(server, redis, com
     store = server.store
 
     def leased(key, ttl_ms):
-        store._apply(commands.put(key, b"", lease=store._apply(commands.grant(ttl_ms)).revision))
+        store.apply(commands.put(key, b"", lease=store.apply(commands.grant(ttl_ms)).revision))
 
     leased(b"cached by 0.10.0", 3_600_000)
     leased(b"old lock", 10_000)
@@ -384,6 +384,6 @@ async def test_flush_spares_held_locks_and_protected_prefixes(server, redis, com
     ):
         await redis(line)
     leased(b"long lock", 3_600_000)
-    store._apply(commands.put(b"session", b"", ttl_ms=10_000))
+    store.apply(commands.put(b"session", b"", ttl_ms=10_000))
     assert await redis(command) == "OK"
     assert await redis("KEYS *") == ["__protected__/config/", "config/flags", "fleet/x", "long lock", "old lock"]

@@ -11,7 +11,7 @@ from kvstore.redis import RedisServer
 from kvstore.redis.commands.scripts import _ScriptCommands
 from kvstore.state.collection import Collection
 from kvstore.telemetry.metrics import Metrics
-from tests.support.redis_connection import RedisConnection, Server
+from tests.support.servers.redis_server import TextRedisConnection, TextRedisFixture
 from tests.support.steady import eventually
 
 
@@ -19,7 +19,7 @@ from tests.support.steady import eventually
 async def server(monkeypatch):
     monkeypatch.setattr(limits, "LUA_SCRIPT_S_MAX", 120.0)
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 120.0)
-    async with Server(COUNTERS) as server:
+    async with TextRedisFixture(COUNTERS) as server:
         yield server
 
 
@@ -43,7 +43,7 @@ async def distant(server, redis, monkeypatch):
         return await write(*arguments, **options)
 
     monkeypatch.setattr(runs, "write", delayed)
-    connection = RedisConnection(*await asyncio.open_connection(*other.address))
+    connection = TextRedisConnection(*await asyncio.open_connection(*other.address))
     connection.near = near
     yield connection
     await eventually(lambda: not other._services.changes._claims._tasks)
@@ -104,7 +104,7 @@ async def test_script_reruns_if_a_large_collection_changes_concurrently(server, 
     async def interfere(self, words):
         monkeypatch.setattr(_ScriptCommands, "execute", execute)
         reply = await execute(self, words)
-        server.store._apply(commands.atomic_batch((), [(steps.LIST_TRIM, (b"list",), 50, -1)]))
+        server.store.apply(commands.atomic_batch((), [(steps.LIST_TRIM, (b"list",), 50, -1)]))
         return reply
 
     monkeypatch.setattr(_ScriptCommands, "execute", interfere)

@@ -12,7 +12,7 @@ from kvstore.model.features import COLLECTIONS
 from kvstore.redis import large_replies, replies
 from kvstore.redis.commands import sets
 from kvstore.redis.view import View
-from tests.support.redis_connection import Server
+from tests.support.servers.redis_server import TextRedisFixture
 from tests.support.steady import eventually
 from tests.support.turns import TurnMeter
 
@@ -23,7 +23,7 @@ NAMES = [f"m{number:04}" for number in range(COUNT)]
 
 @pytest.fixture
 async def server():
-    async with Server(COLLECTIONS) as server:
+    async with TextRedisFixture(COLLECTIONS) as server:
         yield server
 
 

@@ -10,13 +10,11 @@ from redis.lock import Lock
 
 from kvstore.model import commands
 from kvstore.redis import lua
-from tests.integration.redis_fixture import RedisFixture, error_text, fixture
-
-__all__ = ["fixture"]
+from tests.support.servers.redis_server import RedisFixture, error_text
 
 
-async def test_async_redis_py_lock_works(fixture: RedisFixture) -> None:
-    host, port = fixture.server.address
+async def test_async_redis_py_lock_works(node: RedisFixture) -> None:
+    host, port = node.server.address
     async with redis.asyncio.Redis(host=host, port=port) as client, redis.asyncio.Redis(host=host, port=port) as other:
         async with client.lock("l", timeout=30) as lock:
             assert await client.ttl("l") == 30
@@ -27,7 +25,7 @@ async def test_async_redis_py_lock_works(fixture: RedisFixture) -> None:
             assert await client.ttl("l") == 20
             assert await lock.reacquire()
             assert await client.ttl("l") == 30
-        assert fixture.value(b"l") is None
+        assert node.value(b"l") is None
         lost = client.lock("l", timeout=30)
         assert await lost.acquire()
         await other.set("l", lost.local.token)
@@ -37,34 +35,34 @@ async def test_async_redis_py_lock_works(fixture: RedisFixture) -> None:
         for call in (partial(lost.extend, 30), lost.reacquire, lost.release):
             with pytest.raises(redis.exceptions.LockNotOwnedError):
                 await call()
-        assert fixture.value(b"l") == b"theirs"
+        assert node.value(b"l") == b"theirs"
 
 
-def blocking(fixture: RedisFixture) -> None:
-    host, port = fixture.server.address
+def blocking(node: RedisFixture) -> None:
+    host, port = node.server.address
     with redis.Redis(host=host, port=port) as client, client.lock("l", timeout=30) as lock:
         assert lock.owned()
         assert lock.extend(30)
 
 
-async def test_blocking_redis_py_lock_works(fixture: RedisFixture) -> None:
-    await asyncio.to_thread(blocking, fixture)
-    assert fixture.value(b"l") is None
+async def test_blocking_redis_py_lock_works(node: RedisFixture) -> None:
+    await asyncio.to_thread(blocking, node)
+    assert node.value(b"l") is None
 
 
-async def test_lock_lost_during_release_is_left_alone(fixture: RedisFixture) -> None:
-    wire = await fixture.wire()
-    await wire.ask("SET", "l", "mine")
-    store, judged = fixture.store, fixture.store._judged
+async def test_lock_lost_during_release_is_left_alone(node: RedisFixture) -> None:
+    conn = await node.connect()
+    await conn.call("SET", "l", "mine")
+    store, judged = node.store, node.store.apply_submitted
 
     def interfere(op: commands.Op) -> Any:
-        store._judged = judged  # type: ignore[method-assign]
+        store.apply_submitted = judged  # type: ignore[method-assign]
         judged(commands.put(b"l", b"theirs"))
         return judged(op)
 
-    store._judged = interfere  # type: ignore[method-assign]
-    assert await wire.ask("EVAL", Lock.LUA_RELEASE_SCRIPT, 1, "l", "mine") == 0
-    assert fixture.value(b"l") == b"theirs"
+    store.apply_submitted = interfere  # type: ignore[method-assign]
+    assert await conn.call("EVAL", Lock.LUA_RELEASE_SCRIPT, 1, "l", "mine") == 0
+    assert node.value(b"l") == b"theirs"
 
 
 # The scripts of node-redlock 5 and 4.2 that acquire, extend and release locks.
@@ -83,49 +81,49 @@ REDLOCK = [
 
 
 @pytest.mark.parametrize(("acquire", "extend", "release"), REDLOCK)
-async def test_node_redlock_scripts_work(fixture: RedisFixture, acquire: str, extend: str, release: str) -> None:
-    wire = await fixture.wire()
-    before = fixture.store.revision
-    assert await wire.ask("EVALSHA", acquire, 2, "a", "b", "mine", 30_000) == 2
-    assert fixture.store.revision == before + 1
-    assert [await wire.ask("TTL", "a"), await wire.ask("TTL", "b")] == [30, 30]
-    assert await wire.ask("EVALSHA", acquire.upper(), 2, "b", "c", "theirs", 30_000) == 0
-    assert await wire.ask("EXISTS", "c") == 0
-    assert await wire.ask("EVALSHA", extend, 2, "a", "b", "mine", 60_000) == 2
-    assert [await wire.ask("TTL", "a"), await wire.ask("TTL", "b")] == [60, 60]
-    assert await wire.ask("EVALSHA", extend, 2, "a", "b", "theirs", 90_000) == 0
-    assert await wire.ask("SET", "b", "theirs") == b"OK"
-    assert await wire.ask("EVALSHA", release, 2, "a", "b", "mine") == 1
-    assert [fixture.value(b"a"), fixture.value(b"b")] == [None, b"theirs"]
+async def test_node_redlock_scripts_work(node: RedisFixture, acquire: str, extend: str, release: str) -> None:
+    conn = await node.connect()
+    before = node.store.revision
+    assert await conn.call("EVALSHA", acquire, 2, "a", "b", "mine", 30_000) == 2
+    assert node.store.revision == before + 1
+    assert [await conn.call("TTL", "a"), await conn.call("TTL", "b")] == [30, 30]
+    assert await conn.call("EVALSHA", acquire.upper(), 2, "b", "c", "theirs", 30_000) == 0
+    assert await conn.call("EXISTS", "c") == 0
+    assert await conn.call("EVALSHA", extend, 2, "a", "b", "mine", 60_000) == 2
+    assert [await conn.call("TTL", "a"), await conn.call("TTL", "b")] == [60, 60]
+    assert await conn.call("EVALSHA", extend, 2, "a", "b", "theirs", 90_000) == 0
+    assert await conn.call("SET", "b", "theirs") == b"OK"
+    assert await conn.call("EVALSHA", release, 2, "a", "b", "mine") == 1
+    assert [node.value(b"a"), node.value(b"b")] == [None, b"theirs"]
 
 
-async def test_older_node_redlock_scripts_work(fixture: RedisFixture) -> None:
-    wire = await fixture.wire()
+async def test_older_node_redlock_scripts_work(node: RedisFixture) -> None:
+    conn = await node.connect()
     acquire = "862f31bf38e9b63ce28d6e9e5143551bb34ef981"
-    assert await wire.ask("EVALSHA", acquire, 1, "a", "mine", 30_000) == b"OK"
-    assert await wire.ask("EVALSHA", acquire, 1, "a", "theirs", 30_000) is None
-    assert await wire.ask("EVALSHA", "a7aba3bc5d6e99b3003da8b9d80a63b9f4092ecf", 1, "a", "mine", 60_000) == 1
-    assert await wire.ask("TTL", "a") == 60
+    assert await conn.call("EVALSHA", acquire, 1, "a", "mine", 30_000) == b"OK"
+    assert await conn.call("EVALSHA", acquire, 1, "a", "theirs", 30_000) is None
+    assert await conn.call("EVALSHA", "a7aba3bc5d6e99b3003da8b9d80a63b9f4092ecf", 1, "a", "mine", 60_000) == 1
+    assert await conn.call("TTL", "a") == 60
     release = "cf0e94b2e9ffc7e04395cf88f7583fc309985910"
-    assert [await wire.ask("EVALSHA", release, 1, "a", whose) for whose in ("theirs", "mine")] == [0, 1]
+    assert [await conn.call("EVALSHA", release, 1, "a", whose) for whose in ("theirs", "mine")] == [0, 1]
 
 
-async def test_without_lua_other_scripts_are_refused(fixture: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_without_lua_other_scripts_are_refused(node: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lua, "is_installed", lambda: False)
-    wire = await fixture.wire()
+    conn = await node.connect()
     mine = "return redis.call('flushall')"
-    assert "pip install lupa" in error_text(await wire.ask("EVAL", mine, 0))
-    assert "pip install lupa" in error_text(await wire.ask("SCRIPT", "LOAD", mine))
-    assert error_text(await wire.ask("EVALSHA", "0" * 40, 0)).startswith("NOSCRIPT ")
-    release = await wire.ask("SCRIPT", "LOAD", Lock.LUA_RELEASE_SCRIPT)
-    assert await wire.ask("SCRIPT", "EXISTS", release, "0" * 40, release.upper()) == [1, 0, 1]
-    assert await wire.ask("SCRIPT", "FLUSH", "ASYNC") == b"OK"
-    assert "SYNC|ASYNC" in error_text(await wire.ask("SCRIPT", "FLUSH", "NOW"))
+    assert "pip install lupa" in error_text(await conn.call("EVAL", mine, 0))
+    assert "pip install lupa" in error_text(await conn.call("SCRIPT", "LOAD", mine))
+    assert error_text(await conn.call("EVALSHA", "0" * 40, 0)).startswith("NOSCRIPT ")
+    release = await conn.call("SCRIPT", "LOAD", Lock.LUA_RELEASE_SCRIPT)
+    assert await conn.call("SCRIPT", "EXISTS", release, "0" * 40, release.upper()) == [1, 0, 1]
+    assert await conn.call("SCRIPT", "FLUSH", "ASYNC") == b"OK"
+    assert "SYNC|ASYNC" in error_text(await conn.call("SCRIPT", "FLUSH", "NOW"))
     for count, expected in (("x", "not an integer"), (-1, "negative"), (3, "greater than"), (0, "keys"), (2, "behind")):
-        assert expected in error_text(await wire.ask("EVALSHA", release, count, "k", "mine")), count
-    await wire.ask("MULTI")
-    assert await wire.ask("EVALSHA", release, 1, "k", "mine") == b"QUEUED"
-    assert await wire.ask("EVAL", mine, 0) == b"QUEUED"
-    assert "pip install lupa" in error_text((await wire.ask("EXEC"))[1])
-    await wire.ask("KV.LEVEL", "one")
-    assert error_text(await wire.ask("EVALSHA", release, 1, "k", "mine")).startswith("LEVELONE ")
+        assert expected in error_text(await conn.call("EVALSHA", release, count, "k", "mine")), count
+    await conn.call("MULTI")
+    assert await conn.call("EVALSHA", release, 1, "k", "mine") == b"QUEUED"
+    assert await conn.call("EVAL", mine, 0) == b"QUEUED"
+    assert "pip install lupa" in error_text((await conn.call("EXEC"))[1])
+    await conn.call("KV.LEVEL", "one")
+    assert error_text(await conn.call("EVALSHA", release, 1, "k", "mine")).startswith("LEVELONE ")

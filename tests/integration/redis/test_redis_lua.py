@@ -10,7 +10,7 @@ from kvstore import limits
 from kvstore.model import commands, steps
 from kvstore.redis.commands.scripts import _ScriptCommands
 from kvstore.redis.lua import interpreter
-from tests.support.redis_connection import Server
+from tests.support.servers.redis_server import TextRedisFixture
 
 pytest.importorskip("lupa")
 
@@ -24,7 +24,7 @@ def patient(monkeypatch):
 
 @pytest.fixture
 async def server():
-    async with Server(7) as server:
+    async with TextRedisFixture(7) as server:
         yield server
 
 
@@ -123,12 +123,12 @@ async def test_a_script_is_atomic_in_transactions_and_databases(server, redis):
     assert list(server.store.machine.names(b"", None)) == [b"__db2__:q:done"]
 
     def interfere(op):
-        del server.store._judged
-        server.store._apply(commands.atomic_batch((), [(steps.PUSH, (b"__db2__:q",), 1, (b"urgent",), 0)]))
-        return server.store._apply(op)
+        del server.store.apply_submitted
+        server.store.apply(commands.atomic_batch((), [(steps.PUSH, (b"__db2__:q",), 1, (b"urgent",), 0)]))
+        return server.store.apply(op)
 
     await redis("RPUSH q e")
-    server.store._judged = interfere
+    server.store.apply_submitted = interfere
     assert [await redis(f"EVALSHA {digest} 1 q"), await redis("LRANGE q 0 -1")] == ["urgent", ["e"]]
 
 

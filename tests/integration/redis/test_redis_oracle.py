@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.redis import RedisServer
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.memory_store import MemoryStore
+from tests.support.servers.memory_store import MemoryStore
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")]
 

@@ -11,7 +11,7 @@ from kvstore.errors import DeadlineExceeded
 from kvstore.model.features import LEVEL
 from kvstore.model.membership import Configuration, Member
 from kvstore.transport.messages import Peer
-from tests.support.redis_connection import Server
+from tests.support.servers.redis_server import TextRedisFixture
 from tests.support.steady import eventually
 
 
@@ -37,7 +37,7 @@ def view():
 async def server(view, monkeypatch):
     monkeypatch.setattr(limits, "SENTINEL_CHECK_S", 0.005)
     monkeypatch.setattr(limits, "SENTINEL_ELECTION_POLL_S", 0.001)
-    async with Server(LEVEL, consensus=view, master_names=("mymaster", "Cache")) as server:
+    async with TextRedisFixture(LEVEL, consensus=view, master_names=("mymaster", "Cache")) as server:
         yield server
 
 
@@ -169,7 +169,7 @@ async def test_unknown_outcome_closes_the_connection_only_for_collection_command
 
     await client("HSET hash field 1")
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.05)
-    monkeypatch.setattr(server.store, "_judged", time_out)
+    monkeypatch.setattr(server.store, "apply_submitted", time_out)
     for reply in (await client("INCR n"), await client("SET k v"), await client.transaction("INCR n")):
         assert reply.startswith("-UNKNOWNOUTCOME")
     with pytest.raises(EOFError):

@@ -22,7 +22,7 @@ from hiredis import Reader, ReplyError
 from kvstore.redis import RedisServer
 from kvstore.redis.commands.streams import COMMANDS
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.memory_store import MemoryStore
+from tests.support.servers.memory_store import MemoryStore
 from tests.support.store.machines import with_settings
 
 GOLDEN = Path(__file__).resolve().parents[2] / "golden/redis_streams.json"
@@ -71,7 +71,7 @@ class Wire:
     async def to(cls, port: int) -> "Wire":
         return cls(*await asyncio.open_connection("127.0.0.1", port))
 
-    async def ask(self, *words: str) -> Any:
+    async def call(self, *words: str) -> Any:
         self.writer.write(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w.encode()) for w in words))
         while (found := self._parser.gets()) is False:
             data = await asyncio.wait_for(self.reader.read(65_536), 10)
@@ -126,63 +126,63 @@ def store() -> MemoryStore:
 
 @pytest.fixture
 async def door(store: MemoryStore) -> AsyncIterator[Wire]:
-    store.let_pass(time.time_ns() // 1_000_000)
+    store.advance_log_time(time.time_ns() // 1_000_000)
     server = RedisServer(store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=1.0, drain_s=0.01)
     await server.start()
-    wire = await Wire.to(server.address[1])
-    yield wire
-    wire.writer.close()
+    conn = await Wire.to(server.address[1])
+    yield conn
+    conn.writer.close()
     await server.close()
 
 
 async def test_events_are_appended_atomically_with_other_transaction_writes(door: Wire) -> None:
-    assert await door.ask("MULTI") == "OK"
-    assert await door.ask("SET", "order/7", "paid") == "QUEUED"
-    assert await door.ask("XADD", "s", "*", "order", "7") == "QUEUED"
-    assert await door.ask("INCR", "paid") == "QUEUED"
-    assert await door.ask("XADD", "s", "MAXLEN", "2", "*", "order", "8") == "QUEUED"
-    assert await door.ask("XADD", "t", "*", "order", "9") == "QUEUED"
-    _, first, paid, second, other = await door.ask("EXEC")
+    assert await door.call("MULTI") == "OK"
+    assert await door.call("SET", "order/7", "paid") == "QUEUED"
+    assert await door.call("XADD", "s", "*", "order", "7") == "QUEUED"
+    assert await door.call("INCR", "paid") == "QUEUED"
+    assert await door.call("XADD", "s", "MAXLEN", "2", "*", "order", "8") == "QUEUED"
+    assert await door.call("XADD", "t", "*", "order", "9") == "QUEUED"
+    _, first, paid, second, other = await door.call("EXEC")
     assert paid == 1
-    assert await door.ask("XRANGE", "s", "-", "+") == [[first, ["order", "7"]], [second, ["order", "8"]]]
-    assert await door.ask("XRANGE", "t", "-", "+") == [[other, ["order", "9"]]]
+    assert await door.call("XRANGE", "s", "-", "+") == [[first, ["order", "7"]], [second, ["order", "8"]]]
+    assert await door.call("XRANGE", "t", "-", "+") == [[other, ["order", "9"]]]
 
 
 @pytest.mark.parametrize("words", ["XGROUP DESTROY s g", "XREAD STREAMS s 0", "XPENDING s g"])
 async def test_other_stream_commands_are_refused_in_a_transaction(door: Wire, words: str) -> None:
-    await door.ask("MULTI")
-    reply = await door.ask(*words.split())
+    await door.call("MULTI")
+    reply = await door.call(*words.split())
     assert reply.startswith(f"error: ERR {words.split()[0]} ")
     assert "between MULTI and EXEC" in reply
-    assert (await door.ask("EXEC")).startswith("error: EXECABORT")
+    assert (await door.call("EXEC")).startswith("error: EXECABORT")
 
 
 async def test_events_are_acknowledged_atomically_with_other_transaction_writes(door: Wire) -> None:
-    ids = [await door.ask("XADD", "s", "*", "n", str(number)) for number in range(3)]
-    await door.ask("XGROUP", "CREATE", "s", "g", "0")
-    await door.ask("XREADGROUP", "GROUP", "g", "c", "COUNT", "2", "STREAMS", "s", ">")
-    await door.ask("MULTI")
-    await door.ask("SET", "invoice", "1")
-    await door.ask("XACK", "s", "g", ids[0], ids[2], ids[0])
-    await door.ask("XACK", "s", "g", ids[0], ids[1])
-    await door.ask("XACK", "s", "h", ids[0])
-    await door.ask("XADD", "s", "*", "n", "3")
-    *done, added = await door.ask("EXEC")
+    ids = [await door.call("XADD", "s", "*", "n", str(number)) for number in range(3)]
+    await door.call("XGROUP", "CREATE", "s", "g", "0")
+    await door.call("XREADGROUP", "GROUP", "g", "c", "COUNT", "2", "STREAMS", "s", ">")
+    await door.call("MULTI")
+    await door.call("SET", "invoice", "1")
+    await door.call("XACK", "s", "g", ids[0], ids[2], ids[0])
+    await door.call("XACK", "s", "g", ids[0], ids[1])
+    await door.call("XACK", "s", "h", ids[0])
+    await door.call("XADD", "s", "*", "n", "3")
+    *done, added = await door.call("EXEC")
     assert done == ["OK", 1, 1, 0]
     assert added > ids[2]
-    assert (await door.ask("XPENDING", "s", "g"))[0] == 0
-    await door.ask("MULTI")
-    await door.ask("XACK", "s", "g", ids[0])
-    assert await door.ask("EXEC") == [0]
+    assert (await door.call("XPENDING", "s", "g"))[0] == 0
+    await door.call("MULTI")
+    await door.call("XACK", "s", "g", ids[0])
+    assert await door.call("EXEC") == [0]
 
 
 async def test_event_without_room_fails_the_whole_transaction(store: MemoryStore, door: Wire) -> None:
     store.machine = with_settings(store.machine, streams_bytes_max=1_000)
-    await door.ask("MULTI")
-    await door.ask("SET", "k", "v")
-    await door.ask("XADD", "s", "*", "f", "v" * 1_000)
-    assert (await door.ask("EXEC")).startswith("error: STREAMFULL ")
-    assert await door.ask("GET", "k") is None
+    await door.call("MULTI")
+    await door.call("SET", "k", "v")
+    await door.call("XADD", "s", "*", "f", "v" * 1_000)
+    assert (await door.call("EXEC")).startswith("error: STREAMFULL ")
+    assert await door.call("GET", "k") is None
 
 
 @asynccontextmanager
@@ -197,13 +197,13 @@ async def redis_server(folder: Path) -> AsyncIterator[Wire]:
         async with asyncio.timeout(30):
             while True:
                 try:  # the path exists shortly before the server listens
-                    wire = Wire(*await asyncio.open_unix_connection(str(path)))
+                    conn = Wire(*await asyncio.open_unix_connection(str(path)))
                 except OSError:
                     await asyncio.sleep(0.02)
                 else:
                     break
-        yield wire
-        wire.writer.close()
+        yield conn
+        conn.writer.close()
     finally:
         process.terminate()
         await process.wait()
@@ -213,8 +213,8 @@ def script() -> list[list[str]]:
     return [command.split() for line in SCRIPT.strip().splitlines() for command in line.split("|")]
 
 
-async def answers(wire: Wire) -> list[Any]:
-    return [[" ".join(words), comparable(words, await wire.ask(*words))] for words in script()]
+async def answers(conn: Wire) -> list[Any]:
+    return [[" ".join(words), comparable(words, await conn.call(*words))] for words in script()]
 
 
 async def test_each_command_gets_the_reply_of_redis(door: Wire, tmp_path: Path) -> None:
@@ -280,7 +280,7 @@ async def test_any_command_sequence_gets_the_replies_of_redis(door: Wire, tmp_pa
         for _ in range(2_000):
             words = random_command(rng)
             sent.append(" ".join(words))
-            expected, actual = [comparable(words, await wire.ask(*words)) for wire in (real, door)]
+            expected, actual = [comparable(words, await conn.call(*words)) for conn in (real, door)]
             assert actual == expected, sent[-30:]
 
 
@@ -307,7 +307,7 @@ XRANGE s - + | XPENDING s g | MULTI | XACK s g x | EXEC | MULTI | XADD s * n | E
 
 
 async def test_transaction_behaves_as_in_redis_server(door: Wire, tmp_path: Path) -> None:
-    async def told(wire: Wire) -> list[Any]:
+    async def told(conn: Wire) -> list[Any]:
         """The server's replies, with ids replaced by their ordinal numbers."""
         ids: list[str] = []
 
@@ -323,7 +323,7 @@ async def test_transaction_behaves_as_in_redis_server(door: Wire, tmp_path: Path
         found = []
         for command in TRANSACTION.replace("\n", " | ").strip(" |").split(" | "):
             words = [ids[int(word[1:])] if word.startswith("$") else word for word in command.split()]
-            found.append([command, without_ids(await wire.ask(*words))])
+            found.append([command, without_ids(await conn.call(*words))])
         return found
 
     async with redis_server(tmp_path) as theirs:

@@ -11,7 +11,7 @@ from kvstore.model.results import APPLIED, TOO_LARGE
 from kvstore.state import work
 from kvstore.state.collection import List
 from kvstore.state.machine import Machine
-from tests.support.redis_connection import Server
+from tests.support.servers.redis_server import TextRedisFixture
 
 LENGTH = 1_000
 REFUSED = "-TOOLARGE the transaction or script changes or searches too many elements; nothing was applied"
@@ -21,7 +21,7 @@ REFUSED = "-TOOLARGE the transaction or script changes or searches too many elem
 async def server(monkeypatch):
     monkeypatch.setattr(limits, "LUA_SCRIPT_S_MAX", 120.0)
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 120.0)
-    async with Server(7) as server:
+    async with TextRedisFixture(7) as server:
         yield server
 
 

@@ -13,7 +13,7 @@ from kvstore.http import HttpServer
 from kvstore.redis import RedisServer
 from kvstore.server import Server
 from kvstore.transport.peers import PeerTransport
-from tests.integration.http_fixture import Wire
+from tests.support.servers.http_server import HttpConnection
 from tests.support.steady import eventually
 
 
@@ -61,16 +61,18 @@ async def test_member_with_a_redis_port_restarts(tmp_path: Path, monkeypatch: py
 async def test_a_slow_request_of_every_protocol_is_logged(server: Server) -> None:
     server._slow.threshold_s = -1.0
     await server.start()
-    wires = {name: Wire(*await asyncio.open_connection(*each.address)) for name, each in server._protocols.items()}
+    conns = {
+        name: HttpConnection(*await asyncio.open_connection(*each.address)) for name, each in server._protocols.items()
+    }
     try:
         with capture_logs() as logged:
             async with asyncio.timeout(60):
-                await wires["http"].ask("GET", "/livez")
-                await wires["etcd"].ask("POST", "/v3/cluster/member/list", body=b"{}")
-                await wires["redis"].send(hiredis.pack_command(("GET", "k")))
-                await wires["redis"].reader.readline()
+                await conns["http"].request("GET", "/livez")
+                await conns["etcd"].request("POST", "/v3/cluster/member/list", body=b"{}")
+                await conns["redis"].send(hiredis.pack_command(("GET", "k")))
+                await conns["redis"].reader.readline()
     finally:
-        for wire in wires.values():
-            wire.writer.close()
+        for conn in conns.values():
+            conn.writer.close()
         await server.close()
     assert [line["protocol"] for line in logged if line["event"] == "slow_request"] == ["http", "etcd", "redis"]

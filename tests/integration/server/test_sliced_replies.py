@@ -10,8 +10,8 @@ import pytest
 from kvstore import limits
 from kvstore.etcd.proto.rpc_pb2 import RangeRequest, RequestOp, TxnRequest
 from kvstore.model import commands
-from tests.integration.etcd_fixture import EtcdFixture
 from tests.support.programs.etcd import Stub, channel
+from tests.support.servers.etcd_server import EtcdFixture
 from tests.support.turns import TurnMeter
 
 KEYS = [b"k%03d" % number for number in range(400)]
@@ -32,18 +32,18 @@ def small_budget(monkeypatch):
 
 @pytest.fixture
 async def etcd():
-    fixture = EtcdFixture()
-    await fixture.server.start()
-    fill(fixture.store)
-    async with channel("{}:{}".format(*fixture.server.address)) as connection:
-        fixture.stub = Stub(connection)
-        yield fixture
-    await fixture.server.close()
+    node = EtcdFixture()
+    await node.server.start()
+    fill(node.store)
+    async with channel("{}:{}".format(*node.server.address)) as connection:
+        node.stub = Stub(connection)
+        yield node
+    await node.server.close()
 
 
 def fill(store):
     for number, key in enumerate(KEYS):
-        store._apply(commands.put(key, b"%d" % (number % 7)))
+        store.apply(commands.put(key, b"%d" % (number % 7)))
 
 
 async def sliced(request, *, atomic=0):
@@ -63,16 +63,16 @@ async def sliced(request, *, atomic=0):
         ("application/x-ndjson", lambda body: map(json.loads, body.splitlines())),
     ],
 )
-async def test_large_http_range_is_sliced(fixture, accept, records_of):
-    fill(fixture.store)
-    reply = await sliced(lambda: fixture.ask("GET", "/v1/kv?prefix=k", f"Accept: {accept}"), atomic=len(KEYS))
+async def test_large_http_range_is_sliced(node, accept, records_of):
+    fill(node.store)
+    reply = await sliced(lambda: node.request("GET", "/v1/kv?prefix=k", f"Accept: {accept}"), atomic=len(KEYS))
     assert [record["key"].encode() for record in records_of(reply.body)] == KEYS
 
 
-async def test_large_http_transaction_is_sliced(fixture):
-    fill(fixture.store)
+async def test_large_http_transaction_is_sliced(node):
+    fill(node.store)
     body = json.dumps({"then": [{"op": "range", "prefix": "k", "limit": len(KEYS)}]}).encode()
-    reply = await sliced(lambda: fixture.ask("POST", "/v1/txn", "Content-Type: application/json", body=body))
+    reply = await sliced(lambda: node.request("POST", "/v1/txn", "Content-Type: application/json", body=body))
     assert [record["key"].encode() for record in reply.json["results"][0]["records"]] == KEYS
 
 
@@ -101,7 +101,7 @@ async def test_large_etcd_transaction_is_sliced(etcd):
 
 async def test_ranges_at_more_old_revisions_than_are_cached(etcd):
     for key in KEYS[::2]:
-        etcd.store._apply(commands.delete(key))
+        etcd.store.apply(commands.delete(key))
     with TurnMeter() as meter:
         responses = await asyncio.gather(*(etcd.stub.range(**ALL, revision=count + 1) for count in range(1, 21)))
     assert [[kv.key for kv in response.kvs] for response in responses] == [KEYS[:count] for count in range(1, 21)]

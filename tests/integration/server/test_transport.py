@@ -127,7 +127,7 @@ async def test_nothing_that_was_sent_before_a_reconnect_arrives_after_it() -> No
     async with raw_listener(small_buffer=True) as (address, accepted), started(a):
         a.transport.add_peer("b", address)
         first = await accepted.get()
-        first.say("b")
+        first.send_hello("b")
         await a.events.until("connected", "b")
         for number in range(40):  # more than the kernel buffers: some wait in the transport
             assert a.transport.send("b", Append(number, 1, 1, 1, 1, False, False, [(1, os.urandom(500_000))]))
@@ -136,11 +136,11 @@ async def test_nothing_that_was_sent_before_a_reconnect_arrives_after_it() -> No
         assert a.transport.peer("b") is None
         assert a.transport.send("b", TimeoutNow(1)) is False
         second = await accepted.get()
-        second.say("b")
+        second.send_hello("b")
         await a.events.until("connected", "b", times=2)
         assert a.transport.send("b", TimeoutNow(2))
-        assert isinstance(await second.hear(), messages.Hello)
-        assert await second.hear_message() == TimeoutNow(2)
+        assert isinstance(await second.read_greeting(), messages.Hello)
+        assert await second.read_message() == TimeoutNow(2)
 
 
 @on_every_loop
@@ -155,16 +155,16 @@ async def test_wrong_cluster_name_or_identity_is_refused_with_the_reason() -> No
     async with started(a):
         for hello, reason in cases:
             stranger = await RawPeer.dial(a.address)
-            stranger.say(**hello)
-            assert await stranger.hear() == messages.Refusal(reason)
+            stranger.send_hello(**hello)
+            assert await stranger.read_greeting() == messages.Refusal(reason)
             stranger.writer.write(messages.encode_message(TimeoutNow(1)))
-            assert await stranger.rest() == b""
+            assert await stranger.read_rest() == b""
             await stranger.close()
         assert a.transport.stats.handshakes_refused == len(cases)
         assert a.transport.stats.bad_frames == 0
         friend = await RawPeer.dial(a.address)
-        friend.say("b")
-        assert isinstance(await friend.hear(), messages.Hello)
+        friend.send_hello("b")
+        assert isinstance(await friend.read_greeting(), messages.Hello)
         friend.writer.write(messages.encode_message(TimeoutNow(2)))
         await a.events.until("message", "b", TimeoutNow(2))
         await friend.close()
@@ -200,13 +200,13 @@ async def test_dialer_refuses_an_unexpected_peer() -> None:
         ]
         for number, hello in enumerate(wrong_hellos):
             there = await accepted.get()
-            assert isinstance(await there.hear(), messages.Hello)
-            there.say(**hello)
-            assert await there.rest() == b""
+            assert isinstance(await there.read_greeting(), messages.Hello)
+            there.send_hello(**hello)
+            assert await there.read_rest() == b""
             assert a.transport.stats.handshakes_refused == number + 1
         assert a.events.seen == []
         there = await accepted.get()
-        there.say("b", protocol=9)  # a later version that still speaks this one
+        there.send_hello("b", protocol=9)  # a later version that still speaks this one
         await a.events.until("connected", "b")
 
 
@@ -226,7 +226,7 @@ async def test_garbage_on_the_port_ends_that_connection_and_no_other() -> None:
         ):
             stranger = await RawPeer.dial(a.address)
             stranger.writer.write(garbage)
-            await stranger.rest()
+            await stranger.read_rest()
             await stranger.close()
             assert a.transport.stats.bad_frames == number + 1
         assert b.transport.send("a", TimeoutNow(1))
@@ -244,10 +244,10 @@ async def test_oversized_damaged_or_unknown_frame_ends_the_connection() -> None:
     async with started(a):
         for number, bad in enumerate((bytes(damaged), oversized, unknown)):
             b = await RawPeer.dial(a.address)
-            b.say("b")
-            assert isinstance(await b.hear(), messages.Hello)
+            b.send_hello("b")
+            assert isinstance(await b.read_greeting(), messages.Hello)
             b.writer.write(messages.encode_message(ReadRound(1, number)) + bad + messages.encode_message(TimeoutNow(1)))
-            assert await b.rest() == b""
+            assert await b.read_rest() == b""
             await b.close()
             assert a.transport.stats.bad_frames == number + 1
         # Frames before the bad one were delivered and none after it, and this side closed the connection.
@@ -260,7 +260,7 @@ async def test_acceptor_sending_more_than_its_hello_is_disconnected() -> None:
     async with raw_listener() as (address, accepted), started(a):
         a.transport.add_peer("b", address)
         peer = await accepted.get()
-        peer.say("b")
+        peer.send_hello("b")
         await a.events.until("connected", "b")
         peer.writer.write(messages.encode_message(TimeoutNow(1)))
         await a.events.until("disconnected", "b")
@@ -278,14 +278,14 @@ async def test_slow_handshake_is_disconnected() -> None:
         slow.writer.write(b"\0\0\0")
         a.transport.add_peer("b", address)
         dialed = await accepted.get()
-        assert isinstance(await dialed.hear(), messages.Hello)
+        assert isinstance(await dialed.read_greeting(), messages.Hello)
         while len(timers.handshakes) < 3:
             await asyncio.sleep(0)
         assert timers.fire() == 3
-        assert await silent.rest() == await slow.rest() == await dialed.rest() == b""
+        assert await silent.read_rest() == await slow.read_rest() == await dialed.read_rest() == b""
         assert a.transport.stats.handshakes_late == 3
         again = await accepted.get()
-        again.say("b")
+        again.send_hello("b")
         await a.events.until("connected", "b")
         assert timers.fire() == 0
         await silent.close()
@@ -298,9 +298,9 @@ async def test_flood_of_unknown_connections_does_not_block_a_peer() -> None:
     async with started(a):
         crowd = [await RawPeer.dial(a.address) for _ in range(limits.HANDSHAKES_PENDING_MAX + 5)]
         b = await RawPeer.dial(a.address)
-        b.say("b")
-        assert isinstance(await b.hear(), messages.Hello)
-        assert [await one.rest() for one in crowd[:5]] == [b""] * 5
+        b.send_hello("b")
+        assert isinstance(await b.read_greeting(), messages.Hello)
+        assert [await one.read_rest() for one in crowd[:5]] == [b""] * 5
         assert 5 <= a.transport.stats.handshakes_late <= 6
         for one in (*crowd, b):
             await one.close()
@@ -314,7 +314,7 @@ def test_peer_that_does_not_read_is_disconnected_on_full_buffer(monkeypatch: pyt
         async with raw_listener(small_buffer=True) as (address, accepted), started(a):
             a.transport.add_peer("b", address)
             peer = await accepted.get()
-            peer.say("b")
+            peer.send_hello("b")
             await a.events.until("connected", "b")
             sent = 0
             message = Append(1, 1, 1, 1, 1, False, False, [(1, os.urandom(100_000))])
@@ -328,7 +328,7 @@ def test_peer_that_does_not_read_is_disconnected_on_full_buffer(monkeypatch: pyt
             assert a.transport.stats.buffers_overrun == 1
             await a.events.until("disconnected", "b")
             again = await accepted.get()
-            again.say("b")
+            again.send_hello("b")
             await a.events.until("connected", "b", times=2)
             assert a.events.seen == [("connected", "b"), ("disconnected", "b"), ("connected", "b")]
 
@@ -342,22 +342,22 @@ async def test_a_new_connection_of_a_peer_replaces_its_former_one() -> None:
     a = Node("a", peers={"b": ("127.0.0.1", 1)})
     async with started(a):
         former, present = await RawPeer.dial(a.address), await RawPeer.dial(a.address)
-        former.say("b")
-        assert isinstance(await former.hear(), messages.Hello)
+        former.send_hello("b")
+        assert isinstance(await former.read_greeting(), messages.Hello)
         former.writer.write(messages.encode_message(ReadRound(1, 1)))
         await a.events.until("message", "b", ReadRound(1, 1))
-        present.say("b")
-        assert isinstance(await present.hear(), messages.Hello)
+        present.send_hello("b")
+        assert isinstance(await present.read_greeting(), messages.Hello)
         former.writer.write(messages.encode_message(ReadRound(1, 2)))
         present.writer.write(messages.encode_message(ReadRound(2, 1)))
         await a.events.until("message", "b", ReadRound(2, 1))
-        assert await former.rest() == b""
+        assert await former.read_rest() == b""
         await former.close()
         assert a.events.messages() == [ReadRound(1, 1), ReadRound(2, 1)]
         assert a.events.count("lost") == 0
         impostor = await RawPeer.dial(a.address)
-        impostor.say("b", identity="id-other")
-        assert await impostor.hear() == messages.Refusal("b is connected with another identity")
+        impostor.send_hello("b", identity="id-other")
+        assert await impostor.read_greeting() == messages.Refusal("b is connected with another identity")
         await impostor.close()
         present.writer.write(messages.encode_message(ReadRound(2, 2)))
         await a.events.until("message", "b", ReadRound(2, 2))
@@ -370,17 +370,17 @@ async def test_stalled_old_connection_delivers_nothing_after_its_replacement_doe
     a = Node("a", peers={"b": ("127.0.0.1", 1)})
     async with started(a):
         former = await RawPeer.dial(a.address)
-        former.say("b")
-        assert isinstance(await former.hear(), messages.Hello)
+        former.send_hello("b")
+        assert isinstance(await former.read_greeting(), messages.Hello)
         present = await RawPeer.dial(a.address)
         # Both have frames in flight in the same iteration of the loop.
-        present.say("b")
+        present.send_hello("b")
         for number in range(200):
             former.writer.write(messages.encode_message(ReadRound(1, number)))
-        assert isinstance(await present.hear(), messages.Hello)
+        assert isinstance(await present.read_greeting(), messages.Hello)
         present.writer.write(messages.encode_message(ReadRound(2, 0)))
         await a.events.until("message", "b", ReadRound(2, 0))
-        assert await former.rest() == b""
+        assert await former.read_rest() == b""
         delivered = a.events.messages()
         assert delivered[-1] == ReadRound(2, 0)
         assert delivered[:-1] == [ReadRound(1, number) for number in range(len(delivered) - 1)]
@@ -394,8 +394,8 @@ async def test_peer_lost_is_reported_on_remote_close_or_reset() -> None:
     async with started(a):
         for number, reset in enumerate((False, True)):
             b = await RawPeer.dial(a.address)
-            b.say("b")
-            assert isinstance(await b.hear(), messages.Hello)
+            b.send_hello("b")
+            assert isinstance(await b.read_greeting(), messages.Hello)
             if reset:
                 linger = struct.pack("ii", 1, 0)
                 b.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
@@ -417,8 +417,8 @@ async def test_dropped_peer_is_disconnected_both_ways_and_refused_afterwards() -
         await b.events.until("disconnected", "a")
         await b.events.until("lost", "a")
         stranger = await RawPeer.dial(a.address)
-        stranger.say("b")
-        assert await stranger.hear() == messages.Refusal("b is not a peer of a")
+        stranger.send_hello("b")
+        assert await stranger.read_greeting() == messages.Refusal("b is not a peer of a")
         await stranger.close()
         assert a.events.seen == [("connected", "b"), ("disconnected", "b")]
         a.transport.add_peer("b", b.address)
@@ -465,7 +465,7 @@ async def test_close_is_safe_at_any_time_and_stops_callbacks() -> None:
         seen = list(a.events.seen)
         await asyncio.gather(a.transport.close(), a.transport.close())
         for one in half_open:
-            assert await one.rest() == b""
+            assert await one.read_rest() == b""
             await one.close()
         assert a.events.seen == seen
         assert a.transport.address is None
@@ -536,21 +536,21 @@ async def test_earlier_incarnation_is_refused_while_a_later_one_is_connected() -
     a = Node("a", peers={"b": ("127.0.0.1", 1)})
     async with started(a):
         earlier, later, again = [await RawPeer.dial(a.address) for _ in range(3)]
-        earlier.say("b", starts=3)
-        assert isinstance(await earlier.hear(), messages.Hello)
-        later.say("b", starts=4)
-        assert isinstance(await later.hear(), messages.Hello)
-        assert await earlier.rest() == b""
-        again.say("b", starts=3)
-        refused = await again.hear()
+        earlier.send_hello("b", starts=3)
+        assert isinstance(await earlier.read_greeting(), messages.Hello)
+        later.send_hello("b", starts=4)
+        assert isinstance(await later.read_greeting(), messages.Hello)
+        assert await earlier.read_rest() == b""
+        again.send_hello("b", starts=3)
+        refused = await again.read_greeting()
         assert isinstance(refused, messages.Refusal)
         assert (refused.outdated, refused.reason[:12]) == (True, "b runs twice")
         await a.events.until("runs_twice", "b")
         await later.close()
         await a.events.until("lost", "b")
         back = await RawPeer.dial(a.address)
-        back.say("b", starts=3)
-        assert isinstance(await back.hear(), messages.Hello), (
+        back.send_hello("b", starts=3)
+        assert isinstance(await back.read_greeting(), messages.Hello), (
             "a directory that was put back from a copy has fewer starts"
         )
         for each in (earlier, again, back):

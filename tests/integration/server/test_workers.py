@@ -19,7 +19,7 @@ from kvstore.config import load
 from kvstore.server import Server
 from kvstore.telemetry.metrics import ROWS
 from kvstore.workers import pool, process
-from tests.integration.http_fixture import Wire
+from tests.support.servers.http_server import HttpConnection
 from tests.support.steady import eventually
 
 
@@ -53,7 +53,7 @@ class InThisProcess:
 class Node:
     def __init__(self, server: Server) -> None:
         self.server = server
-        self.wires: list[Wire] = []
+        self.connections: list[HttpConnection] = []
 
     @property
     def worker(self) -> pool.Worker | None:
@@ -64,15 +64,17 @@ class Node:
         servers = self.worker.process.worker._servers, self.server._protocols
         return tuple(each[protocol].listener.connections for each in servers)
 
-    async def connect(self, protocol: str = "http") -> Wire:
-        self.wires.append(Wire(*await asyncio.open_connection(*self.server._protocols[protocol].address)))
-        return self.wires[-1]
+    async def connect(self, protocol: str = "http") -> HttpConnection:
+        self.connections.append(
+            HttpConnection(*await asyncio.open_connection(*self.server._protocols[protocol].address))
+        )
+        return self.connections[-1]
 
-    async def both(self) -> tuple[Wire, Wire]:
+    async def both(self) -> tuple[HttpConnection, HttpConnection]:
         """An HTTP connection to the worker, and one to the main process."""
-        wires = await self.connect(), await self.connect()
+        conns = await self.connect(), await self.connect()
         await eventually(lambda: self.counts() == (1, 1))
-        return wires
+        return conns
 
 
 @pytest.fixture
@@ -99,30 +101,30 @@ async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 
     yield start
     for node in nodes:
-        for wire in node.wires:
-            wire.writer.close()
+        for conn in node.connections:
+            conn.writer.close()
         await node.server.close()
 
 
-async def metric(wire: Wire, sample: str) -> float:
-    text = (await wire.ask("GET", "/metrics")).body.decode()
+async def metric(conn: HttpConnection, sample: str) -> float:
+    text = (await conn.request("GET", "/metrics")).body.decode()
     return float(re.search(rf"^{re.escape(sample)} (\S+)$", text, re.MULTILINE)[1])
 
 
-async def redis(wire: Wire, *command: str) -> bytes:
-    await wire.send(hiredis.pack_command(command))
-    return await wire.reader.readline()
+async def redis(conn: HttpConnection, *command: str) -> bytes:
+    await conn.send(hiredis.pack_command(command))
+    return await conn.reader.readline()
 
 
 async def test_worker_serves_every_protocol_from_the_first_connection(start) -> None:
     node = await start(wait=False)
     http, by_redis, etcd = [await node.connect(protocol) for protocol in ("http", "redis", "etcd")]
-    assert (await http.ask("GET", "/livez")).status == 200
+    assert (await http.request("GET", "/livez")).status == 200
     await eventually(lambda: not node.server._node.ready())
-    assert (await http.ask("PUT", "/v1/kv/n", body=b"41")).status == 200
+    assert (await http.request("PUT", "/v1/kv/n", body=b"41")).status == 200
     assert await redis(by_redis, "INCR", "n") == b":42\r\n"
-    ranged = json.loads((await etcd.ask("POST", "/v3/kv/range", body=b'{"key":"bg=="}')).body)
-    members = json.loads((await etcd.ask("POST", "/v3/cluster/member/list", body=b"{}")).body)["members"]
+    ranged = json.loads((await etcd.request("POST", "/v3/kv/range", body=b'{"key":"bg=="}')).body)
+    members = json.loads((await etcd.request("POST", "/v3/cluster/member/list", body=b"{}")).body)["members"]
     assert ranged["kvs"][0]["value"] == "NDI="
     assert [member["clientURLs"] for member in members] == [[node.server._protocols["etcd"].url]]
     assert [node.counts(protocol) for protocol in ("http", "redis", "etcd")] == [(1, 0)] * 3
@@ -138,53 +140,55 @@ async def test_the_redis_connections_of_one_address_stay_in_one_process(start) -
 async def test_per_address_limit_is_node_wide(start) -> None:
     node = await start(connections_per_address=2)
     in_worker, _ = await node.both()
-    assert (await (await node.connect()).ask("GET", "/livez")).status == 429
+    assert (await (await node.connect()).request("GET", "/livez")).status == 429
     in_worker.writer.close()
     await eventually(lambda: node.server._protocols["http"].listener.has_room("127.0.0.1"))
-    assert (await (await node.connect()).ask("GET", "/livez")).status == 200
+    assert (await (await node.connect()).request("GET", "/livez")).status == 200
     assert node.counts() == (1, 1)
 
 
 async def test_metrics_are_node_wide_and_outlive_a_worker(start) -> None:
     node, puts = await start(), 'kv_http_requests_total{method="PUT",route="/v1/kv/{key}",status="200"}'
-    wires = await node.both()
-    for wire in wires:
-        await wire.ask("PUT", "/v1/kv/k", body=b"v")
-    for wire in (*wires, await node.connect("etcd")):
-        assert [await metric(wire, name) for name in (puts, "kv_http_connections", "kv_store_keys")] == [2, 2, 1]
-    exported = re.findall(r"^(kv_worker\w+)[ {]", (await wires[0].ask("GET", "/metrics")).body.decode(), re.MULTILINE)
+    conns = await node.both()
+    for conn in conns:
+        await conn.request("PUT", "/v1/kv/k", body=b"v")
+    for conn in (*conns, await node.connect("etcd")):
+        assert [await metric(conn, name) for name in (puts, "kv_http_connections", "kv_store_keys")] == [2, 2, 1]
+    exported = re.findall(
+        r"^(kv_worker\w+)[ {]", (await conns[0].request("GET", "/metrics")).body.decode(), re.MULTILINE
+    )
     assert exported == [name for name in ROWS if name.startswith("kv_worker")]
-    assert (await wires[0].ask("GET", "/v1/metrics/recent")).status == 200
+    assert (await conns[0].request("GET", "/v1/metrics/recent")).status == 200
     first = node.worker
     first.link.close("cut off")
-    assert await wires[0].reader.read() == b""
+    assert await conns[0].reader.read() == b""
     await eventually(lambda: node.worker not in (None, first) and node.worker.accepts)
     samples = puts, "kv_http_connections", "kv_worker_restarts_total", 'kv_worker_connections{worker="1"}'
-    assert [await metric(wires[1], name) for name in samples] == [2, 1, 1, 0]
-    assert (await (await node.connect()).ask("GET", "/v1/kv/k")).body == b"v"
+    assert [await metric(conns[1], name) for name in samples] == [2, 1, 1, 0]
+    assert (await (await node.connect()).request("GET", "/v1/kv/k")).body == b"v"
     assert node.counts() == (1, 1)
 
 
 async def test_login_attempts_are_limited_and_audited_for_the_node(start, tmp_path: Path) -> None:
     node = await start(audit_log=str(tmp_path / "audit"))
-    wires = await node.both()
-    assert (await wires[0].ask("POST", "/v1/auth/enable", body=b'{"password":"long enough"}')).status == 200
+    conns = await node.both()
+    assert (await conns[0].request("POST", "/v1/auth/enable", body=b'{"password":"long enough"}')).status == 200
     right, wrong = (json.dumps({"user": "root", "password": each}).encode() for each in ("long enough", "wrong"))
-    assert (await wires[0].ask("POST", "/v1/auth/token", body=right)).status == 200
+    assert (await conns[0].request("POST", "/v1/auth/token", body=right)).status == 200
     tries = range(limits.LOGIN_TRIES_MAX + 2)
-    statuses = [(await wires[each % 2].ask("POST", "/v1/auth/token", body=wrong)).status for each in tries]
+    statuses = [(await conns[each % 2].request("POST", "/v1/auth/token", body=wrong)).status for each in tries]
     assert statuses == [401] * limits.LOGIN_TRIES_MAX + [429, 429]
-    assert (await wires[0].ask("GET", "/v1/kv/k")).status == 401
+    assert (await conns[0].request("GET", "/v1/kv/k")).status == 401
     await eventually(lambda: '"keys": ["k"]' in (tmp_path / "audit").read_text())
     assert (tmp_path / "audit").read_text().count('"what": "login"') == 1 + len(tries)
 
 
 async def test_a_node_that_stops_drains_its_worker(start) -> None:
     node = await start()
-    wire, worker = await node.connect("redis"), node.worker
-    await wire.send(hiredis.pack_command(("BLPOP", "jobs", "0")))
+    conn, worker = await node.connect("redis"), node.worker
+    await conn.send(hiredis.pack_command(("BLPOP", "jobs", "0")))
     services = worker.process.worker._servers["redis"]._services
     await eventually(lambda: services.waiters.blocked)
     await node.server.close()
-    assert await wire.reader.read() == b""
+    assert await conn.reader.read() == b""
     assert worker.link.closed.result() == "it has drained"

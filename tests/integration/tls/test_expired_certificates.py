@@ -13,7 +13,7 @@ from kvstore.node.alarms import Alarms
 from kvstore.runtime.monitoring import Monitor
 from kvstore.tls.certificates import BadCertificates, load
 from kvstore.tls.expiry import CA_EXPIRED, explain_der, explain_pem
-from tests.support.pki import Pki
+from tests.support.security.pki import Pki
 
 
 def expected(cert):

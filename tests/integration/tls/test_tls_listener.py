@@ -18,8 +18,8 @@ from kvstore.redis import RedisServer
 from kvstore.redis.client import RedisClient
 from kvstore.telemetry.metrics import Metrics
 from kvstore.tls.listener import CertificateReloader
-from tests.integration.memory_store import MemoryStore
-from tests.support.pki import Pki
+from tests.support.security.pki import Pki
+from tests.support.servers.memory_store import MemoryStore
 
 PATIENCE_S = 20.0
 DOORS = ("http", "redis")
@@ -98,7 +98,7 @@ def test_client_trusting_the_ca_is_served_with_or_without_certificate(
     pki = Pki(tmp_path)
 
     async def main() -> None:
-        reloader = pki.keeper("n1")
+        reloader = pki.reloader("n1")
         async with opened(door, reloader) as address:
             assert await pinged(door, address, pki.context())
             assert await pinged(door, address, pki.context(pki.client()))
@@ -123,7 +123,7 @@ def test_bad_clients_are_refused_with_reasons_and_good_ones_served(
     }
 
     async def main() -> None:
-        reloader = pki.keeper("n1", client_auth="required")
+        reloader = pki.reloader("n1", client_auth="required")
         with capture_logs() as logs:
             async with opened(door, reloader) as address:
                 for reason, context in cases.items():
@@ -144,7 +144,7 @@ def test_a_client_that_does_not_trust_the_node_is_counted_as_such(
     pki, stranger = Pki(tmp_path / "a"), Pki(tmp_path / "b")
 
     async def main() -> None:
-        reloader = pki.keeper("n1")
+        reloader = pki.reloader("n1")
         async with opened(door, reloader) as address:
             assert not await pinged(door, address, stranger.context())
             # asyncio's client closes the connection silently; others send an alert, which counts as "rejected".
@@ -160,7 +160,7 @@ def test_plaintext_client_gets_a_tls_hint_in_its_own_protocol(
     pki = Pki(tmp_path)
 
     async def main() -> None:
-        reloader = pki.keeper("n1")
+        reloader = pki.reloader("n1")
         with capture_logs() as logs:
             async with opened(door, reloader) as address:
                 reader, writer = await asyncio.open_connection(*address)
@@ -180,7 +180,7 @@ def test_older_tls_version_is_accepted_when_allowed(door: str, run: Callable[[An
     pki = Pki(tmp_path)
 
     async def main() -> None:
-        reloader = pki.keeper("n1", client_auth="required", version_min="1.2")
+        reloader = pki.reloader("n1", client_auth="required", version_min="1.2")
         async with opened(door, reloader) as address:
             for version_max in ("1.2", None):
                 assert await pinged(door, address, pki.context(pki.client(), version_max=version_max))
@@ -194,7 +194,7 @@ def test_bench_redis_client_supports_tls_and_explains_failures(run: Callable[[An
     pki, stranger = Pki(tmp_path / "a"), Pki(tmp_path / "b")
 
     async def main() -> None:
-        async with opened("redis", pki.keeper("n1", client_auth="required")) as (host, port):
+        async with opened("redis", pki.reloader("n1", client_auth="required")) as (host, port):
             address, level = f"{host}:{port}", (b"KV.LEVEL", b"quorum")
             async with RedisClient(address, level, tls=pki.tls("bench")) as client:
                 assert await client.one(b"SET", b"k", b"v", timeout_s=5) == b"OK"
@@ -211,7 +211,7 @@ def test_refusal_is_logged_once_and_counted_every_time(run: Callable[[Any], None
     pki = Pki(tmp_path)
 
     async def main() -> None:
-        reloader = pki.keeper("n1")
+        reloader = pki.reloader("n1")
         with capture_logs() as logs:
             async with opened("http", reloader) as address:
                 for _ in range(20):
@@ -232,7 +232,7 @@ def test_slow_handshakes_are_dropped_and_do_not_block_other_clients(
     monkeypatch.setattr(limits, "TLS_HANDSHAKE_S_MAX", 0.5)
 
     async def main() -> None:
-        reloader = pki.keeper("n1")
+        reloader = pki.reloader("n1")
         async with opened("http", reloader) as address:
             # The start of a handshake record that is never completed: slow-loris.
             slow = [await asyncio.open_connection(*address) for _ in range(12)]
@@ -260,7 +260,7 @@ def test_connection_over_the_limit_gets_its_error_over_tls(
     monkeypatch.setattr(limits, f"{door.upper()}_CONNECTIONS_MAX", 0)
 
     async def main() -> None:
-        async with opened(door, pki.keeper("n1")) as address:
+        async with opened(door, pki.reloader("n1")) as address:
             reader, writer = await asyncio.open_connection(*address, ssl=pki.context())
             assert b" 429 " in await reader.readline() if door == "http" else b"OVERLOADED" in await reader.readline()
             await reader.read()
@@ -273,7 +273,7 @@ def test_invalid_handshake_after_the_first_byte_counts_as_garbled(run: Callable[
     pki = Pki(tmp_path)
 
     async def main() -> None:
-        reloader = pki.keeper("n1")
+        reloader = pki.reloader("n1")
         async with opened("http", reloader) as address:
             _, writer = await asyncio.open_connection(*address)
             writer.write(b"\x16\x03\x01\x00\x10" + b"\xff" * 16)
@@ -289,7 +289,7 @@ def test_large_values_and_pipelines_pass_and_replies_follow_half_close(
     pki = Pki(tmp_path)
 
     async def main() -> None:
-        reloader = pki.keeper("n1")
+        reloader = pki.reloader("n1")
         value = bytes(range(256)) * 4_000
         async with opened("redis", reloader) as address:
             reader, writer = await asyncio.open_connection(*address, ssl=pki.context())

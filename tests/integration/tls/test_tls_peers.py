@@ -17,7 +17,7 @@ from kvstore.tls.listener import CertificateReloader
 from kvstore.transport import messages
 from kvstore.transport.connection import PeerTls
 from kvstore.transport.messages import Append, TimeoutNow
-from tests.support.pki import Pki
+from tests.support.security.pki import Pki
 from tests.support.store.peers import CLUSTER, Node, RawPeer, on_every_loop, pair, raw_listener, started
 
 pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
@@ -32,14 +32,14 @@ class Scene:
         self.keepers: dict[str, CertificateReloader] = {}
 
     def node(self, name: str, keeper: CertificateReloader | None = None, **settings: Any) -> Node:
-        keeper = self.keepers[name] = keeper or self.pki.keeper(name)
+        keeper = self.keepers[name] = keeper or self.pki.reloader(name)
         return Node(name, tls=PeerTls(keeper), **settings)
 
     def disguised(self, name: str, real: str) -> CertificateReloader:
         """A certificate reloader with the certificate of `real`, for a node that claims to be `name`. A real node
         refuses to start like this, but an attacker with a stolen certificate would not.
         """
-        return self.pki.keeper(real)
+        return self.pki.reloader(real)
 
     def refused(self, node: str, door: str, reason: str) -> float:
         return self.keepers[node].counts.refused.get((door, reason), 0)
@@ -118,9 +118,9 @@ async def test_foreign_expired_or_client_certificate_is_refused_for_peers() -> N
                     context.check_hostname = False
                     with suppress(OSError, ssl.SSLError):
                         peer = RawPeer(*await asyncio.open_connection(*a.address, ssl=context))
-                        peer.say("b")
+                        peer.send_hello("b")
                         with suppress(ssl.SSLError):
-                            reply = await peer.hear()
+                            reply = await peer.read_greeting()
                             assert reply is None or isinstance(reply, messages.Refusal)
                         peer.writer.transport.abort()
                     await t.until_refused("a", "peer", reason)
@@ -132,7 +132,7 @@ async def test_foreign_expired_or_client_certificate_is_refused_for_peers() -> N
 @on_every_loop
 async def test_both_sides_report_a_ca_mismatch() -> None:
     async with scene() as t:
-        a, b = t.node("a"), t.node("b", t.stranger.keeper("b"))
+        a, b = t.node("a"), t.node("b", t.stranger.reloader("b"))
         async with started(a, b):
             a.transport.add_peer("b", b.address)
             await t.until_refused("a", "peer_dial", "unknown_ca")
@@ -230,12 +230,12 @@ async def test_restored_directory_is_accepted_and_truncated_frame_is_counted() -
             peer = await RawPeer.dial(a.address)
             hello = messages.Hello(1, CLUSTER, "b", "id-b", incarnation, "http://b")
             peer.writer.write(messages.encode_greeting(hello))
-            assert isinstance(await peer.hear(), messages.Hello)
+            assert isinstance(await peer.read_greeting(), messages.Hello)
             await peer.close()
         assert a.transport.stats.handshakes_refused == 0
         peer = await RawPeer.dial(a.address)
-        peer.say("b", identity="id-b2")
-        assert isinstance(await peer.hear(), messages.Hello)  # another directory has its own incarnations
+        peer.send_hello("b", identity="id-b2")
+        assert isinstance(await peer.read_greeting(), messages.Hello)  # another directory has its own incarnations
         peer.writer.write(messages.encode_message(TimeoutNow(1))[:-1])
         await peer.close()
         while a.transport.stats.truncated_frames == 0:
@@ -244,7 +244,7 @@ async def test_restored_directory_is_accepted_and_truncated_frame_is_counted() -
         # Messages without a preceding hello, as from a recorded conversation, get no greeting.
         peer = await RawPeer.dial(a.address)
         peer.writer.write(messages.encode_message(TimeoutNow(1)))
-        assert await peer.rest() == b""
+        assert await peer.read_rest() == b""
         await peer.close()
         assert a.transport.stats.bad_frames == 1
 

@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 
 from kvstore import limits
 from kvstore.tls.listener import Dialing, TlsCounts, TlsListener
-from tests.support.pki import Pki
+from tests.support.security.pki import Pki
 from tests.support.store.peers import on_every_loop
 
 MUCH = os.urandom(1 << 20) * 12
@@ -66,7 +66,7 @@ async def served(above: Recorded, talk: Talk) -> None:
     """Serves `above` behind a TLS listener, and runs `talk` as a client that uses the event loop's own TLS."""
     with TemporaryDirectory() as directory:
         pki = Pki(Path(directory))
-        reloader = pki.keeper("n1")
+        reloader = pki.reloader("n1")
         listener = TlsListener("http", reloader.clients, lambda: above, reloader.counts)
         server = await asyncio.get_running_loop().create_server(listener, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
@@ -153,7 +153,7 @@ async def test_remote_eof_is_reported_and_closes_unless_kept_open() -> None:
 async def test_either_stream_may_half_close_first() -> None:
     with TemporaryDirectory() as directory:
         pki = Pki(Path(directory))
-        near_side, far_side = pki.keeper("a"), pki.keeper("b")
+        near_side, far_side = pki.reloader("a"), pki.reloader("b")
         near, far = Recorded(half_close=True), Recorded(half_close=True)
         loop = asyncio.get_running_loop()
         listener = TlsListener("peer", far_side.peers, lambda: far, TlsCounts())
@@ -185,7 +185,7 @@ async def test_data_after_the_handshake_does_not_count_toward_its_limit() -> Non
     try:
         with TemporaryDirectory() as directory:
             pki = Pki(Path(directory))
-            reloader, above = pki.keeper("n1"), Recorded()
+            reloader, above = pki.reloader("n1"), Recorded()
             listener = TlsListener("http", reloader.clients, lambda: above, reloader.counts)
             server = await asyncio.get_running_loop().create_server(listener, "127.0.0.1", 0)
             address = server.sockets[0].getsockname()[:2]
@@ -223,7 +223,7 @@ async def test_data_after_the_handshake_does_not_count_toward_its_limit() -> Non
 async def test_tampered_record_ends_the_connection() -> None:
     with TemporaryDirectory() as directory:
         pki = Pki(Path(directory))
-        reloader = pki.keeper("n1")
+        reloader = pki.reloader("n1")
         above = Recorded()
         listener = TlsListener("http", reloader.clients, lambda: above, reloader.counts)
         loop = asyncio.get_running_loop()

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cluster.namespaces import DISK, Host, Network, Process, skip_reason
 from tests.support.commands import environment
 from tests.support.fleet import wheels
-from tests.support.namespaces import DISK, Host, Network, Process, missing
 from tests.support.pages import blocks
 from tests.support.steady import wait_for
 
@@ -43,17 +43,17 @@ class Fleet:
         self.operator = hosts["desk"]
         self.running: dict[str, Process] = {}
 
-    def kv(self, *arguments: str, host: Host | None = None, told: str = "", code: int | None = 0, **env: str) -> str:
+    def kv(self, *arguments: str, host: Host | None = None, stdin: str = "", code: int | None = 0, **env: str) -> str:
         """A command at the desk, or on a host."""
         words = [sys.executable, "-m", "kvcli", *arguments]
         # On a busy machine passwords take long to check.
         variables = environment() | CLIENT | PACKAGES | {"KV_TIMEOUT": f"{PATIENCE_S:g}"} | env
-        return (host or self.operator).run(*words, env=variables, told=told, code=code)
+        return (host or self.operator).run(*words, env=variables, stdin=stdin, code=code)
 
     def type(self, script: str, **env: str) -> None:
         """The lines of a page, one after the other; in one process, because that is quicker."""
         lines = [line.removeprefix("kv ") for line in script.splitlines() if line.startswith("kv ")]
-        self.kv("shell", told="\n".join(lines), KV_NEW_PASSWORD=PASSWORD, **env)
+        self.kv("shell", stdin="\n".join(lines), KV_NEW_PASSWORD=PASSWORD, **env)
 
     def found_store(self) -> None:
         """From bundles. These hosts share /etc and the users with this machine, so each installs below its own disk."""
@@ -93,8 +93,8 @@ class Fleet:
         as_nobody = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", sys.executable, "-c"]
         return self.operator.run("sh", "-c", '"$@" && echo nobody || echo root', "", *as_nobody, "", code=None).strip()
 
-    def deploy(self, *arguments: str, told: str = "", code: int | None = 0) -> str:
-        return self.kv(*arguments, told=told, code=code, KV_USER="ann", KV_PASSWORD=PASSWORD)
+    def deploy(self, *arguments: str, stdin: str = "", code: int | None = 0) -> str:
+        return self.kv(*arguments, stdin=stdin, code=code, KV_USER="ann", KV_PASSWORD=PASSWORD)
 
     def instances(self, *, also_silent: bool = False) -> dict[str, str]:
         """The host of each instance that is healthy, by its id; `also_silent`: of every one that is there at all."""
@@ -136,7 +136,7 @@ class Fleet:
 
 @pytest.fixture
 def fleet(open_directory: Path) -> Iterator[Fleet]:
-    if why := missing():
+    if why := skip_reason():
         pytest.skip(why)
     if shutil.which("haproxy", path="/usr/sbin:/usr/bin") is None:
         pytest.skip("needs haproxy")

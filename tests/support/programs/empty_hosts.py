@@ -14,8 +14,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from tests.support.cluster.namespaces import Network
 from tests.support.commands import ROOT
-from tests.support.namespaces import Network
 from tests.support.programs.systemd import Machine
 
 PYTHON = "/usr/bin/python3"
@@ -98,8 +98,8 @@ def site(directory: Path, names: Sequence[str]) -> Iterator[Site]:
             network.connect(host)
             # Debian's installer maps the machine's own name to a loopback address.
             lines = [f"{'127.0.1.1' if each is host else each.address} {each.name}\n" for each in hosts.values()]
-            host.run("cat > /etc/hosts", told="".join(["127.0.0.1 localhost\n", *lines]))
-            host.run("rm -rf /opt/kvstore /root/.config/pip /root/.pip; cat > /etc/pip.conf", told=_PIP_CONF)
+            host.run("cat > /etc/hosts", stdin="".join(["127.0.0.1 localhost\n", *lines]))
+            host.run("rm -rf /opt/kvstore /root/.config/pip /root/.pip; cat > /etc/pip.conf", stdin=_PIP_CONF)
             shutil.copytree(directory / "index", host.path("/srv/index"))
         clone = hosts[DESK].path(_CLONE)
         clone.mkdir()

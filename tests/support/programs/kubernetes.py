@@ -16,10 +16,10 @@ from typing import Any, Self
 
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, free_ports
-from tests.support.commands import with_kv
+from tests.support.commands import environment_with_kv
 from tests.support.pages import blocks
-from tests.support.pki import Pki
 from tests.support.programs.etcd import ROOT, Missing
+from tests.support.security.pki import Pki
 
 WAIT_S = 180.0
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
@@ -53,7 +53,7 @@ def set_up_store(cluster: Cluster, directory: Path) -> list[str]:
     }
     # `Cluster` asks the nodes how they are as the user "admin".
     script = "kv user add admin --no-password\n" + blocks("docs/operations/kubernetes.md")[0].text
-    env = with_kv(directory) | variables
+    env = environment_with_kv(directory) | variables
     subprocess.run(
         ["bash", "-ec", script], env=env, cwd=directory, stdout=subprocess.DEVNULL, timeout=WAIT_S, check=True
     )

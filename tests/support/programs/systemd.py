@@ -106,9 +106,9 @@ class Machine:
                     assert time.monotonic() < deadline
                     time.sleep(0.05)
 
-    def run(self, script: str, *, told: str = "", code: int | None = 0, timeout_s: float = PATIENCE_S) -> str:
+    def run(self, script: str, *, stdin: str = "", code: int | None = 0, timeout_s: float = PATIENCE_S) -> str:
         """Run a script on the machine, and return its output."""
         command = ["nsenter", f"--target={self.pid}", *_KINDS, "sh", "-ec", script]
-        done = subprocess.run(command, input=told, capture_output=True, text=True, timeout=timeout_s)
+        done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=timeout_s)
         assert code in (None, done.returncode), (script, done.returncode, done.stdout, done.stderr)
         return done.stdout

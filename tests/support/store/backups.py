@@ -9,7 +9,7 @@ from kvstore.storage.disk import OsDisk
 from kvstore.storage.snapshots import SnapshotStore
 from tests.support.store.machines import apply, apply_hints, hint_put
 
-OLD = Configuration(1, (Member("n1", "127.0.0.1:9", "", True, "old"),))
+OLD_CONFIGURATION = Configuration(1, (Member("n1", "127.0.0.1:9", "", True, "old"),))
 
 
 def busy_machine() -> Machine:
@@ -24,10 +24,10 @@ def busy_machine() -> Machine:
     return machine
 
 
-def write(machine: Machine, directory: Path) -> str:
+def write_backup(machine: Machine, directory: Path) -> str:
     machine.skip(machine.applied_index + 1, 4)
     store = SnapshotStore(OsDisk(), str(directory))
-    writer = store.writer(machine.applied_index, machine.applied_term, OLD)
+    writer = store.writer(machine.applied_index, machine.applied_term, OLD_CONFIGURATION)
     for frame in machine.snapshot():
         writer.add(frame)
     return writer.commit().path

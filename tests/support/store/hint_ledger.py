@@ -21,11 +21,11 @@ from kvstore.errors import CannotConnect, KvError, LocalError
 from kvstore.model.results import Receipt, Record
 
 _IN_FLIGHT: Final = 16
-_NOBODY_PAUSE_S: Final = 0.02
+_RECONNECT_PAUSE_S: Final = 0.02
 
 
 @dataclass(slots=True)
-class Made:
+class AcknowledgedWrite:
     """An acknowledged write; `value` is None for a delete. At level ONE `revision` is known once it is settled."""
 
     value: bytes | None
@@ -38,12 +38,12 @@ class HintLedger:
     """All writes of a run, by key, in the order in which they were made."""
 
     def __init__(self) -> None:
-        self._made: dict[bytes, list[Made]] = {}
+        self._writes: dict[bytes, list[AcknowledgedWrite]] = {}
 
-    def note(self, value: bytes | None, result: WriteResult) -> None:
+    def record(self, value: bytes | None, result: WriteResult) -> None:
         """A write was acknowledged."""
-        made = Made(value, result.receipt, result.revision)
-        self._made.setdefault(result.key, []).append(made)
+        write = AcknowledgedWrite(value, result.receipt, result.revision)
+        self._writes.setdefault(result.key, []).append(write)
 
     async def write(self, client: AsyncClient, key: bytes, value: bytes | None, level: str = "one") -> None:
         """Put, or delete (None), and record the write. Retries while no node listens, since nothing was sent."""
@@ -54,84 +54,84 @@ class HintLedger:
                 else:
                     result = await client.put(key, value, level=level)
             except CannotConnect:
-                await asyncio.sleep(_NOBODY_PAUSE_S)
+                await asyncio.sleep(_RECONNECT_PAUSE_S)
             else:
-                self.note(value, result)
+                self.record(value, result)
                 return
 
-    def ones(self) -> Iterator[Made]:
+    def level_one_writes(self) -> Iterator[AcknowledgedWrite]:
         """Every write at level ONE."""
-        return (made for several in self._made.values() for made in several if made.receipt is not None)
+        return (write for writes in self._writes.values() for write in writes if write.receipt is not None)
 
-    def of(self, key: bytes) -> list[Made]:
+    def writes_of(self, key: bytes) -> list[AcknowledgedWrite]:
         """The writes of one key."""
-        return self._made[key]
+        return self._writes[key]
 
     async def findings(self, cluster: Cluster) -> list[str]:
         """Everything that is wrong, by every receipt, and by every key read at ONE through every node."""
         async with AsyncClient(cluster.topology.endpoints) as client:
-            wrong = await self.settle(client)
+            problems = await self.settle(client)
         for node in cluster.topology.nodes:
             async with AsyncClient([node.http]) as client:
-                wrong += await self._read_all(client, node.name)
-        return wrong
+                problems += await self._read_all(client, node.name)
+        return problems
 
     async def _read_all(self, client: AsyncClient, where: str) -> list[str]:
-        keys = iter(list(self._made))
+        keys = iter(list(self._writes))
 
         async def some() -> list[str | None]:
-            return [self.judge(key, await client.get(key, level="one"), where) for key in keys]
+            return [self.check_record(key, await client.get(key, level="one"), where) for key in keys]
 
         results = await asyncio.gather(*(some() for _ in range(_IN_FLIGHT)))
-        return [wrong for each in results for wrong in each if wrong is not None]
+        return [problem for each in results for problem in each if problem is not None]
 
     async def settle(self, client: AsyncClient, timeout_s: float = 30.0) -> list[str]:
         """Ask for every receipt not asked for yet, and wait for those pending. Rules 1 and 2: what is wrong."""
-        waiting = (made for made in self.ones() if made.revision is None and not made.superseded)
+        waiting = (write for write in self.level_one_writes() if write.revision is None and not write.superseded)
 
-        async def ask() -> list[str]:
-            return [wrong for made in waiting if (wrong := await _settle(client, made, timeout_s)) is not None]
+        async def settle_some() -> list[str]:
+            return [problem for write in waiting if (problem := await _settle(client, write, timeout_s)) is not None]
 
-        results = await asyncio.gather(*(ask() for _ in range(_IN_FLIGHT)))
-        return [wrong for some in results for wrong in some] + [
-            wrong for key, several in self._made.items() for wrong in _out_of_order(key, several)
+        results = await asyncio.gather(*(settle_some() for _ in range(_IN_FLIGHT)))
+        return [problem for some in results for problem in some] + [
+            problem for key, writes in self._writes.items() for problem in _out_of_order(key, writes)
         ]
 
-    def judge(self, key: bytes, record: Record | None, where: str) -> str | None:
+    def check_record(self, key: bytes, record: Record | None, where: str) -> str | None:
         """Rule 3, once settled: what is wrong with `record` as the state of `key`."""
-        committed = [made for made in self._made[key] if made.revision is not None]
-        deletes = [place for place, made in enumerate(committed) if made.value is None]
+        committed = [write for write in self._writes[key] if write.revision is not None]
+        deletes = [place for place, write in enumerate(committed) if write.value is None]
         since = committed[deletes[-1] + 1 if deletes else 0 :]
         if not since:
-            return None if record is None else f"{key!r} at {where}: {_shown(record)}, but it was deleted"
+            return None if record is None else f"{key!r} at {where}: {_describe(record)}, but it was deleted"
         last = since[-1]
-        wanted = (last.value, last.revision, len(since))
-        held = None if record is None else (record.value, record.mod_revision, record.version)
-        return None if held == wanted else f"{key!r} at {where}: {_shown(record)}, not {wanted}"
+        expected = (last.value, last.revision, len(since))
+        actual = None if record is None else (record.value, record.mod_revision, record.version)
+        return None if actual == expected else f"{key!r} at {where}: {_describe(record)}, not {expected}"
 
 
-async def _settle(client: AsyncClient, made: Made, timeout_s: float) -> str | None:
-    assert made.receipt is not None
+async def _settle(client: AsyncClient, write: AcknowledgedWrite, timeout_s: float) -> str | None:
+    assert write.receipt is not None
     try:
-        receipt: Receipt = await client.wait_receipt(made.receipt, timeout_s)
+        receipt: Receipt = await client.wait_receipt(write.receipt, timeout_s)
     except (KvError, LocalError) as error:
-        return f"the receipt {made.receipt} cannot be had: {error}"
+        return f"the receipt {write.receipt} cannot be had: {error}"
     if receipt.state == "committed":
-        made.revision = receipt.revision
+        write.revision = receipt.revision
     elif receipt.state == "superseded" and receipt.reason is None:
-        made.superseded = True
+        write.superseded = True
     else:
-        return f"the receipt {made.receipt} says {receipt.state} ({receipt.reason})"
+        return f"the receipt {write.receipt} says {receipt.state} ({receipt.reason})"
     return None
 
 
-def _out_of_order(key: bytes, several: list[Made]) -> Iterator[str]:
-    if several[-1].superseded:
-        yield f"{key!r}: the last write was superseded: {several[-1]}"
-    revisions = [made.revision for made in several if made.revision is not None]
+def _out_of_order(key: bytes, writes: list[AcknowledgedWrite]) -> Iterator[str]:
+    if writes[-1].superseded:
+        yield f"{key!r}: the last write was superseded: {writes[-1]}"
+    revisions = [write.revision for write in writes if write.revision is not None]
     if any(earlier >= later for earlier, later in pairwise(revisions)):
         yield f"{key!r}: revisions do not rise: {revisions}"
 
 
-def _shown(record: Record | None) -> str:
+def _describe(record: Record | None) -> str:
     return "absent" if record is None else f"({record.value!r}, {record.mod_revision}, {record.version})"

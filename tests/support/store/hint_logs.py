@@ -11,14 +11,14 @@ from kvstore.model.results import APPLIED, OpResult
 from kvstore.node.hinted.hints import Hint, HintLog
 from kvstore.state.machine import MachineOwner
 from kvstore.storage.journal import Journal
-from tests.support.store.crash_disk import CrashDisk
+from kvstore.testing.disk import SimDisk
 
 NODE = "n1"
 DIRECTORY = "data/intents"
 SEGMENT_BYTES = 8192 + 900
 
 
-class HandLoop(asyncio.AbstractEventLoop):
+class ManualLoop(asyncio.AbstractEventLoop):
     """The part of an event loop that a hint log needs. `turn` runs the scheduled callbacks."""
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class HandLoop(asyncio.AbstractEventLoop):
         """Nobody waits for it any more."""
 
 
-class HandClock:
+class ManualClock:
     """Clocks that the test sets."""
 
     def __init__(self, wall: int = 1_000) -> None:
@@ -56,7 +56,7 @@ class HandClock:
         return self.wall
 
 
-class HandMachine:
+class FakeMachine:
     """What a hint log asks of the applied state: where its node's hints are, and which keys are known."""
 
     def __init__(self, epoch: int = 0, mark: int = 0) -> None:
@@ -76,22 +76,22 @@ class HandMachine:
         return key in self.keys
 
 
-def node_disk() -> CrashDisk:
+def node_disk() -> SimDisk:
     """A disk on which the data directory is durable."""
-    disk = CrashDisk()
+    disk = SimDisk()
     disk.mkdir("data")
     disk.sync_dir("")
     disk.operations = 0
     return disk
 
 
-class OpenLog:
+class HintLogFixture:
     """One start. `failures` are what ended it, `wakes` how often there was something to forward."""
 
     def __init__(
         self,
-        disk: CrashDisk,
-        clock: HandClock | None = None,
+        disk: SimDisk,
+        clock: ManualClock | None = None,
         *,
         incarnation: int = 1,
         applied_epoch: int = 0,
@@ -100,10 +100,10 @@ class OpenLog:
         seed: object = 0,
     ) -> None:
         self.disk = disk
-        self.loop = HandLoop()
-        self.machine = HandMachine(applied_epoch)
+        self.loop = ManualLoop()
+        self.machine = FakeMachine(applied_epoch)
         self._index = 1
-        self.wall = clock or HandClock()
+        self.wall = clock or ManualClock()
         self.clock = HybridClock(self.wall, NODE, lambda: drift_ms_max)
         self.failures: list[Exception] = []
         self.wakes = 0
@@ -124,7 +124,7 @@ class OpenLog:
     def _woken(self) -> None:
         self.wakes += 1
 
-    def ask(self, key: bytes, value: bytes | None, idempotency_key: bytes | None = None) -> "asyncio.Future[Hint]":
+    def submit(self, key: bytes, value: bytes | None, idempotency_key: bytes | None = None) -> "asyncio.Future[Hint]":
         """Request a put, or a delete if `value` is None. The result is known after the next turn, unless the write is
         refused or already known. Raises the refusal."""
         kind = OP_DELETE if value is None else OP_PUT
@@ -132,7 +132,7 @@ class OpenLog:
 
     def add(self, key: bytes, value: bytes | None = b"v", idempotency_key: bytes | None = None) -> Hint:
         """The same in a turn of its own, acknowledged."""
-        future = self.ask(key, value, idempotency_key)
+        future = self.submit(key, value, idempotency_key)
         self.loop.turn()
         return future.result()
 
@@ -155,6 +155,6 @@ class OpenLog:
         self.log.close()
 
 
-def what(op: Op) -> tuple[bytes, bytes | None]:
+def key_and_value(op: Op) -> tuple[bytes, bytes | None]:
     """The key that a hint's operation writes, and the value, None for a delete."""
     return op[1], op[2] if op[0] == OP_PUT else None

@@ -10,8 +10,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from kvstore.errors import StorageFull
 from kvstore.model.membership import Configuration, Member
 from kvstore.storage.journal import JournalFailed
-from tests.support.store.crash_disk import KEPT, LOST, CrashDisk, Fate, PowerLoss
-from tests.support.store.journal_model import Promise, node_disk
+from kvstore.testing.disk import KEPT, LOST, Fate, PowerLoss, SimDisk
+from tests.support.store.journal_model import JournalModel, node_disk
 
 SEEDS = range(5)
 
@@ -20,103 +20,103 @@ def members(*names: str, index: int = 0) -> Configuration:
     return Configuration(index, tuple(Member(name, f"{name}:1", f"http://{name}", True, "") for name in sorted(names)))
 
 
-def workload(promise: Promise) -> None:
+def workload(model: JournalModel) -> None:
     """Every kind of change, over several segments, with a compaction and two resets."""
-    promise.set_term(1, "n1")
-    promise.set_configuration(members("n1", "n2"))
-    promise.sync()
+    model.set_term(1, "n1")
+    model.set_configuration(members("n1", "n2"))
+    model.sync()
     for round_ in range(12):
         for size in (0, 40, 150):
-            promise.append(b"\0" + bytes([round_]) * size)
-        promise.set_commit(promise.log.last - 2)
-        promise.sync(force_commit=round_ % 2 == 0)
-    promise.set_term(2, None)
-    promise.truncate(promise.log.last - 1)
-    promise.append(b"\0second term")
-    promise.sync()
-    promise.compact(20, keep_bytes=100)
-    promise.append(b"\0" + b"large" * 400)
-    promise.append(b"\0unsynced")
-    promise.truncate(promise.log.last)
-    promise.set_term(3, "n2")
-    promise.sync()
-    promise.set_commit(promise.log.last)
-    promise.compact(promise.log.last, keep_bytes=0)
-    promise.append(b"\0lost by the reset")
-    promise.reset(100, 3, members("n1", "n2", "n3", index=90))
+            model.append(b"\0" + bytes([round_]) * size)
+        model.set_commit(model.log.last - 2)
+        model.sync(force_commit=round_ % 2 == 0)
+    model.set_term(2, None)
+    model.truncate(model.log.last - 1)
+    model.append(b"\0second term")
+    model.sync()
+    model.compact(20, keep_bytes=100)
+    model.append(b"\0" + b"large" * 400)
+    model.append(b"\0unsynced")
+    model.truncate(model.log.last)
+    model.set_term(3, "n2")
+    model.sync()
+    model.set_commit(model.log.last)
+    model.compact(model.log.last, keep_bytes=0)
+    model.append(b"\0lost by the reset")
+    model.reset(100, 3, members("n1", "n2", "n3", index=90))
     for _ in range(8):
-        promise.append(b"\0" + b"x" * 150)
-        promise.sync()
-    promise.set_term(7, "n3")
-    promise.reset(200, 6, members("n1"))
-    promise.append(b"\0after")
-    promise.sync(force_commit=True)
+        model.append(b"\0" + b"x" * 150)
+        model.sync()
+    model.set_term(7, "n3")
+    model.reset(200, 6, members("n1"))
+    model.append(b"\0after")
+    model.sync(force_commit=True)
 
 
-def fates() -> list[Fate]:
+def crash_outcomes() -> list[Fate]:
     return [LOST, KEPT, *(random.Random(seed).randrange for seed in SEEDS)]
 
 
-class JournalOnABadDisk(RuleBasedStateMachine):
+class JournalCrashMachine(RuleBasedStateMachine):
     """Random calls; at any disk operation the power may go, the disk may fill up, an fsync may fail."""
 
     @initialize(segment_bytes=st.sampled_from([8192, 8192 + 300, 8192 + 900, 20_000]))
     def begin(self, segment_bytes: int) -> None:
         self.disk = node_disk()
-        self.promise = Promise(self.disk, segment_bytes)
+        self.model = JournalModel(self.disk, segment_bytes)
 
     @rule(sizes=st.lists(st.integers(0, 700), min_size=1, max_size=6))
     def append(self, sizes: list[int]) -> None:
         for size in sizes:
-            self.promise.append(b"\0" + random.Random(size).randbytes(size))
+            self.model.append(b"\0" + random.Random(size).randbytes(size))
 
-    @precondition(lambda self: self.promise.log.last > self.promise.commits[-1])
+    @precondition(lambda self: self.model.log.last > self.model.commits[-1])
     @rule(data=st.data())
     def truncate(self, data: st.DataObject) -> None:
-        self.promise.truncate(data.draw(st.integers(self.promise.commits[-1] + 1, self.promise.log.last)))
+        self.model.truncate(data.draw(st.integers(self.model.commits[-1] + 1, self.model.log.last)))
 
     @rule(voted_for=st.sampled_from([None, "n1", "n2"]), more=st.integers(1, 3))
     def next_term(self, voted_for: str | None, more: int) -> None:
-        self.promise.set_term(self.promise.votes[-1][0] + more, voted_for)
+        self.model.set_term(self.model.votes[-1][0] + more, voted_for)
 
     @rule(data=st.data())
     def commit(self, data: st.DataObject) -> None:
-        self.promise.set_commit(data.draw(st.integers(1, self.promise.log.last)))
+        self.model.set_commit(data.draw(st.integers(1, self.model.log.last)))
 
     @rule(names=st.lists(st.sampled_from(["n1", "n2", "n3"]), unique=True))
     def configure(self, names: list[str]) -> None:
-        self.promise.set_configuration(members(*names, index=self.promise.log.last))
+        self.model.set_configuration(members(*names, index=self.model.log.last))
 
     @rule(force_commit=st.booleans(), reserve=st.booleans())
     def sync(self, force_commit: bool, reserve: bool) -> None:
         try:
-            self.promise.sync(force_commit=force_commit, reserve=reserve)
+            self.model.sync(force_commit=force_commit, reserve=reserve)
         except StorageFull:
             assert self.disk.capacity_bytes < 1 << 40
 
     @rule(data=st.data(), keep_bytes=st.sampled_from([0, 500, 5000]))
     def compact(self, data: st.DataObject, keep_bytes: int) -> None:
-        journal = self.promise.journal
+        journal = self.model.journal
         index = data.draw(st.integers(1, journal.commit_index))
         held = journal.bytes_since(journal.entries[0][1]) - journal.bytes_since(index)
-        self.promise.compact(index, keep_bytes)
+        self.model.compact(index, keep_bytes)
         kept = journal.bytes_since(journal.entries[0][1]) - journal.bytes_since(index)
         assert kept >= min(keep_bytes, held)
 
     @rule(ahead=st.integers(0, 50))
     def reset(self, ahead: int) -> None:
-        _, last, last_term = self.promise.log.entries[-1]
+        _, last, last_term = self.model.log.entries[-1]
         try:
-            self.promise.reset(last + ahead, last_term, members("n1", index=1))
+            self.model.reset(last + ahead, last_term, members("n1", index=1))
         except StorageFull:
             assert self.disk.capacity_bytes < 1 << 40
-            self.promise.logs.pop()
-            self.promise.configurations.pop()
-            self.promise.commits.pop()
+            self.model.logs.pop()
+            self.model.configurations.pop()
+            self.model.commits.pop()
 
     @rule(full=st.booleans())
     def fill_or_empty_the_disk(self, full: bool) -> None:
-        used = (1 << 40) - CrashDisk.free_bytes(self.disk, "") if self.disk.capacity_bytes == 1 << 40 else None
+        used = (1 << 40) - SimDisk.free_bytes(self.disk, "") if self.disk.capacity_bytes == 1 << 40 else None
         if full and used is not None:
             self.disk.capacity_bytes = used
         elif not full:
@@ -127,43 +127,43 @@ class JournalOnABadDisk(RuleBasedStateMachine):
         self.disk.crash_at = self.disk.operations + after
         try:
             if act == "sync":
-                self.promise.sync(force_commit=True)
+                self.model.sync(force_commit=True)
             elif act == "compact":
-                self.promise.compact(self.promise.journal.commit_index, 0)
+                self.model.compact(self.model.journal.commit_index, 0)
             else:
-                self.promise.reset(self.promise.log.last + 3, self.promise.log.entries[-1][2], members("n9"))
+                self.model.reset(self.model.log.last + 3, self.model.log.entries[-1][2], members("n9"))
         except (PowerLoss, StorageFull):
             pass
         self._restart(randomly.randrange)
 
     @rule(randomly=st.randoms(), operation=st.sampled_from(["sync", "pwrite"]))
     def fail(self, randomly: random.Random, operation: str) -> None:
-        self.promise.append(b"\0something to write")
+        self.model.append(b"\0something to write")
         self.disk.failing[operation] = errno.EIO
         with pytest.raises((JournalFailed, StorageFull)) as raised:
-            self.promise.sync()
+            self.model.sync()
         if raised.type is JournalFailed:
             with pytest.raises(JournalFailed):
-                self.promise.journal.sync()
+                self.model.journal.sync()
         self.disk.failing.clear()
         # The machine goes on and the process starts again: what it reads may be in memory only.
         self.disk.capacity_bytes = 1 << 40
-        self.promise.journal.close()
-        self.promise.reopen(self.disk)
+        self.model.journal.close()
+        self.model.reopen(self.disk)
         self._restart(randomly.randrange)
 
     @rule()
     def restart_cleanly(self) -> None:
-        base = self.promise.journal.entries[0][1:]
-        self.promise.journal.close()
-        self.promise.reopen(self.disk)
-        assert self.promise.journal.entries[0][1:] == base
+        base = self.model.journal.entries[0][1:]
+        self.model.journal.close()
+        self.model.reopen(self.disk)
+        assert self.model.journal.entries[0][1:] == base
 
     def _restart(self, fate: Fate) -> None:
         self.disk = self.disk.after_crash(fate)
         self.disk.capacity_bytes = 1 << 40
-        self.promise.reopen(self.disk)
+        self.model.reopen(self.disk)
 
     @invariant()
     def memory_is_right(self) -> None:
-        self.promise.check_memory()
+        self.model.check_memory()

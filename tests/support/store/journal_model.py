@@ -6,6 +6,8 @@ that the journal has had since, term and vote are one of the pairs it has had si
 other or partial state is allowed.
 """
 
+import struct
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from kvstore.encryption.envelope import NO_KEYS, Vault
@@ -13,14 +15,14 @@ from kvstore.model.membership import Configuration
 from kvstore.storage.disk import Disk
 from kvstore.storage.journal import Journal
 from kvstore.storage.journal_format import NOOP
-from tests.support.store.crash_disk import CrashDisk
+from kvstore.testing.disk import SimDisk
 
 DIRECTORY = "data/journal"
 
 
-def node_disk() -> CrashDisk:
+def node_disk() -> SimDisk:
     """A disk on which the data directory is durable; that much is up to whoever starts a node."""
-    disk = CrashDisk()
+    disk = SimDisk()
     disk.mkdir("data")
     disk.sync_dir("")
     disk.operations = 0
@@ -39,7 +41,7 @@ class Log(NamedTuple):
     def at(self, index: int) -> tuple[bytes, int, int]:
         return self.entries[index - self.entries[0][1]]
 
-    def shows(self, found: list[tuple[bytes, int, int]]) -> bool:
+    def matches(self, found: list[tuple[bytes, int, int]]) -> bool:
         """Whether `found` is this log, begun at any entry of it."""
         base = found[0][1]
         if not self.entries[0][1] <= base <= self.last:
@@ -48,7 +50,7 @@ class Log(NamedTuple):
         return found[0][1:] == expected[0][1:] and tuple(found[1:]) == expected[1:]
 
 
-class Promise:
+class JournalModel:
     """The calls of Journal, passed on, with a note of what may be found after a crash from now on."""
 
     def __init__(self, disk: Disk, segment_bytes: int, vault: Vault = NO_KEYS) -> None:
@@ -110,9 +112,11 @@ class Promise:
     def reopen(self, disk: Disk) -> None:
         """Open the journal after a crash, check it against the guarantee, and continue from there."""
         self.journal = journal = Journal.open(disk, DIRECTORY, segment_bytes=self.segment_bytes, vault=self.vault)
-        shown = [log for log in self.logs if log.shows(journal.entries)]
-        assert shown, f"{_brief(journal.entries)} is none of {[_brief(log.entries) for log in self.logs]}"
-        assert journal.entries[0][1] <= max(self.covered, shown[-1].entries[0][1]), "the log begins behind its snapshot"
+        matching = [log for log in self.logs if log.matches(journal.entries)]
+        assert matching, f"{_brief(journal.entries)} is none of {[_brief(log.entries) for log in self.logs]}"
+        assert journal.entries[0][1] <= max(self.covered, matching[-1].entries[0][1]), (
+            "the log begins behind its snapshot"
+        )
         assert (journal.term, journal.voted_for) in self.votes
         assert journal.configuration in self.configurations
         assert journal.commit_index in self.commits or journal.commit_index == journal.entries[0][1]
@@ -120,22 +124,22 @@ class Promise:
         assert not journal.dirty
         assert (journal.durable_index, journal.durable_term) == (journal.entries[-1][1], journal.term)
         assert journal.durable_commit == journal.commit_index
-        self.logs = [shown[-1]]
+        self.logs = [matching[-1]]
         self.votes = [(journal.term, journal.voted_for)]
         self.configurations = [journal.configuration]
         self.commits = [journal.commit_index]
 
-    def remember(self) -> list[list[Any]]:
-        """What may be found from now on, to come back to it with `recall` after another try."""
-        return [list(kept) for kept in (self.logs, self.votes, self.configurations, self.commits)]
+    def save_states(self) -> list[list[Any]]:
+        """What may be found from now on, to come back to it with `restore_states` after another try."""
+        return [list(saved) for saved in (self.logs, self.votes, self.configurations, self.commits)]
 
-    def recall(self, kept: list[list[Any]]) -> None:
-        self.logs, self.votes, self.configurations, self.commits = (list(states) for states in kept)
+    def restore_states(self, saved: list[list[Any]]) -> None:
+        self.logs, self.votes, self.configurations, self.commits = (list(states) for states in saved)
 
     def check_memory(self) -> None:
         """What can be read now is what the calls said, crash or not."""
         journal = self.journal
-        assert self.log.shows(journal.entries)
+        assert self.log.matches(journal.entries)
         assert (journal.term, journal.voted_for) == self.votes[-1]
         assert journal.configuration == self.configurations[-1]
         assert journal.commit_index == self.commits[-1]
@@ -149,3 +153,18 @@ class Promise:
 
 def _brief(entries: list[tuple[bytes, int, int]] | tuple[tuple[bytes, int, int], ...]) -> str:
     return f"{entries[0][1]}..{entries[-1][1]} ({[term for _, _, term in entries][:30]})"
+
+
+RECORDS_AT = 8192
+
+
+def record_starts(data: bytes) -> Iterator[tuple[int, int]]:
+    """Offset and kind of each record of a segment, by the lengths alone; the last is where they end."""
+    position = RECORDS_AT
+    while position + 9 <= len(data):
+        length, kind = struct.unpack_from("<IB", data, position + 4)
+        if not length:
+            break
+        yield position, kind
+        position += 8 + length
+    yield position, 0

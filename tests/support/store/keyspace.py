@@ -12,7 +12,7 @@ from kvstore.model.steps import Step
 from kvstore.state.collection import Hash
 from kvstore.state.machine import Machine
 from kvstore.telemetry.metrics import Metrics
-from tests.integration.memory_store import MemoryStore
+from tests.support.servers.memory_store import MemoryStore
 
 
 @asynccontextmanager
@@ -35,7 +35,7 @@ def new_store(*, deadlines: bool = True) -> MemoryStore:
 
 
 def apply(store: MemoryStore, op: Op):
-    return store._apply(op)
+    return store.apply(op)
 
 
 def run(store: MemoryStore, *steps: Step) -> None:

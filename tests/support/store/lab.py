@@ -15,8 +15,8 @@ from kvstore.raft.interfaces import ProposalDone
 from kvstore.raft.node import RaftNode
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotStore
+from kvstore.testing.disk import SimDisk
 from kvstore.transport.messages import Call, Message, Peer, Return
-from tests.support.store.crash_disk import CrashDisk
 
 
 class _Timer:
@@ -30,7 +30,7 @@ class _Timer:
 class LabNode:
     """One member with its host, loop, clock and transport, all by hand. `joins`: it begins as a learner."""
 
-    def __init__(self, lab: "Lab", name: str, disk: CrashDisk, *, joins: bool = False) -> None:
+    def __init__(self, lab: "Lab", name: str, disk: SimDisk, *, joins: bool = False) -> None:
         self.lab, self.name, self.disk = lab, name, disk
         self.soon: deque[Callable[[], None]] = deque()
         self.timers: list[_Timer] = []
@@ -174,7 +174,7 @@ class Lab:
         self.segment_bytes = segment_bytes
         self.now = 100.0
         self.wires: dict[tuple[str, str], deque[Message]] = defaultdict(deque)
-        self.nodes = {name: LabNode(self, name, CrashDisk()) for name in names}
+        self.nodes = {name: LabNode(self, name, SimDisk()) for name in names}
         for node in self.nodes.values():
             node.member.start(node)
             for other in names:
@@ -184,7 +184,7 @@ class Lab:
 
     def join(self, name: str) -> LabNode:
         """Start a node that is no member yet, connected to everybody."""
-        node = self.nodes[name] = LabNode(self, name, CrashDisk(), joins=True)
+        node = self.nodes[name] = LabNode(self, name, SimDisk(), joins=True)
         node.member.start(node)
         for other in list(self.nodes.values()):
             if other is not node:

@@ -50,7 +50,7 @@ def open_sockets() -> set[str]:
     return {file for file in files if file.startswith("socket:")}
 
 
-class Recorder:
+class EventRecorder:
     """A TransportEvents that remembers everything in order, and lets a test wait for it."""
 
     def __init__(self) -> None:
@@ -100,7 +100,7 @@ class Node:
     """A transport with its recorder."""
 
     def __init__(self, name: str, **settings: Any) -> None:
-        self.events = Recorder()
+        self.events = EventRecorder()
         events: TransportEvents = self.events
         self.transport = PeerTransport(
             hello=Peer(name, settings.pop("identity", f"id-{name}"), settings.pop("incarnation", 1), f"http://{name}"),
@@ -148,31 +148,31 @@ class RawPeer:
     async def dial(cls, address: tuple[str, int]) -> "RawPeer":
         return cls(*await asyncio.open_connection(*address))
 
-    def say(
+    def send_hello(
         self, name: str, cluster_id: str = CLUSTER, identity: str | None = None, protocol: int = 1, starts: int = 1
     ) -> None:
         hello = messages.Hello(protocol, cluster_id, name, identity or f"id-{name}", starts, f"http://{name}")
         self.writer.write(messages.encode_greeting(hello))
 
-    async def hear(self) -> messages.Greeting | None:
+    async def read_greeting(self) -> messages.Greeting | None:
         """The next frame as a greeting, or None at the end of the connection."""
         payload = await self._payload()
         return None if payload is None else messages.decode_greeting(payload)
 
-    async def hear_message(self) -> Message | None:
+    async def read_message(self) -> Message | None:
         """The next frame as a message, or None at the end of the connection."""
         payload = await self._payload()
         return None if payload is None else messages.decode_message(payload)
 
     async def _payload(self) -> bytes | None:
         while (payload := self._decoder.next_payload()) is None:
-            data = await self.rest(1 << 16)
+            data = await self.read_rest(1 << 16)
             if not data:
                 return None
             self._decoder.feed(data)
         return payload
 
-    async def rest(self, size: int = -1) -> bytes:
+    async def read_rest(self, size: int = -1) -> bytes:
         """What else arrives until the other side ends the connection, in either way."""
         try:
             return await self.reader.read(size)
@@ -189,11 +189,11 @@ class RawPeer:
 async def raw_listener(*, small_buffer: bool = False) -> AsyncIterator[tuple[tuple[str, int], asyncio.Queue[RawPeer]]]:
     """A port whose connections are queued as RawPeers."""
     accepted: asyncio.Queue[RawPeer] = asyncio.Queue()
-    everyone: list[RawPeer] = []
+    peers: list[RawPeer] = []
 
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        everyone.append(RawPeer(reader, writer))
-        accepted.put_nowait(everyone[-1])
+        peers.append(RawPeer(reader, writer))
+        accepted.put_nowait(peers[-1])
 
     listener = socket.socket()
     if small_buffer:
@@ -204,6 +204,6 @@ async def raw_listener(*, small_buffer: bool = False) -> AsyncIterator[tuple[tup
         yield listener.getsockname()[:2], accepted
     finally:
         server.close()
-        for one in everyone:
+        for one in peers:
             await one.close()
         await server.wait_closed()

@@ -66,7 +66,7 @@ def heal(cluster: SimCluster, seconds: float = 3.0) -> None:
     cluster.run_for(seconds)
 
 
-def asked(
+def start_write(
     cluster: SimCluster,
     name: str,
     key: bytes,
@@ -95,7 +95,7 @@ def asked(
 
 def write(cluster: SimCluster, name: str, key: bytes, value: bytes | None, level: Level = QUORUM, **more: Any) -> Any:
     """The answer to a put or delete."""
-    answer: WriteAnswer = cluster.run(asked(cluster, name, key, value, level, **more))
+    answer: WriteAnswer = cluster.run(start_write(cluster, name, key, value, level, **more))
     return answer
 
 

@@ -10,8 +10,8 @@ from kvcli.display import windows
 from kvjepsen.checker import Linearizability, check
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import Recorder
+from tests.support.cli.golden_output import check_golden
 from tests.support.commands import kv
-from tests.support.golden_output import golden
 from tests.support.harness.histories import history, op
 
 ROOT = Path(__file__).parents[3]
@@ -58,19 +58,19 @@ def bad(tmp_path: Path) -> Path:
 def test_violation_window_is_printed_as_text(bad: Path) -> None:
     done = kv("chaos", "check", str(bad))
     assert (done.returncode, done.stdout) == (1, "not-linearizable\n")
-    golden("chaos_check", done.stderr)
+    check_golden("chaos_check", done.stderr)
 
 
 def test_table_output(bad: Path) -> None:
     done = kv("chaos", "check", str(bad), "-o", "table")
     assert done.returncode == 1
-    golden("chaos_check_table", done.stdout)
+    check_golden("chaos_check_table", done.stdout)
 
 
 def test_json_output(bad: Path) -> None:
     done = kv("chaos", "check", str(bad), "-o", "json", "--model", "register")
     assert (done.returncode, done.stderr) == (1, "")
-    golden("chaos_check_json", done.stdout)
+    check_golden("chaos_check_json", done.stdout)
 
 
 def test_quiet_output_is_only_the_verdict(bad: Path) -> None:

@@ -15,7 +15,7 @@ from kvcli.help.pages import COLUMNS, LINES_MAX, Group
 from kvcli.help.shapes import ELSEWHERE, SHAPES, WITHOUT
 from kvcli.help.usage_errors import did_you_mean, near
 from kvcli.options import Common
-from tests.support.command_tree import TREE, kv
+from tests.support.cli.command_tree import COMMAND_TREE, kv
 
 ROOT = Path(__file__).parents[3]
 GOLDEN = ROOT / "tests" / "golden" / "cli"
@@ -37,7 +37,7 @@ def help_of(path: str) -> str:
 
 
 class TestEveryCommand:
-    @pytest.mark.parametrize("path", TREE)
+    @pytest.mark.parametrize("path", COMMAND_TREE)
     def test_command_help_fits_a_screen(self, path: str) -> None:
         shown = help_of(path)
         lines = shown.splitlines()
@@ -45,7 +45,7 @@ class TestEveryCommand:
         assert len(lines) <= LINES_MAX
         golden(f"help_{(path or 'kv').replace(' ', '_')}", shown)
 
-    @pytest.mark.parametrize("path", TREE)
+    @pytest.mark.parametrize("path", COMMAND_TREE)
     def test_command_help_begins_with_examples(self, path: str) -> None:
         assert 1 <= len(EXAMPLES[path]) <= 3
         lines = help_of(path).splitlines()
@@ -66,25 +66,25 @@ class TestEveryCommand:
         assert calls
         shown = [parsed(words[1:]) for words in calls]
         # It shows the command; that of a group shows one of its own, or what goes with them.
-        assert isinstance(TREE[path], Group) or path in shown
+        assert isinstance(COMMAND_TREE[path], Group) or path in shown
 
     def test_every_command_has_its_group_and_its_line(self) -> None:
-        assert set(EXAMPLES) == set(TREE)
+        assert set(EXAMPLES) == set(COMMAND_TREE)
         groups = [entry.group for entry in COMMANDS.values()]
         assert sorted(groups, key=groups.index) == groups  # each group stands together
 
     @pytest.mark.parametrize("name", COMMANDS)
     def test_command_list_matches_each_command_summary(self, name: str) -> None:
         """`kv --help` prints the table without importing the commands; the two must not drift apart."""
-        command = TREE[name]
+        command = COMMAND_TREE[name]
         assert (command.name, command.short_help) == (name, COMMANDS[name].help)
 
-    @pytest.mark.parametrize("path", [path for path, command in TREE.items() if not isinstance(command, Group)])
+    @pytest.mark.parametrize("path", [path for path, command in COMMAND_TREE.items() if not isinstance(command, Group)])
     def test_help_documents_json_output_or_explains_its_absence(self, path: str) -> None:
         documented = [name for name in (*SHAPES, *ELSEWHERE) if name == path or name.startswith(f"{path} --")]
         assert bool(documented) != (path in WITHOUT)
         if documented:
-            assert any(isinstance(each, Common) and each.name == "output" for each in TREE[path].params)
+            assert any(isinstance(each, Common) and each.name == "output" for each in COMMAND_TREE[path].params)
 
 
 def commands_of(text: str) -> list[list[str]]:
@@ -187,12 +187,12 @@ def test_reference_page_matches_the_commands() -> None:
 
 
 def test_every_file_of_help_belongs_to_a_command() -> None:
-    wanted = {f"help_{(path or 'kv').replace(' ', '_')}.txt" for path in TREE}
+    wanted = {f"help_{(path or 'kv').replace(' ', '_')}.txt" for path in COMMAND_TREE}
     topics = {f"help_topic_{topic}.txt" for topic in ("options", "exit-codes", "levels", "output")}
     assert {path.name for path in GOLDEN.glob("help_*.txt")} == wanted | topics
 
 
 def test_help_has_no_colour_and_no_control_characters() -> None:
-    for path in TREE:
+    for path in COMMAND_TREE:
         shown = help_of(path)
         assert all(character.isprintable() or character == "\n" for character in shown)

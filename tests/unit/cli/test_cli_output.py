@@ -20,8 +20,8 @@ from kvstore import errors, limits
 from kvstore.client import WriteResult
 from kvstore.client.results import LeaseView
 from kvstore.model.primitives import Level
+from tests.support.cli.golden_output import ROOT, check_golden
 from tests.support.commands import environment
-from tests.support.golden_output import ROOT, golden
 
 
 def kv(
@@ -286,7 +286,7 @@ def test_error_messages_match_the_golden_file() -> None:
         told(errors.CannotConnect("http://127.0.0.1:8480: connection refused")),
         errors.CorruptData("n1/journal/1.log", 4096, "a checksum is wrong", "Restore the node from the others."),
     ]
-    golden("messages", "".join(f"{exit_codes.exit_code(error)} kv: {explain(error)}\n" for error in samples))
+    check_golden("messages", "".join(f"{exit_codes.exit_code(error)} kv: {explain(error)}\n" for error in samples))
 
 
 @pytest.mark.parametrize("error", [errors.NoQuorum, errors.MembersUnreachable])

@@ -17,7 +17,7 @@ from kvcli.help.examples import EXAMPLES
 from kvcli.transfer.exporter import Exporter
 from kvcluster.topology import FILE_NAME, Topology
 from kvstore.client import KeyPart
-from tests.support.command_tree import TREE, kv
+from tests.support.cli.command_tree import COMMAND_TREE, kv
 from tests.support.commands import ROOT, environment
 
 
@@ -48,7 +48,7 @@ def test_a_usage_error_comes_before_any_change(stopped_cluster, tmp_path, monkey
 @pytest.mark.parametrize("columns", [44, 60, 72])
 @pytest.mark.parametrize("path", ["", "put", "get", "cluster", "cluster up", "lock", "serve"])
 def test_help_fits_a_narrow_terminal(path, columns):
-    assert path in TREE
+    assert path in COMMAND_TREE
     commands = {each.command for each in EXAMPLES[path]}
     for arguments in ([*path.split(), "--help"], ["help", *path.split()]):
         lines = kv(*arguments, columns=columns)[1].splitlines()

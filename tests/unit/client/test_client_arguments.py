@@ -10,7 +10,7 @@ from kvstore.client import AsyncClient, Client, Event, Put, parse_endpoints, txn
 from kvstore.errors import BadRequest, KvError
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.results import Record
-from tests.support.scripted_net import WRITTEN, A, ScriptedNet, client
+from tests.support.fakes.scripted_transport import WRITTEN, A, ScriptedTransport, client
 
 RECORD = Record(b"v", 1, 3, 1, 0, ZERO_STAMP)
 EVENT = Event("5-0", 1, {})
@@ -53,7 +53,7 @@ MISTAKES = [
 
 @pytest.mark.parametrize(("call", "kind", "message"), MISTAKES, ids=[message for _, _, message in MISTAKES])
 async def test_a_mistake_names_the_argument_and_sends_nothing(call, kind, message) -> None:
-    net = ScriptedNet(lambda *_: WRITTEN)
+    net = ScriptedTransport(lambda *_: WRITTEN)
     with pytest.raises(kind, match=message):
         await call(client(net))
     assert (net.attempts, net.openings) == ([], 0)
@@ -61,12 +61,12 @@ async def test_a_mistake_names_the_argument_and_sends_nothing(call, kind, messag
 
 async def test_invalid_ttl_is_still_a_bad_request() -> None:
     with pytest.raises(BadRequest) as raised:
-        await client(ScriptedNet(lambda *_: WRITTEN)).put("k", "v", ttl=0.5)
+        await client(ScriptedTransport(lambda *_: WRITTEN)).put("k", "v", ttl=0.5)
     assert raised.value.outcome == "not_applied"
 
 
 async def first_request(call) -> tuple[object, ...]:
-    net = ScriptedNet(lambda *_: WRITTEN)
+    net = ScriptedTransport(lambda *_: WRITTEN)
     try:
         await call(client(net))
     except KvError:  # the response fits few of the calls
@@ -120,7 +120,7 @@ def test_bare_host_gets_default_port_and_url_does_not() -> None:
 
 
 def test_signature_errors_name_the_called_method() -> None:
-    with Client(A, transport=ScriptedNet(lambda *_: WRITTEN)) as kv:
+    with Client(A, transport=ScriptedTransport(lambda *_: WRITTEN)) as kv:
         with pytest.raises(TypeError, match=r"^Client\.delete_range\(\) takes"):
             kv.delete_range("a")
         with pytest.raises(TypeError, match=r"^Client\.scan\(\) got an unexpected keyword argument 'match'"):

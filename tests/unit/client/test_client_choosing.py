@@ -10,16 +10,16 @@ from kvstore.client import AsyncClient
 from kvstore.client.retry import Choice, Pacing
 from kvstore.client.transport import NotSent, Reply, Request, TimedOut
 from kvstore.errors import NoLeader, NotFound, PreconditionFailed
-from tests.support.scripted_net import RECORD, A, B, C, Script, ScriptedNet, problem
+from tests.support.fakes.scripted_transport import RECORD, A, B, C, Script, ScriptedTransport, problem
 
 
-def client(net: ScriptedNet, balance: str | None, **options: object) -> AsyncClient:
+def client(net: ScriptedTransport, balance: str | None, **options: object) -> AsyncClient:
     pacing = Pacing(now=lambda: net.clock_s, sleep=net.sleep, uniform=lambda low, high: high)
     return AsyncClient((A, B, C), balance=balance, transport=net, pacing=pacing, **options)  # type: ignore[arg-type]
 
 
 async def visits(balance: str | None, count: int, script: Script, **options: object) -> list[str]:
-    net = ScriptedNet(script)
+    net = ScriptedTransport(script)
     kv = client(net, balance, **options)
     for _ in range(count):
         await kv.get(b"k")
@@ -61,7 +61,7 @@ async def test_hash_is_sticky_per_address_and_spreads_addresses() -> None:
 
 
 async def test_least_connections_picks_fewest_requests_in_flight() -> None:
-    class Slow(ScriptedNet):
+    class Slow(ScriptedTransport):
         """Requests to A block until `go_on` is set."""
 
         go_on = asyncio.Event()
@@ -95,7 +95,7 @@ async def test_failed_endpoint_is_skipped_then_probed_once(failure: Reply | NotS
     def script(endpoint: str, number: int) -> Reply | NotSent | TimedOut:
         return failure if broken and endpoint == A else RECORD  # type: ignore[return-value]
 
-    net = ScriptedNet(script)
+    net = ScriptedTransport(script)
     kv = client(net, "round_robin")
     for _ in range(9):
         await kv.get(b"k")
@@ -117,7 +117,7 @@ async def test_failed_endpoint_is_skipped_then_probed_once(failure: Reply | NotS
 async def test_request_error_does_not_mark_endpoint_as_failed(balance: str | None) -> None:
     expected = [A] * 6 if balance is None else [A, B, C, A, B, C]
     assert await visits(balance, 6, lambda endpoint, number: problem(NotFound("absent", read=True))) == expected
-    net = ScriptedNet(lambda endpoint, number: problem(PreconditionFailed("no")))
+    net = ScriptedTransport(lambda endpoint, number: problem(PreconditionFailed("no")))
     kv = client(net, balance, sessions=False)
     for _ in range(6):
         with pytest.raises(PreconditionFailed):

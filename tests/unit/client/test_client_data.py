@@ -11,7 +11,7 @@ from kvstore.client.retry import Pacing
 from kvstore.client.transport import NotSent, Request, Stream
 from kvstore.errors import CannotConnect
 from kvstore.tls.certificates import BadCertificates
-from tests.support.scripted_net import RECORD, A, B, ScriptedNet
+from tests.support.fakes.scripted_transport import RECORD, A, B, ScriptedTransport
 
 Call = Callable[[AsyncClient, Any], Awaitable[object]]
 
@@ -59,7 +59,7 @@ CALLS: dict[str, Call] = {
 }
 
 
-class Net(ScriptedNet):
+class Net(ScriptedTransport):
     """Responds to every request with a record, although that suits few of them, and fails every watch."""
 
     def __init__(self) -> None:
@@ -109,11 +109,11 @@ async def test_batch_rejects_a_transaction_step_by_name() -> None:
 def test_endpoints_are_a_list_or_one_text() -> None:
     assert parse_endpoints(A) == parse_endpoints([A]) == (A,)
     assert parse_endpoints(f"{A}, {B},") == (A, B)
-    assert AsyncClient(A, transport=ScriptedNet(lambda *_: RECORD)).endpoints == (A,)
+    assert AsyncClient(A, transport=ScriptedTransport(lambda *_: RECORD)).endpoints == (A,)
 
 
 async def test_endpoints_default_to_the_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
-    net = ScriptedNet(lambda endpoint, number: NotSent("connection refused"))
+    net = ScriptedTransport(lambda endpoint, number: NotSent("connection refused"))
     pacing = Pacing(now=lambda: net.clock_s, sleep=net.sleep, uniform=lambda low, high: high)
     monkeypatch.setenv("KV_ENDPOINTS", f"{A},{B}")
     named = AsyncClient(transport=net, pacing=pacing)

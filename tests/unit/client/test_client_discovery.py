@@ -11,7 +11,7 @@ from kvstore.client.discovery import DiscoveringTransport, Members
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import NotSent, Reply
 from kvstore.errors import CannotConnect, NoQuorum, Unauthenticated
-from tests.support.scripted_net import RECORD, problem
+from tests.support.fakes.scripted_transport import RECORD, problem
 
 
 def address(name: str) -> str:

@@ -26,25 +26,35 @@ from kvstore.errors import (
     TooLarge,
     UpgradeIncomplete,
 )
-from tests.support import scripted_net
-from tests.support.scripted_net import RECORD, WRITTEN, A, B, C, ScriptedNet, Step, by_endpoint, problem
+from tests.support.fakes import scripted_transport as scripted_net
+from tests.support.fakes.scripted_transport import (
+    RECORD,
+    WRITTEN,
+    A,
+    B,
+    C,
+    ScriptedTransport,
+    Step,
+    by_endpoint,
+    problem,
+)
 
 
-def client(net: ScriptedNet, *endpoints: str, timeout_s: float = 5.0) -> AsyncClient:
+def client(net: ScriptedTransport, *endpoints: str, timeout_s: float = 5.0) -> AsyncClient:
     """A client whose writes have no idempotency token. Writes with one are tested in test_client_sessions.py."""
     return scripted_net.client(net, *endpoints, timeout_s=timeout_s, sessions=False)
 
 
 class TestWrites:
     async def test_a_refused_connection_moves_a_write_to_the_next_endpoint(self) -> None:
-        net = ScriptedNet(by_endpoint(a=NotSent("connection refused"), b=WRITTEN))
+        net = ScriptedTransport(by_endpoint(a=NotSent("connection refused"), b=WRITTEN))
         written = await client(net).put(b"k", b"v")
         assert net.visited == [A, B]
         assert (written.revision, written.version, written.acked) == (7, 2, 2)
         assert net.pauses == []
 
     async def test_last_successful_endpoint_is_tried_first(self) -> None:
-        net = ScriptedNet(by_endpoint(a=NotSent("connection refused"), b=WRITTEN))
+        net = ScriptedTransport(by_endpoint(a=NotSent("connection refused"), b=WRITTEN))
         kv = client(net)
         await kv.put(b"k", b"v")
         await kv.put(b"k", b"v")
@@ -53,7 +63,7 @@ class TestWrites:
 
     @pytest.mark.parametrize("loss", [Broken("reset"), TimedOut("silence")])
     async def test_write_with_unknown_outcome_is_sent_once(self, loss: AttemptFailed) -> None:
-        net = ScriptedNet(lambda endpoint, number: loss if number == 1 else WRITTEN)
+        net = ScriptedTransport(lambda endpoint, number: loss if number == 1 else WRITTEN)
         expected = ConnectionLost if isinstance(loss, Broken) else DeadlineExceeded
         with pytest.raises(expected):
             await client(net).put(b"k", b"v")
@@ -61,11 +71,11 @@ class TestWrites:
 
     async def test_a_silent_node_leaves_a_write_unknown(self) -> None:
         with pytest.raises(DeadlineExceeded) as caught:
-            await client(ScriptedNet(by_endpoint(a=TimedOut("silence")))).delete(b"k")
+            await client(ScriptedTransport(by_endpoint(a=TimedOut("silence")))).delete(b"k")
         assert caught.value.outcome == "unknown"
 
     async def test_the_next_operation_avoids_the_endpoint_that_was_lost(self) -> None:
-        net = ScriptedNet(lambda endpoint, number: Broken("reset") if number == 1 else WRITTEN)
+        net = ScriptedTransport(lambda endpoint, number: Broken("reset") if number == 1 else WRITTEN)
         kv = client(net)
         with pytest.raises(ConnectionLost):
             await kv.put(b"k", b"v")
@@ -73,20 +83,20 @@ class TestWrites:
         assert net.visited == [A, B]
 
     async def test_an_election_is_waited_for(self) -> None:
-        net = ScriptedNet(lambda endpoint, number: problem(NoLeader("electing")) if number <= 20 else WRITTEN)
+        net = ScriptedTransport(lambda endpoint, number: problem(NoLeader("electing")) if number <= 20 else WRITTEN)
         await client(net).put(b"k", b"v")
         assert len(net.visited) == 21
         assert set(net.visited) == {A, B, C}
 
     async def test_election_outlasting_the_deadline_gives_not_applied(self) -> None:
-        net = ScriptedNet(lambda endpoint, number: problem(NoLeader("electing")))
+        net = ScriptedTransport(lambda endpoint, number: problem(NoLeader("electing")))
         with pytest.raises(NoLeader) as caught:
             await client(net).put(b"k", b"v")
         assert caught.value.outcome == "not_applied"
         assert 4.9 <= net.clock_s <= 5.0
 
     async def test_backoff_is_bounded_and_only_between_rounds(self) -> None:
-        net = ScriptedNet(lambda endpoint, number: problem(NoLeader("electing")))
+        net = ScriptedTransport(lambda endpoint, number: problem(NoLeader("electing")))
         with pytest.raises(NoLeader):
             await client(net).put(b"k", b"v")
         assert len(net.pauses) == len(net.attempts) // 3
@@ -95,13 +105,13 @@ class TestWrites:
 
     @pytest.mark.parametrize("error", [PreconditionFailed("no"), BadRequest("no"), TooLarge("no")])
     async def test_a_refusal_of_the_request_itself_is_final(self, error: KvError) -> None:
-        net = ScriptedNet(lambda endpoint, number: problem(error))
+        net = ScriptedTransport(lambda endpoint, number: problem(error))
         with pytest.raises(type(error)):
             await client(net).put(b"k", b"v", if_revision=3)
         assert net.visited == [A]
 
     async def test_a_timeout_that_a_node_reports_is_not_tried_again(self) -> None:
-        net = ScriptedNet(
+        net = ScriptedTransport(
             lambda endpoint, number: problem(DeadlineExceeded("late", missing=("n3",), outcome="committed"))
         )
         with pytest.raises(DeadlineExceeded) as caught:
@@ -110,7 +120,7 @@ class TestWrites:
         assert net.visited == [A]
 
     async def test_overload_honours_retry_after(self) -> None:
-        net = ScriptedNet(lambda endpoint, n: problem(Overloaded("full"), retry_after="2") if n == 1 else WRITTEN)
+        net = ScriptedTransport(lambda endpoint, n: problem(Overloaded("full"), retry_after="2") if n == 1 else WRITTEN)
         await client(net, A).put(b"k", b"v")
         assert net.pauses == [2.0]
 
@@ -124,7 +134,7 @@ class TestWrites:
             named.append("Idempotency-Key" in headers)
             return problem(full) if named[-1] else WRITTEN
 
-        net = ScriptedNet(answer)
+        net = ScriptedTransport(answer)
         kv = client(net)
         for _ in range(3):
             await kv.put(b"k", b"v", level="one")
@@ -148,7 +158,7 @@ class TestWrites:
             results = [full.to_problem() if "idempotency_key" in op else pending for op in ops]
             return Reply(200, {"Content-Type": "application/msgpack"}, msgspec.msgpack.encode({"results": results}))
 
-        net = ScriptedNet(answer)
+        net = ScriptedTransport(answer)
         ops = [Put(b"k", b"v", level="one"), Put(b"k", b"v", level="one", idempotency_key="mine")]
         for _ in range(2):
             written, refused = await client(net).batch(ops)
@@ -158,20 +168,20 @@ class TestWrites:
 
     async def test_no_attempt_begins_when_hardly_any_time_is_left(self) -> None:
         """A write begun then would end as unknown instead of not applied."""
-        net = ScriptedNet(lambda endpoint, number: problem(NoLeader("electing")))
+        net = ScriptedTransport(lambda endpoint, number: problem(NoLeader("electing")))
         with pytest.raises(NoLeader):
             await client(net).put(b"k", b"v")
         assert all(total >= limits.RETRY_REMAINING_S_MIN for total, _ in net.granted)
 
     async def test_non_api_response_gives_unknown_outcome(self) -> None:
-        net = ScriptedNet(lambda endpoint, number: Reply(200, {"Content-Type": "text/html"}, b"<html>"))
+        net = ScriptedTransport(lambda endpoint, number: Reply(200, {"Content-Type": "text/html"}, b"<html>"))
         with pytest.raises(InternalError) as caught:
             await client(net).put(b"k", b"v")
         assert caught.value.outcome == "unknown"
         assert net.visited == [A]
 
     async def test_a_proxy_error_leaves_a_write_unknown(self) -> None:
-        net = ScriptedNet(lambda endpoint, number: Reply(502, {"Content-Type": "text/html"}, b"<html>"))
+        net = ScriptedTransport(lambda endpoint, number: Reply(502, {"Content-Type": "text/html"}, b"<html>"))
         with pytest.raises(InternalError) as caught:
             await client(net).put(b"k", b"v")
         assert caught.value.outcome == "unknown"
@@ -179,7 +189,7 @@ class TestWrites:
 
 class TestRefusalsThatAreBelieved:
     async def test_refused_connections_fail_long_before_the_deadline(self) -> None:
-        net = ScriptedNet(lambda endpoint, number: NotSent("connection refused"))
+        net = ScriptedTransport(lambda endpoint, number: NotSent("connection refused"))
         with pytest.raises(CannotConnect) as caught:
             await client(net).put(b"k", b"v")
         assert net.clock_s < 0.5
@@ -190,7 +200,7 @@ class TestRefusalsThatAreBelieved:
         "error", [NoQuorum("lost"), MembersUnreachable("n3", missing=("n3",)), UpgradeIncomplete("n3 is old")]
     )
     async def test_no_quorum_everywhere_fails_early(self, error: KvError) -> None:
-        net = ScriptedNet(
+        net = ScriptedTransport(
             by_endpoint(a=problem(error), b=NotSent("connection refused"), c=NotSent("connection refused"))
         )
         with pytest.raises(type(error)):
@@ -198,7 +208,7 @@ class TestRefusalsThatAreBelieved:
         assert net.clock_s < 0.5
 
     async def test_one_isolated_node_without_quorum_does_not_hide_the_others(self) -> None:
-        net = ScriptedNet(by_endpoint(a=problem(NoQuorum("isolated")), b=WRITTEN, c=WRITTEN))
+        net = ScriptedTransport(by_endpoint(a=problem(NoQuorum("isolated")), b=WRITTEN, c=WRITTEN))
         await client(net).put(b"k", b"v")
         assert net.visited == [A, B]
 
@@ -208,7 +218,7 @@ class TestRefusalsThatAreBelieved:
                 return NotSent("connection refused")
             return problem(NoLeader("electing")) if number < 30 else WRITTEN
 
-        net = ScriptedNet(script)
+        net = ScriptedTransport(script)
         await client(net).put(b"k", b"v")
         assert len(net.visited) >= 30
 
@@ -216,58 +226,58 @@ class TestRefusalsThatAreBelieved:
 class TestReads:
     @pytest.mark.parametrize("failure", [Broken("reset"), TimedOut("silence"), NotSent("connection refused")])
     async def test_read_fails_over_after_any_failure(self, failure: AttemptFailed) -> None:
-        net = ScriptedNet(by_endpoint(a=failure, b=RECORD))
+        net = ScriptedTransport(by_endpoint(a=failure, b=RECORD))
         record = await client(net).get(b"k")
         assert record is not None
         assert (record.value, record.mod_revision, record.stamp.node) == (b"v", 7, "n.1")
         assert net.visited == [A, B]
 
     async def test_a_paused_node_costs_a_read_one_second_not_the_deadline(self) -> None:
-        net = ScriptedNet(by_endpoint(a=TimedOut("silence"), b=RECORD))
+        net = ScriptedTransport(by_endpoint(a=TimedOut("silence"), b=RECORD))
         await client(net).get(b"k")
         assert net.clock_s == limits.READ_ATTEMPT_S_MAX
 
     async def test_a_single_endpoint_gets_all_the_time(self) -> None:
-        net = ScriptedNet(by_endpoint(a=TimedOut("silence")))
+        net = ScriptedTransport(by_endpoint(a=TimedOut("silence")))
         with pytest.raises(DeadlineExceeded) as caught:
             await client(net, A).get(b"k")
         assert net.granted[0] == (5.0, 5.0)
         assert caught.value.outcome is None
 
     async def test_read_timeout_doubles_each_round(self) -> None:
-        net = ScriptedNet(lambda endpoint, number: TimedOut("silence"))
+        net = ScriptedTransport(lambda endpoint, number: TimedOut("silence"))
         with pytest.raises(DeadlineExceeded):
             await client(net, A, B, timeout_s=20.0).get(b"k")
         assert [idle for _, idle in net.granted[:6]] == [1.0, 1.0, 2.0, 2.0, 4.0, 4.0]
 
     async def test_server_timeout_is_shorter_than_the_clients(self) -> None:
-        net = ScriptedNet(by_endpoint(a=RECORD))
+        net = ScriptedTransport(by_endpoint(a=RECORD))
         await client(net).get(b"k", level="one", min_revision=4)
         assert net.attempts[0][1].query == "level=one&min_revision=4&timeout_ms=900"
 
     async def test_max_staleness_is_sent_in_the_query(self) -> None:
-        net = ScriptedNet(by_endpoint(a=RECORD))
+        net = ScriptedTransport(by_endpoint(a=RECORD))
         await client(net).get(b"k", level="one", max_staleness_ms=250)
         assert net.attempts[0][1].query == "level=one&max_staleness_ms=250&timeout_ms=900"
 
     async def test_divergence_is_not_retried(self) -> None:
-        net = ScriptedNet(by_endpoint(a=problem(Divergence("n1 and n2 differ", read=True))))
+        net = ScriptedTransport(by_endpoint(a=problem(Divergence("n1 and n2 differ", read=True))))
         with pytest.raises(Divergence):
             await client(net).get(b"k", level="all")
         assert net.visited == [A]
 
     async def test_server_timeout_on_a_read_is_retried(self) -> None:
-        net = ScriptedNet(by_endpoint(a=problem(DeadlineExceeded("late", read=True)), b=RECORD))
+        net = ScriptedTransport(by_endpoint(a=problem(DeadlineExceeded("late", read=True)), b=RECORD))
         assert await client(net).get(b"k") is not None
 
     async def test_an_absent_key_is_no_error(self) -> None:
         absent = Reply(404, {"Content-Type": "application/problem+json"}, b'{"code":"key_not_found","status":404}')
-        assert await client(ScriptedNet(by_endpoint(a=absent))).get(b"k") is None
+        assert await client(ScriptedTransport(by_endpoint(a=absent))).get(b"k") is None
 
     async def test_unknown_route_is_not_an_absent_key(self) -> None:
         absent = Reply(404, {"Content-Type": "application/problem+json"}, b'{"code":"route_not_found","status":404}')
         with pytest.raises(KvError, match="no detail"):
-            await client(ScriptedNet(by_endpoint(a=absent))).get(b"k")
+            await client(ScriptedTransport(by_endpoint(a=absent))).get(b"k")
 
 
 class TestRequests:
@@ -290,7 +300,7 @@ class TestRequests:
         assert query([("prefix", b"\xff&="), ("limit", 3), ("end", None)]) == "prefix=%FF%26%3D&limit=3"
 
     async def test_invalid_request_is_never_sent(self) -> None:
-        net = ScriptedNet(by_endpoint(a=WRITTEN))
+        net = ScriptedTransport(by_endpoint(a=WRITTEN))
         with pytest.raises(BadRequest):
             await client(net).put(b"", b"v")
         with pytest.raises(KeyTooLong):
@@ -302,7 +312,7 @@ class TestRequests:
         assert net.attempts == []
 
     async def test_conditions_travel_as_headers(self) -> None:
-        net = ScriptedNet(by_endpoint(a=WRITTEN))
+        net = ScriptedTransport(by_endpoint(a=WRITTEN))
         await client(net).put(b"k", b"v", if_revision=12)
         await client(net).put(b"k", b"v", if_absent=True)
         assert [request.headers for _, request in net.attempts] == [{"If-Match": '"12"'}, {"If-None-Match": "*"}]

@@ -32,7 +32,18 @@ from kvstore.errors import (
     TooLarge,
     Unavailable,
 )
-from tests.support.scripted_net import PENDING, WRITTEN, A, B, C, ScriptedNet, Step, by_endpoint, client, problem
+from tests.support.fakes.scripted_transport import (
+    PENDING,
+    WRITTEN,
+    A,
+    B,
+    C,
+    ScriptedTransport,
+    Step,
+    by_endpoint,
+    client,
+    problem,
+)
 
 SESSION, KEY = "KV-Session", "Idempotency-Key"
 
@@ -78,7 +89,7 @@ def then(*steps: Step) -> Callable[[str, int], Step]:
     return lambda endpoint, number: steps[min(number, len(steps)) - 1]
 
 
-class HoldingTheFirst(ScriptedNet):
+class HoldingTheFirst(ScriptedTransport):
     """Holds back the response to the first write until `go_on` is set."""
 
     def __init__(self, script: Callable[[str, int], Step]) -> None:
@@ -98,7 +109,7 @@ class TestEveryFailure:
     @pytest.mark.parametrize("failure", UNKNOWN | NOT_APPLIED)
     async def test_idempotent_write_fails_over_with_the_same_token(self, name: str, failure: str) -> None:
         answer = PENDING if name == "one" else WRITTEN
-        net = ScriptedNet(then((UNKNOWN | NOT_APPLIED)[failure](), answer))
+        net = ScriptedTransport(then((UNKNOWN | NOT_APPLIED)[failure](), answer))
         result = await NAMED[name](client(net))
         assert result.outcome == ("pending" if name == "one" else "committed")
         assert net.visited == [A, B]
@@ -109,13 +120,13 @@ class TestEveryFailure:
 
     @pytest.mark.parametrize("failure", NOT_APPLIED)
     async def test_plain_write_fails_over_if_not_applied(self, failure: str) -> None:
-        net = ScriptedNet(then(NOT_APPLIED[failure](), WRITTEN))
+        net = ScriptedTransport(then(NOT_APPLIED[failure](), WRITTEN))
         await client(net, sessions=False).put(b"k", b"v")
         assert net.visited == [A, B]
 
     @pytest.mark.parametrize("failure", UNKNOWN)
     async def test_plain_write_with_unknown_outcome_is_sent_once(self, failure: str) -> None:
-        net = ScriptedNet(then(UNKNOWN[failure](), WRITTEN))
+        net = ScriptedTransport(then(UNKNOWN[failure](), WRITTEN))
         with pytest.raises((KvError, ConnectionLost)) as caught:
             await client(net, sessions=False).put(b"k", b"v")
         assert isinstance(caught.value, ConnectionLost) or caught.value.outcome == "unknown"
@@ -127,7 +138,7 @@ class TestEveryFailure:
     @pytest.mark.parametrize("after", NOT_APPLIED)
     async def test_unknown_outcome_survives_later_refusals(self, name: str, failure: str, after: str) -> None:
         """The first attempt may have been applied, whatever becomes of those after it."""
-        net = ScriptedNet(then(UNKNOWN[failure](), NOT_APPLIED[after]()))
+        net = ScriptedTransport(then(UNKNOWN[failure](), NOT_APPLIED[after]()))
         with pytest.raises((KvError, ConnectionLost)) as caught:
             await NAMED[name](client(net))
         assert isinstance(caught.value, ConnectionLost) or caught.value.outcome == "unknown"
@@ -137,7 +148,7 @@ class TestEveryFailure:
     @pytest.mark.parametrize("failure", UNKNOWN)
     @pytest.mark.parametrize("refusal", REFUSALS, ids=lambda error: type(error).__name__)
     async def test_rejected_retry_leaves_earlier_attempt_unknown(self, failure: str, refusal: KvError) -> None:
-        net = ScriptedNet(then(UNKNOWN[failure](), problem(refusal)))
+        net = ScriptedTransport(then(UNKNOWN[failure](), problem(refusal)))
         with pytest.raises((KvError, ConnectionLost)) as caught:
             await client(net).put(b"k", b"v")
         assert isinstance(caught.value, ConnectionLost) or caught.value.outcome == "unknown"
@@ -147,7 +158,7 @@ class TestEveryFailure:
     @pytest.mark.parametrize("fate", FAILURES, ids=lambda error: type(error).__name__)
     @pytest.mark.parametrize("failure", UNKNOWN)
     async def test_clusters_result_after_a_retry_is_final(self, name: str, fate: KvError, failure: str) -> None:
-        net = ScriptedNet(then(UNKNOWN[failure](), problem(fate)))
+        net = ScriptedTransport(then(UNKNOWN[failure](), problem(fate)))
         with pytest.raises(type(fate)) as caught:
             await NAMED[name](client(net))
         assert caught.value.outcome == fate.outcome
@@ -155,33 +166,33 @@ class TestEveryFailure:
 
     @pytest.mark.parametrize("refusal", [*FAILURES, *REFUSALS], ids=lambda error: type(error).__name__)
     async def test_a_first_answer_is_final(self, refusal: KvError) -> None:
-        net = ScriptedNet(then(problem(refusal)))
+        net = ScriptedTransport(then(problem(refusal)))
         with pytest.raises(type(refusal)):
             await client(net).put(b"k", b"v")
         assert net.visited == [A]
 
     async def test_proxy_errors_everywhere_fail_before_the_deadline(self) -> None:
-        net = ScriptedNet(then(UNKNOWN["proxy"]()))
+        net = ScriptedTransport(then(UNKNOWN["proxy"]()))
         with pytest.raises(InternalError):
             await client(net).put(b"k", b"v", idempotency_key="mine")
         assert net.clock_s < 0.5
 
     async def test_retry_errors_are_noted_on_an_unknown_outcome(self) -> None:
         away = problem(MembersUnreachable("n1 is away", missing=("n1",)))
-        net = ScriptedNet(by_endpoint(a=TimedOut("silence"), b=away, c=away))
+        net = ScriptedTransport(by_endpoint(a=TimedOut("silence"), b=away, c=away))
         with pytest.raises(DeadlineExceeded) as caught:
             await client(net).put(b"k", b"v", level="all", idempotency_key="mine")
         assert caught.value.outcome == "unknown"
         assert caught.value.__notes__ == ["A retry failed with: n1 is away."]
 
     async def test_silent_node_costs_one_attempt_timeout(self) -> None:
-        net = ScriptedNet(by_endpoint(a=TimedOut("silence"), b=WRITTEN))
+        net = ScriptedTransport(by_endpoint(a=TimedOut("silence"), b=WRITTEN))
         await client(net).put(b"k", b"v")
         assert net.clock_s == limits.WRITE_ATTEMPT_S_MAX
         assert net.attempts[0][1].query == "level=quorum&timeout_ms=1800"
 
     async def test_a_single_endpoint_gets_all_the_time(self) -> None:
-        net = ScriptedNet(by_endpoint(a=TimedOut("silence")))
+        net = ScriptedTransport(by_endpoint(a=TimedOut("silence")))
         with pytest.raises(DeadlineExceeded) as caught:
             await client(net, A).put(b"k", b"v")
         assert caught.value.outcome == "unknown"
@@ -190,7 +201,7 @@ class TestEveryFailure:
 
 class TestSessions:
     async def test_session_opens_with_first_write_that_needs_it(self) -> None:
-        net = ScriptedNet(by_endpoint(a=WRITTEN))
+        net = ScriptedTransport(by_endpoint(a=WRITTEN))
         kv = client(net)
         assert net.openings == 0
         for _ in range(3):
@@ -200,14 +211,14 @@ class TestSessions:
         assert net.headers(SESSION) == ["1/1/1", "1/2/2", "1/3/3", "1/4/4"]
 
     async def test_concurrent_writes_open_one_session(self) -> None:
-        net = ScriptedNet(by_endpoint(a=WRITTEN))
+        net = ScriptedTransport(by_endpoint(a=WRITTEN))
         kv = client(net)
         await asyncio.gather(*(kv.put(b"k%d" % number, b"v") for number in range(20)))
         assert net.openings == 1
         assert sorted(int(str(header).split("/")[1]) for header in net.headers(SESSION)) == list(range(1, 21))
 
     async def test_other_writes_open_no_session(self) -> None:
-        net = ScriptedNet(then(PENDING, WRITTEN))
+        net = ScriptedTransport(then(PENDING, WRITTEN))
         kv = client(net)
         await kv.put(b"k", b"v", level="one")
         await kv.put(b"k", b"v", idempotency_key="mine")
@@ -217,7 +228,7 @@ class TestSessions:
         assert net.headers(KEY)[1:] == ["mine", None]
 
     async def test_each_write_at_level_one_has_a_key_of_its_own(self) -> None:
-        net = ScriptedNet(then(PENDING))
+        net = ScriptedTransport(then(PENDING))
         kv = client(net)
         results = [await kv.put(b"k", b"v", level="one"), await kv.delete(b"k", level="one")]
         assert [(result.outcome, result.revision, result.receipt) for result in results] == [
@@ -229,7 +240,7 @@ class TestSessions:
 
     @pytest.mark.parametrize("key", ["", " x", "x\n", "x" * 257, "a\x00b"])
     async def test_invalid_idempotency_key_is_never_sent(self, key: str) -> None:
-        net = ScriptedNet(then(WRITTEN))
+        net = ScriptedTransport(then(WRITTEN))
         with pytest.raises(BadRequest):
             await client(net).put(b"k", b"v", idempotency_key=key)
         assert net.attempts == []
@@ -237,7 +248,7 @@ class TestSessions:
     @pytest.mark.parametrize("failure", UNKNOWN)
     async def test_opening_a_session_is_retried(self, failure: str) -> None:
         session = Reply(201, {"Content-Type": "application/json"}, b'{"session":41}')
-        net = ScriptedNet(then(WRITTEN), then(UNKNOWN[failure](), session))
+        net = ScriptedTransport(then(WRITTEN), then(UNKNOWN[failure](), session))
         await client(net).put(b"k", b"v")
         assert net.openings == 2
         assert net.headers(SESSION) == ["41/1/1"]
@@ -256,7 +267,7 @@ class TestSessions:
         ],
     )
     async def test_write_is_not_applied_if_session_cannot_open(self, step: Step, expected: type[Exception]) -> None:
-        net = ScriptedNet(then(WRITTEN), then(step))
+        net = ScriptedTransport(then(WRITTEN), then(step))
         kv = client(net)
         found = await asyncio.gather(*(kv.put(b"k", b"v") for _ in range(3)), return_exceptions=True)
         assert {type(error) for error in found} == {expected}
@@ -266,7 +277,7 @@ class TestSessions:
 
     async def test_after_a_failed_opening_the_next_write_tries_again(self) -> None:
         session = Reply(201, {"Content-Type": "application/json"}, b'{"session":5}')
-        net = ScriptedNet(then(WRITTEN), then(*[problem(NoQuorum("lost"))] * 12, session))
+        net = ScriptedTransport(then(WRITTEN), then(*[problem(NoQuorum("lost"))] * 12, session))
         kv = client(net)
         with pytest.raises(NoQuorum):
             await kv.put(b"k", b"v")
@@ -274,7 +285,7 @@ class TestSessions:
         assert net.headers(SESSION) == ["5/1/1"]
 
     async def test_cancelled_write_does_not_abort_the_shared_opening(self) -> None:
-        net = ScriptedNet(then(WRITTEN))
+        net = ScriptedTransport(then(WRITTEN))
         kv = client(net)
         hasty, patient = (asyncio.create_task(kv.put(b"k", b"v")) for _ in range(2))
         await asyncio.sleep(0)
@@ -284,14 +295,14 @@ class TestSessions:
 
     async def test_unapplied_write_is_resent_in_a_new_session_after_expiry(self) -> None:
         """A client that was idle for long: this attempt was the only one, and it was not carried out."""
-        net = ScriptedNet(then(WRITTEN, problem(IdempotencyExpired("the session has expired")), WRITTEN))
+        net = ScriptedTransport(then(WRITTEN, problem(IdempotencyExpired("the session has expired")), WRITTEN))
         kv = client(net)
         await kv.put(b"k", b"v")
         assert (await kv.put(b"k", b"w")).revision == 7
         assert net.headers(SESSION) == ["1/1/1", "1/2/2", "2/1/1"]
 
     async def test_expiry_after_an_unknown_attempt_is_unknown(self) -> None:
-        net = ScriptedNet(then(Broken("reset"), problem(IdempotencyExpired("expired")), WRITTEN))
+        net = ScriptedTransport(then(Broken("reset"), problem(IdempotencyExpired("expired")), WRITTEN))
         kv = client(net)
         with pytest.raises(IdempotencyExpired) as caught:
             await kv.put(b"k", b"v")
@@ -300,14 +311,14 @@ class TestSessions:
         assert net.headers(SESSION) == ["1/1/1", "1/1/1", "2/1/1"]
 
     async def test_repeated_expiry_fails_after_one_new_session(self) -> None:
-        net = ScriptedNet(then(problem(IdempotencyExpired("expired"))))
+        net = ScriptedTransport(then(problem(IdempotencyExpired("expired"))))
         with pytest.raises(IdempotencyExpired) as caught:
             await client(net).put(b"k", b"v")
         assert caught.value.outcome == "not_applied"
         assert net.openings == 2
 
     async def test_close_releases_the_session_once(self) -> None:
-        net = ScriptedNet(then(WRITTEN))
+        net = ScriptedTransport(then(WRITTEN))
         async with client(net) as kv:
             await kv.put(b"k", b"v")
         await kv.close()
@@ -328,7 +339,7 @@ class TestSessions:
     async def test_close_aborts_a_pending_session_opening(self) -> None:
         held = asyncio.Event()
 
-        class Holding(ScriptedNet):
+        class Holding(ScriptedTransport):
             async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
                 await held.wait()
                 raise AssertionError
@@ -343,7 +354,7 @@ class TestSessions:
 
     @pytest.mark.parametrize("answer", [problem(NoQuorum("lost")), Broken("reset"), TimedOut("silence")])
     async def test_closing_never_takes_long_and_never_fails(self, answer: Step) -> None:
-        class Leaving(ScriptedNet):
+        class Leaving(ScriptedTransport):
             async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
                 if request.method == "DELETE":
                     self.clock_s += min(total_s, idle_s) if isinstance(answer, TimedOut) else 0.0
@@ -391,7 +402,7 @@ class TestFloors:
         assert (session.outstanding, session.floor) == (0, 201)
 
     async def test_a_call_whose_outcome_stayed_unknown_lets_the_floor_pass(self) -> None:
-        net = ScriptedNet(lambda endpoint, number: WRITTEN if number > 3 else TimedOut("silence"))
+        net = ScriptedTransport(lambda endpoint, number: WRITTEN if number > 3 else TimedOut("silence"))
         kv = client(net)
         with pytest.raises(DeadlineExceeded):
             await kv.put(b"k", b"v")
@@ -461,14 +472,14 @@ class TestReceipts:
         return Reply(200, {"Content-Type": "application/json"}, body.encode())
 
     async def test_wait_receipt_polls_with_backoff_until_decided(self) -> None:
-        net = ScriptedNet(then(*[self.receipt("pending")] * 4, self.receipt("committed", "12")))
+        net = ScriptedTransport(then(*[self.receipt("pending")] * 4, self.receipt("committed", "12")))
         found = await client(net).wait_receipt("n1.e1.1")
         assert (found.state, found.revision) == ("committed", 12)
         assert net.attempts[0][1].path == "/v1/receipts/n1.e1.1"
         assert net.pauses == [0.02, 0.04, 0.08, 0.16]
 
     async def test_wait_receipt_returns_pending_at_the_deadline(self) -> None:
-        net = ScriptedNet(then(self.receipt("pending")))
+        net = ScriptedTransport(then(self.receipt("pending")))
         found = await client(net).wait_receipt("n1.e1.1", timeout_s=3)
         assert found.state == "pending"
         assert net.clock_s <= 3
@@ -476,15 +487,15 @@ class TestReceipts:
 
     async def test_wait_receipt_retries_an_unreachable_origin(self) -> None:
         away = problem(MembersUnreachable("only n1 can tell", read=True))
-        net = ScriptedNet(lambda endpoint, number: away if number < 40 else self.receipt("superseded"))
+        net = ScriptedTransport(lambda endpoint, number: away if number < 40 else self.receipt("superseded"))
         assert (await client(net).wait_receipt("n1.e1.1", timeout_s=30)).state == "superseded"
-        net = ScriptedNet(then(away))
+        net = ScriptedTransport(then(away))
         with pytest.raises(MembersUnreachable):
             await client(net).wait_receipt("n1.e1.1", timeout_s=2)
         assert net.clock_s <= 2.1
 
     async def test_receipt_returns_pending_without_waiting(self) -> None:
-        net = ScriptedNet(then(self.receipt("pending")))
+        net = ScriptedTransport(then(self.receipt("pending")))
         assert (await client(net).receipt("a/b")).state == "pending"
         assert net.attempts[0][1].path == "/v1/receipts/a%2Fb"
 
@@ -498,7 +509,7 @@ class TestStamps:
             RECORD_LESS._replace(headers=headers if stamp is None else {**headers, "KV-Stamp": stamp})
             for stamp in stamps
         ]
-        net = ScriptedNet(then(*replies))
+        net = ScriptedTransport(then(*replies))
         kv = client(net)
         for _ in stamps:
             await kv.get_value(b"k")
@@ -522,12 +533,12 @@ class TestStamps:
 
     async def test_stamp_of_an_error_response_is_used_too(self) -> None:
         refusal = problem(NoLeader("electing"))
-        net = ScriptedNet(then(refusal._replace(headers={**refusal.headers, "KV-Stamp": "7.0.n1.0"}), WRITTEN))
+        net = ScriptedTransport(then(refusal._replace(headers={**refusal.headers, "KV-Stamp": "7.0.n1.0"}), WRITTEN))
         await client(net).put(b"k", b"v")
         assert net.headers("KV-Stamp") == [None, "7.0.n1.0"]
 
     async def test_stamps_can_be_disabled(self) -> None:
-        net = ScriptedNet(then(RECORD_LESS._replace(headers={"KV-Stamp": "5.0.n1.0"})))
+        net = ScriptedTransport(then(RECORD_LESS._replace(headers={"KV-Stamp": "5.0.n1.0"})))
         quiet = AsyncClient([A, B, C], stamps=False, transport=net)
         for _ in range(2):
             await quiet.get_value(b"k")
@@ -536,7 +547,7 @@ class TestStamps:
     async def test_closing_reaches_the_transport(self) -> None:
         closed = []
 
-        class Closing(ScriptedNet):
+        class Closing(ScriptedTransport):
             async def close(self) -> None:
                 closed.append(True)
 

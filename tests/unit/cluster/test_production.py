@@ -18,9 +18,9 @@ from kvcluster.production import wheel
 from kvcluster.production.plan import PlanError, new_plan
 from kvstore.config import load
 from kvstore.node.recovery.directory import hold
+from tests.support.cli.json_shapes import shape_of
+from tests.support.cli.kv_command import Kv
 from tests.support.commands import ROOT
-from tests.support.kv_command import Kv
-from tests.support.shapes import shape_of
 
 BACKUP = ROOT / "tests" / "golden" / "releases" / "0.7.0" / "snapshot.kvsnap"
 packed_once = functools.cache(wheel.pack)
@@ -135,7 +135,7 @@ def test_bundle_missing_its_backup_does_not_replace_data(kv: Kv) -> None:
     kv("cluster", "renew")
     before = files_below("host")
     install(kv, "--replace-data", code=4)
-    assert b"kv cluster restore BACKUP" in kv.said[-1]
+    assert b"kv cluster restore BACKUP" in kv.output[-1]
     assert files_below("host") == before
 
 

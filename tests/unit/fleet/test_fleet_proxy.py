@@ -32,7 +32,7 @@ from kvfleet.registry.registry import Placed, Service
 from kvfleet.registry.rows import Check, HealthState, HealthStatus, ServiceInstance
 from kvstore.config import Address
 from kvstore.errors import BadRequest
-from tests.support.pki import Pki
+from tests.support.security.pki import Pki
 
 HAPROXY = shutil.which("haproxy", path="/usr/sbin:/usr/bin")
 A, B, C = (Server("10.0.0.1", port, 1, "ready") for port in (1001, 1002, 1003))

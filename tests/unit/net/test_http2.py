@@ -9,7 +9,7 @@ from kvstore.net.http2 import frames as f
 from kvstore.net.http2.headers import encoded
 from kvstore.net.http2.server import check_liveness
 from kvstore.net.http2.stream import Stream, StreamGone
-from tests.support.http2 import ASKS, Client, data, server, turns
+from tests.support.fakes.http2_client import REQUEST_HEADERS, FrameClient, data, run_until_idle, server
 
 HEAD = encoded([(b":status", b"200")])
 TRAILERS = encoded([(b"checked", b"yes")])
@@ -27,14 +27,14 @@ async def never(stream: Stream) -> None:
 
 
 async def test_a_request_is_answered_with_one_write():
-    client = Client(server(echo))
-    assert [frame.kind for frame in client.heard()] == [f.SETTINGS, f.WINDOW_UPDATE, f.SETTINGS]
-    client.ask(1, b"hello")
+    client = FrameClient(server(echo))
+    assert [frame.kind for frame in client.received_frames()] == [f.SETTINGS, f.WINDOW_UPDATE, f.SETTINGS]
+    client.request(1, b"hello")
     before = client.transport.writes
-    await turns()
+    await run_until_idle()
     assert client.transport.writes == before + 1
-    head, body, trailers = client.heard()
-    assert (client.told(head), body.payload, client.told(trailers)) == (
+    head, body, trailers = client.received_frames()
+    assert (client.decode_headers(head), body.payload, client.decode_headers(trailers)) == (
         {":status": "200"},
         b"hello",
         {"checked": "yes"},
@@ -43,87 +43,92 @@ async def test_a_request_is_answered_with_one_write():
 
 
 async def test_frames_may_come_in_any_pieces():
-    client = Client(server(echo))
+    client = FrameClient(server(echo))
     sent = client.headers(1) + data(1, b"in pieces", ends=True)
     for at in range(len(sent)):
-        client.say(sent[at : at + 1])
-    assert (await client.answer(1))[1] == b"in pieces"
+        client.send(sent[at : at + 1])
+    assert (await client.response(1))[1] == b"in pieces"
 
 
 async def test_padding_priorities_and_unknown_frames_are_ignored():
-    client = Client(server(echo))
-    block = f.header_frames(1, encoded([(n.encode(), v.encode()) for n, v in ASKS]), ends=False)[f.HEAD_BYTES :]
+    client = FrameClient(server(echo))
+    block = f.header_frames(1, encoded([(n.encode(), v.encode()) for n, v in REQUEST_HEADERS]), ends=False)[
+        f.HEAD_BYTES :
+    ]
     padded = f.frame(f.HEADERS, f.END_HEADERS | f.PADDED | f.PRIORITY_GIVEN, 1, b"\3" + bytes(5) + block + bytes(3))
-    client.say(f.frame(f.PRIORITY, 0, 9, bytes(5)), f.frame(77, 255, 1, b"?"), padded)
-    client.say(f.frame(f.DATA, f.PADDED | f.END_STREAM, 1, b"\4text" + bytes(4)))
-    assert (await client.answer(1))[1] == b"text"
+    client.send(f.frame(f.PRIORITY, 0, 9, bytes(5)), f.frame(77, 255, 1, b"?"), padded)
+    client.send(f.frame(f.DATA, f.PADDED | f.END_STREAM, 1, b"\4text" + bytes(4)))
+    assert (await client.response(1))[1] == b"text"
 
 
 async def test_reading_a_long_body_opens_the_window():
     async def first(stream: Stream) -> None:
         await stream.send(b"%d" % len(await stream.read(300_000)), head=HEAD, trailers=b"")
 
-    client = Client(server(first))
-    client.say(client.headers(1))
+    client = FrameClient(server(first))
+    client.send(client.headers(1))
     sent, window = 0, f.WINDOW_BYTES
     while sent < 300_000:
-        await turns()
-        window += sum(f.word_of(each.payload)[0] for each in client.heard() if each.stream == 1)
+        await run_until_idle()
+        window += sum(f.word_of(each.payload)[0] for each in client.received_frames() if each.stream == 1)
         part = min(f.FRAME_BYTES, window, 300_000 - sent)
         assert part
-        client.say(data(1, bytes(part)))
+        client.send(data(1, bytes(part)))
         sent, window = sent + part, window - part
-    assert (await client.answer(1))[1] == b"300000"
+    assert (await client.response(1))[1] == b"300000"
 
 
 async def test_exceeding_stream_window_is_a_flow_control_error():
-    client = Client(server(never))
-    client.say(client.headers(1), *[data(1, bytes(f.FRAME_BYTES))] * 4)
-    assert client.fault() == (f.FLOW_CONTROL_ERROR, "more than the window of the stream allows")
+    client = FrameClient(server(never))
+    client.send(client.headers(1), *[data(1, bytes(f.FRAME_BYTES))] * 4)
+    assert client.goaway() == (f.FLOW_CONTROL_ERROR, "more than the window of the stream allows")
 
 
 async def test_an_answer_waits_for_both_windows():
-    client = Client(server(echo), {f.INITIAL_WINDOW_SIZE: 10})
-    client.ask(1, b"0123456789abcdefghij")
-    assert (await client.answer(1))[1] == b"0123456789"
-    client.say(f.window_update(1, 5))
-    assert (await client.answer(1))[1] == b"abcde"
-    client.say(f.settings({f.INITIAL_WINDOW_SIZE: 0}), f.window_update(1, 12))
-    assert (await client.answer(1))[1] == b"fg"
-    client.say(f.settings({f.INITIAL_WINDOW_SIZE: 100}))
-    assert await client.answer(1) == ({"checked": "yes"}, b"hij")
+    client = FrameClient(server(echo), {f.INITIAL_WINDOW_SIZE: 10})
+    client.request(1, b"0123456789abcdefghij")
+    assert (await client.response(1))[1] == b"0123456789"
+    client.send(f.window_update(1, 5))
+    assert (await client.response(1))[1] == b"abcde"
+    client.send(f.settings({f.INITIAL_WINDOW_SIZE: 0}), f.window_update(1, 12))
+    assert (await client.response(1))[1] == b"fg"
+    client.send(f.settings({f.INITIAL_WINDOW_SIZE: 100}))
+    assert await client.response(1) == ({"checked": "yes"}, b"hij")
 
 
 async def test_streams_share_the_window_of_their_connection():
     async def long(stream: Stream) -> None:
         await stream.send(bytes(50_000), head=HEAD, trailers=b"")
 
-    client = Client(server(long), {f.INITIAL_WINDOW_SIZE: 1 << 20})
+    client = FrameClient(server(long), {f.INITIAL_WINDOW_SIZE: 1 << 20})
     for number in (1, 3, 5):
-        client.ask(number)
+        client.request(number)
     got, window = dict.fromkeys((1, 3, 5), 0), f.WINDOW_BYTES
     while True:
-        await turns()
-        for frame in client.heard():
+        await run_until_idle()
+        for frame in client.received_frames():
             if frame.kind == f.DATA:
                 got[frame.stream] += len(frame.payload)
         assert sum(got.values()) == min(window, 150_000)
         if window > 150_000:
             break
-        client.say(f.window_update(0, 7_000))
+        client.send(f.window_update(0, 7_000))
         window += 7_000
     assert set(got.values()) == {50_000}
 
 
 async def test_responses_wait_while_the_socket_is_blocked():
-    client = Client(server(echo))
+    client = FrameClient(server(echo))
     client.connection.pause_writing()
-    client.ask(1, b"one")
-    client.ask(3, b"two")
-    assert (await client.answer(1))[1] == b""
+    client.request(1, b"one")
+    client.request(3, b"two")
+    assert (await client.response(1))[1] == b""
     client.connection.resume_writing()
-    await turns()
-    assert [each.payload for each in client.heard() if each.kind == f.DATA and each.payload] == [b"one", b"two"]
+    await run_until_idle()
+    assert [each.payload for each in client.received_frames() if each.kind == f.DATA and each.payload] == [
+        b"one",
+        b"two",
+    ]
 
 
 @pytest.mark.parametrize("blocked", ["window", "socket"])
@@ -138,13 +143,18 @@ async def test_stalled_reader_is_cut_off(monkeypatch, blocked):
             ended.set()
             raise
 
-    client = Client(server(tell), {f.INITIAL_WINDOW_SIZE: 0} if blocked == "window" else {})
+    client = FrameClient(server(tell), {f.INITIAL_WINDOW_SIZE: 0} if blocked == "window" else {})
     if blocked == "socket":
         client.connection.pause_writing()
-    client.ask(1)
+    client.request(1)
     await ended.wait()
     assert client.transport.closed == ("aborted" if blocked == "socket" else "")
-    assert blocked == "socket" or client.heard()[-1] == (f.RST_STREAM, 0, 1, f.ENHANCE_YOUR_CALM.to_bytes(4, "big"))
+    assert blocked == "socket" or client.received_frames()[-1] == (
+        f.RST_STREAM,
+        0,
+        1,
+        f.ENHANCE_YOUR_CALM.to_bytes(4, "big"),
+    )
 
 
 async def test_complete_request_can_be_answered_without_a_task():
@@ -154,28 +164,28 @@ async def test_complete_request_can_be_answered_without_a_task():
         begun.append(stream)
         return bytes(stream.body) != b"later"
 
-    client = Client(server(echo, begin), {f.INITIAL_WINDOW_SIZE: 10})
-    client.say(client.headers(1), data(1, b"one", ends=True), client.headers(3), data(3, b"later", ends=True))
-    client.say(client.headers(5), data(5, b"half"))
-    client.say(data(5, b"", ends=True))
-    client.say(client.headers(7), f.rst_stream(7, f.CANCEL))
+    client = FrameClient(server(echo, begin), {f.INITIAL_WINDOW_SIZE: 10})
+    client.send(client.headers(1), data(1, b"one", ends=True), client.headers(3), data(3, b"later", ends=True))
+    client.send(client.headers(5), data(5, b"half"))
+    client.send(data(5, b"", ends=True))
+    client.send(client.headers(7), f.rst_stream(7, f.CANCEL))
     assert [stream.id for stream in begun] == [1, 3]  # 5 arrived in parts, and 7 was reset
     assert len(client.connection.running) == 3
     begun[0].answer(b"1", head=HEAD, trailers=HEAD)
-    fields, body = await client.answer(1)
+    fields, body = await client.response(1)
     assert (fields, body) == ({":status": "200"}, b"1")
     assert not client.connection.running
     # A response larger than the window is sent as the client opens it.
-    client.ask(9, b"two")
+    client.request(9, b"two")
     begun[-1].answer(bytes(25), head=HEAD, trailers=HEAD)
-    assert len((await client.answer(9))[1]) == 10
-    client.say(f.window_update(9, 100))
-    assert (await client.answer(9)) == ({":status": "200"}, bytes(15))
+    assert len((await client.response(9))[1]) == 10
+    client.send(f.window_update(9, 100))
+    assert (await client.response(9)) == ({":status": "200"}, bytes(15))
     # Nothing keeps running for a reset stream or a closed connection.
-    for number, leaves in ((11, lambda: client.say(f.rst_stream(11, f.CANCEL))), (13, client.transport.close)):
-        client.ask(number, b"three")
+    for number, leaves in ((11, lambda: client.send(f.rst_stream(11, f.CANCEL))), (13, client.transport.close)):
+        client.request(number, b"three")
         leaves()
-        await turns()
+        await run_until_idle()
         begun[-1].answer(b"3", head=HEAD, trailers=HEAD)
     assert not client.connection.running
 
@@ -190,37 +200,39 @@ async def test_reset_or_disconnect_cancels_streams():
         with pytest.raises(StreamGone):
             await stream.send(b"too late")
 
-    client = Client(server(wait))
-    client.say(client.headers(1), client.headers(3), client.headers(5))
-    await turns()
-    client.say(f.rst_stream(3, f.CANCEL))
+    client = FrameClient(server(wait))
+    client.send(client.headers(1), client.headers(3), client.headers(5))
+    await run_until_idle()
+    client.send(f.rst_stream(3, f.CANCEL))
     assert gone == [3]
     client.transport.close()
-    await turns()
+    await run_until_idle()
     assert gone == [3, 1, 5]
     assert not client.connection.running
 
 
 async def test_malformed_request_resets_only_its_stream():
-    client = Client(server(echo))
-    client.heard()
+    client = FrameClient(server(echo))
+    client.received_frames()
     for number, asks in enumerate(
         (
-            ASKS[1:],
-            ASKS[:2],
-            (*ASKS, (":path", "/twice")),
-            (*ASKS, (":status", "200")),
-            (*ASKS, ("Upper", "case")),
-            (*ASKS, ("connection", "close")),
-            (*ASKS, ("te", "gzip")),
-            (*ASKS, ("line", "end\r\nx: y")),
-            (("first", "x"), *ASKS),
+            REQUEST_HEADERS[1:],
+            REQUEST_HEADERS[:2],
+            (*REQUEST_HEADERS, (":path", "/twice")),
+            (*REQUEST_HEADERS, (":status", "200")),
+            (*REQUEST_HEADERS, ("Upper", "case")),
+            (*REQUEST_HEADERS, ("connection", "close")),
+            (*REQUEST_HEADERS, ("te", "gzip")),
+            (*REQUEST_HEADERS, ("line", "end\r\nx: y")),
+            (("first", "x"), *REQUEST_HEADERS),
         )
     ):
-        client.say(client.headers(2 * number + 1, asks=asks, ends=True))
-        assert client.heard() == [(f.RST_STREAM, 0, 2 * number + 1, f.PROTOCOL_ERROR.to_bytes(4, "big"))], asks
-    client.ask(99, b"still here")
-    assert (await client.answer(99))[1] == b"still here"
+        client.send(client.headers(2 * number + 1, pseudo_headers=asks, ends=True))
+        assert client.received_frames() == [(f.RST_STREAM, 0, 2 * number + 1, f.PROTOCOL_ERROR.to_bytes(4, "big"))], (
+            asks
+        )
+    client.request(99, b"still here")
+    assert (await client.response(99))[1] == b"still here"
 
 
 @pytest.mark.parametrize(
@@ -247,16 +259,16 @@ async def test_malformed_request_resets_only_its_stream():
     ],
 )
 async def test_protocol_violation_closes_the_connection(frames, code):
-    client = Client(server(echo))
-    client.say(*frames)
-    error_code, _ = client.fault()
+    client = FrameClient(server(echo))
+    client.send(*frames)
+    error_code, _ = client.goaway()
     assert (error_code, client.transport.closed) == (code, "eof")
 
 
 async def test_bad_preface_is_a_protocol_error():
     for sent in (b"GET / HTTP/1.1\r\n\r\n", f.PREFACE + f.frame(f.PING, 0, 0, bytes(8))):
-        client = Client(server(echo), begins=sent)
-        assert client.fault()[0] == f.PROTOCOL_ERROR
+        client = FrameClient(server(echo), preface=sent)
+        assert client.goaway()[0] == f.PROTOCOL_ERROR
 
 
 async def test_graceful_shutdown_waits_for_the_last_response():
@@ -268,54 +280,54 @@ async def test_graceful_shutdown_waits_for_the_last_response():
 
     lost = asyncio.Event()
     http2_server = server(slow)
-    client, idle = Client(http2_server, lost=lost.set), Client(http2_server)
-    client.ask(1)
-    await turns()
-    client.heard()
+    client, idle = FrameClient(http2_server, lost=lost.set), FrameClient(http2_server)
+    client.request(1)
+    await run_until_idle()
+    client.received_frames()
     stopping = asyncio.create_task(http2_server.close(60.0))
-    await turns()
+    await run_until_idle()
     assert idle.transport.closed == "closed"
-    assert client.heard() == [(f.GOAWAY, 0, 0, bytes((0, 0, 0, 1, 0, 0, 0, 0)))]
-    client.ask(3)  # already in flight: it is ignored, as the GOAWAY tells the client
+    assert client.received_frames() == [(f.GOAWAY, 0, 0, bytes((0, 0, 0, 1, 0, 0, 0, 0)))]
+    client.request(3)  # already in flight: it is ignored, as the GOAWAY tells the client
     release.set()
     await stopping
-    assert [each.stream for each in client.heard()] == [1, 1]
+    assert [each.stream for each in client.received_frames()] == [1, 1]
     assert client.transport.closed == "closed"
     assert lost.is_set()
     assert len(http2_server) == 0
 
 
 async def test_silent_client_is_pinged_and_idle_one_closed():
-    client = Client(server(never))
+    client = FrameClient(server(never))
     began = client.connection.received_at
-    client.heard()
+    client.received_frames()
     check_liveness(client.connection, began + limits.HTTP2_PING_AFTER_S - 1)
-    assert client.heard() == []
+    assert client.received_frames() == []
     pinged_at = began + limits.HTTP2_PING_AFTER_S + 1
     check_liveness(client.connection, pinged_at)
-    await turns()
-    assert client.heard() == [(f.PING, 0, 0, bytes(8))]
-    client.say(f.frame(f.PING, f.ACK, 0, bytes(8)))
+    await run_until_idle()
+    assert client.received_frames() == [(f.PING, 0, 0, bytes(8))]
+    client.send(f.frame(f.PING, f.ACK, 0, bytes(8)))
     check_liveness(client.connection, pinged_at + limits.HTTP2_PING_ANSWER_S_MAX + 1)
     assert client.transport.closed == ""
     check_liveness(client.connection, pinged_at + limits.HTTP2_PING_ANSWER_S_MAX * 2 + 2)
     assert client.transport.closed == "aborted"
-    idle = Client(server(never))
+    idle = FrameClient(server(never))
     check_liveness(idle.connection, began + limits.HTTP2_IDLE_S_MAX + 1)
-    assert (idle.fault(), idle.transport.closed) == ((f.NO_ERROR, ""), "closed")
+    assert (idle.goaway(), idle.transport.closed) == ((f.NO_ERROR, ""), "closed")
 
 
 async def test_bandwidth_probes_are_paced_and_other_pings_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP2_PROBE_INTERVAL_S", 3_600.0)
-    client, probe, timers = Client(server(echo)), bytes((2, 4, 16, 16, 9, 14, 7, 7)), []
-    client.heard()
+    client, probe, timers = FrameClient(server(echo)), bytes((2, 4, 16, 16, 9, 14, 7, 7)), []
+    client.received_frames()
     with monkeypatch.context() as patched:
         patched.setattr(client.connection.loop, "call_at", lambda _when, *call: timers.append(call))
         # A client that does not wait for the second acknowledgment gets the third at once: one timer at most.
         for payload, at_once in ((probe, True), (probe, False), (bytes(8), True), (probe, True)):
-            client.say(f.frame(f.PING, 0, 0, payload))
-            assert client.heard() == [(f.PING, f.ACK, 0, payload)] * at_once
+            client.send(f.frame(f.PING, 0, 0, payload))
+            assert client.received_frames() == [(f.PING, f.ACK, 0, payload)] * at_once
     ((write, frame),) = timers
     write(frame)
-    await turns()
-    assert client.heard() == [(f.PING, f.ACK, 0, probe)]
+    await run_until_idle()
+    assert client.received_frames() == [(f.PING, f.ACK, 0, probe)]

@@ -9,7 +9,7 @@ from kvstore.net.http2 import frames as f
 from kvstore.net.http2.bounds import Rate
 from kvstore.net.http2.headers import encoded
 from kvstore.net.http2.stream import Stream
-from tests.support.http2 import Client, data, server, turns
+from tests.support.fakes.http2_client import FrameClient, data, run_until_idle, server
 
 HEAD = encoded([(b":status", b"200")])
 
@@ -50,85 +50,85 @@ def test_rate_is_counted_per_second():
 async def test_floods_end_the_connection_that_sends_them(monkeypatch, bound, frame, text):
     monkeypatch.setattr(limits, bound, 20)
     http2_server = server(count)
-    client, other = Client(http2_server), Client(http2_server)
-    client.ask(1)
-    await turns()
+    client, other = FrameClient(http2_server), FrameClient(http2_server)
+    client.request(1)
+    await run_until_idle()
     for _ in range(10):  # an ordinary rate is not punished
-        client.say(frame)
-    await turns()
-    assert client.fault() is None
+        client.send(frame)
+    await run_until_idle()
+    assert client.goaway() is None
     for _ in range(40):
-        client.say(frame)
-    assert client.fault() == (f.ENHANCE_YOUR_CALM, f"more than 20 {text} in a second")
-    other.ask(1, b"meanwhile")
-    assert (await other.answer(1))[1] == b"9"
+        client.send(frame)
+    assert client.goaway() == (f.ENHANCE_YOUR_CALM, f"more than 20 {text} in a second")
+    other.request(1, b"meanwhile")
+    assert (await other.response(1))[1] == b"9"
 
 
 async def test_rapid_resets_are_bounded(monkeypatch):
     monkeypatch.setattr(limits, "HTTP2_RESETS_PER_S_MAX", 20)
-    client = Client(server(never))
+    client = FrameClient(server(never))
     for number in range(1, 101, 2):
-        client.say(client.headers(number), f.rst_stream(number, f.CANCEL))
-    assert client.fault() == (f.ENHANCE_YOUR_CALM, "more than 20 resets in a second")
+        client.send(client.headers(number), f.rst_stream(number, f.CANCEL))
+    assert client.goaway() == (f.ENHANCE_YOUR_CALM, "more than 20 resets in a second")
 
 
 async def test_stream_limit_counts_reset_streams_still_running(monkeypatch):
     monkeypatch.setattr(limits, "HTTP2_STREAMS_MAX", 3)
-    client = Client(server(never))
-    client.heard()
-    client.say(*[client.headers(number) for number in (1, 3, 5)])
-    client.say(f.rst_stream(1, f.CANCEL), client.headers(7))
-    assert client.heard() == [(f.RST_STREAM, 0, 7, f.REFUSED_STREAM.to_bytes(4, "big"))]
+    client = FrameClient(server(never))
+    client.received_frames()
+    client.send(*[client.headers(number) for number in (1, 3, 5)])
+    client.send(f.rst_stream(1, f.CANCEL), client.headers(7))
+    assert client.received_frames() == [(f.RST_STREAM, 0, 7, f.REFUSED_STREAM.to_bytes(4, "big"))]
     assert len(client.connection.running) == 3
 
 
 async def test_headers_are_bounded():
-    client = Client(server(never))
-    client.say(client.headers(1, ("long", "x" * limits.HTTP2_HEADERS_BYTES_MAX)))
-    assert client.fault()[0] == f.COMPRESSION_ERROR
+    client = FrameClient(server(never))
+    client.send(client.headers(1, ("long", "x" * limits.HTTP2_HEADERS_BYTES_MAX)))
+    assert client.goaway()[0] == f.COMPRESSION_ERROR
     for parts in ([b""] * 1_000, [b"\0\x01a\x01b" * 3_000] * 5):
-        client = Client(server(never))
-        client.say(f.frame(f.HEADERS, 0, 1), *[f.frame(f.CONTINUATION, 0, 1, part) for part in parts])
-        assert client.fault() == (f.ENHANCE_YOUR_CALM, "a header block is too large")
+        client = FrameClient(server(never))
+        client.send(f.frame(f.HEADERS, 0, 1), *[f.frame(f.CONTINUATION, 0, 1, part) for part in parts])
+        assert client.goaway() == (f.ENHANCE_YOUR_CALM, "a header block is too large")
 
 
 async def test_header_error_message_is_short():
-    client = Client(server(never))
-    client.say(f.frame(f.HEADERS, f.END_HEADERS, 1, b"\0\x7f" + b"\xff" * 16_000))
-    code, text = client.fault()
+    client = FrameClient(server(never))
+    client.send(f.frame(f.HEADERS, f.END_HEADERS, 1, b"\0\x7f" + b"\xff" * 16_000))
+    code, text = client.goaway()
     assert code == f.COMPRESSION_ERROR
     assert len(text) < 300
 
 
 async def test_headers_in_several_frames_are_read():
-    client = Client(server(count))
+    client = FrameClient(server(count))
     frame = client.headers(1, ends=True)
     block = frame[f.HEAD_BYTES :]
     parts = [f.frame(f.HEADERS, f.END_STREAM, 1, block[:5]), f.frame(f.CONTINUATION, 0, 1, block[5:9])]
-    client.say(*parts, f.frame(f.CONTINUATION, f.END_HEADERS, 1, block[9:]))
-    assert (await client.answer(1))[1] == b"0"
+    client.send(*parts, f.frame(f.CONTINUATION, f.END_HEADERS, 1, block[9:]))
+    assert (await client.response(1))[1] == b"0"
 
 
 async def test_many_frames_take_several_turns(monkeypatch):
     """The loop serves others in between, and no frame is lost."""
     monkeypatch.setattr(limits, "HTTP2_FRAMES_AT_ONCE_MAX", 4)
-    client = Client(server(count))
-    client.say(client.headers(1), *[data(1, b"x")] * 20, data(1, b"", ends=True))
+    client = FrameClient(server(count))
+    client.send(client.headers(1), *[data(1, b"x")] * 20, data(1, b"", ends=True))
     assert not client.transport.reading
-    assert (await client.answer(1))[1] == b"20"
+    assert (await client.response(1))[1] == b"20"
     assert client.transport.reading
 
 
 async def test_largest_consumer_is_closed_when_memory_runs_out(monkeypatch):
     monkeypatch.setattr(limits, "BUFFER_BYTES_MAX", 100_000)
     http2_server = server(count)
-    greedy, modest = Client(http2_server), Client(http2_server)
-    modest.say(modest.headers(1), data(1, bytes(10_000)))
+    greedy, modest = FrameClient(http2_server), FrameClient(http2_server)
+    modest.send(modest.headers(1), data(1, bytes(10_000)))
     for number in range(1, 21, 2):
-        greedy.say(greedy.headers(number), data(number, bytes(10_000)))
-    assert greedy.fault() == (f.ENHANCE_YOUR_CALM, http2_server._budget.refusal().detail)
-    modest.say(data(1, bytes(10_000), ends=True))
-    assert (await modest.answer(1))[1] == b"20000"
+        greedy.send(greedy.headers(number), data(number, bytes(10_000)))
+    assert greedy.goaway() == (f.ENHANCE_YOUR_CALM, http2_server._budget.refusal().detail)
+    modest.send(data(1, bytes(10_000), ends=True))
+    assert (await modest.response(1))[1] == b"20000"
     assert http2_server._budget.used == 0
 
 
@@ -138,20 +138,20 @@ async def test_unread_responses_count_against_the_budget(monkeypatch):
 
     monkeypatch.setattr(limits, "BUFFER_BYTES_MAX", 100_000)
     http2_server = server(large)
-    client = Client(http2_server, {f.INITIAL_WINDOW_SIZE: 0})
+    client = FrameClient(http2_server, {f.INITIAL_WINDOW_SIZE: 0})
     for number in (1, 3, 5, 7):
-        client.ask(number)
-    await turns()
-    assert client.fault() == (f.ENHANCE_YOUR_CALM, http2_server._budget.refusal().detail)
+        client.request(number)
+    await run_until_idle()
+    assert client.goaway() == (f.ENHANCE_YOUR_CALM, http2_server._budget.refusal().detail)
     assert http2_server._budget.used == 0
 
 
 async def test_client_that_never_reads_is_aborted():
-    client = Client(server(count))
+    client = FrameClient(server(count))
     client.connection.pause_writing()
     client.transport.waiting = limits.HTTP2_WRITE_BUFFER_BYTES_MAX
-    client.say(f.frame(f.PING, 0, 0, bytes(8)))
+    client.send(f.frame(f.PING, 0, 0, bytes(8)))
     assert client.transport.closed == ""
     client.transport.waiting += 1
-    client.say(f.frame(f.PING, 0, 0, bytes(8)))
+    client.send(f.frame(f.PING, 0, 0, bytes(8)))
     assert client.transport.closed == "aborted"

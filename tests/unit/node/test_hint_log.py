@@ -11,15 +11,22 @@ from kvstore.model.commands import OP_PUT
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Stamp
 from kvstore.storage.journal import Journal, JournalFailed
-from tests.support.store.crash_disk import KEPT, LOST, CrashDisk
-from tests.support.store.hint_logs import DIRECTORY, SEGMENT_BYTES, HandClock, OpenLog, node_disk, what
+from kvstore.testing.disk import KEPT, LOST, SimDisk
+from tests.support.store.hint_logs import (
+    DIRECTORY,
+    SEGMENT_BYTES,
+    HintLogFixture,
+    ManualClock,
+    key_and_value,
+    node_disk,
+)
 
 
-def used_bytes(disk: CrashDisk) -> int:
+def used_bytes(disk: SimDisk) -> int:
     return (1 << 40) - disk.free_bytes("")
 
 
-def fill(disk: CrashDisk) -> None:
+def fill(disk: SimDisk) -> None:
     disk.capacity_bytes -= disk.free_bytes("")
 
 
@@ -28,11 +35,11 @@ def fill(disk: CrashDisk) -> None:
 
 def test_acknowledgements_wait_for_one_shared_fsync_per_turn() -> None:
     disk = node_disk()
-    opened = OpenLog(disk, segment_bytes=64_000)
+    opened = HintLogFixture(disk, segment_bytes=64_000)
     opened.add(b"first")
     opened.settle_all()
     syncs_before = disk.operations
-    futures = [opened.ask(b"k%d" % number, b"v") for number in range(10)]
+    futures = [opened.submit(b"k%d" % number, b"v") for number in range(10)]
     assert disk.operations == syncs_before, "nothing was written yet"
     assert not any(future.done() for future in futures)
     assert (len(opened.log), opened.log.batch(), len(opened.log.overlay)) == (10, [], 0)
@@ -45,11 +52,11 @@ def test_acknowledgements_wait_for_one_shared_fsync_per_turn() -> None:
 @pytest.mark.parametrize("fate", [LOST, KEPT])
 def test_restart_recovers_acknowledged_hints_with_order_and_stamps(fate) -> None:
     disk = node_disk()
-    first = OpenLog(disk)
+    first = HintLogFixture(disk)
     acknowledged = [first.add(b"k%d" % (number % 3), b"%d" % number, b"once%d" % number) for number in range(8)]
     acknowledged.append(first.add(b"k0", None))
-    first.ask(b"never synced", b"v")
-    again = OpenLog(disk.after_crash(fate), incarnation=2)
+    first.submit(b"never synced", b"v")
+    again = HintLogFixture(disk.after_crash(fate), incarnation=2)
     assert again.pending() == acknowledged
     assert again.log.overlay._keys[b"k0"][-1].value is None
     assert again.log.overlay._keys[b"k1"][-1].value == b"7"
@@ -60,28 +67,28 @@ def test_epoch_rises_at_every_start_even_after_a_directory_restore() -> None:
     disk = node_disk()
     epochs = []
     for start in range(1, 6):
-        opened = OpenLog(disk, incarnation=start)
+        opened = HintLogFixture(disk, incarnation=start)
         epochs.append(opened.add(b"k").epoch)
         opened.close()
     assert epochs == sorted(set(epochs))
-    put_back = OpenLog(disk.copy(), incarnation=2, seed="another process")
+    put_back = HintLogFixture(disk.copy(), incarnation=2, seed="another process")
     assert put_back.log.epoch > epochs[-1], "its number of starts is from before"
-    empty = OpenLog(node_disk(), incarnation=1, applied_epoch=epochs[-1])
+    empty = HintLogFixture(node_disk(), incarnation=1, applied_epoch=epochs[-1])
     assert empty.log.epoch > epochs[-1], "the cluster knows higher ones than this directory"
 
 
 def test_two_copies_that_start_alike_take_different_epochs() -> None:
     disk = node_disk()
-    OpenLog(disk).close()
-    one, other = (OpenLog(disk.copy(), incarnation=2, seed=seed).log.epoch for seed in ("one", "other"))
+    HintLogFixture(disk).close()
+    one, other = (HintLogFixture(disk.copy(), incarnation=2, seed=seed).log.epoch for seed in ("one", "other"))
     assert one != other
     assert one >> 32 == other >> 32
 
 
 def test_clock_stays_above_the_last_stamp_after_wall_clock_regression() -> None:
     disk = node_disk()
-    last = OpenLog(disk, HandClock(5_000)).add(b"k")
-    again = OpenLog(disk.after_crash(LOST), HandClock(10), incarnation=2)
+    last = HintLogFixture(disk, ManualClock(5_000)).add(b"k")
+    again = HintLogFixture(disk.after_crash(LOST), ManualClock(10), incarnation=2)
     assert again.add(b"k").stamp > last.stamp
 
 
@@ -91,28 +98,28 @@ def test_clock_stays_above_the_last_stamp_after_wall_clock_regression() -> None:
 def test_hints_beyond_the_count_limit_get_429_and_are_dropped(monkeypatch) -> None:
     monkeypatch.setattr(limits, "HINTS_PENDING_MAX", 3)
     disk = node_disk()
-    opened = OpenLog(disk)
-    futures = [opened.ask(b"k", b"v") for _ in range(3)]
+    opened = HintLogFixture(disk)
+    futures = [opened.submit(b"k", b"v") for _ in range(3)]
     with pytest.raises(Overloaded) as refused:
-        opened.ask(b"k", b"one too many")
+        opened.submit(b"k", b"one too many")
     assert (refused.value.status, refused.value.outcome) == (429, "not_applied")
     assert refused.value.retry_after_s > 0
     opened.loop.turn()
     with pytest.raises(Overloaded):
-        opened.ask(b"k", b"one too many")
+        opened.submit(b"k", b"one too many")
     assert [future.result().sequence for future in futures] == [1, 2, 3]
-    assert len(OpenLog(disk.after_crash(KEPT), incarnation=2).pending()) == 3
+    assert len(HintLogFixture(disk.after_crash(KEPT), incarnation=2).pending()) == 3
     opened.settle_all()
     assert opened.add(b"k").sequence == 4, "no number was used up"
 
 
 def test_hints_beyond_the_byte_limit_are_refused_until_some_settle(monkeypatch) -> None:
     monkeypatch.setattr(limits, "HINTS_PENDING_BYTES_MAX", 3_000)
-    opened = OpenLog(node_disk())
+    opened = HintLogFixture(node_disk())
     opened.add(b"k", bytes(2_000))
-    opened.ask(b"k", bytes(100))
+    opened.submit(b"k", bytes(100))
     with pytest.raises(Overloaded):
-        opened.ask(b"k", bytes(1_000))
+        opened.submit(b"k", bytes(1_000))
     opened.loop.turn()
     opened.settle_all()
     assert opened.log._bytes == 0
@@ -121,7 +128,7 @@ def test_hints_beyond_the_byte_limit_are_refused_until_some_settle(monkeypatch) 
 
 def test_a_disk_without_room_gives_507_and_nothing_is_kept() -> None:
     disk = node_disk()
-    opened = OpenLog(disk)
+    opened = HintLogFixture(disk)
     opened.add(b"k")
     fill(disk)
     taken = 1
@@ -132,18 +139,18 @@ def test_a_disk_without_room_gives_507_and_nothing_is_kept() -> None:
         opened.add(b"k", bytes(50))
     assert (refused.value.status, refused.value.outcome) == (507, "not_applied")
     assert taken > 1
-    assert len(OpenLog(disk.after_crash(KEPT), incarnation=2).pending()) == taken
+    assert len(HintLogFixture(disk.after_crash(KEPT), incarnation=2).pending()) == taken
     disk.capacity_bytes = 1 << 40
     assert opened.add(b"k").sequence == taken + 1
 
 
 def test_disk_full_at_fsync_gives_507_to_all_waiters(monkeypatch) -> None:
     disk = node_disk()
-    opened = OpenLog(disk)
+    opened = HintLogFixture(disk)
     kept = opened.add(b"kept")
     monkeypatch.setattr(opened.journal, "room", lambda _size=0: True)
     fill(disk)
-    futures = [opened.ask(b"k", bytes(SEGMENT_BYTES)) for _ in range(3)]
+    futures = [opened.submit(b"k", bytes(SEGMENT_BYTES)) for _ in range(3)]
     opened.loop.turn()
     for future in futures:
         assert isinstance(future.exception(), StorageFull)
@@ -151,40 +158,40 @@ def test_disk_full_at_fsync_gives_507_to_all_waiters(monkeypatch) -> None:
     assert opened.failures == []
     disk.capacity_bytes = 1 << 40
     assert opened.add(b"k").sequence == 2, "their numbers are free again"
-    assert [hint.sequence for hint in OpenLog(disk.after_crash(LOST), incarnation=2).pending()] == [1, 2]
+    assert [hint.sequence for hint in HintLogFixture(disk.after_crash(LOST), incarnation=2).pending()] == [1, 2]
 
 
 def test_a_failed_fsync_acknowledges_nothing_and_stops_the_node() -> None:
     disk = node_disk()
-    opened = OpenLog(disk)
-    future = opened.ask(b"k", b"v")
+    opened = HintLogFixture(disk)
+    future = opened.submit(b"k", b"v")
     disk.failing["sync"] = errno.EIO
     opened.loop.turn()
     assert future.cancelled()
     assert [type(failure) for failure in opened.failures] == [JournalFailed]
     with pytest.raises(JournalFailed):
-        opened.ask(b"k", b"v")
+        opened.submit(b"k", b"v")
 
 
 # -- idempotency keys
 
 
 def test_pending_key_returns_its_receipt_or_conflicts_with_another_request() -> None:
-    opened = OpenLog(node_disk())
+    opened = HintLogFixture(node_disk())
     first = opened.add(b"k", b"v", b"once")
-    assert opened.ask(b"k", b"v", b"once").result() is first
+    assert opened.submit(b"k", b"v", b"once").result() is first
     for key, value in ((b"k", b"other"), (b"other", b"v"), (b"k", None), (b"k", b"")):
         with pytest.raises(IdempotencyConflict):
-            opened.ask(key, value, b"once")
+            opened.submit(key, value, b"once")
     assert opened.pending() == [first]
     assert opened.add(b"k", b"v", b"another").sequence == 2
 
 
 def test_pending_key_survives_restart_and_is_forgotten_once_applied() -> None:
     disk = node_disk()
-    deleted = OpenLog(disk).add(b"k", None, b"once")
-    again = OpenLog(disk.after_crash(LOST), incarnation=2)
-    assert again.ask(b"k", None, b"once").result() == deleted
+    deleted = HintLogFixture(disk).add(b"k", None, b"once")
+    again = HintLogFixture(disk.after_crash(LOST), incarnation=2)
+    assert again.submit(b"k", None, b"once").result() == deleted
     again.settle_all()
     assert again.add(b"k", b"v", b"once").sequence == 1, "from now on the state machine knows the key"
 
@@ -194,10 +201,10 @@ def test_pending_key_survives_restart_and_is_forgotten_once_applied() -> None:
 
 def test_a_batch_is_of_one_epoch_in_order_and_bounded(monkeypatch) -> None:
     disk = node_disk()
-    first = OpenLog(disk)
+    first = HintLogFixture(disk)
     older = [first.add(b"%d" % number) for number in range(4)]
     first.close()
-    opened = OpenLog(disk, incarnation=2)
+    opened = HintLogFixture(disk, incarnation=2)
     newer = [opened.add(b"%d" % number) for number in range(3)]
     assert opened.log.batch() == older
     monkeypatch.setattr(limits, "ENTRY_OPS_MAX", 3)
@@ -215,11 +222,11 @@ def test_a_batch_is_of_one_epoch_in_order_and_bounded(monkeypatch) -> None:
 @pytest.mark.parametrize("covered", range(8))
 def test_settling_prunes_exactly_what_is_covered_and_the_overlay_follows(covered) -> None:
     disk = node_disk()
-    first = OpenLog(disk)
+    first = HintLogFixture(disk)
     for number in range(4):
         first.add(b"%d" % (number % 2), b"old %d" % number, b"once %d" % number)
     first.close()
-    opened = OpenLog(disk, incarnation=2)
+    opened = HintLogFixture(disk, incarnation=2)
     for number in range(3):
         opened.add(b"%d" % (number % 2), b"new %d" % number)
     everything = opened.pending()
@@ -232,7 +239,7 @@ def test_settling_prunes_exactly_what_is_covered_and_the_overlay_follows(covered
     assert len(opened.log) == len(left)
     for place, hint in enumerate(everything):
         assert opened.log.is_pending(hint.epoch, hint.sequence) == (place >= covered)
-    newest = {what(hint.op)[0]: hint for hint in left}
+    newest = {key_and_value(hint.op)[0]: hint for hint in left}
     shown = {key: of_key[-1].position for key, of_key in opened.log.overlay._keys.items()}
     assert shown == {key: hint.position for key, hint in newest.items()}
     kept = sorted(pending.position for of_key in opened.log.overlay._keys.values() for pending in of_key)
@@ -250,17 +257,17 @@ def test_settling_prunes_exactly_what_is_covered_and_the_overlay_follows(covered
 
 def test_settled_hints_are_not_pending_after_a_clean_restart() -> None:
     disk = node_disk()
-    opened = OpenLog(disk)
+    opened = HintLogFixture(disk)
     hints = [opened.add(b"k%d" % number) for number in range(6)]
     opened.settle(hints[3].epoch, hints[3].sequence)
     opened.close()
-    assert OpenLog(disk, incarnation=2).pending() == hints[4:]
+    assert HintLogFixture(disk, incarnation=2).pending() == hints[4:]
 
 
 def test_drain_waits_for_the_last_hint_not_a_clock_record(monkeypatch) -> None:
     """A clock record is not a write, so a wait for it to be applied would never end."""
     monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 500)
-    opened = OpenLog(node_disk())
+    opened = HintLogFixture(node_disk())
     hints = [opened.add(b"k", bytes(250)) for _ in range(3)]
     opened.settle(hints[1].epoch, hints[1].sequence)
     assert opened.journal.entries[-1][1] > hints[2].position, "the clock was noted behind it"
@@ -275,7 +282,7 @@ def test_drain_waits_for_the_last_hint_not_a_clock_record(monkeypatch) -> None:
 def test_files_and_memory_stay_bounded_under_sustained_writes(monkeypatch) -> None:
     monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 8_000)
     disk = node_disk()
-    opened = OpenLog(disk, segment_bytes=32_000)
+    opened = HintLogFixture(disk, segment_bytes=32_000)
     most_bytes = most_entries = 0
     for number in range(3_000):
         opened.add(b"k%d" % (number % 7), bytes(100))
@@ -292,7 +299,7 @@ def test_files_and_memory_stay_bounded_under_sustained_writes(monkeypatch) -> No
 def test_the_clock_survives_the_compaction_of_all_records_that_held_it(monkeypatch) -> None:
     monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 4_000)
     disk = node_disk()
-    opened = OpenLog(disk, HandClock(70_000))
+    opened = HintLogFixture(disk, ManualClock(70_000))
     last = opened.add(b"k")
     opened.wall.wall = 3  # from now on only the counter goes on
     for _ in range(300):
@@ -300,7 +307,7 @@ def test_the_clock_survives_the_compaction_of_all_records_that_held_it(monkeypat
         opened.settle_all()
     assert opened.journal.entries[0][1] > 1, "something was dropped"
     for fate in (LOST, KEPT):
-        again = OpenLog(disk.after_crash(fate), HandClock(1), incarnation=2)
+        again = HintLogFixture(disk.after_crash(fate), ManualClock(1), incarnation=2)
         assert again.clock.highest()[:2] >= last.stamp[:2]
         assert again.add(b"k").stamp > last.stamp
 
@@ -308,7 +315,7 @@ def test_the_clock_survives_the_compaction_of_all_records_that_held_it(monkeypat
 def test_a_failed_write_while_compacting_stops_the_node(monkeypatch) -> None:
     monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 100)
     disk = node_disk()
-    opened = OpenLog(disk)
+    opened = HintLogFixture(disk)
     opened.add(b"k", bytes(200))
     disk.failing["sync"] = errno.EIO
     opened.settle_all()
@@ -317,7 +324,7 @@ def test_a_failed_write_while_compacting_stops_the_node(monkeypatch) -> None:
 
 def test_a_failed_write_of_a_member_that_retires_stops_the_node() -> None:
     disk = node_disk()
-    opened = OpenLog(disk)
+    opened = HintLogFixture(disk)
     disk.failing["sync"] = errno.EIO
     with pytest.raises(JournalFailed):
         opened.log.retire(True)
@@ -327,7 +334,7 @@ def test_a_failed_write_of_a_member_that_retires_stops_the_node() -> None:
 def test_without_room_for_the_clock_nothing_is_compacted_and_nothing_fails(monkeypatch) -> None:
     monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 100)
     disk = node_disk()
-    opened = OpenLog(disk)
+    opened = HintLogFixture(disk)
     opened.add(b"k", bytes(200))
     monkeypatch.setattr(opened.journal, "room", lambda _size=0: False)
     opened.settle_all()
@@ -340,9 +347,9 @@ def test_without_room_for_the_clock_nothing_is_compacted_and_nothing_fails(monke
 def test_retirement_survives_restarts_and_compaction_until_revoked(monkeypatch) -> None:
     monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 1_000)
     disk = node_disk()
-    opened = OpenLog(disk)
+    opened = HintLogFixture(disk)
     assert not opened.log.retired
-    waiting = opened.ask(b"k", b"v")
+    waiting = opened.submit(b"k", b"v")
     opened.log.retire(True)
     assert waiting.done(), "what came before is acknowledged"
     for _ in range(100):
@@ -350,15 +357,15 @@ def test_retirement_survives_restarts_and_compaction_until_revoked(monkeypatch) 
         opened.settle_all()
     assert opened.journal.entries[0][1] > 10, "the first record of it is gone"
     again_disk = disk.after_crash(LOST)
-    again = OpenLog(again_disk, incarnation=2)
+    again = HintLogFixture(again_disk, incarnation=2)
     assert again.log.retired
     again.log.retire(False)
-    assert not OpenLog(again_disk.after_crash(LOST), incarnation=3).log.retired
+    assert not HintLogFixture(again_disk.after_crash(LOST), incarnation=3).log.retired
 
 
 def test_failure_to_persist_retirement_is_reported_and_blocks_writes() -> None:
     disk = node_disk()
-    opened = OpenLog(disk)
+    opened = HintLogFixture(disk)
     fill(disk)
     while opened.journal.fits(limits.HINT_OVERHEAD_BYTES, kept=True):
         opened.journal.append(bytes(200), opened.journal.entries[-1][1] + 1, 1)
@@ -378,15 +385,15 @@ def test_failure_to_persist_retirement_is_reported_and_blocks_writes() -> None:
 # -- a copy of the directory
 
 
-def copied() -> tuple[OpenLog, list, list, int]:
+def copied() -> tuple[HintLogFixture, list, list, int]:
     """A copy that was started, with writes from before the start and from after it, and what it does not know: the
     epoch of the process that the original became.
     """
     disk = node_disk()
-    first = OpenLog(disk)
+    first = HintLogFixture(disk)
     before = [first.add(b"before %d" % number) for number in range(2)]
     first.close()
-    copy = OpenLog(disk.copy(), incarnation=2, seed="copy")
+    copy = HintLogFixture(disk.copy(), incarnation=2, seed="copy")
     after = [copy.add(b"after %d" % number, b"v", b"once %d" % number) for number in range(3)]
     foreign = copy.log.epoch + (5 << 32)
     return copy, before, after, foreign
@@ -394,12 +401,12 @@ def copied() -> tuple[OpenLog, list, list, int]:
 
 def test_copy_moves_its_own_hints_above_the_other_process_epoch() -> None:
     copy, before, after, foreign = copied()
-    future = copy.ask(b"unsynced", b"v")
+    future = copy.submit(b"unsynced", b"v")
     copy.settle(foreign, 3)
     after.append(future.result())
     moved = copy.pending()
     assert copy.log.epoch > foreign
-    assert [what(hint.op) for hint in moved] == [what(hint.op) for hint in after]
+    assert [key_and_value(hint.op) for hint in moved] == [key_and_value(hint.op) for hint in after]
     assert [(hint.epoch, hint.sequence) for hint in moved] == [(copy.log.epoch, n) for n in (1, 2, 3, 4)]
     assert [hint.stamp[:2] for hint in moved] == [hint.stamp[:2] for hint in after]
     for old, new in zip(after, moved, strict=True):
@@ -407,18 +414,18 @@ def test_copy_moves_its_own_hints_above_the_other_process_epoch() -> None:
         assert not copy.log.is_pending(old.epoch, old.sequence)
         assert copy.log.is_pending(new.epoch, new.sequence)
     assert not copy.log.is_pending(before[0].epoch, before[0].sequence)
-    assert copy.ask(b"after 1", b"v", b"once 1").result() == moved[1]
+    assert copy.submit(b"after 1", b"v", b"once 1").result() == moved[1]
     assert len(copy.log.overlay) == 4
     assert copy.add(b"next").sequence == 5
 
 
 def test_moved_hints_are_durable_and_moved_once() -> None:
     disk = node_disk()
-    copy = OpenLog(disk)
+    copy = HintLogFixture(disk)
     acknowledged = [copy.add(b"%d" % number) for number in range(3)]
     copy.settle(copy.log.epoch + (1 << 40), 0)
     moved = copy.pending()
-    again = OpenLog(disk.after_crash(LOST), incarnation=2)
+    again = HintLogFixture(disk.after_crash(LOST), incarnation=2)
     again.settle(acknowledged[0].epoch + (1 << 40), 0)
     assert again.pending() == moved
     assert again.log.epoch > moved[0].epoch
@@ -449,34 +456,34 @@ def test_hint_applied_under_its_old_id_is_not_moved() -> None:
     copy, _, after, foreign = copied()
     copy.machine.applied.add((after[0].epoch, after[0].sequence))
     copy.settle(foreign, 3)
-    assert [what(hint.op) for hint in copy.pending()] == [what(hint.op) for hint in after[1:]]
+    assert [key_and_value(hint.op) for hint in copy.pending()] == [key_and_value(hint.op) for hint in after[1:]]
 
 
 def test_forgotten_node_starts_anew_with_its_pending_hints() -> None:
-    opened = OpenLog(node_disk())
+    opened = HintLogFixture(node_disk())
     acknowledged = [opened.add(b"%d" % number) for number in range(4)]
     opened.settle(acknowledged[0].epoch, 2)
     opened.machine.at = 0, 0
     opened.log.forgotten()
     moved = opened.pending()
-    assert [what(hint.op) for hint in moved] == [what(hint.op) for hint in acknowledged[2:]]
+    assert [key_and_value(hint.op) for hint in moved] == [key_and_value(hint.op) for hint in acknowledged[2:]]
     assert [hint.sequence for hint in moved] == [1, 2]
     assert moved[0].epoch > acknowledged[0].epoch
 
 
 def test_restart_keeps_hints_pending_if_their_application_may_be_lost() -> None:
     disk = node_disk()
-    opened = OpenLog(disk)
+    opened = HintLogFixture(disk)
     acknowledged = [opened.add(b"%d" % number) for number in range(4)]
     opened.settle(acknowledged[0].epoch, 3, durable=False)
     assert opened.pending() == acknowledged[3:]
     acknowledged.append(opened.add(b"later"))
-    again = OpenLog(disk.after_crash(LOST), incarnation=2)
+    again = HintLogFixture(disk.after_crash(LOST), incarnation=2)
     assert again.pending() == acknowledged
 
 
 def test_duplicate_of_a_remembered_write_is_not_visible() -> None:
-    opened = OpenLog(node_disk())
+    opened = HintLogFixture(node_disk())
     opened.machine.keys.add(b"once")
     opened.add(b"k", b"again", b"once")
     assert opened.log.overlay.over(opened.machine, b"k") is None
@@ -484,17 +491,17 @@ def test_duplicate_of_a_remembered_write_is_not_visible() -> None:
 
 
 def test_keyed_writes_are_refused_while_too_many_keys_are_remembered() -> None:
-    opened = OpenLog(node_disk())
+    opened = HintLogFixture(node_disk())
     opened.machine.hint_keys_full = True
     with pytest.raises(Overloaded, match="idempotency keys"):
-        opened.ask(b"k", b"v", b"once")
+        opened.submit(b"k", b"v", b"once")
     assert opened.add(b"k").sequence == 1
 
 
 # -- what cannot be read
 
 
-def record(disk: CrashDisk, *contents: object) -> CrashDisk:
+def record(disk: SimDisk, *contents: object) -> SimDisk:
     journal = Journal.open(disk, DIRECTORY, segment_bytes=SEGMENT_BYTES)
     for content in contents:
         data = content if isinstance(content, bytes) else msgpack.packb(content)
@@ -528,7 +535,7 @@ def record(disk: CrashDisk, *contents: object) -> CrashDisk:
 def test_unknown_record_stops_the_start_with_exit_code_7(content) -> None:
     disk = record(node_disk(), [1 << 32, 1, [OP_PUT, b"k", b"v", 5, 0, None]], content)
     with pytest.raises(CorruptData) as refused:
-        OpenLog(disk, incarnation=2)
+        HintLogFixture(disk, incarnation=2)
     assert refused.value.exit_code == 7
     assert "intents" in refused.value.path
     assert "3" in refused.value.path
@@ -542,7 +549,7 @@ def test_the_records_of_this_build_are_read_back() -> None:
         [900, 4, 1, 0],
         [1 << 32, 2, [1, b"k", 6, 1, b"once"]],
     )
-    opened = OpenLog(disk, incarnation=2)
+    opened = HintLogFixture(disk, incarnation=2)
     assert [hint.stamp for hint in opened.pending()] == [Stamp(5, 0, "n1", 1), Stamp(6, 1, "n1", 2)]
     assert opened.clock.highest()[:2] == (900, 4)
     assert opened.log.retired
@@ -551,21 +558,21 @@ def test_the_records_of_this_build_are_read_back() -> None:
 @pytest.mark.parametrize("end", ["crash", "close"])
 def test_a_member_that_has_retired_is_retired_after_a_restart(end: str) -> None:
     disk = node_disk()
-    opened = OpenLog(disk)
+    opened = HintLogFixture(disk)
     opened.add(b"k")
     opened.log.retire(True)
     if end == "close":
         opened.close()
-    again = OpenLog(disk.after_crash(LOST), incarnation=2)
+    again = HintLogFixture(disk.after_crash(LOST), incarnation=2)
     assert again.log.retired
     assert len(again.pending()) == 1
     again.log.retire(False)
-    assert not OpenLog(again.disk.after_crash(LOST), incarnation=3).log.retired
+    assert not HintLogFixture(again.disk.after_crash(LOST), incarnation=3).log.retired
 
 
 def test_a_bit_flipped_in_an_acknowledged_record_stops_the_start() -> None:
     disk = node_disk()
-    opened = OpenLog(disk)
+    opened = HintLogFixture(disk)
     for number in range(5):
         opened.add(b"key %d" % number, b"a value that is there once")
     opened.close()
@@ -573,6 +580,6 @@ def test_a_bit_flipped_in_an_acknowledged_record_stops_the_start() -> None:
     path = f"{DIRECTORY}/{name}"
     disk.flip(path, disk.read(path).index(b"key 2"))
     with pytest.raises(CorruptData) as refused:
-        OpenLog(disk, incarnation=2)
+        HintLogFixture(disk, incarnation=2)
     assert refused.value.exit_code == 7
     assert refused.value.path == path

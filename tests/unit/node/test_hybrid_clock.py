@@ -6,13 +6,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.model.primitives import HybridClock, Stamp
-from tests.support.store.hint_logs import HandClock
+from tests.support.store.hint_logs import ManualClock
 
 DRIFT_MS = 100
 
 
-def make(wall: int = 1_000) -> tuple[HybridClock, HandClock]:
-    hand = HandClock(wall)
+def make(wall: int = 1_000) -> tuple[HybridClock, ManualClock]:
+    hand = ManualClock(wall)
     return HybridClock(hand, "n1", lambda: DRIFT_MS), hand
 
 
@@ -49,7 +49,7 @@ def test_remote_stamps_are_followed_only_up_to_the_drift_limit() -> None:
 
 def test_replicated_drift_limit_is_read_on_every_use() -> None:
     drift = [0]
-    clock = HybridClock(HandClock(1_000), "n1", lambda: drift[0])
+    clock = HybridClock(ManualClock(1_000), "n1", lambda: drift[0])
     clock.observe(Stamp(1_050, 0, "n9", 0))
     assert clock.highest().ms == 0
     drift[0] = 50

@@ -41,7 +41,7 @@ from kvstore.state.machine import Compacted, Machine
 from kvstore.state.new_cluster import REVISIONS_SKIPPED
 from kvstore.storage.backup_files import BackupDisk, Ending
 from kvstore.storage.disk import OsDisk, OsFile
-from tests.support.store.backups import busy_machine, write
+from tests.support.store.backups import busy_machine, write_backup
 from tests.support.store.machines import apply, hint_put, load
 
 MEMBERS = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
@@ -60,7 +60,7 @@ def made(path: str, target: Path, name: str = "n1", seed: int = 1, token: str = 
 
 def test_backup_describes_its_contents(tmp_path: Path) -> None:
     machine = busy_machine()
-    path = write(machine, tmp_path / "snapshots")
+    path = write_backup(machine, tmp_path / "snapshots")
     backup, state = verify(OsDisk(), path)
     assert inspect(OsDisk(), path) == backup
     assert (backup.revision, backup.keys, backup.leases, backup.compacted) == (machine.revision, len(machine), 1, 12)
@@ -73,7 +73,7 @@ def test_backup_describes_its_contents(tmp_path: Path) -> None:
 def test_backup_saved_by_etcdctl_is_accepted(tmp_path: Path, more: int) -> None:
     machine = busy_machine()
     apply(machine, put(b"long", random.Random(1).randbytes(more)), at=3_004)
-    path = Path(write(machine, tmp_path / "snapshots"))
+    path = Path(write_backup(machine, tmp_path / "snapshots"))
     plain, backup = inspect(BackupDisk(), str(path)), path.read_bytes()
     ending = Ending(len(backup))
     ending.add(backup)
@@ -86,7 +86,7 @@ def test_backup_saved_by_etcdctl_is_accepted(tmp_path: Path, more: int) -> None:
 
 def test_restored_cluster_keeps_the_state_and_skips_far_ahead(tmp_path: Path) -> None:
     machine = busy_machine()
-    made(write(machine, tmp_path / "snapshots"), tmp_path / "new")
+    made(write_backup(machine, tmp_path / "snapshots"), tmp_path / "new")
     state = opened(tmp_path / "new", "n1").machine
     assert state.digest == machine.digest
     whole = machine.range(b"", None, limit=10_000, bytes_max=1 << 30)
@@ -108,7 +108,7 @@ def test_streams_resume_at_their_positions(tmp_path: Path) -> None:
     apply(machine, add, add, add, at=5)
     apply(machine, consume(CONSUME_NEW, b"s", b"g", b"a", 2, 1_000, 0), at=6)
     apply(machine, stream(GROUP_ACK, b"s", b"g", (event_id(5, 0),)))
-    made(write(machine, tmp_path / "snapshots"), tmp_path / "new")
+    made(write_backup(machine, tmp_path / "snapshots"), tmp_path / "new")
     state = opened(tmp_path / "new", "n1").machine
     assert state.digest == machine.digest
     there = state.streams.get(b"s")
@@ -124,7 +124,7 @@ def test_streams_resume_at_their_positions(tmp_path: Path) -> None:
 
 def test_identifiers_issued_after_the_backup_are_never_reissued(tmp_path: Path) -> None:
     machine = busy_machine()
-    path = write(machine, tmp_path / "snapshots")
+    path = write_backup(machine, tmp_path / "snapshots")
     later = load(machine.snapshot())
     lease, session = (result.revision for result in apply(later, grant(1_000), open_session()))
     made(path, tmp_path / "new")
@@ -135,7 +135,7 @@ def test_identifiers_issued_after_the_backup_are_never_reissued(tmp_path: Path) 
 
 
 def test_restored_log_term_is_at_least_the_last_entry_term(tmp_path: Path) -> None:
-    made(write(busy_machine(), tmp_path / "snapshots"), tmp_path / "new")
+    made(write_backup(busy_machine(), tmp_path / "snapshots"), tmp_path / "new")
     journal = opened(tmp_path / "new", "n1").journal
     assert journal.term == journal.entries[-1][2] == 4
     assert journal.voted_for is None
@@ -143,7 +143,7 @@ def test_restored_log_term_is_at_least_the_last_entry_term(tmp_path: Path) -> No
 
 
 def test_members_of_one_restore_agree_on_a_new_cluster(tmp_path: Path) -> None:
-    path = write(busy_machine(), tmp_path / "snapshots")
+    path = write_backup(busy_machine(), tmp_path / "snapshots")
     for number, name in enumerate(MEMBERS):
         made(path, tmp_path / name, name, seed=number)
     found = [opened(tmp_path / name, name) for name in MEMBERS]
@@ -159,7 +159,7 @@ def test_members_of_one_restore_agree_on_a_new_cluster(tmp_path: Path) -> None:
 
 
 def test_nonempty_directory_is_left_alone(tmp_path: Path) -> None:
-    path = write(busy_machine(), tmp_path / "snapshots")
+    path = write_backup(busy_machine(), tmp_path / "snapshots")
     (tmp_path / "new").mkdir()
     (tmp_path / "new" / "mine").write_text("precious")
     for _ in range(2):
@@ -171,7 +171,7 @@ def test_nonempty_directory_is_left_alone(tmp_path: Path) -> None:
 
 
 def test_empty_volume_is_a_valid_restore_target(tmp_path: Path) -> None:
-    path = write(busy_machine(), tmp_path / "snapshots")
+    path = write_backup(busy_machine(), tmp_path / "snapshots")
     (tmp_path / "empty" / "lost+found").mkdir(parents=True)
     there = (tmp_path / "empty").stat().st_ino
     made(path, tmp_path / "empty")
@@ -195,7 +195,11 @@ class FullDisk(OsDisk):
 
 def test_incomplete_restore_blocks_startup_and_can_be_resumed(tmp_path: Path) -> None:
     machine = busy_machine()
-    path, new, bootstrap = write(machine, tmp_path / "snapshots"), tmp_path / "new", Bootstrap("n1", MEMBERS, "token")
+    path, new, bootstrap = (
+        write_backup(machine, tmp_path / "snapshots"),
+        tmp_path / "new",
+        Bootstrap("n1", MEMBERS, "token"),
+    )
     attempts = 0
     while True:
         try:
@@ -212,7 +216,7 @@ def test_incomplete_restore_blocks_startup_and_can_be_resumed(tmp_path: Path) ->
 
 def test_read_only_source_can_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Root may write to every file but those of a read-only file system, which is what this pretends."""
-    path = write(busy_machine(), tmp_path / "snapshots")
+    path = write_backup(busy_machine(), tmp_path / "snapshots")
     old_member(tmp_path / "old")
     kept = {file: file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()}
     really_open, really_access = os.open, os.access
@@ -237,7 +241,7 @@ def test_read_only_source_can_be_read(tmp_path: Path, monkeypatch: pytest.Monkey
 
 @pytest.mark.parametrize("damage", ["flip", "cut", "empty", "text"])
 def test_a_damaged_backup_is_refused_and_nothing_is_made(tmp_path: Path, damage: str) -> None:
-    path = Path(write(busy_machine(), tmp_path / "snapshots"))
+    path = Path(write_backup(busy_machine(), tmp_path / "snapshots"))
     data = bytearray(path.read_bytes())
     for place in range(0, len(data), 97) if damage == "flip" else [len(data) // 2]:
         broken = bytearray(data)
@@ -305,7 +309,7 @@ def test_failed_recovery_changes_nothing(tmp_path: Path) -> None:
 
 
 def test_a_backup_is_read_without_being_restored(tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
-    path = write(busy_machine(), tmp_path / "snapshots")
+    path = write_backup(busy_machine(), tmp_path / "snapshots")
 
     def kv(*arguments: str) -> tuple[int, bytes, bytes]:
         code = main.run(["snapshot", "get", path, *arguments])

@@ -40,8 +40,8 @@ Fill = Callable[[HintLedger], None]
 
 
 def two_ones(ledger: HintLedger) -> None:
-    ledger.note(b"1", one("a"))
-    ledger.note(b"2", one("b"))
+    ledger.record(b"1", one("a"))
+    ledger.record(b"2", one("b"))
 
 
 async def settled(fill: Fill, known: Mapping[str, tuple[str, int | None, str | None]]) -> tuple[HintLedger, list[str]]:
@@ -53,8 +53,8 @@ async def settled(fill: Fill, known: Mapping[str, tuple[str, int | None, str | N
 async def test_correct_history_has_no_violations() -> None:
     ledger, wrong = await settled(two_ones, {"a": ("committed", 4, None), "b": ("committed", 7, None)})
     assert wrong == []
-    assert ledger.judge(KEY, record(b"2", 7, 2), "n1") is None
-    assert not any(made.superseded for made in ledger.ones())
+    assert ledger.check_record(KEY, record(b"2", 7, 2), "n1") is None
+    assert not any(made.superseded for made in ledger.level_one_writes())
 
 
 @pytest.mark.parametrize(
@@ -62,21 +62,21 @@ async def test_correct_history_has_no_violations() -> None:
 )
 async def test_a_lost_doubled_or_altered_write_is_found(held: Record | None) -> None:
     ledger, _ = await settled(two_ones, {"a": ("committed", 4, None), "b": ("committed", 7, None)})
-    assert ledger.judge(KEY, held, "n1") is not None
+    assert ledger.check_record(KEY, held, "n1") is not None
 
 
 async def test_a_deleted_key_must_stay_away_and_versions_begin_anew() -> None:
     def fill(ledger: HintLedger) -> None:
         two_ones(ledger)
-        ledger.note(None, quorum(9))
+        ledger.record(None, quorum(9))
 
     ledger, wrong = await settled(fill, {"a": ("committed", 4, None), "b": ("superseded", None, None)})
     assert wrong == []
-    assert [made.superseded for made in ledger.ones()] == [False, True]
-    assert ledger.judge(KEY, None, "n1") is None
-    assert ledger.judge(KEY, record(b"2", 10, 1), "n1") is not None
-    ledger.note(b"3", quorum(11))
-    assert ledger.judge(KEY, record(b"3", 11, 1), "n1") is None
+    assert [made.superseded for made in ledger.level_one_writes()] == [False, True]
+    assert ledger.check_record(KEY, None, "n1") is None
+    assert ledger.check_record(KEY, record(b"2", 10, 1), "n1") is not None
+    ledger.record(b"3", quorum(11))
+    assert ledger.check_record(KEY, record(b"3", 11, 1), "n1") is None
 
 
 @pytest.mark.parametrize(

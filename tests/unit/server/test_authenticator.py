@@ -22,8 +22,8 @@ from kvstore.errors import TooManyTries, Unauthenticated
 from kvstore.model import commands
 from kvstore.model.auth import AUTH_ENABLE, USER_ADD, USER_DELETE, USER_PASSWORD
 from kvstore.model.commands import checked
-from tests.integration.memory_store import MemoryStore
-from tests.support.tokens import SECRET, Clocks, b64, key_set, made, oct_key
+from tests.support.security.tokens import SECRET, FakeClock, b64, key_set, make_token, oct_key
+from tests.support.servers.memory_store import MemoryStore
 
 PRIVATE = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
 OTHER = Ed25519PrivateKey.from_private_bytes(bytes(range(1, 33)))
@@ -43,9 +43,9 @@ def unsigned(header: dict[str, Any]) -> str:
 
 
 def test_both_signature_types_are_accepted() -> None:
-    assert tokens.read_jwt(made(), KEYS, "kvstore").user == "app"
-    assert tokens.read_jwt(made(PRIVATE, "EdDSA", "e"), KEYS, "kvstore").user == "app"
-    assert tokens.read_jwt(made(aud=["other", "kvstore"], nbf=time.time() - 5), KEYS, "kvstore").user == "app"
+    assert tokens.read_jwt(make_token(), KEYS, "kvstore").user == "app"
+    assert tokens.read_jwt(make_token(PRIVATE, "EdDSA", "e"), KEYS, "kvstore").user == "app"
+    assert tokens.read_jwt(make_token(aud=["other", "kvstore"], nbf=time.time() - 5), KEYS, "kvstore").user == "app"
 
 
 PUBLIC_PEM = PRIVATE.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
@@ -54,24 +54,24 @@ PUBLIC_PEM = PRIVATE.public_key().public_bytes(Encoding.PEM, PublicFormat.Subjec
 @pytest.mark.parametrize(
     "token",
     [
-        made(exp=None),
-        made(exp=time.time() - limits.TOKEN_CLOCK_S_MAX - 5),
-        made(exp=10**400),
-        made(exp=float("inf")),
-        made(nbf=time.time() + 3_600),
-        made(nbf=10**400),
-        made(iat=10**400),
-        made(aud=None),
-        made(aud="other"),
-        made(sub=None),
-        made(kid=None),
-        made(kid="unknown"),
-        made(b"another secret of at least 32 bytes"),
-        made(OTHER, "EdDSA", "e"),
+        make_token(exp=None),
+        make_token(exp=time.time() - limits.TOKEN_CLOCK_S_MAX - 5),
+        make_token(exp=10**400),
+        make_token(exp=float("inf")),
+        make_token(nbf=time.time() + 3_600),
+        make_token(nbf=10**400),
+        make_token(iat=10**400),
+        make_token(aud=None),
+        make_token(aud="other"),
+        make_token(sub=None),
+        make_token(kid=None),
+        make_token(kid="unknown"),
+        make_token(b"another secret of at least 32 bytes"),
+        make_token(OTHER, "EdDSA", "e"),
         # The algorithm is the key's, whatever the token says.
-        made(PRIVATE, "EdDSA", "h"),
-        made(SECRET, "HS256", "e"),
-        made(SECRET, "HS384", "h"),
+        make_token(PRIVATE, "EdDSA", "h"),
+        make_token(SECRET, "HS256", "e"),
+        make_token(SECRET, "HS384", "h"),
         unsigned({"alg": "none", "kid": "h"}),
         unsigned({"alg": "none", "kid": "e"}),
         unsigned({"alg": "HS256", "kid": "h"}),
@@ -139,7 +139,7 @@ def test_unsupported_keys_are_ignored_if_one_is_usable() -> None:
 
 
 def test_keys_are_reloaded_from_their_file(tmp_path: Path) -> None:
-    path, clocks = tmp_path / "keys.json", Clocks()
+    path, clocks = tmp_path / "keys.json", FakeClock()
     path.write_bytes(key_set(oct_key("h")))
     keys = KeyFile(str(path), clocks.monotonic)
     path.write_bytes(key_set(oct_key("h"), okp_key("e")))
@@ -160,7 +160,7 @@ def test_keys_are_reloaded_from_their_file(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("key", "mode", "said"), [("h", 0o604, 1), ("h", 0o640, 0), ("e", 0o644, 0)])
 def test_world_readable_secrets_file_causes_a_warning(tmp_path: Path, key: str, mode: int, said: int) -> None:
-    path, clocks = tmp_path / "keys.json", Clocks()
+    path, clocks = tmp_path / "keys.json", FakeClock()
     path.write_bytes(key_set(oct_key("h") if key == "h" else okp_key("e")))
     path.chmod(mode)
     with capture_logs() as logs:
@@ -178,7 +178,7 @@ class Guarded:
     def __init__(self, path: Path) -> None:
         path.write_bytes(key_set(oct_key("h")))
         self.path = path
-        self.clocks = Clocks()
+        self.clocks = FakeClock()
         self.store = MemoryStore()
         self.gate = Authenticator(self.store, keys=KeyFile(str(path), self.clocks.monotonic), clock=self.clocks)
         self.change(USER_ADD, "app", b"record")
@@ -186,7 +186,7 @@ class Guarded:
 
     def change(self, action: int, *arguments: Any) -> None:
         op = checked(commands.auth(action, *arguments), self.store.auth.revision)
-        assert self.store._apply(op).status == 0
+        assert self.store.apply(op).status == 0
 
     def short(self, lasts_s: float = 60.0) -> str:
         token = ShortToken("app", self.store.auth.users["app"].since, self.gate.now_s() + lasts_s)
@@ -203,7 +203,7 @@ def test_verified_credentials_are_cached(guarded: Guarded, monkeypatch: pytest.M
     for name in ("read_token", "read_jwt"):
         real = getattr(tokens, name)
         monkeypatch.setattr(tokens, name, lambda *asked, real=real: calls.append(asked[0]) or real(*asked))
-    for header in (guarded.short(), f"Bearer {made()}"):
+    for header in (guarded.short(), f"Bearer {make_token()}"):
         for _ in range(5):
             assert guarded.gate.caller(header).user == "app"
     assert len(calls) == 2
@@ -217,7 +217,7 @@ def test_cache_is_bounded_and_invalidated_by_time_key_password_user(
     for header in headers:
         guarded.gate.caller(header)
     assert len(guarded.gate.known) == 3
-    expiring, lasting, foreign = guarded.short(5), guarded.short(500), f"Bearer {made()}"
+    expiring, lasting, foreign = guarded.short(5), guarded.short(500), f"Bearer {make_token()}"
     for header in (expiring, lasting, foreign):
         guarded.gate.caller(header)
     guarded.clocks.s += 6
@@ -271,7 +271,7 @@ def test_user_name_is_derived_from_the_certificate(certificate: Any, user: str |
 
 
 def test_login_attempts_are_refilled_by_time_and_by_success() -> None:
-    clocks = Clocks()
+    clocks = FakeClock()
     tries = LoginThrottle(clocks.monotonic)
     for _ in range(limits.LOGIN_TRIES_MAX):
         tries.take("u", "1.2.3.4")
@@ -294,7 +294,7 @@ def test_login_attempts_are_refilled_by_time_and_by_success() -> None:
 
 def test_correct_password_does_not_lock_out_other_clients() -> None:
     """Each success is followed by as many tries as there can be."""
-    tries, under_way = LoginThrottle(Clocks().monotonic), 0
+    tries, under_way = LoginThrottle(FakeClock().monotonic), 0
     for _ in range(limits.PASSWORDS_WAITING_MAX):
         with contextlib.suppress(TooManyTries):
             while True:
@@ -308,7 +308,7 @@ def test_correct_password_does_not_lock_out_other_clients() -> None:
 
 
 def test_one_address_cannot_try_all_users(monkeypatch: pytest.MonkeyPatch) -> None:
-    clocks = Clocks()
+    clocks = FakeClock()
     tries = LoginThrottle(clocks.monotonic)
     for number in range(limits.LOGIN_ADDRESS_TRIES_MAX):
         tries.take(f"u{number}", "1.2.3.4")
@@ -321,7 +321,7 @@ def test_one_address_cannot_try_all_users(monkeypatch: pytest.MonkeyPatch) -> No
 
 async def log_in_at_once(users: list[str], *, right: bool) -> list[bool]:
     """Whether each login had its password checked."""
-    tries = LoginThrottle(Clocks().monotonic)
+    tries = LoginThrottle(FakeClock().monotonic)
 
     async def log_in(user: str) -> bool:
         try:

@@ -15,7 +15,7 @@ from kvstore.tls import authority
 from kvstore.tls.authority import CertError
 from kvstore.tls.certificates import Tls, names_of
 from kvstore.tls.reasons import REASONS, is_rejection, reason_of
-from tests.support.pki import Pki, made_days_ago
+from tests.support.security.pki import Pki, issued_days_ago
 
 
 def shown(path: Path) -> dict[str, Any]:
@@ -69,11 +69,11 @@ def test_certificates_have_the_requested_names_usages_and_lifetimes(tmp_path: Pa
 
 
 def test_a_certificate_never_outlives_its_ca_and_an_expired_ca_makes_none(tmp_path: Path) -> None:
-    with made_days_ago(1_700):
+    with issued_days_ago(1_700):
         pki = Pki(tmp_path)
     node, _ = pki.node("n1")
     assert shown(node)["notAfter"] == shown(pki.ca)["notAfter"]
-    with made_days_ago(1_900):
+    with issued_days_ago(1_900):
         authority.make_ca(tmp_path, force=True)
     with pytest.raises(CertError, match="the CA has expired"):
         pki.node("n1")

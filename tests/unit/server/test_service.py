@@ -17,7 +17,7 @@ from kvstore.model.results import APPLIED, OpResult
 from kvstore.node import queries
 from kvstore.node.awaited_writes import submit_future
 from kvstore.service import Service, Store
-from tests.integration.memory_store import MemoryStore
+from tests.support.servers.memory_store import MemoryStore
 
 # Arguments for every method of Store that can be awaited.
 CALLS: dict[str, tuple[tuple[Any, ...], dict[str, Any]]] = {
@@ -41,7 +41,7 @@ FOR_EVERY_USER = {
 
 
 def change_auth(node: MemoryStore, *change: Any) -> None:
-    assert node._apply(commands.checked(commands.auth(*change), node.auth.revision)).status == APPLIED
+    assert node.apply(commands.checked(commands.auth(*change), node.auth.revision)).status == APPLIED
 
 
 @pytest.fixture
@@ -121,9 +121,9 @@ async def test_a_write_is_checked_again_when_roles_change_under_it(
 async def test_a_write_gives_up_when_roles_change_in_every_round(node: MemoryStore, service: Service) -> None:
     def after_another_change(op: commands.Op) -> OpResult:
         change_auth(node, ROLE_ADD, f"role{node.auth.revision}")
-        return node._apply(op)
+        return node.apply(op)
 
-    node._judged = after_another_change
+    node.apply_submitted = after_another_change
     with pytest.raises(AuthChanged):
         await store_of(service, "alice").write(commands.put(b"a", b"v"), timeout_s=60)
     assert (len(node.calls), node.records) == (1 + limits.AUTH_ROUNDS_MAX, {})

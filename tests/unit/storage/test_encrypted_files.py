@@ -19,9 +19,8 @@ from kvstore.storage.encrypted_file import check_if_sealed, create_sealed, open_
 from kvstore.storage.journal import Journal
 from kvstore.storage.segments import last_by_other_key
 from kvstore.storage.snapshots import SnapshotStore, check_snapshot
-from tests.support.store.crash_disk import KEPT, LOST, CrashDisk
-from tests.support.store.journal_model import DIRECTORY, node_disk
-from tests.support.store.journal_records import RECORDS_AT, record_starts
+from kvstore.testing.disk import KEPT, LOST, SimDisk
+from tests.support.store.journal_model import DIRECTORY, RECORDS_AT, node_disk, record_starts
 from tests.support.store.snapshot_files import FRAMES, pieces, save
 from tests.support.store.vaults import key, ring, vault
 
@@ -32,11 +31,11 @@ CHUNK = limits.ENCRYPTED_CHUNK_BYTES
 MARKER = b"PLANTED-d1a7"
 
 
-def open_journal(disk: CrashDisk, keys: Vault) -> Journal:
+def open_journal(disk: SimDisk, keys: Vault) -> Journal:
     return Journal.open(disk, DIRECTORY, segment_bytes=SEGMENT_BYTES, vault=keys)
 
 
-def written(keys: Vault, groups: int = 4, size: int = 30) -> tuple[CrashDisk, Journal]:
+def written(keys: Vault, groups: int = 4, size: int = 30) -> tuple[SimDisk, Journal]:
     """A journal with groups of two entries, as a killed process leaves it."""
     disk = node_disk()
     journal = open_journal(disk, keys)
@@ -62,7 +61,7 @@ def sealed(data: bytes) -> list[tuple[int, int]]:
     return [(at, after) for (at, kind), (after, _) in itertools.pairwise(starts) if kind == form.KIND_SEALED]
 
 
-def rewrite(disk: CrashDisk, path: str, data: bytes) -> CrashDisk:
+def rewrite(disk: SimDisk, path: str, data: bytes) -> SimDisk:
     found = disk.after_crash(KEPT)
     found.open(path).pwrite(data, 0)
     found.open(path).sync()

@@ -11,14 +11,14 @@ from kvstore.model.membership import Configuration, Member
 from kvstore.storage.disk import OsDisk
 from kvstore.storage.journal import Journal, JournalFailed
 from kvstore.storage.journal_format import NOOP
-from tests.support.store.crash_disk import KEPT, LOST, CrashDisk
+from kvstore.testing.disk import KEPT, LOST, SimDisk
 from tests.support.store.journal_model import DIRECTORY, node_disk
 
 SEGMENT_BYTES = 8192 + 2048
 TWO = Configuration(5, (Member("n1", "a:1", "http://a", True, "id1"), Member("n2", "b:2", "http://b", False, "")))
 
 
-def open_journal(disk: CrashDisk, segment_bytes: int = SEGMENT_BYTES) -> Journal:
+def open_journal(disk: SimDisk, segment_bytes: int = SEGMENT_BYTES) -> Journal:
     return Journal.open(disk, DIRECTORY, segment_bytes=segment_bytes)
 
 
@@ -37,11 +37,11 @@ def compact(journal: Journal, index: int, keep_bytes: int) -> None:
         journal.sync()
 
 
-def segments(disk: CrashDisk) -> list[str]:
+def segments(disk: SimDisk) -> list[str]:
     return [name for name in disk.list(DIRECTORY) if name.endswith(".seg")]
 
 
-def fill_disk(disk: CrashDisk, left: int = 0) -> None:
+def fill_disk(disk: SimDisk, left: int = 0) -> None:
     disk.capacity_bytes -= disk.free_bytes("") - left
 
 

@@ -9,20 +9,19 @@ from kvstore.errors import CorruptData
 from kvstore.model.membership import Configuration
 from kvstore.storage import journal_format as form
 from kvstore.storage.journal import Journal
-from tests.support.store.crash_disk import KEPT, LOST, SECTOR_BYTES, CrashDisk
-from tests.support.store.journal_model import DIRECTORY, node_disk
-from tests.support.store.journal_records import RECORDS_AT, record_starts
+from kvstore.testing.disk import KEPT, LOST, SECTOR_BYTES, SimDisk
+from tests.support.store.journal_model import DIRECTORY, RECORDS_AT, node_disk, record_starts
 
 SEGMENT_BYTES = 8192 + 6144
 FIRST = f"{DIRECTORY}/{1:016d}.seg"
 SECOND = f"{DIRECTORY}/{2:016d}.seg"
 
 
-def open_journal(disk: CrashDisk) -> Journal:
+def open_journal(disk: SimDisk) -> Journal:
     return Journal.open(disk, DIRECTORY, segment_bytes=SEGMENT_BYTES)
 
 
-def written(groups: list[list[int]]) -> tuple[CrashDisk, Journal]:
+def written(groups: list[list[int]]) -> tuple[SimDisk, Journal]:
     """A journal with groups of entries of the given sizes, as a killed process leaves it."""
     disk = node_disk()
     journal = open_journal(disk)

@@ -13,7 +13,7 @@ from kvstore import limits
 from kvstore.errors import CorruptData, StorageFull
 from kvstore.storage.disk import OsDisk
 from kvstore.storage.snapshots import SnapshotStore
-from tests.support.store.crash_disk import KEPT, LOST, CrashDisk, Fate, PowerLoss
+from kvstore.testing.disk import KEPT, LOST, Fate, PowerLoss, SimDisk
 from tests.support.store.journal_model import node_disk
 from tests.support.store.snapshot_files import FRAMES, MEMBERS, pieces, save
 
@@ -24,7 +24,7 @@ def fates() -> list[Fate]:
     return [LOST, KEPT, *(random.Random(seed).randrange for seed in range(8))]
 
 
-def names(disk: CrashDisk) -> list[str]:
+def names(disk: SimDisk) -> list[str]:
     return disk.list(DIRECTORY)
 
 

@@ -1,0 +1,1 @@
+"""Running `kv` and checking its output."""

@@ -1,0 +1,1 @@
+"""Helpers for clusters of real processes."""

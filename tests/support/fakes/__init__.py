@@ -1,0 +1,1 @@
+"""Scripted and faulty stand-ins for servers, clients and transports."""

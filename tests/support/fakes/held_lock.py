@@ -1,0 +1,17 @@
+"""A stand-in for a lock that `kv lock` holds."""
+
+import asyncio
+
+
+class FakeHeldLock:
+    """A lock that has `remaining_seconds`; they pass only while somebody waits for the loss."""
+
+    def __init__(self, remaining_seconds: float = 60.0, *, passing: bool = False) -> None:
+        self.remaining_seconds = remaining_seconds
+        self._passing = passing
+
+    async def wait_lost(self, timeout_s: float | None = None) -> bool:
+        if not self._passing:
+            await asyncio.Event().wait()
+        self.remaining_seconds -= timeout_s or 0
+        return self.remaining_seconds <= 0

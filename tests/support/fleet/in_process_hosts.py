@@ -1,0 +1,125 @@
+"""Hosts that run deployments inside the process of a test, and their fixtures."""
+
+import asyncio
+import os
+import re
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from kvfleet import limits
+from kvfleet.controller.controller import Controller
+from kvfleet.deploy.deployments import Deployments
+from kvfleet.deploy.releases import (
+    DeploymentStatus,
+    DeploymentStrategy,
+    ServiceSpec,
+)
+from kvfleet.host.assignments import Assignments
+from kvfleet.process.logs import last_lines
+from kvfleet.process.runner import Assignment, Runner
+from kvfleet.registry.agent import Agent
+from kvfleet.registry.rows import Check
+from kvstore.client import AsyncClient
+from kvstore.state.records import record_of
+from tests.support.servers.http_server import HttpFixture
+from tests.support.steady import eventually
+
+RUN_AS = "root" if os.geteuid() == 0 else ""
+QUICK_STRATEGY = DeploymentStrategy(min_ready_s=0.0, deadline_s=60.0)
+SLEEPER = ServiceSpec(command="echo begins; exec sleep 1000", drain_s=0.0, strategy=QUICK_STRATEGY)
+# For a command that crashes: without a check it would count as healthy if the machine stalls before it has ended.
+NEVER_HEALTHY = Check(tcp=True)
+
+
+class Host:
+    """An agent with everything that it runs."""
+
+    def __init__(self, client: AsyncClient, directory: Path, name: str, services: tuple[str, ...]) -> None:
+        self.agent = Agent(client, directory / name, name=name, address="127.0.0.1")
+        self.runner = Runner(self.agent, directory / name, user=RUN_AS)
+        self.assignments = Assignments(
+            client, self.agent, self.runner, directory / name, services=services, labels={}, user=RUN_AS
+        )
+        self.controller = Controller(client, name, self.agent.registry)
+        self.stack = AsyncExitStack()
+
+    async def begin(self, local: Mapping[str, Assignment]) -> None:
+        await self.agent.begin()
+        self.stack.push_async_callback(self.agent.end)
+        self.stack.push_async_callback(self.runner.end)
+        await self.assignments.begin(local)
+        self.stack.push_async_callback(self.assignments.end)
+        await self.controller.begin()
+        self.stack.push_async_callback(self.controller.end)
+
+    async def wait_for_output(self, task_id: str, *lines: bytes) -> None:
+        """Waits until these are the last lines of an instance: it may count as ready before they are in its log."""
+        await eventually(lambda: last_lines(self.runner.supervisor.home(task_id), len(lines)) == [*lines])
+
+    def pids(self) -> dict[str, int | None]:
+        return {task: status.pid for task, (status, _) in self.runner.tasks().items() if status.state != "ended"}
+
+
+def stored_values(node: HttpFixture) -> bytes:
+    """All values that were ever put, without `TaskStatus.log`: an instance reports its last lines until it is ready."""
+    values = (record_of(after).value for _, _, after, _, _ in node.store.machine.changes(0, 100_000) if after)
+    return re.sub(rb'"log":\[.*?\]', b"", b"\n".join(values))
+
+
+@pytest.fixture
+async def client(node: HttpFixture) -> AsyncIterator[AsyncClient]:
+    host, port = node.server.address
+    async with AsyncClient([f"http://{host}:{port}"]) as client:
+        yield client
+
+
+@pytest.fixture
+async def hosts(client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable]:
+    for name, value in (
+        ("FLEET_PUBLISH_S_MIN", 0.01),
+        ("FLEET_LOOK_S", 0.05),
+        ("FLEET_CONTROL_S", 0.1),
+        ("FLEET_STEADY_S", 0.2),
+    ):
+        monkeypatch.setattr(limits, name, value)
+    monkeypatch.setattr(limits, "FLEET_CRASHES_MAX", 1)
+    monkeypatch.setattr("kvfleet.host.assignments._HAND_ON_S", 0.1)
+    running: list[Host] = []
+
+    async def start(
+        name: str, services: tuple[str, ...] = ("*",), local: Mapping[str, Assignment] | None = None
+    ) -> Host:
+        host = Host(client, tmp_path, name, services)
+        running.append(host)
+        await host.begin(local or {})
+        return host
+
+    yield start
+    for host in running:
+        await host.stack.aclose()
+    for host in running:
+        await asyncio.gather(*(host.runner.supervisor.end(task) for task in host.pids()))
+
+
+async def wait_until_placeable(*hosts: Host) -> None:
+    """Waits until the controller, which is one of `hosts`, can place instances on all of them."""
+    names = {host.agent.name for host in hosts}
+    await eventually(
+        lambda: any(
+            host.controller.leads and names <= host.controller._statuses.keys() & host.agent.registry.hosts.keys()
+            for host in hosts
+        )
+    )
+
+
+async def wait_until_connected(agent: Agent) -> None:
+    """Waits until an agent has its lease, follows the store, and has received its own row from it."""
+    await eventually(lambda: agent.lease and agent._followed and agent.name in agent._hosts)
+
+
+async def final_status(deployments: Deployments, name: str, number: int) -> DeploymentStatus:
+    async with asyncio.timeout(90):
+        return [each async for each in deployments.follow(name, number)][-1].status

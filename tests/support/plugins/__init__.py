@@ -1,0 +1,1 @@
+"""Plugins for pytest, and the event loop of in-process tests."""

@@ -1,0 +1,1 @@
+"""Certificates, tokens, and the expected permissions of every request."""

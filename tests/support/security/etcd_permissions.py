@@ -1,0 +1,81 @@
+"""The permission checks that etcd and this store must both pass."""
+
+from typing import Any
+
+import grpc
+
+from kvstore.etcd.proto import rpc_pb2
+from kvstore.etcd.records import span
+from tests.support.programs.etcd import Stub
+
+ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
+
+
+def watch_request(**fields: Any) -> rpc_pb2.WatchRequest:
+    return rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(**fields))
+
+
+READ, WRITE = 0, 1
+PERMISSION_CASES = [  # what is granted, a range that somebody asks for, and whether he may
+    ([(READ, "b", "d")], ("b", "d"), True),  # a range that is no prefix
+    ([(READ, "b", "d")], ("bx", "c"), True),
+    ([(READ, "b", "d")], ("c", ""), True),
+    ([(READ, "b", "d")], ("a", "d"), False),
+    ([(READ, "b", "d")], ("b", "dd"), False),
+    ([(READ, "b", "d")], ("b", "\0"), False),
+    ([(READ, "b", "d")], ("d", ""), False),
+    ([(READ, "a", "c"), (READ, "c", "e")], ("b", "d"), True),  # what several grants cover together
+    ([(READ, "a", "c"), (READ, "b", "e")], ("a", "e"), True),
+    ([(READ, "a", "c"), (READ, "cc", "e")], ("b", "d"), False),  # or almost
+    ([(READ, "a", ""), (READ, "c", "")], ("a", "d"), False),
+    ([(READ, "a", "c"), (WRITE, "c", "e")], ("b", "d"), False),
+    ([(READ, "b", "\0")], ("c", "\0"), True),
+    ([(READ, "\0", "\0")], ("\0", "\0"), True),
+]
+
+
+async def check_range_permissions(stub: Stub, cases: Any = PERMISSION_CASES) -> None:
+    """Reading and watching a range need the same permission: the user's grants together must cover all of it."""
+
+    async def call_auth(name: str, /, **members: Any) -> Any:
+        return await getattr(stub, name)(getattr(rpc_pb2, f"Auth{name}Request")(**members), metadata=root)
+
+    async def token(user: str) -> tuple[tuple[str, str]]:
+        request = rpc_pb2.AuthenticateRequest(name=user, password="a long password")
+        return (("token", (await stub.Authenticate(request)).token),)
+
+    root: tuple[tuple[str, str], ...] = ()
+    keys = [b"a", b"b", b"bx", b"c", b"d"]
+    await stub.DeleteRange(rpc_pb2.DeleteRangeRequest(**ALL_KEYS))
+    for key in keys:
+        first_revision = (await stub.put(key)).header.revision - len(keys) + 1
+    for user in ("root", "alice"):
+        await call_auth("UserAdd", name=user, password="a long password")
+    await call_auth("RoleAdd", name="root")
+    await call_auth("UserGrantRole", user="root", role="root")
+    await stub.AuthEnable(rpc_pb2.AuthEnableRequest())
+    root, alice = await token("root"), await token("alice")
+    for granted, (first, last), allowed in cases:
+        await call_auth("RoleAdd", name="r")
+        for kind, key, end in granted:
+            perm = {"permType": kind, "key": key.encode(), "range_end": end.encode()}
+            await call_auth("RoleGrantPermission", name="r", perm=perm)
+        await call_auth("UserGrantRole", user="alice", role="r")
+        key_range = {"key": first.encode(), "range_end": last.encode()}
+        start, end_of_all = span(**key_range)
+        in_range = [key for key in keys if start <= key and (end_of_all is None or key < end_of_all)]
+        expected = in_range if allowed else None
+
+        call = stub.Range(rpc_pb2.RangeRequest(**key_range), metadata=alice)
+        refused = await call.code() is grpc.StatusCode.PERMISSION_DENIED
+        read = None if refused else [kv.key for kv in (await call).kvs]
+        watch = stub.Watch(metadata=alice)
+        await watch.write(watch_request(**key_range, start_revision=first_revision))
+        if (await watch.read()).canceled:
+            seen = None
+        else:
+            seen = [event.kv.key for event in (await watch.read()).events] if in_range else []
+        watch.cancel()
+        assert (read, seen) == (expected, expected), (granted, first, last)
+        await call_auth("RoleDelete", role="r")
+    await stub.AuthDisable(rpc_pb2.AuthDisableRequest(), metadata=root)

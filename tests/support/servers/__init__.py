@@ -1,0 +1,1 @@
+"""The HTTP, Redis and etcd servers on loopback, backed by an in-memory store."""

@@ -1,0 +1,383 @@
+"""A store of one process's memory, for tests of the protocols: the real state machine, no consensus, no disk.
+
+Writes at level ONE stay pending until `commit_pending` is called, as on a node without a leader.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any
+
+from kvstore import write_failures
+from kvstore.errors import (
+    BadRequest,
+    DeadlineExceeded,
+    IdempotencyConflict,
+    InternalError,
+    KvError,
+    LeaseNotFound,
+    UpgradeIncomplete,
+)
+from kvstore.model import commands
+from kvstore.model.commands import Command, IdempotencyToken, Op, Origin
+from kvstore.model.features import DEADLINES, FEATURE_LEVEL
+from kvstore.model.primitives import Level, Stamp
+from kvstore.model.results import (
+    APPLIED,
+    IDEMPOTENCY_CONFLICT,
+    SUPERSEDED,
+    ClusterView,
+    LeaseAnswer,
+    MemberView,
+    OpResult,
+    ReadAnswer,
+    Receipt,
+    Record,
+)
+from kvstore.node import queries
+from kvstore.node.awaited_writes import write_one
+from kvstore.node.deadlines import Deadlines
+from kvstore.node.hinted.overlay import Overlay, OverlayEntry
+from kvstore.node.hinted.receipts import parse_receipt_id
+from kvstore.node.queries import Query, State
+from kvstore.node.store import Entry, Pending, Result, Written
+from kvstore.node.watches import Watch, Watched, Watches
+from kvstore.state.auth import Auth
+from kvstore.state.machine import Machine
+from kvstore.telemetry.logging import ProtocolTrace
+from kvstore.util.memory_budget import MemoryBudget
+
+EPOCH = 0xE1
+WALL_MS = 1_700_000_000_000
+_PUTS = (commands.OP_PUT, commands.OP_PUT_LEASED, commands.OP_PUT_TTL)
+
+
+class MemoryBackup:
+    """Backup bytes, read a thousand at a time. Reading fails at `fails_at`."""
+
+    index = 7
+    fails_at: int | None = None
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+        self.size = len(data)
+        self.open = True
+
+    async def read(self, offset: int) -> bytes:
+        assert self.open
+        if self.fails_at is not None and offset >= self.fails_at:
+            raise OSError("the disk is gone")
+        return self.data[offset : offset + 1_000]
+
+    def close(self) -> None:
+        self.open = False
+
+
+class MemoryStore:
+    """`fail` is raised by the next calls while it is set; `gate`, when set, holds calls until it opens."""
+
+    name = "n1"
+
+    def __init__(self) -> None:
+        self.machine = Machine()
+        self.budget = MemoryBudget(time.monotonic)
+        self.pending: list[Op] = []
+        self.committed_count = 0
+        self.counter = 0
+        self.has_older_member = False
+        self.now_ms = 0
+        """The expiry clock. It stands still unless a test moves it."""
+        self.trace = ProtocolTrace(self.name, lambda: WALL_MS)
+        self.alarms: list[dict[str, str]] = []
+        self.fail: Exception | None = None
+        self.gate: asyncio.Event | None = None
+        self.entered = asyncio.Event()
+        self.not_ready: str | None = None
+        self.calls: list[tuple[object, ...]] = []
+        self.watches: Watches | None = None
+        self.backup_bytes = b""
+        self.backups: list[MemoryBackup] = []
+        self.tasks: set[asyncio.Task[None]] = set()
+        self.collections_listeners: list[Any] = []
+        self.on_collections_changed = self.collections_listeners.append
+        self.listeners: list[Callable[[], None]] = []
+
+    # -- for tests
+
+    @property
+    def revision(self) -> int:
+        return self.machine.revision
+
+    @property
+    def records(self) -> dict[bytes, Record]:
+        """The committed records."""
+        return dict(self.machine.range(b"", None, limit=1_000_000, bytes_max=1 << 40)[0])
+
+    def clear(self) -> None:
+        for key in self.records:
+            self.apply(commands.delete(key))
+
+    def commit_pending(self) -> None:
+        """Commit the pending writes, as if there were a leader again."""
+        pending, self.pending = self.pending, []
+        if pending:
+            origin = Origin(self.name, EPOCH, 0, self.committed_count + 1)
+            self.committed_count += len(pending)
+            self._apply_entry(Command(commands.KIND_HINTS, pending, self._tick(), origin=origin))
+
+    def advance_log_time(self, ms: int) -> None:
+        """Advance log time by this much, with the next entry."""
+        self._apply_entry(
+            Command(commands.KIND_OPS, [], self.machine.last_stamp._replace(ms=self.machine.last_stamp.ms + ms))
+        )
+
+    # -- NodeStore
+
+    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
+        pending.ops, pending.level, pending.count = ops, level, len(ops)
+        timeout_s = at - asyncio.get_running_loop().time()
+
+        async def run() -> None:
+            results = [await self._execute(op, level, timeout_s) for op in ops]
+            pending.on_result(results, 0, Entry(0, 1, 1, self.name))
+
+        self._start(run())
+
+    async def _execute(self, op: Op, level: Level, timeout_s: float) -> Result:
+        body, idempotency_token = commands.split_token(commands.plain(op))
+        try:
+            if body[0] in _PUTS:
+                await self._record_call("put", body[1], level, body[3], idempotency_token, timeout_s)
+            elif body[0] == commands.OP_DELETE:
+                await self._record_call("delete", body[1], level, body[2], idempotency_token, timeout_s)
+            elif body[0] in (commands.OP_OPEN_SESSION, commands.OP_OPEN_SESSION_OF):
+                await self._record_call("open_session", timeout_s)
+            else:
+                await self._record_call("write", op, level, timeout_s)
+            return self._hint(body, idempotency_token) if level is Level.ONE else self.apply_submitted(op)
+        except KvError as error:
+            return error
+        except Exception:
+            return write_failures.error(write_failures.FAULT)
+
+    async def write(self, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> Written:
+        return await write_one(self, op, level, timeout_s)
+
+    async def view(self, query: Query[Any], *, level: Level = Level.QUORUM, timeout_s: float) -> Any:
+        if self.tasks:
+            await asyncio.sleep(0)  # writes that were submitted before go first
+        await self._record_call(query.name, query.key, level, query.min_revision, query.max_staleness_s, timeout_s)
+        return await queries.execute(query, lambda: self._state(level), asyncio.get_running_loop().time() + timeout_s)
+
+    def read(self, pending: Pending, key: bytes, level: Level, at: float) -> None:
+        pending.owner, pending.key, pending.level = self, key, level
+        self._start(self._when_fresh(pending, "get", key, level, None, None, at - asyncio.get_running_loop().time()))
+
+    def freshen(self, pending: Pending, level: Level, at: float) -> None:
+        self._start(self._when_fresh(pending, "freshen", level))
+
+    async def _when_fresh(self, pending: Pending, *call: object) -> None:
+        try:
+            await self._record_call(*call)
+        except Exception as error:
+            pending.on_error(error if isinstance(error, KvError) else InternalError("the node failed", read=True))
+        else:
+            pending.on_fresh()
+
+    def read_now(self, key: bytes, level: Level) -> ReadAnswer:
+        return queries.get(key).run(self._state(level))
+
+    def record_now(self, key: bytes, level: Level) -> Record | None:
+        return self._state(level).record(key)
+
+    async def keep_alive(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
+        """No lease ever expires here."""
+        await self._record_call("keep_alive", leases, timeout_s)
+        return [self.machine.leases.ttl_ms(lease) or 0 for lease in leases]
+
+    async def remaining_ms(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
+        return [self.machine.leases.ttl_ms(lease) or 0 for lease in leases]
+
+    async def lease(self, lease: int, *, timeout_s: float) -> LeaseAnswer:
+        (ttl_ms,) = await self.keep_alive([lease], timeout_s=timeout_s)
+        if not ttl_ms:
+            raise LeaseNotFound("the lease does not exist", read=True)
+        return LeaseAnswer(lease, ttl_ms, ttl_ms, tuple(self.machine.lease_keys(lease)))
+
+    async def wait_for_events(
+        self, after: Mapping[bytes, bytes], *, group: bytes | None = None, timeout_s: float
+    ) -> bool:
+        until = asyncio.get_running_loop().time() + timeout_s
+        while asyncio.get_running_loop().time() < until:
+            for name, event in after.items():
+                stream = self.machine.streams.get(name)
+                last_id = event if group is None or stream is None else stream.groups[group].last_id
+                if stream is not None and stream.newest_id > last_id:
+                    return True
+            await asyncio.sleep(0.005)
+        return False
+
+    async def receipt(self, text: str, *, timeout_s: float) -> Receipt:
+        await self._record_call("receipt", text, timeout_s)
+        node, epoch, number = parse_receipt_id(text)
+        result = self.machine.hint_result(node, epoch, number)
+        if result is None:
+            known = self.committed_count < number <= self.committed_count + len(self.pending)
+            lost = Receipt(text, Level.ONE, "unknown", None, "lost")
+            return Receipt(text, Level.ONE, "pending", None, None) if known else lost
+        if result.status in (SUPERSEDED, IDEMPOTENCY_CONFLICT):
+            return Receipt(
+                text, Level.ONE, "superseded", None, "conflict" if result.status == IDEMPOTENCY_CONFLICT else None
+            )
+        return Receipt(text, Level.ONE, "committed", result.revision if result.status == APPLIED else None, None)
+
+    async def watch(
+        self,
+        key: bytes,
+        *,
+        prefix: bool,
+        start: int | None,
+        within: tuple[bytes, bytes | None] | None = None,
+        timeout_s: float,
+    ) -> Watch:
+        await self._record_call("watch", key, prefix, start, timeout_s)
+        if self.watches is None:
+            loop = asyncio.get_running_loop()
+            self.watches = Watches(Deadlines(loop), self.budget, self)
+        return self.watches.open(Watched(key, prefix, within), self.revision + 1 if start is None else start)
+
+    async def backup(self, *, level: Level, timeout_s: float) -> "MemoryBackup":
+        await self._record_call("backup", level, timeout_s)
+        self.backups.append(MemoryBackup(self.backup_bytes))
+        return self.backups[-1]
+
+    @property
+    def auth(self) -> Auth:
+        return self.machine.auth
+
+    def on_auth_changed(self, listener: Callable[[], None]) -> None:
+        self.listeners.append(listener)
+
+    async def auth_reached(self, auth_revision: int, *, timeout_s: float) -> None:
+        if self.machine.auth.revision < auth_revision:
+            raise DeadlineExceeded("it was not reached in time", read=True)
+
+    def end_watches(self) -> None:
+        if self.watches is not None:
+            self.watches.close()
+
+    async def cluster(self) -> ClusterView:
+        applied = self.machine.applied_index
+        digest = {"index": applied, "value": f"{12_345:016x}"}
+        member = MemberView(
+            "n1",
+            "leader",
+            True,
+            True,
+            "http://127.0.0.1:8480",
+            "127.0.0.1:8481",
+            applied,
+            applied,
+            len(self.pending),
+            digest,
+        )
+        return ClusterView("c1", "n1", "n1", 3, applied, self.revision, [member], self.alarms)
+
+    async def add_member(self, name: str, peer: str, *, timeout_s: float) -> ClusterView:
+        await self._record_call("add_member", name, peer, timeout_s)
+        return await self.cluster()
+
+    async def remove_member(self, name: str, *, force: bool, timeout_s: float) -> tuple[ClusterView, int | None]:
+        await self._record_call("remove_member", name, force, timeout_s)
+        return await self.cluster(), 0
+
+    async def transfer_leader(self, name: str | None, *, timeout_s: float) -> ClusterView:
+        await self._record_call("transfer_leader", name, timeout_s)
+        return await self.cluster()
+
+    async def trace_lines(self, since: int, limit: int) -> bytes:
+        return self.trace.lines(since, limit)
+
+    data_bytes_max = 1 << 30
+
+    def ready(self) -> str | None:
+        return self.not_ready
+
+    def clock_ms(self) -> int:
+        return self.now_ms
+
+    def stamp(self) -> Stamp:
+        return Stamp(WALL_MS, self.counter, self.name, 0)
+
+    def observe_stamp(self, stamp: Stamp) -> None:
+        if stamp.ms <= WALL_MS:
+            self.counter = max(self.counter, stamp.counter)
+
+    # -- internals
+
+    async def _record_call(self, *call: object) -> None:
+        self.calls.append(call)
+        self.entered.set()
+        if self.gate is not None:
+            await self.gate.wait()
+        if self.fail is not None:
+            raise self.fail
+
+    def _tick(self) -> Stamp:
+        self.counter += 1
+        return self.stamp()
+
+    def _apply_entry(self, command: Command) -> list[OpResult]:
+        before = self.machine.auth.revision
+        results = self.machine.apply(self.machine.applied_index + 1, 3, command)
+        if self.machine.auth.revision != before:
+            for listener in self.listeners:
+                listener()
+        if self.watches is not None:
+            self.watches.applied()
+        self.machine.collections.notify(self.collections_listeners)
+        return results
+
+    def apply(self, op: Op) -> OpResult:
+        if op[0] == commands.OP_EXPIRE_KEYS and self.machine.feature_level < DEADLINES:
+            if self.has_older_member:
+                raise UpgradeIncomplete("n2 must be upgraded", missing=("n2",))
+            self.apply(commands.set_setting(FEATURE_LEVEL, DEADLINES))
+        clock = commands.ClockReading(self.now_ms) if self.machine.feature_level >= DEADLINES else None
+        return self._apply_entry(Command(commands.KIND_OPS, [op], self._tick(), clock=clock))[0]
+
+    def apply_submitted(self, op: Op) -> OpResult:
+        """Applies a submitted operation. Tests replace this method to interfere."""
+        return self.apply(op)
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+
+    def _state(self, level: Level) -> State:
+        overlay = None
+        if level is Level.ONE and self.pending:
+            overlay = Overlay()
+            for position, op in enumerate(self.pending):
+                value = op[2] if op[0] == commands.OP_PUT else None
+                overlay.add(op[1], OverlayEntry(position, Stamp(op[-3], op[-2], self.name, 0), value))
+        return State(self.machine, overlay, self.name, self.stamp(), self.now_ms)
+
+    def _hint(self, body: Op, idempotency_token: IdempotencyToken | None) -> str:
+        """Takes a write at level ONE, and returns its receipt."""
+        if (
+            body[0] not in (commands.OP_PUT, commands.OP_DELETE)
+            or body[-1] is not None
+            or isinstance(idempotency_token, tuple)
+        ):
+            raise BadRequest("a write at level one takes no condition and no session")
+        stamp, position = self._tick(), len(self.pending)
+        for number, known in enumerate(self.pending):
+            if idempotency_token is not None and known[-1] == idempotency_token:
+                if known[:-3] != body[:-1]:
+                    raise IdempotencyConflict("this idempotency key belongs to another request")
+                position = number
+        if position == len(self.pending):
+            self.pending.append((*body[:-1], stamp.ms, stamp.counter, idempotency_token))
+        return f"{self.name}.{EPOCH:x}.{self.committed_count + position + 1}"

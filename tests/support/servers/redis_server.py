@@ -1,0 +1,126 @@
+"""A Redis server on loopback with an in-memory store, and RESP2 connections to it."""
+
+import asyncio
+from typing import Any
+
+from hiredis import Reader, ReplyError
+
+from kvstore.model import commands
+from kvstore.redis import RedisServer
+from kvstore.redis.replies import MEANINGS
+from kvstore.telemetry.metrics import Metrics
+from tests.support.servers.memory_store import MemoryStore
+from tests.support.steady import PATIENCE_S, eventually
+
+
+class RedisConnection:
+    """A raw connection. Replies are bytes, and an error reply is returned as a ReplyError."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader = reader
+        self.writer = writer
+        self._parser = Reader()
+
+    def write(self, *words: bytes | str | int) -> None:
+        parts = [word if isinstance(word, bytes) else str(word).encode() for word in words]
+        self.writer.write(b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%b\r\n" % (len(p), p) for p in parts))
+
+    async def read(self) -> Any:
+        while (reply := self._parser.gets()) is False:
+            data = await asyncio.wait_for(self.reader.read(65_536), PATIENCE_S)
+            if not data:
+                raise EOFError
+            self._parser.feed(data)
+        return reply
+
+    async def call(self, *words: bytes | str | int) -> Any:
+        self.write(*words)
+        return await self.read()
+
+    async def closed(self) -> bool:
+        return await asyncio.wait_for(self.reader.read(1), 10) == b""
+
+    def close(self) -> None:
+        self.writer.close()
+
+
+class TextRedisConnection(RedisConnection):
+    """A connection that is called with text: `await redis("SET k v")` or `await redis("SET", "k", "v")`.
+
+    Replies are text, and an error reply is returned as "-ERR ...".
+    """
+
+    def __init__(self, reader, writer):
+        super().__init__(reader, writer)
+        self._parser = Reader(encoding="utf-8", replyError=lambda text: f"-{text}")
+
+    def write(self, *words):
+        super().write(*(words[0].split() if len(words) == 1 else words))
+
+    async def __call__(self, *words):
+        return await self.call(*words)
+
+    async def transaction(self, *queued):
+        """Send the commands between MULTI and EXEC, and return the reply to EXEC."""
+        for command in ("MULTI", *queued, "EXEC"):
+            self.write(command)
+        return [await self.read() for _ in range(len(queued) + 2)][-1]
+
+
+class RedisFixture:
+    """A Redis server with its store and metrics. It listens inside `async with`. `options` go to RedisServer."""
+
+    connection_class = RedisConnection
+
+    def __init__(self, **options: Any) -> None:
+        self.store = MemoryStore()
+        self.metrics = Metrics()
+        self.server = RedisServer(self.store, self.metrics, listen=("127.0.0.1", 0), **options)
+        self.connections: list[RedisConnection] = []
+
+    async def __aenter__(self):
+        await self.server.start()
+        return self
+
+    async def __aexit__(self, *_):
+        for connection in self.connections:
+            connection.close()
+        await self.server.close()
+
+    async def connect(self):
+        connection = self.connection_class(*await asyncio.open_connection(*self.server.address))
+        self.connections.append(connection)
+        return connection
+
+    def value(self, key: bytes) -> bytes | None:
+        record = self.store.records.get(key)
+        return None if record is None else record.value
+
+
+class TextRedisFixture(RedisFixture):
+    """A Redis server at the given feature level, with text connections."""
+
+    connection_class = TextRedisConnection
+
+    def __init__(self, level, **options):
+        super().__init__(drain_s=0.0, **options)
+        self.store.apply(commands.set_setting("feature_level", level))
+
+    async def blocked(self, command):
+        """Send a blocking command on a new connection, and return the connection once the command blocks."""
+        connection, waiters = await self.connect(), self.server._services.waiters
+        before = waiters.blocked
+        connection.write(command)
+        await eventually(lambda: waiters.blocked > before)
+        return connection
+
+    @property
+    def handouts(self):
+        return self.store.machine.collections.handouts
+
+
+def error_text(reply: object) -> str:
+    """The text of an error reply, which must begin with a documented error code."""
+    assert isinstance(reply, ReplyError), reply
+    assert str(reply).split(" ", 1)[0] in MEANINGS
+    return str(reply)
