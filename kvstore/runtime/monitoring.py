@@ -25,6 +25,7 @@ from kvstore.telemetry.metrics import Metrics, Value
 from kvstore.tls.expiry import expired_message
 from kvstore.tls.listener import CertificateReloader
 from kvstore.transport.peers import PeerTransport
+from kvstore.util.clock import SystemClock
 from kvstore.util.memory_budget import MemoryBudget
 
 log = structlog.get_logger("kvstore.node")
@@ -209,7 +210,7 @@ def disk(metrics: Metrics, node: Node, config: ServerConfig) -> None:
         return float(stats.f_frsize * stats.f_blocks)
 
     for name, read in (
-        ("kv_journal_sync_latest_max_seconds", lambda: node.engine.disk.latest_max_s(time.monotonic())),
+        ("kv_journal_sync_latest_max_seconds", lambda: node.engine.disk.latest_max_s(SystemClock.monotonic())),
         ("kv_journal_bytes", lambda: node.journal_bytes),
         ("kv_journal_since_snapshot_bytes", lambda: node.compaction.uncovered_bytes),
         ("kv_snapshot_log_limit_bytes", lambda: config.snapshot_log_bytes),

@@ -12,6 +12,7 @@ acknowledged operations that follow each other closely. A QUORUM read must not s
 
 - a key with a deadline (`check_deadlines`), once writes were served for its time to live plus `_LATE_NS`;
 - a leased key, once the cluster has served for `_LEASE_LATE_NS` since the last keepalive, without a gap or a fault.
+  Faults of wall clocks do not count, because they must not affect leases.
 """
 
 from bisect import bisect_right
@@ -27,6 +28,7 @@ _GAP_NS_MAX: Final = 200 * 10**6
 _LATE_NS: Final = 2 * 10**9
 # Twice the workload's longest time to live (a leadership transfer leaves no gap in served time), plus `_LATE_NS`.
 _LEASE_LATE_NS: Final = 6 * 10**9 + _LATE_NS
+_WALL_CLOCK_FAULTS: Final = "clock-"  # the prefix of their names
 
 
 class _ServedTime:
@@ -58,7 +60,7 @@ class Leases(Result):
 def check(history: History) -> Leases:
     """Check every leased key in the history."""
     served = _ServedTime(op for op in history.operations if op.linearizable)
-    faults = [fault.t_ns or 0 for fault in history.faults]
+    faults = [fault.t_ns or 0 for fault in history.faults if not fault.f.startswith(_WALL_CLOCK_FAULTS)]
 
     def is_late(renewals: Sequence[Operation], read_ns: int) -> bool:
         since_ns = read_ns - _LEASE_LATE_NS

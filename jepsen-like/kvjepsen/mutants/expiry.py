@@ -1,5 +1,6 @@
 """Mutants that disable rules of deadlines and leases, so that keys or leases expire early or late."""
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -89,6 +90,35 @@ def late_leases() -> Iterator[None]:
     """A keepalive gives a lease ten times its time to live."""
     renew = LeaseTimers.renew
     with mock.patch.object(LeaseTimers, "renew", lambda self, lease, seconds: renew(self, lease, 10 * seconds)):
+        yield
+
+
+@contextmanager
+def wall_clock_deadlines() -> Iterator[None]:
+    """The expiry clock runs on the wall clock, so deadlines move when that jumps."""
+    init = ExpiryClock.__init__
+    with mock.patch.object(ExpiryClock, "__init__", lambda self, _, *rest: init(self, lambda: time.time(), *rest)):
+        yield
+
+
+@contextmanager
+def wall_clock_leases() -> Iterator[None]:
+    """Lease timers run on the wall clock, so leases end early or late when that jumps."""
+    now = LeaseTimers._now
+    with mock.patch.object(LeaseTimers, "_now", lambda self: now(self) + time.time() - time.monotonic()):
+        yield
+
+
+@contextmanager
+def uptime_deadlines() -> Iterator[None]:
+    """The expiry clock is the leader's monotonic clock, which is correct only while all nodes share that clock."""
+    lead = ExpiryClock.lead
+
+    def lead_without_offset(self: ExpiryClock, *arguments: Any) -> None:
+        lead(self, *arguments)
+        self._led_offset_ms = 0.0
+
+    with mock.patch.object(ExpiryClock, "lead", lead_without_offset):
         yield
 
 

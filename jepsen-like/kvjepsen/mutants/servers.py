@@ -9,7 +9,14 @@ from typing import Any, Final, NamedTuple
 from unittest import mock
 
 from kvjepsen.mutants.events import given_and_forgotten, sent_once
-from kvjepsen.mutants.expiry import early_deadlines, late_deadlines, late_leases
+from kvjepsen.mutants.expiry import (
+    early_deadlines,
+    late_deadlines,
+    late_leases,
+    uptime_deadlines,
+    wall_clock_deadlines,
+    wall_clock_leases,
+)
 from kvjepsen.mutants.levels import all_at_a_majority, quorum_read_here, sessions_without_answers
 from kvjepsen.mutants.rules import vote_forgotten
 from kvjepsen.mutants.workers import worker_keeps_role, worker_reads_early
@@ -428,6 +435,9 @@ MUTANTS: Final[dict[str, tuple[Mutant, Hunt]]] = {
     "late-leases": (late_leases, Hunt(("lease",), ())),
     "early-deadlines": (early_deadlines, Hunt(("deadline",), ("kill-leader",), doors=(REDIS,))),
     "late-deadlines": (late_deadlines, Hunt(("deadline",), ("kill-leader",), doors=(REDIS,))),
+    "wall-clock-deadlines": (wall_clock_deadlines, Hunt(("deadline",), ("clock-set",), doors=(REDIS,))),
+    "wall-clock-leases": (wall_clock_leases, Hunt(("lease",), ("clock-jump",))),
+    "uptime-deadlines": (uptime_deadlines, Hunt(("deadline",), ("reboot", "transfer"), doors=(REDIS,))),
     "given-and-forgotten": (given_and_forgotten, Hunt(("events",), ("kill", "kill-leader"))),
     "sent-once": (sent_once, Hunt(("events",), ("webhook",))),
     "watch-ignored": (watch_ignored, Hunt(("register",), ("kill",), doors=(REDIS,))),

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from kvjepsen.nemesis.clocks import ClockDrift, ClockJump, ClockSet, Reboot
 from kvjepsen.nemesis.disks import BitFlip, DiskFull, SlowStorage, SlowSync, TornTail
 from kvjepsen.nemesis.fault import Fault
 from kvjepsen.nemesis.members import Lag, Membership
@@ -22,9 +23,6 @@ from kvjepsen.nemesis.network import (
 from kvjepsen.nemesis.overload import Overload
 from kvjepsen.nemesis.power import Power
 from kvjepsen.nemesis.processes import (
-    ClockDrift,
-    ClockJump,
-    ClockSet,
     Descriptors,
     Kill,
     KillAll,
@@ -69,6 +67,7 @@ FAULTS: Final[dict[str, Fault]] = {
         ClockJump(),
         ClockSet(),
         ClockDrift(),
+        Reboot(),
         Descriptors(),
         Lag(),
         SlowSync(),

@@ -1,8 +1,7 @@
-"""Process faults: kills, pauses, rolling restarts, descriptor exhaustion, clock errors and leadership transfers."""
+"""Process faults: kills, pauses, rolling restarts, descriptor exhaustion and leadership transfers."""
 
 import asyncio
 import time
-from abc import abstractmethod
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
@@ -139,68 +138,6 @@ class Transfer(Fault):
                     struck.effects.append(f"{view.leader} leads")
                 except (KvError, LocalError) as error:
                     field.progress(f"{target} does not lead yet: {error}")
-
-
-# Wall clocks that jump or drift, set through `kvjepsen.programs.fault_agent`. Monotonic time is unaffected.
-
-_JUMP_MS: Final = 8_000
-_SET_BY_MS: Final = (660_000, 6 * 3_600_000, 400 * 86_400_000)
-_DRIFT: Final = 0.25
-
-
-class _Clocks(Toggle):
-    needs = frozenset({Need.PROCESSES, Need.ORDERS})
-    sign = Sign.NODES
-    nodes_min = 1
-
-    @abstractmethod
-    def wrong(self, field: Field) -> tuple[float, float]:
-        """Return the clock's offset in ms and its rate."""
-
-    async def victims(self, field: Field) -> list[str]:
-        return await field.leader_or_minority()
-
-    async def start(self, field: Field, struck: Struck) -> None:
-        offset_ms, rate = self.wrong(field)
-        await field.order(struck.nodes, clock=[offset_ms, rate])
-        struck.detail = f"{offset_ms / 1_000:+.1f} s" if offset_ms else f"{rate - 1:+.0%}"
-        struck.effects.append(f"the clock of {', '.join(struck.nodes)} was wrong")
-
-    async def stop(self, field: Field, struck: Struck) -> None:
-        await field.order(struck.nodes, clock=[0.0, 1.0])
-
-
-class ClockJump(_Clocks):
-    """Makes clocks jump forwards or backwards, then restores them."""
-
-    name = "clock-jump"
-    title = "the wall clock of some nodes jumps by up to 8 s, and back"
-
-    def wrong(self, field: Field) -> tuple[float, float]:
-        return field.rng.uniform(0.1, 1) * _JUMP_MS * field.rng.choice((-1, 1)), 1.0
-
-
-class ClockSet(_Clocks):
-    """Simulates a bad time server that one, several or all nodes use."""
-
-    name = "clock-set"
-    title = "the wall clock of one, several or all nodes jumps by minutes, hours or a year, and back"
-
-    async def victims(self, field: Field) -> list[str]:
-        return field.rng.sample(field.names, field.rng.randint(1, len(field.names)))
-
-    def wrong(self, field: Field) -> tuple[float, float]:
-        return field.rng.choice(_SET_BY_MS) * field.rng.choice((-1, 1)), 1.0
-
-
-class ClockDrift(_Clocks):
-    """Makes clocks run too fast or too slow."""
-
-    name = "clock-drift"
-    title = "the wall clock of some nodes runs up to 25 % too fast or too slow"
-
-    def wrong(self, field: Field) -> tuple[float, float]:
-        return 0.0, 1.0 + field.rng.uniform(0.2, 1) * _DRIFT * field.rng.choice((-1, 1))
 
 
 # A minority runs out of file descriptors, so it can open no connections or files. Uses `kvjepsen.programs.fault_agent`.

@@ -13,8 +13,8 @@ by SIGUSR1. It confirms by writing the order's number to `done.json`.
     {"number": 7, "data_room": 65536}           let stored data grow by this many bytes; null restores the limit
     {"number": 8, "workers": "pause"}           kill, pause or resume all workers, or cut, heal or break their links
 
-The wall clock is patched where the node reads it, because under libfaketime 0.9.10 `time.sleep` of Python 3.11 fails
-with EINVAL. Monotonic time is unaffected.
+The wall clock is patched in the module `time`, because under libfaketime 0.9.10 `time.sleep` of Python 3.11 fails with
+EINVAL. `set_boot_clocks` sets both clocks of a stopped node for its next start.
 
 `order` sends an order to a node of a cluster started with `program=PROGRAM`. If KV_HELD_DISK is set, the node loses its
 unsynced data when it exits (kvjepsen.held_disk).
@@ -46,6 +46,7 @@ PROGRAM: Final = "kvjepsen.programs.fault_agent"
 
 _ORDER: Final = "order.json"
 _DONE: Final = "done.json"
+_BOOT_CLOCKS: Final = "boot-clocks.json"
 _ANSWER_S_MAX: Final = 10.0
 _POLL_S: Final = 0.01
 _PLAIN_SEND: Final = Leadership._send_entries
@@ -64,6 +65,15 @@ def order(cluster: Cluster, name: str, **what: Any) -> None:
         if time.monotonic() >= deadline:
             raise NotReady(f"{name} did not obey: {what}. Its log ends:\n{cluster.log_tail(name)}")
         time.sleep(_POLL_S)
+
+
+def set_boot_clocks(cluster: Cluster, name: str, wall_offset_ms: float, uptime_s: float) -> None:
+    """Set the clocks with which the stopped node `name` starts: the wall clock's offset, and the monotonic time.
+
+    The wall clock's offset applies to the next start only. The monotonic clock keeps its new origin.
+    """
+    offsets = [wall_offset_ms, uptime_s - SystemClock.monotonic()]
+    write_atomically(cluster.topology.home(name) / _BOOT_CLOCKS, json.dumps(offsets))
 
 
 class _Faults:
@@ -105,9 +115,24 @@ class _Faults:
             self._alter(wanted["alter"].encode())
         write_atomically(_DONE, json.dumps(wanted["number"]), durable=False)
 
-    def wall_ms(self, right_ms: int) -> int:
-        offset_ms, rate, since = self._clock
-        return right_ms + round(offset_ms + (rate - 1) * (time.monotonic() - since) * 1_000)
+    def install_clocks(self) -> None:
+        """Patch this process's clocks, starting from the offsets of `set_boot_clocks`, if any."""
+        real_time_ns, real_monotonic = time.time_ns, SystemClock.monotonic
+
+        def time_ns() -> int:
+            offset_ms, rate, since = self._clock
+            return real_time_ns() + round(offset_ms * 1e6 + (rate - 1) * (time.monotonic() - since) * 1e9)
+
+        time.time_ns, time.time = time_ns, lambda: time_ns() / 1e9
+        if not os.path.exists(_BOOT_CLOCKS):
+            return
+        with open(_BOOT_CLOCKS) as file:
+            wall_offset_ms, monotonic_offset_s = json.load(file)
+        write_atomically(_BOOT_CLOCKS, json.dumps([0, monotonic_offset_s]), durable=False)
+        self._clock = (wall_offset_ms, 1.0, time.monotonic())
+        # Workers are not patched, and must share the monotonic clock of their node.
+        if not os.environ.get("KV_WORKERS"):
+            SystemClock.monotonic = staticmethod(lambda: real_monotonic() + monotonic_offset_s)
 
     def room(self) -> None:
         if self.full:
@@ -166,10 +191,10 @@ def main() -> None:
     """Install the fault hooks and the SIGUSR1 handler, then run `kv`."""
     held_disk.install_if_wanted()
     faults = _Faults()
+    faults.install_clocks()
 
     plain_start, plain_sync, plain_allocate = Node.start, OsFile.sync, OsFile.allocate
-    plain_free, plain_wall = OsDisk.free_bytes, SystemClock.wall_ms
-    plain_start_pool = Pool.start
+    plain_free, plain_start_pool = OsDisk.free_bytes, Pool.start
 
     def start_pool(pool: Pool) -> None:
         faults.pools.append(pool)
@@ -191,9 +216,6 @@ def main() -> None:
     def free_bytes(disk: OsDisk, directory: str) -> int:
         return 0 if faults.full else plain_free(disk, directory)
 
-    def wall_ms(clock: SystemClock) -> int:
-        return faults.wall_ms(plain_wall(clock))
-
     def _send_entries(leadership: Leadership, peer: str, progress: Any, due: bool) -> bool:
         return faults.send_entries(leadership, peer, progress, due)
 
@@ -203,7 +225,6 @@ def main() -> None:
         (OsFile, sync),
         (OsFile, allocate),
         (OsDisk, free_bytes),
-        (SystemClock, wall_ms),
     ):
         setattr(owner, replaced.__name__, replaced)
     Pool.start = start_pool  # type: ignore[assignment, method-assign]

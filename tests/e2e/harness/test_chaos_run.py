@@ -91,6 +91,17 @@ def test_other_protocols_keep_their_guarantees_under_many_faults(scenario: str, 
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("scenario", ["deadlines", "expiry-clock-jumps", "expiry-reboots"])
+def test_keys_and_leases_expire_neither_early_nor_late(scenario: str, tmp_path: Path) -> None:
+    plan = read_scenario(scenario, {})
+    result = run(plan, tmp_path / "out", say=print, faults_min=len(plan.faults) + 1)
+    assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
+    assert (result.document["skipped"], result.document["not_reached"]) == ([], [])
+    counts = {check["check"]: check["counts"] for check in result.document["checks"]}
+    assert all(counts[check]["judged"] and counts[check]["expired"] for check in ("deadline", "lease"))
+
+
+@pytest.mark.long
 def test_a_power_loss_of_all_nodes_loses_nothing(tmp_path: Path) -> None:
     mounts = capabilities.no_mounts()
     if mounts:

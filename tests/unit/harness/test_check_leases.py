@@ -4,7 +4,7 @@ import pytest
 
 from kvjepsen.checking import leases
 from kvjepsen.checking.verdict import Verdict
-from kvjepsen.records import FINAL, GONE, Operation
+from kvjepsen.records import FINAL, GONE, Fault, Operation
 from tests.support.harness.histories import history, op
 
 # Times are in milliseconds: the key is attached at 0 with a TTL of 30 ms, and kept alive at 20.
@@ -78,3 +78,10 @@ def test_key_with_a_deadline_is_late_only_while_writes_are_served(outage: range,
 @pytest.mark.parametrize(("outage", "found"), [(range(0), {"too late"}), (range(8_000, 9_000), set())])
 def test_lease_is_late_only_without_a_gap_in_service(outage: range, found: set[str]) -> None:
     assert kinds(ATTACHED, KEPT, *served(12_000, outage), read(1, 11_910, 11_911)) == found
+
+
+@pytest.mark.parametrize(("fault", "found"), [("clock-set", {"too late"}), ("transfer", set()), ("reboot", set())])
+def test_wall_clock_fault_does_not_excuse_a_late_lease(fault: str, found: set[str]) -> None:
+    recorded = history(ATTACHED, KEPT, *served(12_000), read(1, 11_910, 11_911))
+    recorded.faults.append(Fault(10_000, 10 * 10**9, fault, "n1", None))
+    assert {finding.kind for finding in leases.check(recorded).findings} == found
