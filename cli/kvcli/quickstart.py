@@ -25,7 +25,7 @@ from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import FILE_NAME
 from kvjepsen.run.ledger import Audit, Ledger, RecordingClient, audit_by_range
-from kvjepsen.run.observer import Convergence, NotConverged, converge
+from kvjepsen.run.observer import Convergence, NotConverged, wait_converged
 from kvstore.errors import KvError, LocalError
 
 NODES: Final = 3
@@ -156,7 +156,7 @@ async def _import(cluster: Cluster, tree: Tree, story: Story, ledger: Ledger) ->
 
 async def _check(cluster: Cluster, story: Story, ledger: Ledger, prefixes: list[bytes]) -> None:
     output.message("waiting until all nodes have the same state")
-    story.convergence.append(await converge(cluster, timeout_s=60.0))
+    story.convergence.append(await wait_converged(cluster, timeout_s=60.0))
     output.message(f"reading {len(ledger):,} keys through {NODES} nodes, at QUORUM and at ONE")
     nodes = {node.name: node.http for node in cluster.topology.nodes}
     story.audits.append(await audit_by_range(ledger, nodes, prefixes))

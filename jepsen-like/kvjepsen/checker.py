@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvjepsen import limits
-from kvjepsen.checking.models import MODELS, Call, calls_of
-from kvjepsen.checking.revisions import Judgement, check_key
-from kvjepsen.checking.search import Outcome, search
+from kvjepsen.checking.models import MODELS, Call, to_calls
+from kvjepsen.checking.revisions import KeyResult, check_key
+from kvjepsen.checking.search import SearchResult, search
 from kvjepsen.checking.verdict import Verdict
-from kvjepsen.checking.witness import witness
+from kvjepsen.checking.witness import find_witness
 from kvjepsen.records import NEVER, History, Operation
 
 
@@ -47,7 +47,7 @@ class Witness(NamedTuple):
 class Linearizability:
     """The result of `check`. `keys` and `ops` are counts; `undecided` pairs each UNKNOWN key with the reason.
 
-    `failed` lists the keys that are not linearizable, and `witness` is for the key that fails earliest.
+    `failed` lists the keys that are not linearizable, and `find_witness` is for the key that fails earliest.
     """
 
     verdict: Verdict
@@ -74,50 +74,54 @@ def check(
 
     Raises UnknownOperation if the model does not support an operation, and Disagreement if the two checkers disagree.
     """
-    failed: dict[str | None, tuple[list[Call], Outcome]] = {}
+    failed: dict[str | None, tuple[list[Call], SearchResult]] = {}
     by_revision: dict[str | None, tuple[int, ...]] = {}
     undecided: list[tuple[str | None, str]] = []
     by_key = history.by_key()
     for key, operations in by_key.items():
-        calls = calls_of(operations, MODELS[model])
-        outcome, second = _check_key(calls, bounds, clock), _second(operations)
-        if Verdict.UNKNOWN not in (outcome.verdict, second.verdict) and outcome.verdict is not second.verdict:
+        calls = to_calls(operations, MODELS[model])
+        outcome, by_revisions = _search_key(calls, bounds, clock), _check_by_revisions(operations)
+        if (
+            Verdict.UNKNOWN not in (outcome.verdict, by_revisions.verdict)
+            and outcome.verdict is not by_revisions.verdict
+        ):
             raise Disagreement(
-                f"key {key!r}: {outcome.verdict} by search, {second.verdict} by revisions ({second.finding})"
+                f"key {key!r}: {outcome.verdict} by search, "
+                f"{by_revisions.verdict} by revisions ({by_revisions.finding})"
             )
         if outcome.verdict is Verdict.INVALID:
             failed[key] = (calls, outcome)
-        elif second.finding is not None:
-            by_revision[key] = second.finding.ops
-        elif Verdict.VALID not in (outcome.verdict, second.verdict):
+        elif by_revisions.finding is not None:
+            by_revision[key] = by_revisions.finding.ops
+        elif Verdict.VALID not in (outcome.verdict, by_revisions.verdict):
             undecided.append((key, outcome.reason))
         each()
-    found_witness = None
+    first_witness = None
     if failed:
         key = min(failed, key=lambda key: failed[key][1].reached)
         calls, outcome = failed[key]
-        found_witness = Witness(key, tuple(call.i for call in witness(calls, outcome.reached, clock=clock)))
+        first_witness = Witness(key, tuple(call.i for call in find_witness(calls, outcome.reached, clock=clock)))
     elif by_revision:
-        found_witness = Witness(*next(iter(by_revision.items())))
+        first_witness = Witness(*next(iter(by_revision.items())))
     invalid_keys = (*failed, *by_revision)
     verdict = Verdict.INVALID if invalid_keys else Verdict.UNKNOWN if undecided else Verdict.VALID
     return Linearizability(
-        verdict, model, len(by_key), len(history.operations), invalid_keys, tuple(undecided), found_witness
+        verdict, model, len(by_key), len(history.operations), invalid_keys, tuple(undecided), first_witness
     )
 
 
-def _second(operations: list[Operation]) -> Judgement:
+def _check_by_revisions(operations: list[Operation]) -> KeyResult:
     """The verdict from revisions; UNKNOWN if the history has none."""
     has_revisions = any(op.revision is not None or op.version is not None for op in operations)
-    return check_key(operations) if has_revisions else Judgement(Verdict.UNKNOWN)
+    return check_key(operations) if has_revisions else KeyResult(Verdict.UNKNOWN)
 
 
-def _check_key(calls: list[Call], bounds: Bounds, clock: Callable[[], float]) -> Outcome:
+def _search_key(calls: list[Call], bounds: Bounds, clock: Callable[[], float]) -> SearchResult:
     if len(calls) > bounds.ops_max:
-        return Outcome(Verdict.UNKNOWN, reason=f"{len(calls):,} operations, more than {bounds.ops_max:,}")
+        return SearchResult(Verdict.UNKNOWN, reason=f"{len(calls):,} operations, more than {bounds.ops_max:,}")
     width = concurrency(calls)
     if width > bounds.concurrent_max:
-        return Outcome(Verdict.UNKNOWN, reason=f"{width} operations at once, more than {bounds.concurrent_max}")
+        return SearchResult(Verdict.UNKNOWN, reason=f"{width} operations at once, more than {bounds.concurrent_max}")
     return search(calls, seconds_max=bounds.seconds_max, states_max=bounds.states_max, clock=clock)
 
 
@@ -125,8 +129,8 @@ def concurrency(calls: list[Call]) -> int:
     """Return the maximum number of concurrent calls, ignoring calls that never completed."""
     events = [(call.invoked, 1) for call in calls if call.ended != NEVER]
     events += [(call.ended, -1) for call in calls if call.ended != NEVER]
-    most = now = 0
+    peak = in_flight = 0
     for _, change in sorted(events):
-        now += change
-        most = max(most, now)
-    return most
+        in_flight += change
+        peak = max(peak, in_flight)
+    return peak

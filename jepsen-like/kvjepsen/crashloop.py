@@ -11,8 +11,8 @@ from typing import Final, NoReturn
 
 import click
 
-from kvjepsen.run.judge import EXIT_CODES
-from kvjepsen.run.observer import say
+from kvjepsen.run.evaluation import EXIT_CODES
+from kvjepsen.run.observer import print_progress
 from kvjepsen.run.plan import Plan
 from kvjepsen.run.runner import run
 from kvstore import limits
@@ -35,17 +35,17 @@ def main(kills: int, nodes: int, seed: int, directory: Path | None) -> NoReturn:
     where = Path(tempfile.mkdtemp(prefix="kv-crashloop-")) if directory is None else directory
     faults = ("kill", "kill-leader", "kill-starting")
     plan = Plan(title=f"{kills} kills", nodes=nodes, workloads=_WORKLOADS, faults=faults, seconds=10.0, seed=seed)
-    result = run(plan, where, say=say, faults_min=kills)
+    result = run(plan, where, log=print_progress, faults_min=kills)
     for check in result.document["checks"]:
         for finding in check["findings"]:
-            say(f"{check['check']}: {finding['kind']}: {finding['problem']}")
+            print_progress(f"{check['check']}: {finding['kind']}: {finding['problem']}")
     click.echo(
         f"{result.verdict}: {len(result.document['faults'])} kills, {result.document['operations']['ok']:,} operations"
     )
     if result.verdict == "passed" and directory is None:
         shutil.rmtree(where)
     else:
-        say(f"the report is {where / 'report.html'}")
+        print_progress(f"the report is {where / 'report.html'}")
     sys.exit(EXIT_CODES[result.verdict])
 
 

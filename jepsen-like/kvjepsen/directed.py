@@ -31,25 +31,25 @@ import click
 
 from kvcluster import lifecycle, probe
 from kvcluster.supervisor import Cluster, NodeEnded, NotReady
-from kvjepsen.mutants.servers import DIRECTED
+from kvjepsen.mutants.servers import DIRECTED_MUTANTS
 from kvjepsen.programs import fault_agent, mutant_server
 from kvjepsen.report.results import RunVerdict
-from kvjepsen.run.judge import EXIT_CODES
-from kvjepsen.run.observer import NoChange, Progress, in_thread, say
+from kvjepsen.run.evaluation import EXIT_CODES
+from kvjepsen.run.observer import NoNewLeader, Progress, in_thread, print_progress
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 
 _STEP_S_MAX: Final = 20.0
-_WATCH_S: Final = 1.5  # thirty heartbeats: a leader that commits by counting does so at the first
+_OBSERVE_S: Final = 1.5  # thirty heartbeats: a leader that commits by counting does so at the first
 _POLL_S: Final = 0.02
-_LOOK_S: Final = 1.0
+_READY_POLL_S: Final = 1.0
 _KEY: Final = b"figure8"
 _FIRST: Final = "n1"
 _SECOND: Final = "n2"
 
 
 @dataclass
-class Outcome:
+class Figure8Result:
     """The result of running the schedule `times` times.
 
     `shown`: how often n2 showed the write in step (c). `copies`: the nodes that held it then, summed over all rounds.
@@ -70,19 +70,19 @@ class Outcome:
         return "passed" if self.times > 0 and self.copies == 3 * self.times else "vacuous"
 
 
-async def figure8(cluster: Cluster, *, times: int, progress: Progress = lambda line: None) -> Outcome:
+async def figure8(cluster: Cluster, *, times: int, progress: Progress = lambda line: None) -> Figure8Result:
     """Run the schedule `times` times, stopping after the first round with a finding.
 
     `cluster` must have five ready nodes that run kvjepsen.programs.fault_agent or kvjepsen.programs.mutant_server.
     """
-    outcome = Outcome()
+    outcome = Figure8Result()
     try:
         for number in range(times):
             await _Schedule(cluster, outcome, number, progress).run()
             outcome.times += 1
             if outcome.findings:
                 break
-    except (NotReady, NoChange, KvError, LocalError) as error:
+    except (NotReady, NoNewLeader, KvError, LocalError) as error:
         outcome.problem = str(error) or type(error).__name__
     return outcome
 
@@ -90,7 +90,7 @@ async def figure8(cluster: Cluster, *, times: int, progress: Progress = lambda l
 class _Schedule:
     """One round of steps (a) to (d)."""
 
-    def __init__(self, cluster: Cluster, outcome: Outcome, number: int, progress: Progress) -> None:
+    def __init__(self, cluster: Cluster, outcome: Figure8Result, number: int, progress: Progress) -> None:
         self._cluster = cluster
         self._outcome = outcome
         self._progress = progress
@@ -99,40 +99,42 @@ class _Schedule:
         self._others = [name for name in cluster.topology.names if name not in (_FIRST, _SECOND)]
 
     async def run(self) -> None:
-        """Run all steps. Raises NotReady, NoChange."""
-        place = await self._begin()
-        await self._write_to_one(place)
-        third = await self._another_entry()
-        await self._older_majority(place, third)
+        """Run all steps. Raises NotReady, NoNewLeader."""
+        index = await self._prepare()
+        await self._replicate_to_one_follower(index)
+        third = await self._elect_and_kill_third()
+        await self._replicate_to_majority(index, third)
         await self._overwrite(third)
 
-    async def _begin(self) -> int:
+    async def _prepare(self) -> int:
         """Make n1 the leader, sync all nodes and restrict replication. Return the index of the next entry."""
         async with AsyncClient(self._cluster.topology.endpoints, sessions=False, timeout_s=_STEP_S_MAX) as client:
             if await in_thread(self._cluster.leader) != _FIRST:
                 await client.transfer_leader(_FIRST)
             await client.put(_KEY, self._before, level="all")
-        view = await self._until(_FIRST, lambda view: view["leader"] == _FIRST, "does not lead")
-        place = int(view["commit_index"]) + 1
-        await self._order(_FIRST, [_SECOND], None)
-        await self._order(_SECOND, self._others, place)
+        view = await self._wait_for_view(_FIRST, lambda view: view["leader"] == _FIRST, "does not lead")
+        index = int(view["commit_index"]) + 1
+        await self._restrict_replication(_FIRST, [_SECOND], None)
+        await self._restrict_replication(_SECOND, self._others, index)
         for name in self._others:
-            await self._order(name, [], None)
-        return place
+            await self._restrict_replication(name, [], None)
+        return index
 
-    async def _write_to_one(self, place: int) -> None:
+    async def _replicate_to_one_follower(self, index: int) -> None:
         """Step (a): replicate a write to n2 only, then pause n2 and kill n1."""
-        async with AsyncClient([self._http(_FIRST)], sessions=False, timeout_s=_STEP_S_MAX) as client:
+        async with AsyncClient([self._url(_FIRST)], sessions=False, timeout_s=_STEP_S_MAX) as client:
             writing = asyncio.create_task(client.put(_KEY, self._write))
-            await self._until(_FIRST, lambda view: _holds(view, _SECOND, place), f"has not sent {place} to {_SECOND}")
+            await self._wait_for_view(
+                _FIRST, lambda view: _has_replicated(view, _SECOND, index), f"has not sent {index} to {_SECOND}"
+            )
             await in_thread(self._cluster.pause, _SECOND)
             await in_thread(self._cluster.kill, _FIRST)
             with suppress(KvError, LocalError):
                 await writing
                 self._outcome.findings.append("a write was acknowledged that only two of five nodes had")
-        self._progress(f"(a) {_FIRST} is dead, {_SECOND} holds entry {place} alone")
+        self._progress(f"(a) {_FIRST} is dead, {_SECOND} holds entry {index} alone")
 
-    async def _another_entry(self) -> str:
+    async def _elect_and_kill_third(self) -> str:
         """Step (b): wait for a new leader, kill it, and return its name."""
         deadline = time.monotonic() + _STEP_S_MAX
         while time.monotonic() < deadline:
@@ -143,21 +145,21 @@ class _Schedule:
                     self._progress(f"(b) {name} was elected, notified no peer, and is dead")
                     return name
             await asyncio.sleep(_POLL_S)
-        raise NoChange(f"none of {', '.join(self._others)} leads after {_STEP_S_MAX:g} s")
+        raise NoNewLeader(f"none of {', '.join(self._others)} leads after {_STEP_S_MAX:g} s")
 
-    async def _older_majority(self, place: int, third: str) -> None:
+    async def _replicate_to_majority(self, index: int, third: str) -> None:
         """Step (c): let n2 replicate the old write to a majority, and record whether a read shows it."""
         left = [name for name in self._others if name != third]
         await in_thread(self._cluster.resume, _SECOND)
-        await self._until(
+        await self._wait_for_view(
             _SECOND,
-            lambda view: view["leader"] == _SECOND and all(_holds(view, name, place) for name in left),
-            f"does not lead, or has not sent entry {place} to {', '.join(left)}",
+            lambda view: view["leader"] == _SECOND and all(_has_replicated(view, name, index) for name in left),
+            f"does not lead, or has not sent entry {index} to {', '.join(left)}",
         )
         self._outcome.copies += 3
-        self._progress(f"(c) {_SECOND}, {', '.join(left)} hold entry {place}, of an older term than {_SECOND} leads in")
-        deadline = time.monotonic() + _WATCH_S
-        async with AsyncClient([self._http(_SECOND)], sessions=False) as client:
+        self._progress(f"(c) {_SECOND}, {', '.join(left)} hold entry {index}, of an older term than {_SECOND} leads in")
+        deadline = time.monotonic() + _OBSERVE_S
+        async with AsyncClient([self._url(_SECOND)], sessions=False) as client:
             while time.monotonic() < deadline:
                 with suppress(KvError, LocalError):
                     if await client.get_value(_KEY, level="one", timeout_s=1.0) == self._write:
@@ -170,15 +172,15 @@ class _Schedule:
         """Step (d): let `third` overwrite the write, then check every node's final value."""
         await in_thread(self._cluster.kill, _SECOND)
         await in_thread(self._cluster.start, third)
-        if not await self._ready(self._others):
+        if not await self._wait_ready(self._others):
             return
         for name in (_FIRST, _SECOND):
             await in_thread(self._cluster.start, name)
-        if not await self._ready(self._cluster.topology.names):
+        if not await self._wait_ready(self._cluster.topology.names):
             return
         self._progress(f"(d) {third} came back and leads; all are up again")
         for name in self._cluster.topology.names:
-            async with AsyncClient([self._http(name)], sessions=False, timeout_s=_STEP_S_MAX) as client:
+            async with AsyncClient([self._url(name)], sessions=False, timeout_s=_STEP_S_MAX) as client:
                 found = await client.get_value(_KEY)
             if found != self._before:
                 self._outcome.findings.append(f"{name} holds {found!r} in the end, not {self._before!r}")
@@ -187,12 +189,12 @@ class _Schedule:
                     f"{_SECOND} showed {self._write!r}, and {name} holds {found!r} in the end"
                 )
 
-    async def _ready(self, names: Sequence[str]) -> bool:
+    async def _wait_ready(self, names: Sequence[str]) -> bool:
         """Wait until the nodes are ready. Return False if one has committed an entry that its leader lacks."""
         deadline = time.monotonic() + _STEP_S_MAX
         while True:
             try:
-                await in_thread(self._cluster.wait_ready, names, _LOOK_S)
+                await in_thread(self._cluster.wait_ready, names, _READY_POLL_S)
             except NodeEnded:
                 raise
             except NotReady:
@@ -206,34 +208,36 @@ class _Schedule:
             else:
                 return True
 
-    async def _order(self, name: str, to: Sequence[str], upto: int | None) -> None:
-        await in_thread(fault_agent.order, self._cluster, name, entries=[list(to), upto])
+    async def _restrict_replication(self, name: str, to: Sequence[str], upto: int | None) -> None:
+        await in_thread(fault_agent.send_command, self._cluster, name, entries=[list(to), upto])
 
-    def _http(self, name: str) -> str:
+    def _url(self, name: str) -> str:
         return self._cluster.topology.node(name).http
 
-    async def _until(self, name: str, wanted: Callable[[dict[str, Any]], bool], otherwise: str) -> dict[str, Any]:
-        """Poll the cluster view of node `name` until it satisfies `wanted`, and return it."""
+    async def _wait_for_view(
+        self, name: str, condition: Callable[[dict[str, Any]], bool], failure: str
+    ) -> dict[str, Any]:
+        """Poll the cluster view of node `name` until it satisfies `condition`, and return it."""
         deadline = time.monotonic() + _STEP_S_MAX
         while True:
             view = await in_thread(probe.cluster_view, self._cluster.topology.node(name))
-            if view is not None and wanted(view):
+            if view is not None and condition(view):
                 return view
             if time.monotonic() >= deadline:
-                raise NoChange(f"{name} {otherwise} after {_STEP_S_MAX:g} s; it says {view}")
+                raise NoNewLeader(f"{name} {failure} after {_STEP_S_MAX:g} s; it says {view}")
             await asyncio.sleep(_POLL_S)
 
 
-def _holds(view: dict[str, Any], name: str, place: int) -> bool:
-    """Whether the leader that gave `view` knows the entry at `place` to be durable at `name`."""
-    return any(each["name"] == name and (each["match_index"] or 0) >= place for each in view["members"])
+def _has_replicated(view: dict[str, Any], name: str, index: int) -> bool:
+    """Whether the leader that gave `view` knows the entry at `index` to be durable at `name`."""
+    return any(each["name"] == name and (each["match_index"] or 0) >= index for each in view["members"])
 
 
-def conduct(directory: Path, times: int, mutant: str | None, progress: Progress) -> Outcome:
+def run_on_new_cluster(directory: Path, times: int, mutant: str | None, progress: Progress) -> Figure8Result:
     """Run the schedule on a new five-node cluster, optionally with a mutant. Keep data and logs unless it passes."""
-    env = {} if mutant is None else {mutant_server.VARIABLE: mutant}
+    env = {} if mutant is None else {mutant_server.ENV_VARIABLE: mutant}
     program = fault_agent.PROGRAM if mutant is None else mutant_server.PROGRAM
-    outcome = Outcome(problem="the nodes did not start")
+    outcome = Figure8Result(problem="the nodes did not start")
     try:
         cluster = lifecycle.bring_up(directory, 5, progress=progress, env=env, program=program)
         outcome = asyncio.run(figure8(cluster, times=times, progress=progress))
@@ -244,7 +248,9 @@ def conduct(directory: Path, times: int, mutant: str | None, progress: Progress)
 
 @click.command()
 @click.option("--times", type=click.IntRange(1), default=1, show_default=True)
-@click.option("--mutant", type=click.Choice(list(DIRECTED)), help="Build this bug into the nodes: it has to be found.")
+@click.option(
+    "--mutant", type=click.Choice(list(DIRECTED_MUTANTS)), help="Build this bug into the nodes: it has to be found."
+)
 @click.option(
     "--dir", "directory", type=click.Path(path_type=Path), help="Of the cluster. A new one is made if not given."
 )
@@ -253,12 +259,12 @@ def main(times: int, mutant: str | None, directory: Path | None) -> NoReturn:
 
     Exit code 0 if the run passed, 1 if it failed, 5 if it was vacuous. The directory is deleted after a pass.
     """
-    where = Path(tempfile.mkdtemp(prefix="kv-figure8-")) if directory is None else directory
-    outcome = conduct(where, times, mutant, say)
+    run_directory = Path(tempfile.mkdtemp(prefix="kv-figure8-")) if directory is None else directory
+    outcome = run_on_new_cluster(run_directory, times, mutant, print_progress)
     for line in [*outcome.findings, *([] if outcome.problem is None else [outcome.problem])]:
-        say(line)
+        print_progress(line)
     if outcome.verdict != "passed":
-        say(f"data and logs are kept in {where}")
+        print_progress(f"data and logs are kept in {run_directory}")
     click.echo(
         f"{outcome.verdict}: {outcome.times} times, {outcome.copies} copies of the older write as its leader counted; "
         f"it was shown to a reader {outcome.shown} times"

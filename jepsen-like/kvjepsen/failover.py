@@ -55,15 +55,15 @@ class Failover:
         self._writers = writers
         self._attempt_s = attempt_s
         self._progress = progress
-        self._stem = f"bench/{secrets.token_hex(4)}/"
-        self._awaited: asyncio.Future[float] | None = None
-        self._stopped = 0.0
-        self._client = _Client()
+        self._key_prefix = f"bench/{secrets.token_hex(4)}/"
+        self._first_acknowledgement: asyncio.Future[float] | None = None
+        self._leader_stopped_s = 0.0
+        self._client = _OrdinaryClient()
 
     async def run(self, kills: int, pauses: int) -> None:
         """Run the kill rounds, then the pause rounds, and wait for every node to catch up. Raises NotReady."""
         endpoints = self._cluster.topology.endpoints
-        keys = [f"{self._stem}{number}".encode() for number in range(self._writers * len(endpoints))]
+        keys = [f"{self._key_prefix}{number}".encode() for number in range(self._writers * len(endpoints))]
         async with AsyncExitStack() as stack:
             # Each client uses one node and does not retry: failing over would hide whether that node has noticed the
             # fault, and an attempt must not outlast its deadline.
@@ -73,27 +73,27 @@ class Failover:
                 )
                 for url in endpoints
             ]
-            anywhere = await stack.enter_async_context(AsyncClient(endpoints))
+            admin_client = await stack.enter_async_context(AsyncClient(endpoints))
             tasks = [
                 asyncio.create_task(self._write(clients[number % len(clients)], key)) for number, key in enumerate(keys)
             ]
             ordinary = await stack.enter_async_context(AsyncClient(endpoints))
-            keys.append(f"{self._stem}client".encode())
+            keys.append(f"{self._key_prefix}client".encode())
             tasks.append(asyncio.create_task(self._client.write(ordinary, keys[-1])))
             try:
                 plan: tuple[tuple[Fault, int], ...] = (("kill", kills), ("pause", pauses))
                 for fault, rounds in plan:
                     for number in range(rounds):
-                        await self._round(fault, anywhere)
+                        await self._round(fault, admin_client)
                         self._progress(f"{fault} {number + 1} of {rounds}: {self.gaps_s[fault][-1] * 1000:.0f} ms")
-                await self._until_caught_up(anywhere)
+                await self._wait_caught_up(admin_client)
             finally:
                 for task in tasks:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
             for key in keys:
                 with suppress(NotFound):
-                    await anywhere.delete(key)
+                    await admin_client.delete(key)
 
     def to_json(self) -> dict[str, Any]:
         """Return the document for `-o json`. Times are in seconds, and null if there was no round."""
@@ -102,28 +102,31 @@ class Failover:
             "nodes": len(self._cluster.topology.nodes),
             "writers": self._writers * len(self._cluster.topology.nodes),
             "attempt_s": self._attempt_s,
-            "kills": _summary(self.gaps_s["kill"]),
-            "pauses": _summary(self.gaps_s["pause"]),
+            "kills": _summarize_gaps(self.gaps_s["kill"]),
+            "pauses": _summarize_gaps(self.gaps_s["pause"]),
             "client": {
-                "kills": _summary(self.client_gaps_s["kill"]),
-                "pauses": _summary(self.client_gaps_s["pause"]),
+                "kills": _summarize_gaps(self.client_gaps_s["kill"]),
+                "pauses": _summarize_gaps(self.client_gaps_s["pause"]),
             },
         }
 
     async def _round(self, fault: Fault, client: AsyncClient) -> None:
-        await self._until_caught_up(client)
+        await self._wait_caught_up(client)
         # Inject the fault at a random point between heartbeats, after connections are established.
         await asyncio.sleep(random.uniform(*_SETTLE_S))
         leader = await in_thread(self._cluster.wait_leader)
-        self._client.watch()
+        self._client.start_measurement()
         since = time.monotonic()
         await in_thread(self._cluster.kill if fault == "kill" else self._cluster.pause, leader)
         # A write that began before this point may still have been served by the old leader.
-        self._stopped, self._awaited = time.monotonic(), asyncio.get_running_loop().create_future()
+        self._leader_stopped_s, self._first_acknowledgement = (
+            time.monotonic(),
+            asyncio.get_running_loop().create_future(),
+        )
         try:
             async with asyncio.timeout(_GAP_S_MAX):
-                acknowledged = await self._awaited
-                client_gap_s = await self._client.gap_s(self._stopped)
+                acknowledged = await self._first_acknowledgement
+                client_gap_s = await self._client.gap_s(self._leader_stopped_s)
         except TimeoutError:
             raise NotReady(f"no write was acknowledged {_GAP_S_MAX:g} s after {leader} had failed") from None
         finally:
@@ -143,10 +146,14 @@ class Failover:
                 await asyncio.sleep(RETRY_S)
                 continue
             self.acknowledged += 1
-            if self._awaited is not None and not self._awaited.done() and begun > self._stopped:
-                self._awaited.set_result(time.monotonic())
+            if (
+                self._first_acknowledgement is not None
+                and not self._first_acknowledgement.done()
+                and begun > self._leader_stopped_s
+            ):
+                self._first_acknowledgement.set_result(time.monotonic())
 
-    async def _until_caught_up(self, client: AsyncClient) -> None:
+    async def _wait_caught_up(self, client: AsyncClient) -> None:
         """Wait until every node is ready and has applied everything that was committed when the wait began."""
         names = self._cluster.topology.names
         deadline = time.monotonic() + _CAUGHT_UP_S_MAX
@@ -164,23 +171,25 @@ class Failover:
             await asyncio.sleep(_POLL_S)
 
 
-class _Client:
+class _OrdinaryClient:
     """The ordinary client: writes sequentially and tracks the longest time between acknowledgements."""
 
     def __init__(self) -> None:
         self._acknowledged = time.monotonic()
         self._longest_s = 0.0
-        self._after: asyncio.Future[float] | None = None
-        self._stopped = math.inf
+        self._gap_future: asyncio.Future[float] | None = None
+        self._leader_stopped_s = math.inf
 
-    def watch(self) -> None:
+    def start_measurement(self) -> None:
         """Start a new measurement."""
-        self._longest_s, self._after, self._stopped = 0.0, None, math.inf
+        self._longest_s, self._gap_future, self._leader_stopped_s = 0.0, None, math.inf
 
     async def gap_s(self, stopped: float) -> float:
-        """Wait for the acknowledgement of a write begun after `stopped`, and return the longest gap since `watch`."""
-        self._stopped, self._after = stopped, asyncio.get_running_loop().create_future()
-        return await self._after
+        """Wait for the acknowledgement of a write begun after `stopped`, and return the longest gap since
+        `start_measurement`.
+        """
+        self._leader_stopped_s, self._gap_future = stopped, asyncio.get_running_loop().create_future()
+        return await self._gap_future
 
     async def write(self, client: AsyncClient, key: bytes) -> None:
         """Write until cancelled."""
@@ -194,11 +203,11 @@ class _Client:
             now = time.monotonic()
             self._longest_s = max(self._longest_s, now - self._acknowledged)
             self._acknowledged = now
-            if self._after is not None and not self._after.done() and begun > self._stopped:
-                self._after.set_result(self._longest_s)
+            if self._gap_future is not None and not self._gap_future.done() and begun > self._leader_stopped_s:
+                self._gap_future.set_result(self._longest_s)
 
 
-def _summary(gaps_s: list[float]) -> dict[str, Any]:
+def _summarize_gaps(gaps_s: list[float]) -> dict[str, Any]:
     ordered = sorted(round(gap, 3) for gap in gaps_s)
     return {
         "rounds": len(ordered),

@@ -22,11 +22,11 @@ from kvjepsen.records import UNMET, Event, History, Line, Pairing
 from kvstore.errors import LocalError
 from kvstore.util.text_files import NotText, without_mark
 
-_GZIP: Final = b"\x1f\x8b"
-_LZ4: Final = b"\x04\x22\x4d\x18"
+_GZIP_MAGIC: Final = b"\x1f\x8b"
+_LZ4_MAGIC: Final = b"\x04\x22\x4d\x18"
 
 # PROCESS :TYPE :F VALUE, with tabs or spaces between.
-_JEPSEN: Final = re.compile(r"jepsen\.util - (:?[\w-]+)\s+:(invoke|ok|fail|info)\s+:([\w-]+)\s*(.*)")
+_JEPSEN_LINE: Final = re.compile(r"jepsen\.util - (:?[\w-]+)\s+:(invoke|ok|fail|info)\s+:([\w-]+)\s*(.*)")
 _LOG_LINE: Final = re.compile(r"(?:\S+ )*(?:TRACE|DEBUG|INFO|WARN|ERROR)\b")
 _PAIR: Final = re.compile(r"\[(\S+) (\S+)\]")
 
@@ -44,7 +44,7 @@ def read_history(path: Path | str, format: str = "jsonl") -> History:
     """Read a history file. Raises BadHistory if it is invalid, unreadable or has no operations."""
     decode, timed = _FORMATS[format]
     pairing = Pairing()
-    for number, raw in _lines(Path(path)):
+    for number, raw in _read_lines(Path(path)):
         try:
             line = decode(raw, number)
             if line is not None:
@@ -56,11 +56,11 @@ def read_history(path: Path | str, format: str = "jsonl") -> History:
     return pairing.history
 
 
-def _lines(path: Path) -> Iterator[tuple[int, bytes]]:
+def _read_lines(path: Path) -> Iterator[tuple[int, bytes]]:
     number = 0
     max_bytes = limits.HISTORY_LINE_BYTES_MAX
     try:
-        with path.open("rb") as file, _plain(file) as source:
+        with path.open("rb") as file, _decompress(file) as source:
             while raw := source.readline(max_bytes + 1):
                 number += 1
                 if len(raw) > max_bytes:
@@ -76,12 +76,12 @@ def _lines(path: Path) -> Iterator[tuple[int, bytes]]:
         raise BadHistory(f"{path}: {error.strerror or error}") from error
 
 
-def _plain(file: BinaryIO) -> BinaryIO:
+def _decompress(file: BinaryIO) -> BinaryIO:
     magic = file.read(4)
     file.seek(len(magic) - len(without_mark(magic)))
-    if magic[:2] == _GZIP:
+    if magic[:2] == _GZIP_MAGIC:
         return cast(BinaryIO, gzip.GzipFile(fileobj=file))
-    if magic == _LZ4:
+    if magic == _LZ4_MAGIC:
         return lz4.frame.open(file, "rb")
     return file
 
@@ -89,36 +89,36 @@ def _plain(file: BinaryIO) -> BinaryIO:
 _decode_line: Final = msgspec.json.Decoder(Line).decode
 
 
-def _jsonl(raw: bytes, _: int) -> Line:
+def _parse_jsonl(raw: bytes, _: int) -> Line:
     line = _decode_line(raw)
     if line.key is not None and line.key_base64 is not None:
         raise ValueError("give key or key_base64, not both")
     return line
 
 
-def _jepsen(raw: bytes, number: int) -> Line | None:
+def _parse_jepsen(raw: bytes, number: int) -> Line | None:
     text = raw.decode()
-    found = _JEPSEN.search(text)
-    if found is None:
+    match = _JEPSEN_LINE.search(text)
+    if match is None:
         if _LOG_LINE.match(text) and "jepsen.util" not in text:
             return None  # other lines of the same log
         raise ValueError("not a line of Jepsen's: INFO jepsen.util - PROCESS :TYPE :F VALUE")
-    process, event, f, rest = found.groups()
+    process, event, f, rest = match.groups()
     if process.startswith(":"):
         return Line(number, 0, process[1:], "info", f, value=rest)
-    value, error = _clojure(rest.strip())
+    value, error = _parse_clojure_value(rest.strip())
     if event == "fail" and f == "cas" and error is None:
         error = UNMET
     return Line(number, 0, int(process), cast(Event, event), f, value=value, error=error)
 
 
-def _clojure(text: str) -> tuple[Any, str | None]:
+def _parse_clojure_value(text: str) -> tuple[Any, str | None]:
     """Parse a value in a Jepsen log into (value, error). A keyword is an error."""
     if text.startswith(":"):
         return None, text[1:]
     pair = _PAIR.fullmatch(text)
     if pair is not None:
-        return [_clojure(part)[0] for part in pair.groups()], None
+        return [_parse_clojure_value(part)[0] for part in pair.groups()], None
     if text in ("nil", ""):
         return None, None
     try:
@@ -127,8 +127,8 @@ def _clojure(text: str) -> tuple[Any, str | None]:
         raise ValueError(f"cannot read the value {text!r}") from None
 
 
-def _porcupine(raw: bytes, number: int) -> Line:
-    fields = _edn(raw.decode().strip())
+def _parse_porcupine(raw: bytes, number: int) -> Line:
+    fields = _parse_edn_map(raw.decode().strip())
     try:
         event, process, f, key = fields["type"], fields["process"], fields["f"], fields["key"]
     except KeyError as missing:
@@ -144,29 +144,29 @@ def _porcupine(raw: bytes, number: int) -> Line:
     return Line(number, 0, process, cast(Event, event), names[f], key=str(key), value=value)
 
 
-def _edn(text: str) -> dict[str, Any]:
+def _parse_edn_map(text: str) -> dict[str, Any]:
     if not (text.startswith("{") and text.endswith("}")):
         raise ValueError("not an EDN map on one line")
     fields: dict[str, Any] = {}
     at = 1
     while at < len(text) - 1:
-        found = _EDN_FIELD.match(text, at)
-        if found is None:
+        match = _EDN_FIELD.match(text, at)
+        if match is None:
             raise ValueError(f"cannot read the map from {text[at : at + 20]!r}")
-        name, number, keyword, nil, string = found.groups()
+        name, number, keyword, nil, string = match.groups()
         if number is not None:
             fields[name] = int(number)
         elif string is not None:
             fields[name] = re.sub(r"\\(.)", lambda escape: _ESCAPES.get(escape[1], escape[1]), string)
         else:
             fields[name] = None if nil else keyword
-        at = found.end()
+        at = match.end()
     return fields
 
 
 _FORMATS: Final[dict[str, tuple[Callable[[bytes, int], Line | None], bool]]] = {
-    "jsonl": (_jsonl, True),
-    "jepsen": (_jepsen, False),
-    "porcupine-kv": (_porcupine, False),
+    "jsonl": (_parse_jsonl, True),
+    "jepsen": (_parse_jepsen, False),
+    "porcupine-kv": (_parse_porcupine, False),
 }
 FORMATS: Final = tuple(_FORMATS)

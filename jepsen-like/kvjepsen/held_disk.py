@@ -23,33 +23,33 @@ from typing import Any, Final, TypeVar
 
 from kvstore.storage.disk import OsDisk, OsFile
 
-VARIABLE: Final = "KV_HELD_DISK"
+ENV_VARIABLE: Final = "KV_HELD_DISK"
 
 T = TypeVar("T")
 
-_HIDDEN: Final = ".held-"
+_HIDDEN_PREFIX: Final = ".held-"
 
 
-class _Bytes:
+class _FileBuffer:
     """A file's unsynced changes, in order: (offset, data) for a write and (size, None) for a resize."""
 
     def __init__(self, size: int) -> None:
         self.size = size
-        self._done: list[tuple[int, bytes | None]] = []
+        self._changes: list[tuple[int, bytes | None]] = []
 
     def write(self, data: bytes, offset: int) -> None:
-        self._done.append((offset, bytes(data)))
+        self._changes.append((offset, bytes(data)))
         self.size = max(self.size, offset + len(data))
 
     def resize(self, size: int) -> None:
-        self._done.append((size, None))
+        self._changes.append((size, None))
         self.size = size
 
-    def over(self, found: bytes, size: int, offset: int) -> bytes:
-        """Return `size` bytes at `offset`: `found`, read from the real file, overlaid with the unsynced changes."""
-        seen = bytearray(found.ljust(size, b"\0"))
-        for place, data in self._done:
-            start = place - offset
+    def overlay(self, on_disk_data: bytes, size: int, offset: int) -> bytes:
+        """Return `size` bytes at `offset`: the real file's `on_disk_data`, overlaid with the unsynced changes."""
+        seen = bytearray(on_disk_data.ljust(size, b"\0"))
+        for position, data in self._changes:
+            start = position - offset
             if data is None:
                 if start < size:
                     first = max(start, 0)
@@ -62,17 +62,17 @@ class _Bytes:
 
     def flush(self, fd: int) -> None:
         """Apply the buffered changes to the real file, and clear them."""
-        for place, data in self._done:
+        for position, data in self._changes:
             if data is not None:
-                _write(fd, data, place)
-            elif place > os.fstat(fd).st_size:
-                os.posix_fallocate(fd, 0, place)
+                _write_fully(fd, data, position)
+            elif position > os.fstat(fd).st_size:
+                os.posix_fallocate(fd, 0, position)
             else:
-                os.ftruncate(fd, place)
-        self._done.clear()
+                os.ftruncate(fd, position)
+        self._changes.clear()
 
 
-class _Names:
+class _DirectoryBuffer:
     """A directory's unsynced creations, renames and removals.
 
     `real` maps each changed name to the file's name on the real disk, or to None if the name was removed.
@@ -85,11 +85,11 @@ class _Names:
         self.real: dict[str, str | None] = {}
         self._created: set[str] = set()
         for name in os.listdir(directory):
-            if name.startswith(_HIDDEN):
+            if name.startswith(_HIDDEN_PREFIX):
                 os.unlink(os.path.join(directory, name))
 
     def list(self) -> "list[str]":
-        on_disk = {name for name in os.listdir(self.directory) if not name.startswith(_HIDDEN)}
+        on_disk = {name for name in os.listdir(self.directory) if not name.startswith(_HIDDEN_PREFIX)}
         removed = {name for name, real in self.real.items() if real is None}
         return sorted((on_disk - removed) | {name for name, real in self.real.items() if real is not None})
 
@@ -105,7 +105,7 @@ class _Names:
         return real is not None and os.path.lexists(os.path.join(self.directory, real))
 
     def create(self, name: str) -> str:
-        hidden = f"{_HIDDEN}{next(self._numbers)}"
+        hidden = f"{_HIDDEN_PREFIX}{next(self._numbers)}"
         self.real[name] = hidden
         self._created.add(hidden)
         return os.path.join(self.directory, hidden)
@@ -144,22 +144,22 @@ class _Names:
         self._created.clear()
 
 
-class _Held:
+class _UnsyncedChanges:
     """All unsynced changes of this process, by file and by directory."""
 
     def __init__(self) -> None:
-        self._files: dict[tuple[int, int], _Bytes] = {}
-        self._directories: dict[str, _Names] = {}
+        self._files: dict[tuple[int, int], _FileBuffer] = {}
+        self._directories: dict[str, _DirectoryBuffer] = {}
 
-    def bytes_of(self, file: OsFile) -> _Bytes:
+    def file_buffer(self, file: OsFile) -> _FileBuffer:
         """Return the file's buffer. Buffers are keyed by inode, so all handles share them, as in the page cache."""
         stat = os.fstat(file._fd)
-        return self._files.setdefault((stat.st_dev, stat.st_ino), _Bytes(stat.st_size))
+        return self._files.setdefault((stat.st_dev, stat.st_ino), _FileBuffer(stat.st_size))
 
-    def names_in(self, directory: str) -> _Names:
+    def directory_buffer(self, directory: str) -> _DirectoryBuffer:
         real = os.path.realpath(directory)
         if real not in self._directories:
-            self._directories[real] = _Names(real)
+            self._directories[real] = _DirectoryBuffer(real)
         return self._directories[real]
 
     def forget(self, path: str) -> None:
@@ -168,40 +168,40 @@ class _Held:
         self._files.pop((stat.st_dev, stat.st_ino), None)
 
 
-def install_if_wanted() -> None:
+def install_if_enabled() -> None:
     """Call `install`, at most once, if the environment variable requests it."""
-    if os.environ.pop(VARIABLE, ""):
+    if os.environ.pop(ENV_VARIABLE, ""):
         install()
 
 
 def install() -> None:
     """Patch OsFile and OsDisk so that this process buffers all unsynced changes."""
-    held, lock = _Held(), threading.RLock()  # snapshots are written by a thread
-    plain_pread, plain_sync, plain_sync_dir = OsFile.pread, OsFile.sync, OsDisk.sync_dir
+    unsynced, lock = _UnsyncedChanges(), threading.RLock()  # snapshots are written by a thread
+    real_pread, real_sync, real_sync_dir = OsFile.pread, OsFile.sync, OsDisk.sync_dir
 
     def pwrite(file: OsFile, data: bytes, offset: int) -> None:
-        held.bytes_of(file).write(data, offset)
+        unsynced.file_buffer(file).write(data, offset)
 
     def pread(file: OsFile, size: int, offset: int) -> bytes:
-        return held.bytes_of(file).over(plain_pread(file, size, offset), size, offset)
+        return unsynced.file_buffer(file).overlay(real_pread(file, size, offset), size, offset)
 
     def size(file: OsFile) -> int:
-        return held.bytes_of(file).size
+        return unsynced.file_buffer(file).size
 
     def allocate(file: OsFile, size: int) -> None:
-        if size > held.bytes_of(file).size:
-            held.bytes_of(file).resize(size)
+        if size > unsynced.file_buffer(file).size:
+            unsynced.file_buffer(file).resize(size)
 
     def truncate(file: OsFile, size: int) -> None:
-        held.bytes_of(file).resize(size)
+        unsynced.file_buffer(file).resize(size)
 
     def sync(file: OsFile) -> None:
-        held.bytes_of(file).flush(file._fd)
-        plain_sync(file)
+        unsynced.file_buffer(file).flush(file._fd)
+        real_sync(file)
 
-    def opened(disk: OsDisk, path: str, *, create: bool = False) -> OsFile:
+    def open_file(disk: OsDisk, path: str, *, create: bool = False) -> OsFile:
         directory, name = os.path.split(path)
-        names = held.names_in(directory)
+        names = unsynced.directory_buffer(directory)
         if not create:
             return OsFile(os.open(names.path(name), os.O_RDWR | os.O_CLOEXEC))
         if exists(disk, path):
@@ -210,20 +210,20 @@ def install() -> None:
 
     def exists(_disk: OsDisk, path: str) -> bool:
         directory, name = os.path.split(path)
-        return Path(directory).is_dir() and held.names_in(directory).exists(name)
+        return Path(directory).is_dir() and unsynced.directory_buffer(directory).exists(name)
 
-    def listed(_disk: OsDisk, directory: str) -> list[str]:
-        return held.names_in(directory).list()
+    def list_directory(_disk: OsDisk, directory: str) -> list[str]:
+        return unsynced.directory_buffer(directory).list()
 
     def rename(_disk: OsDisk, source: str, target: str) -> None:
-        held.names_in(os.path.dirname(source)).rename(os.path.basename(source), os.path.basename(target))
+        unsynced.directory_buffer(os.path.dirname(source)).rename(os.path.basename(source), os.path.basename(target))
 
     def remove(_disk: OsDisk, path: str) -> None:
-        held.names_in(os.path.dirname(path)).remove(os.path.basename(path))
+        unsynced.directory_buffer(os.path.dirname(path)).remove(os.path.basename(path))
 
     def sync_dir(disk: OsDisk, directory: str) -> None:
-        held.names_in(directory).flush(held.forget)
-        plain_sync_dir(disk, directory)
+        unsynced.directory_buffer(directory).flush(unsynced.forget)
+        real_sync_dir(disk, directory)
 
     for owner, name, replacement in (
         (OsFile, "pwrite", pwrite),
@@ -232,28 +232,28 @@ def install() -> None:
         (OsFile, "allocate", allocate),
         (OsFile, "truncate", truncate),
         (OsFile, "sync", sync),
-        (OsDisk, "open", opened),
+        (OsDisk, "open", open_file),
         (OsDisk, "exists", exists),
-        (OsDisk, "list", listed),
+        (OsDisk, "list", list_directory),
         (OsDisk, "rename", rename),
         (OsDisk, "remove", remove),
         (OsDisk, "sync_dir", sync_dir),
     ):
-        setattr(owner, name, _alone(lock, replacement))
+        setattr(owner, name, _with_lock(lock, replacement))
 
 
-def _alone(lock: threading.RLock, function: Callable[..., T]) -> Callable[..., T]:
+def _with_lock(lock: threading.RLock, function: Callable[..., T]) -> Callable[..., T]:
     """Wrap `function` so that it runs under `lock`."""
 
     @functools.wraps(function)
-    def call(*arguments: Any, **named: Any) -> T:
+    def call(*arguments: Any, **keywords: Any) -> T:
         with lock:
-            return function(*arguments, **named)
+            return function(*arguments, **keywords)
 
     return call
 
 
-def _write(fd: int, data: bytes, offset: int) -> None:
+def _write_fully(fd: int, data: bytes, offset: int) -> None:
     view = memoryview(data)
     while view:
         written = os.pwrite(fd, view, offset)

@@ -281,7 +281,7 @@ def encode(line: Line) -> bytes:
         except UnicodeDecodeError:
             key_field = {"key_base64": raw}
     fields: dict[str, Any] = {}
-    for name in _WRITTEN:
+    for name in _ENCODED_FIELDS:
         fields |= key_field if name == "key" else {name: getattr(line, name)}
     if line.max_staleness_ms is not None:
         fields["max_staleness_ms"] = line.max_staleness_ms
@@ -305,7 +305,7 @@ def comparable(value: Any) -> Any:
     return msgspec.json.encode(value, order="sorted")
 
 
-_WRITTEN: Final = (
+_ENCODED_FIELDS: Final = (
     "i",
     "t_ns",
     "process",

@@ -36,7 +36,7 @@ from kvstore.node.store import DataStore
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.rules import term_at
 from kvstore.testing.disk import KEPT, Fate, PowerLoss, SimDisk
-from kvstore.testing.invariants import InvariantBroken, Invariants, Watch
+from kvstore.testing.invariants import InvariantBroken, Invariants, NodeMonitor
 from kvstore.testing.loop import DEAD, PAUSED, SimClock, SimDiskExecutor, SimLoop, VirtualTime
 from kvstore.testing.network import SimNetwork
 from kvstore.transport.messages import Peer
@@ -47,7 +47,7 @@ _T = TypeVar("_T")
 
 PORT: Final = 8481
 DATA_DIR: Final = "data"
-JOIN_AGAIN_S: Final = 0.5
+JOIN_RETRY_S: Final = 0.5
 HAND_OVER_S_MAX: Final = 1.0
 
 # Times as in production; sizes so small that segments roll and snapshots are taken and sent all the time.
@@ -58,13 +58,13 @@ SIM_SEGMENT_BYTES: Final = 12 << 10
 async def write_key(store: DataStore, op: commands.Op, level: Level, timeout_s: float) -> WriteAnswer:
     """Submits a put or a delete at any level. Raises KvError."""
     (result,), entry = await submit_future(store, (op,), level, asyncio.get_running_loop().time() + timeout_s)
-    answer = write_answer(op, level, result, entry)
-    if isinstance(answer, KvError):
-        raise answer
-    return answer
+    response = write_answer(op, level, result, entry)
+    if isinstance(response, KvError):
+        raise response
+    return response
 
 
-class Shorthands:
+class RequestHelpers:
     """Mixin for a `DataStore` with helpers for the most common requests."""
 
     async def put(
@@ -92,7 +92,7 @@ class Shorthands:
         return await self.view(queries.key_range(start, end, **options), level=level, timeout_s=timeout_s)
 
 
-class SimNode(Node, Shorthands):
+class SimNode(Node, RequestHelpers):
     """A node that reports its state after each entry."""
 
     on_applied: Callable[[int, int, int], None]
@@ -117,7 +117,7 @@ class SimProcess:
     clock: SimClock
     node: SimNode | None = None
     transport: PeerTransport | None = None
-    watch: Watch | None = None
+    monitor: NodeMonitor | None = None
     ended: list["asyncio.Future[None]"] = field(default_factory=list)  # resolved when the process exits
     waiting: dict["asyncio.Future[Any]", None] = field(default_factory=dict)  # client requests in flight
 
@@ -157,15 +157,16 @@ class SimCluster:
         self.seed = seed
         self.time = VirtualTime()
         self.loop = SimLoop(self.time, name="outside")  # type: ignore[abstract]
-        self.loop.on_error = self._note_error
+        self.loop.on_error = self._record_error
         self.network = SimNetwork(self.time, self._rng("network"))
         self.invariants = Invariants()
         self.disks = {name: SimDisk(disk_bytes) for name in self.names}
         self.processes: dict[str, SimProcess] = {}
         self.starts = dict.fromkeys(self.names, 0)
-        self.watches: dict[str, Watch] = {}
+        self.monitors: dict[str, NodeMonitor] = {}
+        self.watches = self.monitors  # the name in earlier releases
         # Observers of permanently lost disks: the entries they acknowledged were durable at the time.
-        self.lost_disks: list[Watch] = []
+        self.lost_disks: list[NodeMonitor] = []
         self.wiped: set[str] = set()
         self._disk_bytes = disk_bytes
         self.vaults: dict[str, Vault] = {}  # for nodes with encryption at rest
@@ -213,7 +214,7 @@ class SimCluster:
         if self._trace is not None:
             self._trace(f"{self.time.now:10.6f} {text}")
 
-    def _note_error(self, error: BaseException) -> None:
+    def _record_error(self, error: BaseException) -> None:
         if self.error is None and not isinstance(error, PowerLoss):
             self.error = error
 
@@ -240,7 +241,7 @@ class SimCluster:
         if name in self.processes:
             return
         if name in self.twins:  # it replaces the copy without knowing the copy's votes and acknowledgements
-            self.invariants.forgets(name, max(each.journal.term for each in self.watches.values()))
+            self.invariants.record_disk_restore(name, max(each.journal.term for each in self.monitors.values()))
         self.starts[name] += 1
         incarnation = self.starts[name]
         # The monotonic clock of a host begins anew with each of its boots.
@@ -261,7 +262,7 @@ class SimCluster:
         name = self._copies.get(host, host)
         rng = self._rng(f"{host} {process.incarnation}")
         members = {each: f"{each}:{PORT}" for each in (*self._known_members(), name)}
-        joins = self._joins(name)
+        joins = self._cluster_id_to_join(name)
         if joins is None:
             members = {each: f"{each}:{PORT}" for each in self.first_names}
         opened = open_directory(
@@ -296,7 +297,7 @@ class SimCluster:
             on_members=connections.follow,
             on_failure=lambda error: self._process_error(process, error),
         )
-        node.on_applied = lambda index, digest, term: self.invariants.applied(host, index, digest, term)
+        node.on_applied = lambda index, digest, term: self.invariants.check_digest(host, index, digest, term)
         identity = opened.identity
         process.node, process.transport = (
             node,
@@ -320,7 +321,7 @@ class SimCluster:
                 keepalive=node.engine.keepalive,
             ),
         )
-        process.watch = self.watches[host] = Watch(
+        process.monitor = self.monitors[host] = NodeMonitor(
             host,
             name,
             identity.identity,
@@ -328,10 +329,10 @@ class SimCluster:
             self.invariants,
             node.engine,
             opened.journal,
-            lambda: [*self.watches.values(), *self.lost_disks],
+            lambda: [*self.monitors.values(), *self.lost_disks],
             lambda term: self.note(f"{host} leads term {term}"),
         )
-        process.loop.after = process.watch.check
+        process.loop.after = process.monitor.check
         node.start(process.transport, f"http://{host}")
         if joins is not None:
             self._learn_members(process)
@@ -344,8 +345,8 @@ class SimCluster:
         if node is None or not node.waits_to_join:
             return
         members = {each: f"{each}:{PORT}" for each in (*self._known_members(), process.name)}
-        node.learn_members(Bootstrap(process.name, members, "", self._joins(process.name)))
-        process.loop.call_later(JOIN_AGAIN_S, self._learn_members, process)
+        node.learn_members(Bootstrap(process.name, members, "", self._cluster_id_to_join(process.name)))
+        process.loop.call_later(JOIN_RETRY_S, self._learn_members, process)
 
     def _known_members(self) -> tuple[str, ...]:
         """The cluster's response to a joining node."""
@@ -353,7 +354,7 @@ class SimCluster:
         node = None if leader is None else self.node(leader)
         return self.first_names if node is None else node.engine.configuration.names
 
-    def _joins(self, name: str) -> str | None:
+    def _cluster_id_to_join(self, name: str) -> str | None:
         """The cluster id if `name` must join (a spare or a wiped member), else None."""
         if name in self.first_names and name not in self.wiped:
             return None
@@ -361,11 +362,11 @@ class SimCluster:
         return cluster_id_of(Bootstrap(name, first, ""), random.Random(0))
 
     def _check_recovered(self, name: str, opened: Opened) -> None:
-        before = self.watches.get(name)
+        before = self.monitors.get(name)
         if before is None:
             return
         journal = opened.journal
-        self.invariants.recovered(
+        self.invariants.check_recovery(
             name,
             before.durable(),
             journal.term,
@@ -378,7 +379,7 @@ class SimCluster:
         """Stand-in for the server's thread pool: run `work` inline after a short delay."""
         future: asyncio.Future[Any] = loop.create_future()
 
-        def do() -> None:
+        def run_work() -> None:
             if future.done():
                 return
             before, result = loop.blocked_until, loop.run_in_executor(None, work)
@@ -397,7 +398,7 @@ class SimCluster:
             else:
                 future.set_exception(error)
 
-        loop.call_later(self._offload_rng.uniform(0.0, 0.005), do)
+        loop.call_later(self._offload_rng.uniform(0.0, 0.005), run_work)
         return future
 
     def _process_error(self, process: SimProcess, error: BaseException) -> None:
@@ -405,14 +406,14 @@ class SimCluster:
         if isinstance(error, PowerLoss) or process.loop.state == DEAD:
             return
         if isinstance(error, (InvariantBroken, KeyboardInterrupt)):  # an interrupt is not a node failure
-            self._note_error(error)
+            self._record_error(error)
         elif process.name in self.expected_failures:
             self.note(f"{process.name} stopped: {error!r}")
             self.kill(process.name)
         else:
             failed = NodeFailed(f"{process.name} (start {process.incarnation}): {error!r}")
             failed.__cause__ = error
-            self._note_error(failed)
+            self._record_error(failed)
 
     # -- faults
 
@@ -423,7 +424,7 @@ class SimCluster:
             return
         self.note(f"{name} is killed")
         self.network.process_ended(name)
-        self._end(process, KEPT)
+        self._crash(process, KEPT)
 
     def power_off(self, name: str, fate: Fate | None = None) -> None:
         """Cut the host's power. `fate` or the seed decides which unsynced writes survive; peers are not notified."""
@@ -432,7 +433,7 @@ class SimCluster:
             return
         self.note(f"{name} loses power")
         self.network.power_lost(name)
-        self._end(process, fate or self._some_fate(name))
+        self._crash(process, fate or self._random_fate(name))
 
     def crash_in(self, name: str, operations: int) -> None:
         """Schedule a power loss at the n-th disk operation of `name`, counted from now."""
@@ -487,7 +488,7 @@ class SimCluster:
                         for target in other:
                             self.network.block(source, target)
 
-    def _some_fate(self, name: str) -> Fate:
+    def _random_fate(self, name: str) -> Fate:
         rng = self._fates[name]
         extreme = rng.randrange(4)
         if extreme == 0:
@@ -496,7 +497,7 @@ class SimCluster:
             return KEPT
         return rng.randrange
 
-    def _end(self, process: SimProcess, fate: Fate) -> None:
+    def _crash(self, process: SimProcess, fate: Fate) -> None:
         self.crashes_total += 1
         # Swap the disk first, so that writes made while its tasks are torn down are discarded.
         disk = self.disks[process.name]
@@ -524,33 +525,37 @@ class SimCluster:
         self.note(f"{name} gets an empty disk")
         self.disks[name] = SimDisk(self._disk_bytes)
         self.wiped.add(name)
-        if (watch := self.watches.pop(name, None)) is not None:
-            self.lost_disks.append(watch)
-        self.invariants.forget(name)
+        if (monitor := self.monitors.pop(name, None)) is not None:
+            self.lost_disks.append(monitor)
+        self.invariants.record_disk_loss(name)
 
-    def copied(self, name: str) -> SimDisk:
+    def copy_disk(self, name: str) -> SimDisk:
         """A copy of the current data directory of `name`, which may be running."""
         return self.disks[name].after_crash(KEPT)
 
-    def put_back(self, name: str, copy: SimDisk) -> None:
+    def restore_disk(self, name: str, copy: SimDisk) -> None:
         """Restore the data directory of the stopped node `name` from `copy`, losing all later writes."""
         assert name not in self.processes
         self.note(f"{name} is put back from an older copy")
         self.disks[name] = copy
-        self._forgets(name)
+        self._record_disk_restore(name)
 
-    def _forgets(self, name: str) -> None:
+    # The names in earlier releases.
+    copied = copy_disk
+    put_back = restore_disk
+
+    def _record_disk_restore(self, name: str) -> None:
         """Record that `name` has lost everything it wrote after the copy was made."""
-        self.invariants.forgets(name, max(each.journal.term for each in self.watches.values()))
-        if (watch := self.watches.pop(name, None)) is not None:
-            self.lost_disks.append(watch)
+        self.invariants.record_disk_restore(name, max(each.journal.term for each in self.monitors.values()))
+        if (monitor := self.monitors.pop(name, None)) is not None:
+            self.lost_disks.append(monitor)
 
     def start_copy(self, name: str) -> str:
         """Start a second process of `name` from a copy of its current data directory. Returns the new host."""
         host = f"{name}-copy"
         self.twins[name] = host
-        self._forgets(host)
-        disk = self.copied(name)
+        self._record_disk_restore(host)
+        disk = self.copy_disk(name)
         disk.capacity_bytes = SimDisk().capacity_bytes  # the new host does not inherit a full disk
         return self.start_on(host, name, disk)
 
@@ -559,13 +564,13 @@ class SimCluster:
         host = self.twins.pop(name)
         self.kill(name)
         self.kill(host)
-        copy, watch = self.disks.pop(host), self.watches.pop(host)
+        copy, monitor = self.disks.pop(host), self.monitors.pop(host)
         if keep:
-            self._forgets(name)
-            self.disks[name], self.watches[name] = copy, watch
+            self._record_disk_restore(name)
+            self.disks[name], self.monitors[name] = copy, monitor
         else:
-            self.lost_disks.append(watch)
-            self.invariants.forgets(name, max(each.journal.term for each in self.watches.values()))
+            self.lost_disks.append(monitor)
+            self.invariants.record_disk_restore(name, max(each.journal.term for each in self.monitors.values()))
 
     def start_on(self, host: str, name: str, disk: SimDisk) -> str:
         """Start the member `name` from `disk` on another host, which other methods then address as `host`."""
@@ -579,7 +584,7 @@ class SimCluster:
     # -- clients
 
     def request(self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, _T]]) -> "asyncio.Future[_T]":
-        """Like `call`, for a request that needs only `NodeStore` and `Shorthands`, so that a worker may serve it."""
+        """Like `call`, for a request that needs only `NodeStore` and `RequestHelpers`, so a worker may serve it."""
         return self.call(name, request)
 
     def call(self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, _T]]) -> "asyncio.Future[_T]":
@@ -593,32 +598,32 @@ class SimCluster:
     def _call_in(
         self, process: SimProcess | None, name: str, request: Callable[[SimNode], Coroutine[Any, Any, _T]]
     ) -> "asyncio.Future[_T]":
-        answer: asyncio.Future[_T] = self.loop.create_future()
+        response: asyncio.Future[_T] = self.loop.create_future()
         if process is None:
-            answer.set_exception(CannotConnect(f"{name} does not run"))
-            return answer
-        process.waiting[answer] = None
+            response.set_exception(CannotConnect(f"{name} does not run"))
+            return response
+        process.waiting[response] = None
 
         def begin() -> None:
-            if answer.done():
+            if response.done():
                 return
             if process.node is None:
-                answer.set_exception(CannotConnect(f"{name} is starting"))
+                response.set_exception(CannotConnect(f"{name} is starting"))
                 return
             process.loop.create_task(request(process.node)).add_done_callback(finish)
 
         def finish(task: "asyncio.Task[_T]") -> None:
-            process.waiting.pop(answer, None)
+            process.waiting.pop(response, None)
             error = task.exception()
-            if answer.done():
+            if response.done():
                 return
             if error is None:
-                answer.set_result(task.result())
+                response.set_result(task.result())
             else:
-                answer.set_exception(error)
+                response.set_exception(error)
 
         process.loop.call_soon(begin)
-        return answer
+        return response
 
     # -- looking at it
 

@@ -91,8 +91,8 @@ class _Inode:
 
     def after_crash(self, fate: Fate) -> "_Inode":
         size = self._sizes[fate(len(self._sizes))]
-        found = bytearray(self._durable[:size])
-        found += bytes(size - len(found))
+        result = bytearray(self._durable[:size])
+        result += bytes(size - len(result))
         for sector, states in sorted(self._states.items()):
             chosen = fate(len(states))
             content = states[chosen]
@@ -100,12 +100,12 @@ class _Inode:
                 torn = 1 + fate(SECTOR_BYTES - 1)
                 content = content[:torn] + states[chosen - 1][torn:]
             start = sector * SECTOR_BYTES
-            found[start : start + SECTOR_BYTES] = content[: max(size - start, 0)]
+            result[start : start + SECTOR_BYTES] = content[: max(size - start, 0)]
         inode = _Inode()
-        inode.data, inode._durable, inode._sizes = found, bytearray(found), [size]
+        inode.data, inode._durable, inode._sizes = result, bytearray(result), [size]
         return inode
 
-    def alter(self, change: Callable[[bytearray], None]) -> None:
+    def corrupt(self, change: Callable[[bytearray], None]) -> None:
         """Corrupt both the durable and the visible bytes, bypassing the file interface."""
         assert not self._states, "only a synced file can be damaged in a way that is well defined"
         change(self.data)
@@ -126,10 +126,10 @@ class _Directory:
         self._durable: dict[str, _Inode | _Directory] = {}
         self._changes: list[tuple[str | None, str | None, _Inode | _Directory]] = []
 
-    def change(self, source: str | None, target: str | None, what: "_Inode | _Directory") -> None:
+    def change(self, source: str | None, target: str | None, entry: "_Inode | _Directory") -> None:
         """A creation (no source), a removal (no target) or a rename."""
-        self._apply(self.names, source, target, what)
-        self._changes.append((source, target, what))
+        self._apply(self.names, source, target, entry)
+        self._changes.append((source, target, entry))
 
     def sync(self) -> None:
         self._durable = dict(self.names)
@@ -137,22 +137,22 @@ class _Directory:
 
     def after_crash(self, fate: Fate) -> "_Directory":
         names = dict(self._durable)
-        for source, target, what in self._changes:
-            if fate(2) and (source is None or names.get(source) is what):
-                self._apply(names, source, target, what)
-        found = _Directory()
-        found.names = {name: what.after_crash(fate) for name, what in names.items()}
-        found._durable = dict(found.names)
-        return found
+        for source, target, entry in self._changes:
+            if fate(2) and (source is None or names.get(source) is entry):
+                self._apply(names, source, target, entry)
+        result = _Directory()
+        result.names = {name: entry.after_crash(fate) for name, entry in names.items()}
+        result._durable = dict(result.names)
+        return result
 
     @staticmethod
     def _apply(
-        names: "dict[str, _Inode | _Directory]", source: str | None, target: str | None, what: "_Inode | _Directory"
+        names: "dict[str, _Inode | _Directory]", source: str | None, target: str | None, entry: "_Inode | _Directory"
     ) -> None:
         if source is not None:
             del names[source]
         if target is not None:
-            names[target] = what
+            names[target] = entry
 
 
 class SimFile:
@@ -274,9 +274,9 @@ class SimDisk:
         directory.change(name, None, inode)
 
     def sync_dir(self, directory: str) -> None:
-        found = self._directory(directory)
+        result = self._directory(directory)
         self.take_step("sync_dir")
-        found.sync()
+        result.sync()
 
     def free_bytes(self, directory: str) -> int:
         return max(self.capacity_bytes - sum(len(inode.data) for inode in self._inodes(self._root)), 0)
@@ -285,15 +285,15 @@ class SimDisk:
 
     def after_crash(self, fate: Fate) -> "SimDisk":
         """A new disk with the state after a power loss. This one is unchanged, so that other fates can be tried."""
-        found = SimDisk(self.capacity_bytes)
-        found._root = self._root.after_crash(fate)
-        return found
+        result = SimDisk(self.capacity_bytes)
+        result._root = self._root.after_crash(fate)
+        return result
 
     def copy(self) -> "SimDisk":
         """A deep copy of the disk, with no open files."""
-        twin = copy.deepcopy(self)
-        twin.open_files = 0
-        return twin
+        duplicate = copy.deepcopy(self)
+        duplicate.open_files = 0
+        return duplicate
 
     def flip(self, path: str, offset: int, bit: int = 0) -> None:
         """Flip one bit of a synced file."""
@@ -301,7 +301,7 @@ class SimDisk:
         def change(data: bytearray) -> None:
             data[offset] ^= 1 << bit
 
-        self._inode(path).alter(change)
+        self._inode(path).corrupt(change)
 
     def cut(self, path: str, size: int) -> None:
         """Truncate a synced file to `size` bytes."""
@@ -309,7 +309,7 @@ class SimDisk:
         def change(data: bytearray) -> None:
             del data[size:]
 
-        self._inode(path).alter(change)
+        self._inode(path).corrupt(change)
 
     def read(self, path: str) -> bytes:
         """The visible content of a file."""
@@ -351,23 +351,23 @@ class SimDisk:
         return here
 
     def _inode(self, path: str) -> _Inode:
-        found = self._find(path)
-        if not isinstance(found, _Inode):
+        result = self._find(path)
+        if not isinstance(result, _Inode):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
-        return found
+        return result
 
     def _directory(self, path: str) -> _Directory:
-        found = self._find(path)
-        if not isinstance(found, _Directory):
+        result = self._find(path)
+        if not isinstance(result, _Directory):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
-        return found
+        return result
 
     def _parent(self, path: str) -> tuple[_Directory, str]:
         return self._directory(os.path.dirname(path)), os.path.basename(path)
 
     def _inodes(self, directory: _Directory) -> Iterator[_Inode]:
-        for what in directory.names.values():
-            if isinstance(what, _Inode):
-                yield what
+        for entry in directory.names.values():
+            if isinstance(entry, _Inode):
+                yield entry
             else:
-                yield from self._inodes(what)
+                yield from self._inodes(entry)

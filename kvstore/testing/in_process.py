@@ -55,7 +55,7 @@ class InProcessStore:
 
     def __init__(self) -> None:
         self._clock = _AdjustableClock()
-        self._parts = AsyncExitStack()
+        self._exit_stack = AsyncExitStack()
         self._clients: list[Client] = []
         self._thread = LoopThread()
         try:
@@ -97,7 +97,7 @@ class InProcessStore:
         "not_applied" raises NoQuorum. "committed" raises DeadlineExceeded, and the write takes effect. "unknown" raises
         DeadlineExceeded, and `applied` decides whether it takes effect. Each call fails one more write.
         """
-        self._http.faults.append(WriteFault.of(outcome, applied))
+        self._http.faults.append(WriteFault.for_outcome(outcome, applied))
 
     def clear(self) -> None:
         """Deletes all keys, streams and leases, and any pending injected failures. Clients stay connected."""
@@ -108,7 +108,7 @@ class InProcessStore:
         """Closes the clients from `client`, and discards the store. Can be called repeatedly."""
         while self._clients:
             self._clients.pop().close()
-        self._thread.close(self._parts.aclose())
+        self._thread.close(self._exit_stack.aclose())
 
     def __enter__(self) -> Self:
         return self
@@ -120,7 +120,7 @@ class InProcessStore:
 
     async def _start(self) -> None:
         loop, rng = asyncio.get_running_loop(), random.SystemRandom()
-        self._parts.callback(_mute_this_thread())
+        self._exit_stack.callback(_mute_this_thread())
         bootstrap = Bootstrap(_NAME, {_NAME: f"{_HOST}:0"}, "", None)
         node = self._node = Node(
             opened=open_directory(SimDisk(), "data", bootstrap, rng, segment_bytes=_SEGMENT_BYTES),
@@ -135,24 +135,24 @@ class InProcessStore:
             on_members=lambda _configuration: None,
             on_failure=lambda _error: None,  # the node has logged it, and fails all further requests
         )
-        self._parts.push_async_callback(node.close)
+        self._exit_stack.push_async_callback(node.close)
         authenticator = Authenticator(node, clock=node.clock)
-        self._parts.callback(authenticator.close)
+        self._exit_stack.callback(authenticator.close)
         metrics = Metrics()
         options: dict[str, Any] = {"listen": (_HOST, 0), "gate": authenticator, "shutdown_s": 0.0, "drain_s": 0.0}
         self._http, self._redis = FaultyHttpServer(node, metrics, **options), RedisServer(node, metrics, **options)
         for server in (self._http, self._redis):
             await server.start()
-            self._parts.push_async_callback(server.close)
+            self._exit_stack.push_async_callback(server.close)
         node.start(_NoPeers(), f"http://{_HOST}:{self._http.address[1]}")
-        await _until(lambda: node.engine.leads)
+        await _wait_until(lambda: node.engine.leads)
 
     async def _advance(self, duration_s: float) -> None:
         node = self._node
         self._clock.offset_s += duration_s
         node.leases.advance(duration_s)
         node.expiry.check()
-        await _until(lambda: not node.expiry.overdue_s and not node.leases.overdue)
+        await _wait_until(lambda: not node.expiry.overdue_s and not node.leases.overdue)
         with suppress(LeaseNotFound):  # any entry will do: sessions and idempotency keys age when one is applied
             await self._write(commands.revoke(limits.REVISION_MAX))
 
@@ -216,7 +216,7 @@ async def _run_now(work: Callable[[], Any]) -> Any:
     return work()
 
 
-async def _until(condition: Callable[[], bool]) -> None:
+async def _wait_until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(_TIMEOUT_S):
         while not condition():
             await asyncio.sleep(_POLL_S)

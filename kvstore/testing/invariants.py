@@ -12,14 +12,14 @@ Monotony               term, commit index and applied index never decrease withi
                        (entries, term, vote) survives a restart
 One change at a time   at most one uncommitted configuration
 
-A disk that is restored from an older copy loses entries that it acknowledged (`forgets`). Committed entries may then be
-lost if a leader without them is elected. Only this is tolerated: a later leader may replace entries of terms up to the
-restore. Its entries become authoritative, and the replaced ones are recorded in `lost`. Nodes that had committed them
-are listed in `astray`: they may serve them until that leader contacts them, and must not respond afterwards. All other
-invariants still hold.
+A disk that is restored from an older copy loses entries that it acknowledged (`record_disk_restore`). Committed entries
+may then be lost if a leader without them is elected. Only this is tolerated: a later leader may replace entries of
+terms up to the restore. Its entries become authoritative, and the replaced ones are recorded in `lost`. Nodes that had
+committed them are listed in `astray`: they may serve them until that leader contacts them, and must not respond
+afterwards. All other invariants still hold.
 
-`Invariants` is independent of nodes and network. The simulator feeds it after every step (`Watch`); a live harness can
-feed it what nodes publish: `leads` with every leader seen, `applied` with every digest seen.
+`Invariants` is independent of nodes and network. The simulator feeds it after every step (`NodeMonitor`); a live
+harness can feed it what nodes publish: `record_leader` with every leader seen, `check_digest` with every digest seen.
 """
 
 from collections.abc import Callable, Sequence
@@ -45,7 +45,7 @@ class InvariantBroken(AssertionError):
         self.detail = detail
 
 
-class Moment(NamedTuple):
+class RaftPosition(NamedTuple):
     """The term and indexes of one process at one instant. `incarnation` counts the starts of its node."""
 
     node: str
@@ -55,7 +55,7 @@ class Moment(NamedTuple):
     applied_index: int
 
 
-class Lost(NamedTuple):
+class LostEntries(NamedTuple):
     """Committed entries from index `start` on that a later leader, whose log lacked them, overwrote."""
 
     start: int
@@ -74,26 +74,26 @@ class Invariants:
         self._entries: dict[tuple[int, int], tuple[bytes, int]] = {}
         self._commits: list[tuple[int, int]] = [(0, 1)]  # (term, commit index reached in it), both ascending
         self._digests: dict[tuple[int, int], tuple[int, str]] = {}
-        self._moments: dict[str, Moment] = {}
+        self._positions: dict[str, RaftPosition] = {}
         self._forgotten_term = -1  # the last term whose acknowledgements a restored disk may have lost
-        self.lost: list[Lost] = []
+        self.lost: list[LostEntries] = []
         self.astray: set[str] = set()
-        self.losing: Callable[[Lost], None] = lambda _lost: None
+        self.losing: Callable[[LostEntries], None] = lambda _lost: None
 
     @property
     def commit_index(self) -> int:
         """The highest commit index of any node."""
         return len(self.committed) + 1
 
-    def votes(self, node: str, identity: str, term: int, candidate: str) -> None:
+    def record_vote(self, node: str, identity: str, term: int, candidate: str) -> None:
         """Record the vote in `term` of `node`, whose data directory is `identity`."""
-        known, whose = self._votes.setdefault((identity, term), (candidate, node))
+        known, voter = self._votes.setdefault((identity, term), (candidate, node))
         if known != candidate:
             raise InvariantBroken(
-                ONE_VOTE, f"in term {term}, {node} votes for {candidate}, and {whose} has voted for {known}"
+                ONE_VOTE, f"in term {term}, {node} votes for {candidate}, and {voter} has voted for {known}"
             )
 
-    def leads(self, node: str, incarnation: int, term: int, identity: str = "") -> bool:
+    def record_leader(self, node: str, incarnation: int, term: int, identity: str = "") -> bool:
         """Record that `node` leads `term`; True on the first such report.
 
         `identity` identifies its data directory, if known.
@@ -111,7 +111,9 @@ class Invariants:
             )
         return False
 
-    def leader_log(self, node: str, term: int, last_index: int, term_at: Callable[[int], int | None]) -> None:
+    def check_leader_completeness(
+        self, node: str, term: int, last_index: int, term_at: Callable[[int], int | None]
+    ) -> None:
         """Check leader completeness for a new leader. `term_at` gives the term of a log entry, None if compacted."""
         index = max((index for in_term, index in self._commits if in_term < term), default=1)
         if index <= 1 or self.committed[index - 2][2] <= self._forgotten_term:
@@ -123,11 +125,11 @@ class Invariants:
                 f"{self.committed[index - 2][2]}, committed before",
             )
 
-    def logged(self, node: str, entries: Sequence[Entry], start: int) -> None:
+    def check_log_matching(self, node: str, entries: Sequence[Entry], start: int) -> None:
         """Check log matching for `entries[start:]`, which `node` appended after `entries[start - 1]`."""
         known, before = self._entries, entries[start - 1][2]
-        for place in range(start, len(entries)):
-            command, index, term = entries[place]
+        for position in range(start, len(entries)):
+            command, index, term = entries[position]
             found = known.setdefault((index, term), (command, before))
             if found[1] != before or found[0] != command:
                 raise InvariantBroken(
@@ -135,7 +137,7 @@ class Invariants:
                 )
             before = term
 
-    def one_change(self, node: str, uncommitted: Sequence[Entry]) -> None:
+    def check_single_change(self, node: str, uncommitted: Sequence[Entry]) -> None:
         """Check that `uncommitted`, the log of `node` after its commit index, holds at most one configuration.
 
         That index may lag: a crash can keep the entries of a group and lose the commit record at its end. So entries
@@ -149,7 +151,7 @@ class Invariants:
         if len(changes) > 1:
             raise InvariantBroken("one change at a time", f"{node} holds uncommitted configurations at {changes}")
 
-    def committed_up_to(
+    def record_commit(
         self, node: str, term: int, entries: Sequence[Entry], index: int, holders: Callable[[Entry], str | None]
     ) -> None:
         """Record that `node`, in `term`, has committed up to `index`; `entries` is the retained part of its log.
@@ -158,23 +160,25 @@ class Invariants:
         """
         first, committed = entries[0][1], self.committed
         known = len(committed) + 1
-        for place in range(max(known + 1, first + 1), index + 1):
-            entry = entries[place - first]
+        for position in range(max(known + 1, first + 1), index + 1):
+            entry = entries[position - first]
             problem = holders(entry)
             if problem is not None:
-                raise InvariantBroken("commit safety", f"{node} committed entry {place} of term {entry[2]}: {problem}")
-            if place != len(committed) + 2:
-                raise InvariantBroken("commit safety", f"{node} committed {place} right after {len(committed) + 1}")
+                raise InvariantBroken(
+                    "commit safety", f"{node} committed entry {position} of term {entry[2]}: {problem}"
+                )
+            if position != len(committed) + 2:
+                raise InvariantBroken("commit safety", f"{node} committed {position} right after {len(committed) + 1}")
             committed.append(entry)
         if index > known:
             self._commits.append((max(term, self._commits[-1][0]), index))
 
-    def forgets(self, node: str, term: int) -> None:
+    def record_disk_restore(self, node: str, term: int) -> None:
         """Record that the disk of `node` was restored from an older copy; `term` is the highest term so far."""
         self._forgotten_term = max(self._forgotten_term, term)
-        self.forget(node)
+        self.record_disk_loss(node)
 
-    def follows(self, node: str, entries: Sequence[Entry], start: int, end: int) -> bool:
+    def is_authoritative(self, node: str, entries: Sequence[Entry], start: int, end: int) -> bool:
         """Whether the entries `start` to `end`, which `node` is about to commit, belong to the authoritative log.
 
         False if they extend a log suffix that was lost.
@@ -194,18 +198,18 @@ class Invariants:
             if not later:
                 self.astray.add(node)
                 return False
-            lost = Lost(index, tuple(self.committed[index - 2 :]))
+            lost = LostEntries(index, tuple(self.committed[index - 2 :]))
             del self.committed[index - 2 :]
             self._commits = [(term, min(up_to, index - 1)) for term, up_to in self._commits]
             self.lost.append(lost)
             self.astray |= {
-                each.node for each in self._moments.values() if each.node != node and each.commit_index >= index
+                each.node for each in self._positions.values() if each.node != node and each.commit_index >= index
             }
             self.losing(lost)
             break
         return True
 
-    def same_committed(self, node: str, entries: Sequence[Entry], start: int, end: int) -> None:
+    def check_committed_entries(self, node: str, entries: Sequence[Entry], start: int, end: int) -> None:
         """Check the entries `start` to `end` (inclusive), which `node` has just committed, against other nodes'."""
         first, committed = entries[0][1], self.committed
         for index in range(max(start, first + 1, 2), end + 1):
@@ -216,7 +220,7 @@ class Invariants:
                     f"{node} committed entry {index} of term {here[2]}, elsewhere it is of term {there[2]}",
                 )
 
-    def applied(self, node: str, index: int, digest: int, term: int = 0) -> None:
+    def check_digest(self, node: str, index: int, digest: int, term: int = 0) -> None:
         """Check the state digest of `node` after it applied entry `index`, whose `term` is 0 if unknown."""
         known = self._digests.setdefault((index, term), (digest, node))
         if known[0] != digest:
@@ -224,18 +228,18 @@ class Invariants:
                 "state machine safety", f"{node} and {known[1]} differ in content after entry {index}"
             )
 
-    def starts(self, node: str) -> None:
+    def record_start(self, node: str) -> None:
         """Record a start of `node`. Its commit index may be lower than before the restart."""
         self.astray.discard(node)
 
-    def forget(self, node: str) -> None:
+    def record_disk_loss(self, node: str) -> None:
         """Record that `node` lost its disk permanently; a later node of that name is a new one."""
-        self._moments.pop(node, None)
+        self._positions.pop(node, None)
 
-    def moved(self, now: Moment) -> None:
+    def check_monotonic(self, now: RaftPosition) -> None:
         """Check that a process's term and indexes have not decreased, and that it applied only committed entries."""
-        before = self._moments.get(now.node)
-        self._moments[now.node] = now
+        before = self._positions.get(now.node)
+        self._positions[now.node] = now
         if now.applied_index > now.commit_index:
             raise InvariantBroken("monotony", f"{now.node} applied {now.applied_index} > committed {now.commit_index}")
         if before is None or before.incarnation != now.incarnation:
@@ -243,7 +247,7 @@ class Invariants:
         if now.term < before.term or now.commit_index < before.commit_index or now.applied_index < before.applied_index:
             raise InvariantBroken("monotony", f"{before} became {now}")
 
-    def recovered(
+    def check_recovery(
         self,
         node: str,
         durable: tuple[int, str | None, int, int],
@@ -276,13 +280,29 @@ class Invariants:
         """Whether the entry `index` of `term` is known to be committed."""
         return index == 1 or (index <= self.commit_index and self.committed[index - 2][2] == term)
 
+    # The names in earlier releases.
+    applied = check_digest
+    committed_up_to = record_commit
+    follows = is_authoritative
+    forget = record_disk_loss
+    forgets = record_disk_restore
+    leader_log = check_leader_completeness
+    leads = record_leader
+    logged = check_log_matching
+    moved = check_monotonic
+    one_change = check_single_change
+    recovered = check_recovery
+    same_committed = check_committed_entries
+    starts = record_start
+    votes = record_vote
+
 
 # Inspects one simulated node after every step and reports changes to the invariants.
 #
 # It only reads. When nothing has changed, a check costs a few attribute lookups.
 
 
-class Watch:
+class NodeMonitor:
     """Observer of the process `name`, which runs the member `member_name` on the disk `identity`.
 
     `disks` returns the observers of all disks, lost ones and this one included, each as its last process left it.
@@ -297,8 +317,8 @@ class Watch:
         invariants: Invariants,
         member: RaftNode,
         journal: Journal,
-        disks: Callable[[], "list[Watch]"],
-        elected: Callable[[int], None],
+        disks: Callable[[], "list[NodeMonitor]"],
+        on_elected: Callable[[int], None],
     ) -> None:
         self.name = name
         self.member_name = member_name
@@ -308,11 +328,11 @@ class Watch:
         self._invariants = invariants
         self._core: Core = member._core
         self._disks = disks
-        self._elected = elected
+        self._on_elected = on_elected
         self._seen: tuple[int | str | None, ...] = ()
         self._committed = journal.entries[0][1] - 1  # the snapshot's last entry is checked too
         self._checked: Entry = journal.entries[0]
-        invariants.starts(name)
+        invariants.record_start(name)
 
     def check(self) -> None:
         """Check what has changed since the last check. Raises InvariantBroken."""
@@ -327,18 +347,18 @@ class Watch:
         self._seen = seen
         invariants = self._invariants
         if last is not self._checked:
-            self._look_at_log()
+            self._check_log()
         if vote is not None:
-            invariants.votes(self.name, self.identity, journal.durable_term, vote)
-        if commit > self._committed and invariants.follows(self.name, entries, self._committed + 1, commit):
+            invariants.record_vote(self.name, self.identity, journal.durable_term, vote)
+        if commit > self._committed and invariants.is_authoritative(self.name, entries, self._committed + 1, commit):
             if commit > invariants.commit_index:
-                invariants.committed_up_to(self.name, term, entries, commit, self._too_few)
-            invariants.same_committed(self.name, entries, self._committed + 1, commit)
+                invariants.record_commit(self.name, term, entries, commit, self._why_not_durable)
+            invariants.check_committed_entries(self.name, entries, self._committed + 1, commit)
         self._committed = max(self._committed, commit)
-        if role == LEADER and invariants.leads(self.name, self.incarnation, term, self.identity):
-            invariants.leader_log(self.name, term, last[1], lambda index: term_at(entries, index))
-            self._elected(term)
-        invariants.moved(Moment(self.name, self.incarnation, term, commit, applied))
+        if role == LEADER and invariants.record_leader(self.name, self.incarnation, term, self.identity):
+            invariants.check_leader_completeness(self.name, term, last[1], lambda index: term_at(entries, index))
+            self._on_elected(term)
+        invariants.check_monotonic(RaftPosition(self.name, self.incarnation, term, commit, applied))
 
     def durable(self) -> tuple[int, str | None, int, int]:
         """The state that the journal reported as durable: (term, vote, last index, term of that entry)."""
@@ -347,7 +367,7 @@ class Watch:
         term, voted_for = journal._written[:2]
         return term, voted_for, index, term_at(journal.entries, index) or 0
 
-    def holds(self, entry: Entry) -> bool:
+    def has_durably(self, entry: Entry) -> bool:
         """Whether `entry` was durable here as far as this process knows, or knew when it ended."""
         journal = self.journal
         if journal.durable_index < entry[1]:
@@ -355,20 +375,20 @@ class Watch:
         here = term_at(journal.entries, entry[1])
         return here is None or here == entry[2]
 
-    def _look_at_log(self) -> None:
+    def _check_log(self) -> None:
         entries = self.journal.entries
         first = entries[0][1]
         _, index, _ = self._checked
-        place = index - first
-        if not (0 <= place < len(entries) and entries[place] is self._checked):
+        position = index - first
+        if not (0 <= position < len(entries) and entries[position] is self._checked):
             # The log was truncated: treat every entry after the commit index as new.
-            place = max(min(self._committed, entries[-1][1]) - first, 0)
-        if place + 1 < len(entries):
-            self._invariants.logged(self.name, entries, place + 1)
-            self._invariants.one_change(self.name, entries[max(self._core.commit_index - first, 0) + 1 :])
+            position = max(min(self._committed, entries[-1][1]) - first, 0)
+        if position + 1 < len(entries):
+            self._invariants.check_log_matching(self.name, entries, position + 1)
+            self._invariants.check_single_change(self.name, entries[max(self._core.commit_index - first, 0) + 1 :])
         self._checked = entries[-1]
 
-    def _too_few(self, entry: Entry) -> str | None:
+    def _why_not_durable(self, entry: Entry) -> str | None:
         """Why `entry` is not durable on a majority of the voters, or None if it is.
 
         For each voter, only the disk named in the configuration counts, even if it was lost since: it acknowledged the
@@ -377,9 +397,9 @@ class Watch:
         configuration = self.journal.configuration
         voters = {member.name: member.identity for member in configuration.members if member.voter}
         holders = {
-            watch.member_name
-            for watch in self._disks()
-            if voters.get(watch.member_name) in ("", watch.identity) and watch.holds(entry)
+            monitor.member_name
+            for monitor in self._disks()
+            if voters.get(monitor.member_name) in ("", monitor.identity) and monitor.has_durably(entry)
         }
         if 2 * len(holders) > len(voters):
             return None

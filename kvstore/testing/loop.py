@@ -162,7 +162,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._time = time
         self._offset_s = offset_s
         self._rate = rate
-        self._put_off: list[SimHandle] = []
+        self._deferred: list[SimHandle] = []
         # Kept in creation order, so that killing a process is deterministic.
         self._tasks: weakref.WeakKeyDictionary[asyncio.Task[Any], None] = weakref.WeakKeyDictionary()
 
@@ -193,9 +193,9 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Resume as by SIGCONT: callbacks that came due during the pause run now, in order."""
         if self.state == PAUSED:
             self.state = RUNNING
-            for handle in self._put_off:
+            for handle in self._deferred:
                 self._time.soon(handle)
-            self._put_off.clear()
+            self._deferred.clear()
 
     def block(self, seconds: float) -> None:
         """Simulate a blocking system call in the running callback.
@@ -207,7 +207,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def kill(self) -> None:
         """Stop this loop permanently. Only the `finally` clauses of its tasks still run."""
         self.state = DEAD
-        self._put_off.clear()
+        self._deferred.clear()
         for task in list(self._tasks):
             coroutine = task.get_coro()
             if not task.done() and isinstance(coroutine, Coroutine) and not getattr(coroutine, "cr_running", False):
@@ -217,7 +217,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def put_off(self, handle: SimHandle) -> None:
         """Defer a callback that came due during a pause; for VirtualTime only."""
         if self.state == PAUSED:
-            self._put_off.append(handle)
+            self._deferred.append(handle)
 
     # -- clocks
 
@@ -353,7 +353,7 @@ class SimClock:
 
 # The longest random delay of background disk work.
 
-_TAKES_S_MAX: Final = 0.005
+_DISK_WORK_S_MAX: Final = 0.005
 
 
 class SimDiskExecutor:
@@ -373,7 +373,7 @@ class SimDiskExecutor:
     def start(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
         assert self._done is None
         self._work, self._done = work, done
-        self._timer = self._loop.call_later(self._rng.uniform(0.0, _TAKES_S_MAX) + self._sync_s(), self.finish)
+        self._timer = self._loop.call_later(self._rng.uniform(0.0, _DISK_WORK_S_MAX) + self._sync_s(), self.finish)
 
     def finish(self) -> None:
         work, done, timer = self._work, self._done, self._timer

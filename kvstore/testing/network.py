@@ -73,7 +73,7 @@ class _Server:
 
 
 class SimStream(asyncio.Transport):
-    """One end of a connection. `other` is the other end; `flight` is the data in flight to it."""
+    """One end of a connection. `other` is the other end; `in_flight` is the data in flight to it."""
 
     other: "SimStream"
 
@@ -83,10 +83,10 @@ class SimStream(asyncio.Transport):
         self.loop = loop
         self.host = host
         self.protocol: asyncio.Protocol | None = None  # None until the connection is accepted
-        self.flight: deque[tuple[float, bytes | None]] = deque()  # None: the end of the stream
-        self.flight_bytes = 0
+        self.in_flight: deque[tuple[float, bytes | None]] = deque()  # None: the end of the stream
+        self.in_flight_bytes = 0
         self.sending_until = 0.0  # when the last packet will have left a host with a bandwidth
-        self.armed = False
+        self.delivery_scheduled = False
         self.closed = False  # this end no longer sends or receives
         self.silent_since: float | None = None
 
@@ -111,15 +111,15 @@ class SimStream(asyncio.Transport):
     def _put(self, data: bytes | None, queued_s: float = 0.0) -> None:
         network = self.network
         due = self.loop.now + queued_s + network.delay() + network.extra_s.get((self.host, self.other.host), 0.0)
-        if self.flight and self.flight[-1][0] > due:
-            due = self.flight[-1][0]
-        self.flight.append((due, data))
+        if self.in_flight and self.in_flight[-1][0] > due:
+            due = self.in_flight[-1][0]
+        self.in_flight.append((due, data))
         if data is not None:
-            self.flight_bytes += len(data)
+            self.in_flight_bytes += len(data)
         network.arm(self)
 
     def get_write_buffer_size(self) -> int:
-        return self.flight_bytes
+        return self.in_flight_bytes
 
     def is_closing(self) -> bool:
         return self.closed
@@ -131,22 +131,22 @@ class SimStream(asyncio.Transport):
         """Close after delivering the data already written."""
         if not self.closed:
             self._put(None)
-            self.lose(None)
+            self.close_with(None)
 
     def abort(self) -> None:
         """Close at once; data already written may still arrive."""
         if not self.closed:
-            self.lose(None)
+            self.close_with(None)
             self.network.hang_up(self)
 
-    def lose(self, error: Exception | None) -> None:
+    def close_with(self, error: Exception | None) -> None:
         """Close this end and notify its protocol."""
         if not self.closed:
             self.closed = True
             if self.protocol is not None:
                 self.loop.call_soon(self.protocol.connection_lost, error)
 
-    def hear(self, data: bytes) -> None:
+    def deliver(self, data: bytes) -> None:
         """Deliver received bytes to the protocol."""
         if not self.closed and self.protocol is not None:
             self.protocol.data_received(data)
@@ -155,7 +155,7 @@ class SimStream(asyncio.Transport):
         """The other end has closed the stream."""
         if not self.closed:
             self.closed = True
-            self.flight.clear()
+            self.in_flight.clear()
             if self.protocol is not None:
                 self.protocol.connection_lost(None)
 
@@ -180,7 +180,7 @@ class SimNetwork:
         self.trace: Callable[[str, str, bytes], None] | None = None
         self._blocked: dict[tuple[str, str], float] = {}
         self._rng = rng
-        self._own = SimLoop(time, name="network")  # type: ignore[abstract]
+        self._loop = SimLoop(time, name="network")  # type: ignore[abstract]
 
     # -- faults
 
@@ -198,8 +198,8 @@ class SimNetwork:
             return
         late = self._rng.uniform(0.0, min(self.time.now - began, self.release_s_max))
         for stream in list(self.streams):
-            if stream.host == source and stream.other.host == target and stream.flight:
-                self._own.call_later(late, self._release, stream)
+            if stream.host == source and stream.other.host == target and stream.in_flight:
+                self._loop.call_later(late, self._release, stream)
             if not self._is_silent(stream):
                 stream.silent_since = None
 
@@ -263,13 +263,13 @@ class SimNetwork:
         near, far = SimStream(self, loop, loop.name), SimStream(self, self.hosts[host], host)
         near.other, far.other = far, near
         self.streams[near] = self.streams[far] = None
-        far.loop.call_soon(self._accepted, far, accept)
+        far.loop.call_soon(self._accept, far, accept)
         near.protocol = protocol = factory()
         protocol.connection_made(near)
         return near, protocol
 
     @staticmethod
-    def _accepted(far: SimStream, accept: Callable[[], asyncio.Protocol]) -> None:
+    def _accept(far: SimStream, accept: Callable[[], asyncio.Protocol]) -> None:
         if not far.closed:
             far.protocol = accept()
             far.protocol.connection_made(far)
@@ -285,20 +285,20 @@ class SimNetwork:
 
     def arm(self, stream: SimStream) -> None:
         """Schedule the delivery of the first piece in flight on `stream`."""
-        if not stream.armed and stream.flight:
-            stream.armed = True
-            self._own.call_later(stream.flight[0][0] - self.time.now, self._arrive, stream)
+        if not stream.delivery_scheduled and stream.in_flight:
+            stream.delivery_scheduled = True
+            self._loop.call_later(stream.in_flight[0][0] - self.time.now, self._arrive, stream)
 
     def _release(self, stream: SimStream) -> None:
-        if stream.flight and not stream.armed and not self.blocked(stream.host, stream.other.host):
+        if stream.in_flight and not stream.delivery_scheduled and not self.blocked(stream.host, stream.other.host):
             self._arrive(stream)
 
     def _arrive(self, stream: SimStream) -> None:
         """Deliver all due data as one piece."""
-        stream.armed = False
-        if not stream.flight or (stream.host, stream.other.host) in self._blocked:
+        stream.delivery_scheduled = False
+        if not stream.in_flight or (stream.host, stream.other.host) in self._blocked:
             return
-        now, flight, other = self.time.now, stream.flight, stream.other
+        now, flight, other = self.time.now, stream.in_flight, stream.other
         pieces: list[bytes] = []
         ends = False
         while flight and flight[0][0] <= now:
@@ -307,13 +307,13 @@ class SimNetwork:
                 ends = True
             else:
                 pieces.append(data)
-                stream.flight_bytes -= len(data)
+                stream.in_flight_bytes -= len(data)
         if pieces and not other.closed:
             data = pieces[0] if len(pieces) == 1 else b"".join(pieces)
             self.delivered_total += len(pieces)
             if self.trace is not None:
                 self.trace(stream.host, other.host, data)
-            other.loop.call_soon(other.hear, data)
+            other.loop.call_soon(other.deliver, data)
         if ends:
             if not other.closed:
                 other.loop.call_soon(other.on_peer_closed)
@@ -325,25 +325,25 @@ class SimNetwork:
     def hang_up(self, stream: SimStream) -> None:
         """Close `stream` abruptly. The seed decides whether its data in flight arrives before the end of the stream."""
         if self._rng.random() < 0.5:
-            self.lost_total += len(stream.flight)
-            stream.flight.clear()
-            stream.flight_bytes = 0
+            self.lost_total += len(stream.in_flight)
+            stream.in_flight.clear()
+            stream.in_flight_bytes = 0
         stream._put(None)
 
     def reset_later(self, stream: SimStream) -> None:
         """Reset `stream` after a round trip, because it wrote to a host that no longer knows the connection."""
         if stream.other.host in self.powered_off:
             return
-        self._own.call_later(
+        self._loop.call_later(
             self.delay() + self.delay(), self._break, stream, ConnectionResetError(errno.ECONNRESET, "reset")
         )
 
     def _break(self, stream: SimStream, error: Exception) -> None:
         for end in (stream, stream.other):
-            self.lost_total += len(end.flight)
-            end.flight.clear()
-            end.flight_bytes = 0
-            end.lose(error)
+            self.lost_total += len(end.in_flight)
+            end.in_flight.clear()
+            end.in_flight_bytes = 0
+            end.close_with(error)
         self._forget(stream)
 
     def _forget(self, stream: SimStream) -> None:
@@ -363,18 +363,18 @@ class SimNetwork:
     def _watch_silence(self, stream: SimStream) -> None:
         if stream.silent_since is None and not stream.closed:
             stream.silent_since = self.time.now
-            self._own.call_later(SILENCE_S_MAX, self._silent_too_long, stream)
+            self._loop.call_later(SILENCE_S_MAX, self._time_out_if_silent, stream)
 
-    def _silent_too_long(self, stream: SimStream) -> None:
+    def _time_out_if_silent(self, stream: SimStream) -> None:
         since = stream.silent_since
         if since is None or stream not in self.streams or not self._is_silent(stream):
             return
         if self.time.now - since < SILENCE_S_MAX - 1e-6:
-            self._own.call_later(since + SILENCE_S_MAX - self.time.now, self._silent_too_long, stream)
+            self._loop.call_later(since + SILENCE_S_MAX - self.time.now, self._time_out_if_silent, stream)
             return
         self._break(stream, TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
 
 
-def short(data: bytes) -> str:
+def short_hash(data: bytes) -> str:
     """A short hash of `data`, for traces."""
     return hashlib.blake2b(data, digest_size=4).hexdigest()

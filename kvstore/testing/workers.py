@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from kvstore import limits
-from kvstore.testing.cluster import NodeFailed, Shorthands, SimCluster, SimNode, SimProcess
+from kvstore.testing.cluster import NodeFailed, RequestHelpers, SimCluster, SimNode, SimProcess
 from kvstore.testing.disk import Fate
 from kvstore.testing.loop import DEAD, SimLoop
 from kvstore.workers.feed import Feed
@@ -23,7 +23,7 @@ _SERVED_SHARE: Final = 0.7
 _LAST_RESPONSES_S: Final = 0.05
 
 
-class SimReplica(Replica, Shorthands):
+class SimReplica(Replica, RequestHelpers):
     """A replica with the shorthands of a `SimNode`."""
 
 
@@ -136,7 +136,7 @@ class SimClusterWithWorkers(SimCluster):
     def _worker_failed(self, name: str, error: BaseException) -> None:
         failed = NodeFailed(f"the worker of {name}, or its feed: {error!r}")
         failed.__cause__ = error
-        self._note_error(failed)
+        self._record_error(failed)
 
     def _end_worker(self, worker: SimWorker) -> None:
         if worker.process.loop.state != DEAD:
@@ -145,8 +145,8 @@ class SimClusterWithWorkers(SimCluster):
             worker.to_main.abort()
             self._end_process(worker.process)
 
-    def _end(self, process: SimProcess, fate: Fate) -> None:
-        super()._end(process, fate)
+    def _crash(self, process: SimProcess, fate: Fate) -> None:
+        super()._crash(process, fate)
         if (worker := self.workers.pop(process.name, None)) is not None:
             worker.to_worker.abort()
 

@@ -13,9 +13,9 @@ from kvstore.http.request import Request
 from kvstore.http.server import HttpServer
 
 # Background requests of the client, whose timing a test does not control.
-_BACKGROUND: Final = ("/v1/sessions", "/v1/auth/token", "/v1/leases/keepalive")
+_BACKGROUND_PATHS: Final = ("/v1/sessions", "/v1/auth/token", "/v1/leases/keepalive")
 # Longer than any timeout, so the client raises the error at once instead of retrying until its deadline.
-_FINAL: Final = b"Retry-After: %d\r\n" % (2 * limits.TIMEOUT_MS_MAX // 1000)
+_NO_RETRY_HEADER: Final = b"Retry-After: %d\r\n" % (2 * limits.TIMEOUT_MS_MAX // 1000)
 _DETAIL: Final = "this failure was requested by fail_next_write()"
 
 
@@ -26,7 +26,7 @@ class WriteFault(NamedTuple):
     applied: bool
 
     @classmethod
-    def of(cls, outcome: Outcome, applied: bool | None) -> "WriteFault":
+    def for_outcome(cls, outcome: Outcome, applied: bool | None) -> "WriteFault":
         """The fault that a cluster would show with this outcome. Raises ValueError for an impossible combination."""
         if outcome not in ("not_applied", "unknown", "committed"):
             raise ValueError(f"'outcome' must be not_applied, unknown or committed, not {outcome!r}")
@@ -61,8 +61,8 @@ class FaultyHttpServer(HttpServer):
         fault = self.faults.popleft()
         if fault.applied:
             await super().serve(request)
-        return problem(copy.copy(fault.error), request_id="", read=False, level=None, headers=_FINAL)
+        return problem(copy.copy(fault.error), request_id="", read=False, level=None, headers=_NO_RETRY_HEADER)
 
 
 def _is_write(request: Request) -> bool:
-    return request.method not in ("GET", "HEAD", "OPTIONS") and not request.raw_path.startswith(_BACKGROUND)
+    return request.method not in ("GET", "HEAD", "OPTIONS") and not request.raw_path.startswith(_BACKGROUND_PATHS)

@@ -41,7 +41,7 @@ class Lab:
 
     def order(self, name: str, **what: Any) -> None:
         """Have a node break something (kvjepsen.programs.fault_agent)."""
-        fault_agent.order(self.cluster, name, **what)
+        fault_agent.send_command(self.cluster, name, **what)
 
     def client(self, *names: str) -> Client:
         """A client of these nodes, or of all."""

@@ -6,11 +6,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvjepsen.checking.models import IMPOSSIBLE, MODELS, Call, State, calls_of, cut, loosened, stepper
+from kvjepsen.checking.models import (
+    ILLEGAL,
+    MODELS,
+    Call,
+    State,
+    history_prefix,
+    initial_state_and_step,
+    to_calls,
+    with_unknown_outcome,
+)
 from kvjepsen.checking.revisions import check_key
 from kvjepsen.checking.search import search
 from kvjepsen.checking.verdict import Verdict
-from kvjepsen.checking.witness import witness
+from kvjepsen.checking.witness import find_witness
 from kvjepsen.records import NEVER, Operation
 from tests.support.harness.oracle import linearizable
 from tests.support.harness.random_histories import random_history
@@ -30,7 +39,7 @@ def compare_with_oracle(seeds: range) -> None:
         versions = seed % 2 == 1
         operations = random_history(seed, ops_max=7 if seed % 20 < 2 else 6, versions=versions)
         expected = linearizable(operations)
-        found = search(calls_of(operations, KV)).verdict
+        found = search(to_calls(operations, KV)).verdict
         assert found is (Verdict.VALID if expected else Verdict.INVALID), f"seed {seed}:\n{told(operations)}"
         seen[expected] += 1
         if versions:
@@ -52,7 +61,7 @@ def test_search_and_oracle_agree_on_100_000_histories() -> None:
 
 def plainly(calls: list[Call]) -> bool:
     """The same search with memoization as its only optimization."""
-    first, step = stepper(calls)
+    first, step = initial_state_and_step(calls)
     seen = set()
     stack: list[tuple[frozenset[int], State]] = [(frozenset(), first)]
     while stack:
@@ -63,7 +72,7 @@ def plainly(calls: list[Call]) -> bool:
         moment = min(call.ended for call in left if call.required)
         for call in left:
             after = step(state, call)
-            if call.invoked <= moment and after is not IMPOSSIBLE and (done | {call.i}, after) not in seen:
+            if call.invoked <= moment and after is not ILLEGAL and (done | {call.i}, after) not in seen:
                 seen.add((done | {call.i}, after))
                 stack.append((done | {call.i}, after))
     return False
@@ -73,7 +82,7 @@ def plainly(calls: list[Call]) -> bool:
 @given(st.randoms(use_true_random=False), st.integers(5, 13), st.booleans())
 def test_search_pruning_does_not_change_the_verdict(chance: random.Random, ops_max: int, versions: bool) -> None:
     operations = random_history(chance, ops_max=ops_max, versions=versions)
-    calls = calls_of(operations, KV)
+    calls = to_calls(operations, KV)
     expected = Verdict.VALID if plainly(calls) else Verdict.INVALID
     assert search(calls).verdict is expected, told(operations)
 
@@ -82,7 +91,7 @@ def test_search_pruning_does_not_change_the_verdict(chance: random.Random, ops_m
 @given(st.randoms(use_true_random=False), st.integers(1, 25))
 def test_the_two_checkers_agree(chance: random.Random, ops_max: int) -> None:
     operations = random_history(chance, ops_max=ops_max, versions=True)
-    first, second = search(calls_of(operations, KV)).verdict, check_key(operations).verdict
+    first, second = search(to_calls(operations, KV)).verdict, check_key(operations).verdict
     assert first is not Verdict.UNKNOWN
     assert second in (first, Verdict.UNKNOWN), told(operations)
 
@@ -91,21 +100,21 @@ def test_the_two_checkers_agree(chance: random.Random, ops_max: int) -> None:
 @given(st.randoms(use_true_random=False), st.booleans())
 def test_violation_window_fails_alone_and_is_minimal(chance: random.Random, versions: bool) -> None:
     operations = random_history(chance, ops_max=12, versions=versions)
-    calls = calls_of(operations, KV)
+    calls = to_calls(operations, KV)
     outcome = search(calls)
     if outcome.verdict is Verdict.VALID:
         return
-    needed = {call.i for call in witness(calls, outcome.reached)}
+    needed = {call.i for call in find_witness(calls, outcome.reached)}
     assert needed
     # Counts of versions belong to it only if what had happened by then does not fail without them.
     plain = [call._replace(version=None) for call in calls]
-    counted = search(cut(plain, outcome.reached)).verdict is Verdict.VALID
+    counted = search(history_prefix(plain, outcome.reached)).verdict is Verdict.VALID
     for left_out in [None, *needed]:
         kept = needed - {left_out}
         trial = [
-            call if call.i in kept else loosened(call)
+            call if call.i in kept else with_unknown_outcome(call)
             for call in (calls if counted else plain)
-            if call.i in kept or not call.observes
+            if call.i in kept or not call.is_read_only
         ]
         if left_out is None:
             assert search(trial).verdict is Verdict.INVALID
@@ -118,16 +127,16 @@ def test_violation_window_fails_alone_and_is_minimal(chance: random.Random, vers
 def test_less_information_never_creates_a_violation(chance: random.Random, versions: bool) -> None:
     """A linearizable history stays linearizable when a response is removed or the history is truncated."""
     operations = random_history(chance, ops_max=12, versions=versions)
-    if search(calls_of(operations, KV)).verdict is Verdict.INVALID:
+    if search(to_calls(operations, KV)).verdict is Verdict.INVALID:
         return
     forgotten = chance.choice(operations)
     if forgotten.outcome == "ok":
         forgotten.outcome, forgotten.ended = "info", NEVER
         forgotten.revision = forgotten.version = None
-    assert search(calls_of(operations, KV)).verdict is Verdict.VALID
+    assert search(to_calls(operations, KV)).verdict is Verdict.VALID
     cut_at = chance.randint(0, 30)
     known = [op for op in operations if op.i <= cut_at]
     for op in known:
         if op.ended > cut_at:
             op.outcome, op.ended, op.revision, op.version = "info", NEVER, None, None
-    assert search(calls_of(known, KV)).verdict is Verdict.VALID
+    assert search(to_calls(known, KV)).verdict is Verdict.VALID

@@ -509,13 +509,13 @@ class OldCopy:
         self.ahead = cluster.leader()
         self.back, self.away = [name for name in NODES if name != self.ahead]
         cluster.run(put(cluster, self.ahead, b"kept", Level.ALL))
-        copy = cluster.copied(self.back)
+        copy = cluster.copy_disk(self.back)
         cluster.kill(self.away)
         for number in range(writes):
             cluster.run(put(cluster, self.ahead, b"lost %d" % number))
         cluster.kill(self.back)
         cluster.kill(self.ahead)
-        cluster.put_back(self.back, copy)
+        cluster.restore_disk(self.back, copy)
         cluster.start(self.back)
         cluster.start(self.away)
         cluster.run_for(2.0)
@@ -646,10 +646,10 @@ def test_copy_started_next_to_its_original_takes_over(cluster):
 
 def test_one_of_two_equally_restarted_copies_wins(cluster):
     original = follower(cluster)
-    first = cluster.copied(original)
+    first = cluster.copy_disk(original)
     copy = cluster.start_copy(original)
     cluster.kill(original)
-    cluster.put_back(original, first)
+    cluster.restore_disk(original, first)
     cluster.start(original)
     cluster.run_for(2.0)
     reasons = [cluster.node(name).ready() for name in (original, copy)]
@@ -662,7 +662,7 @@ def test_member_moved_to_a_new_address_is_found(cluster):
     moved = []
     for name in NODES:
         cluster.run(put(cluster, name, b"from " + name.encode(), Level.ALL))
-        disk = cluster.copied(name)
+        disk = cluster.copy_disk(name)
         cluster.kill(name)
         moved.append(cluster.start_on(f"{name}-new", name, disk))
         cluster.run_for(1.0)

@@ -9,11 +9,11 @@ from click.testing import CliRunner
 
 from kvcli.main import cli
 from kvjepsen.mutants.odds import MUTANTS
-from kvjepsen.odds.clusters import judged
-from kvjepsen.odds.plan import FAULTS, Fault, Lives, Trial, exhaustive, plan
+from kvjepsen.odds.clusters import evaluate_over_time
+from kvjepsen.odds.plan import FAULTS, FailureModel, Fault, Trial, exhaustive_trials, plan_trials
 from kvjepsen.odds.simulated import simulate, simulate_all, simulate_over_time
 from kvjepsen.odds.trials import Observation
-from kvjepsen.odds.verdict import judge
+from kvjepsen.odds.verdict import evaluate
 
 
 def made(trials: list[Trial], fault: Fault) -> list[Observation]:
@@ -25,7 +25,7 @@ def made(trials: list[Trial], fault: Fault) -> list[Observation]:
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("n", [1, 2, 3, *(pytest.param(n, marks=pytest.mark.long) for n in (4, 5))])
 def test_every_subset_matches_its_prediction(n: int, fault: Fault) -> None:
-    found = judge(made(exhaustive(n), fault), [0.1, 0.3], unreached=[], problems=[])
+    found = evaluate(made(exhaustive_trials(n), fault), [0.1, 0.3], unreached=[], problems=[])
     assert [note for note in found.notes if "MISMATCH" in note] == []
     assert found.verdict == "confirmed"
     assert len(found.subsets) == 3 * 2 * (2**n - 1)
@@ -33,7 +33,9 @@ def test_every_subset_matches_its_prediction(n: int, fault: Fault) -> None:
 
 @pytest.mark.parametrize("trials", [10, pytest.param(400, marks=pytest.mark.long)])
 def test_random_trials_confirm_exact_and_reject_documented_formula(trials: int) -> None:
-    found = judge(made(plan([4], [0.5], trials, seed=7, every=False), "kill"), [0.5], unreached=[], problems=[])
+    found = evaluate(
+        made(plan_trials([4], [0.5], trials, seed=7, every=False), "kill"), [0.5], unreached=[], problems=[]
+    )
     quorum = next(cell for cell in found.cells if cell["level"] == "quorum")
     assert found.verdict == "confirmed"
     assert quorum["trials"] == trials
@@ -71,9 +73,9 @@ def test_a_trial_is_the_same_each_time() -> None:
 
 def test_random_failures_over_time_match_the_formulas() -> None:
     """The time lost to failover is reported separately."""
-    lived = simulate_over_time(Lives(3, 20.0, 10.0, 300.0, 2))
+    lived = simulate_over_time(FailureModel(3, 20.0, 10.0, 300.0, 2))
     assert not isinstance(lived, str), lived
-    found = judged(lived)
+    found = evaluate_over_time(lived)
     assert (found["wrong"], found["verdict"]) == ([], "confirmed")
     assert found["failures"] > 10
     for stats in found["levels"].values():
@@ -87,9 +89,9 @@ def test_random_failures_over_time_match_the_formulas() -> None:
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_level_mutant_is_refuted_over_time(mutant: str) -> None:
     with MUTANTS[mutant]():
-        lived = simulate_over_time(Lives(4, 20.0, 20.0, 600.0, 3))
+        lived = simulate_over_time(FailureModel(4, 20.0, 20.0, 600.0, 3))
     assert not isinstance(lived, str), lived
-    assert judged(lived)["verdict"] == "refuted"
+    assert evaluate_over_time(lived)["verdict"] == "refuted"
 
 
 @pytest.mark.parametrize("fault", FAULTS)
@@ -97,6 +99,6 @@ def test_level_mutant_is_refuted_over_time(mutant: str) -> None:
 @pytest.mark.parametrize(("mutant", "level"), [("half-quorum", "quorum"), ("one-by-leader", "one")])
 def test_level_mutant_is_refuted_by_subsets(mutant: str, level: str, n: int, fault: Fault) -> None:
     with MUTANTS[mutant]():
-        observations = made(exhaustive(n), fault)
+        observations = made(exhaustive_trials(n), fault)
     assert {each for one in observations for each in ("one", "quorum", "all") if one.mismatch(each)} == {level}
-    assert judge(observations, [0.1], unreached=[], problems=[]).verdict == "refuted"
+    assert evaluate(observations, [0.1], unreached=[], problems=[]).verdict == "refuted"

@@ -14,8 +14,8 @@ import pytest
 
 from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
-from kvjepsen.mutants.rules import MUTANTS, OCCASIONS
-from kvjepsen.simulator.faults import Faults
+from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
+from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.plan import Fault, make_schedule, shrink
 from kvjepsen.simulator.run import Result, Run, campaign, run, simulate, write_report
 from kvstore.errors import MembersUnreachable
@@ -23,7 +23,7 @@ from kvstore.model.membership import Configuration, Member
 from kvstore.raft.node import RaftNode
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
-from kvstore.testing.invariants import Watch
+from kvstore.testing.invariants import NodeMonitor
 from tests.support.commands import SOURCES, environment
 
 # Enough for the default tier: each mutant has known seeds below, and the long tier runs more.
@@ -167,11 +167,11 @@ def test_regression_seeds_pass() -> None:
 def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:
     silence_logs()
     cluster = SimCluster(("n1", "n2", "n3"), seed=1)
-    faults = Faults(cluster, cluster.first_names)
+    faults = SimNemesis(cluster, cluster.first_names)
     cluster.start_all()
     cluster.run_for(2.0)
     leader = str(cluster.leader())
-    faults.strike(Fault(2.0, 2.001, "stop", (leader,), 0))
+    faults.inject(Fault(2.0, 2.001, "stop", (leader,), 0))
     cluster.run_for(0.002)
     assert leader in cluster.processes, "it hands over first"
     assert cluster.starts[leader] == 1
@@ -184,7 +184,7 @@ def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:
 def test_copy_that_remembers_a_vote_is_kept() -> None:
     silence_logs()
     cluster = SimCluster(("n1", "n2", "n3"), seed=1)
-    faults = Faults(cluster, cluster.first_names)
+    faults = SimNemesis(cluster, cluster.first_names)
     cluster.start_all()
     cluster.run_for(2.0)
     leader = str(cluster.leader())
@@ -192,16 +192,16 @@ def test_copy_that_remembers_a_vote_is_kept() -> None:
     cluster.kill(away)
     for other in cluster.names:
         cluster.network.block(f"{twice}-copy", other)
-    faults.strike(Fault(2.0, 6.0, "twin", (twice,)))
+    faults.inject(Fault(2.0, 6.0, "twin", (twice,)))
     cluster.kill(leader)
     cluster.start(away)
     cluster.run_for(3.0)
-    vote = cluster.watches[twice].durable()[:2]
-    assert vote != cluster.watches[f"{twice}-copy"].durable()[:2]
+    vote = cluster.monitors[twice].durable()[:2]
+    assert vote != cluster.monitors[f"{twice}-copy"].durable()[:2]
     cluster.kill(twice)
     cluster.run_for(1.1)
     assert not cluster.twins
-    assert cluster.watches[twice].durable()[:2] == vote
+    assert cluster.monitors[twice].durable()[:2] == vote
     cluster.close()
 
 
@@ -229,7 +229,7 @@ def test_every_mutant_is_found_by_seeds_or_by_a_directed_schedule():
     assert set(FOUND_BY) | set(EXPIRY_FOUND_BY) | DIRECTED == set(MUTANTS)
 
 
-@pytest.mark.parametrize("occasion", OCCASIONS)
+@pytest.mark.parametrize("occasion", TRIGGERS)
 def test_mutant_preconditions_alone_break_nothing(occasion):
     assert problems([simulate(seed, mutant=occasion) for seed in range(10)]) == {}
 
@@ -289,15 +289,15 @@ def test_whole_plan_of_a_seed_is_executed():
     carried_out = Run(make_schedule(5, queues=False))
     assert carried_out.execute().problem is None
     assert carried_out.faults.total == len(carried_out.schedule.faults)
-    requests = len(carried_out.history.answers)
+    requests = len(carried_out.history.operations)
     assert requests >= sum(map(len, carried_out.schedule.clients))
 
 
 def test_lost_disk_counts_only_for_its_own_identity():
     """Entry 5 is durable on n1 and on n2's lost first disk. It is on n2's second disk only in the last case."""
 
-    def watch(name: str, identity: str, durable: int, configuration: Configuration) -> Watch:
-        monitor = Watch.__new__(Watch)
+    def watch(name: str, identity: str, durable: int, configuration: Configuration) -> NodeMonitor:
+        monitor = NodeMonitor.__new__(NodeMonitor)
         monitor.name, monitor.member_name, monitor.identity = name, name, identity
         monitor.journal = SimpleNamespace(
             durable_index=durable, entries=[(b"", index, 1) for index in range(1, 6)], configuration=configuration
@@ -310,11 +310,11 @@ def test_lost_disk_counts_only_for_its_own_identity():
         return Configuration(2, tuple(Member(name, "", "", True, bound) for name, bound in pairs))
 
     for identity, second, problem in (("old", 1, False), ("", 1, False), ("new", 1, True), ("new", 5, False)):
-        disks: list[Watch] = []
+        disks: list[NodeMonitor] = []
         configuration = named(identity)
         disks += [watch("n1", "one", 5, configuration), watch("n2", "old", 5, configuration)]
         disks += [watch("n2", "new", second, configuration), watch("n3", "three", 4, configuration)]
-        assert (disks[0]._too_few((b"", 5, 1)) is not None) == problem
+        assert (disks[0]._why_not_durable((b"", 5, 1)) is not None) == problem
 
 
 def test_receipt_query_is_retried_until_its_node_is_reachable() -> None:
@@ -323,8 +323,8 @@ def test_receipt_query_is_retried_until_its_node_is_reachable() -> None:
     cluster, history, names = checked.cluster, checked.history, checked.schedule.nodes
     cluster.start_all()
     cluster.run_for(2.0)
-    one = history.begin("put", b"k", b"v", names[0], "one", cluster.time.now)
-    history.pending(one, f"{names[0]}.1.1", cluster.time.now)
+    one = history.invoke("put", b"k", b"v", names[0], "one", cluster.time.now)
+    history.record_level_one_write(one, f"{names[0]}.1.1", cluster.time.now)
     for source, target in (names[:2], names[1::-1]):
         cluster.network.block(source, target)
         cluster.network.reset(source, target)
@@ -334,7 +334,7 @@ def test_receipt_query_is_retried_until_its_node_is_reachable() -> None:
     cluster.loop.call_later(1.0, cluster.network.heal_all)
     states: list[str] = []
     history.record_receipt = lambda _, receipt: states.append(receipt.state)
-    cluster.run(checked.clients.ask_for_receipts((names[1],)), timeout_s=10.0)
+    cluster.run(checked.clients.query_receipts((names[1],)), timeout_s=10.0)
     assert states == ["unknown"]
     cluster.close()
 

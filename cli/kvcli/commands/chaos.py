@@ -120,7 +120,7 @@ def simulate(
         raise click.UsageError("--members, --workers, --services, --deployments and --traffic cannot be combined.")
     totals = Totals()
     started = time.monotonic()
-    results = campaign(range(seed, seed + seeds), jobs=jobs, members=members, mutant=mutant, one=one)
+    results = campaign(range(seed, seed + seeds), jobs=jobs, members=members, mutant=mutant, run_seed=one)
     try:
         with closing(results):
             _watch(results, totals, seeds)

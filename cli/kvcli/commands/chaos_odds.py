@@ -21,7 +21,7 @@ from kvcli.output import Mode
 from kvjepsen import limits
 
 if TYPE_CHECKING:
-    from kvjepsen.odds.plan import Fault, Lives, Trial
+    from kvjepsen.odds.plan import FailureModel, Fault, Trial
     from kvjepsen.odds.trials import Results
 
 REFUTED: Final = 1
@@ -105,8 +105,8 @@ def odds(
 
     Exit code 0 if the exact formulas are confirmed, 1 if refuted, 5 if the time limit left trials undone.
     """
-    from kvjepsen.odds.plan import Lives, plan
-    from kvjepsen.odds.trials import Results, alone
+    from kvjepsen.odds.plan import FailureModel, plan_trials
+    from kvjepsen.odds.trials import Results, lock_folder
 
     if over_time and fault != "kill":
         raise click.UsageError("--over-time supports only --fault kill.")
@@ -120,8 +120,8 @@ def odds(
         raise click.UsageError("--failovers needs real clusters of three nodes or more")
     if not simulate:
         refuse_to_attach("kv chaos odds")
-    wanted = plan(nodes, ps, trials, seed, every=everything)
-    with alone(out):
+    wanted = plan_trials(nodes, ps, trials, seed, every=everything)
+    with lock_folder(out):
         results = Results(out, seed=seed, fault=fault, simulated=simulate)
         begun, before = time.monotonic(), len(results.observations)
         if simulate:
@@ -129,7 +129,7 @@ def odds(
         else:
             asyncio.run(_run_real(wanted, results, fault, jobs, budget, failovers, nodes[-1]))
         if over_time:
-            _live(results, [Lives(n, mttf, mttr, over_time, seed) for n in nodes], simulate)
+            _run_over_time(results, [FailureModel(n, mttf, mttr, over_time, seed) for n in nodes], simulate)
         seconds = time.monotonic() - begun
         if len(results.observations) > before:
             results.add_run(seconds)
@@ -137,44 +137,46 @@ def odds(
 
 
 def _simulate(wanted: "list[Trial]", results: "Results", fault: "Fault", seed: int, jobs: int, budget_s: float) -> None:
-    from kvjepsen.odds.simulated import run
-    from kvjepsen.odds.trials import unreached
+    from kvjepsen.odds.simulated import run_simulated_trials
+    from kvjepsen.odds.trials import remaining_trials
 
-    with Progress("simulated", len(unreached(wanted, results)), unit="trials") as progress:
-        run(wanted, results, fault, seed, jobs=jobs, budget_s=budget_s, each=progress.advance)
+    with Progress("simulated", len(remaining_trials(wanted, results)), unit="trials") as progress:
+        run_simulated_trials(wanted, results, fault, seed, jobs=jobs, budget_s=budget_s, each=progress.advance)
 
 
 async def _run_real(
     wanted: "list[Trial]", results: "Results", fault: "Fault", jobs: int, budget_s: float, failovers: int, largest: int
 ) -> None:
-    from kvjepsen.odds.clusters import live_benches, measure
-    from kvjepsen.odds.trials import run, unreached
+    from kvjepsen.odds.clusters import measure_failover, real_cluster_factory
+    from kvjepsen.odds.trials import remaining_trials, run_trials
 
     until = time.monotonic() + budget_s
-    benches = live_benches(fault, output.message)
-    with Progress("ran", len(unreached(wanted, results)), unit="trials") as progress:
-        await run(wanted, results, benches, jobs=jobs, budget_s=budget_s, each=lambda _observation: progress.advance())
-    await measure(results, benches, largest, failovers, until - time.monotonic(), output.message)
+    open_cluster = real_cluster_factory(fault, output.message)
+    with Progress("ran", len(remaining_trials(wanted, results)), unit="trials") as progress:
+        await run_trials(
+            wanted, results, open_cluster, jobs=jobs, budget_s=budget_s, each=lambda _observation: progress.advance()
+        )
+    await measure_failover(results, open_cluster, largest, failovers, until - time.monotonic(), output.message)
 
 
-def _live(results: "Results", wanted: "list[Lives]", simulated: bool) -> None:
+def _run_over_time(results: "Results", wanted: "list[FailureModel]", simulated: bool) -> None:
     """Run one cluster after another, skipping those already in `results`."""
     from kvjepsen.odds import clusters
-    from kvjepsen.odds.clusters import live_over_time
-    from kvjepsen.odds.plan import Lives
+    from kvjepsen.odds.clusters import run_over_time_on_real_cluster
+    from kvjepsen.odds.plan import FailureModel
     from kvjepsen.odds.simulated import simulate_over_time
 
-    done = {tuple(result[name] for name in Lives._fields) for result in results.over_time}
-    for lives in (each for each in wanted if each not in done):
-        output.message(f"n={lives.n}: nodes fail and recover for {lives.seconds:g} s")
+    done = {tuple(result[name] for name in FailureModel._fields) for result in results.over_time}
+    for model in (each for each in wanted if each not in done):
+        output.message(f"n={model.n}: nodes fail and recover for {model.seconds:g} s")
         if simulated:
-            lived = simulate_over_time(lives)
+            record = simulate_over_time(model)
         else:
-            lived = asyncio.run(live_over_time(lives, output.message))
-        if isinstance(lived, str):
-            results.add_problem(lived)
+            record = asyncio.run(run_over_time_on_real_cluster(model, output.message))
+        if isinstance(record, str):
+            results.add_problem(record)
         else:
-            results.add_over_time(clusters.judged(lived))
+            results.add_over_time(clusters.evaluate_over_time(record))
 
 
 def _command(results: "Results") -> str:
@@ -208,25 +210,25 @@ def _print_result(
     seconds: float,
 ) -> int:
     from kvjepsen.odds import clusters
-    from kvjepsen.odds.page import page, picture
-    from kvjepsen.odds.trials import unreached
+    from kvjepsen.odds.page import render_page, render_svg
+    from kvjepsen.odds.trials import remaining_trials
     from kvjepsen.odds.verdict import (
         COLUMNS,
         OVER_TIME_COLUMNS,
-        document,
-        judge,
+        build_document,
+        evaluate,
         over_time_line,
         over_time_rows,
-        rows,
-        summary,
+        summary_lines,
+        table_rows,
     )
     from kvstore.util.atomic_file import write_atomically
 
-    left = unreached(wanted, results)
-    judged = judge(results.observations, ps, left, results.problems, results.over_time)
-    failover_s = clusters.summary(results.failovers_s)
-    result = document(
-        judged,
+    left = remaining_trials(wanted, results)
+    evaluation = evaluate(results.observations, ps, left, results.problems, results.over_time)
+    failover_s = clusters.summarize_failover(results.failovers_s)
+    result = build_document(
+        evaluation,
         command=_command(results),
         seed=seed,
         fault=fault,
@@ -239,20 +241,20 @@ def _print_result(
     )
     if out is not None:
         write_atomically(out / "odds.json", json.dumps(result, indent=1) + "\n")
-        write_atomically(out / "odds.html", page(result))
-        if judged.cells:
-            write_atomically(out / "odds.svg", picture(result))
+        write_atomically(out / "odds.html", render_page(result))
+        if evaluation.cells:
+            write_atomically(out / "odds.svg", render_svg(result))
     mode = output_mode()
     if mode in (Mode.JSON, Mode.RAW):
         output.write_json(result)
     else:
-        if judged.cells:
-            output.write_rows(COLUMNS, rows(judged.cells), mode)
+        if evaluation.cells:
+            output.write_rows(COLUMNS, table_rows(evaluation.cells), mode)
         if results.over_time:
             output.write_rows(OVER_TIME_COLUMNS, over_time_rows(results.over_time), mode)
         output.flush()
         for each in results.over_time:
             output.message(over_time_line(each))
-        for line in summary(judged, len(results.observations), left, seconds, failover_s):
+        for line in summary_lines(evaluation, len(results.observations), left, seconds, failover_s):
             output.message(line)
-    return _EXIT_CODES[judged.verdict]
+    return _EXIT_CODES[evaluation.verdict]

@@ -1,4 +1,4 @@
-"""`kv chaos run`, `suite` and `report`: test real clusters under faults."""
+"""`kv chaos run`, `run_suite` and `report`: test real clusters under faults."""
 
 import os
 import shutil
@@ -95,10 +95,10 @@ def _named_elsewhere() -> str:
 
 def check_scenario(name: str) -> None:
     """Raises click.UsageError unless `name` is a built-in scenario or a file."""
-    from kvjepsen.run.plan import is_file, scenario_names
+    from kvjepsen.run.plan import is_scenario_path, scenario_names
 
     known = scenario_names()
-    if not is_file(name) and name not in known:
+    if not is_scenario_path(name) and name not in known:
         suggestion = did_you_mean(name, known)
         raise click.UsageError(
             f"Unknown scenario {name!r}.{suggestion} 'kv chaos run --scenario help' lists them; a file ends in .toml."
@@ -111,7 +111,7 @@ _LINE_S: Final = 5.0
 @command("run")
 @click.option("--nodes", type=click.IntRange(1, 15), help="Number of nodes.  [default: 5]")
 @click.option("--workload", "workloads", metavar="W,...", help="Workloads to run.  [default: all; 'help' lists them]")
-@click.option("--protocol", "--door", "doors", metavar="P,...", help="http, redis, etcd.  [default: http]")
+@click.option("--protocol", "--door", "protocols", metavar="P,...", help="http, redis, etcd.  [default: http]")
 @click.option("--nemesis", "faults", metavar="F,...", help="Faults to inject, 'none' or 'all'.  [default: ten kinds]")
 @click.option("--time", "seconds", type=float, metavar="SECONDS", help="Duration of the load.  [default: 60]")
 @click.option("--seed", type=click.IntRange(0), help="Seed for faults and operations.  [default: 1]")
@@ -151,8 +151,8 @@ def run_chaos(scenario: str | None, mutant: str | None, kv: Path | None, out: Pa
     With --endpoints, which must list all nodes, an existing cluster gets the load and no process faults. Keys begin
     with the workload's name. KV_ENDPOINTS is ignored. Exit code 3 if no node responds.
     """
-    from kvjepsen.run.access import OPEN, Access
-    from kvjepsen.run.judge import EXIT_CODES
+    from kvjepsen.run.access import NO_CREDENTIALS, Access
+    from kvjepsen.run.evaluation import EXIT_CODES
     from kvjepsen.run.runner import run
 
     listed = _listed(scenario, mutant, options)
@@ -164,12 +164,12 @@ def run_chaos(scenario: str | None, mutant: str | None, kv: Path | None, out: Pa
     plan = _plan(scenario, _with_mutant_defaults(mutant, options))
     line = StatusLine()
     endpoints = attached()
-    access = Access(settings().tls, **settings().credentials._asdict()) if endpoints else OPEN
+    access = Access(settings().tls, **settings().credentials._asdict()) if endpoints else NO_CREDENTIALS
     result = run(
         plan,
         _folder(out, plan.seed),
-        watch=line.show,
-        say=line.message,
+        on_status=line.show,
+        log=line.message,
         endpoints=endpoints,
         access=access,
         mutant=mutant,
@@ -242,14 +242,14 @@ def _with_mutant_defaults(mutant: str | None, options: dict[str, Any]) -> dict[s
         return options
     if mutant not in MUTANTS:
         raise click.UsageError(f"Unknown mutant {mutant!r}. Choose from: {', '.join(MUTANTS)}.")
-    hunt = MUTANTS[mutant][1]
+    spec = MUTANTS[mutant][1]
     usual = {
-        "workloads": ",".join(hunt.workloads),
-        "faults": ",".join(hunt.faults) or "none",
-        "nodes": hunt.nodes,
-        "doors": ",".join(hunt.doors),
-        "workers": hunt.workers or None,
-        "sealed": hunt.sealed or None,
+        "workloads": ",".join(spec.workloads),
+        "faults": ",".join(spec.faults) or "none",
+        "nodes": spec.nodes,
+        "protocols": ",".join(spec.protocols),
+        "workers": spec.workers or None,
+        "sealed": spec.sealed or None,
     }
     return {name: usual.get(name) if value is None else value for name, value in options.items()}
 
@@ -257,10 +257,10 @@ def _with_mutant_defaults(mutant: str | None, options: dict[str, Any]) -> dict[s
 def _plan(scenario: str | None, options: dict[str, Any]) -> "Plan":
     from kvjepsen.nemesis import FAULTS
     from kvjepsen.run.plan import Plan, read_scenario
-    from kvjepsen.workloads import DOORS, WORKLOADS, usable
+    from kvjepsen.workloads import PROTOCOLS, WORKLOADS, usable_workloads
 
     over = {name: value for name, value in options.items() if value is not None}
-    for name in ("workloads", "faults", "doors"):
+    for name in ("workloads", "faults", "protocols"):
         if name in over:
             over[name] = tuple(part.strip() for part in over[name].split(","))
     if over.get("faults") == ("none",):
@@ -269,9 +269,11 @@ def _plan(scenario: str | None, options: dict[str, Any]) -> "Plan":
         over["faults"] = tuple(name for name in FAULTS if name != "overload")  # that is load, and takes minutes
     if over.get("workloads", ("all",) if scenario is None else ()) == ("all",):
         base = Plan() if scenario is None else read_scenario(scenario, {})
-        doors, sealed = over.get("doors", base.doors), over.get("sealed", base.sealed)
-        over["workloads"] = usable(doors, sealed=sealed) if set(doors) <= set(DOORS) else tuple(WORKLOADS)
-    return Plan(**over).checked() if scenario is None else read_scenario(scenario, over)
+        protocols, sealed = over.get("protocols", base.protocols), over.get("sealed", base.sealed)
+        over["workloads"] = (
+            usable_workloads(protocols, sealed=sealed) if set(protocols) <= set(PROTOCOLS) else tuple(WORKLOADS)
+        )
+    return Plan(**over).validate() if scenario is None else read_scenario(scenario, over)
 
 
 def _folder(out: Path | None, seed: int) -> Path:
@@ -348,12 +350,14 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
 
     Exit code 0 if every run ended as its scenario expects, otherwise 1.
     """
+    from kvjepsen.run import runner
     from kvjepsen.run.plan import scenario_names
-    from kvjepsen.run.runner import plans, suite
 
     for name in scenarios:
         check_scenario(name)
-    wanted = list(plans(scenarios or scenario_names(), rounds, {} if seconds is None else {"seconds": seconds}))
+    wanted = list(
+        runner.suite_plans(scenarios or scenario_names(), rounds, {} if seconds is None else {"seconds": seconds})
+    )
     refuse_to_attach("kv chaos suite")
     out.mkdir(parents=True, exist_ok=True)
     done = 0
@@ -370,7 +374,7 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
             output.message(f"  {reason}")
 
     line = StatusLine()
-    summary = suite(out, wanted, each=each, watch=line.show)
+    summary = runner.run_suite(out, wanted, each=each, on_status=line.show)
     line.end()
     counted = summary.to_json()
     if output_mode() in (Mode.JSON, Mode.RAW):

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import Observation
 
 
@@ -24,7 +24,7 @@ def check(observations: Iterable[Observation]) -> Agreement:
     leader and no observation could be compared with an earlier one.
     """
     findings = Findings()
-    count = judged = 0
+    count = checked = 0
     leaders: dict[int, Observation] = {}
     terms: dict[str, Observation] = {}
     digests: dict[int, Observation] = {}
@@ -36,9 +36,9 @@ def check(observations: Iterable[Observation]) -> Agreement:
         term = observation.view.get("term")
         if term is not None:
             before = terms.get(observation.node)
-            judged += before is not None
+            checked += before is not None
             if before is not None and term < before.view["term"]:
-                findings.note(
+                findings.add(
                     "term went back",
                     f"{observation.node} was in term {before.view['term']}, then {term}",
                     before.i,
@@ -46,10 +46,10 @@ def check(observations: Iterable[Observation]) -> Agreement:
                 )
             terms[observation.node] = observation
             if observation.view.get("role") == "leader":
-                judged += 1
+                checked += 1
                 other = leaders.setdefault(term, observation)
                 if other.node != observation.node:
-                    findings.note(
+                    findings.add(
                         "two leaders",
                         f"{other.node} and {observation.node} both lead term {term}",
                         other.i,
@@ -58,16 +58,16 @@ def check(observations: Iterable[Observation]) -> Agreement:
         digest = observation.view.get("digest")
         if digest is not None:
             other = digests.setdefault(digest["index"], observation)
-            judged += other is not observation
+            checked += other is not observation
             if other.node != observation.node:
                 compared.add(digest["index"])
             if other.view["digest"]["value"] != digest["value"]:
                 problem = f"{other.node} and {observation.node} differ at index {digest['index']}"
-                findings.note("divergence", problem, other.i, observation.i)
+                findings.add("divergence", problem, other.i, observation.i)
     return Agreement(
-        verdict=findings.verdict(judged),
+        verdict=findings.verdict(checked),
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         observations=count,
         terms=len({observation.view["term"] for observation in terms.values()} | set(leaders)),
         leaders=len({observation.node for observation in leaders.values()}),

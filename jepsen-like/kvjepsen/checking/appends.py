@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import History, Operation, comparable
 
 
@@ -31,16 +31,16 @@ def check(history: History) -> Appends:
     for operations in history.by_key().values():
         appends = [op for op in operations if op.f == "append"]
         if appends:
-            judged = [op for op in operations if op.f == "read" and op.outcome == "ok"]
-            longest = max(judged, key=lambda op: len(op.shown or []), default=None)
-            lists, appended, reads = lists + 1, appended + len(appends), reads + len(judged)
+            checked = [op for op in operations if op.f == "read" and op.outcome == "ok"]
+            longest = max(checked, key=lambda op: len(op.shown or []), default=None)
+            lists, appended, reads = lists + 1, appended + len(appends), reads + len(checked)
             if longest is not None:
                 shown += len(longest.shown or [])
-                _check_list(appends, judged, longest, findings)
+                _check_list(appends, checked, longest, findings)
     return Appends(
         verdict=findings.verdict(reads),
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         lists=lists,
         appends=appended,
         reads=reads,
@@ -48,7 +48,9 @@ def check(history: History) -> Appends:
     )
 
 
-def _check_list(appends: Sequence[Operation], reads: Sequence[Operation], longest: Operation, found: Findings) -> None:
+def _check_list(
+    appends: Sequence[Operation], reads: Sequence[Operation], longest: Operation, findings: Findings
+) -> None:
     by_value: dict[Any, Operation] = {}
     for op in appends:
         if by_value.setdefault(comparable(op.value), op) is not op:
@@ -57,10 +59,10 @@ def _check_list(appends: Sequence[Operation], reads: Sequence[Operation], longes
     for read in reads:
         values = [comparable(value) for value in read.shown or []]
         if values != order[: len(values)]:
-            found.note("order", "two reads show elements in different order", read, longest)
-    _check_elements(order, by_value, reads, longest, found)
-    _check_time(order, by_value, found)
-    _check_reads(order, appends, reads, found)
+            findings.add("order", "two reads show elements in different order", read, longest)
+    _check_elements(order, by_value, reads, longest, findings)
+    _check_real_time_order(order, by_value, findings)
+    _check_reads(order, appends, reads, findings)
 
 
 def _check_elements(
@@ -68,22 +70,24 @@ def _check_elements(
     by_value: dict[Any, Operation],
     reads: Sequence[Operation],
     longest: Operation,
-    found: Findings,
+    findings: Findings,
 ) -> None:
     if len(set(order)) < len(order):
         duplicate = next(value for at, value in enumerate(order) if value in order[:at])
-        found.note("duplicated", "an element is there twice", by_value.get(duplicate), longest)
+        findings.add("duplicated", "an element is there twice", by_value.get(duplicate), longest)
     unexpected = {value for value in order if value not in by_value or by_value[value].outcome == "fail"}
     for value in unexpected:
-        found.note("unexpected", "an element is shown that was refused or never appended", by_value.get(value), longest)
+        findings.add(
+            "unexpected", "an element is shown that was refused or never appended", by_value.get(value), longest
+        )
     for read in reads:
         for value in read.shown or []:
             append = by_value.get(comparable(value))
             if append is not None and append.i > read.ended:
-                found.note("too early", f"a read shows {value!r} before its append began", read, append)
+                findings.add("too early", f"a read shows {value!r} before its append began", read, append)
 
 
-def _check_time(order: Sequence[Any], by_value: dict[Any, Operation], found: Findings) -> None:
+def _check_real_time_order(order: Sequence[Any], by_value: dict[Any, Operation], findings: Findings) -> None:
     """Check real-time order: an append must precede every append that was invoked after it completed."""
     latest: Operation | None = None
     for value in order:
@@ -91,29 +95,29 @@ def _check_time(order: Sequence[Any], by_value: dict[Any, Operation], found: Fin
         if op is None:
             continue
         if latest is not None and op.ended < latest.i:
-            found.note("order", "an append stands behind one that began after it had ended", op, latest)
+            findings.add("order", "an append stands behind one that began after it had ended", op, latest)
         if latest is None or op.i > latest.i:
             latest = op
 
 
 def _check_reads(
-    order: Sequence[Any], appends: Sequence[Operation], reads: Sequence[Operation], found: Findings
+    order: Sequence[Any], appends: Sequence[Operation], reads: Sequence[Operation], findings: Findings
 ) -> None:
-    place = {value: at for at, value in reversed(list(enumerate(order)))}
+    position_of = {value: at for at, value in reversed(list(enumerate(order)))}
     # For each completed operation, a lower bound on the length of the list when it completed.
     acknowledged = [op for op in appends if op.outcome == "ok"]
-    ended = [(op.ended, place.get(comparable(op.value), len(order)) + 1, op) for op in acknowledged]
-    judged = [op for op in reads if op.linearizable]
-    ended += [(op.ended, len(op.shown or []), op) for op in judged]
+    ended = [(op.ended, position_of.get(comparable(op.value), len(order)) + 1, op) for op in acknowledged]
+    checked = [op for op in reads if op.linearizable]
+    ended += [(op.ended, len(op.shown or []), op) for op in checked]
     ended.sort(key=lambda end: end[0])
     at, min_length, witness = 0, 0, None
-    for read in judged:
+    for read in checked:
         while at < len(ended) and ended[at][0] < read.i:
             if ended[at][1] > min_length:
                 _, min_length, witness = ended[at]
             at += 1
         if len(read.shown or []) < min_length and witness is not None:
             kind = "lost" if witness.f == "append" else "stale"
-            found.note(
+            findings.add(
                 kind, f"a read shows {len(read.shown or [])} elements, {min_length} were there before it", witness, read
             )

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import FINAL, History, Operation
 
 # The subset-sum check is skipped if the transfers with unknown outcome add up to more than this.
-_SUMS_MAX: Final = 1 << 20
+_SUBSET_SUM_MAX: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,7 +33,7 @@ def check(history: History) -> Bank:
     """Check every bank (key) in the history. A read's `value` is its kind: "whole", "past" or "pages"."""
     findings = Findings()
     transfers: list[Operation] = []
-    judged: list[Operation] = []
+    checked: list[Operation] = []
     for operations in history.by_key().values():
         creation = next((op for op in operations if op.f == "create"), None)
         if creation is None:
@@ -46,63 +46,63 @@ def check(history: History) -> Bank:
             if read.client == FINAL:
                 _check_final(creation, key_transfers, read, findings)
         transfers += key_transfers
-        judged += reads
+        checked += reads
     return Bank(
-        verdict=findings.verdict(len(judged)),
+        verdict=findings.verdict(len(checked)),
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         acknowledged=sum(op.outcome == "ok" for op in transfers),
         unknown=sum(op.outcome == "info" for op in transfers),
         refused=sum(op.outcome == "fail" for op in transfers),
-        reads=len(judged),
-        reads_at_one=sum(op.level == "one" for op in judged),
-        reads_of_the_past=sum(op.value == "past" for op in judged),
-        reads_in_pages=sum(op.value == "pages" for op in judged),
+        reads=len(checked),
+        reads_at_one=sum(op.level == "one" for op in checked),
+        reads_of_the_past=sum(op.value == "past" for op in checked),
+        reads_in_pages=sum(op.value == "pages" for op in checked),
     )
 
 
-def _check_read(opened: Operation, read: Operation, found: Findings) -> None:
-    accounts: dict[str, int] = opened.value
+def _check_read(creation: Operation, read: Operation, findings: Findings) -> None:
+    accounts: dict[str, int] = creation.value
     shown: dict[str, Any] = read.shown or {}
     if not shown:
-        known = opened.outcome == "ok" and opened.ended < read.i
+        known = creation.outcome == "ok" and creation.ended < read.i
         if known and (read.linearizable or read.client == FINAL):
-            found.note("missing", "a read shows no account, and they had been created", opened, read)
+            findings.add("missing", "a read shows no account, and they had been created", creation, read)
         return
     if shown.keys() != accounts.keys():
         problem = f"a read shows the accounts {sorted(shown)}; there are {sorted(accounts)}"
-        found.note("accounts", problem, opened, read)
+        findings.add("accounts", problem, creation, read)
     elif sum(shown.values()) != sum(accounts.values()):
         problem = f"a read ({read.value}) shows {sum(shown.values())} in all; there is {sum(accounts.values())}"
-        found.note("wrong total", problem, read)
+        findings.add("wrong total", problem, read)
     for account, balance in shown.items():
         if balance < 0:
-            found.note("below zero", f"account {account} has {balance}", read)
+            findings.add("below zero", f"account {account} has {balance}", read)
 
 
-def _check_final(opened: Operation, transfers: Sequence[Operation], read: Operation, found: Findings) -> None:
-    for account, initial in opened.value.items():
-        certain = initial + sum(_share(op, account) for op in transfers if op.outcome == "ok")
-        unknown_shares = [_share(op, account) for op in transfers if op.outcome == "info"]
+def _check_final(creation: Operation, transfers: Sequence[Operation], read: Operation, findings: Findings) -> None:
+    for account, initial in creation.value.items():
+        certain = initial + sum(_balance_change(op, account) for op in transfers if op.outcome == "ok")
+        unknown_changes = [_balance_change(op, account) for op in transfers if op.outcome == "info"]
         shown = (read.shown or {}).get(account, 0)
-        if not _is_sum(shown - certain, unknown_shares):
+        if not _is_subset_sum(shown - certain, unknown_changes):
             problem = f"account {account} has {shown} in the end; acknowledged transfers make {certain}"
-            found.note("wrong balance", problem, read)
+            findings.add("wrong balance", problem, read)
 
 
-def _share(transfer: Operation, account: str) -> int:
+def _balance_change(transfer: Operation, account: str) -> int:
     """Return the amount by which the transfer changes the account's balance."""
-    order = transfer.value
-    amount = int(order["amount"])
-    return amount * (int(account == order["to"]) - int(account == order["from"]))
+    arguments = transfer.value
+    amount = int(arguments["amount"])
+    return amount * (int(account == arguments["to"]) - int(account == arguments["from"]))
 
 
-def _is_sum(total: int, shares: Sequence[int]) -> bool:
-    """Whether a subset of `shares` adds up to `total`. Bit n of `sums` stands for the lowest possible sum plus n."""
-    if sum(map(abs, shares)) > _SUMS_MAX:
+def _is_subset_sum(total: int, changes: Sequence[int]) -> bool:
+    """Whether a subset of `changes` adds up to `total`. Bit n of `sums` stands for the lowest possible sum plus n."""
+    if sum(map(abs, changes)) > _SUBSET_SUM_MAX:
         return True
-    above = total - sum(share for share in shares if share < 0)
+    above = total - sum(share for share in changes if share < 0)
     sums = 1
-    for share in shares:
+    for share in changes:
         sums |= sums << abs(share)
     return above >= 0 and bool(sums >> above & 1)

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Final
 
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import FINAL, History, Operation
 
 # The subset-sum check is skipped if the increments with unknown outcome add up to more than this.
-_SUMS_MAX: Final = 1 << 20
+_SUBSET_SUM_MAX: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,7 +31,7 @@ class Counter(Result):
 def check(history: History, *, exactly_once: bool = True) -> Counter:
     """Check every counter (key) in the history. With `exactly_once=False`, an increment may apply more than once."""
     findings = Findings()
-    acknowledged = unknown = judged = 0
+    acknowledged = unknown = checked = 0
     for operations in history.by_key().values():
         increments = [op for op in operations if op.f == "increment" and op.outcome != "fail"]
         if not increments:
@@ -39,41 +39,41 @@ def check(history: History, *, exactly_once: bool = True) -> Counter:
         reads = [op for op in operations if op.f == "read" and op.outcome == "ok" and op.linearizable]
         acknowledged += sum(_amount(op) for op in increments if op.outcome == "ok")
         unknown += sum(_amount(op) for op in increments if op.outcome == "info")
-        judged += len(reads)
+        checked += len(reads)
         _check_bounds(increments, reads, findings, exactly_once)
         if exactly_once and all(_amount(op) > 0 for op in increments):
-            _check_answers(increments, findings)
+            _check_returned_values(increments, findings)
         if exactly_once:
             _check_final(increments, [op for op in reads if op.client == FINAL], findings)
     return Counter(
-        verdict=findings.verdict(judged),
+        verdict=findings.verdict(checked),
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         acknowledged=acknowledged,
         unknown=unknown,
-        reads=judged,
+        reads=checked,
     )
 
 
 def _check_bounds(
-    increments: Sequence[Operation], reads: Iterable[Operation], found: Findings, exactly_once: bool
+    increments: Sequence[Operation], reads: Iterable[Operation], findings: Findings, exactly_once: bool
 ) -> None:
     rises = [op for op in increments if _amount(op) > 0]
     falls = [op for op in increments if _amount(op) < 0]
-    certain_rises, certain_falls = _Sums(rises, certain=True), _Sums(falls, certain=True)
-    possible_rises, possible_falls = _Sums(rises, certain=False), _Sums(falls, certain=False)
+    certain_rises, certain_falls = _PrefixSums(rises, certain=True), _PrefixSums(falls, certain=True)
+    possible_rises, possible_falls = _PrefixSums(rises, certain=False), _PrefixSums(falls, certain=False)
     for read in reads:
         low = certain_rises.before(read.i) + possible_falls.before(read.ended)
         high = possible_rises.before(read.ended) + certain_falls.before(read.i)
         value = read.shown or 0
         if value < low and (exactly_once or not falls):
-            found.note("too low", f"a read shows {value}; at least {low} was acknowledged before", read)
+            findings.add("too low", f"a read shows {value}; at least {low} was acknowledged before", read)
         elif value > high and (exactly_once or not rises):
-            found.note("too high", f"a read shows {value}; at most {high} was ever requested", read)
+            findings.add("too high", f"a read shows {value}; at most {high} was ever requested", read)
 
 
-def _check_answers(increments: Sequence[Operation], found: Findings) -> None:
-    certain, possible = _Sums(increments, certain=True), _Sums(increments, certain=False)
+def _check_returned_values(increments: Sequence[Operation], findings: Findings) -> None:
+    certain, possible = _PrefixSums(increments, certain=True), _PrefixSums(increments, certain=False)
     by_result: dict[int, Operation] = {}
     for op in increments:
         returned = _counter_value(op)
@@ -82,13 +82,13 @@ def _check_answers(increments: Sequence[Operation], found: Findings) -> None:
         low, high = certain.before(op.i) + _amount(op), possible.before(op.ended)
         if not low <= returned <= high:
             kind = "too low" if returned < low else "too high"
-            found.note(kind, f"an increment returned {returned}; between {low} and {high} is possible", op)
-        twin = by_result.setdefault(returned, op)
-        if twin is not op:
-            found.note("told twice", f"two increments returned the same value, {returned}", twin, op)
+            findings.add(kind, f"an increment returned {returned}; between {low} and {high} is possible", op)
+        duplicate = by_result.setdefault(returned, op)
+        if duplicate is not op:
+            findings.add("told twice", f"two increments returned the same value, {returned}", duplicate, op)
 
 
-class _Sums:
+class _PrefixSums:
     """Prefix sums over time of the acknowledged increments (`certain`), or else of all invoked increments."""
 
     def __init__(self, increments: Sequence[Operation], *, certain: bool) -> None:
@@ -96,17 +96,17 @@ class _Sums:
             events = sorted((op.ended, _amount(op)) for op in increments if op.outcome == "ok")
         else:
             events = sorted((op.i, _amount(op)) for op in increments)
-        self._moments = [moment for moment, _ in events]
+        self._indices = [index for index, _ in events]
         self._sums = [0, *accumulate(amount for _, amount in events)]
 
-    def before(self, moment: int) -> int:
-        return self._sums[bisect.bisect_left(self._moments, moment)]
+    def before(self, index: int) -> int:
+        return self._sums[bisect.bisect_left(self._indices, index)]
 
 
-def _check_final(increments: Sequence[Operation], reads: Iterable[Operation], found: Findings) -> None:
+def _check_final(increments: Sequence[Operation], reads: Iterable[Operation], findings: Findings) -> None:
     certain = sum(_amount(op) for op in increments if op.outcome == "ok")
     unknown_amounts = [_amount(op) for op in increments if op.outcome == "info"]
-    if sum(map(abs, unknown_amounts)) > _SUMS_MAX:
+    if sum(map(abs, unknown_amounts)) > _SUBSET_SUM_MAX:
         return
     # Bit n is set if some subset of the unknown increments adds up to `lowest` + n.
     lowest = sum(amount for amount in unknown_amounts if amount < 0)
@@ -119,7 +119,7 @@ def _check_final(increments: Sequence[Operation], reads: Iterable[Operation], fo
             problem = (
                 f"the final value is {read.shown or 0}; {certain} was acknowledged, unknown are {unknown_amounts[:10]}"
             )
-            found.note("wrong sum", problem, read)
+            findings.add("wrong sum", problem, read)
 
 
 def _counter_value(op: Operation) -> int | None:

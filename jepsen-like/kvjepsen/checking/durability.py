@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from kvjepsen.checking.placed import MUTATIONS
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.revision_index import MUTATIONS
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import History, Operation
 from kvjepsen.run.ledger import Ledger
 from kvstore.model.primitives import ZERO_STAMP
@@ -30,39 +30,41 @@ class Durability(Result):
 
 def check(history: History) -> Durability:
     """Check the final reads against every write in the history."""
-    ledger, newest, unordered = _fill(history)
+    ledger, newest, unordered = _build_ledger(history)
     findings = Findings()
-    for broken in ledger.findings:
-        findings.note(broken.kind, broken.detail, newest.get(_text(broken.key)))
-    judged = unjudged = 0
+    for violation in ledger.findings:
+        findings.add(violation.kind, violation.detail, newest.get(_key_text(violation.key)))
+    checked = unjudged = 0
     for read in history.final_reads():
         if read.key in unordered or (read.shown is not None and read.revision is None):
             unjudged += 1
             continue
-        judged += 1
-        finding = ledger.judge(_bytes(read.key), _record(read), f"{read.node or 'a node'} at {read.level or 'quorum'}")
+        checked += 1
+        finding = ledger.check_record(
+            _key_bytes(read.key), _read_record(read), f"{read.node or 'a node'} at {read.level or 'quorum'}"
+        )
         if finding is not None:
-            findings.note(finding.kind, f"{finding.where}: {finding.detail}", newest.get(read.key), read)
+            findings.add(finding.kind, f"{finding.where}: {finding.detail}", newest.get(read.key), read)
     return Durability(
-        verdict=findings.verdict(judged),
+        verdict=findings.verdict(checked),
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         acknowledged=ledger.acknowledged,
         refused=ledger.refused,
         unknown=ledger.unknown,
-        judged=judged,
+        judged=checked,
         unjudged=unjudged,
     )
 
 
-def _fill(history: History) -> tuple[Ledger, dict[str | None, Operation], set[str | None]]:
+def _build_ledger(history: History) -> tuple[Ledger, dict[str | None, Operation], set[str | None]]:
     """Return the ledger, each key's newest acknowledged write, and the keys with such a write but no revision."""
     ledger = Ledger()
     newest: dict[str | None, Operation] = {}
     unordered: set[str | None] = set()
     writes = [op for op in history.operations if op.f in MUTATIONS]
     for op in sorted(writes, key=lambda op: (op.revision or 0, op.i)):
-        attempt = ledger.attempt(_bytes(op.key), _value(op))
+        attempt = ledger.attempt(_key_bytes(op.key), _written_value(op))
         if op.outcome == "fail":
             ledger.refuse(attempt)
         elif op.revision is not None:
@@ -73,24 +75,24 @@ def _fill(history: History) -> tuple[Ledger, dict[str | None, Operation], set[st
     return ledger, newest, unordered
 
 
-def _value(op: Operation) -> bytes | None:
+def _written_value(op: Operation) -> bytes | None:
     value = op.value[1] if op.f == "cas" else op.value if op.f == "write" else None
-    return None if value is None else _encoded(value)
+    return None if value is None else _encode_value(value)
 
 
-def _record(read: Operation) -> Record | None:
+def _read_record(read: Operation) -> Record | None:
     if read.shown is None or read.revision is None:
         return None
-    return Record(_encoded(read.shown), 0, read.revision, read.version or 0, 0, ZERO_STAMP)
+    return Record(_encode_value(read.shown), 0, read.revision, read.version or 0, 0, ZERO_STAMP)
 
 
-def _encoded(value: Any) -> bytes:
+def _encode_value(value: Any) -> bytes:
     return msgspec.json.encode(value, order="sorted")
 
 
-def _bytes(key: str | None) -> bytes:
+def _key_bytes(key: str | None) -> bytes:
     return (key or "").encode("utf-8", "surrogateescape")
 
 
-def _text(key: bytes) -> str:
+def _key_text(key: bytes) -> str:
     return key.decode("utf-8", "surrogateescape")

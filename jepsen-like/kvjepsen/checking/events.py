@@ -22,7 +22,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import FINAL, History, Operation
 
 
@@ -45,16 +45,16 @@ def check(history: History) -> Events:
     for operations in history.by_key().values():
         publishes = {op.value: op for op in operations if op.f == "publish"}
         takes = [op for op in operations if op.f == "take" and op.outcome == "ok"]
-        done = [op for op in operations if op.f == "acknowledge" and op.outcome == "ok"]
+        acknowledgements = [op for op in operations if op.f == "acknowledge" and op.outcome == "ok"]
         confirmed = [op for op in publishes.values() if op.outcome == "ok"]
         _check_reads(publishes, confirmed, [op for op in operations if op.f == "read" and op.client == FINAL], findings)
-        _check_order([(op, _place(op.shown), _place(op.shown)) for op in confirmed], findings)
-        fresh = [(take, [_place(each[0]) for each in take.shown if each[2] == 1]) for take in takes]
-        _check_order([(take, min(places), max(places)) for take, places in fresh if places], findings)
+        _check_order([(op, _parse_id(op.shown), _parse_id(op.shown)) for op in confirmed], findings)
+        first_deliveries = [(take, [_parse_id(each[0]) for each in take.shown if each[2] == 1]) for take in takes]
+        _check_order([(take, min(ids), max(ids)) for take, ids in first_deliveries if ids], findings)
         seen = {each[1] for take in takes for each in take.shown}
         if any(take.client == FINAL and not take.shown for take in takes):
             _check_drained(confirmed, seen, operations, findings)
-        _check_acknowledged(takes, done, findings)
+        _check_acknowledged(takes, acknowledgements, findings)
         for receipt in [op for op in operations if op.f == "receive" and op.outcome == "ok"]:
             _check_received(publishes, confirmed, receipt, findings)
             numbers = [number for _, number in receipt.shown]
@@ -63,11 +63,11 @@ def check(history: History) -> Events:
         published += len(confirmed)
         given += len(seen)
         again += sum(each[2] > 1 for take in takes for each in take.shown)
-        acknowledged += sum(len(op.value) for op in done)
+        acknowledged += sum(len(op.value) for op in acknowledgements)
     return Events(
         verdict=findings.verdict(given),
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         published=published,
         given=given,
         again=again,
@@ -77,12 +77,12 @@ def check(history: History) -> Events:
     )
 
 
-def _place(event_id: str) -> tuple[int, ...]:
+def _parse_id(event_id: str) -> tuple[int, ...]:
     return tuple(map(int, event_id.split("-")))
 
 
 def _check_reads(
-    publishes: dict[Any, Operation], sure: Sequence[Operation], reads: Iterable[Operation], found: Findings
+    publishes: dict[Any, Operation], confirmed: Sequence[Operation], reads: Iterable[Operation], findings: Findings
 ) -> None:
     for read in reads:
         if read.outcome != "ok":
@@ -90,48 +90,52 @@ def _check_reads(
         numbers = [number for _, number in read.shown]
         present = set(numbers)
         if len(present) < len(numbers):
-            found.note("twice", "a stream has an event twice", read)
-        for op in sure:
+            findings.add("twice", "a stream has an event twice", read)
+        for op in confirmed:
             if op.value not in present:
-                found.note("lost", f"event {op.value} was published, and is gone", op, read)
+                findings.add("lost", f"event {op.value} was published, and is gone", op, read)
         for number in present:
             publish = publishes.get(number)
             if publish is None or publish.outcome == "fail":
-                found.note("unexpected", f"event {number} is there, and was refused or never published", publish, read)
+                findings.add(
+                    "unexpected", f"event {number} is there, and was refused or never published", publish, read
+                )
 
 
-def _check_drained(sure: Iterable[Operation], seen: set[Any], operations: Iterable[Operation], found: Findings) -> None:
+def _check_drained(
+    confirmed: Iterable[Operation], seen: set[Any], operations: Iterable[Operation], findings: Findings
+) -> None:
     """After a drain, every event must have been delivered and have an acknowledgement that did not fail."""
     acknowledged = {each for op in operations if op.f == "acknowledge" and op.outcome != "fail" for each in op.value}
-    for op in sure:
+    for op in confirmed:
         if op.value not in seen:
-            found.note("never given", f"event {op.value} was published, and no consumer was given it", op)
+            findings.add("never given", f"event {op.value} was published, and no consumer was given it", op)
         elif op.shown not in acknowledged:
-            found.note("forgotten", f"event {op.value} was never acknowledged, and is no longer given", op)
+            findings.add("forgotten", f"event {op.value} was never acknowledged, and is no longer given", op)
 
 
 def _check_received(
-    publishes: dict[Any, Operation], sure: Sequence[Operation], receipt: Operation, found: Findings
+    publishes: dict[Any, Operation], confirmed: Sequence[Operation], receipt: Operation, findings: Findings
 ) -> None:
-    ids = {op.value: op.shown for op in sure}
+    ids = {op.value: op.shown for op in confirmed}
     received: set[Any] = set()
     last: tuple[int, ...] = ()
     for event_id, number in receipt.shown:
         publish = publishes.get(number)
         if publish is None or publish.outcome == "fail":
-            found.note("unexpected", f"event {number} was sent, and was refused or never published", publish, receipt)
+            findings.add("unexpected", f"event {number} was sent, and was refused or never published", publish, receipt)
         if ids.setdefault(number, event_id) != event_id:
-            found.note("another id", f"event {number} was sent as {event_id}, and is {ids[number]}", publish, receipt)
-        if number not in received and _place(event_id) < last:
-            found.note("disorder", f"event {number} was sent behind a later one", publish, receipt)
-        last = max(last, _place(event_id))
+            findings.add("another id", f"event {number} was sent as {event_id}, and is {ids[number]}", publish, receipt)
+        if number not in received and _parse_id(event_id) < last:
+            findings.add("disorder", f"event {number} was sent behind a later one", publish, receipt)
+        last = max(last, _parse_id(event_id))
         received.add(number)
-    for op in sure:
+    for op in confirmed:
         if op.value not in received:
-            found.note("never sent", f"event {op.value} was published, and never came to the receiver", op, receipt)
+            findings.add("never sent", f"event {op.value} was published, and never came to the receiver", op, receipt)
 
 
-def _check_order(placed: Iterable[tuple[Operation, tuple[int, ...], tuple[int, ...]]], found: Findings) -> None:
+def _check_order(id_ranges: Iterable[tuple[Operation, tuple[int, ...], tuple[int, ...]]], findings: Findings) -> None:
     """Check that event ids follow real-time order.
 
     Each item is (operation, lowest id, highest id). An operation's lowest id must exceed the ids of all operations that
@@ -139,26 +143,28 @@ def _check_order(placed: Iterable[tuple[Operation, tuple[int, ...], tuple[int, .
     """
     ended: list[tuple[int, tuple[int, ...], Operation]] = []
     began = []
-    for op, least, most in placed:
-        ended.append((op.ended, most, op))
-        began.append((op.i, least, op))
+    for op, lowest, highest in id_ranges:
+        ended.append((op.ended, highest, op))
+        began.append((op.i, lowest, op))
     ended.sort(key=lambda each: each[0], reverse=True)
     last: tuple[tuple[int, ...], Operation] | None = None
-    for moment, least, op in sorted(began, key=lambda each: each[0]):
+    for moment, lowest, op in sorted(began, key=lambda each: each[0]):
         while ended and ended[-1][0] < moment:
-            _, most, before = ended.pop()
-            if last is None or most > last[0]:
-                last = most, before
-        if last is not None and last[0] >= least:
-            found.note("order", "what came first has a later place", last[1], op)
+            _, highest, before = ended.pop()
+            if last is None or highest > last[0]:
+                last = highest, before
+        if last is not None and last[0] >= lowest:
+            findings.add("order", "what came first has a later place", last[1], op)
 
 
-def _check_acknowledged(takes: Iterable[Operation], done: Iterable[Operation], found: Findings) -> None:
+def _check_acknowledged(takes: Iterable[Operation], acknowledgements: Iterable[Operation], findings: Findings) -> None:
     acknowledged: dict[str, Operation] = {}
-    for op in sorted(done, key=lambda op: op.ended, reverse=True):
+    for op in sorted(acknowledgements, key=lambda op: op.ended, reverse=True):
         acknowledged |= dict.fromkeys(op.value, op)  # the earliest acknowledgement wins
     for take in takes:
         for event_id, number, _ in take.shown:
             acknowledgement = acknowledged.get(event_id)
             if acknowledgement is not None and acknowledgement.ended < take.i:
-                found.note("given again", f"event {number} was acknowledged, and is given again", acknowledgement, take)
+                findings.add(
+                    "given again", f"event {number} was acknowledged, and is given again", acknowledgement, take
+                )

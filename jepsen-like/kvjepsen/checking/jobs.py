@@ -11,10 +11,10 @@ queue stays empty.
 from dataclasses import dataclass
 from typing import Final
 
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import FINAL, History, Operation
 
-_FAULT_LASTS_NS: Final = 60 * 10**9
+_FAULT_EFFECT_NS: Final = 60 * 10**9
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,27 +38,27 @@ def check(history: History) -> Jobs:
         if job is None:
             continue
         if job not in pushes or pushes[job].outcome == "fail":
-            findings.note("unexpected", f"job {job} was taken, but was refused or never enqueued", take)
+            findings.add("unexpected", f"job {job} was taken, but was refused or never enqueued", take)
         if job in taken:
             again += 1
-            if not _has_fault(history, taken[job], take):
-                findings.note("repeated", f"job {job} was taken twice without a fault", taken[job], take)
+            if not _fault_explains_repeat(history, taken[job], take):
+                findings.add("repeated", f"job {job} was taken twice without a fault", taken[job], take)
         taken[job] = take
     acknowledged = [op for op in pushes.values() if op.outcome == "ok"]
     drained = any(take.client == FINAL and take.shown is None for take in takes)
     for push in acknowledged if drained else ():
         if push.value not in taken:
-            findings.note("lost", f"job {push.value} was acknowledged, and no worker got it", push)
+            findings.add("lost", f"job {push.value} was acknowledged, and no worker got it", push)
     return Jobs(
         verdict=findings.verdict(len(taken) if drained else 0),
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         enqueued=len(acknowledged),
         taken=len(taken),
         again=again,
     )
 
 
-def _has_fault(history: History, before: Operation, again: Operation) -> bool:
-    since_ns = (before.t_ns or 0) - _FAULT_LASTS_NS
+def _fault_explains_repeat(history: History, before: Operation, again: Operation) -> bool:
+    since_ns = (before.t_ns or 0) - _FAULT_EFFECT_NS
     return any(fault.i < again.ended and (fault.t_ns or 0) >= since_ns for fault in history.faults)

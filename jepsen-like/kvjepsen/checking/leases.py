@@ -10,8 +10,8 @@ keepalive request plus the time to live. (The store starts counting later.) Afte
 The final reads must find no key. Before then, late expiry is measured in served time, which only advances between
 acknowledged operations that follow each other closely. A QUORUM read must not show:
 
-- a key with a deadline (`check_deadlines`), once writes were served for its time to live plus `_LATE_NS`;
-- a leased key, once the cluster has served for `_LEASE_LATE_NS` since the last keepalive, without a gap or a fault.
+- a key with a deadline (`check_deadlines`), once writes were served for its time to live plus `_GRACE_NS`;
+- a leased key, once the cluster has served for `_LEASE_GRACE_NS` since the last keepalive, without a gap or a fault.
   Faults of wall clocks do not count, because they must not affect leases.
 """
 
@@ -21,13 +21,13 @@ from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Final
 
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import FINAL, GONE, History, Operation
 
 _GAP_NS_MAX: Final = 200 * 10**6
-_LATE_NS: Final = 2 * 10**9
-# Twice the workload's longest time to live (a leadership transfer leaves no gap in served time), plus `_LATE_NS`.
-_LEASE_LATE_NS: Final = 6 * 10**9 + _LATE_NS
+_GRACE_NS: Final = 2 * 10**9
+# Twice the workload's longest time to live (a leadership transfer leaves no gap in served time), plus `_GRACE_NS`.
+_LEASE_GRACE_NS: Final = 6 * 10**9 + _GRACE_NS
 _WALL_CLOCK_FAULTS: Final = "clock-"  # the prefix of their names
 
 
@@ -63,12 +63,12 @@ def check(history: History) -> Leases:
     faults = [fault.t_ns or 0 for fault in history.faults if not fault.f.startswith(_WALL_CLOCK_FAULTS)]
 
     def is_late(renewals: Sequence[Operation], read_ns: int) -> bool:
-        since_ns = read_ns - _LEASE_LATE_NS
+        since_ns = read_ns - _LEASE_GRACE_NS
         # A keepalive whose outcome is unknown may arrive at any time.
         if any(op.outcome == "info" or op.ended_ns is None or op.ended_ns > since_ns for op in renewals):
             return False
         faultless = not any(since_ns <= fault_ns <= read_ns for fault_ns in faults)
-        return faultless and served.between(since_ns, read_ns) >= _LEASE_LATE_NS - _GAP_NS_MAX
+        return faultless and served.between(since_ns, read_ns) >= _LEASE_GRACE_NS - _GAP_NS_MAX
 
     return _check(history, is_late)
 
@@ -80,7 +80,7 @@ def check_deadlines(history: History) -> Leases:
     def is_late(renewals: Sequence[Operation], read_ns: int) -> bool:
         (put,) = renewals
         ttl_ns: int = put.value - put.t_ns
-        return put.ended_ns is not None and served.between(put.ended_ns, read_ns) > ttl_ns + _LATE_NS
+        return put.ended_ns is not None and served.between(put.ended_ns, read_ns) > ttl_ns + _GRACE_NS
 
     return _check(history, is_late)
 
@@ -88,7 +88,7 @@ def check_deadlines(history: History) -> Leases:
 def _check(history: History, is_late: Callable[[Sequence[Operation], int], bool]) -> Leases:
     """`is_late` takes all attempts to put or renew a key, and the time at which a read that showed it began."""
     findings = Findings()
-    keys = keepalives = judged = expired = 0
+    keys = keepalives = checked = expired = 0
     for operations in history.by_key().values():
         if not any(op.f == "attach" and op.outcome == "ok" for op in operations):
             continue
@@ -97,25 +97,25 @@ def _check(history: History, is_late: Callable[[Sequence[Operation], int], bool]
         probes = [op for op in operations if _is_probe(op)]
         keepalives += sum(op.f == "keep" for op in renewals)
         for probe in probes:
-            promised = _promise(renewals, probe)
-            judged += promised is not None
-            if promised is not None and _shows_expiry(probe):
-                findings.note("too early", "a key is gone before its time to live is over", promised, probe)
+            renewal = _covering_renewal(renewals, probe)
+            checked += renewal is not None
+            if renewal is not None and _shows_expiry(probe):
+                findings.add("too early", "a key is gone before its time to live is over", renewal, probe)
         attempts = [op for op in operations if op.f in ("attach", "keep")]
         shown = [probe for probe in probes if probe.f == "read" and probe.shown is not None and probe.client != FINAL]
         if shown and is_late(attempts, shown[-1].t_ns or 0):
-            findings.note("too late", "a key is there long after its time to live", attempts[-1], shown[-1])
+            findings.add("too late", "a key is there long after its time to live", attempts[-1], shown[-1])
         expired += any(_shows_expiry(probe) for probe in probes)
         for read in operations:
             if read.f == "read" and read.client == FINAL and read.outcome == "ok" and read.shown is not None:
-                findings.note("stayed", f"a key is there at {read.level}, long after its lease was given up", read)
+                findings.add("stayed", f"a key is there at {read.level}, long after its lease was given up", read)
     return Leases(
-        verdict=findings.verdict(judged),
+        verdict=findings.verdict(checked),
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         keys=keys,
         keepalives=keepalives,
-        judged=judged,
+        judged=checked,
         expired=expired,
     )
 
@@ -131,7 +131,7 @@ def _shows_expiry(probe: Operation) -> bool:
     return probe.outcome == "fail" or (probe.f == "read" and probe.shown is None)
 
 
-def _promise(renewals: Sequence[Operation], probe: Operation) -> Operation | None:
+def _covering_renewal(renewals: Sequence[Operation], probe: Operation) -> Operation | None:
     """Return a renewal that completed before `probe` was invoked and guarantees the lease until `probe` completed."""
     assert probe.ended_ns is not None
     for renewal in renewals:

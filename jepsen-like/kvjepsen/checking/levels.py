@@ -10,8 +10,8 @@ QUORUM reads of QUORUM writes are covered by the linearizability checker.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kvjepsen.checking.placed import MUTATIONS, Placed
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.revision_index import MUTATIONS, RevisionIndex
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import NEVER, History, Operation
 
 
@@ -26,42 +26,50 @@ class Levels(Result):
 def check(history: History) -> Levels:
     """Check every read at ONE and at ALL."""
     findings = Findings()
-    placed = Placed(history.operations)
+    revision_index = RevisionIndex(history.operations)
     one_after_all = all_after_one = 0
     for operations in history.by_key().values():
-        one_after_all += _check_pair(operations, "all", "one", placed, findings)
-        all_after_one += _check_pair(operations, "one", "all", placed, findings)
+        one_after_all += _check_pair(operations, "all", "one", revision_index, findings)
+        all_after_one += _check_pair(operations, "one", "all", revision_index, findings)
     return Levels(
         verdict=findings.verdict(one_after_all + all_after_one),
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         one_after_all=one_after_all,
         all_after_one=all_after_one,
     )
 
 
-def _check_pair(operations: Sequence[Operation], wrote: str, reads: str, placed: Placed, found: Findings) -> int:
+def _check_pair(
+    operations: Sequence[Operation],
+    write_level: str,
+    read_level: str,
+    revision_index: RevisionIndex,
+    findings: Findings,
+) -> int:
     # A write at ALL is answered when it is in effect; one at ONE when it is accepted.
     answered = sorted(
-        (op for op in operations if op.level == wrote and op.f in MUTATIONS and _in_effect(op)),
+        (op for op in operations if op.level == write_level and op.f in MUTATIONS and _took_effect(op)),
         key=lambda op: op.answered,
     )
-    at, judged = 0, 0
+    at, checked = 0, 0
     newest: Operation | None = None
     for read in operations:
         while at < len(answered) and answered[at].answered < read.i:
             if newest is None or (answered[at].revision or 0) > (newest.revision or 0):
                 newest = answered[at]
             at += 1
-        if newest is None or read.f != "read" or read.level != reads or read.outcome != "ok":
+        if newest is None or read.f != "read" or read.level != read_level or read.outcome != "ok":
             continue
-        judged += 1
-        hidden = placed.hidden_by(read, newest.revision or 0)
-        if hidden is not None:
-            problem = f"a read at {reads.upper()} hides revision {newest.revision}, written at {wrote.upper()} before"
-            found.note(f"{wrote} then {reads}", problem, newest, read)
-    return judged
+        checked += 1
+        missed_write = revision_index.staleness_witness(read, newest.revision or 0)
+        if missed_write is not None:
+            problem = (
+                f"a read at {read_level.upper()} misses revision {newest.revision}, written at {write_level.upper()}"
+            )
+            findings.add(f"{write_level} then {read_level}", problem, newest, read)
+    return checked
 
 
-def _in_effect(op: Operation) -> bool:
+def _took_effect(op: Operation) -> bool:
     return op.revision is not None and op.answered != NEVER and op.outcome != "fail" and op.error is None

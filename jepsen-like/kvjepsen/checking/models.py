@@ -19,11 +19,11 @@ READ: Final = 0
 WRITE: Final = 1  # writing None is a delete
 CAS: Final = 2
 APPEND: Final = 3
-UNEQUAL: Final = 4  # a cas that failed because the key had another value
-UNMOVED: Final = 5  # a write that failed: the key did not have the expected revision
+FAILED_CAS: Final = 4  # a cas that failed because the key had another value
+FAILED_CONDITION: Final = 5  # a write that failed: the key did not have the expected revision
 
 # Returned by a step function if the call is illegal in that state.
-IMPOSSIBLE: Final = object()
+ILLEGAL: Final = object()
 
 State = Any
 Step = Callable[[State, "Call"], State]
@@ -54,28 +54,28 @@ class Call(NamedTuple):
     condition: int | None = None
 
     @property
-    def observes(self) -> bool:
+    def is_read_only(self) -> bool:
         """Whether the call is read-only: a read, or a conditional write that failed."""
-        return self.kind in (READ, UNEQUAL, UNMOVED)
+        return self.kind in (READ, FAILED_CAS, FAILED_CONDITION)
 
     @property
-    def blind(self) -> bool:
+    def is_blind_write(self) -> bool:
         """Whether the call is an unconditional write, which is legal in every state of the value."""
         return self.kind == WRITE and self.condition is None
 
 
-class Versioned(NamedTuple):
+class VersionedState(NamedTuple):
     """The state of a key in a history with revisions.
 
-    If not `exact`, the key's revision is only known to be above `revision` and not in `barred`. `version` is always
-    None in a history without versions.
+    If not `exact`, the key's revision is only known to be above `revision` and not in `excluded_revisions`. `version`
+    is always None in a history without versions.
     """
 
     value: Any = None
     revision: int = 0
     exact: bool = True
     version: int | None = None
-    barred: frozenset[int] = frozenset()
+    excluded_revisions: frozenset[int] = frozenset()
 
 
 class Model(NamedTuple):
@@ -91,104 +91,106 @@ MODELS: Final = {
 }
 
 
-def calls_of(operations: Sequence[Operation], model: Model) -> list[Call]:
+def to_calls(operations: Sequence[Operation], model: Model) -> list[Call]:
     """Convert one key's operations to calls, dropping those without effect or result. Raises UnknownOperation."""
     calls = []
     for operation in operations:
         if operation.f not in model.functions:
             raise UnknownOperation(f"operation {operation.i} is {operation.f!r}: model {model.name} does not know it")
         if operation.linearizable:
-            call = _call(operation)
+            call = _to_call(operation)
             if call is not None:
                 calls.append(call)
     return calls
 
 
-def stepper(calls: Sequence[Call]) -> tuple[State, Step]:
-    """Return a key's initial state and step function: `versioned` if any call has a revision or version."""
+def initial_state_and_step(calls: Sequence[Call]) -> tuple[State, Step]:
+    """Return a key's initial state and step function: `step_versioned` if any call has a revision or version."""
     if any(call.version is not None for call in calls):
-        return Versioned(version=0), versioned
+        return VersionedState(version=0), step_versioned
     if any(call.revision is not None or call.condition is not None for call in calls):
-        return Versioned(), versioned
-    return None, register
+        return VersionedState(), step_versioned
+    return None, step_register
 
 
-def register(value: State, call: Call) -> State:
+def step_register(value: State, call: Call) -> State:
     """Step function for a key without revisions. The state is the value, or None if the key is absent."""
     kind = call.kind
     if kind == READ:
-        return value if value == call.value else IMPOSSIBLE
+        return value if value == call.value else ILLEGAL
     if kind == WRITE:
         return call.value
     if kind == CAS:
-        return call.value if value == call.old else IMPOSSIBLE
-    if kind == UNEQUAL:
-        return value if value != call.old else IMPOSSIBLE
+        return call.value if value == call.old else ILLEGAL
+    if kind == FAILED_CAS:
+        return value if value != call.old else ILLEGAL
     assert kind == APPEND, "conditions on revisions need a state that has them"
-    return _appended(value, call.value)
+    return _append(value, call.value)
 
 
-def versioned(state: Versioned, call: Call) -> State:
+def step_versioned(state: VersionedState, call: Call) -> State:
     """Step function for a key with revisions."""
     kind = call.kind
     if kind == READ:
-        return _read(state, call)
-    if kind == UNEQUAL:
-        return state if state.value != call.old else IMPOSSIBLE
-    if kind == UNMOVED:
-        return _unmoved(state, call.condition or 0)
-    if (kind == CAS and state.value != call.old) or (call.condition is not None and not _met(state, call.condition)):
-        return IMPOSSIBLE
-    value = _appended(state.value, call.value) if kind == APPEND else call.value
+        return _step_read(state, call)
+    if kind == FAILED_CAS:
+        return state if state.value != call.old else ILLEGAL
+    if kind == FAILED_CONDITION:
+        return _step_failed_condition(state, call.condition or 0)
+    if (kind == CAS and state.value != call.old) or (
+        call.condition is not None and not _condition_can_hold(state, call.condition)
+    ):
+        return ILLEGAL
+    value = _append(state.value, call.value) if kind == APPEND else call.value
     version = None if state.version is None else 0 if value is None else state.version + 1
     if call.version is not None and call.version != version:
-        return IMPOSSIBLE
+        return ILLEGAL
     above = state.revision if call.condition is None or state.exact else max(call.condition, state.revision)
     if call.revision is None:
-        return Versioned(value, above, False, version)
-    return Versioned(value, call.revision, True, version) if call.revision > above else IMPOSSIBLE
+        return VersionedState(value, above, False, version)
+    return VersionedState(value, call.revision, True, version) if call.revision > above else ILLEGAL
 
 
-def _read(state: Versioned, call: Call) -> State:
+def _step_read(state: VersionedState, call: Call) -> State:
     if state.value != call.value:
-        return IMPOSSIBLE
+        return ILLEGAL
     # A store may omit the version of an absent key, or report it as 0.
     if call.version is not None and call.value is not None and call.version != state.version:
-        return IMPOSSIBLE
+        return ILLEGAL
     if call.revision is None or call.value is None:
         return state
     if state.exact:
-        return state if call.revision == state.revision else IMPOSSIBLE
-    if call.revision <= state.revision or call.revision in state.barred:
-        return IMPOSSIBLE
-    return Versioned(state.value, call.revision, True, state.version)
+        return state if call.revision == state.revision else ILLEGAL
+    if call.revision <= state.revision or call.revision in state.excluded_revisions:
+        return ILLEGAL
+    return VersionedState(state.value, call.revision, True, state.version)
 
 
-def _unmoved(state: Versioned, condition: int) -> State:
-    if not _met(state, condition):
+def _step_failed_condition(state: VersionedState, condition: int) -> State:
+    if not _condition_can_hold(state, condition):
         return state
     if state.exact or condition == 0:
-        return IMPOSSIBLE
-    return state._replace(barred=state.barred | {condition})
+        return ILLEGAL
+    return state._replace(excluded_revisions=state.excluded_revisions | {condition})
 
 
-def _met(state: Versioned, condition: int) -> bool:
+def _condition_can_hold(state: VersionedState, condition: int) -> bool:
     """Whether the revision condition can hold in this state. Condition 0 requires the key to be absent."""
     if condition == 0:
         return state.value is None
     if state.exact:
         return state.value is not None and condition == state.revision
-    return state.value is not None and condition > state.revision and condition not in state.barred
+    return state.value is not None and condition > state.revision and condition not in state.excluded_revisions
 
 
-def _appended(value: Any, more: str) -> Any:
+def _append(value: Any, more: str) -> Any:
     return (value or "") + more if more else value
 
 
-def _call(op: Operation) -> Call | None:
+def _to_call(op: Operation) -> Call | None:
     position = (op.i, op.i, op.ended)
     if op.outcome == "fail":
-        return _failed(op)
+        return _failed_to_call(op)
     if op.f == "read":
         if op.outcome != "ok":
             return None
@@ -207,7 +209,7 @@ def _call(op: Operation) -> Call | None:
     return Call(*position, op.took_effect, APPEND, op.value, None, *changed)
 
 
-def _failed(op: Operation) -> Call | None:
+def _failed_to_call(op: Operation) -> Call | None:
     """Return the read-only call that a failed operation amounts to, if its error reveals the key's state."""
     position = (op.i, op.i, op.ended, True)
     if op.error == ABSENT:
@@ -215,22 +217,22 @@ def _failed(op: Operation) -> Call | None:
     if op.error != UNMET:
         return None
     if op.asked_revision is not None:
-        return Call(*position, UNMOVED, condition=op.asked_revision)
-    return Call(*position, UNEQUAL, old=comparable(op.value[0])) if op.f == "cas" else None
+        return Call(*position, FAILED_CONDITION, condition=op.asked_revision)
+    return Call(*position, FAILED_CAS, old=comparable(op.value[0])) if op.f == "cas" else None
 
 
-def cut(calls: Sequence[Call], moment: int) -> list[Call]:
+def history_prefix(calls: Sequence[Call], moment: int) -> list[Call]:
     """Return the history's prefix up to `moment`. Mutations still pending then get an unknown outcome."""
     known = []
     for call in calls:
         if call.invoked <= moment:
             if call.ended <= moment:
                 known.append(call)
-            elif not call.observes:
-                known.append(loosened(call))
+            elif not call.is_read_only:
+                known.append(with_unknown_outcome(call))
     return known
 
 
-def loosened(call: Call) -> Call:
+def with_unknown_outcome(call: Call) -> Call:
     """Return the mutation with unknown outcome, completion time, revision and version."""
     return call._replace(ended=NEVER, required=False, revision=None, version=None)

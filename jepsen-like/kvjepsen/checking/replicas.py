@@ -4,7 +4,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
-from kvjepsen.checking.verdict import Findings, Result, Verdict, first
+from kvjepsen.checking.verdict import Findings, Result, Verdict, first_findings
 from kvjepsen.records import History, Operation, comparable
 
 
@@ -26,25 +26,25 @@ def check(history: History) -> Replicas:
     nodes = {node for by_node in shown.values() for node in by_node}
     findings = Findings()
     for key, by_node in shown.items():
-        states = Counter(_state(read) for read in by_node.values())
+        states = Counter(_record_state(read) for read in by_node.values())
         if len(states) > 1:
-            usual = states.most_common(1)[0][0]
-            one = next(read for read in by_node.values() if _state(read) == usual)
-            others = [read for read in by_node.values() if _state(read) != usual]
-            answers = ", ".join(f"{read.node} {read.shown!r} at {read.revision}" for read in [one, *others])
-            findings.note("divergence", f"key {key!r}: {answers}", one, *others)
+            majority_state = states.most_common(1)[0][0]
+            majority_read = next(read for read in by_node.values() if _record_state(read) == majority_state)
+            others = [read for read in by_node.values() if _record_state(read) != majority_state]
+            answers = ", ".join(f"{read.node} {read.shown!r} at {read.revision}" for read in [majority_read, *others])
+            findings.add("divergence", f"key {key!r}: {answers}", majority_read, *others)
     missing = sum(len(by_node) < len(nodes) for by_node in shown.values())
     verdict = Verdict.UNKNOWN if not findings and (missing or len(nodes) < 2) else findings.verdict(len(shown))
     return Replicas(
         verdict=verdict,
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         keys=len(shown),
         nodes=len(nodes),
         missing=missing,
     )
 
 
-def _state(read: Operation) -> tuple[Any, ...]:
+def _record_state(read: Operation) -> tuple[Any, ...]:
     present = read.shown is not None
     return comparable(read.shown), read.revision if present else None, read.version if present else None

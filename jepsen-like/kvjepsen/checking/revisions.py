@@ -23,8 +23,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from kvjepsen.checking.placed import MUTATIONS, Placed
-from kvjepsen.checking.verdict import Finding, Findings, Result, Verdict, first
+from kvjepsen.checking.revision_index import MUTATIONS, RevisionIndex
+from kvjepsen.checking.verdict import Finding, Findings, Result, Verdict, first_findings
 from kvjepsen.records import ABSENT, NEVER, UNMET, History, Operation, comparable
 
 
@@ -38,7 +38,7 @@ class Revisions(Result):
     reads: int
 
 
-class Judgement(NamedTuple):
+class KeyResult(NamedTuple):
     """The verdict for one key."""
 
     verdict: Verdict
@@ -51,48 +51,48 @@ def check(history: History) -> Revisions:
     undecided = 0
     by_key = history.by_key()
     for operations in by_key.values():
-        judgement = check_key(operations)
-        if judgement.finding is not None:
-            findings.append(judgement.finding)
-        undecided += judgement.verdict is Verdict.UNKNOWN
-    _check_store(history.operations, findings)
+        key_result = check_key(operations)
+        if key_result.finding is not None:
+            findings.append(key_result.finding)
+        undecided += key_result.verdict is Verdict.UNKNOWN
+    _check_across_keys(history.operations, findings)
     verdict = Verdict.INVALID if findings else Verdict.UNKNOWN if undecided or not by_key else Verdict.VALID
-    placed = [op for op in history.operations if op.revision is not None and op.outcome != "fail"]
-    reads = sum(op.f == "read" for op in placed)
+    with_revision = [op for op in history.operations if op.revision is not None and op.outcome != "fail"]
+    reads = sum(op.f == "read" for op in with_revision)
     return Revisions(
         verdict=verdict,
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         keys=len(by_key),
         undecided=undecided,
-        mutations=len(placed) - reads,
+        mutations=len(with_revision) - reads,
         reads=reads,
     )
 
 
-def check_key(operations: Sequence[Operation]) -> Judgement:
+def check_key(operations: Sequence[Operation]) -> KeyResult:
     """Check one key for linearizability. The verdict is UNKNOWN if its revisions alone cannot decide."""
-    key = _Key()
+    key = _KeyChecker()
     try:
         for operation in operations:
-            key.take(operation)
-        key.attribute()
-        key.check_chain()
-        key.check_time()
-        key.check_looks()
+            key.add(operation)
+        key.match_reads_to_writes()
+        key.check_preconditions()
+        key.check_real_time_order()
+        key.check_observations()
     except _Undecided:
-        return Judgement(Verdict.UNKNOWN)
-    except _Broken as violation:
+        return KeyResult(Verdict.UNKNOWN)
+    except _Violation as violation:
         finding = Finding("not linearizable", violation.problem, tuple(sorted({op.i for op in violation.ops})))
-        return Judgement(Verdict.UNKNOWN if key.ambiguous else Verdict.INVALID, finding if not key.ambiguous else None)
-    return Judgement(Verdict.VALID)
+        return KeyResult(Verdict.UNKNOWN if key.ambiguous else Verdict.INVALID, finding if not key.ambiguous else None)
+    return KeyResult(Verdict.VALID)
 
 
 class _Undecided(Exception):
     """Revisions alone cannot decide whether the key is linearizable."""
 
 
-class _Broken(Exception):
+class _Violation(Exception):
     def __init__(self, problem: str, *ops: Operation | None) -> None:
         super().__init__(problem)
         self.problem = problem
@@ -100,7 +100,7 @@ class _Broken(Exception):
 
 
 @dataclass(slots=True)
-class _Place:
+class _Revision:
     """One revision of the key: the mutation that created it and the reads that returned it."""
 
     revision: int
@@ -110,7 +110,7 @@ class _Place:
     @property
     def value(self) -> Any:
         if self.mutation is not None:
-            return _result(self.mutation)
+            return _written_value(self.mutation)
         return comparable(self.reads[0].shown) if self.reads else None
 
     @property
@@ -122,220 +122,228 @@ class _Place:
         return versions[0] if versions else None
 
 
-class _Key:
+class _KeyChecker:
     """One key's operations: those with a revision in revision order, and those without one."""
 
     def __init__(self) -> None:
         self.ambiguous = False
-        self._places: dict[int, _Place] = {}
+        self._revisions: dict[int, _Revision] = {}
         self._indeterminate: list[Operation] = []
-        self._unseen: list[Operation] = []
-        self._unseen_max = 0
-        self._spare_from = NEVER  # invocation of the first mutation that may have taken effect unobserved
+        self._unobserved: list[Operation] = []
+        self._unobserved_max = 0
+        self._first_unobserved = NEVER  # invocation of the first mutation that may have taken effect unobserved
         self._refused: list[Operation] = []
-        self._observations: list[tuple[Operation, Callable[[_Place], bool]]] = []
-        self._order: list[_Place] = []
+        self._observations: list[tuple[Operation, Callable[[_Revision], bool]]] = []
+        self._order: list[_Revision] = []
 
-    def take(self, op: Operation) -> None:
+    def add(self, op: Operation) -> None:
         """Add an operation.
 
-        Raises _Undecided if it should have a revision but has none, and _Broken if two mutations have the same
+        Raises _Undecided if it should have a revision but has none, and _Violation if two mutations have the same
         revision.
         """
         if not op.linearizable:
             return
         if op.outcome == "fail":
-            self._take_failed(op)
+            self._add_failed(op)
         elif op.f == "read":
-            self._take_read(op)
+            self._add_read(op)
         elif op.f not in MUTATIONS or (op.outcome == "ok" and op.revision is None):
             raise _Undecided
         elif op.revision is None:
             self._indeterminate.append(op)
         else:
-            place = self._places.setdefault(op.revision, _Place(op.revision))
-            if place.mutation is not None:
-                raise _Broken(f"two writes were given revision {op.revision}", place.mutation, op)
-            place.mutation = op
+            entry = self._revisions.setdefault(op.revision, _Revision(op.revision))
+            if entry.mutation is not None:
+                raise _Violation(f"two writes were given revision {op.revision}", entry.mutation, op)
+            entry.mutation = op
 
-    def _take_read(self, op: Operation) -> None:
+    def _add_read(self, op: Operation) -> None:
         if op.outcome != "ok":
             return
         if op.shown is None:
-            self._observations.append((op, lambda place: place.value is None))
+            self._observations.append((op, lambda entry: entry.value is None))
         elif op.revision is None:
             raise _Undecided
         else:
-            self._places.setdefault(op.revision, _Place(op.revision)).reads.append(op)
+            self._revisions.setdefault(op.revision, _Revision(op.revision)).reads.append(op)
 
-    def _take_failed(self, op: Operation) -> None:
+    def _add_failed(self, op: Operation) -> None:
         condition = op.asked_revision
         if op.f in MUTATIONS:
             self._refused.append(op)
         if op.error == ABSENT:
-            self._observations.append((op, lambda place: place.value is None))
+            self._observations.append((op, lambda entry: entry.value is None))
         elif op.error == UNMET and condition is not None:
-            self._observations.append((op, lambda place: not _holds(place, condition)))
+            self._observations.append((op, lambda entry: not _condition_holds(entry, condition)))
         elif op.error == UNMET and op.f == "cas":
             old = comparable(op.value[0])
-            self._observations.append((op, lambda place: place.value != old))
+            self._observations.append((op, lambda entry: entry.value != old))
 
-    def attribute(self) -> None:
+    def match_reads_to_writes(self) -> None:
         """Check the values read, and match each revision seen only by reads to a mutation with unknown outcome."""
-        self._order = [_Place(0), *sorted(self._places.values(), key=lambda place: place.revision)]
-        needs: dict[Any, list[_Place]] = {}
-        for place in self._order:
-            self._check_reads(place)
-            if place.reads and place.mutation is None:
-                needs.setdefault(place.value, []).append(place)
-        for value, places in needs.items():
-            candidates = [op for op in self._indeterminate if _result(op) == value]
-            if len(candidates) < len(places):
-                raise self._unwritten(places[len(candidates)])
+        self._order = [_Revision(0), *sorted(self._revisions.values(), key=lambda entry: entry.revision)]
+        needs: dict[Any, list[_Revision]] = {}
+        for entry in self._order:
+            self._check_reads(entry)
+            if entry.reads and entry.mutation is None:
+                needs.setdefault(entry.value, []).append(entry)
+        for value, entries in needs.items():
+            candidates = [op for op in self._indeterminate if _written_value(op) == value]
+            if len(candidates) < len(entries):
+                raise self._unwritten_value_violation(entries[len(candidates)])
             blind = all(op.f != "cas" and op.asked_revision is None for op in candidates)
             self.ambiguous |= len(candidates) > 1 and not blind
             # Match the earliest invocation to the lowest revision. If this matching does not fit, none does.
-            for place, op in zip(places, sorted(candidates, key=lambda op: op.i), strict=False):
-                place.mutation = op
-        given = {id(place.mutation) for place in self._order}
-        self._unseen_max = sum(id(op) not in given for op in self._indeterminate)
-        unseen = {_result(op) for op in self._indeterminate if id(op) not in given}
+            for entry, op in zip(entries, sorted(candidates, key=lambda op: op.i), strict=False):
+                entry.mutation = op
+        given = {id(entry.mutation) for entry in self._order}
+        self._unobserved_max = sum(id(op) not in given for op in self._indeterminate)
+        unseen = {_written_value(op) for op in self._indeterminate if id(op) not in given}
         # Unconditional mutations can be placed anywhere.
-        self._unseen = [
+        self._unobserved = [
             op for op in self._indeterminate if id(op) not in given and op.f != "cas" and op.asked_revision is None
         ]
         # Among mutations that write the same value, any one may be the unobserved one.
-        self._spare_from = min((op.i for op in self._indeterminate if _result(op) in unseen), default=NEVER)
+        self._first_unobserved = min(
+            (op.i for op in self._indeterminate if _written_value(op) in unseen), default=NEVER
+        )
 
-    def _check_reads(self, place: _Place) -> None:
-        value, version = place.value, place.reported_version
-        for op in place.reads:
+    def _check_reads(self, entry: _Revision) -> None:
+        value, version = entry.value, entry.reported_version
+        for op in entry.reads:
             if comparable(op.shown) != value:
-                other = place.mutation or place.reads[0]
-                raise _Broken(f"revision {place.revision} shows {op.shown!r}, not what was written at it", other, op)
+                other = entry.mutation or entry.reads[0]
+                raise _Violation(f"revision {entry.revision} shows {op.shown!r}, not what was written at it", other, op)
             if op.version is not None and op.version != version:
-                raise _Broken(f"revision {place.revision} has two versions", place.mutation or place.reads[0], op)
+                raise _Violation(f"revision {entry.revision} has two versions", entry.mutation or entry.reads[0], op)
 
-    def _unwritten(self, place: _Place) -> _Broken:
-        value, read = place.value, place.reads[0]
-        shown = f"a read shows {read.shown!r} at revision {place.revision}"
+    def _unwritten_value_violation(self, entry: _Revision) -> _Violation:
+        value, read = entry.value, entry.reads[0]
+        shown = f"a read shows {read.shown!r} at revision {entry.revision}"
         for other in self._order:
-            if other is not place and other.mutation is not None and _result(other.mutation) == value:
-                return _Broken(f"{shown}; it was written at {other.revision}", other.mutation, read)
+            if other is not entry and other.mutation is not None and _written_value(other.mutation) == value:
+                return _Violation(f"{shown}; it was written at {other.revision}", other.mutation, read)
         for op in self._refused:
-            if _result(op) == value:
-                return _Broken(f"{shown}, a write that was refused ({op.error})", op, read)
-        return _Broken(f"{shown}; nobody can have written it there", read)
+            if _written_value(op) == value:
+                return _Violation(f"{shown}, a write that was refused ({op.error})", op, read)
+        return _Violation(f"{shown}; nobody can have written it there", read)
 
-    def check_chain(self) -> None:
+    def check_preconditions(self) -> None:
         """Check each mutation's precondition and version against the previous revision."""
-        _, ends = self._times()
+        _, ends = self._real_time_bounds()
         version = 0
-        for at, (before, place) in enumerate(zip(self._order, self._order[1:], strict=False)):
-            op = place.mutation
+        for at, (before, entry) in enumerate(zip(self._order, self._order[1:], strict=False)):
+            op = entry.mutation
             assert op is not None
             if op.f == "cas" and before.value != comparable(op.value[0]):
-                self._missing(f"a cas from {op.value[0]!r} found {_shown(before)}", before, op)
-            if op.asked_revision is not None and not _holds(before, op.asked_revision):
-                self._missing(
-                    f"a write on condition of revision {op.asked_revision} found {_shown(before)}", before, op
+                self._fail_precondition(f"a cas from {op.value[0]!r} found {_describe_revision(before)}", before, op)
+            if op.asked_revision is not None and not _condition_holds(before, op.asked_revision):
+                self._fail_precondition(
+                    f"a write on condition of revision {op.asked_revision} found {_describe_revision(before)}",
+                    before,
+                    op,
                 )
-            version = 0 if place.value is None else version + 1
-            reported = place.reported_version
+            version = 0 if entry.value is None else version + 1
+            reported = entry.reported_version
             if reported is not None and reported != version:
-                problem = f"version {reported} at revision {place.revision}, it should be {version}"
+                problem = f"version {reported} at revision {entry.revision}, it should be {version}"
                 if reported < 1 or op.f == "cas" or op.asked_revision is not None:
-                    self._missing(problem, before, op)
+                    self._fail_precondition(problem, before, op)
                 # Either unobserved writes were overwritten, or the key was deleted and written again.
                 writes, removals = (reported - version, 0) if reported > version else (reported - 1, 1)
-                self._explain_unobserved(writes, removals, ends[at], _Broken(problem, before.mutation, op))
+                self._explain_unobserved(writes, removals, ends[at], _Violation(problem, before.mutation, op))
                 version = reported
 
-    def _explain_unobserved(self, writes: int, removals: int, deadline: int, broken: _Broken) -> None:
+    def _explain_unobserved(self, writes: int, removals: int, deadline: int, violation: _Violation) -> None:
         """Explain unobserved writes and removals by mutations with unknown outcome invoked before `deadline`."""
-        self._unseen_max -= writes + removals
-        if self._unseen_max < 0:
-            raise broken
+        self._unobserved_max -= writes + removals
+        if self._unobserved_max < 0:
+            raise violation
         for count, removing in ((writes, False), (removals, True)):
-            fitting = [op for op in self._unseen if op.i < deadline and (_result(op) is None) is removing]
+            fitting = [op for op in self._unobserved if op.i < deadline and (_written_value(op) is None) is removing]
             if len(fitting) < count:
                 raise _Undecided
             # Deadlines increase from call to call, so use the earliest invocations first.
             for op in fitting[:count]:
-                self._unseen.remove(op)
+                self._unobserved.remove(op)
 
-    def _missing(self, problem: str, before: _Place, op: Operation) -> None:
-        if self._spare_from < op.ended:
+    def _fail_precondition(self, problem: str, before: _Revision, op: Operation) -> None:
+        if self._first_unobserved < op.ended:
             raise _Undecided
-        raise _Broken(problem, before.mutation, op)
+        raise _Violation(problem, before.mutation, op)
 
-    def check_time(self) -> None:
+    def check_real_time_order(self) -> None:
         """Check that revision order agrees with real-time order."""
         latest: Operation | None = None
-        for place in self._order[1:]:
-            op = place.mutation
+        for entry in self._order[1:]:
+            op = entry.mutation
             assert op is not None
             if latest is not None and op.ended < latest.i:
-                raise _Broken(f"revision {place.revision} was given before a lower one was requested", op, latest)
+                raise _Violation(f"revision {entry.revision} was given before a lower one was requested", op, latest)
             if latest is None or op.i > latest.i:
                 latest = op
-            for read in place.reads:
+            for read in entry.reads:
                 if read.ended < latest.i:
-                    raise _Broken(f"a read shows revision {place.revision} before a lower one was there", read, latest)
-            for read in place.reads:
+                    raise _Violation(
+                        f"a read shows revision {entry.revision} before a lower one was there", read, latest
+                    )
+            for read in entry.reads:
                 if read.i > latest.i:
                     latest = read
 
-    def check_looks(self) -> None:
+    def check_observations(self) -> None:
         """Check that each observation without a revision fits a position that real time allows.
 
         Each takes the earliest possible position, which leaves the most room for later observations.
         """
-        begun, ends = self._times()
+        begun, ends = self._real_time_bounds()
         floor = 0  # highest position of the observations that completed before this one was invoked
         pending: list[tuple[int, int]] = []
-        for op, fits in sorted(self._observations, key=lambda look: look[0].i):
+        for op, fits in sorted(self._observations, key=lambda observation: observation[0].i):
             while pending and pending[0][0] < op.i:
                 floor = max(floor, heapq.heappop(pending)[1])
             low = bisect.bisect_right(ends, op.i)
             high = bisect.bisect_left(begun, op.ended) - 1
             chosen = next((at for at in range(max(low, floor), high + 1) if fits(self._order[at])), None)
             if chosen is None:
-                self._misplaced(op, low)
+                self._fail_observation(op, low)
             else:
                 heapq.heappush(pending, (op.ended, chosen))
 
-    def _misplaced(self, op: Operation, low: int) -> None:
-        if self._spare_from < op.ended:
+    def _fail_observation(self, op: Operation, low: int) -> None:
+        if self._first_unobserved < op.ended:
             raise _Undecided
-        raise _Broken(
-            f"{_describe_read_or_failure(op)} when {_shown(self._order[low])} was there", op, self._order[low].mutation
+        raise _Violation(
+            f"{_describe_read_or_failure(op)} when {_describe_revision(self._order[low])} was there",
+            op,
+            self._order[low].mutation,
         )
 
-    def _times(self) -> tuple[list[int], list[int]]:
+    def _real_time_bounds(self) -> tuple[list[int], list[int]]:
         """For each position, return the latest invocation ordered before it and the earliest completion after it."""
         begun, latest = [], -1
-        for place in self._order:
-            latest = max(latest, place.mutation.i if place.mutation is not None else -1)
+        for entry in self._order:
+            latest = max(latest, entry.mutation.i if entry.mutation is not None else -1)
             begun.append(latest)
-            latest = max([latest, *(read.i for read in place.reads)])
+            latest = max([latest, *(read.i for read in entry.reads)])
         ends, soonest = [], NEVER
-        for place in reversed(self._order):
+        for entry in reversed(self._order):
             ends.append(soonest)
-            soonest = min([soonest, *(read.ended for read in place.reads)])
-            soonest = min(soonest, place.mutation.ended if place.mutation is not None else NEVER)
+            soonest = min([soonest, *(read.ended for read in entry.reads)])
+            soonest = min(soonest, entry.mutation.ended if entry.mutation is not None else NEVER)
         return begun, ends[::-1]
 
 
-def _check_store(operations: Sequence[Operation], found: Findings) -> None:
+def _check_across_keys(operations: Sequence[Operation], findings: Findings) -> None:
     """Check across keys that revisions are unique and increase in real time, and that no read is stale."""
     given: dict[int, Operation] = {}
     for op in operations:
         if op.f in MUTATIONS and op.outcome != "fail" and op.revision is not None:
-            twin = given.setdefault(op.revision, op)
-            if twin is not op and twin.key != op.key:
-                found.note("repeated revision", f"two writes were given revision {op.revision}", twin, op)
-    placed = Placed(operations)
+            duplicate = given.setdefault(op.revision, op)
+            if duplicate is not op and duplicate.key != op.key:
+                findings.add("repeated revision", f"two writes were given revision {op.revision}", duplicate, op)
+    revision_index = RevisionIndex(operations)
     acknowledged = sorted((op for op in operations if op.outcome == "ok" and op.revision), key=lambda op: op.ended)
     at, floor, known = 0, 0, None
     for op in operations:
@@ -346,26 +354,26 @@ def _check_store(operations: Sequence[Operation], found: Findings) -> None:
         if op.outcome != "ok":
             continue
         if op.f == "read":
-            hidden = placed.hidden_by(op, floor) if op.linearizable else None
-            if hidden is not None:
-                problem = f"a read hides revision {hidden.revision}, although {floor} was known before it began"
-                found.note("stale read", problem, hidden, known, op)
+            missed_write = revision_index.staleness_witness(op, floor) if op.linearizable else None
+            if missed_write is not None:
+                problem = f"a read hides revision {missed_write.revision}, although {floor} was known before it began"
+                findings.add("stale read", problem, missed_write, known, op)
         elif op.f in MUTATIONS and op.revision is not None and op.revision <= floor:
             problem = f"revision {op.revision} was given to a write that began when {floor} was known"
-            found.note("revision went back", problem, known, op)
+            findings.add("revision went back", problem, known, op)
 
 
-def _result(op: Operation) -> Any:
+def _written_value(op: Operation) -> Any:
     return comparable(op.value[1]) if op.f == "cas" else comparable(op.value) if op.f == "write" else None
 
 
-def _holds(place: _Place, condition: int) -> bool:
-    """Whether a revision condition (0: the key is absent) holds at `place`."""
-    return place.value is None if condition == 0 else place.value is not None and place.revision == condition
+def _condition_holds(entry: _Revision, condition: int) -> bool:
+    """Whether a revision condition (0: the key is absent) holds at `entry`."""
+    return entry.value is None if condition == 0 else entry.value is not None and entry.revision == condition
 
 
-def _shown(place: _Place) -> str:
-    return "nothing" if place.value is None else f"{place.value!r} at revision {place.revision}"
+def _describe_revision(entry: _Revision) -> str:
+    return "nothing" if entry.value is None else f"{entry.value!r} at revision {entry.revision}"
 
 
 def _describe_read_or_failure(op: Operation) -> str:

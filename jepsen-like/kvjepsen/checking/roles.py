@@ -6,7 +6,7 @@ first change whose outcome it does not know. A `use` shows whether the request w
 
 from dataclasses import dataclass
 
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import History, Operation
 
 
@@ -21,7 +21,7 @@ class Roles(Result):
 def check(history: History) -> Roles:
     """Check every user in the history."""
     findings = Findings()
-    served = judged = 0
+    served = checked = 0
     for operations in history.by_key().values():
         revocation: Operation | None = None
         for op in operations:
@@ -30,8 +30,10 @@ def check(history: History) -> Roles:
             elif op.outcome == "ok" and revocation is None:
                 served += bool(op.shown)
             elif op.outcome == "ok":
-                judged += 1
+                checked += 1
                 if op.shown:
-                    findings.note("revoked", f"a {op.value} was served after its role had been revoked", revocation, op)
-    verdict = findings.verdict(min(served, judged))
-    return Roles(verdict=verdict, broken=len(findings), findings=first(findings), served=served, judged=judged)
+                    findings.add("revoked", f"a {op.value} was served after its role had been revoked", revocation, op)
+    verdict = findings.verdict(min(served, checked))
+    return Roles(
+        verdict=verdict, broken=len(findings), findings=first_findings(findings), served=served, judged=checked
+    )

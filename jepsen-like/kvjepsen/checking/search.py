@@ -19,30 +19,42 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from kvjepsen import limits
-from kvjepsen.checking.models import APPEND, CAS, IMPOSSIBLE, READ, UNEQUAL, UNMOVED, Call, State, Step, stepper
+from kvjepsen.checking.models import (
+    APPEND,
+    CAS,
+    FAILED_CAS,
+    FAILED_CONDITION,
+    ILLEGAL,
+    READ,
+    Call,
+    State,
+    Step,
+    initial_state_and_step,
+)
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import NEVER
 
 _CLOCK_CHECK_INTERVAL: Final = 512
-_UNSEEN: Final = object()
+_UNOBSERVED: Final = object()
 
 
-class Outcome(NamedTuple):
+class SearchResult(NamedTuple):
     """The result of a search.
 
-    If VALID, `order` is a linearization. If INVALID, no linearization extends past `reached`, the completion of a call.
+    If VALID, `linearization` is a linearization. If INVALID, no linearization extends past `reached`, the completion of
+    a call.
     """
 
     verdict: Verdict
     reached: int = NEVER
     states: int = 0
     reason: str = ""
-    order: tuple[Call, ...] = ()
+    linearization: tuple[Call, ...] = ()
 
 
 # The path to a configuration: the path to its parent, the read-only calls linearized there (a bitmask), the next call.
-Way = tuple["Way", int, int] | None
-Configuration = tuple[int, int, State, Way]
+SearchPath = tuple["SearchPath", int, int] | None
+Configuration = tuple[int, int, State, SearchPath]
 
 
 def search(
@@ -51,10 +63,10 @@ def search(
     seconds_max: float = limits.CHECK_KEY_S_MAX,
     states_max: int = limits.CHECK_STATES_PER_KEY_MAX,
     clock: Callable[[], float] = time.monotonic,
-) -> Outcome:
+) -> SearchResult:
     """Search for a linearization of one key's calls. The verdict is UNKNOWN if a bound is exceeded."""
-    first, step = stepper(calls)
-    plan = _Plan(calls, step)
+    first, step = initial_state_and_step(calls)
+    space = _SearchSpace(calls, step)
     seen: dict[tuple[int, State], list[int]] = {}
     stack: list[Configuration] = [(0, 0, first, None)]
     until = clock() + seconds_max
@@ -62,24 +74,24 @@ def search(
     while stack:
         popped += 1
         if popped % _CLOCK_CHECK_INTERVAL == 0 and clock() > until:
-            return Outcome(Verdict.UNKNOWN, states=states, reason=f"not decided within {seconds_max:g} s")
+            return SearchResult(Verdict.UNKNOWN, states=states, reason=f"not decided within {seconds_max:g} s")
         if states > states_max:
-            return Outcome(Verdict.UNKNOWN, states=states, reason=f"more than {states_max:,} configurations")
-        before, used, state, way = stack.pop()
-        done, frontier, moment = plan.advance(before, state)
-        if done == plan.full:
-            return Outcome(Verdict.VALID, states=states, order=plan.order(way, done & ~before))
+            return SearchResult(Verdict.UNKNOWN, states=states, reason=f"more than {states_max:,} configurations")
+        before, used, state, path = stack.pop()
+        done, frontier, moment = space.advance(before, state)
+        if done == space.all_required:
+            return SearchResult(Verdict.VALID, states=states, linearization=space.linearization(path, done & ~before))
         reached = max(reached, moment)
-        for move in plan.moves((done, used, state, way), done & ~before, frontier, moment):
+        for move in space.successors((done, used, state, path), done & ~before, frontier, moment):
             known = seen.setdefault((move[0], move[2]), [])
             if not any(fewer & ~move[1] == 0 for fewer in known):
                 known.append(move[1])
                 stack.append(move)
                 states += 1
-    return Outcome(Verdict.INVALID, reached, states)
+    return SearchResult(Verdict.INVALID, reached, states)
 
 
-class _Plan:
+class _SearchSpace:
     """The calls to linearize, with precomputed ordering constraints."""
 
     def __init__(self, calls: Sequence[Call], step: Step) -> None:
@@ -93,10 +105,10 @@ class _Plan:
         # For the hot loop: indexing a list is much faster than reading an attribute of a call.
         self._invoked = [call.invoked for call in self._required]
         self._ended = [call.ended for call in self._required]
-        self._observes = [call.observes for call in self._required]
-        self.full = (1 << len(self._required)) - 1
+        self._read_only = [call.is_read_only for call in self._required]
+        self.all_required = (1 << len(self._required)) - 1
         self._before = _order_by_revision(self._required)
-        self._twin = _twins(self._optional)
+        self._previous_identical = _previous_identical_calls(self._optional)
 
     def advance(self, done: int, state: State) -> tuple[int, list[int], int]:
         """Linearize all enabled read-only calls that leave the state unchanged.
@@ -104,7 +116,7 @@ class _Plan:
         Return the new `done` set, the frontier of enabled calls, and the earliest completion among the remaining calls.
         """
         required, before, step = self._required, self._before, self._step
-        invoked, ended, observes = self._invoked, self._ended, self._observes
+        invoked, ended, read_only = self._invoked, self._ended, self._read_only
         count = len(required)
         while True:
             frontier: list[int] = []
@@ -121,7 +133,7 @@ class _Plan:
                     moment = ended[j]
                 if before is not None and before[j] & ~done:
                     continue
-                if observes[j] and step(state, required[j]) == state:
+                if read_only[j] and step(state, required[j]) == state:
                     reads |= bit
                 else:
                     frontier.append(j)
@@ -129,48 +141,48 @@ class _Plan:
                 return done, frontier, moment
             done |= reads
 
-    def moves(self, at: Configuration, looked: int, frontier: list[int], moment: int) -> list[Configuration]:
+    def successors(self, at: Configuration, reads_done: int, frontier: list[int], moment: int) -> list[Configuration]:
         """Return the successor configurations, the most promising last."""
-        done, used, state, way = at
+        done, used, state, path = at
         step, required = self._step, self._required
         successors: list[Configuration] = []
         for k, call in enumerate(self._optional):
             if call.invoked > moment:
                 break
-            if used >> k & 1 or (self._twin[k] >= 0 and not used >> self._twin[k] & 1):
+            if used >> k & 1 or (self._previous_identical[k] >= 0 and not used >> self._previous_identical[k] & 1):
                 continue
             after = step(state, call)
-            if after is IMPOSSIBLE or after == state:
+            if after is ILLEGAL or after == state:
                 continue
-            if not self._prune_unobserved or self._needed(after, used | 1 << k, frontier, moment):
-                successors.append((done, used | 1 << k, after, (way, looked, ~k)))
+            if not self._prune_unobserved or self._is_result_needed(after, used | 1 << k, frontier, moment):
+                successors.append((done, used | 1 << k, after, (path, reads_done, ~k)))
         for j in reversed(frontier):
             after = step(state, required[j])
-            if after is not IMPOSSIBLE:
-                successors.append((done | 1 << j, used, after, (way, looked, j)))
+            if after is not ILLEGAL:
+                successors.append((done | 1 << j, used, after, (path, reads_done, j)))
         return successors
 
-    def order(self, way: Way, looked: int) -> tuple[Call, ...]:
+    def linearization(self, path: SearchPath, reads_done: int) -> tuple[Call, ...]:
         """Reconstruct the linearization from a path."""
         backwards: list[Call] = []
         while True:
-            backwards += [call for j, call in enumerate(self._required) if looked >> j & 1]
-            if way is None:
+            backwards += [call for j, call in enumerate(self._required) if reads_done >> j & 1]
+            if path is None:
                 return tuple(reversed(backwards))
-            way, looked, taken = way
+            path, reads_done, taken = path
             backwards.append(self._required[taken] if taken >= 0 else self._optional[~taken])
 
-    def _needed(self, state: State, used: int, frontier: list[int], moment: int) -> bool:
+    def _is_result_needed(self, state: State, used: int, frontier: list[int], moment: int) -> bool:
         """Whether an enabled call, other than an unconditional write, is legal in `state`."""
         step = self._step
         for j in frontier:
             call = self._required[j]
-            if not call.blind and step(state, call) is not IMPOSSIBLE:
+            if not call.is_blind_write and step(state, call) is not ILLEGAL:
                 return True
         for k, call in enumerate(self._optional):
             if call.invoked > moment:
                 break
-            if not used >> k & 1 and not call.blind and step(state, call) is not IMPOSSIBLE:
+            if not used >> k & 1 and not call.is_blind_write and step(state, call) is not ILLEGAL:
                 return True
         return False
 
@@ -179,16 +191,16 @@ def _merge_unobserved_values(optional: list[Call], calls: Sequence[Call]) -> lis
     """Return the optional calls, with every value that no call observes replaced by one placeholder."""
     if any(call.kind == APPEND for call in calls):
         return optional
-    looked_for: set[object] = {call.value for call in calls if call.kind == READ}
-    looked_for |= {call.old for call in calls if call.kind in (CAS, UNEQUAL)}
-    looked_for.add(None)  # an absent key has its own version, so None stays distinct
-    return [call if call.value in looked_for else call._replace(value=_UNSEEN) for call in optional]
+    observed: set[object] = {call.value for call in calls if call.kind == READ}
+    observed |= {call.old for call in calls if call.kind in (CAS, FAILED_CAS)}
+    observed.add(None)  # an absent key has its own version, so None stays distinct
+    return [call if call.value in observed else call._replace(value=_UNOBSERVED) for call in optional]
 
 
 def _useful_calls(optional: list[Call], required: Sequence[Call]) -> list[Call]:
     """Return the optional calls whose result a required call may need, directly or through other optional calls."""
     wanted: set[object] = set()
-    if not all(_wants(call, wanted) for call in required):
+    if not all(_add_required_value(call, wanted) for call in required):
         return optional
     kept: list[Call] = []
     left = optional
@@ -196,15 +208,15 @@ def _useful_calls(optional: list[Call], required: Sequence[Call]) -> list[Call]:
         useful = [call for call in left if call.kind == APPEND or call.value in wanted]
         if not useful:
             return kept
-        if not all(_wants(call, wanted) for call in useful):
+        if not all(_add_required_value(call, wanted) for call in useful):
             return optional
         kept += useful
         left = [call for call in left if call not in useful]
 
 
-def _wants(call: Call, wanted: set[object]) -> bool:
+def _add_required_value(call: Call, wanted: set[object]) -> bool:
     """Add the value that the call requires to `wanted`. Return False if it accepts too many values to list."""
-    if call.kind in (UNEQUAL, UNMOVED, APPEND) or call.condition:
+    if call.kind in (FAILED_CAS, FAILED_CONDITION, APPEND) or call.condition:
         return False
     if call.kind == READ:
         wanted.add(call.value)
@@ -227,19 +239,19 @@ def _order_by_revision(required: Sequence[Call]) -> list[int] | None:
         by_revision.setdefault(required[j].revision or 0, []).append(j)
     for revision in sorted(by_revision):
         group = by_revision[revision]
-        mutations = sum(1 << j for j in group if not required[j].observes)
+        mutations = sum(1 << j for j in group if not required[j].is_read_only)
         for j in group:
-            before[j] = below | mutations if required[j].observes else below
+            before[j] = below | mutations if required[j].is_read_only else below
         below |= sum(1 << j for j in group)
     return before
 
 
-def _twins(optional: Sequence[Call]) -> list[int]:
+def _previous_identical_calls(optional: Sequence[Call]) -> list[int]:
     """For each call, return the index of the previous identical call, or -1."""
     last: dict[tuple[object, ...], int] = {}
-    twins = []
+    previous = []
     for k, call in enumerate(optional):
         same = (call.kind, call.value, call.old, call.revision, call.version, call.condition)
-        twins.append(last.get(same, -1))
+        previous.append(last.get(same, -1))
         last[same] = k
-    return twins
+    return previous

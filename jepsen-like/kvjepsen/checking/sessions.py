@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvjepsen.checking.placed import MUTATIONS, Placed
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.revision_index import MUTATIONS, RevisionIndex
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import History, Operation
 
 
@@ -29,14 +29,14 @@ class Sessions(Result):
     writes: int
 
 
-class _Floor(NamedTuple):
+class _KnownRevision(NamedTuple):
     """The highest revision that a session knows, and the operation that reported it."""
 
     revision: int = 0
     op: Operation | None = None
 
-    def raised(self, op: Operation) -> "_Floor":
-        return _Floor(op.revision, op) if op.revision is not None and op.revision > self.revision else self
+    def updated_by(self, op: Operation) -> "_KnownRevision":
+        return _KnownRevision(op.revision, op) if op.revision is not None and op.revision > self.revision else self
 
 
 def check(history: History) -> Sessions:
@@ -44,55 +44,59 @@ def check(history: History) -> Sessions:
     by_session: dict[int | str, list[Operation]] = {}
     for op in history.operations:
         by_session.setdefault(op.session, []).append(op)
-    placed = Placed(history.operations)
+    revision_index = RevisionIndex(history.operations)
     findings = Findings()
     reads = writes = 0
     for operations in by_session.values():
-        judged = _check_session(operations, placed, findings)
-        reads, writes = reads + judged[0], writes + judged[1]
+        checked = _check_session(operations, revision_index, findings)
+        reads, writes = reads + checked[0], writes + checked[1]
     return Sessions(
         verdict=findings.verdict(reads + writes),
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         sessions=len(by_session),
         reads=reads,
         writes=writes,
     )
 
 
-def _check_session(operations: Sequence[Operation], placed: Placed, found: Findings) -> tuple[int, int]:
-    read = written = _Floor()
+def _check_session(
+    operations: Sequence[Operation], revision_index: RevisionIndex, findings: Findings
+) -> tuple[int, int]:
+    read = written = _KnownRevision()
     pending: list[tuple[int, int, Operation]] = []
     reads = writes = 0
     for op in operations:
         while pending and pending[0][0] < op.i:
             ended = heapq.heappop(pending)[2]
             if ended.f == "read":
-                read = read.raised(ended)
+                read = read.updated_by(ended)
             elif ended.f in MUTATIONS:
-                written = written.raised(ended)
+                written = written.updated_by(ended)
         if op.outcome != "ok":
             continue
         heapq.heappush(pending, (op.ended, op.i, op))
         if op.f == "read":
-            reads += _check_read(op, read, written, placed, found)
+            reads += _check_read(op, read, written, revision_index, findings)
         elif op.f in MUTATIONS and op.revision is not None and op.level != "one":
             writes += 1
             for kind, floor in (("monotonic writes", written), ("writes follow reads", read)):
                 if op.revision <= floor.revision:
                     problem = f"{kind}: a write got revision {op.revision}, the session knew {floor.revision}"
-                    found.note(kind, problem, floor.op, op)
+                    findings.add(kind, problem, floor.op, op)
     return reads, writes
 
 
-def _check_read(op: Operation, read: _Floor, written: _Floor, placed: Placed, found: Findings) -> bool:
+def _check_read(
+    op: Operation, read: _KnownRevision, written: _KnownRevision, revision_index: RevisionIndex, findings: Findings
+) -> bool:
     if not op.linearizable:
-        floors = [("minimal revision", _Floor(op.asked_revision or 0, None))]
+        floors = [("minimal revision", _KnownRevision(op.asked_revision or 0, None))]
     else:
         floors = [("monotonic reads", read), ("read your writes", written)]
     for kind, floor in floors:
-        hidden = placed.hidden_by(op, floor.revision)
-        if hidden is not None:
-            problem = f"{kind}: a read hides revision {hidden.revision}, the session knew {floor.revision}"
-            found.note(kind, problem, floor.op, hidden, op)
+        missed_write = revision_index.staleness_witness(op, floor.revision)
+        if missed_write is not None:
+            problem = f"{kind}: a read hides revision {missed_write.revision}, the session knew {floor.revision}"
+            findings.add(kind, problem, floor.op, missed_write, op)
     return op.linearizable or op.asked_revision is not None

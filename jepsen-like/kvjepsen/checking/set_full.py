@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import FINAL, NEVER, History, Operation, comparable
 
 
@@ -39,10 +39,10 @@ class SetFull(Result):
 @dataclass(slots=True)
 class _Element:
     add: Operation | None
-    known: int = NEVER
+    known_at: int = NEVER
     shown: Operation | None = None  # the last-invoked read that shows the element
-    missed: Operation | None = None  # the last-invoked read that lacks it
-    hidden: Operation | None = None  # a linearizable read that lacks it, invoked after it was known
+    last_absent: Operation | None = None  # the last-invoked read that lacks it
+    stale_read: Operation | None = None  # a linearizable read that lacks it, invoked after it was known
 
 
 def check(history: History) -> SetFull:
@@ -52,42 +52,44 @@ def check(history: History) -> SetFull:
     duplicated = 0
     for operations in history.by_key().values():
         if any(op.f == "add" for op in operations):
-            in_set, twice = _follow(operations, findings)
+            in_set, twice = _track_elements(operations, findings)
             elements += in_set
             duplicated += twice
     stable = never_read = recovered = 0
     for element in elements:
-        add, shown, missed = element.add, element.shown, element.missed
+        add, shown, missed = element.add, element.shown, element.last_absent
         if add is None or add.outcome == "fail":
             if shown is not None:
-                findings.note("unexpected", "an element is shown that was refused or never added", add, shown)
+                findings.add("unexpected", "an element is shown that was refused or never added", add, shown)
         elif shown is not None and (missed is None or missed.i < shown.i):
             stable += 1
             recovered += add.outcome == "info"
-            if element.hidden is not None:
-                findings.note("stale", f"{add.value!r} was known when a read began that misses it", add, element.hidden)
-        elif missed is not None and element.known < missed.i:
-            findings.note("lost", f"{add.value!r} was known, and is gone", add, shown, missed)
+            if element.stale_read is not None:
+                findings.add(
+                    "stale", f"{add.value!r} was known when a read began that misses it", add, element.stale_read
+                )
+        elif missed is not None and element.known_at < missed.i:
+            findings.add("lost", f"{add.value!r} was known, and is gone", add, shown, missed)
         else:
             never_read += 1
     adds = [element.add for element in elements if element.add is not None]
     return SetFull(
         verdict=findings.verdict(stable),
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         attempted=len(adds),
         acknowledged=sum(add.outcome == "ok" for add in adds),
         stable=stable,
-        lost=findings.of("lost"),
-        stale=findings.of("stale"),
+        lost=findings.count_of("lost"),
+        stale=findings.count_of("stale"),
         never_read=never_read,
         recovered=recovered,
-        unexpected=findings.of("unexpected"),
+        unexpected=findings.count_of("unexpected"),
         duplicated=duplicated,
     )
 
 
-def _follow(operations: Sequence[Operation], found: Findings) -> tuple[list[_Element], int]:
+def _track_elements(operations: Sequence[Operation], findings: Findings) -> tuple[list[_Element], int]:
     elements: dict[Any, _Element] = {}
     for op in operations:
         if op.f == "add":
@@ -95,23 +97,23 @@ def _follow(operations: Sequence[Operation], found: Findings) -> tuple[list[_Ele
             before = elements.setdefault(comparable(op.value), _Element(op, known))
             if before.add is not None and before.add.outcome == "fail":
                 before.add = op
-            before.known = min(before.known, known)
+            before.known_at = min(before.known_at, known)
     reads = [op for op in operations if op.f == "read" and op.outcome == "ok"]
     duplicated = 0
     for read in sorted(reads, key=lambda op: op.ended):
         for value in read.shown or []:
             element = elements.setdefault(comparable(value), _Element(None))
-            element.known = min(element.known, read.ended)
+            element.known_at = min(element.known_at, read.ended)
     for read in reads:
         seen = {comparable(value) for value in read.shown or []}
         if len(seen) < len(read.shown or []):
             duplicated += 1
-            found.note("duplicated", "a read shows an element twice", read)
+            findings.add("duplicated", "a read shows an element twice", read)
         for value, element in elements.items():
             if value in seen:
                 element.shown = read
             elif read.linearizable or read.client == FINAL:
-                element.missed = read
-                if element.known < read.i and read.linearizable:
-                    element.hidden = read
+                element.last_absent = read
+                if element.known_at < read.i and read.linearizable:
+                    element.stale_read = read
     return list(elements.values()), duplicated

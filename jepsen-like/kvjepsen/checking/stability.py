@@ -7,7 +7,7 @@ The nemesis `overload` is load, not a fault. Any other fault explains what is ob
 from dataclasses import dataclass
 from typing import Final
 
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import Fault, History, Observation
 
 OVERLOAD: Final = "overload"
@@ -19,7 +19,7 @@ FAILED_OPERATION: Final = "failed_operation"
 
 SETTLE_NS: Final = 3_000_000_000
 
-_ENDS: Final = " ends"
+_END_SUFFIX: Final = " ends"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,7 +32,7 @@ class Stability(Result):
     exits: int
 
 
-def applies(history: History) -> bool:
+def has_overload(history: History) -> bool:
     """Whether the history has any heavy operation."""
     return any(fault.f == OVERLOAD for fault in history.faults)
 
@@ -48,33 +48,33 @@ def check(history: History) -> Stability:
     for event in sorted(events, key=lambda event: event.i):
         if isinstance(event, Observation):
             if load and not faults_open and (event.t_ns or 0) >= settled_ns:
-                _judge(event, term, load, findings)
+                _check_observation(event, term, load, findings)
             if "term" in event.view:
                 term = max(term or 0, event.view["term"])
         elif event.f == OVERLOAD:
             operations, load = operations + 1, event.value["detail"]
-        elif not event.f.endswith(_ENDS):
+        elif not event.f.endswith(_END_SUFFIX):
             faults_open += 1
-        elif event.f != OVERLOAD + _ENDS:
+        elif event.f != OVERLOAD + _END_SUFFIX:
             faults_open, settled_ns = faults_open - 1, (event.t_ns or 0) + SETTLE_NS
     return Stability(
         verdict=findings.verdict(operations),
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         operations=operations,
-        elections=findings.of("election"),
-        lost_leases=findings.of("lost lease"),
-        exits=findings.of("exit"),
+        elections=findings.count_of("election"),
+        lost_leases=findings.count_of("lost lease"),
+        exits=findings.count_of("exit"),
     )
 
 
-def _judge(observation: Observation, term: int | None, load: str, found: Findings) -> None:
+def _check_observation(observation: Observation, term: int | None, load: str, findings: Findings) -> None:
     node, view = observation.node, observation.view
     if term is not None and view.get("term", term) > term:
-        found.note("election", f"term {term} to {view['term']} under {load}", observation.i)
+        findings.add("election", f"term {term} to {view['term']} under {load}", observation.i)
     if LOST_LEASE in view:
-        found.note("lost lease", f"a lease that was renewed at {node} expired under {load}", observation.i)
+        findings.add("lost lease", f"a lease that was renewed at {node} expired under {load}", observation.i)
     if EXITED in view:
-        found.note("exit", f"{node} exited under {load}", observation.i)
+        findings.add("exit", f"{node} exited under {load}", observation.i)
     if FAILED_OPERATION in view:
-        found.note("failed operation", f"{load}: {view[FAILED_OPERATION]}", observation.i)
+        findings.add("failed operation", f"{load}: {view[FAILED_OPERATION]}", observation.i)

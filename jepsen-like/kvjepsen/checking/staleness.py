@@ -8,8 +8,8 @@ import bisect
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kvjepsen.checking.placed import MUTATIONS, removes
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.revision_index import MUTATIONS, is_removal
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import NEVER, History, Operation
 
 
@@ -31,24 +31,24 @@ def check(history: History) -> Staleness:
     ages: list[float] = []
     bounded = 0
     for operations in history.by_key().values():
-        newer = _Newer([op for op in operations if op.f in MUTATIONS and op.outcome != "fail"])
+        writes = _WriteIndex([op for op in operations if op.f in MUTATIONS and op.outcome != "fail"])
         for read in operations:
             if read.f != "read" or read.level != "one" or read.outcome != "ok" or read.t_ns is None:
                 continue
             if read.shown is not None and read.revision is None:
                 continue  # a write of this node that is not in effect yet
-            age_ms, write = newer.age_ms(read)
+            age_ms, write = writes.age_ms(read)
             ages.append(age_ms)
             if read.max_staleness_ms is not None:
                 bounded += 1
                 if age_ms > read.max_staleness_ms:
                     problem = f"a read is at least {age_ms:.1f} ms old; it allowed {read.max_staleness_ms} ms at most"
-                    findings.note("too stale", problem, write, read)
+                    findings.add("too stale", problem, write, read)
     ages.sort()
     return Staleness(
         verdict=findings.verdict(bounded),
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         reads=len(ages),
         stale=sum(age > 0 for age in ages),
         bounded=bounded,
@@ -58,18 +58,18 @@ def check(history: History) -> Staleness:
     )
 
 
-class _Newer:
+class _WriteIndex:
     """A key's acknowledged mutations by revision, each with the first to complete at that revision or above."""
 
     def __init__(self, mutations: Sequence[Operation]) -> None:
-        placed = sorted((op for op in mutations if _placed(op)), key=lambda op: op.revision or 0)
-        self._revisions = [op.revision or 0 for op in placed]
-        self._soonest: list[Operation] = []
-        for op in reversed(placed):
-            last = self._soonest[-1] if self._soonest else op
-            self._soonest.append(op if op.ended <= last.ended else last)
-        self._soonest.reverse()
-        self._removals = [op for op in mutations if removes(op)]
+        timed_writes = sorted((op for op in mutations if _is_timed_write(op)), key=lambda op: op.revision or 0)
+        self._revisions = [op.revision or 0 for op in timed_writes]
+        self._first_completed: list[Operation] = []
+        for op in reversed(timed_writes):
+            last = self._first_completed[-1] if self._first_completed else op
+            self._first_completed.append(op if op.ended <= last.ended else last)
+        self._first_completed.reverse()
+        self._removals = [op for op in mutations if is_removal(op)]
 
     def age_ms(self, read: Operation) -> tuple[float, Operation | None]:
         """Return the age of the read's result, and the write that proves it."""
@@ -77,7 +77,7 @@ class _Newer:
         at = bisect.bisect_right(self._revisions, shown)
         if at == len(self._revisions):
             return 0.0, None
-        write = self._soonest[at]
+        write = self._first_completed[at]
         if write.ended > read.i or write.ended_ns is None or read.t_ns is None:
             return 0.0, None
         return (read.t_ns - write.ended_ns) / 1e6, write
@@ -88,7 +88,7 @@ class _Newer:
         return max((NEVER if op.revision is None else op.revision for op in began), default=0)
 
 
-def _placed(op: Operation) -> bool:
+def _is_timed_write(op: Operation) -> bool:
     return op.outcome == "ok" and op.revision is not None and op.ended_ns is not None
 
 

@@ -44,21 +44,21 @@ FINDINGS_MAX = 20
 class Findings(list[Finding]):
     """Collects a checker's findings."""
 
-    def note(self, kind: str, problem: str, *ops: Operation | int | None) -> None:
+    def add(self, kind: str, problem: str, *ops: Operation | int | None) -> None:
         """Add a finding. Any None in `ops` is ignored."""
         numbers = sorted({op if isinstance(op, int) else op.i for op in ops if op is not None})
         self.append(Finding(kind, problem, tuple(numbers)))
 
-    def of(self, kind: str) -> int:
+    def count_of(self, kind: str) -> int:
         """Return the number of findings of one kind."""
         return sum(finding.kind == kind for finding in self)
 
-    def verdict(self, judged: int) -> Verdict:
+    def verdict(self, checked: int) -> Verdict:
         """Return INVALID if there is a finding, UNKNOWN if nothing was checked, and VALID otherwise."""
-        return Verdict.INVALID if self else Verdict.VALID if judged else Verdict.UNKNOWN
+        return Verdict.INVALID if self else Verdict.VALID if checked else Verdict.UNKNOWN
 
 
-def worst(verdicts: Iterable[Verdict]) -> Verdict:
+def worst_verdict(verdicts: Iterable[Verdict]) -> Verdict:
     """Return the worst verdict: INVALID, then UNKNOWN, then VALID. UNKNOWN if there are none."""
     distinct = set(verdicts)
     if Verdict.INVALID in distinct:
@@ -66,6 +66,6 @@ def worst(verdicts: Iterable[Verdict]) -> Verdict:
     return Verdict.VALID if distinct == {Verdict.VALID} else Verdict.UNKNOWN
 
 
-def first(findings: Sequence[Finding]) -> tuple[Finding, ...]:
+def first_findings(findings: Sequence[Finding]) -> tuple[Finding, ...]:
     """Return the first FINDINGS_MAX findings."""
     return tuple(findings[:FINDINGS_MAX])

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import History, Operation
 
 _NOT_RECEIVED: Final = object()
@@ -35,12 +35,12 @@ class Watches(Result):
 @dataclass(slots=True)
 class _Watcher:
     received: dict[int, list[KeyChange]] = field(default_factory=dict)
-    by: dict[int, Operation] = field(default_factory=dict)
+    operation_by_revision: dict[int, Operation] = field(default_factory=dict)
     gaps: list[tuple[int, int]] = field(default_factory=list)
     last: tuple[int, str] = (0, "")
     operation: Operation | None = None
 
-    def missed(self, revision: int) -> bool:
+    def is_in_gap(self, revision: int) -> bool:
         """Whether the revision lies in a compaction gap that the watcher reported."""
         return any(begin <= revision <= end for begin, end in self.gaps)
 
@@ -49,17 +49,17 @@ def check(history: History) -> Watches:
     """Check that every watcher in the history received every change."""
     findings = Findings()
     changes = [op for op in history.operations if op.f == "change"]
-    watchers = _watchers(history.operations, findings)
+    watchers = _collect_watchers(history.operations, findings)
     acknowledged = {op.revision: op for op in changes if op.outcome == "ok" and op.revision is not None}
     for name, watcher in watchers.items():
         _check_acknowledged(name, watcher, acknowledged, findings)
         _check_received(name, watcher, {op.value["n"]: op for op in changes}, findings)
-    _check_the_same(watchers, findings)
+    _check_watchers_agree(watchers, findings)
     _check_final(watchers, history.final_reads(), findings)
     return Watches(
         verdict=findings.verdict(len(acknowledged) if watchers else 0),
         broken=len(findings),
-        findings=first(findings),
+        findings=first_findings(findings),
         changes=len(acknowledged),
         watchers=len(watchers),
         events=sum(len(events) for watcher in watchers.values() for events in watcher.received.values()),
@@ -67,7 +67,7 @@ def check(history: History) -> Watches:
     )
 
 
-def _watchers(operations: Iterable[Operation], found: Findings) -> dict[str, _Watcher]:
+def _collect_watchers(operations: Iterable[Operation], findings: Findings) -> dict[str, _Watcher]:
     watchers: dict[str, _Watcher] = {}
     for op in operations:
         if op.f not in ("watched", "compacted"):
@@ -75,49 +75,57 @@ def _watchers(operations: Iterable[Operation], found: Findings) -> dict[str, _Wa
         watcher = watchers.setdefault(str(op.client), _Watcher())
         watcher.operation = op
         if op.outcome != "ok":
-            found.note("ended", f"the watcher {op.client} ended: {op.error}", op)
+            findings.add("ended", f"the watcher {op.client} ended: {op.error}", op)
         elif op.f == "compacted":
             watcher.gaps.append((op.shown[0], op.shown[1]))
         else:
-            _follow(watcher, op, found)
+            _add_events(watcher, op, findings)
     return watchers
 
 
-def _follow(watcher: _Watcher, op: Operation, found: Findings) -> None:
+def _add_events(watcher: _Watcher, op: Operation, findings: Findings) -> None:
     for revision, key, n in op.shown:
         if (revision, key) <= watcher.last:
             problem = f"{op.client} received {key} at {revision} after {watcher.last[1]} at {watcher.last[0]}"
-            found.note("order", problem, op)
+            findings.add("order", problem, op)
         watcher.last = max(watcher.last, (revision, key))
         watcher.received.setdefault(revision, []).append((key, n))
-        watcher.by.setdefault(revision, op)
+        watcher.operation_by_revision.setdefault(revision, op)
 
 
-def _check_acknowledged(name: str, watcher: _Watcher, acknowledged: dict[int, Operation], found: Findings) -> None:
+def _check_acknowledged(name: str, watcher: _Watcher, acknowledged: dict[int, Operation], findings: Findings) -> None:
     for revision, change in acknowledged.items():
-        if revision not in watcher.received and not watcher.missed(revision):
-            found.note("not told", f"{name} did not receive revision {revision}", change, watcher.operation)
+        if revision not in watcher.received and not watcher.is_in_gap(revision):
+            findings.add("not told", f"{name} did not receive revision {revision}", change, watcher.operation)
 
 
-def _check_received(name: str, watcher: _Watcher, changes: dict[int, Operation], found: Findings) -> None:
+def _check_received(name: str, watcher: _Watcher, changes: dict[int, Operation], findings: Findings) -> None:
     received_at: dict[int, int] = {}
     for revision, events in watcher.received.items():
         numbers = {n for _, n in events if n is not None}
         for n in numbers:
             if received_at.setdefault(n, revision) != revision:
-                found.note(
-                    "twice", f"{name}: change {n} was received at {received_at[n]} and {revision}", watcher.by[revision]
+                findings.add(
+                    "twice",
+                    f"{name}: change {n} was received at {received_at[n]} and {revision}",
+                    watcher.operation_by_revision[revision],
                 )
         if len(numbers) == 1:
             change = changes.get(next(iter(numbers)))
-            problem = _wrong(change, revision, events)
+            problem = _describe_mismatch(change, revision, events)
             if problem:
-                found.note("wrong", f"{name}, revision {revision}: {problem}", change, watcher.by[revision])
+                findings.add(
+                    "wrong", f"{name}, revision {revision}: {problem}", change, watcher.operation_by_revision[revision]
+                )
         elif numbers:
-            found.note("mixed", f"{name}: revision {revision} has changes {sorted(numbers)}", watcher.by[revision])
+            findings.add(
+                "mixed",
+                f"{name}: revision {revision} has changes {sorted(numbers)}",
+                watcher.operation_by_revision[revision],
+            )
 
 
-def _wrong(change: Operation | None, revision: int, events: Sequence[KeyChange]) -> str:
+def _describe_mismatch(change: Operation | None, revision: int, events: Sequence[KeyChange]) -> str:
     """Describe how a revision's events differ from the change that caused them; "" if they match."""
     if change is None or change.outcome == "fail":
         return "a change that was refused, or never requested"
@@ -132,18 +140,20 @@ def _wrong(change: Operation | None, revision: int, events: Sequence[KeyChange])
     return ""
 
 
-def _check_the_same(watchers: dict[str, _Watcher], found: Findings) -> None:
+def _check_watchers_agree(watchers: dict[str, _Watcher], findings: Findings) -> None:
     for revision in sorted({revision for watcher in watchers.values() for revision in watcher.received}):
-        covering = {name: each for name, each in watchers.items() if not each.missed(revision)}
+        covering = {name: each for name, each in watchers.items() if not each.is_in_gap(revision)}
         by_watcher = {name: each.received.get(revision) for name, each in covering.items()}
-        one = next((name for name, events in by_watcher.items() if events), None)
+        reference = next((name for name, events in by_watcher.items() if events), None)
         for name, events in by_watcher.items():
-            if one is not None and events != by_watcher[one]:
-                problem = f"of revision {revision} {one} received {by_watcher[one]}, and {name} {events}"
-                found.note("differ", problem, covering[one].by.get(revision), covering[name].operation)
+            if reference is not None and events != by_watcher[reference]:
+                problem = f"of revision {revision} {reference} received {by_watcher[reference]}, and {name} {events}"
+                findings.add(
+                    "differ", problem, covering[reference].operation_by_revision.get(revision), covering[name].operation
+                )
 
 
-def _check_final(watchers: dict[str, _Watcher], reads: Sequence[Operation], found: Findings) -> None:
+def _check_final(watchers: dict[str, _Watcher], reads: Sequence[Operation], findings: Findings) -> None:
     for name, watcher in watchers.items():
         if watcher.gaps:
             continue
@@ -157,4 +167,4 @@ def _check_final(watchers: dict[str, _Watcher], reads: Sequence[Operation], foun
             if last_value is _NOT_RECEIVED or last_value != read.shown:
                 shown: Any = None if last_value is _NOT_RECEIVED else last_value
                 problem = f"{read.key} is {read.shown} in the end; {name} received {shown} last"
-                found.note("end", problem, read, watcher.operation)
+                findings.add("end", problem, read, watcher.operation)

@@ -17,15 +17,23 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from kvjepsen import limits
-from kvjepsen.checking.models import IMPOSSIBLE, Call, State, Step, cut, loosened, stepper
-from kvjepsen.checking.search import Outcome, search
+from kvjepsen.checking.models import (
+    ILLEGAL,
+    Call,
+    State,
+    Step,
+    history_prefix,
+    initial_state_and_step,
+    with_unknown_outcome,
+)
+from kvjepsen.checking.search import SearchResult, search
 from kvjepsen.checking.verdict import Verdict
 
 # A smaller witness is not worth a long search: if a trial times out, its calls stay in the witness.
 _TRIAL_S_MAX: Final = 1.0
 
 
-def witness(
+def find_witness(
     calls: Sequence[Call],
     reached: int,
     *,
@@ -35,20 +43,20 @@ def witness(
     """Return a witness, in invocation order. `reached` comes from the Outcome of the failed search."""
     until = clock() + seconds_max
 
-    def trial(trying: Sequence[Call]) -> Outcome:
+    def trial(candidate: Sequence[Call]) -> SearchResult:
         left = min(_TRIAL_S_MAX, until - clock())
-        return search(trying, seconds_max=left, clock=clock) if left > 0 else Outcome(Verdict.UNKNOWN)
+        return search(candidate, seconds_max=left, clock=clock) if left > 0 else SearchResult(Verdict.UNKNOWN)
 
-    def fails(trying: Sequence[Call]) -> bool:
-        return trial(trying).verdict is Verdict.INVALID
+    def fails(candidate: Sequence[Call]) -> bool:
+        return trial(candidate).verdict is Verdict.INVALID
 
-    prefix = cut(calls, reached)
+    prefix = history_prefix(calls, reached)
     known = prefix if fails(prefix) else list(calls)
     needed = {call.i for call in known if call.required}
     uncounted = [call._replace(version=None) for call in known]
     if fails(uncounted):
         known = uncounted
-        mutations = {call.i for call in known if call.required and not call.observes}
+        mutations = {call.i for call in known if call.required and not call.is_read_only}
         needed = _grow(known, reached, set(), trial) or _grow(known, reached, mutations, trial) or needed
     kept = _shrink(known, needed, fails)
     return sorted((call for call in known if call.i in kept), key=lambda call: call.invoked)
@@ -56,35 +64,41 @@ def witness(
 
 def _loosen_others(calls: Iterable[Call], needed: set[int]) -> list[Call]:
     """Return the calls, with those not in `needed` loosened, or dropped if they are read-only."""
-    return [call if call.i in needed or not call.required else loosened(call) for call in calls if _kept(call, needed)]
+    return [
+        call if call.i in needed or not call.required else with_unknown_outcome(call)
+        for call in calls
+        if _is_kept(call, needed)
+    ]
 
 
-def _kept(call: Call, needed: set[int]) -> bool:
-    return call.i in needed or not call.observes
+def _is_kept(call: Call, needed: set[int]) -> bool:
+    return call.i in needed or not call.is_read_only
 
 
 def _grow(
-    calls: Sequence[Call], reached: int, begin: set[int], trial: Callable[[Sequence[Call]], Outcome]
+    calls: Sequence[Call], reached: int, initial: set[int], trial: Callable[[Sequence[Call]], SearchResult]
 ) -> set[int] | None:
-    """Grow `begin` into a small, not necessarily minimal, failing set. Return None if none is found in time."""
-    real = {call.i: call for call in calls}
-    needed = begin | {call.i for call in calls if call.required and call.ended == reached}
-    first, step = stepper(calls)
+    """Grow `initial` into a small, not necessarily minimal, failing set. Return None if none is found in time."""
+    originals = {call.i: call for call in calls}
+    needed = initial | {call.i for call in calls if call.required and call.ended == reached}
+    initial_state, step = initial_state_and_step(calls)
     while True:
         outcome = trial(_loosen_others(calls, needed))
         if outcome.verdict is not Verdict.VALID:
             return needed if outcome.verdict is Verdict.INVALID else None
-        order = [real[call.i] for call in outcome.order]
+        order = [originals[call.i] for call in outcome.linearization]
         rest = [call for call in calls if call.required and call not in order]
-        misfit = _broken(order, needed, first, step) or _misfit(order, rest, first, step)
-        if misfit is None:
+        conflicting = _first_contradicted_call(order, needed, initial_state, step) or _first_uninsertable_call(
+            order, rest, initial_state, step
+        )
+        if conflicting is None:
             return None
-        needed.add(misfit.i)
+        needed.add(conflicting.i)
 
 
-def _broken(order: list[Call], needed: set[int], first: State, step: Step) -> Call | None:
+def _first_contradicted_call(order: list[Call], needed: set[int], initial_state: State, step: Step) -> Call | None:
     """Return a loosened call whose position in `order` contradicts its real timing or result, or None."""
-    state, suspect = first, None
+    state, suspect = initial_state, None
     latest = -1
     for call in order:
         if call.i not in needed and call.required:
@@ -92,50 +106,52 @@ def _broken(order: list[Call], needed: set[int], first: State, step: Step) -> Ca
             if call.ended < latest:
                 return call
         state = step(state, call)
-        if state is IMPOSSIBLE:
+        if state is ILLEGAL:
             return suspect
         latest = max(latest, call.invoked)
     return None
 
 
-def _misfit(order: list[Call], rest: Sequence[Call], first: State, step: Step) -> Call | None:
+def _first_uninsertable_call(order: list[Call], rest: Sequence[Call], initial_state: State, step: Step) -> Call | None:
     """Insert the calls of `rest` into `order` one by one, and return the first that fits nowhere."""
-    states = [first]
+    states = [initial_state]
     for call in order:
         states.append(step(states[-1], call))
     for call in sorted(rest, key=lambda call: call.invoked):
-        for place in _places(order, call):
-            new_states = _behind(order, states, place, call, step)
+        for position in _allowed_positions(order, call):
+            new_states = _states_after_insert(order, states, position, call, step)
             if new_states is not None:
-                order.insert(place, call)
-                states[place + 1 : place + len(new_states)] = new_states
+                order.insert(position, call)
+                states[position + 1 : position + len(new_states)] = new_states
                 break
         else:
             return call
     return None
 
 
-def _places(order: Sequence[Call], call: Call) -> range:
+def _allowed_positions(order: Sequence[Call], call: Call) -> range:
     """Return the positions in `order` that real time allows for `call`, last first."""
     low, high = 0, len(order)
-    for place, other in enumerate(order):
+    for position, other in enumerate(order):
         if other.ended < call.invoked:
-            low = place + 1
+            low = position + 1
         if other.invoked > call.ended:
-            high = place
+            high = position
             break
     return range(high, low - 1, -1)
 
 
-def _behind(order: Sequence[Call], states: Sequence[State], place: int, call: Call, step: Step) -> list[State] | None:
-    """Return the states that result from inserting `call` at `place`, or None if that makes a call illegal.
+def _states_after_insert(
+    order: Sequence[Call], states: Sequence[State], position: int, call: Call, step: Step
+) -> list[State] | None:
+    """Return the states that result from inserting `call` at `position`, or None if that makes a call illegal.
 
     The list stops where the states rejoin the old ones. Its first state is new; the others replace as many old states.
     """
-    state = step(states[place], call)
+    state = step(states[position], call)
     new_states = [state]
-    for at in range(place, len(order) + 1):
-        if state is IMPOSSIBLE:
+    for at in range(position, len(order) + 1):
+        if state is ILLEGAL:
             return None
         if state == states[at] or at == len(order):
             return new_states
@@ -149,7 +165,7 @@ def _shrink(calls: Sequence[Call], needed: set[int], fails: Callable[[Sequence[C
     counted = any(call.version is not None for call in calls)
     size = max(1, len(needed) // 2)
     while True:
-        candidates = sorted(call.i for call in calls if call.i in needed and (call.observes or not counted))
+        candidates = sorted(call.i for call in calls if call.i in needed and (call.is_read_only or not counted))
         before = len(needed)
         for start in range(0, len(candidates), size):
             fewer = needed - set(candidates[start : start + size])

@@ -8,10 +8,10 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvjepsen.checking.verdict import Findings, Result, first
+from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import History, Operation, comparable
 
-PROMISE: Final = "a read at ONE shows a value that a client sent, and nothing that was refused"
+GUARANTEE: Final = "a read at ONE shows a value that a client sent, and nothing that was refused"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,10 +39,14 @@ def check(history: History) -> Written:
         values += 1
         before = [op for op in writes[read.key, comparable(read.shown)] if op.i < read.ended]
         if not before:
-            findings.note("never asked for", f"a read at ONE shows {read.shown!r}, which no client had sent", read)
+            findings.add("never asked for", f"a read at ONE shows {read.shown!r}, which no client had sent", read)
         elif all(op.outcome == "fail" for op in before):
             problem = f"a read at ONE shows {read.shown!r}, a write that was refused ({before[0].error})"
-            findings.note("refused", problem, before[0], read)
+            findings.add("refused", problem, before[0], read)
     return Written(
-        verdict=findings.verdict(reads), broken=len(findings), findings=first(findings), reads=reads, values=values
+        verdict=findings.verdict(reads),
+        broken=len(findings),
+        findings=first_findings(findings),
+        reads=reads,
+        values=values,
     )

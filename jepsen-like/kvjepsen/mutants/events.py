@@ -20,10 +20,10 @@ def given_and_forgotten() -> Iterator[None]:
     """E2 off: what a consumer was given counts as acknowledged, whether its answer arrives or not."""
     give = streams._CONSUME[CONSUME_NEW]
 
-    def given(*arguments: Any) -> OpResult:
+    def deliver_and_acknowledge(*arguments: Any) -> OpResult:
         return give(*arguments[:-1], 1)
 
-    with mock.patch.dict(streams._CONSUME, {CONSUME_NEW: given}):
+    with mock.patch.dict(streams._CONSUME, {CONSUME_NEW: deliver_and_acknowledge}):
         yield
 
 
@@ -32,12 +32,12 @@ def events_appended_twice() -> Iterator[None]:
     """An event is appended as often as it arrives, whatever its name."""
     once = operations._apply_exactly_once
 
-    def applied(contents: Any, entry: Any, op: Any, name: Any) -> OpResult:
+    def apply_without_deduplication(contents: Any, entry: Any, op: Any, name: Any) -> OpResult:
         if op[0] == OP_STREAM:
             return operations._EFFECTS[OP_STREAM](contents, entry, "", *op[1:])
         return once(contents, entry, op, name)
 
-    with mock.patch.object(operations, "_apply_exactly_once", applied):
+    with mock.patch.object(operations, "_apply_exactly_once", apply_without_deduplication):
         yield
 
 

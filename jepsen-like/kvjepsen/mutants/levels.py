@@ -32,11 +32,11 @@ def one_before_fsync() -> Iterator[None]:
     """A write at level ONE is acknowledged before it is on the disk."""
     sync = HintLog._sync
 
-    def synced(self: HintLog) -> None:
+    def skip_sync(self: HintLog) -> None:
         with mock.patch.object(self._journal, "sync", return_value=None):
             sync(self)
 
-    with mock.patch.object(HintLog, "_sync", synced):
+    with mock.patch.object(HintLog, "_sync", skip_sync):
         yield
 
 
@@ -56,7 +56,7 @@ def intents_applied_twice() -> Iterator[None]:
     """O2 off: a batch that comes again is applied again."""
     admit = AppliedHints.admit
 
-    def admitted(self: AppliedHints, origin: Any, settings: Any) -> Any:
+    def admit_again(self: AppliedHints, origin: Any, settings: Any) -> Any:
         known = admit(self, origin, settings)
         if isinstance(known, int) and known > 0:
             node = self._nodes[origin.node]
@@ -67,7 +67,7 @@ def intents_applied_twice() -> Iterator[None]:
             return 0
         return known
 
-    with mock.patch.object(AppliedHints, "admit", admitted):
+    with mock.patch.object(AppliedHints, "admit", admit_again):
         yield
 
 
@@ -80,7 +80,7 @@ def pruned_when_sent() -> Iterator[None]:
         with suppress(KvError):
             await original(self, peer, body)
 
-    async def served(self: Forwarder, peer: str, body: list[Any]) -> list[Any]:
+    async def serve_early(self: Forwarder, peer: str, body: list[Any]) -> list[Any]:
         if self._context.engine.leads:
             self._context.loop.create_task(handle_quietly(self, peer, body))
             return [0]
@@ -88,7 +88,7 @@ def pruned_when_sent() -> Iterator[None]:
 
     send = Forwarder._send
 
-    async def sent(self: Forwarder, epoch: int, sequence: int, ops: list[Any]) -> int:
+    async def send_and_drop(self: Forwarder, epoch: int, sequence: int, ops: list[Any]) -> int:
         index = await send(self, epoch, sequence, ops)
         hints = self._hints
         while hints._pending and hints._pending[0][1:3] <= (epoch, sequence + len(ops) - 1):
@@ -96,7 +96,7 @@ def pruned_when_sent() -> Iterator[None]:
         hints._journal.set_commit(hints.drained_position)
         return index
 
-    with mock.patch.object(Forwarder, "_serve", served), mock.patch.object(Forwarder, "_send", sent):
+    with mock.patch.object(Forwarder, "_serve", serve_early), mock.patch.object(Forwarder, "_send", send_and_drop):
         yield
 
 
@@ -104,10 +104,10 @@ def pruned_when_sent() -> Iterator[None]:
 def no_drain() -> Iterator[None]:
     """Level ALL does not wait for earlier writes at level ONE."""
 
-    async def drained(self: Drains, _at: float, *, read: bool) -> tuple[str, ...]:
+    async def skip_drain(self: Drains, _at: float, *, read: bool) -> tuple[str, ...]:
         return self._context.engine.configuration.voters
 
-    with mock.patch.object(Drains, "all", drained):
+    with mock.patch.object(Drains, "all", skip_drain):
         yield
 
 
@@ -122,10 +122,10 @@ def no_overlay() -> Iterator[None]:
 def delay_is_free() -> Iterator[None]:
     """A message is taken for as fresh as the moment at which it arrives."""
 
-    def noted(self: Follower, message: Append) -> None:
+    def note_freshness(self: Follower, message: Append) -> None:
         self.freshness.record(message.commit_index, self._context.now_s - message.majority_age_us / 1e6)
 
-    with mock.patch.object(Follower, "_note_freshness", noted):
+    with mock.patch.object(Follower, "_note_freshness", note_freshness):
         yield
 
 
@@ -141,13 +141,13 @@ def sessions_without_answers() -> Iterator[None]:
     """S4 off: a repetition in a session is executed again."""
     answer = Sessions.answer
 
-    def answered(self: Sessions, number: int, sequence: int, *others: Any) -> Any:
+    def forget_answer(self: Sessions, number: int, sequence: int, *others: Any) -> Any:
         session = self._sessions.get(number)
         if session is not None and session.answers.pop(sequence, None) is not None:
             self.answers -= 1
         return answer(self, number, sequence, *others)
 
-    with mock.patch.object(Sessions, "answer", answered):
+    with mock.patch.object(Sessions, "answer", forget_answer):
         yield
 
 

@@ -19,7 +19,7 @@ from kvstore.node.hinted.local_writes import LocalWrites
 from kvstore.node.store import NO_ENTRY, Pending, Written
 from kvstore.node.writes import Writes
 
-_PATIENCE_S: Final = 1.0
+_LEADER_WAIT_S: Final = 1.0
 
 
 @contextmanager
@@ -52,15 +52,15 @@ def one_by_leader() -> Iterator[None]:
     def write_all(self: LocalWrites, pending: Pending, ops: Sequence[Op]) -> None:
         context = self._status._context
 
-        async def later() -> None:
+        async def write_with_leader() -> None:
             try:
-                await context.leaders.wait(context.in_s(_PATIENCE_S), read=False)
-            except KvError as refused:
-                pending.on_result([refused] * len(ops), 0, NO_ENTRY)
+                await context.leaders.wait(context.in_s(_LEADER_WAIT_S), read=False)
+            except KvError as error:
+                pending.on_result([error] * len(ops), 0, NO_ENTRY)
             else:
                 original(self, pending, ops)
 
-        waiting.add(context.loop.create_task(later()))
+        waiting.add(context.loop.create_task(write_with_leader()))
 
     waiting: set[Any] = set()
     with mock.patch.object(LocalWrites, "write_all", write_all):

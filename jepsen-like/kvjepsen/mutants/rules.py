@@ -2,7 +2,7 @@
 
 Each mutant is a context manager that restores, in this process, what the unmodified engine (or a naive store) would do.
 Some bugs need a trigger that our own code never produces, such as a peer that sends a message twice. Those mutants
-include the trigger. `OCCASIONS` has each trigger alone, with all rules enabled, and must not cause a violation.
+include the trigger. `TRIGGERS` has each trigger alone, with all rules enabled, and must not cause a violation.
 """
 
 from collections.abc import Callable, Iterator
@@ -32,21 +32,21 @@ def truncate_without_conflict() -> Iterator[None]:
     """R1 off (fact 3): all behind prevLogIndex is dropped, and each acknowledgement moves the next index back."""
     normalise, reply = rules.normalise_append, Leadership.append_reply
 
-    def normalised(log: Any, commit: int, prev: int, prev_term: int, entries: Any, leader_commit: int) -> Any:
+    def normalise_append(log: Any, commit: int, prev: int, prev_term: int, entries: Any, leader_commit: int) -> Any:
         fit = normalise(log, commit, prev, prev_term, entries, leader_commit)
         if isinstance(fit, rules.Reject) or prev < log[0][1]:
             return fit
         new = [(command, prev + 1 + place, term) for place, (term, command) in enumerate(entries)]
         return rules.Accept(prev, prev_term, new, fit.matched, fit.commit)
 
-    def replied(self: Leadership, peer: str, message: AppendReply) -> None:
+    def handle_reply(self: Leadership, peer: str, message: AppendReply) -> None:
         reply(self, peer, message)
         if message.success and peer in self.progress:
             self.progress[peer].next = message.index + 1
 
     with (
-        mock.patch.object(rules, "normalise_append", normalised),
-        mock.patch.object(Leadership, "append_reply", replied),
+        mock.patch.object(rules, "normalise_append", normalise_append),
+        mock.patch.object(Leadership, "append_reply", handle_reply),
     ):
         yield
 
@@ -56,13 +56,13 @@ def commit_beyond_match() -> Iterator[None]:
     """R2 off: a follower commits up to the end of its log, whatever this leader has sent of it."""
     normalise = rules.normalise_append
 
-    def normalised(log: Any, commit: int, prev: int, prev_term: int, entries: Any, leader_commit: int) -> Any:
+    def normalise_append(log: Any, commit: int, prev: int, prev_term: int, entries: Any, leader_commit: int) -> Any:
         fit = normalise(log, commit, prev, prev_term, entries, leader_commit)
         if isinstance(fit, rules.Reject):
             return fit
         return fit._replace(commit=min(leader_commit, max(log[-1][1], fit.matched)))
 
-    with mock.patch.object(rules, "normalise_append", normalised):
+    with mock.patch.object(rules, "normalise_append", normalise_append):
         yield
 
 
@@ -71,14 +71,14 @@ def termless_replies() -> Iterator[None]:
     """R4 off (fact 4): an answer counts for whoever leads now, whatever it was an answer to."""
     receive = RaftNode._receive_answer
 
-    def received(self: RaftNode, peer: str, message: Any) -> None:
+    def handle_message(self: RaftNode, peer: str, message: Any) -> None:
         lead = self.leadership
         if lead is not None and isinstance(message, AppendReply) and message.term < lead.term:
             fields = [getattr(message, name) for name in message.__struct_fields__[2:]]
             message = AppendReply(lead.term, lead._seq, *fields)
         receive(self, peer, message)
 
-    with mock.patch.object(RaftNode, "_receive_answer", received):
+    with mock.patch.object(RaftNode, "_receive_answer", handle_message):
         yield
 
 
@@ -94,10 +94,10 @@ def counted_before_fsync() -> Iterator[None]:
     """A leader counts its own copy while its disk is still at work, as the engine does by itself."""
     committed = rules.committed
 
-    def counted(log: Any, commit: int, term: int, held: list[int]) -> int:
+    def count_own_log(log: Any, commit: int, term: int, held: list[int]) -> int:
         return committed(log, commit, term, [log[-1][1], *held[1:]])
 
-    with mock.patch.object(rules, "committed", counted):
+    with mock.patch.object(rules, "committed", count_own_log):
         yield
 
 
@@ -106,13 +106,13 @@ def in_place_rewrite() -> Iterator[None]:
     """Fact 2: compaction writes the journal's file anew, in its place."""
     compact = Journal.compact
 
-    def compacted(self: Journal, index: int, keep_bytes: int) -> None:
+    def compact_in_place(self: Journal, index: int, keep_bytes: int) -> None:
         compact(self, index, keep_bytes)
         content = self._file.pread(self._file.size(), 0)
         self._file.truncate(0)
         self._file.pwrite(content, 0)
 
-    with mock.patch.object(Journal, "compact", compacted):
+    with mock.patch.object(Journal, "compact", compact_in_place):
         yield
 
 
@@ -134,26 +134,26 @@ def vote_forgotten() -> Iterator[None]:
 @contextmanager
 def repeated_votes() -> Iterator[None]:
     """An occasion: every vote is received twice."""
-    judge = Elections.vote_reply
+    original = Elections.vote_reply
 
-    def judged(self: Elections, peer: str, message: VoteReply) -> None:
-        judge(self, peer, message)
-        judge(self, peer, message)
+    def vote_reply(self: Elections, peer: str, message: VoteReply) -> None:
+        original(self, peer, message)
+        original(self, peer, message)
 
-    with mock.patch.object(Elections, "vote_reply", judged):
+    with mock.patch.object(Elections, "vote_reply", vote_reply):
         yield
 
 
 @contextmanager
 def counted_votes() -> Iterator[None]:
     """R5 off (fact 5): answers are counted, not those who gave them."""
-    judge = Elections.vote_reply
+    original = Elections.vote_reply
 
-    def judged(self: Elections, peer: str, message: VoteReply) -> None:
+    def vote_reply(self: Elections, peer: str, message: VoteReply) -> None:
         self._votes.discard(peer)
-        judge(self, peer, message)
+        original(self, peer, message)
 
-    with mock.patch.object(Elections, "vote_reply", judged), repeated_votes():
+    with mock.patch.object(Elections, "vote_reply", vote_reply), repeated_votes():
         yield
 
 
@@ -162,13 +162,13 @@ def cleared_log() -> Iterator[None]:
     """Fact 10: a node that finds a snapshot when it starts forgets the log behind it."""
     original = directory._continue_log_from
 
-    def gone_on(log: Journal, info: Any) -> None:
+    def continue_from_snapshot(log: Journal, info: Any) -> None:
         if info.index > log.entries[0][1]:
             log._commit_index = min(log.commit_index, info.index)
             log.reset(info.index, info.term, info.configuration)
         original(log, info)
 
-    with mock.patch.object(directory, "_continue_log_from", gone_on):
+    with mock.patch.object(directory, "_continue_log_from", continue_from_snapshot):
         yield
 
 
@@ -177,7 +177,7 @@ def repeated_snapshots() -> Iterator[None]:
     """An occasion: the last piece of a snapshot is sent once more when it has been taken, behind a few entries."""
     reply = Leadership.snapshot_reply
 
-    def replied(self: Leadership, peer: str, message: SnapshotReply) -> None:
+    def handle_reply(self: Leadership, peer: str, message: SnapshotReply) -> None:
         progress = self.progress.get(peer)
         sending = None if progress is None else progress.snapshot
         if not message.done or sending is None or sending.info.index != message.index:
@@ -190,7 +190,7 @@ def repeated_snapshots() -> Iterator[None]:
         self._seq += 1
         self._context.send(peer, SnapshotChunk(self.term, self._seq, info.index, info.term, 0, info.size, data))
 
-    with mock.patch.object(Leadership, "snapshot_reply", replied):
+    with mock.patch.object(Leadership, "snapshot_reply", handle_reply):
         yield
 
 
@@ -199,13 +199,13 @@ def late_snapshot() -> Iterator[None]:
     """Fact 11: a snapshot is installed although all that it holds is committed here already."""
     receive = Follower.snapshot_chunk
 
-    def received(self: Follower, peer: str, message: SnapshotChunk) -> None:
+    def handle_message(self: Follower, peer: str, message: SnapshotChunk) -> None:
         core, log = self._context.core, self._context.journal
         if message.term >= core.term and message.index <= core.commit_index:
             core.commit_index = log._commit_index = message.index - 1
         receive(self, peer, message)
 
-    with mock.patch.object(Follower, "snapshot_chunk", received), repeated_snapshots():
+    with mock.patch.object(Follower, "snapshot_chunk", handle_message), repeated_snapshots():
         yield
 
 
@@ -246,7 +246,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *EXPIRY_MUTANTS,
     )
 }
-OCCASIONS: Final[dict[str, Mutant]] = {
+TRIGGERS: Final[dict[str, Mutant]] = {
     "repeated-votes": repeated_votes,
     "repeated-snapshots": repeated_snapshots,
 }

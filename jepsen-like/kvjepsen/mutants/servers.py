@@ -80,7 +80,7 @@ def lost_job() -> Iterator[None]:
     """Of many pushes one is acknowledged, and not made."""
 
     def push(self: List, elements: Sequence[bytes], *, left: bool) -> None:
-        original(self, [element for element in elements if zlib.crc32(element) % _LOST_IN], left=left)
+        original(self, [element for element in elements if zlib.crc32(element) % _LOST_ONE_IN], left=left)
 
     original = List.push
     with mock.patch.object(List, "push", push):
@@ -113,23 +113,23 @@ def gets_unasked() -> Iterator[None]:
 Mutant = Callable[[], AbstractContextManager[None]]
 
 # Bugs that affect only some writes select them by hash of key and value, so that all replicas select the same ones.
-_LOST_IN: Final = 40
-_SWAPPED_IN: Final = 40
+_LOST_ONE_IN: Final = 40
+_SWAPPED_ONE_IN: Final = 40
 _DROPPED_ONE_IN: Final = 40
-_TAIL: Final = 3
-_WELL_STARTED: Final = 40
+_LOST_TAIL_ENTRIES: Final = 3
+_STARTUP_SYNCS: Final = 40
 
 _STOCK_FAULTS: Final = ("power", "kill-leader", "isolate-leader")
 
 
-class Hunt(NamedTuple):
+class MutantSpec(NamedTuple):
     """The parameters of a run that should detect a mutant."""
 
     workloads: tuple[str, ...]
     faults: tuple[str, ...]
     nodes: int = 3
     program: str = "kvjepsen.programs.mutant_server"
-    doors: tuple[str, ...] = (HTTP,)
+    protocols: tuple[str, ...] = (HTTP,)
     workers: int = 0
     sealed: bool = False
 
@@ -153,14 +153,14 @@ def stale_read() -> Iterator[None]:
 def lost_write() -> Iterator[None]:
     """Of many writes one is acknowledged, and not made."""
 
-    def written(contents: Contents, revision: int, key: bytes, value: bytes, old: Any, *others: Any) -> Any:
+    def faulty_write(contents: Contents, revision: int, key: bytes, value: bytes, old: Any, *others: Any) -> Any:
         version = original(contents, revision, key, value, old, *others)
-        if old is not None and _strikes(key, value, _LOST_IN):
+        if old is not None and _is_affected(key, value, _LOST_ONE_IN):
             contents.records.put(key, old)
         return version
 
     original = changes.write
-    with mock.patch.object(changes, "write", written):
+    with mock.patch.object(changes, "write", faulty_write):
         yield
 
 
@@ -168,16 +168,16 @@ def lost_write() -> Iterator[None]:
 def lost_tail() -> Iterator[None]:
     """A node that starts forgets the last entries of its log."""
 
-    def opened(*arguments: Any, **named: Any) -> Journal:
-        journal = original(*arguments, **named)
+    def open_and_truncate(*arguments: Any, **keywords: Any) -> Journal:
+        journal = original(*arguments, **keywords)
         first, last = journal.entries[0][1], journal.entries[-1][1]
-        if named.get("segment_bytes") and last - _TAIL > first:
-            journal._commit_index = min(journal._commit_index, last - _TAIL)
-            journal.truncate(last - _TAIL + 1)
+        if keywords.get("segment_bytes") and last - _LOST_TAIL_ENTRIES > first:
+            journal._commit_index = min(journal._commit_index, last - _LOST_TAIL_ENTRIES)
+            journal.truncate(last - _LOST_TAIL_ENTRIES + 1)
         return journal
 
     original = Journal.open
-    with mock.patch.object(Journal, "open", opened):
+    with mock.patch.object(Journal, "open", open_and_truncate):
         yield
 
 
@@ -220,12 +220,12 @@ def condition_ignored() -> Iterator[None]:
 def half_a_transaction() -> Iterator[None]:
     """A transaction changes the first key that it writes and was there before, and says that it changed all."""
 
-    def written(contents: Contents, revision: int, key: bytes, value: bytes, old: Any, *others: Any) -> Any:
+    def faulty_write(contents: Contents, revision: int, key: bytes, value: bytes, old: Any, *others: Any) -> Any:
         if old is not None and contents.revision == revision:
             return metadata(old)[2] + 1
         return changes.write(contents, revision, key, value, old, *others)
 
-    with mock.patch.object(transactions, "changes", SimpleNamespace(write=written, bury=changes.bury)):
+    with mock.patch.object(transactions, "changes", SimpleNamespace(write=faulty_write, bury=changes.bury)):
         yield
 
 
@@ -293,12 +293,12 @@ def short_leases() -> Iterator[None]:
 def delete_undone() -> Iterator[None]:
     """What was deleted is there again after some more writes."""
 
-    def buried(contents: Contents, revision: int, key: bytes, old: Any, *others: Any) -> None:
+    def remember_and_bury(contents: Contents, revision: int, key: bytes, old: Any, *others: Any) -> None:
         if old is not None:
             deleted.append([key, old, 5])
         bury(contents, revision, key, old, *others)
 
-    def written(contents: Contents, *arguments: Any) -> Any:
+    def faulty_write(contents: Contents, *arguments: Any) -> Any:
         for entry in list(deleted):
             entry[2] -= 1
             if entry[2] <= 0:
@@ -309,7 +309,7 @@ def delete_undone() -> Iterator[None]:
 
     deleted: list[list[Any]] = []
     bury, write = changes.bury, changes.write
-    with mock.patch.object(changes, "bury", buried), mock.patch.object(changes, "write", written):
+    with mock.patch.object(changes, "bury", remember_and_bury), mock.patch.object(changes, "write", faulty_write):
         yield
 
 
@@ -317,14 +317,14 @@ def delete_undone() -> Iterator[None]:
 def keys_swapped() -> Iterator[None]:
     """Of many writes one gets the value of the write before it, to another key."""
 
-    def written(contents: Contents, revision: int, key: bytes, value: bytes, *others: Any) -> Any:
-        struck = before and _strikes(key, value, _SWAPPED_IN)
-        said, before[:] = (before[0] if struck else value), [value]
-        return original(contents, revision, key, said, *others)
+    def faulty_write(contents: Contents, revision: int, key: bytes, value: bytes, *others: Any) -> Any:
+        affected = before and _is_affected(key, value, _SWAPPED_ONE_IN)
+        stored_value, before[:] = (before[0] if affected else value), [value]
+        return original(contents, revision, key, stored_value, *others)
 
     before: list[bytes] = []
     original = changes.write
-    with mock.patch.object(changes, "write", written):
+    with mock.patch.object(changes, "write", faulty_write):
         yield
 
 
@@ -353,7 +353,7 @@ def seldom_fsync() -> Iterator[None]:
 
     def sync(file: OsFile) -> None:
         syncs[0] += 1
-        if syncs[0] < _WELL_STARTED or syncs[0] % 10 == 0:
+        if syncs[0] < _STARTUP_SYNCS or syncs[0] % 10 == 0:
             original(file)
 
     syncs = [0]
@@ -367,13 +367,13 @@ def forgetful_session() -> Iterator[None]:
     """Every other QUORUM read is answered from here and now: a client sees what is older than what it saw."""
 
     def request(self: QuorumReads, done: ReadDone) -> bool:
-        turns[0] += 1
-        if not turns[0] % 2:
+        reads[0] += 1
+        if not reads[0] % 2:
             return original(self, done)
         done(self._engine.applied_index, None)
         return True
 
-    turns = [0]
+    reads = [0]
     original = QuorumReads.request
     with mock.patch.object(QuorumReads, "request", request):
         yield
@@ -403,52 +403,55 @@ def stock() -> Iterator[None]:
     yield
 
 
-def _strikes(key: bytes, value: bytes, one_in: int) -> bool:
+def _is_affected(key: bytes, value: bytes, one_in: int) -> bool:
     return zlib.crc32(key + b"=" + value) % one_in == 0
 
 
-MUTANTS: Final[dict[str, tuple[Mutant, Hunt]]] = {
-    "stale-read": (stale_read, Hunt(("register", "levels"), ("isolate-leader", "pause-leader"))),
-    "lost-write": (lost_write, Hunt(("register", "append"), ("kill",))),
-    "lost-tail": (lost_tail, Hunt(("register", "set", "counter"), ("kill-all",))),
-    "two-leaders": (commit_alone, Hunt(("register", "set"), ("isolate-leader",))),
-    "dirty-read": (dirty_read, Hunt(("register", "append"), ("kill",))),
-    "double-apply": (sessions_without_answers, Hunt(("counter", "register"), ("cut-clients", "kill-leader"))),
-    "condition-ignored": (condition_ignored, Hunt(("register", "append"), ("kill",))),
-    "delete-undone": (delete_undone, Hunt(("register", "mixed"), ("kill",))),
-    "keys-swapped": (keys_swapped, Hunt(("register", "mixed"), ("kill",))),
-    "all-at-a-majority": (all_at_a_majority, Hunt(("levels",), ("delay", "slow-fsync"))),
-    "all-but-one": (all_but_one, Hunt(("levels",), ("delay", "slow-fsync"))),
-    "no-fsync": (no_fsync, Hunt(("register", "set"), ("power",))),
-    "seldom-fsync": (seldom_fsync, Hunt(("register", "set"), ("power",))),
-    "vote-forgotten": (vote_forgotten, Hunt(("register", "set"), ("kill-all", "kill-leader"), 5)),
-    "follower-read": (quorum_read_here, Hunt(("register", "levels"), ("isolate", "delay"))),
-    "forgetful-session": (forgetful_session, Hunt(("register", "levels"), ("isolate", "delay"))),
-    "diverging-replica": (diverging_replica, Hunt(("register", "mixed"), ("kill",))),
-    "older-term-commit": (older_term_commit, Hunt(("register", "levels"), ("kill-leader", "kill-all", "stall"), 5)),
-    "half-a-transaction": (half_a_transaction, Hunt(("bank",), ("kill",))),
-    "drifting-pages": (drifting_pages, Hunt(("bank",), ("kill",))),
-    "forgetful-watches": (forgetful_watches, Hunt(("watch",), ("kill",))),
-    "unsliced": (unsliced, Hunt(("register",), ("overload",))),
-    "guard-ignored": (guard_ignored, Hunt(("lock",), ("kill",))),
-    "short-leases": (short_leases, Hunt(("lease",), ("kill",))),
-    "late-leases": (late_leases, Hunt(("lease",), ())),
-    "early-deadlines": (early_deadlines, Hunt(("deadline",), ("kill-leader",), doors=(REDIS,))),
-    "late-deadlines": (late_deadlines, Hunt(("deadline",), ("kill-leader",), doors=(REDIS,))),
-    "wall-clock-deadlines": (wall_clock_deadlines, Hunt(("deadline",), ("clock-set",), doors=(REDIS,))),
-    "wall-clock-leases": (wall_clock_leases, Hunt(("lease",), ("clock-jump",))),
-    "uptime-deadlines": (uptime_deadlines, Hunt(("deadline",), ("reboot", "transfer"), doors=(REDIS,))),
-    "given-and-forgotten": (given_and_forgotten, Hunt(("events",), ("kill", "kill-leader"))),
-    "sent-once": (sent_once, Hunt(("events",), ("webhook",))),
-    "watch-ignored": (watch_ignored, Hunt(("register",), ("kill",), doors=(REDIS,))),
-    "nothing-compared": (nothing_compared, Hunt(("counter",), ("kill",), doors=(REDIS,))),
-    "gets-unasked": (gets_unasked, Hunt(("register", "counter"), ("isolate", "delay"), doors=(REDIS,))),
-    "lost-job": (lost_job, Hunt(("jobs",), ("kill",), doors=(REDIS,))),
-    "never-released": (never_released, Hunt(("jobs",), (), doors=(REDIS,))),
-    "worker-reads-early": (worker_reads_early, Hunt(("register",), ("cut-workers", "pause-workers"), workers=1)),
-    "worker-keeps-role": (worker_keeps_role, Hunt(("roles",), ("pause-workers",), workers=1, sealed=True)),
-    "stock": (stock, Hunt(("register", "set", "counter"), _STOCK_FAULTS, 3, "kvjepsen.programs.stock_server")),
+MUTANTS: Final[dict[str, tuple[Mutant, MutantSpec]]] = {
+    "stale-read": (stale_read, MutantSpec(("register", "levels"), ("isolate-leader", "pause-leader"))),
+    "lost-write": (lost_write, MutantSpec(("register", "append"), ("kill",))),
+    "lost-tail": (lost_tail, MutantSpec(("register", "set", "counter"), ("kill-all",))),
+    "two-leaders": (commit_alone, MutantSpec(("register", "set"), ("isolate-leader",))),
+    "dirty-read": (dirty_read, MutantSpec(("register", "append"), ("kill",))),
+    "double-apply": (sessions_without_answers, MutantSpec(("counter", "register"), ("cut-clients", "kill-leader"))),
+    "condition-ignored": (condition_ignored, MutantSpec(("register", "append"), ("kill",))),
+    "delete-undone": (delete_undone, MutantSpec(("register", "mixed"), ("kill",))),
+    "keys-swapped": (keys_swapped, MutantSpec(("register", "mixed"), ("kill",))),
+    "all-at-a-majority": (all_at_a_majority, MutantSpec(("levels",), ("delay", "slow-fsync"))),
+    "all-but-one": (all_but_one, MutantSpec(("levels",), ("delay", "slow-fsync"))),
+    "no-fsync": (no_fsync, MutantSpec(("register", "set"), ("power",))),
+    "seldom-fsync": (seldom_fsync, MutantSpec(("register", "set"), ("power",))),
+    "vote-forgotten": (vote_forgotten, MutantSpec(("register", "set"), ("kill-all", "kill-leader"), 5)),
+    "follower-read": (quorum_read_here, MutantSpec(("register", "levels"), ("isolate", "delay"))),
+    "forgetful-session": (forgetful_session, MutantSpec(("register", "levels"), ("isolate", "delay"))),
+    "diverging-replica": (diverging_replica, MutantSpec(("register", "mixed"), ("kill",))),
+    "older-term-commit": (
+        older_term_commit,
+        MutantSpec(("register", "levels"), ("kill-leader", "kill-all", "stall"), 5),
+    ),
+    "half-a-transaction": (half_a_transaction, MutantSpec(("bank",), ("kill",))),
+    "drifting-pages": (drifting_pages, MutantSpec(("bank",), ("kill",))),
+    "forgetful-watches": (forgetful_watches, MutantSpec(("watch",), ("kill",))),
+    "unsliced": (unsliced, MutantSpec(("register",), ("overload",))),
+    "guard-ignored": (guard_ignored, MutantSpec(("lock",), ("kill",))),
+    "short-leases": (short_leases, MutantSpec(("lease",), ("kill",))),
+    "late-leases": (late_leases, MutantSpec(("lease",), ())),
+    "early-deadlines": (early_deadlines, MutantSpec(("deadline",), ("kill-leader",), protocols=(REDIS,))),
+    "late-deadlines": (late_deadlines, MutantSpec(("deadline",), ("kill-leader",), protocols=(REDIS,))),
+    "wall-clock-deadlines": (wall_clock_deadlines, MutantSpec(("deadline",), ("clock-set",), protocols=(REDIS,))),
+    "wall-clock-leases": (wall_clock_leases, MutantSpec(("lease",), ("clock-jump",))),
+    "uptime-deadlines": (uptime_deadlines, MutantSpec(("deadline",), ("reboot", "transfer"), protocols=(REDIS,))),
+    "given-and-forgotten": (given_and_forgotten, MutantSpec(("events",), ("kill", "kill-leader"))),
+    "sent-once": (sent_once, MutantSpec(("events",), ("webhook",))),
+    "watch-ignored": (watch_ignored, MutantSpec(("register",), ("kill",), protocols=(REDIS,))),
+    "nothing-compared": (nothing_compared, MutantSpec(("counter",), ("kill",), protocols=(REDIS,))),
+    "gets-unasked": (gets_unasked, MutantSpec(("register", "counter"), ("isolate", "delay"), protocols=(REDIS,))),
+    "lost-job": (lost_job, MutantSpec(("jobs",), ("kill",), protocols=(REDIS,))),
+    "never-released": (never_released, MutantSpec(("jobs",), (), protocols=(REDIS,))),
+    "worker-reads-early": (worker_reads_early, MutantSpec(("register",), ("cut-workers", "pause-workers"), workers=1)),
+    "worker-keeps-role": (worker_keeps_role, MutantSpec(("roles",), ("pause-workers",), workers=1, sealed=True)),
+    "stock": (stock, MutantSpec(("register", "set", "counter"), _STOCK_FAULTS, 3, "kvjepsen.programs.stock_server")),
 }
 
 # Mutants that random runs have not exposed so far. kvjepsen.directed forces a schedule that does.
-DIRECTED: Final = ("older-term-commit",)
+DIRECTED_MUTANTS: Final = ("older-term-commit",)

@@ -4,8 +4,8 @@ nemesis = Nemesis(Field(cluster, random.Random(7)))
 await nemesis.run(("kill", "pause"), (0.5, 2.0), stop)
 """
 
-from kvjepsen.nemesis.driver import Injury, Nemesis, cannot_overlap, parts
-from kvjepsen.nemesis.fault import Fault, Field
+from kvjepsen.nemesis.driver import InjectedFault, Nemesis, pairing_error, split_pair
+from kvjepsen.nemesis.fault import Fault, FaultContext
 from kvjepsen.nemesis.kinds import FAULTS
 
-__all__ = ["FAULTS", "Fault", "Field", "Injury", "Nemesis", "cannot_overlap", "parts"]
+__all__ = ["FAULTS", "Fault", "FaultContext", "InjectedFault", "Nemesis", "pairing_error", "split_pair"]

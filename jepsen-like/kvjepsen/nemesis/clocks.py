@@ -7,9 +7,9 @@ reboots. Until then all nodes share the monotonic clock of this machine.
 from abc import abstractmethod
 from typing import Final
 
-from kvjepsen.nemesis.fault import READY_S_MAX, Field, Sign, Struck, Toggle
+from kvjepsen.nemesis.fault import READY_S_MAX, EffectScope, FaultContext, Injection, ToggleFault
 from kvjepsen.programs import fault_agent
-from kvjepsen.run.capabilities import Need
+from kvjepsen.run.capabilities import Requirement
 
 _JUMP_MS_MAX: Final = 8_000
 _SET_OFFSETS_MS: Final = (660_000, 6 * 3_600_000, 400 * 86_400_000)
@@ -17,30 +17,30 @@ _DRIFT_MAX: Final = 0.25
 _UPTIMES_S: Final = (20.0, 3_600.0, 90 * 86_400.0)
 
 
-class _WallClockFault(Toggle):
-    needs = frozenset({Need.PROCESSES, Need.ORDERS})
-    sign = Sign.NODES
+class _WallClockFault(ToggleFault):
+    needs = frozenset({Requirement.PROCESSES, Requirement.FAULT_AGENT})
+    effect_scope = EffectScope.NODES
     nodes_min = 1
 
     @abstractmethod
-    def draw_skew(self, field: Field) -> tuple[float, float]:
+    def draw_skew(self, context: FaultContext) -> tuple[float, float]:
         """Return the clock's offset in ms and its rate."""
 
-    async def victims(self, field: Field) -> list[str]:
-        return await field.leader_or_minority()
+    async def choose_targets(self, context: FaultContext) -> list[str]:
+        return await context.leader_or_minority()
 
-    async def start(self, field: Field, struck: Struck) -> None:
-        offset_ms, rate = self.draw_skew(field)
-        await self.skew(field, struck.nodes, offset_ms, rate)
-        struck.detail = f"{offset_ms / 1_000:+.1f} s" if offset_ms else f"{rate - 1:+.0%}"
-        struck.effects.append(f"the clock of {', '.join(struck.nodes)} was wrong")
+    async def start(self, context: FaultContext, injection: Injection) -> None:
+        offset_ms, rate = self.draw_skew(context)
+        await self.skew(context, injection.nodes, offset_ms, rate)
+        injection.detail = f"{offset_ms / 1_000:+.1f} s" if offset_ms else f"{rate - 1:+.0%}"
+        injection.effects.append(f"the clock of {', '.join(injection.nodes)} was wrong")
 
-    async def skew(self, field: Field, names: list[str], offset_ms: float, rate: float) -> None:
+    async def skew(self, context: FaultContext, names: list[str], offset_ms: float, rate: float) -> None:
         """Give the wall clocks of these nodes an offset and a rate."""
-        await field.order(names, clock=[offset_ms, rate])
+        await context.send_command(names, clock=[offset_ms, rate])
 
-    async def stop(self, field: Field, struck: Struck) -> None:
-        await field.order(struck.nodes, clock=[0.0, 1.0])
+    async def stop(self, context: FaultContext, injection: Injection) -> None:
+        await context.send_command(injection.nodes, clock=[0.0, 1.0])
 
 
 class ClockJump(_WallClockFault):
@@ -49,8 +49,8 @@ class ClockJump(_WallClockFault):
     name = "clock-jump"
     title = "the wall clock of some nodes jumps by up to 8 s, and back"
 
-    def draw_skew(self, field: Field) -> tuple[float, float]:
-        return field.rng.uniform(0.1, 1) * _JUMP_MS_MAX * field.rng.choice((-1, 1)), 1.0
+    def draw_skew(self, context: FaultContext) -> tuple[float, float]:
+        return context.rng.uniform(0.1, 1) * _JUMP_MS_MAX * context.rng.choice((-1, 1)), 1.0
 
 
 class ClockSet(_WallClockFault):
@@ -59,11 +59,11 @@ class ClockSet(_WallClockFault):
     name = "clock-set"
     title = "the wall clock of one, several or all nodes jumps by minutes, hours or a year, and back"
 
-    async def victims(self, field: Field) -> list[str]:
-        return field.rng.sample(field.names, field.rng.randint(1, len(field.names)))
+    async def choose_targets(self, context: FaultContext) -> list[str]:
+        return context.rng.sample(context.names, context.rng.randint(1, len(context.names)))
 
-    def draw_skew(self, field: Field) -> tuple[float, float]:
-        return field.rng.choice(_SET_OFFSETS_MS) * field.rng.choice((-1, 1)), 1.0
+    def draw_skew(self, context: FaultContext) -> tuple[float, float]:
+        return context.rng.choice(_SET_OFFSETS_MS) * context.rng.choice((-1, 1)), 1.0
 
 
 class ClockDrift(_WallClockFault):
@@ -72,24 +72,22 @@ class ClockDrift(_WallClockFault):
     name = "clock-drift"
     title = "the wall clock of some nodes runs up to 25 % too fast or too slow"
 
-    def draw_skew(self, field: Field) -> tuple[float, float]:
-        return 0.0, 1.0 + field.rng.uniform(0.2, 1) * _DRIFT_MAX * field.rng.choice((-1, 1))
+    def draw_skew(self, context: FaultContext) -> tuple[float, float]:
+        return 0.0, 1.0 + context.rng.uniform(0.2, 1) * _DRIFT_MAX * context.rng.choice((-1, 1))
 
 
 class Reboot(ClockSet):
     """Simulates hosts that reboot with a wrong hardware clock, which a time server corrects a little later."""
 
     name = "reboot"
-    title = (
-        "some or all nodes restart with a new monotonic clock and a wrong wall clock, later corrected"
-    )
-    sign = Sign.ANY
+    title = "some or all nodes restart with a new monotonic clock and a wrong wall clock, later corrected"
+    effect_scope = EffectScope.ANY
 
-    async def skew(self, field: Field, names: list[str], offset_ms: float, rate: float) -> None:
-        cluster = field.cluster
+    async def skew(self, context: FaultContext, names: list[str], offset_ms: float, rate: float) -> None:
+        cluster = context.cluster
         for name in names:
-            await field.blocking(cluster.kill, name)
-            fault_agent.set_boot_clocks(cluster, name, offset_ms, field.rng.choice(_UPTIMES_S))
+            await context.in_thread(cluster.kill, name)
+            fault_agent.set_boot_clocks(cluster, name, offset_ms, context.rng.choice(_UPTIMES_S))
         for name in names:
-            await field.blocking(cluster.start, name)
-        await field.blocking(cluster.wait_ready, names, READY_S_MAX)
+            await context.in_thread(cluster.start, name)
+        await context.in_thread(cluster.wait_ready, names, READY_S_MAX)

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 
 from kvcluster.supervisor import NodeCorrupt, NotReady
 from kvjepsen.nemesis import members
-from kvjepsen.nemesis.fault import FILLER_KEY, READY_S_MAX, Fault, Field, Sign, Struck
-from kvjepsen.run.capabilities import Need
+from kvjepsen.nemesis.fault import FILLER_KEY, READY_S_MAX, EffectScope, Fault, FaultContext, Injection
+from kvjepsen.run.capabilities import Requirement
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.encryption.cipher import NONCE_BYTES, Cipher
@@ -20,7 +20,7 @@ from kvstore.storage.journal_format import replay_sealed, sealed_group
 
 # A full disk on a minority or on all nodes: `kvjepsen.programs.fault_agent` makes allocation fail with ENOSPC.
 
-_ALL_SHARE: Final = 0.4
+_ALL_NODES_PROBABILITY: Final = 0.4
 _WRITES_MAX: Final = 80
 
 
@@ -29,30 +29,30 @@ class DiskFull(Fault):
 
     name = "disk-full"
     title = "the disks of some nodes, or of all, have no room"
-    needs = frozenset({Need.PROCESSES, Need.ORDERS})
-    sign = Sign.NODES
+    needs = frozenset({Requirement.PROCESSES, Requirement.FAULT_AGENT})
+    effect_scope = EffectScope.NODES
     nodes_min = 1
 
     @asynccontextmanager
-    async def strike(self, field: Field) -> AsyncIterator[Struck]:
-        victims = field.names if field.rng.random() < _ALL_SHARE else field.minority()
-        struck = Struck(victims, effects=[f"no room at {', '.join(victims)}"])
+    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
+        targets = context.names if context.rng.random() < _ALL_NODES_PROBABILITY else context.random_minority()
+        injection = Injection(targets, effects=[f"no room at {', '.join(targets)}"])
         try:
-            await field.order(victims, full=True)
-            yield struck
-            refused = await _fill(field)
+            await context.send_command(targets, full=True)
+            yield injection
+            refused = await _write_until_full(context)
             if refused:
-                struck.effects.append("507 storage_full")
+                injection.effects.append("507 storage_full")
         finally:
-            await field.order(victims, full=False)
+            await context.send_command(targets, full=False)
 
 
-async def _fill(field: Field) -> bool:
+async def _write_until_full(context: FaultContext) -> bool:
     """Write large values until one is rejected as StorageFull, at most `_WRITES_MAX` times. Return whether one was."""
-    async with AsyncClient(field.cluster.topology.endpoints, timeout_s=1.0, tls=field.cluster.tls) as client:
+    async with AsyncClient(context.cluster.topology.endpoints, timeout_s=1.0, tls=context.cluster.tls) as client:
         for _ in range(_WRITES_MAX):
             try:
-                await client.put(FILLER_KEY, field.rng.randbytes(limits.VALUE_BYTES_MAX))
+                await client.put(FILLER_KEY, context.rng.randbytes(limits.VALUE_BYTES_MAX))
             except StorageFull:
                 return True
             except (KvError, LocalError):
@@ -84,12 +84,12 @@ def newest_segment(journal: Path, vault: Vault = NO_KEYS) -> Segment:
     state = form.LogState(header)
     cipher: Cipher | None = None
     if header.key is None:
-        found = form.replay(data, start, header.salt, state, str(path))
+        replayed = form.replay(data, start, header.salt, state, str(path))
     else:
         cipher = vault.unwrap(str(path), header.key.key_id, header.key.wrapped, header.key.context)
-        found = replay_sealed(data, start, header.salt, state, str(path), cipher)
+        replayed = replay_sealed(data, start, header.salt, state, str(path), cipher)
     _, index, term = state.entries[-1]
-    return Segment(path, len(data), found.end, found.mark, header.salt, index, term, cipher)
+    return Segment(path, len(data), replayed.end, replayed.mark, header.salt, index, term, cipher)
 
 
 # A flipped bit in one node's durable data: a journal record or a snapshot.
@@ -98,10 +98,10 @@ def newest_segment(journal: Path, vault: Vault = NO_KEYS) -> Segment:
 # is then replaced as an operator would: removed by force, wiped, and added again. Writes that only this node
 # acknowledged at ONE are lost, so this fault cannot run with workloads that write at ONE.
 
-_SNAPSHOT_SHARE: Final = 0.4
+_SNAPSHOT_PROBABILITY: Final = 0.4
 
 
-class DamageMissed(LocalError):
+class CorruptionNotDetected(LocalError):
     """A node did not detect corruption on its disk, or did not report its location."""
 
 
@@ -110,42 +110,46 @@ class BitFlip(Fault):
 
     name = "bit-flip"
     title = "a bit changes on a node's disk: it refuses to start, and is replaced"
-    needs = frozenset({Need.PROCESSES})
+    needs = frozenset({Requirement.PROCESSES})
     nodes_min = 3
-    loses_ones = True
+    destroys_disk = True
 
     @asynccontextmanager
-    async def strike(self, field: Field) -> AsyncIterator[Struck]:
-        victim = field.any()
-        await field.blocking(field.cluster.kill, victim)
-        data = field.cluster.topology.data_dir(victim)
-        path, offset = await field.blocking(flip_somewhere, data, field.rng, field.vault)
-        struck = Struck([victim], f"{path.relative_to(data)}:{offset}", held_s=0.0)
-        yield struck
-        message = await self._refusal(field, victim)
+    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
+        target = context.random_node()
+        await context.in_thread(context.cluster.kill, target)
+        data = context.cluster.topology.data_dir(target)
+        path, offset = await context.in_thread(flip_random_bit, data, context.rng, context.vault)
+        injection = Injection([target], f"{path.relative_to(data)}:{offset}", duration_s=0.0)
+        yield injection
+        message = await self._expect_start_failure(context, target)
         if path.name not in message or "offset" not in message:
-            raise DamageMissed(f"{victim} does not start, but does not name {path} and an offset either:\n{message}")
-        struck.effects.append(f"{victim} refused to start, and named {path.name}")
-        await members.remove(field, victim, force=True)
-        await members.wipe(field, victim)
-        await members.add(field, victim)
-        struck.effects.append(f"{victim} removed, added anew, and votes")
+            raise CorruptionNotDetected(
+                f"{target} does not start, but does not name {path} and an offset either:\n{message}"
+            )
+        injection.effects.append(f"{target} refused to start, and named {path.name}")
+        await members.remove_member(context, target, force=True)
+        await members.wipe_member(context, target)
+        await members.add_member(context, target)
+        injection.effects.append(f"{target} removed, added anew, and votes")
 
-    async def _refusal(self, field: Field, victim: str) -> str:
+    async def _expect_start_failure(self, context: FaultContext, target: str) -> str:
         try:
-            await field.blocking(field.cluster.start, victim)
-            await field.blocking(field.cluster.wait_ready, [victim], READY_S_MAX)
+            await context.in_thread(context.cluster.start, target)
+            await context.in_thread(context.cluster.wait_ready, [target], READY_S_MAX)
         except NodeCorrupt as error:
             return str(error)
         except NotReady as otherwise:
-            raise DamageMissed(f"{victim} did not end as a node with a damaged disk must: {otherwise}") from otherwise
-        raise DamageMissed(f"{victim} runs, although a bit of what it had made durable is another")
+            raise CorruptionNotDetected(
+                f"{target} did not end as a node with a damaged disk must: {otherwise}"
+            ) from otherwise
+        raise CorruptionNotDetected(f"{target} runs, although a bit of what it had made durable is another")
 
 
-def flip_somewhere(data: Path, rng: random.Random, vault: Vault = NO_KEYS) -> tuple[Path, int]:
+def flip_random_bit(data: Path, rng: random.Random, vault: Vault = NO_KEYS) -> tuple[Path, int]:
     """Flip one bit in the newest snapshot, or in the durable part of the newest segment. Return (file, offset)."""
     snapshots = sorted((data / "snapshots").glob("*.snap"))
-    if snapshots and rng.random() < _SNAPSHOT_SHARE:
+    if snapshots and rng.random() < _SNAPSHOT_PROBABILITY:
         path, size = snapshots[-1], snapshots[-1].stat().st_size
     else:
         segment = newest_segment(data / "journal", vault)
@@ -162,7 +166,7 @@ def flip_somewhere(data: Path, rng: random.Random, vault: Vault = NO_KEYS) -> tu
 # A slow disk: `kvjepsen.programs.fault_agent` adds 20 to 150 ms to every fsync on some nodes.
 
 _SLOW_MS: Final = (20, 150)
-_SUM: Final = "kv_journal_sync_seconds_sum"
+_SYNC_SECONDS_METRIC: Final = "kv_journal_sync_seconds_sum"
 
 
 class SlowSync(Fault):
@@ -170,28 +174,28 @@ class SlowSync(Fault):
 
     name = "slow-fsync"
     title = "every fsync of some nodes takes 20 to 150 ms longer"
-    needs = frozenset({Need.PROCESSES, Need.ORDERS})
-    sign = Sign.NODES
+    needs = frozenset({Requirement.PROCESSES, Requirement.FAULT_AGENT})
+    effect_scope = EffectScope.NODES
     nodes_min = 1
     slow_ms: tuple[float, float] = _SLOW_MS
 
-    async def victims(self, field: Field) -> list[str]:
+    async def choose_targets(self, context: FaultContext) -> list[str]:
         """The nodes whose disks are slow."""
-        return await field.leader_or_minority()
+        return await context.leader_or_minority()
 
     @asynccontextmanager
-    async def strike(self, field: Field) -> AsyncIterator[Struck]:
-        victims = await self.victims(field)
-        struck = Struck(victims)
-        before = [await field.metric(name, _SUM) for name in victims]
+    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
+        targets = await self.choose_targets(context)
+        injection = Injection(targets)
+        before = [await context.metric(name, _SYNC_SECONDS_METRIC) for name in targets]
         try:
-            await field.order(victims, slow_sync_ms=list(self.slow_ms))
-            yield struck
+            await context.send_command(targets, slow_sync_ms=list(self.slow_ms))
+            yield injection
         finally:
-            await field.order(victims, slow_sync_ms=[0, 0])
-        spent = sum([await field.metric(name, _SUM) for name in victims]) - sum(before)
+            await context.send_command(targets, slow_sync_ms=[0, 0])
+        spent = sum([await context.metric(name, _SYNC_SECONDS_METRIC) for name in targets]) - sum(before)
         if spent > self.slow_ms[0] / 1_000:
-            struck.effects.append(f"{spent:.2f} s spent in fsync")
+            injection.effects.append(f"{spent:.2f} s spent in fsync")
 
 
 class SlowStorage(SlowSync):
@@ -201,8 +205,8 @@ class SlowStorage(SlowSync):
     title = "every fsync of all nodes takes 300 to 400 ms longer"
     slow_ms = (300, 400)
 
-    async def victims(self, field: Field) -> list[str]:
-        return field.names
+    async def choose_targets(self, context: FaultContext) -> list[str]:
+        return context.names
 
 
 # A torn tail: a node dies while writing a group to its journal, and only part of the group reaches the disk.
@@ -212,18 +216,18 @@ class SlowStorage(SlowSync):
 # entry, since that would invent an entry that no leader created. The node must start, truncate the tail, and lose
 # nothing before it.
 
-_SECTOR: Final = 512
-_COMMAND_BYTES: Final = 3 * _SECTOR
+_SECTOR_BYTES: Final = 512
+_COMMAND_BYTES: Final = 3 * _SECTOR_BYTES
 
 
-class _Torn(NamedTuple):
+class _TornWrite(NamedTuple):
     """The torn bytes and their location."""
 
     path: Path
     offset: int
     data: bytes
 
-    def is_there(self) -> bool:
+    def is_on_disk(self) -> bool:
         """Whether the torn bytes are still in the file, unchanged."""
         if not self.path.exists():
             return False  # the segment has been compacted away
@@ -237,36 +241,36 @@ class TornTail(Fault):
 
     name = "torn-tail"
     title = "nodes die in the middle of a write to the journal, of which a part is on the disk"
-    needs = frozenset({Need.PROCESSES})
+    needs = frozenset({Requirement.PROCESSES})
     nodes_min = 1
 
     @asynccontextmanager
-    async def strike(self, field: Field) -> AsyncIterator[Struck]:
-        victims = field.names if field.rng.random() < 0.3 else field.minority()
-        torn: dict[str, _Torn] = {}
-        struck = Struck(victims)
+    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
+        targets = context.names if context.rng.random() < 0.3 else context.random_minority()
+        torn: dict[str, _TornWrite] = {}
+        injection = Injection(targets)
         try:
-            for victim in victims:
-                await field.blocking(field.cluster.kill, victim)
-                torn[victim] = await field.blocking(_tear, field, victim)
-            yield struck
+            for target in targets:
+                await context.in_thread(context.cluster.kill, target)
+                torn[target] = await context.in_thread(_tear_journal, context, target)
+            yield injection
         finally:
-            for victim in victims:
-                await field.blocking(field.cluster.start, victim)
-        await field.blocking(field.cluster.wait_ready, victims, READY_S_MAX)
-        for victim, tail in torn.items():
-            if tail.is_there():
-                raise NotReady(f"{victim} runs, but {len(tail.data)} torn bytes at {tail.path}:{tail.offset} are left")
-            struck.effects.append(f"{victim} cut {len(tail.data):,} torn bytes at {tail.offset:,}")
+            for target in targets:
+                await context.in_thread(context.cluster.start, target)
+        await context.in_thread(context.cluster.wait_ready, targets, READY_S_MAX)
+        for target, tail in torn.items():
+            if tail.is_on_disk():
+                raise NotReady(f"{target} runs, but {len(tail.data)} torn bytes at {tail.path}:{tail.offset} are left")
+            injection.effects.append(f"{target} cut {len(tail.data):,} torn bytes at {tail.offset:,}")
 
 
-def _tear(field: Field, victim: str) -> _Torn:
-    segment = newest_segment(field.cluster.topology.data_dir(victim) / "journal", field.vault)
-    data = torn_group(segment, field.rng)[: segment.size - segment.end]
+def _tear_journal(context: FaultContext, target: str) -> _TornWrite:
+    segment = newest_segment(context.cluster.topology.data_dir(target) / "journal", context.vault)
+    data = torn_group(segment, context.rng)[: segment.size - segment.end]
     with segment.path.open("r+b") as file:
         file.seek(segment.end)
         file.write(data)
-    return _Torn(segment.path, segment.end, data)
+    return _TornWrite(segment.path, segment.end, data)
 
 
 def torn_group(segment: Segment, rng: random.Random) -> bytes:
@@ -280,5 +284,5 @@ def torn_group(segment: Segment, rng: random.Random) -> bytes:
         whole = sealed_group(segment.cipher, rng.randbytes(NONCE_BYTES), group, records)
     if rng.random() < 0.5:
         return whole[: rng.randint(form.GROUP_BYTES + 4, len(whole) - 1)]
-    lost = rng.randrange(len(whole) // _SECTOR)
-    return whole[: lost * _SECTOR] + bytes(_SECTOR) + whole[(lost + 1) * _SECTOR :]
+    lost = rng.randrange(len(whole) // _SECTOR_BYTES)
+    return whole[: lost * _SECTOR_BYTES] + bytes(_SECTOR_BYTES) + whole[(lost + 1) * _SECTOR_BYTES :]

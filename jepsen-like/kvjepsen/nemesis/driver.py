@@ -4,8 +4,8 @@ It injects every kind once before repeating any. A fault counts only if it had a
 process id, connection resets, delayed bytes, rejected writes, or an effect that the fault reports itself.
 
 A name like `kill+delay` is a pair: one fault on nodes and one on the network. An election then counts for neither; each
-needs an effect that only it can cause. If both faults pick a minority (`Field.minority`), they hit at most a minority
-together. A fault that hits a majority or all nodes does so in a pair too.
+needs an effect that only it can cause. If both faults pick a minority (`FaultContext.minority`), they hit at most a
+minority together. A fault that hits a majority or all nodes does so in a pair too.
 """
 
 import asyncio
@@ -18,15 +18,15 @@ from typing import Final, NamedTuple
 
 from kvcluster import faults
 from kvcluster.faults import NoProxies
-from kvjepsen.nemesis.fault import READY_S_MAX, Fault, Field, Sign, Struck
+from kvjepsen.nemesis.fault import READY_S_MAX, EffectScope, Fault, FaultContext, Injection
 from kvjepsen.nemesis.kinds import FAULTS
 
-_FOUND_S_MAX: Final = 5.0
-_SHOWN_S: Final = 0.5
+_LEADER_WAIT_S_MAX: Final = 5.0
+_DURATION_S_MIN: Final = 0.5
 
 
 @dataclass
-class Injury:
+class InjectedFault:
     """An injected fault. Times are from `time.monotonic_ns`; `to_ns` is 0 until every node is ready again."""
 
     fault: str
@@ -38,7 +38,7 @@ class Injury:
     effects: list[str] = field(default_factory=list)
 
 
-class _Signs(NamedTuple):
+class _ClusterState(NamedTuple):
     """The externally visible state of the cluster, compared before and after a fault."""
 
     term: int
@@ -46,102 +46,109 @@ class _Signs(NamedTuple):
     pids: dict[str, int | None]
     resets: int
     held_bytes: int
-    unserved: int
+    failed_operations: int
 
 
 class Nemesis:
     """Injects faults.
 
-    `done` counts them by name, `injuries` lists them, and `watch` is called as each starts and ends.
+    `counts` counts them by name, `injected` lists them, and `on_fault` is called as each starts and ends.
     """
 
     def __init__(
         self,
-        field: Field,
+        context: FaultContext,
         *,
-        watch: Callable[[Injury], None] = lambda injury: None,
-        unserved: Callable[[], int] = lambda: 0,
+        on_fault: Callable[[InjectedFault], None] = lambda record: None,
+        failed_operations: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`unserved` returns the number of operations so far that were rejected or unanswered."""
-        self.done: Counter[str] = Counter()
-        self.injuries: list[Injury] = []
-        self._field = field
-        self._watch = watch
-        self._unserved = unserved
+        """`failed_operations` returns the number of operations so far that were rejected or unanswered."""
+        self.counts: Counter[str] = Counter()
+        self.injected: list[InjectedFault] = []
+        self._context = context
+        self._on_fault = on_fault
+        self._failed_operations = failed_operations
 
     @asynccontextmanager
-    async def prepared(self, names: Iterable[str]) -> AsyncIterator[dict[str, str]]:
+    async def prepare(self, names: Iterable[str]) -> AsyncIterator[dict[str, str]]:
         """Set up what the named faults need.
 
         Enter before the load starts, and exit after the final reads. Yields replacement URLs, by node name, for the
         nodes that clients must reach through a proxy.
         """
         async with AsyncExitStack() as stack:
-            for part in dict.fromkeys(part for name in names for part in parts(name)):
-                await stack.enter_async_context(FAULTS[part].prepared(self._field))
-            yield self._field.client_urls
+            for part in dict.fromkeys(part for name in names for part in split_pair(name)):
+                await stack.enter_async_context(FAULTS[part].prepare(self._context))
+            yield self._context.client_urls
 
-    async def run(self, names: Sequence[str], calm_s: tuple[float, float], stop: asyncio.Event) -> None:
+    async def run(self, names: Sequence[str], quiet_s: tuple[float, float], stop: asyncio.Event) -> None:
         """Alternate quiet periods and faults until `stop` is set. Raises NotReady if the cluster does not recover."""
-        rng = self._field.rng
+        rng = self._context.rng
         remaining: list[str] = []
         while not stop.is_set():
             try:
-                await asyncio.wait_for(stop.wait(), rng.uniform(*calm_s))
+                await asyncio.wait_for(stop.wait(), rng.uniform(*quiet_s))
             except TimeoutError:
                 remaining = remaining or rng.sample(names, len(names))
-                await self.inflict(remaining.pop(), stop)
+                await self.inject(remaining.pop(), stop)
 
-    async def inflict(self, name: str, stop: asyncio.Event | None = None) -> list[Injury]:
+    async def inject(self, name: str, stop: asyncio.Event | None = None) -> list[InjectedFault]:
         """Inject the fault or pair of faults `name`, heal it, and wait until every node is ready.
 
         Setting `stop` shortens the fault, but leaves it time to have an effect. Raises NotReady.
         """
-        before = await self._signs()
-        faults = [FAULTS[part] for part in parts(name)]
-        struck: list[Struck] = []
-        injuries: list[Injury] = []
-        self._field.hit.clear()
+        before = await self._cluster_state()
+        faults = [FAULTS[part] for part in split_pair(name)]
+        injection: list[Injection] = []
+        records: list[InjectedFault] = []
+        self._context.affected_nodes.clear()
         try:
             async with AsyncExitStack() as stack:
                 for fault in faults:
-                    struck.append(await stack.enter_async_context(fault.strike(self._field)))
-                    self._field.hit.update(struck[-1].nodes)
-                    injuries.append(self._begin(fault, struck[-1], before.leader))
-                held_s = self._field.rng.uniform(*faults[0].held_s) if struck[0].held_s is None else struck[0].held_s
+                    injection.append(await stack.enter_async_context(fault.inject(self._context)))
+                    self._context.affected_nodes.update(injection[-1].nodes)
+                    records.append(self._record_start(fault, injection[-1], before.leader))
+                duration_s = (
+                    self._context.rng.uniform(*faults[0].duration_s)
+                    if injection[0].duration_s is None
+                    else injection[0].duration_s
+                )
                 # Hold the fault briefly even if `stop` is already set, or it would have no observable effect.
-                short_s = min(held_s, _SHOWN_S)
+                short_s = min(duration_s, _DURATION_S_MIN)
                 await asyncio.sleep(short_s)
                 with suppress(TimeoutError):
-                    await asyncio.wait_for((stop or asyncio.Event()).wait(), held_s - short_s)
-            cluster = self._field.cluster
-            await self._field.blocking(cluster.wait_ready, cluster.topology.names, READY_S_MAX)
+                    await asyncio.wait_for((stop or asyncio.Event()).wait(), duration_s - short_s)
+            cluster = self._context.cluster
+            await self._context.in_thread(cluster.wait_ready, cluster.topology.names, READY_S_MAX)
         finally:
-            for injury in injuries:
-                injury.to_ns = time.monotonic_ns()
-            self._field.hit.clear()
-        after = await self._signs()
-        for fault, what, injury in zip(faults, struck, injuries, strict=True):
-            injury.effects = [*what.effects, *_seen(before, after, fault.sign if len(faults) > 1 else Sign.ANY)]
-            self.done[injury.fault] += 1
-            self._watch(injury)
-        return injuries
+            for record in records:
+                record.to_ns = time.monotonic_ns()
+            self._context.affected_nodes.clear()
+        after = await self._cluster_state()
+        for fault, injected, record in zip(faults, injection, records, strict=True):
+            record.effects = [
+                *injected.effects,
+                *_observed_effects(before, after, fault.effect_scope if len(faults) > 1 else EffectScope.ANY),
+            ]
+            self.counts[record.fault] += 1
+            self._on_fault(record)
+        return records
 
-    def _begin(self, fault: Fault, struck: Struck, leader: str | None) -> Injury:
-        named = [f"{node} (leader)" if node == leader else node for node in struck.nodes]
-        detail = ", ".join([*named, struck.detail] if struck.detail else named)
-        injury = Injury(fault.name, fault.title, struck.nodes, detail, time.monotonic_ns())
-        self.injuries.append(injury)
-        self._field.progress(f"{fault.name} {detail}")
-        self._watch(injury)
-        return injury
+    def _record_start(self, fault: Fault, injection: Injection, leader: str | None) -> InjectedFault:
+        labels = [f"{node} (leader)" if node == leader else node for node in injection.nodes]
+        detail = ", ".join([*labels, injection.detail] if injection.detail else labels)
+        record = InjectedFault(fault.name, fault.title, injection.nodes, detail, time.monotonic_ns())
+        self.injected.append(record)
+        self._context.progress(f"{fault.name} {detail}")
+        self._on_fault(record)
+        return record
 
-    async def _signs(self) -> _Signs:
-        cluster = self._field.cluster
-        deadline = time.monotonic() + _FOUND_S_MAX
-        views = await self._field.blocking(cluster.views)
+    async def _cluster_state(self) -> _ClusterState:
+        cluster = self._context.cluster
+        deadline = time.monotonic() + _LEADER_WAIT_S_MAX
+        views = await self._context.in_thread(cluster.views)
         while not any(view and view["leader"] for view in views.values()) and time.monotonic() < deadline:
-            views = await self._field.blocking(cluster.views)
+            views = await self._context.in_thread(cluster.views)
         newest = max(filter(None, views.values()), key=lambda view: int(view["term"]), default=None)
         pids = {}
         for name in cluster.topology.names:
@@ -150,45 +157,52 @@ class Nemesis:
         counts = {"resets_total": 0, "held_bytes_total": 0}
         if cluster.topology.links:
             with suppress(NoProxies):
-                counts = await self._field.blocking(faults.link_counts, cluster.topology)
-        return _Signs(
+                counts = await self._context.in_thread(faults.link_counts, cluster.topology)
+        return _ClusterState(
             0 if newest is None else int(newest["term"]),
             None if newest is None else newest["leader"],
             pids,
             counts["resets_total"],
             counts["held_bytes_total"],
-            self._unserved(),
+            self._failed_operations(),
         )
 
 
-def parts(name: str) -> list[str]:
+def split_pair(name: str) -> list[str]:
     """Split a name like `kill+delay` into its one or two kinds of fault."""
     return name.split("+")
 
 
-def cannot_overlap(name: str) -> str:
+def pairing_error(name: str) -> str:
     """Return why the faults in `name` cannot be combined, or "" if they can or there is only one."""
-    faults = [FAULTS[part] for part in parts(name)]
-    if len(faults) == 1 or (len(faults) == 2 and [fault.sign for fault in faults] == [Sign.NODES, Sign.LINKS]):
+    faults = [FAULTS[part] for part in split_pair(name)]
+    if len(faults) == 1 or (
+        len(faults) == 2 and [fault.effect_scope for fault in faults] == [EffectScope.NODES, EffectScope.LINKS]
+    ):
         return ""
-    able = {sign: ", ".join(fault.name for fault in FAULTS.values() if fault.sign is sign) for sign in Sign}
-    return f"two at once are one of {able[Sign.NODES]}, then one of {able[Sign.LINKS]}"
+    names_by_scope = {
+        scope: ", ".join(fault.name for fault in FAULTS.values() if fault.effect_scope is scope)
+        for scope in EffectScope
+    }
+    return (
+        f"two at once are one of {names_by_scope[EffectScope.NODES]}, then one of {names_by_scope[EffectScope.LINKS]}"
+    )
 
 
-def _seen(before: _Signs, after: _Signs, sign: Sign = Sign.ANY) -> list[str]:
-    """Describe the changes from `before` to `after` that count as effects for a fault with this `sign`."""
-    seen = []
-    if sign is Sign.ANY and after.term > before.term:
-        seen.append(f"election: term {before.term} to {after.term}")
-    if sign is Sign.ANY and after.leader != before.leader and after.leader is not None:
-        seen.append(f"{after.leader} leads instead of {before.leader or 'nobody'}")
+def _observed_effects(before: _ClusterState, after: _ClusterState, scope: EffectScope = EffectScope.ANY) -> list[str]:
+    """Describe the changes from `before` to `after` that count as effects for a fault with this `scope`."""
+    effects = []
+    if scope is EffectScope.ANY and after.term > before.term:
+        effects.append(f"election: term {before.term} to {after.term}")
+    if scope is EffectScope.ANY and after.leader != before.leader and after.leader is not None:
+        effects.append(f"{after.leader} leads instead of {before.leader or 'nobody'}")
     restarted = [name for name, pid in after.pids.items() if pid != before.pids.get(name)]
-    if sign is not Sign.LINKS and restarted:
-        seen.append(f"another process: {', '.join(restarted)}")
-    if sign is not Sign.NODES and after.resets > before.resets:
-        seen.append(f"{after.resets - before.resets:,} connections reset")
-    if sign is not Sign.NODES and after.held_bytes > before.held_bytes:
-        seen.append(f"{after.held_bytes - before.held_bytes:,} bytes held up")
-    if sign is Sign.ANY and after.unserved > before.unserved:
-        seen.append(f"{after.unserved - before.unserved:,} operations refused or unanswered")
-    return seen
+    if scope is not EffectScope.LINKS and restarted:
+        effects.append(f"another process: {', '.join(restarted)}")
+    if scope is not EffectScope.NODES and after.resets > before.resets:
+        effects.append(f"{after.resets - before.resets:,} connections reset")
+    if scope is not EffectScope.NODES and after.held_bytes > before.held_bytes:
+        effects.append(f"{after.held_bytes - before.held_bytes:,} bytes held up")
+    if scope is EffectScope.ANY and after.failed_operations > before.failed_operations:
+        effects.append(f"{after.failed_operations - before.failed_operations:,} operations refused or unanswered")
+    return effects

@@ -15,8 +15,8 @@ from kvcluster.supervisor import Cluster
 from kvjepsen.overload import Operation
 from kvjepsen.programs import fault_agent
 from kvjepsen.programs.receiver import Receiver
-from kvjepsen.run.access import OPEN
-from kvjepsen.run.capabilities import Need
+from kvjepsen.run.access import NO_CREDENTIALS
+from kvjepsen.run.capabilities import Requirement
 from kvjepsen.run.observer import Progress, in_thread
 from kvstore.encryption.envelope import NO_KEYS
 
@@ -24,10 +24,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 # Followers wait for 300 to 500 ms of silence before an election. Most faults need not outlast one.
-HELD_S: Final = (0.2, 1.4)
+DURATION_S: Final = (0.2, 1.4)
 
 # For faults that must last long enough for the other nodes to elect a new leader and acknowledge writes.
-HELD_LONG_S: Final = (0.3, 2.5)
+LONG_DURATION_S: Final = (0.3, 2.5)
 READY_S_MAX: Final = 30.0
 
 _METRICS_TRIES: Final = 10
@@ -37,7 +37,7 @@ _METRICS_PAUSE_S: Final = 0.1
 FILLER_KEY: Final = b"nemesis/filler"
 
 
-class Sign(Enum):
+class EffectScope(Enum):
     """Which effects identify a fault that is injected in a pair. Faults with ANY are never paired."""
 
     ANY = "any"
@@ -45,12 +45,12 @@ class Sign(Enum):
     LINKS = "links"
 
 
-class Field:
+class FaultContext:
     """The cluster as faults see it: its nodes, its leader, and a seeded random number generator.
 
-    - `hit`: nodes already hit by the other fault of a pair.
+    - `affected_nodes`: nodes already hit by the other fault of a pair.
     - `held_disks`: nodes lose unsynced data whenever they exit (kvjepsen.held_disk).
-    - `drops`: this machine can drop packets. `loss`: the active packet loss, if any.
+    - `can_drop_packets`: this machine can drop packets. `loss`: the active packet loss, if any.
     - `vault`: the keys that decrypt the nodes' files.
     - `client_urls`: proxy URLs by node name, for clients that must not connect directly.
     - `receiver`: the webhook receiver, if any.
@@ -64,65 +64,69 @@ class Field:
         self.rng = rng
         self.progress = progress
         self.observe: Callable[[str, dict[str, Any]], object] = lambda name, view: None
-        self.access = OPEN
+        self.access = NO_CREDENTIALS
         self.overloads: Iterator[tuple[Operation, int]] = iter(())
         self.held_disks = False
-        self.drops = False
+        self.can_drop_packets = False
         self.loss: privileged.Loss | None = None
         self.client_urls: dict[str, str] = {}
         self.vault = NO_KEYS
         self.receiver: Receiver | None = None
-        self.hit: set[str] = set()
+        self.affected_nodes: set[str] = set()
 
     @property
     def names(self) -> list[str]:
         """The names of all nodes."""
         return self.cluster.topology.names
 
-    async def blocking(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def in_thread(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a blocking call, such as a method of the cluster's supervisor, in a thread."""
         return await in_thread(function, *args, **kwargs)
 
     async def leader(self) -> str | None:
         """Return the current leader, or None."""
-        return await self.blocking(self.cluster.leader)
+        return await self.in_thread(self.cluster.leader)
 
-    async def leader_or_any(self) -> str:
+    async def leader_or_random_node(self) -> str:
         """Return the current leader if it may be hit, or else a random node."""
         leader = await self.leader()
-        return leader if leader in self._open() else self.any()
+        return leader if leader in self._eligible_nodes() else self.random_node()
 
-    def any(self) -> str:
+    def random_node(self) -> str:
         """Return a random node that may be hit."""
-        return self.rng.choice(self._open())
+        return self.rng.choice(self._eligible_nodes())
 
-    def minority(self) -> list[str]:
+    def random_minority(self) -> list[str]:
         """Return at least one random node, such that these and the nodes already hit are a minority."""
-        some = max(1, self.rng.randint(1, max(1, (len(self.names) - 1) // 2)) - len(self.hit))
-        return self.rng.sample(self._open(), some)
+        some = max(1, self.rng.randint(1, max(1, (len(self.names) - 1) // 2)) - len(self.affected_nodes))
+        return self.rng.sample(self._eligible_nodes(), some)
 
-    def _open(self) -> list[str]:
+    def _eligible_nodes(self) -> list[str]:
         """Return the nodes that may be hit: all, or only those already hit once they are the largest minority."""
-        return self.names if len(self.hit) < (len(self.names) - 1) // 2 or not self.hit else sorted(self.hit)
+        return (
+            self.names
+            if len(self.affected_nodes) < (len(self.names) - 1) // 2 or not self.affected_nodes
+            else sorted(self.affected_nodes)
+        )
 
     async def leader_or_minority(self) -> list[str]:
         """Return either the leader or a random minority, with equal probability."""
-        return [await self.leader_or_any()] if self.rng.random() < 0.5 else self.minority()
+        return [await self.leader_or_random_node()] if self.rng.random() < 0.5 else self.random_minority()
 
     @property
     def links(self) -> list[Pair]:
         """All directed links."""
         return [(link.source, link.target) for link in self.cluster.topology.links]
 
-    async def order(self, names: list[str], **what: Any) -> None:
+    async def send_command(self, names: list[str], **what: Any) -> None:
         """Send a command to the fault agent in each of these nodes; see kvjepsen.programs.fault_agent."""
         for name in names:
-            await self.blocking(fault_agent.order, self.cluster, name, **what)
+            await self.in_thread(fault_agent.send_command, self.cluster, name, **what)
 
     async def metric(self, name: str, sample: str) -> float:
         """A sample of a node's metrics. Retried while the node is busy; 0 if it cannot be had."""
         for _ in range(_METRICS_TRIES):
-            found = await self.blocking(probe.metric, self.cluster.topology.node(name), sample)
+            found = await self.in_thread(probe.metric, self.cluster.topology.node(name), sample)
             if found is not None:
                 return found
             await asyncio.sleep(_METRICS_PAUSE_S)
@@ -130,16 +134,16 @@ class Field:
 
 
 @dataclass
-class Struck:
+class Injection:
     """The target of a fault: its nodes, a short description, and the `effects` that the fault observed itself.
 
-    `held_s` is the fault's duration, or None for the default of its kind.
+    `duration_s` is the fault's duration, or None for the default of its kind.
     """
 
     nodes: list[str]
     detail: str = ""
     effects: list[str] = field(default_factory=list)
-    held_s: float | None = None
+    duration_s: float | None = None
 
 
 class Fault(ABC):
@@ -147,56 +151,56 @@ class Fault(ABC):
 
     name: ClassVar[str]
     title: ClassVar[str]
-    needs: ClassVar[frozenset[Need]] = frozenset({Need.PROCESSES})
+    needs: ClassVar[frozenset[Requirement]] = frozenset({Requirement.PROCESSES})
     nodes_min: ClassVar[int] = 2
-    held_s: ClassVar[tuple[float, float]] = HELD_S
-    sign: ClassVar[Sign] = Sign.ANY
+    duration_s: ClassVar[tuple[float, float]] = DURATION_S
+    effect_scope: ClassVar[EffectScope] = EffectScope.ANY
     # destroys a node's disk, and with it writes that only that node acknowledged at ONE
-    loses_ones: ClassVar[bool] = False
+    destroys_disk: ClassVar[bool] = False
     needs_workers: ClassVar[bool] = False
     workload: ClassVar[str] = ""  # the workload that it requires; empty for any
     conflicts: ClassVar[tuple[str, ...]] = ()  # workloads that cannot run with it
 
     @asynccontextmanager
-    async def prepared(self, field: Field) -> AsyncIterator[None]:
+    async def prepare(self, context: FaultContext) -> AsyncIterator[None]:
         """Set up what the fault needs, from before the load starts until after the final reads."""
         yield
 
     @abstractmethod
-    def strike(self, field: Field) -> AbstractAsyncContextManager[Struck]:
+    def inject(self, context: FaultContext) -> AbstractAsyncContextManager[Injection]:
         """Inject the fault for the duration of the `async with`.
 
         On exit it is healed, but nodes may not be ready yet.
         """
 
 
-class Toggle(Fault):
+class ToggleFault(Fault):
     """A fault that is switched on and later off. By default it hits a minority, so the cluster stays available."""
 
     @asynccontextmanager
-    async def strike(self, field: Field) -> AsyncIterator[Struck]:
-        struck = Struck(await self.victims(field))
+    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
+        injection = Injection(await self.choose_targets(context))
         try:
-            await self.start(field, struck)
-            yield struck
+            await self.start(context, injection)
+            yield injection
         finally:
-            await self.stop(field, struck)
+            await self.stop(context, injection)
 
-    async def victims(self, field: Field) -> list[str]:
+    async def choose_targets(self, context: FaultContext) -> list[str]:
         """Choose the nodes to hit."""
-        return field.minority()
+        return context.random_minority()
 
     @abstractmethod
-    async def start(self, field: Field, struck: Struck) -> None:
-        """Inject the fault on `struck.nodes`, and describe it in `struck`."""
+    async def start(self, context: FaultContext, injection: Injection) -> None:
+        """Inject the fault on `injection.nodes`, and describe it in `injection`."""
 
     @abstractmethod
-    async def stop(self, field: Field, struck: Struck) -> None:
+    async def stop(self, context: FaultContext, injection: Injection) -> None:
         """Undo the fault, even if `start` only partly completed."""
 
 
-class AtLeader(Toggle):
+class LeaderFault(ToggleFault):
     """A fault that hits the current leader."""
 
-    async def victims(self, field: Field) -> list[str]:
-        return [await field.leader_or_any()]
+    async def choose_targets(self, context: FaultContext) -> list[str]:
+        return [await context.leader_or_random_node()]

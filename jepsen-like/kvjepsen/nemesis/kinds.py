@@ -21,19 +21,19 @@ from kvjepsen.nemesis.network import (
     Stall,
 )
 from kvjepsen.nemesis.overload import Overload
-from kvjepsen.nemesis.power import Power
+from kvjepsen.nemesis.power import PowerLoss
 from kvjepsen.nemesis.processes import (
-    Descriptors,
+    ExhaustDescriptors,
     Kill,
     KillAll,
     KillLeader,
     KillStarting,
     Pause,
     PauseLeader,
-    Rolling,
-    Transfer,
+    RollingRestart,
+    TransferLeadership,
 )
-from kvjepsen.nemesis.webhooks import Webhook
+from kvjepsen.nemesis.webhooks import WebhookFault
 from kvjepsen.nemesis.workers import CutWorkers, KillWorkers, PauseWorkers
 
 FAULTS: Final[dict[str, Fault]] = {
@@ -45,7 +45,7 @@ FAULTS: Final[dict[str, Fault]] = {
         KillStarting(),
         Pause(),
         PauseLeader(),
-        Rolling(),
+        RollingRestart(),
         Halves(),
         Isolate(),
         IsolateLeader(),
@@ -57,7 +57,7 @@ FAULTS: Final[dict[str, Fault]] = {
         Stall(),
         Loss(),
         CutClients(),
-        Power(),
+        PowerLoss(),
         TornTail(),
         BitFlip(),
         Membership(),
@@ -68,12 +68,12 @@ FAULTS: Final[dict[str, Fault]] = {
         ClockSet(),
         ClockDrift(),
         Reboot(),
-        Descriptors(),
+        ExhaustDescriptors(),
         Lag(),
         SlowSync(),
         SlowStorage(),
-        Transfer(),
-        Webhook(),
+        TransferLeadership(),
+        WebhookFault(),
         KillWorkers(),
         PauseWorkers(),
         CutWorkers(),

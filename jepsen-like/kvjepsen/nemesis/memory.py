@@ -4,12 +4,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from kvjepsen.nemesis.fault import FILLER_KEY, Fault, Field, Sign, Struck
-from kvjepsen.run.capabilities import Need
+from kvjepsen.nemesis.fault import FILLER_KEY, EffectScope, Fault, FaultContext, Injection
+from kvjepsen.run.capabilities import Requirement
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError, StorageFull
 
-_ROOM_BYTES: Final = (16 << 10, 128 << 10)
+_HEADROOM_BYTES: Final = (16 << 10, 128 << 10)
 _FILLER_BYTES: Final = 256 << 10
 _PUTS_MAX: Final = 10
 
@@ -21,28 +21,28 @@ class MemoryFull(Fault):
 
     name = "memory-full"
     title = "stored data reaches its bound on every node"
-    needs = frozenset({Need.PROCESSES, Need.ORDERS})
-    sign = Sign.NODES
+    needs = frozenset({Requirement.PROCESSES, Requirement.FAULT_AGENT})
+    effect_scope = EffectScope.NODES
     nodes_min = 1
 
     @asynccontextmanager
-    async def strike(self, field: Field) -> AsyncIterator[Struck]:
-        struck = Struck(field.names)
+    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
+        injection = Injection(context.names)
         key = FILLER_KEY + b"/memory"
-        async with AsyncClient(field.cluster.topology.endpoints, timeout_s=2.0, tls=field.cluster.tls) as client:
+        async with AsyncClient(context.cluster.topology.endpoints, timeout_s=2.0, tls=context.cluster.tls) as client:
             try:
-                for name in field.names:
-                    await field.order([name], data_room=field.rng.randint(*_ROOM_BYTES))
-                if await _fill(client, key):
-                    struck.effects.append("507 storage_full")
-                yield struck
+                for name in context.names:
+                    await context.send_command([name], data_room=context.rng.randint(*_HEADROOM_BYTES))
+                if await _write_until_full(client, key):
+                    injection.effects.append("507 storage_full")
+                yield injection
             finally:
                 with suppress(KvError, LocalError):
                     await client.delete(key)
-                await field.order(field.names, data_room=None)
+                await context.send_command(context.names, data_room=None)
 
 
-async def _fill(client: AsyncClient, key: bytes) -> bool:
+async def _write_until_full(client: AsyncClient, key: bytes) -> bool:
     """Put a growing value until it is rejected as StorageFull. Return whether it was."""
     for count in range(1, _PUTS_MAX + 1):
         try:

@@ -11,18 +11,26 @@ from kvcluster import faults, privileged
 from kvcluster.faults import Pair, cut_pairs
 from kvcluster.proxies import Link
 from kvcluster.topology import HOST
-from kvjepsen.nemesis.fault import HELD_LONG_S, AtLeader, Fault, Field, Sign, Struck, Toggle
-from kvjepsen.run.capabilities import Need
+from kvjepsen.nemesis.fault import (
+    LONG_DURATION_S,
+    EffectScope,
+    Fault,
+    FaultContext,
+    Injection,
+    LeaderFault,
+    ToggleFault,
+)
+from kvjepsen.run.capabilities import Requirement
 
 
-class _OnLinks(Toggle):
+class _LinkFault(ToggleFault):
     """A fault on the link proxies. Stopping it heals all links at once."""
 
-    needs = frozenset({Need.PROCESSES, Need.LINKS})
-    sign = Sign.LINKS
+    needs = frozenset({Requirement.PROCESSES, Requirement.LINKS})
+    effect_scope = EffectScope.LINKS
 
-    async def stop(self, field: Field, struck: Struck) -> None:
-        await field.blocking(faults.heal, field.cluster.topology)
+    async def stop(self, context: FaultContext, injection: Injection) -> None:
+        await context.in_thread(faults.heal, context.cluster.topology)
 
 
 # Delay: everything between the nodes takes longer, up to about half of an election timeout.
@@ -30,66 +38,66 @@ class _OnLinks(Toggle):
 _DELAY_MS: Final = (5, 120)
 
 
-class Delay(_OnLinks):
+class Delay(_LinkFault):
     """Delays the links of one node, or all links."""
 
     name = "delay"
     title = "messages between the nodes take 5 to 120 ms longer"
 
-    async def victims(self, field: Field) -> list[str]:
-        return field.names if field.rng.random() < 0.5 else [field.any()]
+    async def choose_targets(self, context: FaultContext) -> list[str]:
+        return context.names if context.rng.random() < 0.5 else [context.random_node()]
 
-    async def start(self, field: Field, struck: Struck) -> None:
-        milliseconds = field.rng.randint(*_DELAY_MS)
-        struck.detail = f"{milliseconds} ms"
-        pairs = [pair for pair in field.links if {*pair} & {*struck.nodes}]
-        await field.blocking(faults.delay, field.cluster.topology, pairs, milliseconds)
+    async def start(self, context: FaultContext, injection: Injection) -> None:
+        milliseconds = context.rng.randint(*_DELAY_MS)
+        injection.detail = f"{milliseconds} ms"
+        pairs = [pair for pair in context.links if {*pair} & {*injection.nodes}]
+        await context.in_thread(faults.delay, context.cluster.topology, pairs, milliseconds)
 
 
 # Packet loss between the nodes: nftables drops a share of the loopback packets to and from peer ports.
 
-_PERCENT: Final = (2, 25)
+_LOSS_PERCENT: Final = (2, 25)
 
 
-class Loss(Toggle):
+class Loss(ToggleFault):
     """TCP retransmits lost packets, so the nodes see bursts of delay and hanging connections."""
 
     name = "loss"
     title = "2 to 25 % of the packets between the nodes are lost"
-    needs = frozenset({Need.PROCESSES, Need.PACKETS})
-    sign = Sign.LINKS
+    needs = frozenset({Requirement.PROCESSES, Requirement.PACKETS})
+    effect_scope = EffectScope.LINKS
 
-    async def victims(self, field: Field) -> list[str]:
-        return field.names
+    async def choose_targets(self, context: FaultContext) -> list[str]:
+        return context.names
 
-    async def start(self, field: Field, struck: Struck) -> None:
-        percent = field.rng.randint(*_PERCENT)
-        struck.detail = f"{percent} %"
-        await _drop(field, [node.peer_port for node in field.cluster.topology.nodes], percent)
+    async def start(self, context: FaultContext, injection: Injection) -> None:
+        percent = context.rng.randint(*_LOSS_PERCENT)
+        injection.detail = f"{percent} %"
+        await _start_dropping(context, [node.peer_port for node in context.cluster.topology.nodes], percent)
 
-    async def stop(self, field: Field, struck: Struck) -> None:
-        await _stop_dropping(field, struck)
+    async def stop(self, context: FaultContext, injection: Injection) -> None:
+        await _stop_dropping(context, injection)
 
 
-async def _drop(field: Field, ports: Sequence[int], percent: int) -> None:
+async def _start_dropping(context: FaultContext, ports: Sequence[int], percent: int) -> None:
     """Start dropping `percent` of the packets to and from these ports."""
     loss = privileged.Loss(ports, percent)
-    await field.blocking(loss.begin)
-    field.loss = loss
+    await context.in_thread(loss.begin)
+    context.loss = loss
 
 
-async def _stop_dropping(field: Field, struck: Struck) -> None:
+async def _stop_dropping(context: FaultContext, injection: Injection) -> None:
     """Stop dropping packets, and record the number dropped as an effect."""
-    if field.loss is None:
+    if context.loss is None:
         return
-    loss, field.loss = field.loss, None
-    if dropped := await field.blocking(loss.end):
-        struck.effects.append(f"{dropped:,} packets dropped")
+    loss, context.loss = context.loss, None
+    if dropped := await context.in_thread(loss.end):
+        injection.effects.append(f"{dropped:,} packets dropped")
 
 
 # Connections between the nodes are reset repeatedly, and can reconnect at once.
 
-_TIMES: Final = (3, 12)
+_RESET_COUNT: Final = (3, 12)
 _PAUSE_S: Final = 0.08
 
 
@@ -98,36 +106,38 @@ class Reset(Fault):
 
     name = "reset"
     title = "connections between nodes are reset, many times in a row"
-    needs = frozenset({Need.PROCESSES, Need.LINKS})
-    sign = Sign.LINKS
+    needs = frozenset({Requirement.PROCESSES, Requirement.LINKS})
+    effect_scope = EffectScope.LINKS
 
     @asynccontextmanager
-    async def strike(self, field: Field) -> AsyncIterator[Struck]:
-        topology, rng = field.cluster.topology, field.rng
-        times = rng.randint(*_TIMES)
-        yield Struck(field.names, f"{times} times", held_s=0.0)
+    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
+        topology, rng = context.cluster.topology, context.rng
+        times = rng.randint(*_RESET_COUNT)
+        yield Injection(context.names, f"{times} times", duration_s=0.0)
         for _ in range(times):
-            await field.blocking(faults.reset, topology, rng.sample(field.links, rng.randint(1, len(field.links))))
-            await field.blocking(faults.heal, topology)
+            await context.in_thread(
+                faults.reset, topology, rng.sample(context.links, rng.randint(1, len(context.links)))
+            )
+            await context.in_thread(faults.heal, topology)
             await asyncio.sleep(rng.uniform(0, 2 * _PAUSE_S))
 
 
 # Stall and late release: links stop forwarding without breaking connections, then deliver all buffered data.
 
 
-class Stall(_OnLinks):
+class Stall(_LinkFault):
     """Stalls a random half of the directed links."""
 
     name = "stall"
     title = "links stand still without breaking, and release everything late"
 
-    async def victims(self, field: Field) -> list[str]:
-        return field.names
+    async def choose_targets(self, context: FaultContext) -> list[str]:
+        return context.names
 
-    async def start(self, field: Field, struck: Struck) -> None:
-        chosen = field.rng.sample(field.links, max(1, len(field.links) // 2))
-        struck.detail = f"{len(chosen)} of {len(field.links)} links"
-        await field.blocking(faults.stall, field.cluster.topology, chosen)
+    async def start(self, context: FaultContext, injection: Injection) -> None:
+        chosen = context.rng.sample(context.links, max(1, len(context.links) // 2))
+        injection.detail = f"{len(chosen)} of {len(context.links)} links"
+        await context.in_thread(faults.stall, context.cluster.topology, chosen)
 
 
 # Client connections are cut in the middle of requests and responses. A retried request must take effect only once.
@@ -135,39 +145,39 @@ class Stall(_OnLinks):
 _BYTES_BETWEEN_CUTS: Final = 6_000.0
 
 
-class CutClients(Toggle):
+class CutClients(ToggleFault):
     """Clients reach the nodes through proxies of this process, for the whole of the run."""
 
     name = "cut-clients"
     title = "connections of clients are cut again and again, in the middle of requests and answers"
-    sign = Sign.LINKS
+    effect_scope = EffectScope.LINKS
     nodes_min = 1
 
     def __init__(self) -> None:
         self._links: list[Link] = []
 
     @asynccontextmanager
-    async def prepared(self, field: Field) -> AsyncIterator[None]:
+    async def prepare(self, context: FaultContext) -> AsyncIterator[None]:
         self._links = []
         async with AsyncExitStack() as stack:
-            for node in field.cluster.topology.nodes:
+            for node in context.cluster.topology.nodes:
                 link = Link((HOST, 0), (HOST, node.http_port))
                 await link.start()
                 stack.push_async_callback(link.close)
                 self._links.append(link)
-                field.client_urls[node.name] = node.http.replace(f":{node.http_port}", f":{link.port}")
+                context.client_urls[node.name] = node.http.replace(f":{node.http_port}", f":{link.port}")
             yield
 
-    async def victims(self, field: Field) -> list[str]:
-        return field.names
+    async def choose_targets(self, context: FaultContext) -> list[str]:
+        return context.names
 
-    async def start(self, field: Field, struck: Struck) -> None:
+    async def start(self, context: FaultContext, injection: Injection) -> None:
         for link in self._links:
             link.cuts_total = 0
         # Existing connections are reset at once. Under light load, new ones may not carry enough bytes to be cut.
         if open_connections := sum(len(link.pipes) for link in self._links):
-            struck.effects.append(f"{open_connections:,} connections of clients reset")
-        self._cut_after(lambda: field.rng.expovariate(1 / _BYTES_BETWEEN_CUTS))
+            injection.effects.append(f"{open_connections:,} connections of clients reset")
+        self._cut_after(lambda: context.rng.expovariate(1 / _BYTES_BETWEEN_CUTS))
 
     def _cut_after(self, size: Callable[[], float]) -> None:
         """Set how many bytes a connection may carry. The limit is read on connect, so reset all connections."""
@@ -176,10 +186,10 @@ class CutClients(Toggle):
             link.reset()
             link.heal()
 
-    async def stop(self, field: Field, struck: Struck) -> None:
+    async def stop(self, context: FaultContext, injection: Injection) -> None:
         self._cut_after(lambda: math.inf)
         if cuts := sum(link.cuts_total for link in self._links):
-            struck.effects.append(f"{cuts:,} connections of clients cut")
+            injection.effects.append(f"{cuts:,} connections of clients cut")
 
 
 # Partitions of various shapes. Clients still reach every node.
@@ -189,24 +199,26 @@ class CutClients(Toggle):
 # has to detect it. Each directed link has its own proxy port, so no network namespaces are needed.
 
 
-class _Partition(_OnLinks):
+class _Partition(_LinkFault):
     @abstractmethod
-    def cut(self, field: Field, nodes: Sequence[str]) -> tuple[list[Pair], str]:
+    def links_to_cut(self, context: FaultContext, nodes: Sequence[str]) -> tuple[list[Pair], str]:
         """Return the directed links to cut for these nodes, and a description of the partition."""
 
-    async def start(self, field: Field, struck: Struck) -> None:
-        topology = field.cluster.topology
-        pairs, shape = self.cut(field, struck.nodes)
-        method = field.rng.choice(("stall", "reset", "drop")[: 3 if field.drops else 2])
-        struck.detail = f"{shape}, {method}"
+    async def start(self, context: FaultContext, injection: Injection) -> None:
+        topology = context.cluster.topology
+        pairs, shape = self.links_to_cut(context, injection.nodes)
+        method = context.rng.choice(("stall", "reset", "drop")[: 3 if context.can_drop_packets else 2])
+        injection.detail = f"{shape}, {method}"
         if method == "drop":
-            await _drop(field, [link.port for link in topology.links if (link.source, link.target) in pairs], 100)
+            await _start_dropping(
+                context, [link.port for link in topology.links if (link.source, link.target) in pairs], 100
+            )
         else:
-            await field.blocking(faults.stall if method == "stall" else faults.reset, topology, pairs)
+            await context.in_thread(faults.stall if method == "stall" else faults.reset, topology, pairs)
 
-    async def stop(self, field: Field, struck: Struck) -> None:
-        await _stop_dropping(field, struck)
-        await super().stop(field, struck)
+    async def stop(self, context: FaultContext, injection: Injection) -> None:
+        await _stop_dropping(context, injection)
+        await super().stop(context, injection)
 
 
 class Halves(_Partition):
@@ -215,11 +227,11 @@ class Halves(_Partition):
     name = "halves"
     title = "the cluster is split into a majority and a minority"
 
-    async def victims(self, field: Field) -> list[str]:
-        return sorted(field.rng.sample(field.names, max(1, (len(field.names) - 1) // 2)))
+    async def choose_targets(self, context: FaultContext) -> list[str]:
+        return sorted(context.rng.sample(context.names, max(1, (len(context.names) - 1) // 2)))
 
-    def cut(self, field: Field, nodes: Sequence[str]) -> tuple[list[Pair], str]:
-        groups = [list(nodes), [name for name in field.names if name not in nodes]]
+    def links_to_cut(self, context: FaultContext, nodes: Sequence[str]) -> tuple[list[Pair], str]:
+        groups = [list(nodes), [name for name in context.names if name not in nodes]]
         return cut_pairs(groups), _describe_groups(groups)
 
 
@@ -229,17 +241,17 @@ class Isolate(_Partition):
     name = "isolate"
     title = "one node is cut off from all others"
 
-    async def victims(self, field: Field) -> list[str]:
-        return [field.any()]
+    async def choose_targets(self, context: FaultContext) -> list[str]:
+        return [context.random_node()]
 
-    def cut(self, field: Field, nodes: Sequence[str]) -> tuple[list[Pair], str]:
-        return cut_pairs([*([name] for name in nodes), [name for name in field.names if name not in nodes]]), "alone"
+    def links_to_cut(self, context: FaultContext, nodes: Sequence[str]) -> tuple[list[Pair], str]:
+        return cut_pairs([*([name] for name in nodes), [name for name in context.names if name not in nodes]]), "alone"
 
 
-class IsolateLeader(AtLeader, Isolate):
+class IsolateLeader(LeaderFault, Isolate):
     """Isolates the leader, which must notice that it has lost its followers."""
 
-    held_s = HELD_LONG_S
+    duration_s = LONG_DURATION_S
     name = "isolate-leader"
     title = "the leader is cut off from all others"
 
@@ -251,11 +263,13 @@ class Bridge(_Partition):
     title = "two halves, and one node between them that reaches both"
     nodes_min = 3
 
-    async def victims(self, field: Field) -> list[str]:
-        return [field.rng.choice(field.names)]
+    async def choose_targets(self, context: FaultContext) -> list[str]:
+        return [context.rng.choice(context.names)]
 
-    def cut(self, field: Field, nodes: Sequence[str]) -> tuple[list[Pair], str]:
-        others = field.rng.sample([name for name in field.names if name not in nodes], len(field.names) - len(nodes))
+    def links_to_cut(self, context: FaultContext, nodes: Sequence[str]) -> tuple[list[Pair], str]:
+        others = context.rng.sample(
+            [name for name in context.names if name not in nodes], len(context.names) - len(nodes)
+        )
         groups = [others[: len(others) // 2], others[len(others) // 2 :]]
         return cut_pairs(groups), _describe_groups(groups)
 
@@ -267,10 +281,10 @@ class Ring(_Partition):
     title = "every node reaches a majority, and each another one"
     nodes_min = 4
 
-    async def victims(self, field: Field) -> list[str]:
-        return field.rng.sample(field.names, len(field.names))
+    async def choose_targets(self, context: FaultContext) -> list[str]:
+        return context.rng.sample(context.names, len(context.names))
 
-    def cut(self, field: Field, nodes: Sequence[str]) -> tuple[list[Pair], str]:
+    def links_to_cut(self, context: FaultContext, nodes: Sequence[str]) -> tuple[list[Pair], str]:
         count, reach = len(nodes), (len(nodes) // 2 + 1) // 2
         pairs = [
             (nodes[i], nodes[j])
@@ -287,14 +301,14 @@ class OneWay(_Partition):
     name = "one-way"
     title = "one node cannot send to the others, or cannot receive from them"
 
-    async def victims(self, field: Field) -> list[str]:
-        return [await field.leader_or_any() if field.rng.random() < 0.5 else field.any()]
+    async def choose_targets(self, context: FaultContext) -> list[str]:
+        return [await context.leader_or_random_node() if context.rng.random() < 0.5 else context.random_node()]
 
-    def cut(self, field: Field, nodes: Sequence[str]) -> tuple[list[Pair], str]:
-        others = [name for name in field.names if name not in nodes]
+    def links_to_cut(self, context: FaultContext, nodes: Sequence[str]) -> tuple[list[Pair], str]:
+        others = [name for name in context.names if name not in nodes]
         # A killed or paused node sends nothing, so cutting its outgoing links would have no effect.
-        silent = any(field.cluster.state(name) != "running" for name in nodes)
-        deaf = field.rng.random() < 0.5 or silent
+        silent = any(context.cluster.state(name) != "running" for name in nodes)
+        deaf = context.rng.random() < 0.5 or silent
         return cut_pairs([others, nodes] if deaf else [nodes, others], one_way=True), "deaf" if deaf else "mute"
 
 

@@ -13,15 +13,15 @@ import msgspec
 
 from kvcluster import faults
 from kvjepsen.checking.stability import EXITED, FAILED_OPERATION, LOST_LEASE, OVERLOAD
-from kvjepsen.nemesis.fault import Fault, Field, Struck
+from kvjepsen.nemesis.fault import Fault, FaultContext, Injection
 from kvjepsen.overload import OPERATIONS, Operation, Target
 from kvjepsen.overload.operation import Job
 from kvstore.errors import KvError, LocalError
 
 # These operations have caused elections before, so even a short run sends them.
-_FIRST: Final = ("http-watch-fanout", "redis-hash", "http-large-values", "etcd-watch-resume")
-_LEADER_SHARE: Final = 0.75
-_LARGEST_SHARE: Final = 0.25
+_FIRST_OPERATIONS: Final = ("http-watch-fanout", "redis-hash", "http-large-values", "etcd-watch-resume")
+_LEADER_PROBABILITY: Final = 0.75
+_LARGEST_SIZE_PROBABILITY: Final = 0.25
 
 _LEASE_TTL_S: Final = 3.0
 _RENEW_EVERY_S: Final = 0.5
@@ -38,47 +38,49 @@ class Overload(Fault):
     conflicts = ("bank", "watch")  # it compacts the history that they read
 
     @asynccontextmanager
-    async def prepared(self, field: Field) -> AsyncIterator[None]:
-        field.overloads = _schedule(field)
+    async def prepare(self, context: FaultContext) -> AsyncIterator[None]:
+        context.overloads = _schedule(context)
         yield
 
     @asynccontextmanager
-    async def strike(self, field: Field) -> AsyncIterator[Struck]:
-        operation, size = next(field.overloads)
-        at_leader = operation.name in _FIRST or field.rng.random() < _LEADER_SHARE
-        node = field.cluster.topology.node(await field.leader_or_any() if at_leader else field.any())
-        struck = Struck([node.name], f"{operation.name} {size:,}", held_s=0.0)
-        yield struck  # so that the history records the operation before it starts
+    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
+        operation, size = next(context.overloads)
+        at_leader = operation.name in _FIRST_OPERATIONS or context.rng.random() < _LEADER_PROBABILITY
+        node = context.cluster.topology.node(
+            await context.leader_or_random_node() if at_leader else context.random_node()
+        )
+        injection = Injection([node.name], f"{operation.name} {size:,}", duration_s=0.0)
+        yield injection  # so that the history records the operation before it starts
         async with AsyncExitStack() as stack:
-            if operation.link_mbit and field.links:
-                stack.push_async_callback(field.blocking, faults.heal, field.cluster.topology)
-                await field.blocking(faults.throttle, field.cluster.topology, None, operation.link_mbit)
-            stack.callback(asyncio.create_task(_hold_lease(field, node.name)).cancel)
-            target = Target(node.http, node.redis, node.etcd, field.access)
-            served, message = await _run(Job(operation.name, size, target))
-        struck.effects.append(message)
+            if operation.link_mbit and context.links:
+                stack.push_async_callback(context.in_thread, faults.heal, context.cluster.topology)
+                await context.in_thread(faults.throttle, context.cluster.topology, None, operation.link_mbit)
+            stack.callback(asyncio.create_task(_keep_lease_alive(context, node.name)).cancel)
+            target = Target(node.http, node.redis, node.etcd, context.access)
+            served, message = await _run_in_subprocess(Job(operation.name, size, target))
+        injection.effects.append(message)
         if not served:
-            field.observe(node.name, {FAILED_OPERATION: message})
-        for name in field.names:
-            if field.cluster.state(name) == "dead":
-                field.observe(name, {"role": None, EXITED: True})
-                await field.blocking(field.cluster.start, name)
+            context.observe(node.name, {FAILED_OPERATION: message})
+        for name in context.names:
+            if context.cluster.state(name) == "dead":
+                context.observe(name, {"role": None, EXITED: True})
+                await context.in_thread(context.cluster.start, name)
 
 
-def _schedule(field: Field) -> Iterator[tuple[Operation, int]]:
-    node = field.cluster.topology.nodes[0]
+def _schedule(context: FaultContext) -> Iterator[tuple[Operation, int]]:
+    node = context.cluster.topology.nodes[0]
     served = {"http": node.http, "redis": node.redis, "etcd": node.etcd}
-    others = [name for name in OPERATIONS if name not in _FIRST]
-    names = (*_FIRST, *field.rng.sample(others, len(others)))
+    others = [name for name in OPERATIONS if name not in _FIRST_OPERATIONS]
+    names = (*_FIRST_OPERATIONS, *context.rng.sample(others, len(others)))
     operations = [OPERATIONS[name] for name in names if served[OPERATIONS[name].protocol]]
     for operation in operations:
         yield operation, operation.size
     while True:
-        for operation in field.rng.sample(operations, len(operations)):
-            yield operation, operation.size_max if field.rng.random() < _LARGEST_SHARE else operation.size
+        for operation in context.rng.sample(operations, len(operations)):
+            yield operation, operation.size_max if context.rng.random() < _LARGEST_SIZE_PROBABILITY else operation.size
 
 
-async def _run(job: Job) -> tuple[bool, str]:
+async def _run_in_subprocess(job: Job) -> tuple[bool, str]:
     """Run the operation in a subprocess. Return whether it succeeded, and the last line of its output."""
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
@@ -93,17 +95,17 @@ async def _run(job: Job) -> tuple[bool, str]:
     return process.returncode == 0, (output or errors).decode(errors="replace").strip().rpartition("\n")[2]
 
 
-async def _hold_lease(field: Field, name: str) -> None:
+async def _keep_lease_alive(context: FaultContext, name: str) -> None:
     """Keeps a lease alive at the node `name` until it is cancelled, as the holder of a lock does."""
     now = asyncio.get_running_loop().time
-    async with field.access.client([field.cluster.topology.node(name).http], timeout_s=_LEASE_TTL_S) as client:
+    async with context.access.client([context.cluster.topology.node(name).http], timeout_s=_LEASE_TTL_S) as client:
         lease: int | None = None
         while True:
             with suppress(KvError, LocalError):
                 if lease is None:
                     lease = await client.grant(_LEASE_TTL_S)
                 elif (await client.keep_alive([lease])).gone:
-                    field.observe(name, {LOST_LEASE: lease})
+                    context.observe(name, {LOST_LEASE: lease})
                     lease = None
             began = now()
             await asyncio.sleep(_RENEW_EVERY_S)

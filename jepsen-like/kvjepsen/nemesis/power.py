@@ -15,89 +15,91 @@ from pathlib import Path
 from typing import Final
 
 from kvcluster.privileged import Image, copy_tree
-from kvjepsen.nemesis.fault import READY_S_MAX, Fault, Field, Struck
-from kvjepsen.run.capabilities import Need
+from kvjepsen.nemesis.fault import READY_S_MAX, Fault, FaultContext, Injection
+from kvjepsen.run.capabilities import Requirement
 
 _IMAGE_BYTES: Final = 256 << 20
-_ALL_SHARE: Final = 0.6
+_ALL_NODES_PROBABILITY: Final = 0.6
 
 
-class Power(Fault):
+class PowerLoss(Fault):
     """Usually hits all nodes, because otherwise the others would restore the data that a victim has lost."""
 
     name = "power"
     title = "power loss: unsynced data is gone, for one node, some, or all"
-    needs = frozenset({Need.PROCESSES, Need.UNSYNCED})
+    needs = frozenset({Requirement.PROCESSES, Requirement.UNSYNCED})
     nodes_min = 1
 
     def __init__(self) -> None:
-        self._sockets: dict[str, _Held | _Socket] = {}
+        self._power_controls: dict[str, _HeldDiskPower | _DiskImagePower] = {}
 
     @asynccontextmanager
-    async def prepared(self, field: Field) -> AsyncIterator[None]:
-        self._sockets = {name: (_Held if field.held_disks else _Socket)(field, name) for name in field.names}
+    async def prepare(self, context: FaultContext) -> AsyncIterator[None]:
+        self._power_controls = {
+            name: (_HeldDiskPower if context.held_disks else _DiskImagePower)(context, name) for name in context.names
+        }
         try:
-            await _all(socket.plug_in() for socket in self._sockets.values())
-            await field.blocking(field.cluster.wait_ready, field.names, READY_S_MAX)
+            await _gather_all(control.set_up() for control in self._power_controls.values())
+            await context.in_thread(context.cluster.wait_ready, context.names, READY_S_MAX)
             yield
         finally:
-            await _all(socket.unplug() for socket in self._sockets.values())
+            await _gather_all(control.tear_down() for control in self._power_controls.values())
 
     @asynccontextmanager
-    async def strike(self, field: Field) -> AsyncIterator[Struck]:
-        victims = field.names if field.rng.random() < _ALL_SHARE else field.minority()
-        struck = Struck(victims, "disks that hold back" if field.held_disks else "", held_s=0.0)
-        yield struck
-        await asyncio.gather(*(field.blocking(field.cluster.pause, name) for name in victims))
-        lost = await asyncio.gather(*(self._sockets[name].cut() for name in victims))
-        struck.effects.append(f"{sum(lost)} nodes started on what had been synced")
+    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
+        targets = context.names if context.rng.random() < _ALL_NODES_PROBABILITY else context.random_minority()
+        injection = Injection(targets, "disks that hold back" if context.held_disks else "", duration_s=0.0)
+        yield injection
+        await asyncio.gather(*(context.in_thread(context.cluster.pause, name) for name in targets))
+        lost = await asyncio.gather(*(self._power_controls[name].cut_power() for name in targets))
+        injection.effects.append(f"{sum(lost)} nodes started on what had been synced")
 
 
-class _Held:
+class _HeldDiskPower:
     """Power control for a node that uses kvjepsen.held_disk, and so loses unsynced data when it is killed."""
 
-    def __init__(self, field: Field, name: str) -> None:
-        self._field = field
+    def __init__(self, context: FaultContext, name: str) -> None:
+        self._context = context
         self._name = name
 
-    async def plug_in(self) -> None:
+    async def set_up(self) -> None:
         """Nothing to set up."""
 
-    async def cut(self) -> int:
+    async def cut_power(self) -> int:
         """Kill the paused node and restart it on its synced data. Return 1, the number of nodes restarted."""
-        await self._field.blocking(self._field.cluster.kill, self._name)
-        await self._field.blocking(self._field.cluster.start, self._name)
+        await self._context.in_thread(self._context.cluster.kill, self._name)
+        await self._context.in_thread(self._context.cluster.start, self._name)
         return 1
 
-    async def unplug(self) -> None:
+    async def tear_down(self) -> None:
         """Nothing to clean up."""
 
 
-class _Socket:
+class _DiskImagePower:
     """Power control for a node whose data directory is on a disk image."""
 
-    def __init__(self, field: Field, name: str) -> None:
-        self._field = field
+    def __init__(self, context: FaultContext, name: str) -> None:
+        self._context = context
         self._name = name
-        self._data = field.cluster.topology.data_dir(name)
-        home = field.cluster.topology.home(name)
-        self._aside = home / "data.aside"
+        self._data = context.cluster.topology.data_dir(name)
+        home = context.cluster.topology.home(name)
+        self._original_data = home / "data.aside"
         self._image: Image = Image(home / "disk.1", _IMAGE_BYTES)
-        self._other = home / "disk.2"
+        self._spare_image = home / "disk.2"
         self._mounted = False
 
-    async def plug_in(self) -> None:
+    async def set_up(self) -> None:
         """Move the data directory onto an image."""
-        await self._field.blocking(self._field.cluster.stop, self._name)
-        await self._field.blocking(self._move_in)
-        await self._field.blocking(self._field.cluster.start, self._name)
+        await self._context.in_thread(self._context.cluster.stop, self._name)
+        await self._context.in_thread(self._move_onto_image)
+        await self._context.in_thread(self._context.cluster.start, self._name)
 
-    def _move_in(self) -> None:
+    def _move_onto_image(self) -> None:
         self._image.make()
-        self._data.rename(self._aside)
+        self._data.rename(self._original_data)
         self._data.mkdir(mode=0o700)
         self._mount(self._image)
-        copy_tree(self._aside, self._data)
+        copy_tree(self._original_data, self._data)
 
     def _mount(self, image: Image) -> None:
         image.mount(self._data)
@@ -107,24 +109,24 @@ class _Socket:
         self._image.unmount(self._data)
         self._mounted = False
 
-    async def cut(self) -> int:
+    async def cut_power(self) -> int:
         """Copy the paused node's image, kill the node, and restart it on the copy. Return 1, the number restarted."""
         before = self._image
-        copied = await self._field.blocking(before.copy, self._other)
-        await self._field.blocking(self._field.cluster.kill, self._name)
-        await self._field.blocking(self._unmount)
-        await self._field.blocking(before.remove)
-        await self._field.blocking(self._mount, copied)
-        self._other = before.path
-        await self._field.blocking(self._field.cluster.start, self._name)
+        copied = await self._context.in_thread(before.copy, self._spare_image)
+        await self._context.in_thread(self._context.cluster.kill, self._name)
+        await self._context.in_thread(self._unmount)
+        await self._context.in_thread(before.remove)
+        await self._context.in_thread(self._mount, copied)
+        self._spare_image = before.path
+        await self._context.in_thread(self._context.cluster.start, self._name)
         return 1
 
-    async def unplug(self) -> None:
+    async def tear_down(self) -> None:
         """Copy the image's contents back to a plain directory. The node stays stopped."""
-        await self._field.blocking(self._field.cluster.stop, self._name)
-        await self._field.blocking(self._move_out)
+        await self._context.in_thread(self._context.cluster.stop, self._name)
+        await self._context.in_thread(self._move_off_image)
 
-    def _move_out(self) -> None:
+    def _move_off_image(self) -> None:
         if self._mounted:
             back = self._data.with_name("data.back")
             back.mkdir(mode=0o700)
@@ -132,22 +134,22 @@ class _Socket:
             self._unmount()
             self._data.rmdir()
             back.rename(self._data)
-            shutil.rmtree(self._aside)
-        elif self._aside.exists():
-            _restore(self._aside, self._data)
+            shutil.rmtree(self._original_data)
+        elif self._original_data.exists():
+            _restore(self._original_data, self._data)
         self._image.remove()
-        self._other.unlink(missing_ok=True)
+        self._spare_image.unlink(missing_ok=True)
 
 
-def _restore(aside: Path, data: Path) -> None:
+def _restore(original: Path, data: Path) -> None:
     """Restore the original data directory after an incomplete move onto the image."""
     if data.exists():
         shutil.rmtree(data)
-    aside.rename(data)
+    original.rename(data)
 
 
-async def _all(works: Iterable[Awaitable[None]]) -> None:
-    """Await all of `works`, even if some fail, then raise the first exception."""
-    for result in await asyncio.gather(*works, return_exceptions=True):
+async def _gather_all(awaitables: Iterable[Awaitable[None]]) -> None:
+    """Await all of `awaitables`, even if some fail, then raise the first exception."""
+    for result in await asyncio.gather(*awaitables, return_exceptions=True):
         if isinstance(result, BaseException):
             raise result

@@ -6,8 +6,17 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from kvjepsen.nemesis.fault import HELD_LONG_S, READY_S_MAX, AtLeader, Fault, Field, Sign, Struck, Toggle
-from kvjepsen.run.capabilities import Need
+from kvjepsen.nemesis.fault import (
+    LONG_DURATION_S,
+    READY_S_MAX,
+    EffectScope,
+    Fault,
+    FaultContext,
+    Injection,
+    LeaderFault,
+    ToggleFault,
+)
+from kvjepsen.run.capabilities import Requirement
 from kvjepsen.run.observer import Connection
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
@@ -17,24 +26,24 @@ from kvstore.errors import KvError, LocalError
 _STARTING_S_MAX: Final = 0.6
 
 
-class Kill(Toggle):
+class Kill(ToggleFault):
     """Kills a minority."""
 
     name = "kill"
     title = "SIGKILL for a minority of the nodes, started again after a while"
-    sign = Sign.NODES
+    effect_scope = EffectScope.NODES
     nodes_min = 1
 
-    async def start(self, field: Field, struck: Struck) -> None:
-        for victim in struck.nodes:
-            await field.blocking(field.cluster.kill, victim)
+    async def start(self, context: FaultContext, injection: Injection) -> None:
+        for target in injection.nodes:
+            await context.in_thread(context.cluster.kill, target)
 
-    async def stop(self, field: Field, struck: Struck) -> None:
-        for victim in struck.nodes:
-            await field.blocking(field.cluster.start, victim)
+    async def stop(self, context: FaultContext, injection: Injection) -> None:
+        for target in injection.nodes:
+            await context.in_thread(context.cluster.start, target)
 
 
-class KillLeader(AtLeader, Kill):
+class KillLeader(LeaderFault, Kill):
     """Kills the leader."""
 
     name = "kill-leader"
@@ -47,8 +56,8 @@ class KillAll(Kill):
     name = "kill-all"
     title = "SIGKILL for every node, all started again"
 
-    async def victims(self, field: Field) -> list[str]:
-        return field.rng.sample(field.names, len(field.names))
+    async def choose_targets(self, context: FaultContext) -> list[str]:
+        return context.rng.sample(context.names, len(context.names))
 
 
 class KillStarting(Kill):
@@ -57,35 +66,35 @@ class KillStarting(Kill):
     name = "kill-starting"
     title = "SIGKILL for a minority of the nodes, and again while they start"
 
-    async def stop(self, field: Field, struck: Struck) -> None:
-        await super().stop(field, struck)
-        await asyncio.sleep(field.rng.uniform(0, _STARTING_S_MAX))
-        await self.start(field, struck)
-        await super().stop(field, struck)
+    async def stop(self, context: FaultContext, injection: Injection) -> None:
+        await super().stop(context, injection)
+        await asyncio.sleep(context.rng.uniform(0, _STARTING_S_MAX))
+        await self.start(context, injection)
+        await super().stop(context, injection)
 
 
 # SIGSTOP and SIGCONT: the process freezes, and resumes unaware that time has passed.
 
 
-class Pause(Toggle):
+class Pause(ToggleFault):
     """Pauses a minority."""
 
     name = "pause"
     title = "SIGSTOP for a minority of the nodes, SIGCONT after a while"
-    held_s = HELD_LONG_S
-    sign = Sign.NODES
+    duration_s = LONG_DURATION_S
+    effect_scope = EffectScope.NODES
 
-    async def start(self, field: Field, struck: Struck) -> None:
-        stopped = [victim for victim in struck.nodes if await field.blocking(field.cluster.pause, victim)]
+    async def start(self, context: FaultContext, injection: Injection) -> None:
+        stopped = [target for target in injection.nodes if await context.in_thread(context.cluster.pause, target)]
         if stopped:
-            struck.effects.append(f"stopped: {', '.join(stopped)}")
+            injection.effects.append(f"stopped: {', '.join(stopped)}")
 
-    async def stop(self, field: Field, struck: Struck) -> None:
-        for victim in struck.nodes:
-            await field.blocking(field.cluster.resume, victim)
+    async def stop(self, context: FaultContext, injection: Injection) -> None:
+        for target in injection.nodes:
+            await context.in_thread(context.cluster.resume, target)
 
 
-class PauseLeader(AtLeader, Pause):
+class PauseLeader(LeaderFault, Pause):
     """Pauses the leader, which resumes believing that it still leads."""
 
     name = "pause-leader"
@@ -95,88 +104,88 @@ class PauseLeader(AtLeader, Pause):
 # A rolling restart: one node after the other is stopped gracefully, and started again.
 
 
-class Rolling(Fault):
+class RollingRestart(Fault):
     """Restarts every node in random order. The fault ends when the last restart does."""
 
     name = "rolling"
     title = "SIGTERM and a new start for every node, one after the other"
-    needs = frozenset({Need.PROCESSES})
+    needs = frozenset({Requirement.PROCESSES})
 
     @asynccontextmanager
-    async def strike(self, field: Field) -> AsyncIterator[Struck]:
-        order = field.rng.sample(field.names, len(field.names))
-        yield Struck(order, held_s=0.0)
+    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
+        order = context.rng.sample(context.names, len(context.names))
+        yield Injection(order, duration_s=0.0)
         for name in order:
-            await field.blocking(field.cluster.restart, name, READY_S_MAX)
+            await context.in_thread(context.cluster.restart, name, READY_S_MAX)
 
 
 # Leadership transfer on request: the only fault that leaves the processes alone.
 
 _TRANSFER_S_MAX: Final = 20.0
-_TRANSFER_ONCE_S_MAX: Final = 3.0
+_TRANSFER_ATTEMPT_S_MAX: Final = 3.0
 
 
-class Transfer(Fault):
+class TransferLeadership(Fault):
     """Transfers leadership to a random other node. A transfer that times out, as on a busy machine, is retried."""
 
     name = "transfer"
     title = "leadership is handed to another node"
 
     @asynccontextmanager
-    async def strike(self, field: Field) -> AsyncIterator[Struck]:
-        leader = await field.leader()
-        target = field.rng.choice([name for name in field.names if name != leader])
-        struck = Struck([target], held_s=0.0)
-        yield struck
+    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
+        leader = await context.leader()
+        target = context.rng.choice([name for name in context.names if name != leader])
+        injection = Injection([target], duration_s=0.0)
+        yield injection
         deadline = time.monotonic() + _TRANSFER_S_MAX
         async with AsyncClient(
-            field.cluster.topology.endpoints, timeout_s=_TRANSFER_ONCE_S_MAX, tls=field.cluster.tls
+            context.cluster.topology.endpoints, timeout_s=_TRANSFER_ATTEMPT_S_MAX, tls=context.cluster.tls
         ) as client:
-            while not struck.effects and time.monotonic() < deadline:
+            while not injection.effects and time.monotonic() < deadline:
                 try:
                     view = await client.transfer_leader(target)
-                    struck.effects.append(f"{view.leader} leads")
+                    injection.effects.append(f"{view.leader} leads")
                 except (KvError, LocalError) as error:
-                    field.progress(f"{target} does not lead yet: {error}")
+                    context.progress(f"{target} does not lead yet: {error}")
 
 
 # A minority runs out of file descriptors, so it can open no connections or files. Uses `kvjepsen.programs.fault_agent`.
 
-_LEFT: Final = 2
-_TRIES: Final = 6
-_ANSWER_S_MAX: Final = 0.5
+_FREE_DESCRIPTORS: Final = 2
+_PROBE_CONNECTIONS: Final = 6
+_RESPONSE_S_MAX: Final = 0.5
 
 
-class Descriptors(Toggle):
+class ExhaustDescriptors(ToggleFault):
     """Leaves each victim only two free file descriptors."""
 
     name = "descriptors"
     title = "some nodes can open no more files or connections"
-    needs = frozenset({Need.PROCESSES, Need.ORDERS})
-    sign = Sign.NODES
+    needs = frozenset({Requirement.PROCESSES, Requirement.FAULT_AGENT})
+    effect_scope = EffectScope.NODES
 
-    async def start(self, field: Field, struck: Struck) -> None:
-        await field.order(struck.nodes, descriptors=_LEFT)
+    async def start(self, context: FaultContext, injection: Injection) -> None:
+        await context.send_command(injection.nodes, descriptors=_FREE_DESCRIPTORS)
         unanswered = 0
-        for name in struck.nodes:
-            unanswered += await _knock(field.cluster.topology.node(name).http_port)
+        for name in injection.nodes:
+            unanswered += await _count_unserved_connections(context.cluster.topology.node(name).http_port)
         if unanswered:
-            struck.effects.append(f"{unanswered} new connections were not served")
+            injection.effects.append(f"{unanswered} new connections were not served")
 
-    async def stop(self, field: Field, struck: Struck) -> None:
-        await field.order(struck.nodes, descriptors=None)
+    async def stop(self, context: FaultContext, injection: Injection) -> None:
+        await context.send_command(injection.nodes, descriptors=None)
 
 
-async def _knock(port: int) -> int:
-    """Open `_TRIES` new connections, and return how many get no response."""
+async def _count_unserved_connections(port: int) -> int:
+    """Open `_PROBE_CONNECTIONS` new connections, and return how many get no response."""
     opened: list[Connection] = []
     unanswered = 0
     try:
-        for _ in range(_TRIES):
+        for _ in range(_PROBE_CONNECTIONS):
             try:
                 connection = await Connection.open(port)
                 opened.append(connection)
-                await asyncio.wait_for(connection.request("GET", "/livez"), _ANSWER_S_MAX)
+                await asyncio.wait_for(connection.request("GET", "/livez"), _RESPONSE_S_MAX)
             except (OSError, EOFError, TimeoutError):
                 unanswered += 1
     finally:

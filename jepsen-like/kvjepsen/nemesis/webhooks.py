@@ -11,26 +11,26 @@ from typing import Final
 
 from kvcluster.proxies import Link
 from kvcluster.topology import HOST, free_ports
-from kvjepsen.nemesis.fault import HELD_LONG_S, Fault, Field, Struck
+from kvjepsen.nemesis.fault import LONG_DURATION_S, Fault, FaultContext, Injection
 from kvjepsen.programs import receiver
 from kvjepsen.programs.receiver import Receiver
 
-_AGENT: Final = f'[agent]\nname = "webhooks"\naddress = "{HOST}"\nlisten = "{HOST}:0"\nevents = true\n'
-_CONFIG: Final = "agent.toml"
-_DELIVERIES: Final = "came.jsonl"
-_ANSWER_S_MAX: Final = 0.3
+_AGENT_CONFIG: Final = f'[agent]\nname = "webhooks"\naddress = "{HOST}"\nlisten = "{HOST}:0"\nevents = true\n'
+_CONFIG_FILE: Final = "agent.toml"
+_DELIVERIES_FILE: Final = "came.jsonl"
+_RESPONSE_S_MAX: Final = 0.3
 
 # After the leading agent is killed, nothing is sent until its lease expires. So most faults hit the receiver.
-_AGENT_SHARE: Final = 0.15
+_KILL_AGENT_PROBABILITY: Final = 0.15
 
 
-class Webhook(Fault):
+class WebhookFault(Fault):
     """Runs an agent and a receiver for the whole run, with the receiver behind a link proxy."""
 
     name = "webhook"
     title = "the receiver of webhooks is killed, stopped or cut off, or the agent that sends to it is killed"
     nodes_min = 1
-    held_s = HELD_LONG_S
+    duration_s = LONG_DURATION_S
     workload = "events"
     _home: Path
     _port: int
@@ -39,15 +39,15 @@ class Webhook(Fault):
     _agent: "subprocess.Popen[bytes]"
 
     @asynccontextmanager
-    async def prepared(self, field: Field) -> AsyncIterator[None]:
-        home = field.cluster.topology.directory.parent / "webhooks"
+    async def prepare(self, context: FaultContext) -> AsyncIterator[None]:
+        home = context.cluster.topology.directory.parent / "webhooks"
         home.mkdir()
-        (home / _CONFIG).write_text(_AGENT)
+        (home / _CONFIG_FILE).write_text(_AGENT_CONFIG)
         self._home, (self._port,) = home, free_ports(1)
         self._link = Link((HOST, 0), (HOST, self._port))
         await self._link.start()
-        self._receiver, self._agent = self._start_receiver(), self._start_agent(field)
-        field.receiver = Receiver(f"http://{HOST}:{self._link.port}", home / _DELIVERIES)
+        self._receiver, self._agent = self._start_receiver(), self._start_agent(context)
+        context.receiver = Receiver(f"http://{HOST}:{self._link.port}", home / _DELIVERIES_FILE)
         try:
             yield
         finally:
@@ -56,44 +56,44 @@ class Webhook(Fault):
             await self._link.close()
 
     def _start_receiver(self) -> "subprocess.Popen[bytes]":
-        command = [sys.executable, "-m", receiver.PROGRAM, str(self._port), str(self._home / _DELIVERIES)]
+        command = [sys.executable, "-m", receiver.PROGRAM, str(self._port), str(self._home / _DELIVERIES_FILE)]
         with (self._home / "receiver.log").open("ab") as log:
             return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
 
-    def _start_agent(self, field: Field) -> "subprocess.Popen[bytes]":
-        return field.cluster.spawn(["agent", "--config", _CONFIG], self._home)
+    def _start_agent(self, context: FaultContext) -> "subprocess.Popen[bytes]":
+        return context.cluster.spawn(["agent", "--config", _CONFIG_FILE], self._home)
 
     @asynccontextmanager
-    async def strike(self, field: Field) -> AsyncIterator[Struck]:
-        if field.rng.random() < _AGENT_SHARE:
+    async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
+        if context.rng.random() < _KILL_AGENT_PROBABILITY:
             await _kill(self._agent)
             try:
-                yield Struck([], "the agent is killed", [f"process {self._agent.pid} of the agent has ended"])
+                yield Injection([], "the agent is killed", [f"process {self._agent.pid} of the agent has ended"])
             finally:
-                self._agent = self._start_agent(field)
+                self._agent = self._start_agent(context)
             return
-        method = field.rng.choice(("killed", "stopped", "cut off"))
-        struck = Struck([], f"the receiver is {method}")
+        method = context.rng.choice(("killed", "stopped", "cut off"))
+        injection = Injection([], f"the receiver is {method}")
         try:
             if method == "killed":
                 await _kill(self._receiver)
             elif method == "stopped":
                 self._receiver.send_signal(signal.SIGSTOP)
             else:
-                field.rng.choice((self._link.reset, self._link.stall))()
-            if not await self._answers():
-                struck.effects.append("the receiver did not answer")
-            yield struck
+                context.rng.choice((self._link.reset, self._link.stall))()
+            if not await self._receiver_responds():
+                injection.effects.append("the receiver did not answer")
+            yield injection
         finally:
             self._link.heal()
             self._receiver.send_signal(signal.SIGCONT)
             if method == "killed":
                 self._receiver = self._start_receiver()
 
-    async def _answers(self) -> bool:
+    async def _receiver_responds(self) -> bool:
         """Whether the receiver answers anything at all."""
         try:
-            async with asyncio.timeout(_ANSWER_S_MAX):
+            async with asyncio.timeout(_RESPONSE_S_MAX):
                 reader, writer = await asyncio.open_connection(HOST, self._link.port)
                 try:
                     writer.write(b"GET / HTTP/1.0\r\n\r\n")

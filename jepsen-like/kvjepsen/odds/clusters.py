@@ -15,27 +15,27 @@ from typing import Any, Final, NamedTuple, Protocol
 from kvcluster import lifecycle
 from kvcluster.supervisor import NO_ENV, PROGRAM, Cluster
 from kvjepsen.failover import Failover
-from kvjepsen.nemesis.fault import Field, Struck, Toggle
+from kvjepsen.nemesis.fault import FaultContext, Injection, ToggleFault
 from kvjepsen.nemesis.network import Isolate
 from kvjepsen.nemesis.processes import Kill, Pause
-from kvjepsen.odds.plan import LEVELS, Change, Down, Fault, Lives, Trial, draw, outages
+from kvjepsen.odds.plan import LEVELS, FailureModel, Fault, NodeChange, Outage, Trial, draw_schedule, find_outages
 from kvjepsen.odds.trials import (
+    CONNECTION_REFUSED,
     HEALTHY_S_MAX,
-    NOBODY_LISTENS,
     Attempt,
-    Ground,
     Health,
-    NoAnswer,
+    NoResponse,
     Observation,
     Results,
-    Written,
-    carry_out,
-    health,
-    healthy,
-    verify,
-    write,
+    TrialCluster,
+    WriteOutcome,
+    assess_health,
+    run_trial,
+    verify_writes,
+    wait_healthy,
+    write_with_retries,
 )
-from kvjepsen.run.observer import Answer, Connection, in_thread
+from kvjepsen.run.observer import Connection, HttpResponse, in_thread
 from kvstore import availability
 from kvstore.availability import nearest_rank_percentile
 from kvstore.client.results import parse_cluster
@@ -55,56 +55,56 @@ def election_settings() -> dict[str, str]:
     return {each.env: str(each.default) for each in SETTINGS if each.name.startswith("election_ms_")}
 
 
-_TOGGLES: Final[dict[Fault, Toggle]] = {"kill": Kill(), "pause": Pause(), "isolate": Isolate()}
+_FAULTS_BY_NAME: Final[dict[Fault, ToggleFault]] = {"kill": Kill(), "pause": Pause(), "isolate": Isolate()}
 
 
-class Live:
+class RealCluster:
     """A real cluster for trials. Isolating nodes needs link proxies, unless the cluster has only one node."""
 
     def __init__(self, cluster: Cluster, fault: Fault, election_ms_max: int) -> None:
         self.cluster = cluster
         self.fault = fault
         self.election_ms_max = election_ms_max
-        self._field = Field(cluster, random.Random(0))
+        self._context = FaultContext(cluster, random.Random(0))
 
-    async def carry_out(self, trial: Trial) -> Observation:
+    async def run_trial(self, trial: Trial) -> Observation:
         """Run one trial. Raises LocalError if the cluster is unhealthy before or after it."""
-        return await carry_out(self, trial, self.fault, self.election_ms_max)
+        return await run_trial(self, trial, self.fault, self.election_ms_max)
 
     @property
     def names(self) -> Sequence[str]:
         return self.cluster.topology.names
 
     async def health(self) -> Health:
-        return health(await asyncio.gather(*(self._view(name) for name in self.names)))
+        return assess_health(await asyncio.gather(*(self._view(name) for name in self.names)))
 
     async def _view(self, name: str) -> ClusterView | None:
         try:
-            answer = await self._request(name, "GET", "/v1/cluster", _REQUEST_S)
-        except NoAnswer:
+            response = await self._request(name, "GET", "/v1/cluster", _REQUEST_S)
+        except NoResponse:
             return None
-        return parse_cluster(answer.json()) if answer.status == 200 else None
+        return parse_cluster(response.json()) if response.status == 200 else None
 
     async def transfer(self, leader: str, to: str) -> None:
         try:
             await self._request(leader, "POST", "/v1/cluster/leader", _REQUEST_S, json.dumps({"name": to}).encode())
-        except NoAnswer:
+        except NoResponse:
             return  # the leader is queried next anyway
 
     async def fail(self, failed: Sequence[str], fault: Fault) -> None:
-        if self._concerns(failed, fault):
-            await _TOGGLES[fault].start(self._field, Struck(list(failed)))
+        if self._has_effect(failed, fault):
+            await _FAULTS_BY_NAME[fault].start(self._context, Injection(list(failed)))
 
     async def restore(self, failed: Sequence[str], fault: Fault) -> None:
-        if self._concerns(failed, fault):
-            await _TOGGLES[fault].stop(self._field, Struck(list(failed)))
+        if self._has_effect(failed, fault):
+            await _FAULTS_BY_NAME[fault].stop(self._context, Injection(list(failed)))
             await in_thread(self.cluster.wait_ready, failed, HEALTHY_S_MAX)
 
-    def _concerns(self, failed: Sequence[str], fault: Fault) -> bool:
+    def _has_effect(self, failed: Sequence[str], fault: Fault) -> bool:
         """Whether there is anything to inject. The only node of a cluster cannot be isolated."""
         return bool(failed) and (fault != "isolate" or len(self.names) > 1)
 
-    async def revive(self, name: str) -> None:
+    async def restart(self, name: str) -> None:
         """Start `name` again, without waiting until it serves."""
         await in_thread(self.cluster.start, name)
 
@@ -114,24 +114,24 @@ class Live:
         try:
             async with asyncio.timeout(left_s):
                 connection = await Connection.open(self.cluster.topology.node(name).http_port)
-                return _judged(await connection.request("PUT", target, value, {"Idempotency-Key": key}))
+                return _to_attempt(await connection.request("PUT", target, value, {"Idempotency-Key": key}))
         except (OSError, EOFError, TimeoutError):
             # Without a connection nothing was sent; with one, the outcome is unknown.
-            return Attempt("refused", NOBODY_LISTENS) if connection is None else Attempt("unknown", "silent")
+            return Attempt("refused", CONNECTION_REFUSED) if connection is None else Attempt("unknown", "silent")
         finally:
             if connection is not None:
                 connection.close()
 
     async def read(self, name: str, key: str) -> bytes | None:
-        answer = await self._request(name, "GET", f"/v1/kv/{key}?level=quorum", _READ_S)
-        if answer.status == 404:
+        response = await self._request(name, "GET", f"/v1/kv/{key}?level=quorum", _READ_S)
+        if response.status == 404:
             return None
-        return base64.b64decode(_wanted(answer).json()["value_base64"])
+        return base64.b64decode(_require_ok(response).json()["value_base64"])
 
     async def receipt(self, name: str, receipt: str) -> str:
-        return str(_wanted(await self._request(name, "GET", f"/v1/receipts/{receipt}", _READ_S)).json()["state"])
+        return str(_require_ok(await self._request(name, "GET", f"/v1/receipts/{receipt}", _READ_S)).json()["state"])
 
-    async def _request(self, name: str, method: str, target: str, timeout_s: float, body: bytes = b"") -> Answer:
+    async def _request(self, name: str, method: str, target: str, timeout_s: float, body: bytes = b"") -> HttpResponse:
         try:
             async with asyncio.timeout(timeout_s):
                 connection = await Connection.open(self.cluster.topology.node(name).http_port)
@@ -140,24 +140,24 @@ class Live:
                 finally:
                     connection.close()
         except (OSError, EOFError, TimeoutError) as error:
-            raise NoAnswer(f"{name} does not answer {method} {target}: {error!r}") from error
+            raise NoResponse(f"{name} does not answer {method} {target}: {error!r}") from error
 
 
-def _wanted(answer: Answer) -> Answer:
-    if answer.status != 200:
-        raise NoAnswer(f"status {answer.status}: {answer.body[:200]!r}")
-    return answer
+def _require_ok(response: HttpResponse) -> HttpResponse:
+    if response.status != 200:
+        raise NoResponse(f"status {response.status}: {response.body[:200]!r}")
+    return response
 
 
-def _judged(answer: Answer) -> Attempt:
-    if answer.status in (200, 202):
-        return Attempt("acknowledged", receipt=answer.json()["receipt"])
+def _to_attempt(response: HttpResponse) -> Attempt:
+    if response.status in (200, 202):
+        return Attempt("acknowledged", receipt=response.json()["receipt"])
     try:
-        problem = answer.json()
+        problem = response.json()
         refused = problem["outcome"] == "not_applied"
         return Attempt("refused" if refused else "unknown", str(problem["code"]))
     except (ValueError, KeyError, TypeError):
-        return Attempt("unknown", f"status {answer.status}")
+        return Attempt("unknown", f"status {response.status}")
 
 
 # Nodes fail and recover over time in one cluster, while clients write continuously at every level.
@@ -174,28 +174,28 @@ def _judged(answer: Answer) -> Attempt:
 # reads verify that acknowledged writes are present and rejected writes are absent.
 
 FAULT: Final[Fault] = "kill"
-LOSS_S_MAX: Final = 10.0
+FAILOVER_LOSS_S_MAX: Final = 10.0
 _VERIFIED_AT_A_TIME: Final = 8
 
 
-class Probing(NamedTuple):
+class ProbeSettings(NamedTuple):
     """The interval between probes at each level, their deadline, and the wait before the next node is tried too."""
 
     every_s: float
     deadline_s: float
-    patience_s: float
+    next_node_after_s: float
 
 
 # A late response counts as lost, so delays on a busy machine count as failover loss, even at level ONE, which has no
 # failover. Virtual time has no such delays.
-REAL: Final = Probing(0.2, 0.25, 0.05)
-SIMULATED: Final = Probing(1.0, 0.1, 0.02)
+REAL_PROBES: Final = ProbeSettings(0.2, 0.25, 0.05)
+SIMULATED_PROBES: Final = ProbeSettings(1.0, 0.1, 0.02)
 
 
-class Mortal(Ground, Protocol):
+class RestartableCluster(TrialCluster, Protocol):
     """A cluster whose nodes can be restarted individually."""
 
-    async def revive(self, name: str) -> None:
+    async def restart(self, name: str) -> None:
         """Start `name`, without waiting until it serves."""
         ...
 
@@ -205,7 +205,7 @@ class Probe(NamedTuple):
 
     since_s: float
     until_s: float
-    written: Written
+    written: WriteOutcome
 
     @property
     def served(self) -> bool:
@@ -213,32 +213,37 @@ class Probe(NamedTuple):
         return self.written.outcome == "acknowledged"
 
 
-class Lived(NamedTuple):
-    """The record of a run with failures over time. `wrong` has one line per violation."""
+class OverTimeRecord(NamedTuple):
+    """The record of a run with failures over time. `violations` has one line per violation."""
 
-    lives: Lives
-    probing: Probing
-    changes: list[Change]
+    failure_model: FailureModel
+    probe_settings: ProbeSettings
+    changes: list[NodeChange]
     probes: dict[str, list[Probe]]
-    wrong: list[str]
+    violations: list[str]
 
 
-async def live_through(ground: Mortal, lives: Lives, probing: Probing) -> Lived:
-    """Fail and repair nodes as `lives` specifies while probing every level, then verify the writes.
+async def run_over_time(
+    cluster: RestartableCluster, failure_model: FailureModel, probe_settings: ProbeSettings
+) -> OverTimeRecord:
+    """Fail and repair nodes as `failure_model` specifies while probing every level, then verify the writes.
 
     Raises LocalError if the cluster is unhealthy at the start or does not recover at the end.
     """
-    await healthy(ground)
+    await wait_healthy(cluster)
     loop = asyncio.get_running_loop()
     begun = loop.time()
-    changes: list[Change] = []
+    changes: list[NodeChange] = []
     probes: dict[str, list[Probe]] = {level: [] for level in LEVELS}
-    tasks = [loop.create_task(_change(ground, draw(lives), changes, begun))]
-    for place, level in enumerate(LEVELS):
+    tasks = [loop.create_task(_apply_changes(cluster, draw_schedule(failure_model), changes, begun))]
+    for position, level in enumerate(LEVELS):
         # Stagger the levels within the interval, so that their probes do not queue behind each other.
-        first = place / len(LEVELS)
-        ats = [probing.every_s * (number + first) for number in range(int(lives.seconds / probing.every_s))]
-        tasks.append(loop.create_task(_probe(ground, level, ats, probing, probes[level], begun)))
+        first = position / len(LEVELS)
+        start_times = [
+            probe_settings.every_s * (number + first)
+            for number in range(int(failure_model.seconds / probe_settings.every_s))
+        ]
+        tasks.append(loop.create_task(_probe_level(cluster, level, start_times, probe_settings, probes[level], begun)))
     try:
         await asyncio.gather(*tasks)
     finally:
@@ -246,81 +251,98 @@ async def live_through(ground: Mortal, lives: Lives, probing: Probing) -> Lived:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
     for name in sorted({change.node for change in changes if _is_down(change.node, changes)}):
-        await ground.revive(name)
-    await healthy(ground)
-    return Lived(lives, probing, changes, probes, await _verify(ground, probes))
+        await cluster.restart(name)
+    await wait_healthy(cluster)
+    return OverTimeRecord(failure_model, probe_settings, changes, probes, await _verify_probes(cluster, probes))
 
 
-async def _change(ground: Mortal, schedule: Sequence[Change], done: list[Change], begun: float) -> None:
+async def _apply_changes(
+    cluster: RestartableCluster, schedule: Sequence[NodeChange], done: list[NodeChange], begun: float
+) -> None:
     loop = asyncio.get_running_loop()
     for change in schedule:
         await asyncio.sleep(begun + change.at_s - loop.time())
         if change.up:
             done.append(change._replace(at_s=loop.time() - begun))
-            await ground.revive(change.node)
+            await cluster.restart(change.node)
         else:
-            await ground.fail([change.node], FAULT)
+            await cluster.fail([change.node], FAULT)
             done.append(change._replace(at_s=loop.time() - begun))
 
 
-def _is_down(name: str, changes: Sequence[Change]) -> bool:
+def _is_down(name: str, changes: Sequence[NodeChange]) -> bool:
     return not [change.up for change in changes if change.node == name][-1]
 
 
-async def _probe(
-    ground: Mortal, level: str, ats: Sequence[float], probing: Probing, probes: list[Probe], begun: float
+async def _probe_level(
+    cluster: RestartableCluster,
+    level: str,
+    start_times: Sequence[float],
+    probe_settings: ProbeSettings,
+    probes: list[Probe],
+    begun: float,
 ) -> None:
     loop = asyncio.get_running_loop()
-    every, n = list(ground.names), len(ground.names)
+    every, n = list(cluster.names), len(cluster.names)
 
-    async def one(number: int) -> None:
+    async def send_probe(number: int) -> None:
         order = every[number % n :] + every[: number % n]
         since = loop.time()
-        written = await write(ground.attempt, order, level, f"lives/{number}", probing.deadline_s, probing.patience_s)
+        written = await write_with_retries(
+            cluster.attempt,
+            order,
+            level,
+            f"lives/{number}",
+            probe_settings.deadline_s,
+            probe_settings.next_node_after_s,
+        )
         probes.append(Probe(since - begun, loop.time() - begun, written))
 
     async with asyncio.TaskGroup() as tasks:
-        for number, at_s in enumerate(ats):
+        for number, at_s in enumerate(start_times):
             await asyncio.sleep(begun + at_s - loop.time())
-            tasks.create_task(one(number))
+            tasks.create_task(send_probe(number))
     probes.sort()
 
 
-async def _verify(ground: Mortal, probes: dict[str, list[Probe]]) -> list[str]:
+async def _verify_probes(cluster: RestartableCluster, probes: dict[str, list[Probe]]) -> list[str]:
     # Receipts are not queried: they are kept for a bounded number of writes only.
     waiting = [{level: each.written._replace(receipt=None)} for level in LEVELS for each in probes[level]]
     violations: list[str] = []
 
-    async def some() -> None:
+    async def verify_next() -> None:
         while waiting:
-            violations.extend(await verify(ground, waiting.pop()))
+            violations.extend(await verify_writes(cluster, waiting.pop()))
 
-    await asyncio.gather(*(some() for _ in range(_VERIFIED_AT_A_TIME)))
+    await asyncio.gather(*(verify_next() for _ in range(_VERIFIED_AT_A_TIME)))
     return sorted(violations)
 
 
 # --- Results ---
 
 
-def judged(lived: Lived) -> dict[str, Any]:
+def evaluate_over_time(record: OverTimeRecord) -> dict[str, Any]:
     """Return one element of `over_time` in odds.json. Shares are shares of time, as sampled by the probes.
 
     A level that never had enough nodes is `untried`: the run was too short to test it.
     """
-    lives = lived.lives
-    levels = {level: _level(lived, level) for level in LEVELS}
-    untried = [level for level, found in levels.items() if not found["up"]]
-    violations = [*lived.wrong, *(line for level, found in levels.items() for line in _wrong(level, found))]
+    failure_model = record.failure_model
+    levels = {level: _evaluate_level(record, level) for level in LEVELS}
+    untried = [level for level, result in levels.items() if not result["up"]]
+    violations = [
+        *record.violations,
+        *(line for level, result in levels.items() for line in _level_violations(level, result)),
+    ]
     return {
-        "n": lives.n,
-        "mttf_s": lives.mttf_s,
-        "mttr_s": lives.mttr_s,
-        "p": lives.p,
-        "seconds": lives.seconds,
-        "seed": lives.seed,
-        "probe_s": lived.probing.every_s,
-        "deadline_s": lived.probing.deadline_s,
-        "failures": sum(not change.up for change in lived.changes),
+        "n": failure_model.n,
+        "mttf_s": failure_model.mttf_s,
+        "mttr_s": failure_model.mttr_s,
+        "p": failure_model.p,
+        "seconds": failure_model.seconds,
+        "seed": failure_model.seed,
+        "probe_s": record.probe_settings.every_s,
+        "deadline_s": record.probe_settings.deadline_s,
+        "failures": sum(not change.up for change in record.changes),
         "levels": levels,
         "wrong": violations,
         "untried": untried,
@@ -328,22 +350,22 @@ def judged(lived: Lived) -> dict[str, Any]:
     }
 
 
-def _level(lived: Lived, level: str) -> dict[str, Any]:
-    lives, probes = lived.lives, lived.probes[level]
-    expected = availability.outages(level, lives.n, lives.mttf_s, lives.mttr_s)
-    down = outages(lived.changes, level, lives.n, lives.seconds)
+def _evaluate_level(record: OverTimeRecord, level: str) -> dict[str, Any]:
+    failure_model, probes = record.failure_model, record.probes[level]
+    expected = availability.outages(level, failure_model.n, failure_model.mttf_s, failure_model.mttr_s)
+    down = find_outages(record.changes, level, failure_model.n, failure_model.seconds)
     down_s = sum(each.until_s - each.since_s for each in down)
     began = sum(each.since_s > 0 for each in down)
-    up = [probe for probe in probes if not any(_meet(probe, each) for each in down)]
-    inside = [probe for probe in probes if any(_within(probe, each) for each in down)]
+    up = [probe for probe in probes if not any(_overlaps(probe, each) for each in down)]
+    inside = [probe for probe in probes if any(_is_within(probe, each) for each in down)]
     return {
         "formula": {
             "unavailability": expected.unavailability,
-            "outages": expected.per_second * lives.seconds,
+            "outages": expected.per_second * failure_model.seconds,
             "mean_s": expected.mean_s,
         },
         "structural": {
-            "unavailability": down_s / lives.seconds,
+            "unavailability": down_s / failure_model.seconds,
             "outages": began,
             # Downtime per outage that began during the run, so that frequency times duration is the downtime.
             "mean_s": down_s / began if began else None,
@@ -355,28 +377,28 @@ def _level(lived: Lived, level: str) -> dict[str, Any]:
         "between": len(probes) - len(up) - len(inside),
         "served_while_down": sum(probe.served for probe in inside),
         "failover_loss": sum(not probe.served for probe in up) / max(len(probes), 1),
-        "longest_loss_s": _longest_s(up, probes, lived.probing.every_s),
+        "longest_loss_s": _longest_loss_s(up, probes, record.probe_settings.every_s),
     }  # fmt: skip
 
 
-def _wrong(level: str, found: dict[str, Any]) -> list[str]:
+def _level_violations(level: str, result: dict[str, Any]) -> list[str]:
     lines = []
-    if found["served_while_down"]:
-        lines.append(f"{level}: {found['served_while_down']} writes were acknowledged while too few nodes were alive")
-    if found["longest_loss_s"] > LOSS_S_MAX:
-        lines.append(f"{level}: not served for {found['longest_loss_s']:.1f} s on end, though enough nodes were alive")
+    if result["served_while_down"]:
+        lines.append(f"{level}: {result['served_while_down']} writes were acknowledged while too few nodes were alive")
+    if result["longest_loss_s"] > FAILOVER_LOSS_S_MAX:
+        lines.append(f"{level}: not served for {result['longest_loss_s']:.1f} s on end, though enough nodes were alive")
     return lines
 
 
-def _meet(probe: Probe, down: Down) -> bool:
+def _overlaps(probe: Probe, down: Outage) -> bool:
     return probe.since_s < down.until_s and down.since_s < probe.until_s
 
 
-def _within(probe: Probe, down: Down) -> bool:
+def _is_within(probe: Probe, down: Outage) -> bool:
     return down.since_s <= probe.since_s and probe.until_s <= down.until_s
 
 
-def _longest_s(up: Sequence[Probe], probes: Sequence[Probe], probe_s: float) -> float:
+def _longest_loss_s(up: Sequence[Probe], probes: Sequence[Probe], probe_s: float) -> float:
     """Return the duration of the longest streak of probes that failed although enough nodes were alive."""
     lost = {probe.since_s for probe in up if not probe.served}
     longest = run = 0
@@ -388,12 +410,12 @@ def _longest_s(up: Sequence[Probe], probes: Sequence[Probe], probe_s: float) -> 
 
 # Real clusters in temporary directories. Each is stopped and deleted afterwards, or kept with its logs if it failed.
 
-LiveBenches = Callable[[int], AbstractAsyncContextManager[Live]]
+RealClusterFactory = Callable[[int], AbstractAsyncContextManager[RealCluster]]
 
 
-def live_benches(
+def real_cluster_factory(
     fault: Fault, progress: Callable[[str], None], program: str = PROGRAM, more_env: Mapping[str, str] = NO_ENV
-) -> LiveBenches:
+) -> RealClusterFactory:
     """Return a factory of n-node clusters.
 
     For `program`, see kvcluster.supervisor.Cluster; `more_env` goes to the nodes.
@@ -401,14 +423,14 @@ def live_benches(
     env = {**election_settings(), **more_env}
 
     @asynccontextmanager
-    async def bench(n: int) -> AsyncIterator[Live]:
+    async def real_cluster(n: int) -> AsyncIterator[RealCluster]:
         directory = Path(tempfile.mkdtemp(prefix=f"kv-odds-{n}-"))
         keep_logs = False
         try:
             cluster = await in_thread(
                 lifecycle.bring_up, directory, n, env=env, proxy=fault == "isolate" and n > 1, program=program
             )
-            yield Live(cluster, fault, int(env["KV_ELECTION_MS_MAX"]))
+            yield RealCluster(cluster, fault, int(env["KV_ELECTION_MS_MAX"]))
         except LocalError:
             keep_logs = True
             progress(f"data and logs of the cluster that broke are kept in {directory}")
@@ -416,16 +438,18 @@ def live_benches(
         finally:
             await in_thread(lifecycle.end, directory, keep=keep_logs)
 
-    return bench
+    return real_cluster
 
 
-async def live_over_time(lives: Lives, progress: Callable[[str], None], probing: Probing = REAL) -> Lived | str:
+async def run_over_time_on_real_cluster(
+    failure_model: FailureModel, progress: Callable[[str], None], probe_settings: ProbeSettings = REAL_PROBES
+) -> OverTimeRecord | str:
     """Run failures over time on a real cluster. Return the record, or an error line if the cluster did not recover."""
     try:
-        async with live_benches("kill", progress)(lives.n) as ground:
-            return await live_through(ground, lives, probing)
+        async with real_cluster_factory("kill", progress)(failure_model.n) as cluster:
+            return await run_over_time(cluster, failure_model, probe_settings)
     except LocalError as error:
-        return f"over time, n{lives.n}: {error}"
+        return f"over time, n{failure_model.n}: {error}"
 
 
 # Failover time: how long writes are unavailable after the leader is killed; see kvjepsen/failover.py.
@@ -436,16 +460,21 @@ WRITERS: Final = 2
 ATTEMPT_S: Final = 0.1
 
 
-async def measure(
-    results: Results, benches: LiveBenches, n: int, rounds: int, budget_s: float, progress: Callable[[str], None]
+async def measure_failover(
+    results: Results,
+    open_cluster: RealClusterFactory,
+    n: int,
+    rounds: int,
+    budget_s: float,
+    progress: Callable[[str], None],
 ) -> None:
     """Kill the leader of a cluster of n until `results` has `rounds` gaps, or the budget is used up."""
     until = time.monotonic() + budget_s
     if len(results.failovers_s) >= rounds or budget_s <= 0:
         return
     try:
-        async with benches(n) as bench:
-            measured = Failover(bench.cluster, WRITERS, ATTEMPT_S, progress)
+        async with open_cluster(n) as real_cluster:
+            measured = Failover(real_cluster.cluster, WRITERS, ATTEMPT_S, progress)
             # One round at a time, so that the budget never interrupts a restart.
             while len(results.failovers_s) < rounds and time.monotonic() < until:
                 await measured.run(1, 0)
@@ -454,7 +483,7 @@ async def measure(
         results.add_problem(f"failover of {n} nodes: {error}")
 
 
-def summary(gaps_s: Sequence[float]) -> dict[str, Any] | None:
+def summarize_failover(gaps_s: Sequence[float]) -> dict[str, Any] | None:
     """`failover_s` of odds.json: seconds from SIGKILL to the next acknowledged write; None if nothing was measured."""
     if not gaps_s:
         return None

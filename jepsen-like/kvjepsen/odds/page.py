@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from kvjepsen.odds.plan import LEVELS
-from kvjepsen.odds.verdict import COLUMNS, OVER_TIME_COLUMNS, conclusion, over_time_line, over_time_rows, rows
+from kvjepsen.odds.verdict import COLUMNS, OVER_TIME_COLUMNS, conclusion, over_time_line, over_time_rows, table_rows
 from kvjepsen.report import markup
 from kvjepsen.report import page as report
 from kvjepsen.report.markup import Child, Html, join, number, tag
@@ -20,9 +20,9 @@ from kvstore.availability import documented_survival, level_availability
 WIDTH: Final = 300.0
 HEIGHT: Final = 220.0
 _LEFT, _TOP, _RIGHT, _BOTTOM = 34.0, 10.0, 8.0, 36.0
-_STEPS: Final = [step / 80 for step in range(81)]
+_CURVE_STEPS: Final = [step / 80 for step in range(81)]
 _TICKS: Final = (0.0, 0.25, 0.5, 0.75, 1.0)
-_CAP: Final = 3.0
+_ERROR_BAR_CAP: Final = 3.0
 _COLUMNS: Final = 3
 
 # Shared by the standalone SVG and the page.
@@ -36,15 +36,15 @@ svg text { font: 10px system-ui, sans-serif; fill: #666; } svg .title { font-siz
 """
 
 
-def panel(n: int, level: str, cells: Iterable[dict[str, Any]]) -> Html:
+def render_panel(n: int, level: str, cells: Iterable[dict[str, Any]]) -> Html:
     """Render one panel as an SVG element. `cells` must be those for this n and level."""
     return tag(
-        "svg", drawing(n, level, cells), viewBox=f"0 0 {number(WIDTH)} {number(HEIGHT)}", role="img",
+        "svg", draw_panel(n, level, cells), viewBox=f"0 0 {number(WIDTH)} {number(HEIGHT)}", role="img",
         aria_label=f"n = {n}, {level}: served over the chance that a node is down",
     )  # fmt: skip
 
 
-def picture(document: dict[str, Any]) -> str:
+def render_svg(document: dict[str, Any]) -> str:
     """Render the QUORUM results of odds.json as an SVG file, with titled panels and a legend."""
     cells = [cell for cell in document["cells"] if cell["level"] == "quorum"]
     nodes = sorted({cell["n"] for cell in cells})
@@ -53,7 +53,7 @@ def picture(document: dict[str, Any]) -> str:
         tag(
             "g",
             tag("text", _title(n), x=_LEFT, y=-4.0, class_="title"),
-            drawing(n, "quorum", [cell for cell in cells if cell["n"] == n]),
+            draw_panel(n, "quorum", [cell for cell in cells if cell["n"] == n]),
             transform=f"translate({number(place % _COLUMNS * WIDTH)} {number(above + place // _COLUMNS * row)})",
         )
         for place, n in enumerate(nodes)
@@ -80,8 +80,8 @@ def _title(n: int) -> str:
 
 def _legend(y: float) -> Html:
     marks = [
-        (_line("exact"), "exact: a majority is alive", 170.0),
-        (_line("documented"), "documented: no majority has failed", 210.0),
+        (_legend_line("exact"), "exact: a majority is alive", 170.0),
+        (_legend_line("documented"), "documented: no majority has failed", 210.0),
         (tag("circle", cx=12.0, cy=-3.0, r=3.0, class_="point"), "observed, with 95 % intervals", 0.0),
     ]
     drawn, x = [], _LEFT
@@ -91,30 +91,30 @@ def _legend(y: float) -> Html:
     return join(*drawn)
 
 
-def _line(kind: str) -> Html:
+def _legend_line(kind: str) -> Html:
     return tag("line", x1=0.0, x2=24.0, y1=-3.0, y2=-3.0, class_=kind)
 
 
-def drawing(n: int, level: str, cells: Iterable[dict[str, Any]]) -> Html:
+def draw_panel(n: int, level: str, cells: Iterable[dict[str, Any]]) -> Html:
     """Draw the contents of one panel, WIDTH by HEIGHT."""
     parts: list[Html] = []
-    exact = [(p, level_availability(level, n, p)) for p in _STEPS]
-    claimed = [(p, documented_survival(n, p)) for p in _STEPS] if level == "quorum" else []
-    if n % 2 == 0 and claimed:
-        parts.append(tag("polygon", points=Html(_points([*claimed, *reversed(exact)])), class_="gap"))
+    exact = [(p, level_availability(level, n, p)) for p in _CURVE_STEPS]
+    documented_curve = [(p, documented_survival(n, p)) for p in _CURVE_STEPS] if level == "quorum" else []
+    if n % 2 == 0 and documented_curve:
+        parts.append(tag("polygon", points=Html(_points([*documented_curve, *reversed(exact)])), class_="gap"))
     for tick in _TICKS:
         parts.append(tag("line", x1=_x(0), x2=_x(1), y1=_y(tick), y2=_y(tick), class_="grid"))
         parts.append(tag("text", f"{tick:g}", x=_LEFT - 5, y=_y(tick) + 3, class_="end"))
         parts.append(tag("text", f"{tick:g}", x=_x(tick), y=HEIGHT - 22, class_="middle"))
     parts.append(tag("text", "chance that a node is down", x=_x(0.5), y=HEIGHT - 8, class_="middle"))
     parts.append(tag("polyline", points=Html(_points(exact)), class_="exact"))
-    if claimed:
-        parts.append(tag("polyline", points=Html(_points(claimed)), class_="documented"))
-    parts += [_observed(cell) for cell in cells if cell["observed"] is not None]
+    if documented_curve:
+        parts.append(tag("polyline", points=Html(_points(documented_curve)), class_="documented"))
+    parts += [_draw_observation(cell) for cell in cells if cell["observed"] is not None]
     return join(*parts)
 
 
-def _observed(cell: dict[str, Any]) -> Html:
+def _draw_observation(cell: dict[str, Any]) -> Html:
     x, y = _x(cell["p"]), _y(cell["observed"])
     tooltip = (
         f"p = {cell['p']:g}: observed {cell['observed']:.4f}, exact {cell['exact']:.4f}, {cell['trials']:,} trials"
@@ -122,7 +122,7 @@ def _observed(cell: dict[str, Any]) -> Html:
     interval = None
     if cell["from"] == "drawn":
         low, high = map(_y, cell["ci95"])
-        caps = "".join(f"M{x - _CAP:.1f} {end:.1f}H{x + _CAP:.1f}" for end in (low, high))
+        caps = "".join(f"M{x - _ERROR_BAR_CAP:.1f} {end:.1f}H{x + _ERROR_BAR_CAP:.1f}" for end in (low, high))
         interval = tag("path", d=Html(f"M{x:.1f} {low:.1f}V{high:.1f}{caps}"), class_="interval")
     return tag("g", tag("title", tooltip), interval, tag("circle", cx=x, cy=y, r=2.5, class_="point"))
 
@@ -142,7 +142,7 @@ def _y(value: float) -> float:
 # The HTML page for odds.json, in the style of all reports: verdict, plots, table of cells, failures over time, and
 # subsets. Pure.
 
-_SHOWN_AS: Final[dict[str, RunVerdict]] = {"confirmed": "passed", "refuted": "failed", "incomplete": "vacuous"}
+_BANNER_VERDICTS: Final[dict[str, RunVerdict]] = {"confirmed": "passed", "refuted": "failed", "incomplete": "vacuous"}
 _STYLE: Final = """
 .panels { display: grid; grid-template-columns: repeat(3, 1fr); gap: 8px; }
 @media (max-width: 45em) { .panels { grid-template-columns: 1fr; } }
@@ -153,29 +153,29 @@ td { white-space: nowrap; font-variant-numeric: tabular-nums; }
 """
 
 
-def page(document: dict[str, Any]) -> str:
+def render_page(document: dict[str, Any]) -> str:
     """The page of an odds.json."""
     return report.document(f"The odds: {document['verdict']}", *_body(document), style=_STYLE + STYLE)
 
 
 def _body(document: dict[str, Any]) -> Iterator[Html]:
-    yield from _verdict(document)
+    yield from _verdict_section(document)
     if document["cells"]:
         yield tag("h2", "Served, over the chance that a node is down")
-        yield tag("p", *_keys())
+        yield tag("p", *_legend_entries())
         yield tag("div", *_panels(document["cells"]), class_="panels")
         yield tag("h2", "The same in figures")
         yield tag("p", "WRONG counts single trials in which a level was served though too few nodes were alive, or not "
                        "served though enough were. EXACT may miss one 95 % interval in twenty; it must lie in the "
                        "wider one that is corrected for the number of cells (ci_family in odds.json).")  # fmt: skip
-        yield markup.table(COLUMNS, _marked(rows(document["cells"])))
+        yield markup.table(COLUMNS, _highlight_refuted(table_rows(document["cells"])))
     if document.get("over_time"):
         yield tag("h2", "Nodes that fail and come back by themselves")
         yield tag("p", "What happened, and in brackets what the formulas for the steady state expect. Down, outages "
                        "and their mean length are those of the nodes: too few were alive.")  # fmt: skip
         yield tag("p", "Not served is the share of writes, begun at fixed times, that were not acknowledged; failover "
                        "loss is the part of it for which enough nodes were alive.")  # fmt: skip
-        yield markup.table(OVER_TIME_COLUMNS, _marked(over_time_rows(document["over_time"])))
+        yield markup.table(OVER_TIME_COLUMNS, _highlight_refuted(over_time_rows(document["over_time"])))
         yield tag("ul", *(tag("li", over_time_line(each)) for each in document["over_time"]))
     if document["subsets"]:
         yield tag("h2", "Every subset")
@@ -185,15 +185,15 @@ def _body(document: dict[str, Any]) -> Iterator[Html]:
             of_n = [each for each in document["subsets"] if each["n"] == n]
             wrong = sum(each["predicted"] != each["observed"] for each in of_n)
             title = f"n = {n}: {len(of_n) // len(LEVELS)} trials, {wrong} writes not as predicted"
-            yield tag("details", tag("summary", title), _subsets(of_n), open="" if wrong else None)
+            yield tag("details", tag("summary", title), _subset_table(of_n), open="" if wrong else None)
 
 
-def _verdict(document: dict[str, Any]) -> Iterator[Html]:
+def _verdict_section(document: dict[str, Any]) -> Iterator[Html]:
     where = "simulated clusters" if document["simulated"] else "real clusters"
     versions = ", ".join(f"{name} {value}" for name, value in document["versions"].items())
     done = f"{document['trials']:,} trials on {where}, fault {document['fault']}, seed {document['seed']}"
     found = conclusion(document["verdict"], document["documented_refuted"])
-    yield report.banner(_SHOWN_AS[document["verdict"]], f"The odds: {found}", done)
+    yield report.banner(_BANNER_VERDICTS[document["verdict"]], f"The odds: {found}", done)
     yield tag("pre", tag("code", document["command"]), class_="command")
     yield markup.note(versions)
     if document["notes"]:
@@ -207,7 +207,7 @@ def _verdict(document: dict[str, Any]) -> Iterator[Html]:
         yield tag("p", f"Not reached, and not counted: {count:,} trials.", class_="reason")
 
 
-def _keys() -> Iterator[Child]:
+def _legend_entries() -> Iterator[Child]:
     for kind, text in (
         ("exact", "exact. "),
         ("documented", "documented, where it claims something: for QUORUM. For odd n the two are one. "),
@@ -222,15 +222,15 @@ def _panels(cells: Sequence[dict[str, Any]]) -> Iterator[Html]:
     for n in sorted({cell["n"] for cell in cells}):
         for level in LEVELS:
             of_panel = [cell for cell in cells if (cell["n"], cell["level"]) == (n, level)]
-            yield tag("figure", tag("figcaption", f"n = {n}, {level.upper()}"), panel(n, level, of_panel))
+            yield tag("figure", tag("figcaption", f"n = {n}, {level.upper()}"), render_panel(n, level, of_panel))
 
 
-def _marked(lines: Iterable[Sequence[str]]) -> Iterator[list[Child]]:
+def _highlight_refuted(lines: Iterable[Sequence[str]]) -> Iterator[list[Child]]:
     for line in lines:
         yield [tag("span", cell, class_="wrong") if cell == "refuted" else cell for cell in line]
 
 
-def _subsets(subsets: Sequence[dict[str, Any]]) -> Html:
+def _subset_table(subsets: Sequence[dict[str, Any]]) -> Html:
     trials: dict[tuple[Any, ...], dict[str, dict[str, Any]]] = {}
     for each in subsets:
         trials.setdefault((tuple(each["failed"]), each["leader_failed"]), {})[each["level"]] = each
@@ -238,13 +238,13 @@ def _subsets(subsets: Sequence[dict[str, Any]]) -> Html:
         [
             ", ".join(failed) or "none",
             "failed" if leader_failed else "alive",
-            *(_served(levels[name]) for name in LEVELS),
+            *(_served_cell(levels[name]) for name in LEVELS),
         ]
         for (failed, leader_failed), levels in trials.items()
     ]
     return markup.table(["failed", "leader", *LEVELS], lines)
 
 
-def _served(found: dict[str, Any]) -> Html:
+def _served_cell(found: dict[str, Any]) -> Html:
     wrong = "wrong" if found["predicted"] != found["observed"] else None
     return tag("span", "served" if found["observed"] else "not served", class_=wrong)

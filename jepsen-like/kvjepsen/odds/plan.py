@@ -40,25 +40,25 @@ class Trial(NamedTuple):
         return f"n{self.n}/{'+'.join(self.failed) or 'none'}/leader-{'in' if self.leader_failed else 'out'}"
 
 
-def names(n: int) -> tuple[str, ...]:
+def node_names(n: int) -> tuple[str, ...]:
     """Return the node names of an n-node cluster."""
     return tuple(f"n{number}" for number in range(1, n + 1))
 
 
-def predicted(level: str, n: int, failures: int) -> bool:
+def is_available(level: str, n: int, failures: int) -> bool:
     """Whether a client that tries every node is served at `level` while `failures` of n nodes are down."""
     needed = {"one": 1, "quorum": majority(n), "all": n}[level]
     return n - failures >= needed
 
 
-def documented(n: int, failures: int) -> bool:
+def is_available_as_documented(n: int, failures: int) -> bool:
     """Whether the documented formula counts the cluster as consistent: fewer than a majority have failed."""
     return failures < majority(n)
 
 
-def exhaustive(n: int) -> list[Trial]:
+def exhaustive_trials(n: int) -> list[Trial]:
     """Return a trial for every subset of n nodes, with the leader inside and outside it: 2 (2^n - 1) trials."""
-    every = names(n)
+    every = node_names(n)
     return [
         Trial(n, failed, inside)
         for size in range(n + 1)
@@ -68,27 +68,27 @@ def exhaustive(n: int) -> list[Trial]:
     ]
 
 
-def drawn(n: int, p: float, number: int, seed: int) -> Trial:
+def random_trial(n: int, p: float, number: int, seed: int) -> Trial:
     """Return a random trial: each node fails with probability p, and the leader is chosen uniformly."""
     rng = random.Random(f"odds {seed} {n} {p!r} {number}")
-    failed = tuple(name for name in names(n) if rng.random() < p)
-    return Trial(n, failed, rng.choice(names(n)) in failed, p, number)
+    failed = tuple(name for name in node_names(n) if rng.random() < p)
+    return Trial(n, failed, rng.choice(node_names(n)) in failed, p, number)
 
 
-def plan(nodes: Iterable[int], ps: Sequence[float], trials: int, seed: int, *, every: bool) -> list[Trial]:
+def plan_trials(nodes: Iterable[int], ps: Sequence[float], trials: int, seed: int, *, every: bool) -> list[Trial]:
     """Return the trials to run: all subsets if `every`, then `trials` random ones for each p and cluster size."""
-    return list(_plan(sorted(set(nodes)), ps, trials, seed, every=every))
+    return list(_generate_trials(sorted(set(nodes)), ps, trials, seed, every=every))
 
 
-def _plan(nodes: list[int], ps: Sequence[float], trials: int, seed: int, *, every: bool) -> Iterator[Trial]:
+def _generate_trials(nodes: list[int], ps: Sequence[float], trials: int, seed: int, *, every: bool) -> Iterator[Trial]:
     if every:
         for n in nodes:
-            yield from exhaustive(n)
+            yield from exhaustive_trials(n)
     # Interleave the cells, so that a run that ends early has sampled them all equally.
     for number in range(trials):
         for p in ps:
             for n in nodes:
-                yield drawn(n, p, number, seed)
+                yield random_trial(n, p, number, seed)
 
 
 # Schedules in which each node fails and recovers after exponentially distributed times, and their outages. Pure.
@@ -98,7 +98,7 @@ def _plan(nodes: list[int], ps: Sequence[float], trials: int, seed: int, *, ever
 # `kvstore.availability` are the expected values for every schedule, however short.
 
 
-class Lives(NamedTuple):
+class FailureModel(NamedTuple):
     """The parameters of a schedule: n nodes, their mean times to failure and to repair, and its duration."""
 
     n: int
@@ -113,7 +113,7 @@ class Lives(NamedTuple):
         return self.mttr_s / (self.mttf_s + self.mttr_s)
 
 
-class Change(NamedTuple):
+class NodeChange(NamedTuple):
     """A node fails or recovers, `at_s` seconds after the start. A node is up until its first change."""
 
     at_s: float
@@ -121,38 +121,40 @@ class Change(NamedTuple):
     up: bool
 
 
-class Down(NamedTuple):
+class Outage(NamedTuple):
     """An outage: an interval in which too few nodes were alive."""
 
     since_s: float
     until_s: float
 
 
-def draw(lives: Lives) -> list[Change]:
-    """Return the schedule in time order. It depends only on `lives`, and the nodes are independent."""
+def draw_schedule(failure_model: FailureModel) -> list[NodeChange]:
+    """Return the schedule in time order. It depends only on `failure_model`, and the nodes are independent."""
     changes = []
-    for name in names(lives.n):
-        rng = random.Random(f"lives {lives.seed} {lives.n} {name}")
-        at_s, up = 0.0, rng.random() >= lives.p
+    for name in node_names(failure_model.n):
+        rng = random.Random(f"lives {failure_model.seed} {failure_model.n} {name}")
+        at_s, up = 0.0, rng.random() >= failure_model.p
         if not up:
-            changes.append(Change(0.0, name, up=False))
-        while (at_s := at_s + rng.expovariate(1 / (lives.mttf_s if up else lives.mttr_s))) < lives.seconds:
+            changes.append(NodeChange(0.0, name, up=False))
+        while (
+            at_s := at_s + rng.expovariate(1 / (failure_model.mttf_s if up else failure_model.mttr_s))
+        ) < failure_model.seconds:
             up = not up
-            changes.append(Change(at_s, name, up))
+            changes.append(NodeChange(at_s, name, up))
     return sorted(changes)
 
 
-def outages(changes: Sequence[Change], level: str, n: int, seconds: float) -> list[Down]:
+def find_outages(changes: Sequence[NodeChange], level: str, n: int, seconds: float) -> list[Outage]:
     """Return the intervals in which `changes` leave too few nodes for `level`, except those of zero length."""
-    found: list[Down] = []
+    intervals: list[Outage] = []
     failed, since_s = 0, None
     for change in changes:
         failed += -1 if change.up else 1
-        served = predicted(level, n, failed)
+        served = is_available(level, n, failed)
         if not served and since_s is None:
             since_s = change.at_s
         elif served and since_s is not None:
             if change.at_s > since_s:
-                found.append(Down(since_s, change.at_s))
+                intervals.append(Outage(since_s, change.at_s))
             since_s = None
-    return found if since_s is None else [*found, Down(since_s, seconds)]
+    return intervals if since_s is None else [*intervals, Outage(since_s, seconds)]

@@ -13,20 +13,20 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from kvjepsen.odds.clusters import SIMULATED, Lived, Probing, live_through
-from kvjepsen.odds.plan import Fault, Lives, Trial, names
+from kvjepsen.odds.clusters import SIMULATED_PROBES, OverTimeRecord, ProbeSettings, run_over_time
+from kvjepsen.odds.plan import FailureModel, Fault, Trial, node_names
 from kvjepsen.odds.trials import (
-    NOBODY_LISTENS,
+    CONNECTION_REFUSED,
     Attempt,
     Health,
-    NoAnswer,
+    NoResponse,
     Observation,
     Results,
-    carry_out,
-    health,
-    unreached,
+    assess_health,
+    remaining_trials,
+    run_trial,
 )
-from kvjepsen.simulator.run import collected_by_hand, end_with_parent
+from kvjepsen.simulator.run import deferred_gc, end_with_parent
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError, NotFound
 from kvstore.model.commands import IdempotencyToken
 from kvstore.model.primitives import Level
@@ -36,14 +36,14 @@ from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime,
 from kvstore.testing.cluster import SimNode, silence_logs
 
 BATCH_TRIALS: Final = 20
-_ASK_S: Final = 1.0
+_REQUEST_S: Final = 1.0
 _READ_S: Final = 5.0
 _TRIAL_S_MAX: Final = 300.0
-_NO_ANSWER: Final = (KvError, CannotConnect, ConnectionLost, TimeoutError, Expired)
-_BROKEN: Final = (InvariantBroken, NodeFailed, NothingLeft, OutOfTime)
+_NO_RESPONSE_ERRORS: Final = (KvError, CannotConnect, ConnectionLost, TimeoutError, Expired)
+_SIMULATION_ERRORS: Final = (InvariantBroken, NodeFailed, NothingLeft, OutOfTime)
 
 
-class Simulated:
+class SimulatedCluster:
     """The nodes of one SimCluster."""
 
     def __init__(self, cluster: SimCluster) -> None:
@@ -63,15 +63,15 @@ class Simulated:
         if others or leader is None:
             return Health(None, f"the nodes name {sorted(str(name) for name, _ in leaders)} as leaders")
         try:
-            return health([await asyncio.wait_for(self._cluster.call(leader, SimNode.cluster), _ASK_S)])
-        except _NO_ANSWER:
-            return health([None])
+            return assess_health([await asyncio.wait_for(self._cluster.call(leader, SimNode.cluster), _REQUEST_S)])
+        except _NO_RESPONSE_ERRORS:
+            return assess_health([None])
 
     async def transfer(self, leader: str, to: str) -> None:
         try:
-            request = partial(SimNode.transfer_leader, name=to, timeout_s=_ASK_S)
-            await asyncio.wait_for(self._cluster.call(leader, request), _ASK_S)
-        except _NO_ANSWER:
+            request = partial(SimNode.transfer_leader, name=to, timeout_s=_REQUEST_S)
+            await asyncio.wait_for(self._cluster.call(leader, request), _REQUEST_S)
+        except _NO_RESPONSE_ERRORS:
             return  # the leader is queried next anyway
 
     async def fail(self, failed: Sequence[str], fault: Fault) -> None:
@@ -95,7 +95,7 @@ class Simulated:
                 self._cluster.resume(name)
         self._cluster.network.heal_all()
 
-    async def revive(self, name: str) -> None:
+    async def restart(self, name: str) -> None:
         """Start `name` again."""
         self._cluster.start(name)
 
@@ -118,7 +118,7 @@ class Simulated:
         except KvError as error:
             return Attempt("refused" if error.outcome == "not_applied" else "unknown", error.code)
         except CannotConnect:
-            return Attempt("refused", NOBODY_LISTENS)
+            return Attempt("refused", CONNECTION_REFUSED)
         except (ConnectionLost, TimeoutError):
             return Attempt("unknown", "silent")
         return Attempt("acknowledged", receipt=receipt)
@@ -128,50 +128,53 @@ class Simulated:
             return await node.get(key.encode(), level=Level.QUORUM, timeout_s=_READ_S)
 
         try:
-            found = await asyncio.wait_for(self._cluster.call(name, get), _READ_S)
+            result = await asyncio.wait_for(self._cluster.call(name, get), _READ_S)
         except NotFound:
             return None
-        except _NO_ANSWER as error:
-            raise NoAnswer(repr(error)) from error
-        return None if found.record is None else found.record.value
+        except _NO_RESPONSE_ERRORS as error:
+            raise NoResponse(repr(error)) from error
+        return None if result.record is None else result.record.value
 
     async def receipt(self, name: str, receipt: str) -> str:
         request = partial(SimNode.receipt, text=receipt, timeout_s=_READ_S)
         try:
             return (await asyncio.wait_for(self._cluster.call(name, request), _READ_S)).state
-        except _NO_ANSWER as error:
-            raise NoAnswer(repr(error)) from error
+        except _NO_RESPONSE_ERRORS as error:
+            raise NoResponse(repr(error)) from error
 
 
 def simulate(trial: Trial, fault: Fault, seed: int) -> Observation | str:
     """Run the trial on a new cluster. Return its observation, or an error line if an invariant of the store broke."""
     silence_logs()
-    cluster = SimCluster(names(trial.n), seed=f"odds {seed} {fault} {trial.id}")
+    cluster = SimCluster(node_names(trial.n), seed=f"odds {seed} {fault} {trial.id}")
     try:
         cluster.start_all()
-        work = carry_out(Simulated(cluster), trial, fault, int(cluster.settings.election_s_max * 1_000))
+        work = run_trial(SimulatedCluster(cluster), trial, fault, int(cluster.settings.election_s_max * 1_000))
         return cluster.run(work, timeout_s=_TRIAL_S_MAX)
-    except (*_BROKEN, LocalError) as error:
+    except (*_SIMULATION_ERRORS, LocalError) as error:
         return f"{trial.id}: {type(error).__name__}: {error}"
     finally:
         cluster.close()
 
 
-def simulate_over_time(lives: Lives, probing: Probing = SIMULATED) -> Lived | str:
+def simulate_over_time(failure_model: FailureModel, probing: ProbeSettings = SIMULATED_PROBES) -> OverTimeRecord | str:
     """Run failures over time in virtual time. Return the record, or an error line if an invariant broke."""
     silence_logs()
-    cluster = SimCluster(names(lives.n), seed=f"lives {lives.seed} {lives.n}")
+    cluster = SimCluster(node_names(failure_model.n), seed=f"lives {failure_model.seed} {failure_model.n}")
     try:
         cluster.start_all()
         # Verifying the acknowledged writes takes extra time.
-        return cluster.run(live_through(Simulated(cluster), lives, probing), timeout_s=2 * lives.seconds + _TRIAL_S_MAX)
-    except (*_BROKEN, LocalError) as error:
-        return f"over time, n{lives.n}: {type(error).__name__}: {error}"
+        return cluster.run(
+            run_over_time(SimulatedCluster(cluster), failure_model, probing),
+            timeout_s=2 * failure_model.seconds + _TRIAL_S_MAX,
+        )
+    except (*_SIMULATION_ERRORS, LocalError) as error:
+        return f"over time, n{failure_model.n}: {type(error).__name__}: {error}"
     finally:
         cluster.close()
 
 
-def run(
+def run_simulated_trials(
     plan: Sequence[Trial],
     results: Results,
     fault: Fault,
@@ -183,11 +186,11 @@ def run(
 ) -> None:
     """Run the trials of `plan` that `results` lacks, for at most `budget_s` real seconds."""
     until = time.monotonic() + budget_s
-    for found in simulate_all(unreached(plan, results), fault, seed, jobs=jobs):
-        if isinstance(found, str):
-            results.add_problem(found)
+    for result in simulate_all(remaining_trials(plan, results), fault, seed, jobs=jobs):
+        if isinstance(result, str):
+            results.add_problem(result)
         else:
-            results.add(found)
+            results.add(result)
         each()
         if time.monotonic() >= until:
             return
@@ -197,24 +200,26 @@ def simulate_all(trials: Sequence[Trial], fault: Fault, seed: int, *, jobs: int 
     """Yield the result of each trial, in arbitrary order if `jobs` is more than 1."""
     rest = iter(trials)
     batches = iter(lambda: list(islice(rest, BATCH_TRIALS)), [])
-    one: Callable[[list[Trial]], list[Observation | str]] = partial(_batch, fault=fault, seed=seed)
+    run_batch: Callable[[list[Trial]], list[Observation | str]] = partial(_simulate_batch, fault=fault, seed=seed)
     if jobs == 1:
         for batch in batches:
-            yield from one(batch)
+            yield from run_batch(batch)
         return
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(jobs, mp_context=context, initializer=end_with_parent) as pool:
-        pending: set[Future[list[Observation | str]]] = {pool.submit(one, each) for each in islice(batches, 2 * jobs)}
+        pending: set[Future[list[Observation | str]]] = {
+            pool.submit(run_batch, each) for each in islice(batches, 2 * jobs)
+        }
         try:
             while pending:
                 done, pending = wait(pending, return_when=FIRST_COMPLETED)
-                pending |= {pool.submit(one, each) for each in islice(batches, len(done))}
+                pending |= {pool.submit(run_batch, each) for each in islice(batches, len(done))}
                 for future in done:
                     yield from future.result()
         finally:
             pool.shutdown(wait=True, cancel_futures=True)
 
 
-def _batch(trials: list[Trial], fault: Fault, seed: int) -> list[Observation | str]:
-    with collected_by_hand():
+def _simulate_batch(trials: list[Trial], fault: Fault, seed: int) -> list[Observation | str]:
+    with deferred_gc():
         return [simulate(trial, fault, seed) for trial in trials]

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from kvcluster.supervisor import NotReady
-from kvjepsen.odds.plan import LEVELS, Fault, Trial, predicted
+from kvjepsen.odds.plan import LEVELS, Fault, Trial, is_available
 from kvstore.errors import LocalError
 from kvstore.model.results import ClusterView
 
@@ -28,9 +28,9 @@ from kvstore.model.results import ClusterView
 # unknown: the write may have taken effect, now or later. It counts as not served.
 Outcome = Literal["acknowledged", "refused", "unknown"]
 
-FILE: Final = "trials.jsonl"
+TRIALS_FILE: Final = "trials.jsonl"
 _VERSION: Final = 1
-_OTHERS: Final = frozenset({"problem", "failover_s", "over_time", "run_s"})
+_NON_TRIAL_KEYS: Final = frozenset({"problem", "failover_s", "over_time", "run_s"})
 
 
 class BadFolder(LocalError):
@@ -55,7 +55,7 @@ class Observation:
 
     def mismatch(self, level: str) -> bool:
         """Whether the outcome at `level` differs from the prediction for this number of live nodes."""
-        return self.served(level) != predicted(level, self.trial.n, len(self.trial.failed))
+        return self.served(level) != is_available(level, self.trial.n, len(self.trial.failed))
 
     def to_json(self) -> dict[str, Any]:
         """Return the observation's line in trials.jsonl."""
@@ -65,7 +65,7 @@ class Observation:
         return {"id": trial.id, **trial._asdict(), **rest, "mismatches": mismatches}
 
 
-def observation(line: dict[str, Any]) -> Observation:
+def parse_observation(line: dict[str, Any]) -> Observation:
     """The reverse of `to_json`. Raises KeyError, TypeError or ValueError for anything else."""
     trial = Trial(int(line["n"]), tuple(line["failed"]), bool(line["leader_failed"]), line["p"], int(line["number"]))
     outcomes = {level: line["outcomes"][level] for level in LEVELS}
@@ -75,7 +75,7 @@ def observation(line: dict[str, Any]) -> Observation:
 
 
 @contextmanager
-def alone(folder: Path | None) -> Iterator[None]:
+def lock_folder(folder: Path | None) -> Iterator[None]:
     """Lock the folder, because concurrent runs would repeat trials and count them twice. Raises BadFolder."""
     if folder is None:
         yield
@@ -103,7 +103,7 @@ class Results:
         self.over_time: list[dict[str, Any]] = []
         self.runs_s: list[float] = []
         self._header = {"odds": _VERSION, "seed": seed, "fault": fault, "simulated": simulated}
-        self._path = None if folder is None else folder / FILE
+        self._path = None if folder is None else folder / TRIALS_FILE
         if self._path is not None:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             self._resume(self._path)
@@ -160,7 +160,7 @@ class Results:
             self.failovers_s = [float(line["failover_s"]) for line in lines if "failover_s" in line]
             self.runs_s = [float(line["run_s"]) for line in lines if "run_s" in line]
             self.over_time = [dict(line["over_time"]) for line in lines if "over_time" in line]
-            self.observations = [observation(line) for line in lines if not line.keys() & _OTHERS]
+            self.observations = [parse_observation(line) for line in lines if not line.keys() & _NON_TRIAL_KEYS]
         except (KeyError, TypeError, ValueError) as error:
             raise BadFolder(f"{path} is not a file of this build: {error!r}") from error
 
@@ -172,10 +172,10 @@ class Results:
 # running when the budget expires are abandoned and listed as not reached.
 
 
-class Bench(Protocol):
+class TrialRunner(Protocol):
     """Runs trials one at a time."""
 
-    async def carry_out(self, trial: Trial) -> Observation:
+    async def run_trial(self, trial: Trial) -> Observation:
         """Run one trial. Raises LocalError if it cannot be run, or if the failed nodes do not recover."""
         ...
 
@@ -183,52 +183,54 @@ class Bench(Protocol):
 PROBLEMS_MAX: Final = 5
 
 
-class TrialBroken(LocalError):
+class TrialFailed(LocalError):
     """A trial could not be carried out."""
 
     exit_code = 1
 
 
-Benches = Callable[[int], AbstractAsyncContextManager[Bench]]
+RunnerFactory = Callable[[int], AbstractAsyncContextManager[TrialRunner]]
 """Opens a bench with the given number of nodes, and cleans it up on exit."""
 
 
-async def run(
+async def run_trials(
     plan: Sequence[Trial],
     results: Results,
-    benches: Benches,
+    open_runner: RunnerFactory,
     *,
     jobs: int,
     budget_s: float,
     each: Callable[[Observation], None] = lambda observation: None,
 ) -> None:
     """Run the trials of `plan` that `results` lacks, `jobs` at a time."""
-    work = _Work(plan, results, each)
+    queue = _TrialQueue(plan, results, each)
     until = asyncio.get_running_loop().time() + budget_s
-    await asyncio.gather(*(_worker(work, benches, results, until) for _ in range(jobs)))
+    await asyncio.gather(*(_worker(queue, open_runner, results, until) for _ in range(jobs)))
 
 
-def unreached(plan: Sequence[Trial], results: Results) -> list[Trial]:
+def remaining_trials(plan: Sequence[Trial], results: Results) -> list[Trial]:
     """Return the trials of `plan` that no run has completed yet."""
     done = results.done
     return [trial for trial in plan if trial.id not in done]
 
 
-class _Work:
+class _TrialQueue:
     """The remaining trials, by cluster size."""
 
     def __init__(self, plan: Sequence[Trial], results: Results, each: Callable[[Observation], None]) -> None:
         self._waiting: dict[int, deque[Trial]] = {}
         self._workers: Counter[int] = Counter()
         self._results = results
-        self._each = each
+        self._on_result = each
         done = results.done
         for trial in plan:
             if trial.id not in done:
                 self._waiting.setdefault(trial.n, deque()).append(trial)
 
-    def choose(self) -> int | None:
-        """Assign a worker to the cluster size where it helps most, and return that size. Release it with `leave`."""
+    def assign_size(self) -> int | None:
+        """Assign a worker to the cluster size where it helps most, and return that size. Release it with
+        `release_size`.
+        """
         left = {n: trials for n, trials in self._waiting.items() if trials}
         if not left:
             return None
@@ -237,7 +239,7 @@ class _Work:
         self._workers[chosen] += 1
         return chosen
 
-    def leave(self, n: int) -> None:
+    def release_size(self, n: int) -> None:
         self._workers[n] -= 1
 
     def next(self, n: int) -> Trial | None:
@@ -245,34 +247,34 @@ class _Work:
 
     def done(self, observation: Observation) -> None:
         self._results.add(observation)
-        self._each(observation)
+        self._on_result(observation)
 
 
-async def _worker(work: _Work, benches: Benches, results: Results, until: float) -> None:
+async def _worker(queue: _TrialQueue, open_runner: RunnerFactory, results: Results, until: float) -> None:
     loop = asyncio.get_running_loop()
     problems_before = len(results.problems)
-    while loop.time() < until and (n := work.choose()) is not None:
+    while loop.time() < until and (n := queue.assign_size()) is not None:
         try:
-            async with benches(n) as bench:
-                await _use(bench, n, work, until)
+            async with open_runner(n) as runner:
+                await _run_queued_trials(runner, n, queue, until)
         except TimeoutError:
             return
         except LocalError as error:
-            results.add_problem(f"{'' if isinstance(error, TrialBroken) else f'n{n}: '}{error}")
+            results.add_problem(f"{'' if isinstance(error, TrialFailed) else f'n{n}: '}{error}")
             if len(results.problems) - problems_before >= PROBLEMS_MAX:
                 return
         finally:
-            work.leave(n)
+            queue.release_size(n)
 
 
-async def _use(bench: Bench, n: int, work: _Work, until: float) -> None:
-    while asyncio.get_running_loop().time() < until and (trial := work.next(n)) is not None:
+async def _run_queued_trials(runner: TrialRunner, n: int, queue: _TrialQueue, until: float) -> None:
+    while asyncio.get_running_loop().time() < until and (trial := queue.next(n)) is not None:
         async with asyncio.timeout_at(until):
             try:
-                observation = await bench.carry_out(trial)
+                observation = await runner.run_trial(trial)
             except LocalError as error:
-                raise TrialBroken(f"{trial.id}: {error}") from error
-        work.done(observation)
+                raise TrialFailed(f"{trial.id}: {error}") from error
+        queue.done(observation)
 
 
 # One write at one level, by a client that tries every node until a deadline.
@@ -282,11 +284,11 @@ async def _use(bench: Bench, n: int, work: _Work, until: float) -> None:
 # write takes effect at most once. A round without success is repeated until the deadline, since an election may be in
 # progress. But the client gives up after two whole rounds of rejections that waiting does not fix.
 
-PATIENCE_S: Final = 0.25
-NOBODY_LISTENS: Final = "nobody_listens"
+NEXT_NODE_AFTER_S: Final = 0.25
+CONNECTION_REFUSED: Final = "nobody_listens"
 _ROUND_PAUSE_S: Final = 0.05
-_SETTLED: Final = frozenset({"no_quorum", "members_unreachable", NOBODY_LISTENS})
-_SETTLED_ROUNDS: Final = 2
+_PERMANENT_ERRORS: Final = frozenset({"no_quorum", "members_unreachable", CONNECTION_REFUSED})
+_PERMANENT_ERROR_ROUNDS: Final = 2
 
 
 class Attempt(NamedTuple):
@@ -298,10 +300,10 @@ class Attempt(NamedTuple):
 
 
 # Arguments: node, key, value, level, and the seconds left.
-Attempting = Callable[[str, str, bytes, str, float], Awaitable[Attempt]]
+AttemptFunction = Callable[[str, str, bytes, str, float], Awaitable[Attempt]]
 
 
-class Written(NamedTuple):
+class WriteOutcome(NamedTuple):
     """A write's key, value and final outcome."""
 
     key: str
@@ -310,16 +312,16 @@ class Written(NamedTuple):
     receipt: str | None
 
 
-async def write(
-    attempt: Attempting,
+async def write_with_retries(
+    attempt: AttemptFunction,
     names: Sequence[str],
     level: str,
-    stem: str,
+    key_prefix: str,
     deadline_s: float,
-    patience_s: float = PATIENCE_S,
-) -> Written:
-    """Write the new key `stem`/`level`, trying the nodes in the order of `names`."""
-    key = f"{stem}/{level}"
+    next_node_after_s: float = NEXT_NODE_AFTER_S,
+) -> WriteOutcome:
+    """Write the new key `key_prefix`/`level`, trying the nodes in the order of `names`."""
+    key = f"{key_prefix}/{level}"
     value = f"{key} written".encode()
     loop = asyncio.get_running_loop()
     until = loop.time() + deadline_s
@@ -329,21 +331,23 @@ async def write(
     async def begin(name: str) -> Attempt:
         return await attempt(name, key, value, level, max(until - loop.time(), 0.001))
 
-    while names and settled < _SETTLED_ROUNDS:
-        this_round = await _round(begin, names, patience_s)
+    while names and settled < _PERMANENT_ERROR_ROUNDS:
+        this_round = await _try_each_node(begin, names, next_node_after_s)
         attempts += this_round
         if this_round[-1].outcome == "acknowledged":
-            return Written(key, value, "acknowledged", this_round[-1].receipt)
-        all_settled = all(each.outcome == "refused" and each.code in _SETTLED for each in this_round)
+            return WriteOutcome(key, value, "acknowledged", this_round[-1].receipt)
+        all_settled = all(each.outcome == "refused" and each.code in _PERMANENT_ERRORS for each in this_round)
         settled = settled + 1 if all_settled else 0
         if loop.time() + _ROUND_PAUSE_S >= until:
             break
         await asyncio.sleep(_ROUND_PAUSE_S)
     unknown = any(each.outcome == "unknown" for each in attempts)
-    return Written(key, value, "unknown" if unknown else "refused", None)
+    return WriteOutcome(key, value, "unknown" if unknown else "refused", None)
 
 
-async def _round(begin: Callable[[str], Awaitable[Attempt]], names: Sequence[str], patience_s: float) -> list[Attempt]:
+async def _try_each_node(
+    begin: Callable[[str], Awaitable[Attempt]], names: Sequence[str], next_node_after_s: float
+) -> list[Attempt]:
     """Try each node once, stopping at the first acknowledgement, which is then the last attempt in the list."""
     open_tasks: set[asyncio.Future[Attempt]] = set()
     ended: list[Attempt] = []
@@ -353,7 +357,7 @@ async def _round(begin: Callable[[str], Awaitable[Attempt]], names: Sequence[str
             if waiting:
                 open_tasks.add(asyncio.ensure_future(begin(waiting.pop(0))))
             done, open_tasks = await asyncio.wait(
-                open_tasks, timeout=patience_s if waiting else None, return_when=asyncio.FIRST_COMPLETED
+                open_tasks, timeout=next_node_after_s if waiting else None, return_when=asyncio.FIRST_COMPLETED
             )
             ended += sorted((task.result() for task in done), key=lambda each: each.outcome == "acknowledged")
             if ended and ended[-1].outcome == "acknowledged":
@@ -375,7 +379,7 @@ class Health(NamedTuple):
     why: str = ""
 
 
-def health(views: Sequence[ClusterView | None]) -> Health:
+def assess_health(views: Sequence[ClusterView | None]) -> Health:
     """Assess health from the nodes' cluster views. None stands for a node that did not respond."""
     complete = [view for view in views if view is not None]
     if len(complete) < len(views) or not complete:
@@ -412,7 +416,7 @@ DEADLINE_S: Final = 2.0
 POLL_S: Final = 0.02
 
 
-class Ground(Protocol):
+class TrialCluster(Protocol):
     """A cluster that trials can fail and query. Unless stated otherwise, an unresponsive node raises no exception."""
 
     @property
@@ -441,29 +445,29 @@ class Ground(Protocol):
         ...
 
     async def read(self, name: str, key: str) -> bytes | None:
-        """The value at QUORUM, None if there is none. Raises NoAnswer."""
+        """The value at QUORUM, None if there is none. Raises NoResponse."""
         ...
 
     async def receipt(self, name: str, receipt: str) -> str:
-        """The state of the receipt. Raises NoAnswer."""
+        """The state of the receipt. Raises NoResponse."""
         ...
 
 
-class NoAnswer(Exception):
+class NoResponse(Exception):
     """A node did not answer a request that it should have; it is retried on this node or another."""
 
 
-async def carry_out(ground: Ground, trial: Trial, fault: Fault, election_ms_max: int) -> Observation:
+async def run_trial(cluster: TrialCluster, trial: Trial, fault: Fault, election_ms_max: int) -> Observation:
     """Run the trial. Raises LocalError if the cluster is unhealthy before or after it."""
     loop = asyncio.get_running_loop()
     begun = loop.time()
-    leader = await _place_leader(ground, trial)
-    await ground.fail(trial.failed, fault)
+    leader = await _place_leader(cluster, trial)
+    await cluster.fail(trial.failed, fault)
     await asyncio.sleep(settle_s(election_ms_max))
-    written = await _write(ground, trial, fault)
-    await ground.restore(trial.failed, fault)
-    await healthy(ground)
-    violations = await verify(ground, written)
+    written = await _write_at_each_level(cluster, trial, fault)
+    await cluster.restore(trial.failed, fault)
+    await wait_healthy(cluster)
+    violations = await verify_writes(cluster, written)
     outcomes = {level: each.outcome for level, each in written.items()}
     return Observation(trial, leader, outcomes, violations, round(loop.time() - begun, 2))
 
@@ -473,11 +477,11 @@ def settle_s(election_ms_max: int) -> float:
     return SETTLE_ELECTIONS * election_ms_max / 1_000
 
 
-async def healthy(ground: Ground) -> str:
+async def wait_healthy(cluster: TrialCluster) -> str:
     """Wait until all nodes agree on a leader, reach each other, and have applied everything. Return the leader."""
     until = asyncio.get_running_loop().time() + HEALTHY_S_MAX
     while True:
-        leader, reason = await ground.health()
+        leader, reason = await cluster.health()
         if leader is not None:
             return leader
         if asyncio.get_running_loop().time() >= until:
@@ -485,67 +489,67 @@ async def healthy(ground: Ground) -> str:
         await asyncio.sleep(POLL_S)
 
 
-async def _place_leader(ground: Ground, trial: Trial) -> str:
+async def _place_leader(cluster: TrialCluster, trial: Trial) -> str:
     until = asyncio.get_running_loop().time() + HEALTHY_S_MAX
-    wanted = [name for name in ground.names if (name in trial.failed) == trial.leader_failed]
-    while (leader := await healthy(ground)) not in wanted:
+    wanted = [name for name in cluster.names if (name in trial.failed) == trial.leader_failed]
+    while (leader := await wait_healthy(cluster)) not in wanted:
         if asyncio.get_running_loop().time() >= until:
             raise NotReady(f"leadership did not pass from {leader} to {' or '.join(wanted)}")
-        await ground.transfer(leader, wanted[0])
+        await cluster.transfer(leader, wanted[0])
     return leader
 
 
-async def _write(ground: Ground, trial: Trial, fault: Fault) -> dict[str, Written]:
+async def _write_at_each_level(cluster: TrialCluster, trial: Trial, fault: Fault) -> dict[str, WriteOutcome]:
     # An isolated node is cut off from clients too.
-    reachable = [name for name in ground.names if fault != "isolate" or name not in trial.failed]
+    reachable = [name for name in cluster.names if fault != "isolate" or name not in trial.failed]
     turn = (len(trial.failed) + trial.number) % max(len(reachable), 1)
     order = reachable[turn:] + reachable[:turn]
-    stem = f"odds/{trial.id}"
+    key_prefix = f"odds/{trial.id}"
     every, quorum = await asyncio.gather(
-        *(write(ground.attempt, order, level, stem, DEADLINE_S) for level in ("all", "quorum"))
+        *(write_with_retries(cluster.attempt, order, level, key_prefix, DEADLINE_S) for level in ("all", "quorum"))
     )
-    one = await write(ground.attempt, order, "one", stem, DEADLINE_S)
+    one = await write_with_retries(cluster.attempt, order, "one", key_prefix, DEADLINE_S)
     return {"one": one, "quorum": quorum, "all": every}
 
 
-async def verify(ground: Ground, written: dict[str, Written]) -> list[str]:
+async def verify_writes(cluster: TrialCluster, written: dict[str, WriteOutcome]) -> list[str]:
     """Check that acknowledged writes are present, rejected ones absent, and receipts committed. Return violations."""
     violations: list[str] = []
     for level, each in written.items():
         if each.outcome == "unknown":
             continue
-        found = await _read(ground, each.key)
+        found = await _read_with_retries(cluster, each.key)
         if each.outcome == "acknowledged" and found != each.value:
             violations.append(f"{level}: {each.key} was acknowledged and is {'gone' if found is None else 'altered'}")
         if each.outcome == "refused" and found is not None:
             violations.append(f"{level}: {each.key} was refused as not applied, and is there")
-        if each.receipt is not None and (state := await _receipt(ground, each.receipt)) != "committed":
+        if each.receipt is not None and (state := await _wait_for_receipt(cluster, each.receipt)) != "committed":
             violations.append(f"{level}: {each.key} has a receipt that says {state}")
     return violations
 
 
-async def _read(ground: Ground, key: str) -> bytes | None:
+async def _read_with_retries(cluster: TrialCluster, key: str) -> bytes | None:
     until = asyncio.get_running_loop().time() + HEALTHY_S_MAX
     while True:
-        for name in ground.names:
+        for name in cluster.names:
             try:
-                return await ground.read(name, key)
-            except NoAnswer as error:
+                return await cluster.read(name, key)
+            except NoResponse as error:
                 last_error = error
         if asyncio.get_running_loop().time() >= until:
             raise NotReady(f"{key} cannot be read after {HEALTHY_S_MAX:g} s: {last_error}")
         await asyncio.sleep(POLL_S)
 
 
-async def _receipt(ground: Ground, receipt: str) -> str:
+async def _wait_for_receipt(cluster: TrialCluster, receipt: str) -> str:
     """Return the receipt's state once it is no longer pending, or its last state after HEALTHY_S_MAX."""
     until = asyncio.get_running_loop().time() + HEALTHY_S_MAX
     state = "nothing"
     while True:
-        for name in ground.names:
+        for name in cluster.names:
             try:
-                state = await ground.receipt(name, receipt)
-            except NoAnswer:
+                state = await cluster.receipt(name, receipt)
+            except NoResponse:
                 continue
             if state != "pending":
                 return state

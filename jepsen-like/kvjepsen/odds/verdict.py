@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from importlib.metadata import version
 from typing import Any, Final, Literal, NamedTuple
 
-from kvjepsen.odds.plan import LEVELS, Fault, Trial, documented
+from kvjepsen.odds.plan import LEVELS, Fault, Trial, is_available_as_documented
 from kvjepsen.odds.trials import Observation
 from kvstore.availability import (
     Interval,
@@ -31,12 +31,12 @@ from kvstore.availability import (
 
 FAMILY_CONFIDENCE: Final = 0.99
 P_VALUE_MAX: Final = 0.001
-_SAME: Final = 1e-9
+_TOLERANCE: Final = 1e-9
 
 Verdict = Literal["confirmed", "refuted", "incomplete"]
 
 
-class Judged(NamedTuple):
+class Evaluation(NamedTuple):
     """The full result. `cells` and `subsets` have the shape of odds.json, and `notes` are human-readable lines.
 
     `documented_refuted`: the cluster sizes at which trials contradict the documented formula.
@@ -49,13 +49,13 @@ class Judged(NamedTuple):
     documented_refuted: list[int]
 
 
-def judge(
+def evaluate(
     observations: Sequence[Observation],
     ps: Sequence[float],
     unreached: Sequence[Trial],
     problems: Sequence[str],
     over_time: Sequence[dict[str, Any]] = (),
-) -> Judged:
+) -> Evaluation:
     """Evaluate `observations` for each p in `ps` and each p that a random trial used.
 
     `unreached` are planned trials that were not run, and `problems` the errors of all runs. For `over_time`, see
@@ -64,7 +64,7 @@ def judge(
     nodes = sorted({each.trial.n for each in observations})
     ps = sorted({*ps, *(each.trial.p for each in observations if each.trial.p is not None)})
     count = max(1, len(nodes) * len(ps) * len(LEVELS))
-    cells = [_cell(observations, n, p, level, count) for n in nodes for p in ps for level in LEVELS]
+    cells = [_evaluate_cell(observations, n, p, level, count) for n in nodes for p in ps for level in LEVELS]
     mismatches = sum(each.mismatch(level) for each in observations for level in LEVELS)
     violations = [f"{each.trial.id}: {line}" for each in observations for line in each.wrong]
     violations += [f"over time, n={each['n']}: {line}" for each in over_time for line in each["wrong"]]
@@ -77,12 +77,16 @@ def judge(
         *violations,
         *(each.splitlines()[0] for each in problems),
         *(f"over time, n={each['n']}: never enough nodes for {', '.join(each['untried'])}" for each in short),
-        *_draw_notes(observations, nodes, cells),
+        *_tie_notes(observations, nodes, cells),
     ]
     contradicting = (
-        each for each in observations if documented(each.trial.n, len(each.trial.failed)) != each.served("quorum")
+        each
+        for each in observations
+        if is_available_as_documented(each.trial.n, len(each.trial.failed)) != each.served("quorum")
     )
-    return Judged(verdict, cells, _subsets(observations), notes, sorted({each.trial.n for each in contradicting}))
+    return Evaluation(
+        verdict, cells, _subset_rows(observations), notes, sorted({each.trial.n for each in contradicting})
+    )
 
 
 def conclusion(verdict: Verdict, documented_refuted: Sequence[int]) -> str:
@@ -96,16 +100,17 @@ def conclusion(verdict: Verdict, documented_refuted: Sequence[int]) -> str:
     return f"{exact}; the documented one (no majority has failed) is refuted for n={sizes}"
 
 
-def _cell(observations: Sequence[Observation], n: int, p: float, level: str, cells: int) -> dict[str, Any]:
+def _evaluate_cell(observations: Sequence[Observation], n: int, p: float, level: str, cells: int) -> dict[str, Any]:
     drawn = [each for each in observations if (each.trial.n, each.trial.p) == (n, p)]
-    every = [each for each in observations if each.trial.n == n and each.trial.p is None]
-    used = drawn or every
+    exhaustive = [each for each in observations if each.trial.n == n and each.trial.p is None]
+    used = drawn or exhaustive
     exact = level_availability(level, n, p)
-    claimed = documented_survival(n, p) if level == "quorum" else None
+    documented_value = documented_survival(n, p) if level == "quorum" else None
     successes = sum(each.served(level) for each in used)
-    mismatches = sum(each.mismatch(level) for each in [*drawn, *every])
+    mismatches = sum(each.mismatch(level) for each in [*drawn, *exhaustive])
     cell: dict[str, Any] = {
-        "n": n, "p": p, "level": level, "documented": claimed, "exact": exact, "from": "drawn" if drawn else "subsets",
+        "n": n, "p": p, "level": level, "documented": documented_value, "exact": exact,
+        "from": "drawn" if drawn else "subsets",
         "trials": len(used), "successes": successes, "unknown": sum(each.outcomes[level] == "unknown" for each in used),
     }  # fmt: skip
     if drawn:
@@ -114,15 +119,17 @@ def _cell(observations: Sequence[Observation], n: int, p: float, level: str, cel
             "observed": successes / len(drawn),
             "ci95": list(clopper_pearson(successes, len(drawn))),
             "ci_family": list(family),
-            "p_value_documented": None if claimed is None else binomial_p_value(successes, len(drawn), claimed),
+            "p_value_documented": None
+            if documented_value is None
+            else binomial_p_value(successes, len(drawn), documented_value),
             "p_value_exact": binomial_p_value(successes, len(drawn), exact),
         }
-        agrees = _holds(family, exact)
-    elif every:
-        found, interval, complete = stratified(every, n, p, level)
+        agrees = _contains(family, exact)
+    elif exhaustive:
+        found, interval, complete = stratified_estimate(exhaustive, n, p, level)
         cell |= {"observed": found, "ci95": list(interval), "ci_family": None}
         cell |= {"p_value_documented": None, "p_value_exact": None}
-        agrees = found is None or not complete or math.isclose(found, exact, abs_tol=_SAME)
+        agrees = found is None or not complete or math.isclose(found, exact, abs_tol=_TOLERANCE)
     else:
         cell |= {"observed": None, "ci95": None, "ci_family": None, "p_value_documented": None, "p_value_exact": None}
         agrees = True
@@ -131,11 +138,13 @@ def _cell(observations: Sequence[Observation], n: int, p: float, level: str, cel
     return cell
 
 
-def stratified(every: Sequence[Observation], n: int, p: float, level: str) -> tuple[float | None, Interval, bool]:
+def stratified_estimate(
+    exhaustive: Sequence[Observation], n: int, p: float, level: str
+) -> tuple[float | None, Interval, bool]:
     """Return the estimate stratified by number of failed nodes, a conservative interval, and whether all strata had
     trials.
     """
-    by_count = [[each.served(level) for each in every if len(each.trial.failed) == k] for k in range(n + 1)]
+    by_count = [[each.served(level) for each in exhaustive if len(each.trial.failed) == k] for k in range(n + 1)]
     weights = [math.comb(n, k) * p**k * (1 - p) ** (n - k) for k in range(n + 1)]
     served, trials = [sum(each) for each in by_count], [len(each) for each in by_count]
     if not sum(weight for weight, count in zip(weights, trials, strict=True) if count):
@@ -144,11 +153,11 @@ def stratified(every: Sequence[Observation], n: int, p: float, level: str) -> tu
     return found.estimate, found.interval, all(trials)
 
 
-def _holds(interval: Interval, value: float) -> bool:
-    return interval.low - _SAME <= value <= interval.high + _SAME
+def _contains(interval: Interval, value: float) -> bool:
+    return interval.low - _TOLERANCE <= value <= interval.high + _TOLERANCE
 
 
-def _subsets(observations: Sequence[Observation]) -> list[dict[str, Any]]:
+def _subset_rows(observations: Sequence[Observation]) -> list[dict[str, Any]]:
     return [
         {
             "n": each.trial.n,
@@ -174,15 +183,15 @@ def _mismatch_notes(observations: Sequence[Observation]) -> list[str]:
     ]
 
 
-def _draw_notes(observations: Sequence[Observation], nodes: Sequence[int], cells: list[dict[str, Any]]) -> list[str]:
+def _tie_notes(observations: Sequence[Observation], nodes: Sequence[int], cells: list[dict[str, Any]]) -> list[str]:
     """Return notes on where the trials contradict the documented formula."""
     notes = []
     for n in nodes:
-        draws = [each for each in observations if each.trial.n == n and 2 * len(each.trial.failed) == n]
-        against = sum(documented(n, len(each.trial.failed)) != each.served("quorum") for each in draws)
-        if draws:
+        ties = [each for each in observations if each.trial.n == n and 2 * len(each.trial.failed) == n]
+        against = sum(is_available_as_documented(n, len(each.trial.failed)) != each.served("quorum") for each in ties)
+        if ties:
             notes.append(f"n={n}: the documented formula calls {n // 2} failures consistent; QUORUM was not served in "
-                         f"{against} of {len(draws)} such trials")  # fmt: skip
+                         f"{against} of {len(ties)} such trials")  # fmt: skip
         for cell in cells:
             p_value = cell["p_value_documented"]
             if cell["n"] == n and p_value is not None and p_value < P_VALUE_MAX:
@@ -198,12 +207,12 @@ COLUMNS: Final = ("n", "p", "level", "documented", "exact", "observed", "95 %", 
 OVER_TIME_COLUMNS: Final = (
     "n", "level", "down (formula)", "outages (formula)", "mean s (formula)", "not served", "failover loss", "verdict",
 )  # fmt: skip
-NAMED_MAX: Final = 20
+LISTED_TRIALS_MAX: Final = 20
 _PACKAGES: Final = ("kvstore", "pysyncobj", "aiohttp")
 
 
-def document(
-    judged: Judged,
+def build_document(
+    evaluation: Evaluation,
     *,
     command: str,
     seed: int,
@@ -223,29 +232,29 @@ def document(
         "versions": {"python": platform.python_version(), **{name: version(name) for name in _PACKAGES}},
         "fault": fault,
         "simulated": simulated,
-        "verdict": judged.verdict,
-        "documented_refuted": judged.documented_refuted,
+        "verdict": evaluation.verdict,
+        "documented_refuted": evaluation.documented_refuted,
         "trials": trials,
-        "cells": judged.cells,
-        "subsets": judged.subsets,
+        "cells": evaluation.cells,
+        "subsets": evaluation.subsets,
         "failover_s": failover_s,
         "over_time": list(over_time),
-        "notes": judged.notes,
+        "notes": evaluation.notes,
         "unreached": [trial.id for trial in unreached],
         "seconds": round(seconds, 1),
     }
 
 
-def rows(cells: Sequence[dict[str, Any]]) -> list[list[str]]:
+def table_rows(cells: Sequence[dict[str, Any]]) -> list[list[str]]:
     """Return one table row per cell, matching COLUMNS."""
     return [
         [
             str(cell["n"]),
             f"{cell['p']:g}",
             cell["level"],
-            _share(cell["documented"]),
-            _share(cell["exact"]),
-            _share(cell["observed"]),
+            _format_share(cell["documented"]),
+            _format_share(cell["exact"]),
+            _format_share(cell["observed"]),
             f"{cell['ci95'][0]:.3f}-{cell['ci95'][1]:.3f}" if cell["from"] == "drawn" else "-",
             str(cell["trials"]),
             str(cell["mismatches"]),
@@ -261,10 +270,10 @@ def over_time_rows(over_time: Sequence[dict[str, Any]]) -> list[list[str]]:
         [
             str(each["n"]),
             level,
-            *(_beside(found["structural"][name], found["formula"][name], digits)
+            *(_observed_and_expected(found["structural"][name], found["formula"][name], digits)
               for name, digits in (("unavailability", 4), ("outages", 1), ("mean_s", 1))),
-            _share(found["not_served"]),
-            _share(found["failover_loss"]),
+            _format_share(found["not_served"]),
+            _format_share(found["failover_loss"]),
             each["verdict"],
         ]
         for each in over_time
@@ -272,7 +281,7 @@ def over_time_rows(over_time: Sequence[dict[str, Any]]) -> list[list[str]]:
     ]  # fmt: skip
 
 
-def _beside(value: float | None, expected: float, digits: int) -> str:
+def _observed_and_expected(value: float | None, expected: float, digits: int) -> str:
     return f"{'-' if value is None else f'{value:.{digits}f}'} ({expected:.{digits}f})"
 
 
@@ -284,26 +293,30 @@ def over_time_line(each: dict[str, Any]) -> str:
     )
 
 
-def summary(
-    judged: Judged, trials: int, unreached: Sequence[Trial], seconds: float, failover_s: dict[str, Any] | None = None
+def summary_lines(
+    evaluation: Evaluation,
+    trials: int,
+    unreached: Sequence[Trial],
+    seconds: float,
+    failover_s: dict[str, Any] | None = None,
 ) -> list[str]:
     """Return the lines to print below the table. The last is the verdict."""
-    lines = list(judged.notes)
+    lines = list(evaluation.notes)
     if failover_s is not None:
         median, p99, worst = (f"{failover_s[name]:.2f} s" for name in ("median", "p99", "worst"))
         rounds = failover_s["rounds"]
         lines.append(f"failover, measured apart: no write for {median} (median of {rounds}), p99 {p99}, worst {worst}")
     if unreached:
-        named = ", ".join(trial.id for trial in unreached[:NAMED_MAX])
-        more = f" and {len(unreached) - NAMED_MAX:,} more" if len(unreached) > NAMED_MAX else ""
+        named = ", ".join(trial.id for trial in unreached[:LISTED_TRIALS_MAX])
+        more = f" and {len(unreached) - LISTED_TRIALS_MAX:,} more" if len(unreached) > LISTED_TRIALS_MAX else ""
         lines.append(f"not reached, not counted: {named}{more}; run it again with the same --out to go on")
-    unknown = any(cell["unknown"] for cell in judged.cells)
+    unknown = any(cell["unknown"] for cell in evaluation.cells)
     if unknown:
         lines.append("writes that ended unknown count as not served; the cells of odds.json say how many there were")
     effort = f"{f'{trials:,} trials, ' * bool(trials)}{seconds:.0f} s"
-    lines.append(f"{effort}: {conclusion(judged.verdict, judged.documented_refuted)}")
+    lines.append(f"{effort}: {conclusion(evaluation.verdict, evaluation.documented_refuted)}")
     return lines
 
 
-def _share(value: float | None) -> str:
+def _format_share(value: float | None) -> str:
     return "-" if value is None else f"{value:.4f}"

@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple, TypeVar
 
-from kvjepsen.run.access import OPEN, Access
+from kvjepsen.run.access import NO_CREDENTIALS, Access
 from kvstore import limits
 from kvstore.client import AsyncClient, Put
 from kvstore.errors import KvError, LocalError
@@ -31,7 +31,7 @@ class Target:
     http: str
     redis: str | None = None
     etcd: str | None = None
-    access: Access = OPEN
+    access: Access = NO_CREDENTIALS
 
     def client(self) -> AsyncClient:
         """A client of the HTTP API."""

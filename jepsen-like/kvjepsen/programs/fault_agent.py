@@ -1,7 +1,7 @@
 """`kv` with faults that cannot be injected from outside: `python -m kvjepsen.programs.fault_agent serve ...`.
 
-The node behaves normally until it receives an order (a command): a file `order.json` in its working directory, followed
-by SIGUSR1. It confirms by writing the order's number to `done.json`.
+The node behaves normally until it receives an order (a command): a file `send_command.json` in its working directory,
+followed by SIGUSR1. It confirms by writing the order's number to `done.json`.
 
     {"number": 1, "slow_sync_ms": [50, 200]}    add a random delay in this range to every fdatasync; [0, 0] ends it
     {"number": 2, "alter": "key"}               flip one bit of this key's value in memory
@@ -16,8 +16,8 @@ by SIGUSR1. It confirms by writing the order's number to `done.json`.
 The wall clock is patched in the module `time`, because under libfaketime 0.9.10 `time.sleep` of Python 3.11 fails with
 EINVAL. `set_boot_clocks` sets both clocks of a stopped node for its next start.
 
-`order` sends an order to a node of a cluster started with `program=PROGRAM`. If KV_HELD_DISK is set, the node loses its
-unsynced data when it exits (kvjepsen.held_disk).
+`send_command` sends an order to a node of a cluster started with `program=PROGRAM`. If KV_HELD_DISK is set, the node
+loses its unsynced data when it exits (kvjepsen.held_disk).
 """
 
 import errno
@@ -44,26 +44,26 @@ from kvstore.workers.pool import Pool, Worker
 
 PROGRAM: Final = "kvjepsen.programs.fault_agent"
 
-_ORDER: Final = "order.json"
-_DONE: Final = "done.json"
+_COMMAND_FILE: Final = "order.json"
+_CONFIRMATION_FILE: Final = "done.json"
 _BOOT_CLOCKS: Final = "boot-clocks.json"
-_ANSWER_S_MAX: Final = 10.0
+_CONFIRMATION_S_MAX: Final = 10.0
 _POLL_S: Final = 0.01
-_PLAIN_SEND: Final = Leadership._send_entries
+_REAL_SEND_ENTRIES: Final = Leadership._send_entries
 
 
-def order(cluster: Cluster, name: str, **what: Any) -> None:
+def send_command(cluster: Cluster, name: str, **command: Any) -> None:
     """Send an order to node `name`, and wait for its confirmation. Raises NotReady."""
     home = cluster.topology.home(name)
     number = time.monotonic_ns()
-    write_atomically(home / _ORDER, json.dumps({"number": number, **what}))
+    write_atomically(home / _COMMAND_FILE, json.dumps({"number": number, **command}))
     process = cluster.process(name)
     if process is None or not processes.send(process, signal.SIGUSR1):
         raise NotReady(f"{name} does not run")
-    deadline = time.monotonic() + _ANSWER_S_MAX
-    while not (home / _DONE).exists() or json.loads((home / _DONE).read_text()) != number:
+    deadline = time.monotonic() + _CONFIRMATION_S_MAX
+    while not (home / _CONFIRMATION_FILE).exists() or json.loads((home / _CONFIRMATION_FILE).read_text()) != number:
         if time.monotonic() >= deadline:
-            raise NotReady(f"{name} did not obey: {what}. Its log ends:\n{cluster.log_tail(name)}")
+            raise NotReady(f"{name} did not obey: {command}. Its log ends:\n{cluster.log_tail(name)}")
         time.sleep(_POLL_S)
 
 
@@ -76,7 +76,7 @@ def set_boot_clocks(cluster: Cluster, name: str, wall_offset_ms: float, uptime_s
     write_atomically(cluster.topology.home(name) / _BOOT_CLOCKS, json.dumps(offsets))
 
 
-class _Faults:
+class _ActiveFaults:
     """The faults active in this process. `nodes` has the one node that the process has started."""
 
     def __init__(self) -> None:
@@ -89,31 +89,31 @@ class _Faults:
         self._data_bytes_max: int | None = None
         self._descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
 
-    def sync(self) -> None:
+    def delay_sync(self) -> None:
         if self.slow_sync_ms[1]:
             time.sleep(random.uniform(*self.slow_sync_ms) / 1_000)
 
-    def obey(self, _signal: int, _frame: object) -> None:
-        with open(_ORDER) as file:
-            wanted = json.load(file)
-        if "slow_sync_ms" in wanted:
-            self.slow_sync_ms = tuple(wanted["slow_sync_ms"])
-        if "clock" in wanted:
-            self._clock = (*wanted["clock"], time.monotonic())
-        if "full" in wanted:
-            self.full = wanted["full"]
-        if "descriptors" in wanted:
-            self._bound_descriptors(wanted["descriptors"])
-        if "entries" in wanted:
-            self.entries = wanted["entries"]
-        if "data_room" in wanted:
-            self._bound_data(wanted["data_room"])
-        if "workers" in wanted:
+    def handle_command(self, _signal: int, _frame: object) -> None:
+        with open(_COMMAND_FILE) as file:
+            command = json.load(file)
+        if "slow_sync_ms" in command:
+            self.slow_sync_ms = tuple(command["slow_sync_ms"])
+        if "clock" in command:
+            self._clock = (*command["clock"], time.monotonic())
+        if "full" in command:
+            self.full = command["full"]
+        if "descriptors" in command:
+            self._limit_descriptors(command["descriptors"])
+        if "entries" in command:
+            self.entries = command["entries"]
+        if "data_room" in command:
+            self._limit_data(command["data_room"])
+        if "workers" in command:
             for worker in self.pools[-1]._workers.values():
-                worker._loop.call_soon_threadsafe(_hit_worker, worker, wanted["workers"])
-        if "alter" in wanted:
-            self._alter(wanted["alter"].encode())
-        write_atomically(_DONE, json.dumps(wanted["number"]), durable=False)
+                worker._loop.call_soon_threadsafe(_inject_worker_fault, worker, command["workers"])
+        if "alter" in command:
+            self._corrupt_value(command["alter"].encode())
+        write_atomically(_CONFIRMATION_FILE, json.dumps(command["number"]), durable=False)
 
     def install_clocks(self) -> None:
         """Patch this process's clocks, starting from the offsets of `set_boot_clocks`, if any."""
@@ -130,40 +130,44 @@ class _Faults:
             wall_offset_ms, monotonic_offset_s = json.load(file)
         write_atomically(_BOOT_CLOCKS, json.dumps([0, monotonic_offset_s]), durable=False)
         self._clock = (wall_offset_ms, 1.0, time.monotonic())
+
+        def monotonic() -> float:
+            return real_monotonic() + float(monotonic_offset_s)
+
         # Workers are not patched, and must share the monotonic clock of their node.
         if not os.environ.get("KV_WORKERS"):
-            SystemClock.monotonic = staticmethod(lambda: real_monotonic() + monotonic_offset_s)
+            SystemClock.monotonic = staticmethod(monotonic)
 
-    def room(self) -> None:
+    def check_disk_space(self) -> None:
         if self.full:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def send_entries(self, leadership: Leadership, peer: str, progress: Any, due: bool) -> bool:
         """Replaces Leadership._send_entries: send one message with the entries that the current order allows."""
         if self.entries is None:
-            return _PLAIN_SEND(leadership, peer, progress, due)
+            return _REAL_SEND_ENTRIES(leadership, peer, progress, due)
         names, upto = self.entries
-        log, following = leadership._context.journal.entries, progress.next
+        log, next_index = leadership._context.journal.entries, progress.next
         stop = None if upto is None else max(0, upto + 1 - log[0][1])
-        entries = [(term, command) for command, _, term in log[following - log[0][1] : stop]]
+        entries = [(term, command) for command, _, term in log[next_index - log[0][1] : stop]]
         if peer not in names or not entries:
             return False
         leadership._send_append(peer, progress, entries, sum(len(command) for _, command in entries))
         return True
 
-    def _bound_descriptors(self, more: int | None) -> None:
+    def _limit_descriptors(self, more: int | None) -> None:
         soft, hard = self._descriptors
         if more is not None:
             soft = min(soft, max(int(name) for name in os.listdir("/proc/self/fd")) + 1 + more)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
-    def _bound_data(self, room: int | None) -> None:
+    def _limit_data(self, room: int | None) -> None:
         node = self.nodes[-1]
         if self._data_bytes_max is None:
             self._data_bytes_max = node.quota.bytes_max
         node.quota.bytes_max = self._data_bytes_max if room is None else node.machine.data_bytes + room
 
-    def _alter(self, key: bytes) -> None:
+    def _corrupt_value(self, key: bytes) -> None:
         """Flip a bit as a memory fault would, without updating the record's hash or the state's digest."""
         records = self.nodes[-1].machine._contents.records
         record = records.get(key)
@@ -172,14 +176,14 @@ class _Faults:
         records.put(key, (bytes([value[0] ^ 1]) + value[1:], *others, metadata(record)[-1]))
 
 
-def _hit_worker(worker: Worker, order: str) -> None:
+def _inject_worker_fault(worker: Worker, action: str) -> None:
     link, signals = worker.link, {"kill": signal.SIGKILL, "pause": signal.SIGSTOP, "resume": signal.SIGCONT}
-    if order in signals:
-        worker.process.send_signal(signals[order])
-    elif order == "break":
+    if action in signals:
+        worker.process.send_signal(signals[action])
+    elif action == "break":
         link.close("the harness has broken the link")
     elif link._transport is not None and not link.closed.done():
-        if order == "cut":
+        if action == "cut":
             link._transport.pause_reading()
             vars(link)["flush"] = lambda: None
         elif vars(link).pop("flush", None):
@@ -189,46 +193,46 @@ def _hit_worker(worker: Worker, order: str) -> None:
 
 def main() -> None:
     """Install the fault hooks and the SIGUSR1 handler, then run `kv`."""
-    held_disk.install_if_wanted()
-    faults = _Faults()
+    held_disk.install_if_enabled()
+    faults = _ActiveFaults()
     faults.install_clocks()
 
-    plain_start, plain_sync, plain_allocate = Node.start, OsFile.sync, OsFile.allocate
-    plain_free, plain_start_pool = OsDisk.free_bytes, Pool.start
+    real_start, real_sync, real_allocate = Node.start, OsFile.sync, OsFile.allocate
+    real_free_bytes, real_start_pool = OsDisk.free_bytes, Pool.start
 
     def start_pool(pool: Pool) -> None:
         faults.pools.append(pool)
-        plain_start_pool(pool)
+        real_start_pool(pool)
 
     def start(node: Node, *arguments: Any) -> None:
         faults.nodes.append(node)
-        plain_start(node, *arguments)
+        real_start(node, *arguments)
 
     def sync(file: OsFile) -> None:
-        faults.sync()
-        plain_sync(file)
+        faults.delay_sync()
+        real_sync(file)
 
     def allocate(file: OsFile, size: int) -> None:
         if size > file.size():
-            faults.room()
-        plain_allocate(file, size)
+            faults.check_disk_space()
+        real_allocate(file, size)
 
     def free_bytes(disk: OsDisk, directory: str) -> int:
-        return 0 if faults.full else plain_free(disk, directory)
+        return 0 if faults.full else real_free_bytes(disk, directory)
 
     def _send_entries(leadership: Leadership, peer: str, progress: Any, due: bool) -> bool:
         return faults.send_entries(leadership, peer, progress, due)
 
-    for owner, replaced in (
+    for owner, replacement in (
         (Leadership, _send_entries),
         (Node, start),
         (OsFile, sync),
         (OsFile, allocate),
         (OsDisk, free_bytes),
     ):
-        setattr(owner, replaced.__name__, replaced)
+        setattr(owner, replacement.__name__, replacement)
     Pool.start = start_pool  # type: ignore[assignment, method-assign]
-    signal.signal(signal.SIGUSR1, faults.obey)
+    signal.signal(signal.SIGUSR1, faults.handle_command)
     runpy.run_module(KV, run_name="__main__")
 
 

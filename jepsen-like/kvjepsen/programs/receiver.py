@@ -30,7 +30,7 @@ class Receiver(NamedTuple):
 
 def serve(port: int, file: str) -> None:
     """Accept and log all events until the process is killed."""
-    notes = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+    log_fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -38,7 +38,7 @@ def serve(port: int, file: str) -> None:
         def do_POST(self) -> None:
             """Log one event and acknowledge it."""
             body = self.rfile.read(int(self.headers["Content-Length"]))
-            os.write(notes, json.dumps([self.path, self.headers["ce-id"], json.loads(body)]).encode() + b"\n")
+            os.write(log_fd, json.dumps([self.path, self.headers["ce-id"], json.loads(body)]).encode() + b"\n")
             self.send_response(204)
             self.end_headers()
 

@@ -37,7 +37,7 @@ PROGRAM: Final = "kvjepsen.programs.stock_server"
 _TIMEOUT_MS: Final = 5_000
 _POLL_S: Final = 0.01
 _ROLES: Final = {0: "follower", 1: "candidate", 2: "leader"}
-_REFUSED: Final = (FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADER)
+_NOT_APPLIED_REASONS: Final = (FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADER)
 
 
 class Peer(TCPNode):
@@ -56,21 +56,21 @@ class Peer(TCPNode):
 class Store(SyncObj):
     """The replicated state machine. `data` maps each key to (value, create_revision, mod_revision, version)."""
 
-    def __init__(self, me: str, others: list[Peer], journal: Path) -> None:
-        super().__init__(TCPNode(me), others, SyncObjConf(journalFile=str(journal)))
+    def __init__(self, own_name: str, others: list[Peer], journal: Path) -> None:
+        super().__init__(TCPNode(own_name), others, SyncObjConf(journalFile=str(journal)))
         # Attributes set after the engine's constructor are replicated state.
         self.data: dict[bytes, tuple[bytes, int, int, int]] = {}
         self.revision = 0
-        self.answers: dict[str, tuple[str, int, int]] = {}
+        self.results: dict[str, tuple[str, int, int]] = {}
 
     @replicated
     def change(self, key: bytes, value: bytes | None, condition: int | None, name: str | None) -> tuple[str, int, int]:
         """Put, or delete if `value` is None. Returns the outcome, revision and version. `name`: idempotency key."""
-        if name in self.answers:
-            return self.answers[name]
+        if name in self.results:
+            return self.results[name]
         answer = self._change(key, value, condition)
         if name is not None:
-            self.answers[name] = answer
+            self.results[name] = answer
         return answer
 
     def _change(self, key: bytes, value: bytes | None, condition: int | None) -> tuple[str, int, int]:
@@ -91,9 +91,9 @@ class Store(SyncObj):
     @replicated
     def lookup(self, key: bytes, prefix: bool) -> tuple[int, list[tuple[bytes, tuple[bytes, int, int, int]]]]:
         """Read through the log: return the revision, and the record of `key` or of all keys with that prefix."""
-        return self.here(key, prefix)
+        return self.lookup_locally(key, prefix)
 
-    def here(self, key: bytes, prefix: bool) -> tuple[int, list[tuple[bytes, tuple[bytes, int, int, int]]]]:
+    def lookup_locally(self, key: bytes, prefix: bool) -> tuple[int, list[tuple[bytes, tuple[bytes, int, int, int]]]]:
         """Like `lookup`, from this node's applied state."""
         if not prefix:
             return self.revision, [(key, self.data[key])] if key in self.data else []
@@ -103,14 +103,14 @@ class Store(SyncObj):
 class HttpApi:
     """The HTTP API over a store. `names` maps peer addresses to node names."""
 
-    def __init__(self, store: Store, me: str, names: dict[str, str]) -> None:
+    def __init__(self, store: Store, own_name: str, names: dict[str, str]) -> None:
         self._store = store
-        self._me = me
+        self._own_name = own_name
         self._names = names
 
     def app(self) -> web.Application:
         """Return the application with its routes."""
-        app = web.Application(middlewares=[_problems], client_max_size=2 << 20)
+        app = web.Application(middlewares=[_error_middleware], client_max_size=2 << 20)
         app.add_routes(
             [
                 web.get("/readyz", self.ready),
@@ -143,7 +143,7 @@ class HttpApi:
         current = {"index": index, "value": digest} if index == store.raftLastApplied else None
         members = []
         for address, name in self._names.items():
-            own = name == self._me
+            own = name == self._own_name
             role = _ROLES[status["state"]] if own else "follower"
             members.append(
                 {
@@ -155,7 +155,7 @@ class HttpApi:
         leader = status["leader"]
         return web.json_response(
             {
-                **{"cluster_id": "stock", "node": self._me, "term": status["raft_term"], "revision": revision},
+                **{"cluster_id": "stock", "node": self._own_name, "term": status["raft_term"], "revision": revision},
                 **{"leader": None if leader is None else self._names.get(leader.id), "alarms": []},
                 **{"commit_index": status["commit_idx"], "members": members},
             }
@@ -164,26 +164,26 @@ class HttpApi:
     async def get(self, request: web.Request) -> web.Response:
         """A record, or 404."""
         key = _key(request)
-        _, found = await self._lookup(request, key, prefix=False)
-        if not found:
+        _, items = await self._lookup(request, key, prefix=False)
+        if not items:
             raise NotFound("there is no such key", read=True)
-        return web.json_response(record_json(*_record(found[0])))
+        return web.json_response(record_json(*_record(items[0])))
 
     async def range(self, request: web.Request) -> web.Response:
         """All keys with a prefix, on one page."""
-        revision, found = await self._lookup(request, _query(request, "prefix"), prefix=True)
-        records = [record_json(*_record(item)) for item in found]
-        return web.json_response({"revision": revision, "count": len(found), "cursor": None, "records": records})
+        revision, items = await self._lookup(request, _query(request, "prefix"), prefix=True)
+        records = [record_json(*_record(item)) for item in items]
+        return web.json_response({"revision": revision, "count": len(items), "cursor": None, "records": records})
 
     async def _lookup(self, request: web.Request, key: bytes, *, prefix: bool) -> Any:
         if request.query.get("level") != "one":
-            return await self._through_the_log(request, lambda done: self._store.lookup(key, prefix, callback=done))
+            return await self._propose(request, lambda done: self._store.lookup(key, prefix, callback=done))
         floor, deadline = int(request.query.get("min_revision", 0)), time.monotonic() + _timeout_s(request)
         while self._store.revision < floor:
             if time.monotonic() >= deadline:
                 raise DeadlineExceeded(f"revision {floor} is not here yet", read=True)
             await asyncio.sleep(_POLL_S)
-        return self._store.here(key, prefix)
+        return self._store.lookup_locally(key, prefix)
 
     async def change(self, request: web.Request) -> web.Response:
         """Put or delete through the log."""
@@ -196,7 +196,7 @@ class HttpApi:
         if "If-Match" in request.headers:
             condition = int(request.headers["If-Match"].strip('"'))
         value = await request.read() if request.method == "PUT" else None
-        what, revision, version = await self._through_the_log(
+        what, revision, version = await self._propose(
             request, lambda done: self._store.change(key, value, condition, name, callback=done)
         )
         if what == "unmet":
@@ -207,7 +207,7 @@ class HttpApi:
         result = WriteResult(key, revision, version, level, majority, majority, "committed", None)
         return web.json_response(result.to_json())
 
-    async def _through_the_log(self, request: web.Request, propose: Callable[[Callable[..., None]], None]) -> Any:
+    async def _propose(self, request: web.Request, propose: Callable[[Callable[..., None]], None]) -> Any:
         """Propose a command and return the state machine's result. The engine calls back from its own thread."""
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[tuple[Any, int]] = loop.create_future()
@@ -216,16 +216,16 @@ class HttpApi:
             if not answer.done():
                 answer.set_result((result, reason))
 
-        def answered(result: Any, reason: int) -> None:
+        def on_result(result: Any, reason: int) -> None:
             loop.call_soon_threadsafe(settle, result, reason)
 
-        propose(answered)
+        propose(on_result)
         read = request.method == "GET"
         try:
             result, reason = await asyncio.wait_for(answer, _timeout_s(request))
         except TimeoutError:
             raise DeadlineExceeded("the engine has not answered", read=read) from None
-        if reason in _REFUSED:
+        if reason in _NOT_APPLIED_REASONS:
             raise NoLeader(f"the engine refuses: {reason}", read=read)
         if reason != FAIL_REASON.SUCCESS:
             raise DeadlineExceeded(f"the engine gave it up: {reason}", read=read)
@@ -233,7 +233,7 @@ class HttpApi:
 
 
 @web.middleware
-async def _problems(request: web.Request, handler: Callable[[web.Request], Any]) -> web.StreamResponse:
+async def _error_middleware(request: web.Request, handler: Callable[[web.Request], Any]) -> web.StreamResponse:
     try:
         answer: web.StreamResponse = await handler(request)
     except KvError as error:

@@ -13,7 +13,7 @@ from kvjepsen import limits
 
 
 # Elements that have no closing tag.
-_VOID: Final = frozenset({"br", "meta"})
+_VOID_ELEMENTS: Final = frozenset({"br", "meta"})
 
 
 class Html(str):
@@ -30,22 +30,26 @@ def printable(text: str, chars_max: int = limits.REPORT_TEXT_CHARS_MAX) -> str:
 
     Right-to-left marks and the like are escaped too, so a value cannot change how the text around it reads.
     """
-    text = _cut(text, chars_max)
-    raw = text.encode("utf-8", "surrogateescape") if _from_bytes(text) else text.encode("utf-8", "backslashreplace")
+    text = _truncate(text, chars_max)
+    raw = (
+        text.encode("utf-8", "surrogateescape")
+        if _has_only_byte_surrogates(text)
+        else text.encode("utf-8", "backslashreplace")
+    )
     shown = raw.decode("utf-8", "backslashreplace")
     # Truncate again, because escaping makes the text longer.
-    return _cut("".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in shown), chars_max)
+    return _truncate("".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in shown), chars_max)
 
 
 def tag(name: str, /, *children: Child, **attributes: str | float | None) -> Html:
     """Build an element. Attributes that are None are omitted; `class_` becomes `class`, and `data_x` `data-x`."""
-    opened = "".join([name, *(_attribute(key, value) for key, value in attributes.items() if value is not None)])
-    return Html(f"<{opened}>" if name in _VOID else f"<{opened}>{join(*children)}</{name}>")
+    opened = "".join([name, *(_render_attribute(key, value) for key, value in attributes.items() if value is not None)])
+    return Html(f"<{opened}>" if name in _VOID_ELEMENTS else f"<{opened}>{join(*children)}</{name}>")
 
 
 def join(*children: Child) -> Html:
     """Concatenate the children, escaping those that are not Html."""
-    return Html("".join(map(_child, children)))
+    return Html("".join(map(_render_child, children)))
 
 
 def number(value: float) -> str:
@@ -53,7 +57,7 @@ def number(value: float) -> str:
     return f"{value:.1f}".removesuffix(".0")
 
 
-def _child(child: Child) -> str:
+def _render_child(child: Child) -> str:
     if child is None:
         return ""
     if isinstance(child, Html):
@@ -63,7 +67,7 @@ def _child(child: Child) -> str:
     return f"{child:,}" if isinstance(child, int) else join(*child)
 
 
-def _attribute(name: str, value: str | float) -> str:
+def _render_attribute(name: str, value: str | float) -> str:
     if isinstance(value, Html):
         text: str = value  # an SVG path: only numbers and letters, and must not be truncated
     else:
@@ -71,13 +75,13 @@ def _attribute(name: str, value: str | float) -> str:
     return f' {name.rstrip("_").replace("_", "-")}="{text}"'
 
 
-def _cut(text: str, chars_max: int) -> str:
+def _truncate(text: str, chars_max: int) -> str:
     if len(text) <= chars_max:
         return text
     return f"{text[: chars_max // 2]}…{text[len(text) - (chars_max - 1) // 2 :]}"
 
 
-def _from_bytes(text: str) -> bool:
+def _has_only_byte_surrogates(text: str) -> bool:
     """Whether its surrogates, if any, stand for bytes that were not UTF-8 (PEP 383)."""
     try:
         text.encode("utf-8", "surrogateescape")
@@ -95,17 +99,17 @@ _NAMES_MAX: Final = 20
 
 def value(shown: Any) -> str:
     """Format a value for a table cell."""
-    return _value(shown, _CELL_CHARS_MAX)
+    return _format_value(shown, _CELL_CHARS_MAX)
 
 
 def short_value(shown: Any) -> str:
     """Format a value for a label in a plot."""
-    return _value(shown, _LABEL_CHARS_MAX)
+    return _format_value(shown, _LABEL_CHARS_MAX)
 
 
 def key_name(key: str | None) -> str:
     """Format a key. Single-register histories have no key."""
-    return "the register" if key is None else f"key {_value(key, _CELL_CHARS_MAX)}"
+    return "the register" if key is None else f"key {_format_value(key, _CELL_CHARS_MAX)}"
 
 
 def count(number: int, one: str, many: str | None = None) -> str:
@@ -125,7 +129,7 @@ def milliseconds(ms: float) -> str:
     return f"{ms:.2f} ms" if ms < 1 else f"{ms:.1f} ms" if ms < 100 else f"{ms:.0f} ms"
 
 
-def figure(number: Any) -> str:
+def statistic(number: Any) -> str:
     """Format a checker's statistic, of any type."""
     if isinstance(number, bool) or number is None:
         return {True: "yes", False: "no", None: "-"}[number]
@@ -136,12 +140,12 @@ def figure(number: Any) -> str:
 
 def names(items: Iterable[str]) -> str:
     """Format a list like "n1, n2, n3", shortened if it is long."""
-    every = [str(item) for item in items]
-    more = f" and {len(every) - _NAMES_MAX:,} more" if len(every) > _NAMES_MAX else ""
-    return ", ".join(printable(item, _CELL_CHARS_MAX) for item in every[:_NAMES_MAX]) + more
+    texts = [str(item) for item in items]
+    more = f" and {len(texts) - _NAMES_MAX:,} more" if len(texts) > _NAMES_MAX else ""
+    return ", ".join(printable(item, _CELL_CHARS_MAX) for item in texts[:_NAMES_MAX]) + more
 
 
-def plain(name: str) -> str:
+def humanize(name: str) -> str:
     """Turn an identifier into words: max_staleness becomes max staleness."""
     return name.replace("_", " ")
 
@@ -151,9 +155,9 @@ def note(*text: Any) -> Html:
     return tag("p", *text, class_="note")
 
 
-def left_out(shown: int, there: int, what: str) -> Html | None:
-    """Return a note that only `shown` of `there` items are shown, or None if all are."""
-    return None if shown >= there else note(f"The first {shown:,} of {there:,} {what}; the files have the others.")
+def truncation_note(shown: int, total: int, what: str) -> Html | None:
+    """Return a note that only `shown` of `total` items are shown, or None if all are."""
+    return None if shown >= total else note(f"The first {shown:,} of {total:,} {what}; the files have the others.")
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[Child]], class_: str = "") -> Html:
@@ -168,7 +172,7 @@ def paragraph(*text: Any) -> Html:
     return tag("p", join(*text))
 
 
-def _value(shown: Any, chars_max: int) -> str:
+def _format_value(shown: Any, chars_max: int) -> str:
     if shown is None:
         return "nothing"
     return printable(shown if isinstance(shown, str) else repr(shown), chars_max)

@@ -14,11 +14,11 @@ from kvjepsen.records import History, Operation
 from kvjepsen.report import markup, plots, timeline
 from kvjepsen.report.markup import Child, Html, join, printable, tag
 from kvjepsen.report.plots import latency_ms
-from kvjepsen.report.results import Check, CheckVerdict, Counts, Found, Injected, Results, Run, RunVerdict
+from kvjepsen.report.results import Check, CheckVerdict, Counts, FaultRecord, FindingRecord, Results, Run, RunVerdict
 
 # The header: the verdict, its reasons and the size of the run, for a reader with no background.
 
-_SIGNS: Final[dict[RunVerdict, str]] = {"passed": "✓", "failed": "✗", "vacuous": "∅", "unknown": "?"}
+_VERDICT_SYMBOLS: Final[dict[RunVerdict, str]] = {"passed": "✓", "failed": "✗", "vacuous": "∅", "unknown": "?"}
 
 
 def draw_verdict(run: Run) -> Html:
@@ -28,8 +28,8 @@ def draw_verdict(run: Run) -> Html:
         "header",
         banner(results.verdict, _headline(results), results.title),
         *_reasons(run),
-        markup.paragraph(_story(results)),
-        _glance(results),
+        markup.paragraph(_summary_sentence(results)),
+        _key_figures(results),
     )
 
 
@@ -37,22 +37,22 @@ def banner(verdict: RunVerdict, headline: str, title: str) -> Html:
     """Render the verdict banner at the top of a page."""
     return tag(
         "div",
-        tag("span", _SIGNS[verdict], class_="sign", aria_hidden="true"),
+        tag("span", _VERDICT_SYMBOLS[verdict], class_="sign", aria_hidden="true"),
         tag("div", tag("h1", headline), tag("p", title, class_="title")),
         class_=f"verdict {verdict}",
     )
 
 
-def findings(results: Results) -> list[tuple[Check, Found]]:
+def findings_to_show(results: Results) -> list[tuple[Check, FindingRecord]]:
     """Return the findings to show in detail, in the order of their checks."""
-    every = [(check, found) for check in results.checks if check.verdict == "invalid" for found in check.findings]
+    every = [(check, finding) for check in results.checks if check.verdict == "invalid" for finding in check.findings]
     return every[: limits.REPORT_WINDOWS_MAX]
 
 
 def _headline(results: Results) -> str:
-    judged = [check for check in results.checks if check.verdict != "unknown"]
+    decided = [check for check in results.checks if check.verdict != "unknown"]
     if results.verdict == "passed":
-        return f"Passed: {len(judged):,} of {markup.count(len(results.checks), 'check')}"
+        return f"Passed: {len(decided):,} of {markup.count(len(results.checks), 'check')}"
     if results.verdict == "failed":
         broken = sum(check.verdict == "invalid" for check in results.checks)
         return f"Failed: {markup.count(broken, 'promise was', 'promises were')} broken" if broken else "Failed"
@@ -65,9 +65,9 @@ def _reasons(run: Run) -> Iterator[Html]:
     results = run.results
     if results.problem is not None:
         yield tag("p", tag("strong", "The run could not go on: "), results.problem, class_="reason")
-    for number, (check, found) in enumerate(findings(results), 1):
+    for number, (check, finding) in enumerate(findings_to_show(results), 1):
         where = tag("a", f"see finding {number}", href=f"#finding-{number}")
-        yield tag("p", tag("strong", f"{check.name}: "), found.problem, " (", where, ")", class_="reason")
+        yield tag("p", tag("strong", f"{check.name}: "), finding.problem, " (", where, ")", class_="reason")
     for reason in results.vacuous[: limits.REPORT_WINDOWS_MAX]:
         yield tag("p", tag("strong", "Too little: "), reason, class_="reason")
     undecided = [check.name for check in results.checks if check.verdict == "unknown"]
@@ -76,20 +76,22 @@ def _reasons(run: Run) -> Iterator[Html]:
         yield tag("p", tag("strong", "Not decided: "), message, class_="reason")
     if untested := [*(each.fault for each in results.skipped), *results.not_reached]:
         yield tag("p", tag("strong", "Never injected: "), markup.names(untested), class_="reason")
-    if run.unread is not None:
-        yield tag("p", tag("strong", "Without history: "), run.unread, class_="reason")
+    if run.history_error is not None:
+        yield tag("p", tag("strong", "Without history: "), run.history_error, class_="reason")
     if results.expected is not None:
-        yield from _expectation(results.verdict, results.expected, "run" if results.scenario is None else "scenario")
+        yield from _expected_verdict_note(
+            results.verdict, results.expected, "run" if results.scenario is None else "scenario"
+        )
 
 
-def _expectation(verdict: RunVerdict, expected: RunVerdict, what: str) -> Iterator[Html]:
+def _expected_verdict_note(verdict: RunVerdict, expected: RunVerdict, what: str) -> Iterator[Html]:
     if verdict != expected:
         yield tag("p", tag("strong", "Not as expected: "), f"this {what} should have {expected}.", class_="reason")
     elif verdict != "passed":
         yield tag("p", tag("strong", "As expected: "), f"this {what} is there to be {expected}.", class_="reason")
 
 
-def _story(results: Results) -> str:
+def _summary_sentence(results: Results) -> str:
     kinds = len({fault.fault for fault in results.faults})
     faults = (
         f"while {markup.count(len(results.faults), 'fault')} of {markup.count(kinds, 'kind')} "
@@ -106,7 +108,7 @@ def _story(results: Results) -> str:
     )
 
 
-def _glance(results: Results) -> Html:
+def _key_figures(results: Results) -> Html:
     counts = results.operations
     pairs = [
         ("succeeded", f"{counts.ok:,}"),
@@ -114,7 +116,7 @@ def _glance(results: Results) -> Html:
         ("unknown outcome", f"{counts.info:,}"),
         ("faults injected", f"{len(results.faults):,}"),
         ("workloads", markup.names(results.workloads) or "none"),
-        ("protocols", markup.names(results.doors) or "http"),
+        ("protocols", markup.names(results.protocols) or "http"),
         ("nodes", markup.names(results.nodes) or "none"),
         ("seed", "-" if results.seed is None else str(results.seed)),
         ("started", results.started or "-"),
@@ -125,7 +127,7 @@ def _glance(results: Results) -> Html:
 
 # The checks: one row each, with the checked property, the verdict and the checker's counts.
 
-_SHOWN: Final[dict[CheckVerdict, tuple[str, str]]] = {
+_CHECK_LABELS: Final[dict[CheckVerdict, tuple[str, str]]] = {
     "invalid": ("✗", "broken"),
     "unknown": ("?", "not decided"),
     "valid": ("✓", "held"),
@@ -133,35 +135,37 @@ _SHOWN: Final[dict[CheckVerdict, tuple[str, str]]] = {
 _COUNTS_MAX: Final = 12
 
 
-def draw_promises(run: Run) -> Html:
+def draw_checks(run: Run) -> Html:
     """Render the table of checks, failed ones first."""
     checks = run.results.checks
     if not checks:
         return markup.note("Nothing was checked.")
-    order = list(_SHOWN)
+    order = list(_CHECK_LABELS)
     shown = sorted(checks, key=lambda check: order.index(check.verdict))[: limits.REPORT_ROWS_MAX]
     rows = [
-        [_verdict(check), check.workload or "whole run", _promise(check), _counts_of_check(check)] for check in shown
+        [_verdict_pill(check), check.workload or "whole run", _guarantee_cell(check), _counts_of_check(check)]
+        for check in shown
     ]
     return join(
         markup.table(["verdict", "workload", "promise", "looked at"], rows, "checks"),
-        markup.left_out(len(shown), len(checks), "checks"),
+        markup.truncation_note(len(shown), len(checks), "checks"),
     )
 
 
-def _verdict(check: Check) -> Html:
-    sign, word = _SHOWN[check.verdict]
+def _verdict_pill(check: Check) -> Html:
+    sign, word = _CHECK_LABELS[check.verdict]
     times = f" {check.broken:,} times" if check.broken > 1 else ""
     return tag("span", f"{sign} {word}{times}", class_=f"pill {check.verdict}")
 
 
-def _promise(check: Check) -> Html:
+def _guarantee_cell(check: Check) -> Html:
     return join(check.promise or check.check, tag("span", check.check, class_="quiet name"))
 
 
 def _counts_of_check(check: Check) -> Html:
     figures = [
-        f"{markup.plain(name)} {markup.figure(number)}" for name, number in list(check.counts.items())[:_COUNTS_MAX]
+        f"{markup.humanize(name)} {markup.statistic(number)}"
+        for name, number in list(check.counts.items())[:_COUNTS_MAX]
     ]
     return tag("span", " · ".join(figures) or "-", class_="numbers")
 
@@ -171,7 +175,7 @@ def _counts_of_check(check: Check) -> Html:
 
 def draw_faults(run: Run) -> Html:
     """Render the phases, the injected and skipped faults, and the machine's capabilities."""
-    return join(_phases(run), _faults(run), _skipped(run), _capabilities(run))
+    return join(_phases(run), _fault_table(run), _skipped_table(run), _capabilities(run))
 
 
 def _phases(run: Run) -> Html | None:
@@ -180,7 +184,7 @@ def _phases(run: Run) -> Html | None:
     return markup.paragraph(f"Parts of the run: {', '.join(labels)}.") if labels else None
 
 
-def _faults(run: Run) -> Html:
+def _fault_table(run: Run) -> Html:
     faults = sorted(run.results.faults, key=lambda fault: fault.from_ns)
     if not faults:
         return markup.paragraph("No fault was injected.")
@@ -190,12 +194,14 @@ def _faults(run: Run) -> Html:
     head = ["fault", "nodes", "from", "to", "what was seen of it"]
     table = markup.table(head, [_fault_row(run, fault) for fault in shown], "faults")
     return join(
-        markup.paragraph(f"Faults by kind: {summary}."), table, markup.left_out(len(shown), len(faults), "faults")
+        markup.paragraph(f"Faults by kind: {summary}."),
+        table,
+        markup.truncation_note(len(shown), len(faults), "faults"),
     )
 
 
-def _fault_row(run: Run, fault: Injected) -> list[Html | str]:
-    title = join(fault.title or fault.fault, tag("span", _kind(fault), class_="quiet name"))
+def _fault_row(run: Run, fault: FaultRecord) -> list[Html | str]:
+    title = join(fault.title or fault.fault, tag("span", _fault_label(fault), class_="quiet name"))
     until = "not taken back" if fault.to_ns is None else markup.seconds(run.end_of(fault) - run.start_ns)
     effects: Html | str = "; ".join(fault.effects)
     if not fault.effects:
@@ -203,11 +209,11 @@ def _fault_row(run: Run, fault: Injected) -> list[Html | str]:
     return [title, markup.names(fault.nodes) or "-", markup.seconds(fault.from_ns - run.start_ns), until, effects]
 
 
-def _kind(fault: Injected) -> str:
+def _fault_label(fault: FaultRecord) -> str:
     return f"{fault.fault}: {fault.detail}" if fault.detail else fault.fault
 
 
-def _skipped(run: Run) -> Html:
+def _skipped_table(run: Run) -> Html:
     skipped = [[each.fault, each.why] for each in run.results.skipped]
     skipped += [[name, "the run ended before its turn"] for name in run.results.not_reached]
     if not skipped:
@@ -218,7 +224,7 @@ def _skipped(run: Run) -> Html:
         tag("h3", "Skipped"),
         markup.paragraph("Requested, but not injected here. What is skipped is not tested by this run."),
         table,
-        markup.left_out(len(shown), len(skipped), "skipped faults"),
+        markup.truncation_note(len(shown), len(skipped), "skipped faults"),
     )
 
 
@@ -237,10 +243,10 @@ def _capabilities(run: Run) -> Html | None:
 
 def draw_outcomes(run: Run) -> Html:
     """Render the tables of outcomes by workload and latency by phase."""
-    return join(_by_workload(run), _by_phase(run))
+    return join(_workload_table(run), _phase_table(run))
 
 
-def _by_workload(run: Run) -> Html:
+def _workload_table(run: Run) -> Html:
     totals = run.results.operations
     kept = list(totals.by_workload.items())[: limits.REPORT_ROWS_MAX]
     rows = [_outcome_row(workload, counts) for workload, counts in kept]
@@ -254,31 +260,31 @@ def _outcome_row(name: str, counts: Counts) -> list[str]:
     return [name, f"{counts.ok:,}", f"{counts.fail:,}", f"{counts.info:,}"]
 
 
-def _by_phase(run: Run) -> Html | None:
+def _phase_table(run: Run) -> Html | None:
     phases = run.results.phases[: limits.REPORT_ROWS_MAX]
     rows = []
     for phase in phases:
         until = run.end_of(phase)
         started = [op for op in run.history.operations if op.t_ns is not None and phase.from_ns <= op.t_ns < until]
         succeeded = run.results.operations.ok_by_phase.get(phase.name)
-        rows.append([phase.name, markup.figure(succeeded), *_latencies(started)])
+        rows.append([phase.name, markup.statistic(succeeded), *_latencies(started)])
     head = ["part of the run", "succeeded", "median answer", "99 of 100 within", "slowest"]
     return markup.table(head, rows, "figures") if rows else None
 
 
 def _latencies(operations: Sequence[Operation]) -> list[str]:
-    took = [ms for op in operations if op.outcome == "ok" and (ms := latency_ms(op)) is not None]
-    if not took:
+    latencies_ms = [ms for op in operations if op.outcome == "ok" and (ms := latency_ms(op)) is not None]
+    if not latencies_ms:
         return ["-"] * 3
-    return [markup.milliseconds(float(ms)) for ms in np.percentile(took, (50, 99, 100))]
+    return [markup.milliseconds(float(ms)) for ms in np.percentile(latencies_ms, (50, 99, 100))]
 
 
 # Level ONE, which has weaker guarantees: the outcomes of its acknowledged writes, and the staleness of its reads.
 
-_CHECKS: Final = ("receipts", "staleness", "levels")
+_LEVEL_ONE_CHECKS: Final = ("receipts", "staleness", "levels")
 
 # Display labels for the counts of these checks. Other counts are shown by name.
-_COUNTS: Final = {
+_COUNT_LABELS: Final = {
     "reads": "reads at ONE whose age is known",
     "stale": "of them older than the newest acknowledged write",
     "bounded": "of them with a requested bound (max_staleness_ms)",
@@ -289,7 +295,7 @@ _COUNTS: Final = {
     "all_after_one": "reads at ALL after a write at ONE",
 }
 
-_FATES: Final = {
+_ONE_OUTCOME_LABELS: Final = {
     "committed": "committed: their receipt has a revision",
     "superseded": "superseded: a later write of the same key was there first, and the receipt says so",
     "refused": "refused at once: nothing was acknowledged",
@@ -300,28 +306,30 @@ _FATES: Final = {
 
 def draw_level_one(run: Run) -> Html:
     """The tables, or a note that there was no request at ONE."""
-    fates = _fates(run.history)
-    checks = [check for check in run.results.checks if check.check in _CHECKS][: limits.REPORT_ROWS_MAX]
-    if not fates and not checks:
+    outcomes = _count_one_outcomes(run.history)
+    checks = [check for check in run.results.checks if check.check in _LEVEL_ONE_CHECKS][: limits.REPORT_ROWS_MAX]
+    if not outcomes and not checks:
         return markup.note("No operation of this run used level ONE.")
     written = markup.table(
-        ["writes at ONE", "how many"], [[text, f"{fates[fate]:,}"] for fate, text in _FATES.items()], "figures"
+        ["writes at ONE", "how many"],
+        [[text, f"{outcomes[outcome]:,}"] for outcome, text in _ONE_OUTCOME_LABELS.items()],
+        "figures",
     )
     return join(
         markup.paragraph(
             "A write at ONE is acknowledged by one disk and handed on later; a read at ONE is answered by one node, "
             "from what it has. A write that a later one supersedes, or a read that is a little old, breaks no promise."
         ),
-        written if fates else None,
-        *(_counts(check) for check in checks),
+        written if outcomes else None,
+        *(_counts_table(check) for check in checks),
     )
 
 
-def _fates(history: History) -> Counter[str]:
-    return Counter(_fate(op) for op in history.operations if op.level == "one" and op.f != "read")
+def _count_one_outcomes(history: History) -> Counter[str]:
+    return Counter(_one_outcome(op) for op in history.operations if op.level == "one" and op.f != "read")
 
 
-def _fate(op: Operation) -> str:
+def _one_outcome(op: Operation) -> str:
     if op.outcome == "ok" or op.took_effect:
         return "committed"
     if op.outcome == "fail":
@@ -329,9 +337,9 @@ def _fate(op: Operation) -> str:
     return "silent" if op.answered_ns is None or op.error is not None else "open"
 
 
-def _counts(check: Check) -> Html:
+def _counts_table(check: Check) -> Html:
     counts = list(check.counts.items())[: limits.REPORT_ROWS_MAX]
-    rows = [[_COUNTS.get(name, markup.plain(name)), markup.figure(number)] for name, number in counts]
+    rows = [[_COUNT_LABELS.get(name, markup.humanize(name)), markup.statistic(number)] for name, number in counts]
     rows.append(["promises broken", f"{check.broken:,}"])
     return join(tag("h3", check.name), markup.table(["what", "figure"], rows, "figures"))
 
@@ -343,7 +351,7 @@ def _counts(check: Check) -> Html:
 def render(run: Run) -> str:
     """Render the report as an HTML document."""
     title = f"{run.results.verdict}: {run.results.title or 'kv chaos run'}"
-    return document(title, draw_verdict(run), *_sections(run), script=_asset("report.js"))
+    return document(title, draw_verdict(run), *_sections(run), script=_read_asset("report.js"))
 
 
 def document(title: str, *content: Child, style: str = "", script: str = "") -> str:
@@ -352,8 +360,8 @@ def document(title: str, *content: Child, style: str = "", script: str = "") -> 
     Its content security policy allows only this style and script, and no external resources. `style` is appended to the
     common style sheet.
     """
-    style = _asset("report.css") + style
-    policy = f"default-src 'none'; style-src '{_hash(style)}'; script-src '{_hash(script)}'; base-uri 'none'"
+    style = _read_asset("report.css") + style
+    policy = f"default-src 'none'; style-src '{_csp_hash(style)}'; script-src '{_csp_hash(script)}'; base-uri 'none'"
     head = tag(
         "head",
         tag("meta", charset="utf-8"),
@@ -368,10 +376,10 @@ def document(title: str, *content: Child, style: str = "", script: str = "") -> 
 
 
 def _sections(run: Run) -> list[Html]:
-    broken = findings(run.results)
+    broken = findings_to_show(run.results)
     sections = [
         _section("timeline", "Timeline of the nodes and the faults", timeline.draw_tracks(run)),
-        _section("promised", "What was promised", draw_promises(run)),
+        _section("promised", "What was promised", draw_checks(run)),
         _section("done", "What was done to the cluster", draw_faults(run)),
         _section(
             "observed",
@@ -383,12 +391,16 @@ def _sections(run: Run) -> list[Html]:
             plots.draw_throughput(run),
         ),
         _section("one", "Level ONE: late, superseded, stale", draw_level_one(run)),
-        _section("again", "Run it again", *_again(run)),
+        _section("again", "Run it again", *_replay_section(run)),
     ]
     if broken:
-        shown = [timeline.draw_timeline(run, check, found, number) for number, (check, found) in enumerate(broken, 1)]
+        shown = [
+            timeline.draw_timeline(run, check, finding, number) for number, (check, finding) in enumerate(broken, 1)
+        ]
         total = sum(max(check.broken, len(check.findings)) for check in run.results.checks)
-        sections.insert(0, _section("broken", "What broke", *shown, markup.left_out(len(shown), total, "findings")))
+        sections.insert(
+            0, _section("broken", "What broke", *shown, markup.truncation_note(len(shown), total, "findings"))
+        )
     return sections
 
 
@@ -396,14 +408,14 @@ def _section(name: str, title: str, *content: Child) -> Html:
     return tag("section", tag("h2", title), *content, id=name)
 
 
-def _again(run: Run) -> list[Html]:
+def _replay_section(run: Run) -> list[Html]:
     command = printable(run.results.command, limits.REPORT_COMMAND_CHARS_MAX) or "not recorded"
     return [
         markup.paragraph(
             "The seed decides which faults are injected when, and what clients ask. Real processes and disks decide "
             "the rest, so a second run is alike but not the same."
         ),
-        tag("pre", tag("code", _whole(command)), class_="command"),
+        tag("pre", tag("code", _untruncated(command)), class_="command"),
         markup.paragraph(
             "Everything on this page comes from ", tag("code", "results.json"), " and ", tag("code", "history.jsonl"),
             " beside it. ", tag("code", "kv chaos report DIR"), " makes it again; ",
@@ -412,15 +424,15 @@ def _again(run: Run) -> list[Html]:
     ]  # fmt: skip
 
 
-def _whole(command: str) -> Html:
+def _untruncated(command: str) -> Html:
     """Render a command in chunks that are too short to be truncated, so that it stays runnable."""
     size = limits.REPORT_TEXT_CHARS_MAX
     return join(*(command[at : at + size] for at in range(0, len(command), size)))
 
 
-def _asset(name: str) -> str:
+def _read_asset(name: str) -> str:
     return resources.files("kvjepsen.report").joinpath(name).read_text(encoding="utf-8")
 
 
-def _hash(text: str) -> str:
+def _csp_hash(text: str) -> str:
     return "sha256-" + base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()

@@ -8,7 +8,7 @@ from kvjepsen import limits
 from kvjepsen.records import FINAL, Operation, Outcome
 from kvjepsen.report import markup
 from kvjepsen.report.markup import Html, join, tag
-from kvjepsen.report.results import Injected, Run
+from kvjepsen.report.results import FaultRecord, Run
 
 # The axes: time runs from left to right, the same in all plots, and values from bottom to top.
 
@@ -26,7 +26,7 @@ class TimeAxis(NamedTuple):
     end_ns: int
 
     @classmethod
-    def of(cls, run: Run) -> "TimeAxis":
+    def for_run(cls, run: Run) -> "TimeAxis":
         """Return an axis that spans the whole run."""
         return cls(run.start_ns, run.end_ns)
 
@@ -43,11 +43,11 @@ class TimeAxis(NamedTuple):
         for count in range(int(whole_s / step) + 1):
             x = self.x(self.start_ns + round(count * step * 1e9))
             drawn.append(tag("path", d=Html(f"M{x:.1f} {top:.1f}V{bottom:.1f}"), class_="grid"))
-            drawn.append(tag("text", _clock(count * step, step), x=x, y=bottom + 15, class_="tick middle"))
+            drawn.append(tag("text", _time_label(count * step, step), x=x, y=bottom + 15, class_="tick middle"))
         return join(*drawn)
 
 
-class Values(NamedTuple):
+class ValueAxis(NamedTuple):
     """Maps values to pixels, `low` at `bottom` and `high` at `top`, linearly or logarithmically."""
 
     low: float
@@ -82,7 +82,7 @@ def round_up(value: float) -> float:
     return next(step * power for step in (1, 2, 5, 10) if value <= step * power * 1.000001)
 
 
-def picture(name: str, height: float, *drawn: Html | None, timed: TimeAxis | None = None) -> Html:
+def svg_figure(name: str, height: float, *drawn: Html | None, timed: TimeAxis | None = None) -> Html:
     """Render a full-width SVG. With `timed`, the page shows the time under the cursor."""
     svg = tag(
         "svg",
@@ -97,7 +97,7 @@ def picture(name: str, height: float, *drawn: Html | None, timed: TimeAxis | Non
     return tag("div", svg, class_="picture")
 
 
-def _clock(at_s: float, step: float) -> str:
+def _time_label(at_s: float, step: float) -> str:
     if step >= 60:
         return f"{at_s / 60:.0f} min"
     return f"{at_s:.1f} s" if step < 1 else f"{at_s:.0f} s"
@@ -106,20 +106,22 @@ def _clock(at_s: float, step: float) -> str:
 # Faults in the plots: shaded in the background, and named in a strip above the first plot.
 
 _LANES_MAX: Final = 6
-LANE: Final = 18.0
-_CHAR: Final = 6.4
-_NARROWEST: Final = 2.0
+LANE_HEIGHT: Final = 18.0
+_CHAR_WIDTH: Final = 6.4
+_BAR_WIDTH_MIN: Final = 2.0
 
 
-def shade(run: Run, x: Callable[[int], float], top: float, bottom: float) -> Html:
+def shade_faults(run: Run, x: Callable[[int], float], top: float, bottom: float) -> Html:
     """Shade the times when a fault was active. Overlapping faults are merged, so the shade is uniform."""
     path = []
-    for left, right in _merged(_extent(run, fault, x) for fault in run.results.faults):
+    for left, right in _merge_extents(_extent(run, fault, x) for fault in run.results.faults):
         path.append(f"M{left:.1f} {top:.1f}H{right:.1f}V{bottom:.1f}H{left:.1f}Z")
     return tag("path", d=Html("".join(path)), class_="shade")
 
 
-def strip(run: Run, x: Callable[[int], float], top: float, faults: Iterable[Injected]) -> tuple[Html, float]:
+def draw_fault_strip(
+    run: Run, x: Callable[[int], float], top: float, faults: Iterable[FaultRecord]
+) -> tuple[Html, float]:
     """Draw a labelled bar for each fault, stacking those that overlap. Return the markup and its bottom y."""
     lanes: list[float] = []
     drawn: list[Html] = []
@@ -127,45 +129,45 @@ def strip(run: Run, x: Callable[[int], float], top: float, faults: Iterable[Inje
     for fault in sorted(faults, key=lambda fault: fault.from_ns):
         left, right = _extent(run, fault, x)
         label = _label(fault)
-        length = _CHAR * len(label) + 8
+        length = _CHAR_WIDTH * len(label) + 8
         if right - left >= length:
-            place, begins, ends = "inside", left, right
+            placement, begins, ends = "inside", left, right
         elif right + length < RIGHT:
-            place, begins, ends = "behind", left, right + length
+            placement, begins, ends = "behind", left, right + length
         else:
-            place, begins, ends = "before", left - length, right
+            placement, begins, ends = "before", left - length, right
         lane = next((lane for lane, until in enumerate(lanes) if until + 4 <= begins), len(lanes))
         if lane >= _LANES_MAX or len(drawn) >= limits.REPORT_ROWS_MAX:
             hidden += 1
             continue
         lanes[lane : lane + 1] = [ends]
-        drawn.append(_bar(fault, label, (left, right), top + lane * LANE, place))
-    bottom = top + LANE * len(lanes)
+        drawn.append(_bar(fault, label, (left, right), top + lane * LANE_HEIGHT, placement))
+    bottom = top + LANE_HEIGHT * len(lanes)
     if hidden:
         text = f"and {markup.count(hidden, 'fault')} more for which there is no room here; the table has them"
         drawn.append(tag("text", text, x=RIGHT, y=bottom + 12, class_="label end quiet"))
-        bottom += LANE
+        bottom += LANE_HEIGHT
     return join(*drawn), bottom
 
 
-def phases(run: Run, x: Callable[[int], float], top: float) -> Html:
+def draw_phases(run: Run, x: Callable[[int], float], top: float) -> Html:
     """Draw the phases of the run as a labelled ruler."""
     drawn = []
     for phase in run.results.phases[: limits.REPORT_ROWS_MAX]:
         left, right = x(phase.from_ns), x(run.end_of(phase))
         line = Html(f"M{left + 1:.1f} {top + 4:.1f}v-4H{right - 1:.1f}v4")
         drawn.append(tag("path", d=line, class_="bracket"))
-        if right - left > _CHAR * len(phase.name):
+        if right - left > _CHAR_WIDTH * len(phase.name):
             drawn.append(tag("text", phase.name, x=(left + right) / 2, y=top + 14, class_="label middle quiet"))
     return join(*drawn)
 
 
-def _extent(run: Run, fault: Injected, x: Callable[[int], float]) -> tuple[float, float]:
+def _extent(run: Run, fault: FaultRecord, x: Callable[[int], float]) -> tuple[float, float]:
     left = x(fault.from_ns)
-    return left, max(left + _NARROWEST, x(run.end_of(fault)))
+    return left, max(left + _BAR_WIDTH_MIN, x(run.end_of(fault)))
 
 
-def _merged(extents: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
+def _merge_extents(extents: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
     merged: list[tuple[float, float]] = []
     for left, right in sorted(extents):
         if merged and left <= merged[-1][1] + 0.5:
@@ -175,19 +177,19 @@ def _merged(extents: Iterable[tuple[float, float]]) -> list[tuple[float, float]]
     return merged
 
 
-def _label(fault: Injected) -> str:
+def _label(fault: FaultRecord) -> str:
     return f"{markup.short_value(fault.fault)} {markup.short_value(', '.join(fault.nodes))}".strip()
 
 
-def _bar(fault: Injected, label: str, extent: tuple[float, float], y: float, place: str) -> Html:
+def _bar(fault: FaultRecord, label: str, extent: tuple[float, float], y: float, placement: str) -> Html:
     left, right = extent
     seen = "; ".join(fault.effects) or "nothing was seen of it"
-    at = {"inside": (left + right) / 2, "behind": right + 4, "before": left - 4}[place]
+    at = {"inside": (left + right) / 2, "behind": right + 4, "before": left - 4}[placement]
     return tag(
         "g",
         tag("title", f"{fault.title or fault.fault} {', '.join(fault.nodes)}: {seen}"),
         tag("rect", x=left, y=y + 1, width=right - left, height=14.0, rx=2.0, class_="fault"),
-        tag("text", label, x=at, y=y + 12, class_=f"label {place}"),
+        tag("text", label, x=at, y=y + 12, class_=f"label {placement}"),
     )
 
 
@@ -204,7 +206,7 @@ _HEIGHT: Final = 250.0
 _DECADES_MS: Final = (0.01, 0.1, 1.0, 10.0, 100.0, 1_000.0, 10_000.0, 100_000.0)
 _SHAPES: Final[dict[Outcome, str]] = {"ok": "h0", "fail": "m-3 -3l6 6m-6 0l6 -6", "info": "m0 -4l4 7h-8z"}
 # Marks nearer to each other than this look like one.
-_CELL: Final = 1.5
+_MERGE_DISTANCE: Final = 1.5
 
 
 class Point(NamedTuple):
@@ -217,31 +219,31 @@ class Point(NamedTuple):
 def draw_latency(run: Run) -> Html:
     """Render the latency scatter plot, with the faults named above it."""
     timed = [(op, latency_ms(op)) for op in run.history.operations]
-    known = [(op, took) for op, took in timed if took is not None]
+    known = [(op, latency) for op, latency in timed if latency is not None]
     if not known:
         return markup.note("No operation was answered, so there is no latency to draw.")
-    axis = TimeAxis.of(run)
-    faults, top = strip(run, axis.x, _LATENCY_TOP, run.results.faults)
+    axis = TimeAxis.for_run(run)
+    faults, top = draw_fault_strip(run, axis.x, _LATENCY_TOP, run.results.faults)
     top += 8
-    scale = _scale([took for _, took in known], top)
+    scale = _latency_axis([latency for _, latency in known], top)
     marks: dict[Outcome, list[Point]] = {outcome: [] for outcome in OUTCOMES}
-    for op, took in known:
-        marks[op.outcome].append(Point(axis.x(op.t_ns or 0), scale.y(took)))
-    drawn, shown = _thin(marks)
-    svg = picture(
+    for op, latency in known:
+        marks[op.outcome].append(Point(axis.x(op.t_ns or 0), scale.y(latency)))
+    drawn, shown = _downsample(marks)
+    svg = svg_figure(
         "Latency of each operation over time, logarithmic",
         scale.bottom + 44,
-        shade(run, axis.x, _LATENCY_TOP, scale.bottom),
+        shade_faults(run, axis.x, _LATENCY_TOP, scale.bottom),
         faults,
         scale.draw([(ms, markup.milliseconds(ms)) for ms in _DECADES_MS if scale.low <= ms <= scale.high]),
         axis.draw(top, scale.bottom),
         *(_marks(outcome, points) for outcome, points in drawn.items()),
-        phases(run, axis.x, scale.bottom + 22),
+        draw_phases(run, axis.x, scale.bottom + 22),
         timed=axis,
     )
     unanswered = len(timed) - len(known)
     last = sum(op.client == FINAL for op, _ in known)
-    return join(svg, legend(), _remark(shown, len(known), last, unanswered))
+    return join(svg, legend(), _latency_caption(shown, len(known), last, unanswered))
 
 
 def latency_ms(op: Operation) -> float | None:
@@ -253,28 +255,28 @@ def latency_ms(op: Operation) -> float | None:
 
 def legend() -> Html:
     """Render the legend. Outcomes differ in shape as well as colour, for colour-blind readers."""
-    return tag("p", *(_meaning(outcome, meaning) for outcome, meaning in OUTCOMES.items()), class_="legend")
+    return tag("p", *(_legend_entry(outcome, meaning) for outcome, meaning in OUTCOMES.items()), class_="legend")
 
 
-def _meaning(outcome: Outcome, meaning: str) -> Html:
+def _legend_entry(outcome: Outcome, meaning: str) -> Html:
     mark = tag("path", d=Html(f"M8 8{_SHAPES[outcome]}"), class_=f"mark {outcome}")
     return tag("span", tag("svg", mark, viewBox="0 0 16 16", class_="key", aria_hidden="true"), meaning)
 
 
-def _scale(latencies: Sequence[float], top: float) -> Values:
+def _latency_axis(latencies: Sequence[float], top: float) -> ValueAxis:
     low = max((ms for ms in _DECADES_MS if ms <= max(min(latencies), _DECADES_MS[0])), default=_DECADES_MS[0])
     high = min((ms for ms in _DECADES_MS if ms >= max(latencies)), default=_DECADES_MS[-1])
-    return Values(low, max(high, 10 * low), top, top + _HEIGHT, logarithmic=True)
+    return ValueAxis(low, max(high, 10 * low), top, top + _HEIGHT, logarithmic=True)
 
 
-def _thin(marks: dict[Outcome, list[Point]]) -> tuple[dict[Outcome, list[Point]], int]:
+def _downsample(marks: dict[Outcome, list[Point]]) -> tuple[dict[Outcome, list[Point]], int]:
     """Reduce the marks to at most REPORT_POINTS_MAX, and return them with their number.
 
     Overlapping marks are merged. If that is not enough, only every n-th is kept, and rare outcomes are thinned last.
     """
     kept: dict[Outcome, list[Point]] = {}
     room = limits.REPORT_POINTS_MAX
-    distinct = {outcome: _distinct(points) for outcome, points in marks.items()}
+    distinct = {outcome: _merge_overlapping(points) for outcome, points in marks.items()}
     for left, outcome in zip((3, 2, 1), sorted(distinct, key=lambda outcome: len(distinct[outcome])), strict=True):
         points = distinct[outcome]
         step = -(-len(points) // max(1, room // left))
@@ -284,8 +286,8 @@ def _thin(marks: dict[Outcome, list[Point]]) -> tuple[dict[Outcome, list[Point]]
     return {outcome: kept[outcome] for outcome in OUTCOMES}, sum(map(len, kept.values()))
 
 
-def _distinct(points: Iterable[Point]) -> list[Point]:
-    cells = {(round(point.x / _CELL), round(point.y / _CELL)): point for point in points}
+def _merge_overlapping(points: Iterable[Point]) -> list[Point]:
+    cells = {(round(point.x / _MERGE_DISTANCE), round(point.y / _MERGE_DISTANCE)): point for point in points}
     return list(cells.values())
 
 
@@ -294,7 +296,7 @@ def _marks(outcome: Outcome, points: Sequence[Point]) -> Html:
     return tag("path", d=Html("".join(f"M{x:.1f} {y:.1f}{shape}" for x, y in points)), class_=f"mark {outcome}")
 
 
-def _remark(shown: int, answered: int, last: int, silent: int) -> Html:
+def _latency_caption(shown: int, answered: int, last: int, unanswered: int) -> Html:
     operations_text = markup.count(answered, "answered operation") + (
         f" ({last:,} of them the last look at every key)" if last else ""
     )
@@ -305,7 +307,7 @@ def _remark(shown: int, answered: int, last: int, silent: int) -> Html:
         "other are one, and of the most frequent outcomes only every n-th is drawn where too many are left. The next "
         "picture has the true shares."
     )
-    never = f" {markup.count(silent, 'operation')} got no answer at all and cannot be drawn." if silent else ""
+    never = f" {markup.count(unanswered, 'operation')} got no answer at all and cannot be drawn." if unanswered else ""
     return markup.note(drawn, never, " Grey: at least one fault was active.")
 
 
@@ -317,26 +319,26 @@ _BOTTOM: Final = 170.0
 
 def draw_throughput(run: Run) -> Html:
     """Render the throughput plot, with the faults shaded behind it."""
-    axis = TimeAxis.of(run)
+    axis = TimeAxis.for_run(run)
     width_s = _bucket_s((axis.end_ns - axis.start_ns) / 1e9)
-    buckets = _count(run, axis, width_s)
+    buckets = _count_per_bucket(run, axis, width_s)
     rates = {outcome: [number / width_s for number in buckets[outcome]] for outcome in OUTCOMES}
     totals = [sum(column) for column in zip(*rates.values(), strict=True)]
     high = round_up(max(totals, default=0))
-    scale = Values(0, high, _THROUGHPUT_TOP, _BOTTOM)
+    scale = ValueAxis(0, high, _THROUGHPUT_TOP, _BOTTOM)
     layers, below = [], [0.0] * len(totals)
     for outcome, rate in rates.items():
         above = [low + more for low, more in zip(below, rate, strict=True)]
-        layers.append(_layer(axis, scale, width_s, below, above, outcome))
+        layers.append(_stacked_area(axis, scale, width_s, below, above, outcome))
         below = above
-    svg = picture(
+    svg = svg_figure(
         "Operations answered in each second, stacked by outcome",
         _BOTTOM + 44,
-        shade(run, axis.x, _THROUGHPUT_TOP, _BOTTOM),
+        shade_faults(run, axis.x, _THROUGHPUT_TOP, _BOTTOM),
         scale.draw([(share * high, f"{share * high:,.6g}/s") for share in (0, 0.5, 1)]),
         axis.draw(_THROUGHPUT_TOP, _BOTTOM),
         *layers,
-        phases(run, axis.x, _BOTTOM + 22),
+        draw_phases(run, axis.x, _BOTTOM + 22),
         timed=axis,
     )
     mean = "" if width_s == 1 else f" Each step is the mean of {width_s} s."
@@ -347,7 +349,7 @@ def _bucket_s(whole_s: float) -> int:
     return max(1, -(-int(whole_s + 1) // limits.REPORT_BUCKETS_MAX))
 
 
-def _count(run: Run, axis: TimeAxis, width_s: int) -> dict[Outcome, list[int]]:
+def _count_per_bucket(run: Run, axis: TimeAxis, width_s: int) -> dict[Outcome, list[int]]:
     size = int((axis.end_ns - axis.start_ns) / 1e9 / width_s) + 1
     buckets: dict[Outcome, list[int]] = {outcome: [0] * size for outcome in OUTCOMES}
     for op in run.history.operations:
@@ -356,8 +358,8 @@ def _count(run: Run, axis: TimeAxis, width_s: int) -> dict[Outcome, list[int]]:
     return buckets
 
 
-def _layer(
-    axis: TimeAxis, scale: Values, width_s: int, below: Sequence[float], above: Sequence[float], outcome: Outcome
+def _stacked_area(
+    axis: TimeAxis, scale: ValueAxis, width_s: int, below: Sequence[float], above: Sequence[float], outcome: Outcome
 ) -> Html | None:
     if list(below) == list(above):
         return None

@@ -60,7 +60,7 @@ class Operations(Counts):
     ok_by_phase: dict[str, int] = {}
 
 
-class Injected(msgspec.Struct):
+class FaultRecord(msgspec.Struct):
     """An injected fault and its observed effects. `to_ns` is None if it was never healed."""
 
     fault: str
@@ -72,14 +72,14 @@ class Injected(msgspec.Struct):
     effects: list[str] = []
 
 
-class Skipped(msgspec.Struct):
+class SkippedFault(msgspec.Struct):
     """A fault that could not be injected."""
 
     fault: str
     why: str
 
 
-class Found(msgspec.Struct):
+class FindingRecord(msgspec.Struct):
     """One violation. `ops` are the indices (`i`) of the history lines that prove it."""
 
     kind: str
@@ -97,7 +97,7 @@ class Check(msgspec.Struct):
     promise: str = ""
     counts: dict[str, Any] = {}
     broken: int = 0
-    findings: list[Found] = []
+    findings: list[FindingRecord] = []
 
     @property
     def name(self) -> str:
@@ -119,14 +119,14 @@ class Results(msgspec.Struct):
     python: str = ""
     nodes: list[str] = []
     workloads: list[str] = []
-    doors: list[str] = []
+    protocols: list[str] = msgspec.field(name="doors", default_factory=list)
     started: str = ""
     seconds: float = 0.0
     expected: RunVerdict | None = None
     capabilities: list[Capability] = []
     phases: list[Phase] = []
-    faults: list[Injected] = []
-    skipped: list[Skipped] = []
+    faults: list[FaultRecord] = []
+    skipped: list[SkippedFault] = []
     not_reached: list[str] = []
     checks: list[Check] = []
     vacuous: list[str] = []
@@ -155,25 +155,27 @@ HISTORY: Final = "history.jsonl"
 
 @dataclass(frozen=True)
 class Run:
-    """A run's results and history. If the history cannot be read, `unread` says why, and only the results are shown."""
+    """A run's results and history. If the history cannot be read, `history_error` says why, and only the results are
+    shown.
+    """
 
     results: Results
     history: History
-    unread: str | None = None
+    history_error: str | None = None
 
     @cached_property
     def start_ns(self) -> int:
         """The time shown as 0 on the page."""
-        return min(self._moments, default=0)
+        return min(self._timestamps, default=0)
 
     @cached_property
     def end_ns(self) -> int:
         """The time of the last event, and at least a millisecond after `start_ns`."""
-        return max([*self._moments, self.start_ns + 1_000_000])
+        return max([*self._timestamps, self.start_ns + 1_000_000])
 
-    def end_of(self, what: Injected | Phase) -> int:
+    def end_of(self, interval: FaultRecord | Phase) -> int:
         """Return when a fault or phase ended. A fault that was never healed lasts until the end of the run."""
-        return self.end_ns if what.to_ns is None else max(what.from_ns, what.to_ns)
+        return self.end_ns if interval.to_ns is None else max(interval.from_ns, interval.to_ns)
 
     @cached_property
     def by_line(self) -> dict[int, Operation]:
@@ -181,14 +183,16 @@ class Run:
         return {op.i: op for op in self.history.operations}
 
     @cached_property
-    def _moments(self) -> list[int]:
-        moments = [ns for phase in self.results.phases for ns in (phase.from_ns, phase.to_ns)]
+    def _timestamps(self) -> list[int]:
+        timestamps = [ns for phase in self.results.phases for ns in (phase.from_ns, phase.to_ns)]
         for fault in self.results.faults:
-            moments += [fault.from_ns] if fault.to_ns is None else [fault.from_ns, fault.to_ns]
+            timestamps += [fault.from_ns] if fault.to_ns is None else [fault.from_ns, fault.to_ns]
         for op in self.history.operations:
             # A receipt is read later than its write is answered.
-            moments += [ns for ns in (op.t_ns, op.answered_ns, op.ended_ns) if ns is not None]
-        return moments + [observation.t_ns for observation in self.history.observations if observation.t_ns is not None]
+            timestamps += [ns for ns in (op.t_ns, op.answered_ns, op.ended_ns) if ns is not None]
+        return timestamps + [
+            observation.t_ns for observation in self.history.observations if observation.t_ns is not None
+        ]
 
 
 def read_run(directory: Path) -> Run:

@@ -11,52 +11,52 @@ from kvjepsen import limits
 from kvjepsen.records import Observation, Operation, answered, requested
 from kvjepsen.report import markup, plots
 from kvjepsen.report.markup import Html, join, tag
-from kvjepsen.report.plots import LEFT, RIGHT, TimeAxis, picture
-from kvjepsen.report.results import Check, Found, Run
+from kvjepsen.report.plots import LEFT, RIGHT, TimeAxis, svg_figure
+from kvjepsen.report.results import Check, FindingRecord, Run
 
 # Selects the operations to show for a finding: its witness, and the operations around it. Pure.
 
-_AROUND_SHARE: Final = 0.15
-_AROUND_NS_MIN: Final = 5_000_000
+_MARGIN_SHARE: Final = 0.15
+_MARGIN_NS_MIN: Final = 5_000_000
 
 
 @dataclass(frozen=True)
 class Window:
-    """`named` are the operations of the witness, `around` others on the same keys, `hidden` those left out.
+    """`witness` are the operations of the witness, `neighbours` others on the same keys, `hidden` those left out.
 
     `observations` are the status reports of nodes that the witness names.
     """
 
-    named: Sequence[Operation]
-    around: Sequence[Operation]
+    witness: Sequence[Operation]
+    neighbours: Sequence[Operation]
     observations: Sequence[Observation]
     hidden: int
 
     @property
     def operations(self) -> list[Operation]:
         """All operations to draw, in invocation order."""
-        return sorted([*self.named, *self.around], key=lambda op: op.i)
+        return sorted([*self.witness, *self.neighbours], key=lambda op: op.i)
 
 
-def window(run: Run, found: Found) -> Window:
+def select_window(run: Run, finding: FindingRecord) -> Window:
     """Return the operations to show for one finding; empty if the history has none of them."""
-    numbers = set(found.ops)
-    named = [run.by_line[i] for i in sorted(numbers) if i in run.by_line]
+    numbers = set(finding.ops)
+    witness = [run.by_line[i] for i in sorted(numbers) if i in run.by_line]
     observations = [observation for observation in run.history.observations if observation.i in numbers]
-    kept = _ends(named, limits.REPORT_WINDOW_OPS_MAX)
-    if not named:
+    kept = _first_and_last(witness, limits.REPORT_WINDOW_OPS_MAX)
+    if not witness:
         return Window([], [], observations[: limits.REPORT_WINDOW_OPS_MAX], 0)
-    keys = {op.key for op in named}
-    low, high = _span(named)
+    keys = {op.key for op in witness}
+    low, high = _span(witness)
     near = [op for op in run.history.operations if op.key in keys and op.i not in numbers and _overlaps(op, low, high)]
     room = limits.REPORT_WINDOW_OPS_MAX - len(kept)
     anchors = sorted(i for op in kept for i in (op.i, op.answered))
     nearest = sorted(near, key=lambda op: _distance(op, anchors))[: max(0, room)]
-    hidden = len(named) - len(kept) + len(near) - len(nearest)
+    hidden = len(witness) - len(kept) + len(near) - len(nearest)
     return Window(kept, nearest, observations[: limits.REPORT_WINDOW_OPS_MAX], hidden)
 
 
-class Stretched:
+class CompressedTimeAxis:
     """A non-linear time axis: order and overlap are exact, but quiet periods are compressed.
 
     A witness may be a one-millisecond write and a read a minute later, which a linear scale would not show.
@@ -88,15 +88,15 @@ class Stretched:
         return kept
 
 
-def moments(operations: Iterable[Operation]) -> list[int]:
+def operation_times(operations: Iterable[Operation]) -> list[int]:
     """Return the invocation and response times of the operations."""
     return [ns for op in operations for ns in (op.t_ns, op.answered_ns) if ns is not None]
 
 
 def _span(operations: Iterable[Operation]) -> tuple[int, int]:
-    all_moments = moments(operations) or [0]
+    all_moments = operation_times(operations) or [0]
     low, high = min(all_moments), max(all_moments)
-    around = max(_AROUND_NS_MIN, int(_AROUND_SHARE * (high - low)))
+    around = max(_MARGIN_NS_MIN, int(_MARGIN_SHARE * (high - low)))
     return low - around, high + around
 
 
@@ -111,7 +111,7 @@ def _distance(op: Operation, anchors: Sequence[int]) -> int:
     return min(abs(op.i - anchor) for anchor in anchors[max(0, at - 1) : at + 1])
 
 
-def _ends(operations: Sequence[Operation], most: int) -> list[Operation]:
+def _first_and_last(operations: Sequence[Operation], most: int) -> list[Operation]:
     """Keep at most `most` operations, from the start and the end, which are what matters in a witness."""
     if len(operations) <= most:
         return list(operations)
@@ -124,14 +124,14 @@ def _ends(operations: Sequence[Operation], most: int) -> list[Operation]:
 # witness's operations too.
 
 _LEFT: Final = 96.0
-_ROW: Final = 20.0
-_LANE_BAR: Final = 9.0
-_CHAR: Final = 6.3
-_NARROWEST: Final = 3.0
+_ROW_HEIGHT: Final = 20.0
+_OPERATION_BAR_HEIGHT: Final = 9.0
+_CHAR_WIDTH: Final = 6.3
+_BAR_WIDTH_MIN: Final = 3.0
 _LANES_TOP: Final = 8.0
 
 
-class Placed(NamedTuple):
+class BarLayout(NamedTuple):
     """An operation's bar and label, and the horizontal extent of both."""
 
     op: Operation
@@ -143,15 +143,15 @@ class Placed(NamedTuple):
     ends: float
 
 
-def draw_timeline(run: Run, check: Check, found: Found, number: int) -> Html:
+def draw_timeline(run: Run, check: Check, finding: FindingRecord, number: int) -> Html:
     """Render one finding: its description, timeline and table."""
-    seen = window(run, found)
+    seen = select_window(run, finding)
     parts = [
-        tag("h3", f"{number}. {found.problem}"),
-        markup.paragraph(f"{check.name}: {found.kind}", f", {markup.key_name(found.key)}" if found.key else None),
+        tag("h3", f"{number}. {finding.problem}"),
+        markup.paragraph(f"{check.name}: {finding.kind}", f", {markup.key_name(finding.key)}" if finding.key else None),
     ]
     if seen.operations:
-        parts += [_picture(run, seen), _caption(seen), _table(run, seen.named)]
+        parts += [_draw_window(run, seen), _caption(seen), _table(run, seen.witness)]
     if seen.observations:
         parts.append(_observations(run, seen))
     if not seen.operations and not seen.observations:
@@ -159,104 +159,106 @@ def draw_timeline(run: Run, check: Check, found: Found, number: int) -> Html:
     return tag("section", *parts, class_="finding", id=f"finding-{number}")
 
 
-def _picture(run: Run, seen: Window) -> Html:
-    all_moments = moments(seen.operations)
+def _draw_window(run: Run, window: Window) -> Html:
+    all_moments = operation_times(window.operations)
     # Leave room at both ends: an operation with unknown outcome extends past the last response.
     low, high = min(all_moments), max(all_moments)
-    scale = Stretched([*all_moments, low - 1_000_000, high + 1_000_000], _LEFT)
+    scale = CompressedTimeAxis([*all_moments, low - 1_000_000, high + 1_000_000], _LEFT)
     faults = [fault for fault in run.results.faults if fault.from_ns <= high and run.end_of(fault) >= low]
-    strip, y = plots.strip(run, scale.x, _LANES_TOP, faults)
-    named = {op.i for op in seen.named}
+    strip, y = plots.draw_fault_strip(run, scale.x, _LANES_TOP, faults)
+    witness = {op.i for op in window.witness}
     drawn: list[Html] = []
-    for key in dict.fromkeys(op.key for op in seen.operations):
+    for key in dict.fromkeys(op.key for op in window.operations):
         y += 22
         drawn.append(tag("text", markup.key_name(key), x=4.0, y=y - 4, class_="label strong"))
-        of_key = [op for op in seen.operations if op.key == key]
-        for client in _clients(of_key, named):
-            lane, y = _lane(client, [op for op in of_key if op.session == client], scale, y + 3, named)
+        of_key = [op for op in window.operations if op.key == key]
+        for client in _clients(of_key, witness):
+            lane, y = _lane(client, [op for op in of_key if op.session == client], scale, y + 3, witness)
             drawn.append(lane)
-    return picture(
-        f"Operations on {', '.join(markup.key_name(op.key) for op in seen.named[:1])} by client over time",
+    return svg_figure(
+        f"Operations on {', '.join(markup.key_name(op.key) for op in window.witness[:1])} by client over time",
         y + 30,
-        plots.shade(run, scale.x, _LANES_TOP, y) if faults else None,
+        plots.shade_faults(run, scale.x, _LANES_TOP, y) if faults else None,
         _ticks(run, scale, y),
         strip,
         *drawn,
     )
 
 
-def _clients(operations: Iterable[Operation], named: set[int]) -> list[int | str]:
+def _clients(operations: Iterable[Operation], witness: set[int]) -> list[int | str]:
     """Return the clients in order of their first operation, those in the witness first."""
-    ordered = sorted(operations, key=lambda op: (op.i not in named, op.i))
+    ordered = sorted(operations, key=lambda op: (op.i not in witness, op.i))
     return list(dict.fromkeys(op.session for op in ordered))
 
 
 def _lane(
-    client: int | str, operations: Sequence[Operation], scale: Stretched, top: float, named: set[int]
+    client: int | str, operations: Sequence[Operation], scale: CompressedTimeAxis, top: float, witness: set[int]
 ) -> tuple[Html, float]:
     """Draw one client's operations, using extra rows where labels would overlap."""
     rows: list[float] = []
     line = tag("path", d=Html(f"M4 {top:.1f}H{RIGHT:.0f}"), class_="grid")
     drawn = [line, tag("text", _client_name(client), x=_LEFT - 10, y=top + 14, class_="label end")]
     for op in operations:
-        placed = _place(op, scale)
-        row = next((row for row, until in enumerate(rows) if until + 6 <= placed.begins), len(rows))
-        rows[row : row + 1] = [placed.ends]
-        drawn.append(_bar(placed, top + 2 + row * _ROW, known=op.i in named))
-    return join(*drawn), top + 4 + _ROW * len(rows)
+        layout = _lay_out_bar(op, scale)
+        row = next((row for row, until in enumerate(rows) if until + 6 <= layout.begins), len(rows))
+        rows[row : row + 1] = [layout.ends]
+        drawn.append(_bar(layout, top + 2 + row * _ROW_HEIGHT, in_witness=op.i in witness))
+    return join(*drawn), top + 4 + _ROW_HEIGHT * len(rows)
 
 
-def _place(op: Operation, scale: Stretched) -> Placed:
+def _lay_out_bar(op: Operation, scale: CompressedTimeAxis) -> BarLayout:
     left = scale.x(op.t_ns or 0)
-    right = RIGHT if op.answered_ns is None else max(left + _NARROWEST, scale.x(op.answered_ns))
+    right = RIGHT if op.answered_ns is None else max(left + _BAR_WIDTH_MIN, scale.x(op.answered_ns))
     node = f", {op.node}" if op.node else ""
     label = f"{requested(op, markup.short_value)}: {answered(op, markup.short_value)}{node}"
-    length = _CHAR * len(label) + 6
+    length = _CHAR_WIDTH * len(label) + 6
     ends = right + length
     before = ends > RIGHT
     if op.outcome == "info":
-        return Placed(op, left, right, label, before, left - length if before else left, RIGHT)
-    return Placed(op, left, right, label, before, left - length if before else left, right if before else ends)
+        return BarLayout(op, left, right, label, before, left - length if before else left, RIGHT)
+    return BarLayout(op, left, right, label, before, left - length if before else left, right if before else ends)
 
 
-def _bar(placed: Placed, y: float, *, known: bool) -> Html:
-    op, middle = placed.op, y + _ROW / 2
+def _bar(layout: BarLayout, y: float, *, in_witness: bool) -> Html:
+    op, middle = layout.op, y + _ROW_HEIGHT / 2
     tail = None
     if op.outcome == "info":
         # It may take effect at any later time, so its line extends to the right edge.
-        line = Html(f"M{placed.right:.1f} {middle:.1f}H{RIGHT:.0f}")
+        line = Html(f"M{layout.right:.1f} {middle:.1f}H{RIGHT:.0f}")
         tail = tag("path", d=line, class_="tail info")
-    anchor = placed.left - 4 if placed.before else placed.right + 4
+    anchor = layout.left - 4 if layout.before else layout.right + 4
     return tag(
         "g",
-        tag("title", f"operation {op.i}: {placed.label}, level {op.level or 'unknown'}"),
+        tag("title", f"operation {op.i}: {layout.label}, level {op.level or 'unknown'}"),
         tail,
         tag(
             "rect",
-            x=placed.left,
-            y=middle - _LANE_BAR / 2,
-            width=placed.right - placed.left,
-            height=_LANE_BAR,
+            x=layout.left,
+            y=middle - _OPERATION_BAR_HEIGHT / 2,
+            width=layout.right - layout.left,
+            height=_OPERATION_BAR_HEIGHT,
             rx=2.0,
             class_=f"bar {op.outcome}",
         ),
-        tag("text", placed.label, x=anchor, y=middle + 4, class_=f"label {'end' if placed.before else ''}"),
-        class_="op named" if known else "op around",
+        tag("text", layout.label, x=anchor, y=middle + 4, class_=f"label {'end' if layout.before else ''}"),
+        class_="op named" if in_witness else "op around",
     )
 
 
-def _ticks(run: Run, scale: Stretched, bottom: float) -> Html:
+def _ticks(run: Run, scale: CompressedTimeAxis, bottom: float) -> Html:
     drawn = []
     for moment in scale.ticks(apart=78):
         x = scale.x(moment)
         drawn.append(tag("path", d=Html(f"M{x:.1f} {_LANES_TOP:.1f}V{bottom:.1f}"), class_="grid"))
         place = "middle" if x < RIGHT - 30 else "end"
-        drawn.append(tag("text", _exact(run, moment), x=x, y=bottom + 15, class_=f"tick {place}"))
+        drawn.append(tag("text", _precise_time(run, moment), x=x, y=bottom + 15, class_=f"tick {place}"))
     return join(*drawn)
 
 
-def _caption(seen: Window) -> Html:
-    hidden = f" {markup.count(seen.hidden, 'more operation')} on it in this time are not drawn." if seen.hidden else ""
+def _caption(window: Window) -> Html:
+    hidden = (
+        f" {markup.count(window.hidden, 'more operation')} on it in this time are not drawn." if window.hidden else ""
+    )
     return markup.note(
         "Strong: the operations that show it. Pale: others on the same key around them.", hidden,
         " Left to right is time, from request to answer: order and overlap are exact, quiet stretches are shortened, "
@@ -264,22 +266,22 @@ def _caption(seen: Window) -> Html:
     )  # fmt: skip
 
 
-def _table(run: Run, named: Sequence[Operation]) -> Html:
+def _table(run: Run, witness: Sequence[Operation]) -> Html:
     head = ["operation", "client", "node", "level", "sent at", "answered at", "request", "response"]
     rows = [
         [
-            str(op.i), _client_name(op.session), op.node or "-", op.level or "-", _exact(run, op.t_ns),
-            _exact(run, op.answered_ns), requested(op, markup.value), answered(op, markup.value),
+            str(op.i), _client_name(op.session), op.node or "-", op.level or "-", _precise_time(run, op.t_ns),
+            _precise_time(run, op.answered_ns), requested(op, markup.value), answered(op, markup.value),
         ]
-        for op in named
+        for op in witness
     ]  # fmt: skip
     return markup.table(head, rows)
 
 
-def _observations(run: Run, seen: Window) -> Html:
+def _observations(run: Run, window: Window) -> Html:
     rows = [
-        [str(each.i), each.node, _exact(run, each.t_ns), ", ".join(f"{k} {v}" for k, v in each.view.items())]
-        for each in seen.observations
+        [str(each.i), each.node, _precise_time(run, each.t_ns), ", ".join(f"{k} {v}" for k, v in each.view.items())]
+        for each in window.observations
     ]
     return markup.table(["line", "node", "at", "said of itself"], rows)
 
@@ -288,7 +290,7 @@ def _client_name(client: int | str) -> str:
     return markup.short_value(client if isinstance(client, str) else f"process {client}")[:16]
 
 
-def _exact(run: Run, moment: int | None) -> str:
+def _precise_time(run: Run, moment: int | None) -> str:
     return "never" if moment is None else f"{(moment - run.start_ns) / 1e9:.4f} s"
 
 
@@ -305,10 +307,10 @@ STATES: Final = {
 }
 
 _TOP: Final = 10.0
-_LANE: Final = 24.0
-_BAR: Final = 12.0
-_TRACK_CHAR: Final = 6.6
-_TRACK_NARROWEST: Final = 0.5
+_LANE_HEIGHT: Final = 24.0
+_BAR_HEIGHT: Final = 12.0
+_TRACK_CHAR_WIDTH: Final = 6.6
+_TRACK_WIDTH_MIN: Final = 0.5
 
 
 class Segment(NamedTuple):
@@ -324,23 +326,23 @@ def draw_tracks(run: Run) -> Html:
     observations = run.history.observations
     if not observations:
         return markup.note("Nobody watched the nodes in this run, so there is nothing to draw here.")
-    axis = TimeAxis.of(run)
-    by_node = _by_node(run, observations)
+    axis = TimeAxis.for_run(run)
+    by_node = _segments_by_node(run, observations)
     drawn = [
-        _named_lane("leader", _leaders(run, observations), axis, _TOP, "leading"),
-        _named_lane("term", _terms(run, observations), axis, _TOP + _LANE, "term"),
+        _labelled_lane("leader", _leaders(run, observations), axis, _TOP, "leading"),
+        _labelled_lane("term", _terms(run, observations), axis, _TOP + _LANE_HEIGHT, "term"),
     ]
-    top = _TOP + 2 * _LANE + 6
+    top = _TOP + 2 * _LANE_HEIGHT + 6
     for node, segments in by_node.items():
-        drawn += [_node_lane(node, segments, axis, top), _aimed_at(run, node, axis, top)]
-        top += _LANE
-    svg = picture(
+        drawn += [_node_lane(node, segments, axis, top), _fault_markers(run, node, axis, top)]
+        top += _LANE_HEIGHT
+    svg = svg_figure(
         "Leader, term and state of each node over time",
         top + 44,
-        plots.shade(run, axis.x, _TOP, top),
+        plots.shade_faults(run, axis.x, _TOP, top),
         axis.draw(_TOP, top),
         *drawn,
-        plots.phases(run, axis.x, top + 22),
+        plots.draw_phases(run, axis.x, top + 22),
         timed=axis,
     )
     meaning = [tag("span", _swatch(state), text) for state, text in STATES.items()]
@@ -348,7 +350,7 @@ def draw_tracks(run: Run) -> Html:
     return join(svg, tag("p", *meaning, aimed, class_="legend"))
 
 
-def _by_node(run: Run, observations: Iterable[Observation]) -> dict[str, list[Segment]]:
+def _segments_by_node(run: Run, observations: Iterable[Observation]) -> dict[str, list[Segment]]:
     """Return each node's state segments, with the nodes named in the results first."""
     observed: dict[str, list[Observation]] = {node: [] for node in run.results.nodes}
     for observation in observations:
@@ -359,7 +361,7 @@ def _by_node(run: Run, observations: Iterable[Observation]) -> dict[str, list[Se
 
 
 def _states(observed: Sequence[Observation], end_ns: int) -> list[Segment]:
-    return _spans([(observation.t_ns or 0, _state(observation.view["role"])) for observation in observed], end_ns)
+    return _to_segments([(observation.t_ns or 0, _state(observation.view["role"])) for observation in observed], end_ns)
 
 
 def _state(role: object) -> str:
@@ -379,7 +381,7 @@ def _leaders(run: Run, observations: Iterable[Observation]) -> list[Segment]:
         elif role != "":
             leading.pop(observation.node, None)
         changes.append((observation.t_ns or 0, max(leading, key=lambda node: leading[node], default="")))
-    return _spans(changes, run.end_ns)
+    return _to_segments(changes, run.end_ns)
 
 
 def _terms(run: Run, observations: Iterable[Observation]) -> list[Segment]:
@@ -391,23 +393,23 @@ def _terms(run: Run, observations: Iterable[Observation]) -> list[Segment]:
         if isinstance(term, int):
             highest = max(highest, term)
             changes.append((observation.t_ns or 0, str(highest)))
-    return _spans(changes, run.end_ns)
+    return _to_segments(changes, run.end_ns)
 
 
-def _spans(changes: Sequence[tuple[int, str]], end_ns: int) -> list[Segment]:
+def _to_segments(changes: Sequence[tuple[int, str]], end_ns: int) -> list[Segment]:
     """Convert state changes to segments, merging equal neighbours and dropping the state ""."""
     kept = [change for at, change in enumerate(changes) if at == 0 or changes[at - 1][1] != change[1]]
     ends = [*(began for began, _ in kept), end_ns][1:]
     return [Segment(began, end, state) for (began, state), end in zip(kept, ends, strict=True) if state]
 
 
-def _named_lane(name: str, segments: Sequence[Segment], axis: TimeAxis, top: float, class_: str) -> Html:
+def _labelled_lane(name: str, segments: Sequence[Segment], axis: TimeAxis, top: float, class_: str) -> Html:
     """Draw a lane of segments, each labelled with its state if the label fits."""
     drawn = [_lane_name(name, top)]
     last = LEFT - 1
     for segment in segments:
         left, right = axis.x(segment.from_ns), axis.x(segment.to_ns)
-        if right - last < _TRACK_NARROWEST:
+        if right - last < _TRACK_WIDTH_MIN:
             continue  # too narrow to see, and thousands of these would bloat the page
         last = right
         drawn.append(
@@ -415,37 +417,42 @@ def _named_lane(name: str, segments: Sequence[Segment], axis: TimeAxis, top: flo
                 "g",
                 tag("title", f"{name} {segment.state}, {markup.seconds(segment.from_ns - axis.start_ns)}"),
                 tag(
-                    "rect", x=left, y=top, width=max(_TRACK_NARROWEST, right - left - 1), height=_BAR + 3, class_=class_
+                    "rect",
+                    x=left,
+                    y=top,
+                    width=max(_TRACK_WIDTH_MIN, right - left - 1),
+                    height=_BAR_HEIGHT + 3,
+                    class_=class_,
                 ),
-                _inside(segment.state, left, right, top + 11),
+                _label_if_fits(segment.state, left, right, top + 11),
             )
         )
     return join(*drawn)
 
 
-def _inside(text: str, left: float, right: float, y: float) -> Html | None:
-    if right - left < _TRACK_CHAR * len(text) + 4:
+def _label_if_fits(text: str, left: float, right: float, y: float) -> Html | None:
+    if right - left < _TRACK_CHAR_WIDTH * len(text) + 4:
         return None
     return tag("text", text, x=(left + right) / 2, y=y, class_="label inside")
 
 
 def _node_lane(node: str, segments: Sequence[Segment], axis: TimeAxis, top: float) -> Html:
     """Draw a node's lane as one path per state, which stays small even for an hour of flapping."""
-    y = top + _BAR / 2
+    y = top + _BAR_HEIGHT / 2
     paths: dict[str, list[str]] = defaultdict(list)
     last: dict[str, float] = {}
     for segment in segments:
         left, right = axis.x(segment.from_ns), axis.x(segment.to_ns)
-        if right - last.get(segment.state, 0.0) < _TRACK_NARROWEST:
+        if right - last.get(segment.state, 0.0) < _TRACK_WIDTH_MIN:
             continue
         last[segment.state] = right
-        paths[segment.state].append(f"M{left:.1f} {y:.1f}H{max(right, left + _TRACK_NARROWEST):.1f}")
+        paths[segment.state].append(f"M{left:.1f} {y:.1f}H{max(right, left + _TRACK_WIDTH_MIN):.1f}")
     lanes = [tag("path", d=Html("".join(paths[state])), class_=f"state {state}") for state in STATES if state in paths]
     return join(_lane_name(node, top), *lanes)
 
 
-def _aimed_at(run: Run, node: str, axis: TimeAxis, top: float) -> Html:
-    y = top + _BAR + 2.5
+def _fault_markers(run: Run, node: str, axis: TimeAxis, top: float) -> Html:
+    y = top + _BAR_HEIGHT + 2.5
     drawn = []
     for fault in [fault for fault in run.results.faults if node in fault.nodes][: limits.REPORT_ROWS_MAX]:
         left = axis.x(fault.from_ns)

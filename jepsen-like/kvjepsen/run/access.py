@@ -24,8 +24,8 @@ from kvstore.redis.client import Command, RedisClient
 if TYPE_CHECKING:
     from kvstore.etcd.client import EtcdClient
 
-_KEY: Final = 1
-_KEYS_NAME: Final = "keys"
+_KEY_ID: Final = 1
+_KEY_FILE_NAME: Final = "keys"
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class Access:
 
     def redis(self, address: str, *first: Command) -> RedisClient:
         """See RedisClient. Each connection authenticates, then sends the commands in `first`."""
-        return RedisClient(address, *self._login(), *first, tls=self.tls)
+        return RedisClient(address, *self._auth_commands(), *first, tls=self.tls)
 
     def etcd(self, address: str) -> "EtcdClient":
         """See EtcdClient."""
@@ -52,7 +52,7 @@ class Access:
 
         return EtcdClient(address, token=self.token, tls=self.tls)
 
-    def _login(self) -> tuple[Command, ...]:
+    def _auth_commands(self) -> tuple[Command, ...]:
         if self.token is not None:
             return ((b"AUTH", self.token.encode()),)
         if self.user is not None and self.password is not None:
@@ -60,26 +60,26 @@ class Access:
         return ()
 
 
-OPEN: Final = Access()
+NO_CREDENTIALS: Final = Access()
 
 
-class Seal:
+class EncryptionKeyFile:
     """Creates the encryption key file for the cluster in `home`. The file must not exist yet."""
 
     def __init__(self, home: Path) -> None:
-        self._file = home.absolute() / _KEYS_NAME  # nodes run in directories of their own
+        self._file = home.absolute() / _KEY_FILE_NAME  # nodes run in directories of their own
         home.mkdir(parents=True, exist_ok=True)
         key = secrets.token_bytes(KEY_BYTES)
         with open(self._file, "x", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
-            file.write(f"{_KEY} {base64.b64encode(key).decode()}\n")
-        self.vault = Vault(KeyRing(_KEY, {_KEY: key}))
+            file.write(f"{_KEY_ID} {base64.b64encode(key).decode()}\n")
+        self.vault = Vault(KeyRing(_KEY_ID, {_KEY_ID: key}))
 
     @property
     def env(self) -> dict[str, str]:
         """The environment variables that the nodes need."""
         return {"KV_ENCRYPTION_KEY_FILE": str(self._file), "KV_TOKEN_SECONDS": str(limits.TOKEN_S_MAX)}
 
-    def forget(self) -> None:
+    def delete(self) -> None:
         """Delete the key file."""
         self._file.unlink(missing_ok=True)
 

@@ -14,12 +14,12 @@ from kvcluster.privileged import Image, Loss, MountFailed, PacketsFailed
 from kvcluster.supervisor import Cluster
 
 
-class Need(StrEnum):
+class Requirement(StrEnum):
     """A capability that a fault needs. `Capability.why` explains why one is unavailable."""
 
     PROCESSES = "processes"  # the harness can stop and start the nodes
     LINKS = "links"  # the nodes are connected through link proxies
-    ORDERS = "orders"  # the nodes run as kvjepsen.programs.fault_agent
+    FAULT_AGENT = "orders"  # the nodes run as kvjepsen.programs.fault_agent
     MOUNTS = "mounts"  # file systems in images can be mounted
     UNSYNCED = "unsynced"  # unsynced data can be lost, using a disk image or kvjepsen.held_disk
     PACKETS = "packets"  # nftables can drop packets
@@ -28,36 +28,36 @@ class Need(StrEnum):
 class Capability(NamedTuple):
     """Whether a Need is available and, if not, `why`."""
 
-    name: Need
+    name: Requirement
     available: bool
     why: str
 
 
-def probe(cluster: Cluster | None, *, obeys: bool = True) -> list[Capability]:
+def probe(cluster: Cluster | None, *, has_fault_agent: bool = True) -> list[Capability]:
     """Return the capabilities for `cluster`, which is None if this run did not start the cluster.
 
-    `obeys` says whether the nodes accept the commands of kvjepsen.programs.fault_agent.
+    `has_fault_agent` says whether the nodes accept the commands of kvjepsen.programs.fault_agent.
     """
     external = "the cluster was not started by this run" if cluster is None else ""
     no_links = external or ("" if cluster is not None and cluster.topology.links else "a cluster of one has no links")
-    no_orders = external or ("" if obeys else "another program than kv takes no orders")
-    mounts = no_mounts()
+    no_agent = external or ("" if has_fault_agent else "another program than kv takes no orders")
+    mounts = why_no_mounts()
     reasons = {
-        Need.PROCESSES: external,
-        Need.LINKS: no_links,
-        Need.ORDERS: no_orders,
-        Need.MOUNTS: external or (_instead(mounts) if obeys else mounts),
-        Need.UNSYNCED: external or (mounts and no_orders),
-        Need.PACKETS: external or no_nft(),
+        Requirement.PROCESSES: external,
+        Requirement.LINKS: no_links,
+        Requirement.FAULT_AGENT: no_agent,
+        Requirement.MOUNTS: external or (_with_fallback_note(mounts) if has_fault_agent else mounts),
+        Requirement.UNSYNCED: external or (mounts and no_agent),
+        Requirement.PACKETS: external or why_no_nftables(),
     }
     return [Capability(need, not why, why) for need, why in reasons.items()]
 
 
-def _instead(why: str) -> str:
+def _with_fallback_note(why: str) -> str:
     return why and f"{why}; power is lost by nodes that hold back what is not synced"
 
 
-def no_mounts() -> str:
+def why_no_mounts() -> str:
     """Try to mount a disk image. Return why that is impossible, or "" if it works."""
     if os.geteuid() != 0:
         return "mounting needs root"
@@ -74,7 +74,7 @@ def no_mounts() -> str:
     return ""
 
 
-def no_nft() -> str:
+def why_no_nftables() -> str:
     """Try to drop packets on an unused port. Return why that is impossible, or "" if it works."""
     if os.geteuid() != 0:
         return "nftables needs root"
@@ -89,7 +89,7 @@ def no_nft() -> str:
     return ""
 
 
-def missing(capabilities: list[Capability], needs: frozenset[Need]) -> str:
+def why_unavailable(capabilities: list[Capability], needs: frozenset[Requirement]) -> str:
     """Why a fault with these needs cannot be injected; empty if it can."""
     by_need = {capability.name: capability for capability in capabilities}
     return "; ".join(sorted({by_need[need].why for need in needs if not by_need[need].available}))

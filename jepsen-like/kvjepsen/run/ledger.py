@@ -63,7 +63,7 @@ class Acknowledged(NamedTuple):
 @dataclass(slots=True)
 class _Entry:
     acknowledged: Acknowledged | None = None
-    open: list[Attempt] = field(default_factory=list)
+    unresolved: list[Attempt] = field(default_factory=list)
 
 
 class Ledger:
@@ -82,7 +82,7 @@ class Ledger:
     @property
     def unknown(self) -> int:
         """The number of writes that are neither acknowledged nor rejected: in flight, or with unknown outcome."""
-        return sum(len(entry.open) for entry in self._entries.values())
+        return sum(len(entry.unresolved) for entry in self._entries.values())
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -94,19 +94,19 @@ class Ledger:
     def attempt(self, key: bytes, value: bytes | None) -> Attempt:
         """Register a write before it is sent. `value` is None for a delete."""
         attempt = Attempt(key, digest(value))
-        self._entries.setdefault(key, _Entry()).open.append(attempt)
+        self._entries.setdefault(key, _Entry()).unresolved.append(attempt)
         return attempt
 
     def acknowledge(self, attempt: Attempt, revision: int, level: str) -> None:
         """Record that the write was acknowledged with `revision`."""
         entry = self._entries[attempt.key]
-        entry.open.remove(attempt)
-        before, twin = entry.acknowledged, self._revisions.get(revision)
+        entry.unresolved.remove(attempt)
+        before, duplicate = entry.acknowledged, self._revisions.get(revision)
         entry.acknowledged = Acknowledged(attempt.sha256, revision, level)
         self._revisions[revision] = attempt.key
         self.acknowledged += 1
-        if twin is not None:
-            detail = f"revision {revision} had been given to {twin!r} before"
+        if duplicate is not None:
+            detail = f"revision {revision} had been given to {duplicate!r} before"
             self.findings.append(Finding("repeated revision", attempt.key, "answer", detail))
         elif before is not None and revision < before.revision:
             detail = f"a write got revision {revision} after one that had got {before.revision}"
@@ -114,26 +114,26 @@ class Ledger:
 
     def refuse(self, attempt: Attempt) -> None:
         """Record that the cluster rejected the write as not applied."""
-        self._entries[attempt.key].open.remove(attempt)
+        self._entries[attempt.key].unresolved.remove(attempt)
         self.refused += 1
 
-    def judge(self, key: bytes, record: Record | None, where: str) -> Finding | None:
+    def check_record(self, key: bytes, record: Record | None, where: str) -> Finding | None:
         """Check `record` as the current state of `key`. Return the violation, or None."""
         entry = self._entries.get(key)
         if entry is None:
             return None if record is None else Finding("invented", key, where, "nobody ever wrote this key")
         seen = digest(record.value) if record is not None else ABSENT
         known = entry.acknowledged
-        open_values = [attempt.sha256 for attempt in entry.open]
+        unresolved_values = [attempt.sha256 for attempt in entry.unresolved]
         if record is None:
-            if known is None or known.sha256 == ABSENT or ABSENT in open_values:
+            if known is None or known.sha256 == ABSENT or ABSENT in unresolved_values:
                 return None
             return Finding("lost", key, where, f"absent; {_describe(known)}")
         if known is not None and record.mod_revision < known.revision:
             return Finding("stale", key, where, f"mod_revision {record.mod_revision}; {_describe(known)}")
         if known is not None and record.mod_revision == known.revision and seen == known.sha256:
             return None
-        if (known is None or record.mod_revision > known.revision) and seen in open_values:
+        if (known is None or record.mod_revision > known.revision) and seen in unresolved_values:
             return None
         expected = "nothing acknowledged" if known is None else _describe(known)
         return Finding("altered", key, where, f"sha256 {seen.hex()}, mod_revision {record.mod_revision}; {expected}")
@@ -208,13 +208,13 @@ async def _read_ranges(
                 async for key, record in _records(client, prefixes, level):
                     missing.discard(key)
                     reads += 1
-                    findings += _judged(ledger, key, record, where)
+                    findings += _findings_for(ledger, key, record, where)
             except (KvError, LocalError) as error:
                 findings.append(Finding("unreadable", b"", where, str(error)))
                 continue
             for key in missing:
                 reads += 1
-                findings += _judged(ledger, key, None, where)
+                findings += _findings_for(ledger, key, None, where)
     return Audit(reads, findings)
 
 
@@ -229,12 +229,12 @@ async def _read_keys(
         except (KvError, LocalError) as error:
             findings.append(Finding("unreadable", key, where, str(error)))
             continue
-        findings += _judged(ledger, key, record, where)
+        findings += _findings_for(ledger, key, record, where)
     return reads, findings
 
 
-def _judged(ledger: Ledger, key: bytes, record: Record | None, where: str) -> list[Finding]:
-    finding = ledger.judge(key, record, where)
+def _findings_for(ledger: Ledger, key: bytes, record: Record | None, where: str) -> list[Finding]:
+    finding = ledger.check_record(key, record, where)
     return [] if finding is None else [finding]
 
 
@@ -247,13 +247,13 @@ async def _records(client: AsyncClient, prefixes: list[bytes], level: LevelName)
 # A client that registers every write in a ledger before sending it, and records its outcome afterwards.
 
 
-def _recorded(write: Callable[P, Coroutine[Any, Any, WriteResult]]) -> Callable[P, Coroutine[Any, Any, WriteResult]]:
+def _with_ledger(write: Callable[P, Coroutine[Any, Any, WriteResult]]) -> Callable[P, Coroutine[Any, Any, WriteResult]]:
     """Wrap a write method of AsyncClient so that it updates the ledger. A delete has no value."""
     signature = inspect.signature(write)
 
     @functools.wraps(write)
-    async def recorded(*arguments: P.args, **named: P.kwargs) -> WriteResult:
-        call = signature.bind(*arguments, **named)
+    async def recorded(*arguments: P.args, **keywords: P.kwargs) -> WriteResult:
+        call = signature.bind(*arguments, **keywords)
         call.apply_defaults()
         client, value = cast(RecordingClient, call.arguments["self"]), call.arguments.get("value")
         attempt = client.ledger.attempt(
@@ -261,11 +261,11 @@ def _recorded(write: Callable[P, Coroutine[Any, Any, WriteResult]]) -> Callable[
         )
         begun_s = time.monotonic()
         try:
-            result = await write(*arguments, **named)
+            result = await write(*arguments, **keywords)
         except (KvError, LocalError) as error:
-            client.note(attempt, error, begun_s)
+            client.record_outcome(attempt, error, begun_s)
             raise
-        client.note(attempt, result, begun_s)
+        client.record_outcome(attempt, result, begun_s)
         return result
 
     return recorded
@@ -289,8 +289,8 @@ class RecordingClient(AsyncClient):
         self.ledger = ledger
         self.on_acknowledged = on_acknowledged
 
-    put = _recorded(AsyncClient.put)
-    delete = _recorded(AsyncClient.delete)
+    put = _with_ledger(AsyncClient.put)
+    delete = _with_ledger(AsyncClient.delete)
 
     async def batch(self, ops: Sequence[BatchOp], *, timeout_s: Duration | None = None) -> list[BatchResult]:
         """See AsyncClient.batch."""
@@ -306,10 +306,10 @@ class RecordingClient(AsyncClient):
         results = await super().batch(ops, timeout_s=timeout_s)
         for attempt, result in zip(attempts, results, strict=True):
             if attempt is not None:
-                self.note(attempt, cast(WriteResult | KvError | LocalError, result), begun_s)
+                self.record_outcome(attempt, cast(WriteResult | KvError | LocalError, result), begun_s)
         return results
 
-    def note(self, attempt: Attempt, result: WriteResult | KvError | LocalError, begun_s: float) -> None:
+    def record_outcome(self, attempt: Attempt, result: WriteResult | KvError | LocalError, begun_s: float) -> None:
         """Record the outcome of a write in the ledger."""
         if isinstance(result, WriteResult):
             assert result.revision is not None, "a write at QUORUM or ALL has a revision"

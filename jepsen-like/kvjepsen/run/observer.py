@@ -13,28 +13,28 @@ from kvcluster.probe import own_member
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST
 from kvjepsen.records import Recorder
-from kvjepsen.run.access import OPEN, Access
+from kvjepsen.run.access import NO_CREDENTIALS, Access
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 
 Progress = Callable[[str], None]
 
 
-def say(line: str) -> None:
+def print_progress(line: str) -> None:
     """Print a progress line to stderr."""
     print(line, file=sys.stderr, flush=True)
 
 
 # Polls every node for its state, and records each change in the history.
 
-_PAUSE_S: Final = 0.2
-_ANSWER_S_MAX: Final = 0.5
+_POLL_INTERVAL_S: Final = 0.2
+_RESPONSE_S_MAX: Final = 0.5
 
 
 class Observer:
     """`nodes` maps names to URLs. `views` holds each node's latest self-reported state."""
 
-    def __init__(self, nodes: Mapping[str, str], recorder: Recorder, access: Access = OPEN) -> None:
+    def __init__(self, nodes: Mapping[str, str], recorder: Recorder, access: Access = NO_CREDENTIALS) -> None:
         self._nodes = nodes
         self._recorder = recorder
         self._access = access
@@ -50,30 +50,30 @@ class Observer:
         """Poll until `stop` is set. Each node has its own task, so an unresponsive node delays no other."""
         async with asyncio.TaskGroup() as group:
             for name, url in self._nodes.items():
-                group.create_task(self._watch(name, url, stop))
+                group.create_task(self._poll_node(name, url, stop))
 
-    async def _watch(self, name: str, url: str, stop: asyncio.Event) -> None:
-        async with self._access.client([url], timeout_s=_ANSWER_S_MAX) as client:
+    async def _poll_node(self, name: str, url: str, stop: asyncio.Event) -> None:
+        async with self._access.client([url], timeout_s=_RESPONSE_S_MAX) as client:
             while not stop.is_set():
                 try:
-                    view = _view_of(await client.cluster_document())
+                    view = _own_state(await client.cluster_document())
                 except (KvError, LocalError):
                     view = {"role": None}
                 if self.views.get(name) != view:
                     self.views[name] = view
                     self._recorder.observe(name, view)
                 try:
-                    await asyncio.wait_for(stop.wait(), _PAUSE_S)
+                    await asyncio.wait_for(stop.wait(), _POLL_INTERVAL_S)
                 except TimeoutError:
                     continue
 
 
-def _view_of(answer: dict[str, Any]) -> dict[str, Any]:
+def _own_state(document: dict[str, Any]) -> dict[str, Any]:
     """Extract the responding node's own state from its cluster document."""
-    own = own_member(answer)
+    own = own_member(document)
     if own is None:
         return {"role": None}
-    view = {"term": answer["term"], "role": own["role"], "commit_index": answer["commit_index"]}
+    view = {"term": document["term"], "role": own["role"], "commit_index": document["commit_index"]}
     return view if own["digest"] is None else {**view, "digest": own["digest"]}
 
 
@@ -93,7 +93,7 @@ class NotConverged(Exception):
     """Two digests differ at one index, or there was no index for which all nodes had reported theirs in time."""
 
 
-async def converge(cluster: Cluster, timeout_s: float = 30.0) -> Convergence:
+async def wait_converged(cluster: Cluster, timeout_s: float = 30.0) -> Convergence:
     """Wait until all nodes have reported digests for one index at or above what is committed now. Raises NotConverged.
 
     The load must have ended. Every digest reported on the way is compared too.
@@ -103,12 +103,12 @@ async def converge(cluster: Cluster, timeout_s: float = 30.0) -> Convergence:
     seen: dict[int, dict[str, str]] = {}
     floor: int | None = None
     while True:
-        answers = await asyncio.gather(*(asyncio.to_thread(probe.cluster_view, node) for node in nodes))
-        views = [view for view in answers if view is not None]
+        documents = await asyncio.gather(*(asyncio.to_thread(probe.cluster_view, node) for node in nodes))
+        views = [view for view in documents if view is not None]
         if floor is None and views:
             floor = max(int(view["commit_index"]) for view in views)
         for view in views:
-            _note(view, seen)
+            _record_digests(view, seen)
         for index, values in seen.items():
             if floor is not None and index >= floor and len(values) == len(nodes):
                 return Convergence(index, next(iter(values.values())))
@@ -117,7 +117,7 @@ async def converge(cluster: Cluster, timeout_s: float = 30.0) -> Convergence:
         await asyncio.sleep(_POLL_S)
 
 
-def _note(view: dict[str, Any], seen: dict[int, dict[str, str]]) -> None:
+def _record_digests(view: dict[str, Any], seen: dict[int, dict[str, str]]) -> None:
     for member in view["members"]:
         if member["digest"] is None:
             continue
@@ -131,25 +131,25 @@ def _note(view: dict[str, Any], seen: dict[int, dict[str, str]]) -> None:
 
 # Waiting for a leader, by polling over HTTP.
 
-CHANGE_S_MAX: Final = 15.0
+ELECTION_S_MAX: Final = 15.0
 _LEADER_POLL_S: Final = 0.02
 
 
-class NoChange(LocalError):
+class NoNewLeader(LocalError):
     """No such leader was elected in time."""
 
 
-async def next_leader(client: AsyncClient, among: Iterable[str]) -> str:
-    """Wait until the nodes of `client` report a leader that is in `among`, and return it. Raises NoChange."""
+async def wait_for_leader(client: AsyncClient, among: Iterable[str]) -> str:
+    """Wait until the nodes of `client` report a leader that is in `among`, and return it. Raises NoNewLeader."""
     names = set(among)
-    deadline = time.monotonic() + CHANGE_S_MAX
+    deadline = time.monotonic() + ELECTION_S_MAX
     while True:
         with suppress(KvError, LocalError):
             leader = (await client.cluster()).leader
             if leader in names:
                 return leader
         if time.monotonic() >= deadline:
-            raise NoChange(f"none of {', '.join(sorted(names))} leads after {CHANGE_S_MAX:g} s")
+            raise NoNewLeader(f"none of {', '.join(sorted(names))} leads after {ELECTION_S_MAX:g} s")
         await asyncio.sleep(_LEADER_POLL_S)
 
 
@@ -158,7 +158,7 @@ async def next_leader(client: AsyncClient, among: Iterable[str]) -> str:
 _NO_HEADERS: Mapping[str, str] = {}
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     """An HTTP response. Header names are in lower case."""
 
     status: int
@@ -184,10 +184,10 @@ class Connection:
 
     async def request(
         self, method: str, target: str, body: bytes = b"", headers: Mapping[str, str] = _NO_HEADERS
-    ) -> Answer:
+    ) -> HttpResponse:
         """Send a request and return its response. Raises OSError or EOFError if the connection closes first."""
         self.send(method, target, body, headers)
-        return await self.answer()
+        return await self.read_response()
 
     def send(self, method: str, target: str, body: bytes = b"", headers: Mapping[str, str] = _NO_HEADERS) -> None:
         """Send a request."""
@@ -195,7 +195,7 @@ class Connection:
         head = f"{method} {target} HTTP/1.1\r\nHost: {HOST}\r\n{lines}Content-Length: {len(body)}\r\n\r\n"
         self._writer.write(head.encode() + body)
 
-    async def answer(self) -> Answer:
+    async def read_response(self) -> HttpResponse:
         """Read the next response."""
         head = (await self._reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
         headers = {}
@@ -203,7 +203,7 @@ class Connection:
             name, _, value = line.partition(":")
             headers[name.lower()] = value.strip()
         body = await self._reader.readexactly(int(headers.get("content-length", "0")))
-        return Answer(int(head[0].split()[1]), headers, body)
+        return HttpResponse(int(head[0].split()[1]), headers, body)
 
     def close(self) -> None:
         """Close the connection."""
@@ -219,9 +219,9 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-async def in_thread(call: Callable[P, T], *arguments: P.args, **named: P.kwargs) -> T:
+async def in_thread(call: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
     """Like asyncio.to_thread, but waits for the call to finish even if cancelled."""
-    task = asyncio.ensure_future(asyncio.to_thread(call, *arguments, **named))
+    task = asyncio.ensure_future(asyncio.to_thread(call, *arguments, **keywords))
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:

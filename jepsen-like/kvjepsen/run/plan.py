@@ -10,7 +10,7 @@ rate_hz = 200
 expected = "passed"
 
 A name like `kill+delay` injects two overlapping faults, one on nodes and one on the network. With
-`doors = ["http", "redis"]`, every second client uses the Redis protocol if its workload supports it.
+`protocols = ["http", "redis"]`, every second client uses the Redis protocol if its workload supports it.
 """
 
 import shlex
@@ -22,8 +22,8 @@ from typing import Any, Final, Literal
 import msgspec
 
 from kvjepsen import limits
-from kvjepsen.nemesis import FAULTS, cannot_overlap, parts
-from kvjepsen.workloads import DOORS, HTTP, WORKLOADS, speaking, usable
+from kvjepsen.nemesis import FAULTS, pairing_error, split_pair
+from kvjepsen.workloads import HTTP, PROTOCOLS, WORKLOADS, supporting, usable_workloads
 from kvstore import limits as store_limits
 from kvstore.errors import LocalError
 from kvstore.util.text_files import text_of
@@ -56,7 +56,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `rate_hz`: operations per second, over all workloads.
     - `expected`: the required verdict, for example "failed" for a mutant.
     - `held_disks`: simulate power loss with kvjepsen.held_disk, even if disk images can be mounted.
-    - `doors`: the protocols that clients use, round-robin. A workload uses those that it supports.
+    - `protocols`: the protocols that clients use, round-robin. A workload uses those that it supports.
     - `sealed`: every listener uses TLS, auth is enabled, and the nodes encrypt their data at rest.
     - `scenario`: the name of the selected scenario, or "".
     - `workers`: worker processes per node.
@@ -64,44 +64,46 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     title: str = ""
     nodes: int = 5
-    workloads: tuple[str, ...] = usable((HTTP,), sealed=False)
+    workloads: tuple[str, ...] = usable_workloads((HTTP,), sealed=False)
     faults: tuple[str, ...] = DEFAULT_FAULTS
     seconds: float = 60.0
     seed: int = 1
     rate_hz: float = 300.0
     expected: Literal["passed", "failed"] = "passed"
     held_disks: bool = False
-    doors: tuple[str, ...] = (HTTP,)
+    protocols: tuple[str, ...] = (HTTP,)
     sealed: bool = False
     scenario: str = ""
     workers: int = 0
 
-    def checked(self) -> "Plan":
+    def validate(self) -> "Plan":
         """Validate the plan and return it. Raises BadPlan."""
-        kinds = [part for name in self.faults for part in parts(name)]
-        every: tuple[tuple[str, Sequence[str], Collection[str]], ...] = (
+        kinds = [part for name in self.faults for part in split_pair(name)]
+        choices: tuple[tuple[str, Sequence[str], Collection[str]], ...] = (
             ("workload", self.workloads, WORKLOADS),
             ("fault", kinds, FAULTS),
-            ("protocol", self.doors, DOORS),
+            ("protocol", self.protocols, PROTOCOLS),
         )
-        for what, names, known in every:
+        for what, names, known in choices:
             for name in names:
                 if name not in known:
                     raise BadPlan(f"there is no {what} {name!r}; there are {', '.join(known)}")
-        for what, names in (("workload", self.workloads), ("fault", self.faults), ("protocol", self.doors)):
+        for what, names in (("workload", self.workloads), ("fault", self.faults), ("protocol", self.protocols)):
             if len(set(names)) < len(names):
                 raise BadPlan(f"a {what} is named twice")
         for name in self.faults:
-            if why := cannot_overlap(name):
+            if why := pairing_error(name):
                 raise BadPlan(f"{name}: {why}")
-        if not self.workloads or not self.doors:
+        if not self.workloads or not self.protocols:
             raise BadPlan(f"name at least one {'protocol' if self.workloads else 'workload'}")
-        unsupported = [name for name in self.workloads if name not in speaking(self.workloads, self.doors)]
+        unsupported = [name for name in self.workloads if name not in supporting(self.workloads, self.protocols)]
         if unsupported:
-            able = ", ".join(usable(self.doors, sealed=self.sealed))
-            raise BadPlan(f"{', '.join(unsupported)}: cannot use the protocol {', '.join(self.doors)}; {able} can")
-        if not self.sealed and (unable := [name for name in self.workloads if WORKLOADS[name].needs_auth]):
-            raise BadPlan(f"{', '.join(unable)}: needs auth; add --sealed")
+            supported = ", ".join(usable_workloads(self.protocols, sealed=self.sealed))
+            raise BadPlan(
+                f"{', '.join(unsupported)}: cannot use the protocol {', '.join(self.protocols)}; {supported} can"
+            )
+        if not self.sealed and (need_auth := [name for name in self.workloads if WORKLOADS[name].needs_auth]):
+            raise BadPlan(f"{', '.join(need_auth)}: needs auth; add --sealed")
         if not 0 <= self.workers <= store_limits.WORKERS_MAX:
             raise BadPlan(f"{self.workers} workers: 0 to {store_limits.WORKERS_MAX} are possible")
         if not 1 <= self.nodes <= store_limits.MEMBERS_MAX:
@@ -124,7 +126,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the command line that repeats the run, against an existing cluster if `endpoints` are given."""
         faults = ",".join(self.faults) or "none"
         held = " --held-disks" if self.held_disks else ""
-        protocols = "" if self.doors == (HTTP,) else f" --protocol {','.join(self.doors)}"
+        protocols = "" if self.protocols == (HTTP,) else f" --protocol {','.join(self.protocols)}"
         sealed = " --sealed" if self.sealed else ""
         workers = f" --workers {self.workers}" if self.workers else ""
         at_endpoints = f" --endpoints {shlex.quote(','.join(endpoints))}" if endpoints else ""
@@ -145,23 +147,25 @@ def scenario_titles() -> dict[str, str]:
     return {name: read_scenario(name, {}).title for name in scenario_names()}
 
 
-def is_file(name: str) -> bool:
+def is_scenario_path(name: str) -> bool:
     """Whether `name` is the path of a scenario file rather than a built-in scenario."""
     return name.endswith(".toml")
 
 
-def read_scenario(name: str, over: Mapping[str, Any]) -> Plan:
-    """Read a built-in scenario or a scenario file, with the overrides in `over`. Raises BadPlan."""
-    own = is_file(name)
-    path = Path(name) if own else SCENARIOS / f"{name}.toml"
+def read_scenario(name: str, overrides: Mapping[str, Any]) -> Plan:
+    """Read a built-in scenario or a scenario file, with the overrides in `overrides`. Raises BadPlan."""
+    is_path = is_scenario_path(name)
+    path = Path(name) if is_path else SCENARIOS / f"{name}.toml"
     try:
         document = tomllib.loads(text_of(path.read_bytes()))
     except FileNotFoundError:
-        known = "" if own else f"; there are {', '.join(scenario_names())}"
-        raise BadPlan(f"there is no {'file' if own else 'scenario'} {name!r}{known}") from None
+        known = "" if is_path else f"; there are {', '.join(scenario_names())}"
+        raise BadPlan(f"there is no {'file' if is_path else 'scenario'} {name!r}{known}") from None
     except (OSError, ValueError) as error:
         raise BadPlan(f"{path} cannot be read: {error}") from error
+    if "doors" in document:  # the key in earlier releases
+        document.setdefault("protocols", document.pop("doors"))
     try:
-        return msgspec.convert({**document, **over, "scenario": path.stem}, Plan).checked()
+        return msgspec.convert({**document, **overrides, "scenario": path.stem}, Plan).validate()
     except msgspec.ValidationError as error:
         raise BadPlan(f"{path}: {error}") from error

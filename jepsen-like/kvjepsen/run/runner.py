@@ -23,18 +23,18 @@ from kvjepsen import held_disk, limits, report
 from kvjepsen.checking.stability import OVERLOAD
 from kvjepsen.formats import read_history
 from kvjepsen.mutants.servers import MUTANTS
-from kvjepsen.nemesis import FAULTS, Fault, Field, Injury, Nemesis, parts
-from kvjepsen.nemesis.power import Power
+from kvjepsen.nemesis import FAULTS, Fault, FaultContext, InjectedFault, Nemesis, split_pair
+from kvjepsen.nemesis.power import PowerLoss
 from kvjepsen.programs import fault_agent, mutant_server
 from kvjepsen.records import Recorder
 from kvjepsen.report.results import HISTORY, RESULTS, RunVerdict
-from kvjepsen.run import capabilities, judge
-from kvjepsen.run.access import OPEN, Access, Seal, secure_cluster
-from kvjepsen.run.capabilities import Capability, Need
-from kvjepsen.run.judge import Phase
-from kvjepsen.run.observer import NotConverged, Observer, converge
+from kvjepsen.run import capabilities, evaluation
+from kvjepsen.run.access import NO_CREDENTIALS, Access, EncryptionKeyFile, secure_cluster
+from kvjepsen.run.capabilities import Capability, Requirement
+from kvjepsen.run.evaluation import Phase
+from kvjepsen.run.observer import NotConverged, Observer, wait_converged
 from kvjepsen.run.plan import BadPlan, Plan, read_scenario
-from kvjepsen.workloads import ETCD, REDIS, WORKLOADS, Arena, Workload
+from kvjepsen.workloads import ETCD, REDIS, WORKLOADS, Workload, WorkloadContext
 from kvstore import __version__
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import Forbidden, KvError, LocalError, Unauthenticated
@@ -46,57 +46,57 @@ from kvstore.errors import Forbidden, KvError, LocalError, Unauthenticated
 LAST_KEY: Final = "chaos/last"
 
 
-class NobodyThere(LocalError):
+class NoEndpointResponds(LocalError):
     """None of the endpoints answers. Nothing was written."""
 
     exit_code: ClassVar[int] = 3
 
 
-class Silent(NamedTuple):
+class UnreachableEndpoint(NamedTuple):
     """An endpoint that does not answer, and why."""
 
     url: str
     why: str
 
 
-async def greet(nodes: Mapping[str, str], access: Access) -> list[Silent]:
+async def probe_endpoints(nodes: Mapping[str, str], access: Access) -> list[UnreachableEndpoint]:
     """Probe every node (URLs by name), and return those that do not respond within CHAOS_ATTACH_S_MAX seconds.
 
-    Raises NobodyThere if none responds, and Unauthenticated or Forbidden if one rejects the credentials.
+    Raises NoEndpointResponds if none responds, and Unauthenticated or Forbidden if one rejects the credentials.
     """
 
-    async def probe(url: str) -> Silent | None:
+    async def probe(url: str) -> UnreachableEndpoint | None:
         try:
             async with access.client([url], timeout_s=limits.CHAOS_ATTACH_S_MAX, sessions=False) as client:
                 await client.cluster_document()
         except (Unauthenticated, Forbidden):
             raise
         except (KvError, LocalError) as error:
-            return Silent(url, error.detail if isinstance(error, KvError) else str(error))
+            return UnreachableEndpoint(url, error.detail if isinstance(error, KvError) else str(error))
         return None
 
     probes = await asyncio.gather(*map(probe, nodes.values()), return_exceptions=True)
     for each in probes:
         if isinstance(each, BaseException):
             raise each
-    silent = [each for each in probes if isinstance(each, Silent)]
-    if len(silent) == len(nodes):
-        raise NobodyThere(_no_response_message(silent))
-    return silent
+    unreachable = [each for each in probes if isinstance(each, UnreachableEndpoint)]
+    if len(unreachable) == len(nodes):
+        raise NoEndpointResponds(_no_response_message(unreachable))
+    return unreachable
 
 
-def announced(plan: Plan, nodes: Mapping[str, str], silent: Sequence[Silent]) -> list[str]:
+def attach_notice(plan: Plan, nodes: Mapping[str, str], unreachable: Sequence[UnreachableEndpoint]) -> list[str]:
     """Return the lines to print before the load starts."""
     prefixes = ", ".join(f"{name}/" for name in plan.workloads)
-    there = f"a cluster that runs already, at {len(nodes)} endpoint{'' if len(nodes) == 1 else 's'}"
-    lines = [f"{there}: keys that begin with {prefixes} are written to it, and {LAST_KEY}; they stay there"]
-    return lines + [f"{each.url} does not answer: {each.why}" for each in silent]
+    available = f"a cluster that runs already, at {len(nodes)} endpoint{'' if len(nodes) == 1 else 's'}"
+    lines = [f"{available}: keys that begin with {prefixes} are written to it, and {LAST_KEY}; they stay there"]
+    return lines + [f"{each.url} does not answer: {each.why}" for each in unreachable]
 
 
-def _no_response_message(silent: Sequence[Silent]) -> str:
-    many = len(silent) > 1
-    who = f"none of the {len(silent)} endpoints answers" if many else "the endpoint does not answer"
-    why = "; ".join(dict.fromkeys(each.why for each in silent))
+def _no_response_message(unreachable: Sequence[UnreachableEndpoint]) -> str:
+    many = len(unreachable) > 1
+    who = f"none of the {len(unreachable)} endpoints answers" if many else "the endpoint does not answer"
+    why = "; ".join(dict.fromkeys(each.why for each in unreachable))
     return (
         f"{who} ({why}). Nothing was written, and no run was made. "
         "Without --endpoints a run starts a cluster of its own."
@@ -115,12 +115,12 @@ def _no_response_message(silent: Sequence[Silent]) -> str:
 
 
 # Low thresholds, so that snapshots and log compaction happen within seconds.
-SETTINGS: Final = {"KV_SNAPSHOT_LOG_BYTES": str(1 << 18), "KV_LOG_KEEP_BYTES": str(1 << 16)}
+NODE_ENV: Final = {"KV_SNAPSHOT_LOG_BYTES": str(1 << 18), "KV_LOG_KEEP_BYTES": str(1 << 16)}
 
-_CALM_SHARE: Final = 0.12
-_CALM_PHASE_S_MIN: Final = 2.0
-_CALM_EXTENSION_S_MAX: Final = 10.0
-_CALM_S: Final = (0.05, 0.5)
+_QUIET_SHARE: Final = 0.12
+_QUIET_PHASE_S_MIN: Final = 2.0
+_QUIET_EXTENSION_S_MAX: Final = 10.0
+_BETWEEN_FAULTS_S: Final = (0.05, 0.5)
 _STATUS_S: Final = 0.25
 _LAST_WRITE_S_MAX: Final = 20.0
 
@@ -142,14 +142,14 @@ class Status:
 
 
 @dataclass
-class _Run:
+class _RunRecord:
     """The facts collected during a run, for its results."""
 
     started: datetime
     skipped: list[tuple[str, str]]
     capabilities: list[Capability]
     phases: list[Phase] = field(default_factory=list)
-    injuries: list[Injury] = field(default_factory=list)
+    faults: list[InjectedFault] = field(default_factory=list)
     last_write: bool = False
     problem: str | None = None
 
@@ -163,7 +163,7 @@ class RunResult:
     document: dict[str, Any]
 
 
-class _Way(NamedTuple):
+class _Connectivity(NamedTuple):
     """How to reach the nodes: their URLs by name, the credentials, and the keys that decrypt their files."""
 
     nodes: dict[str, str]
@@ -175,10 +175,10 @@ def run(
     plan: Plan,
     out: Path,
     *,
-    watch: Callable[[Status], None] = lambda status: None,
-    say: Callable[[str], None] = lambda line: None,
+    on_status: Callable[[Status], None] = lambda status: None,
+    log: Callable[[str], None] = lambda line: None,
     endpoints: tuple[str, ...] = (),
-    access: Access = OPEN,
+    access: Access = NO_CREDENTIALS,
     mutant: str | None = None,
     faults_min: int = 0,
     kv: Path | None = None,
@@ -188,51 +188,52 @@ def run(
     `access` has the credentials for `endpoints`. `mutant` names a bug to inject. The load continues until at least
     `faults_min` faults were injected. `kv` is the executable of another release for the nodes to run.
 
-    Raises BadPlan, NotReady or OSError; and NobodyThere, Unauthenticated or Forbidden if `endpoints` are unusable.
+    Raises BadPlan, NotReady or OSError; and NoEndpointResponds, Unauthenticated or Forbidden if `endpoints` are
+    unusable.
     """
-    if set(plan.doors) & {REDIS, ETCD} and endpoints:
+    if set(plan.protocols) & {REDIS, ETCD} and endpoints:
         raise BadPlan("the Redis and etcd protocols need a cluster that the run starts itself")
-    if lacking := _lacking(plan):
-        raise BadPlan(lacking)
+    if missing := _missing_package(plan):
+        raise BadPlan(missing)
     if plan.sealed and endpoints:
         raise BadPlan("only a cluster that the run starts itself can be sealed by it")
     if plan.workers and (endpoints or mutant == "stock"):
         raise BadPlan("--workers needs nodes of this store that the run starts itself")
     if plan.sealed and mutant == "stock":
         raise BadPlan("the published engine cannot be sealed")
-    if set(plan.doors) & {REDIS, ETCD} and mutant == "stock":
+    if set(plan.protocols) & {REDIS, ETCD} and mutant == "stock":
         raise BadPlan("the published engine does not support the Redis and etcd protocols")
     if kv is not None and (endpoints or mutant):
         raise BadPlan("--kv goes with neither --endpoints nor --mutant")
     program = fault_agent.PROGRAM if mutant is None else MUTANTS[mutant][1].program
     program = program if kv is None else str(kv.absolute())
-    obeys = program in (fault_agent.PROGRAM, mutant_server.PROGRAM)
-    plan = _with_disks(plan.checked()) if obeys else plan.checked()
+    has_fault_agent = program in (fault_agent.PROGRAM, mutant_server.PROGRAM)
+    plan = _with_held_disks(plan.validate()) if has_fault_agent else plan.validate()
     if endpoints:
-        existing = _nodes(None, endpoints)
+        existing = _node_urls(None, endpoints)
         plan = msgspec.structs.replace(plan, nodes=len(existing))
-        for line in announced(plan, existing, asyncio.run(greet(existing, access))):
-            say(line)
+        for line in attach_notice(plan, existing, asyncio.run(probe_endpoints(existing, access))):
+            log(line)
     out.mkdir(parents=True, exist_ok=True)
     cluster: Cluster | None = None
-    seal: Seal | None = None
+    key_file: EncryptionKeyFile | None = None
     home = out / "cluster"
     if not endpoints:
         try:
-            env = {} if OVERLOAD in plan.faults else dict(SETTINGS)  # heavy operations fill logs of the default size
-            env |= {held_disk.VARIABLE: "1"} if plan.held_disks else {}
-            env |= {} if mutant is None else {mutant_server.VARIABLE: mutant}
+            env = {} if OVERLOAD in plan.faults else dict(NODE_ENV)  # heavy operations fill logs of the default size
+            env |= {held_disk.ENV_VARIABLE: "1"} if plan.held_disks else {}
+            env |= {} if mutant is None else {mutant_server.ENV_VARIABLE: mutant}
             env |= {"KV_WORKERS": str(plan.workers)} if plan.workers else {}
             if plan.sealed:
-                seal = Seal(home)
-                env |= seal.env
+                key_file = EncryptionKeyFile(home)
+                env |= key_file.env
             cluster = lifecycle.bring_up(
                 home,
                 plan.nodes,
                 env=env,
                 proxy=True,
-                redis=REDIS in plan.doors,
-                etcd=ETCD in plan.doors,
+                redis=REDIS in plan.protocols,
+                etcd=ETCD in plan.protocols,
                 tls=plan.sealed,
                 program=program,
             )
@@ -243,31 +244,35 @@ def run(
             raise
     result: RunResult | None = None
     try:
-        way = _Way(_nodes(cluster, endpoints), access, NO_KEYS if seal is None else seal.vault)
-        result = asyncio.run(_conduct(plan, out, cluster, way, watch, say, obeys, faults_min))
+        connectivity = _Connectivity(
+            _node_urls(cluster, endpoints), access, NO_KEYS if key_file is None else key_file.vault
+        )
+        result = asyncio.run(
+            _execute_and_check(plan, out, cluster, connectivity, on_status, log, has_fault_agent, faults_min)
+        )
     finally:
         if cluster is not None:
             passed = result is not None and result.verdict == "passed"
-            if passed and seal is not None:
-                seal.forget()
+            if passed and key_file is not None:
+                key_file.delete()
             lifecycle.end(home, keep=not passed)
     return result
 
 
-def _lacking(plan: Plan) -> str | None:
+def _missing_package(plan: Plan) -> str | None:
     """Return an error message if the plan needs a package that is not installed."""
-    if ETCD in plan.doors and importlib.util.find_spec("grpc") is None:
+    if ETCD in plan.protocols and importlib.util.find_spec("grpc") is None:
         return "--protocol etcd needs grpcio, which is optional: pip install grpcio"
     return None
 
 
-def _with_disks(plan: Plan) -> Plan:
+def _with_held_disks(plan: Plan) -> Plan:
     """Return the plan with `held_disks` set if it includes power loss and no disk image can be mounted."""
-    held = Power.name in plan.faults and bool(capabilities.no_mounts())
+    held = PowerLoss.name in plan.faults and bool(capabilities.why_no_mounts())
     return msgspec.structs.replace(plan, held_disks=plan.held_disks or held)
 
 
-def _nodes(cluster: Cluster | None, endpoints: tuple[str, ...]) -> dict[str, str]:
+def _node_urls(cluster: Cluster | None, endpoints: tuple[str, ...]) -> dict[str, str]:
     """Return the nodes' URLs by name. The nodes of an existing cluster are named by their addresses."""
     if cluster is None:
         return {endpoint.partition("://")[2]: endpoint for endpoint in endpoints}
@@ -286,34 +291,34 @@ def _etcd_addresses(cluster: Cluster | None) -> dict[str, str]:
     return {node.name: node.etcd for node in nodes if node.etcd is not None}
 
 
-async def _conduct(
+async def _execute_and_check(
     plan: Plan,
     out: Path,
     cluster: Cluster | None,
-    way: "_Way",
-    watch: Callable[[Status], None],
-    say: Callable[[str], None],
-    obeys: bool,
+    connectivity: "_Connectivity",
+    on_status: Callable[[Status], None],
+    log: Callable[[str], None],
+    has_fault_agent: bool,
     faults_min: int,
 ) -> RunResult:
-    nodes = way.nodes
-    probed = capabilities.probe(cluster, obeys=obeys)
-    faults, skipped = _possible(plan, probed, len(nodes))
+    nodes = connectivity.nodes
+    probed = capabilities.probe(cluster, has_fault_agent=has_fault_agent)
+    faults, skipped = _select_faults(plan, probed, len(nodes))
     for name, why in skipped:
-        say(f"skipped: {name}, because {why}")
+        log(f"skipped: {name}, because {why}")
     begun = time.monotonic()
-    outcome = _Run(datetime.now(UTC), skipped, probed)
+    outcome = _RunRecord(datetime.now(UTC), skipped, probed)
     with (out / HISTORY).open("wb") as sink:
-        await _Conductor(plan, cluster, way, sink, outcome, watch, say, faults_min).run(faults)
-    say("checking")
+        await _PhaseRunner(plan, cluster, connectivity, sink, outcome, on_status, log, faults_min).run(faults)
+    log("checking")
     history = read_history(out / HISTORY)
-    found = judge.checks(history, [WORKLOADS[name] for name in plan.workloads])
-    doubts = judge.too_little(
-        history, outcome.phases, outcome.injuries, faults_wanted=bool(plan.faults), last_write=outcome.last_write
+    checks = evaluation.run_checks(history, [WORKLOADS[name] for name in plan.workloads])
+    vacuity_reasons = evaluation.vacuity_reasons(
+        history, outcome.phases, outcome.faults, faults_wanted=bool(plan.faults), last_write=outcome.last_write
     )
-    verdict = judge.verdict(found, doubts, outcome.problem)
-    injected = {injury.fault for injury in outcome.injuries}
-    reached = tuple(name for name in faults if injected.issuperset(parts(name)))
+    verdict = evaluation.run_verdict(checks, vacuity_reasons, outcome.problem)
+    injected = {fault.fault for fault in outcome.faults}
+    reached = tuple(name for name in faults if injected.issuperset(split_pair(name)))
     document = {
         "version": 1,
         "verdict": verdict,
@@ -325,7 +330,7 @@ async def _conduct(
         "python": platform.python_version(),
         "nodes": list(nodes),
         "workloads": list(plan.workloads),
-        "doors": list(plan.doors),
+        "doors": list(plan.protocols),
         "sealed": plan.sealed,
         "started": outcome.started.isoformat(timespec="seconds").replace("+00:00", "Z"),
         "seconds": round(time.monotonic() - begun, 1),
@@ -335,12 +340,15 @@ async def _conduct(
             for capability in probed
         ],
         "phases": [phase._asdict() for phase in outcome.phases],
-        "operations": {**judge.operations(history), "ok_by_phase": judge.ok_by_phase(history, outcome.phases)},
-        "faults": [asdict(injury) for injury in outcome.injuries],
+        "operations": {
+            **evaluation.count_operations(history),
+            "ok_by_phase": evaluation.ok_by_phase(history, outcome.phases),
+        },
+        "faults": [asdict(fault) for fault in outcome.faults],
         "skipped": [{"fault": name, "why": why} for name, why in skipped],
         "not_reached": [name for name in faults if name not in reached],
-        "checks": [judge.check_json(workload, check) for workload, check in found],
-        "vacuous": doubts,
+        "checks": [evaluation.check_json(workload, check) for workload, check in checks],
+        "vacuous": vacuity_reasons,
         "problem": outcome.problem,
     }
     (out / RESULTS).write_text(json.dumps(document, indent=1) + "\n")
@@ -348,11 +356,11 @@ async def _conduct(
     return RunResult(verdict, out, document)
 
 
-def _possible(plan: Plan, there: list[Capability], nodes: int) -> tuple[list[str], list[tuple[str, str]]]:
+def _select_faults(plan: Plan, available: list[Capability], nodes: int) -> tuple[list[str], list[tuple[str, str]]]:
     """The faults that can be injected, and why the others cannot."""
     possible, skipped = [], []
     for name in plan.faults:
-        why = next(filter(None, (_impossible(FAULTS[part], plan, there, nodes) for part in parts(name))), "")
+        why = next(filter(None, (_skip_reason(FAULTS[part], plan, available, nodes) for part in split_pair(name))), "")
         if why:
             skipped.append((name, why))
         else:
@@ -360,15 +368,15 @@ def _possible(plan: Plan, there: list[Capability], nodes: int) -> tuple[list[str
     return possible, skipped
 
 
-def _impossible(fault: Fault, plan: Plan, there: list[Capability], nodes: int) -> str:
+def _skip_reason(fault: Fault, plan: Plan, available: list[Capability], nodes: int) -> str:
     if nodes < fault.nodes_min:
         return f"it needs {fault.nodes_min} nodes"
     ones = [name for name in plan.workloads if WORKLOADS[name].writes_at_one]
-    if fault.loses_ones and ones:
+    if fault.destroys_disk and ones:
         return f"it takes a disk away, and what {', '.join(ones)} has written at level ONE may be there alone"
     if conflicts := [name for name in plan.workloads if name in fault.conflicts]:
         return f"it cannot run with the workload {conflicts[0]}"
-    if missing := capabilities.missing(there, fault.needs):
+    if missing := capabilities.why_unavailable(available, fault.needs):
         return missing
     if fault.needs_workers and not plan.workers:
         return "it needs --workers"
@@ -377,58 +385,65 @@ def _impossible(fault: Fault, plan: Plan, there: list[Capability], nodes: int) -
     return ""
 
 
-class _Conductor:
+class _PhaseRunner:
     """Runs the workloads, the nemesis and the observer through the phases of a run."""
 
     def __init__(
         self,
         plan: Plan,
         cluster: Cluster | None,
-        way: "_Way",
+        connectivity: "_Connectivity",
         sink: BinaryIO,
-        left: _Run,
-        watch: Callable[[Status], None],
-        say: Callable[[str], None],
+        record: _RunRecord,
+        on_status: Callable[[Status], None],
+        log: Callable[[str], None],
         faults_min: int,
     ) -> None:
         self._plan = plan
         self._faults_min = faults_min
         self._cluster = cluster
-        self._left = left
-        self._watch = watch
-        self._say = say
+        self._record = record
+        self._on_status = on_status
+        self._log = log
         self._stop = asyncio.Event()
-        self._over = asyncio.Event()
+        self._finished = asyncio.Event()
         self._recorder = Recorder(sink)
-        self._way = way
-        self._arena = Arena(
+        self._connectivity = connectivity
+        self._workload_context = WorkloadContext(
             self._recorder,
-            way.nodes,
+            connectivity.nodes,
             plan.seed,
             self._stop,
             redis=_redis_addresses(cluster),
             etcd=_etcd_addresses(cluster),
-            doors=plan.doors,
-            access=way.access,
+            protocols=plan.protocols,
+            access=connectivity.access,
         )
-        self._observer = Observer(way.nodes, self._recorder, way.access)
+        self._observer = Observer(connectivity.nodes, self._recorder, connectivity.access)
         self._workloads: list[Workload] = []
         self._nemesis: Nemesis | None = None
-        self._calm_s = max(plan.seconds * _CALM_SHARE, min(_CALM_PHASE_S_MIN, plan.seconds / 3))
+        self._quiet_s = max(plan.seconds * _QUIET_SHARE, min(_QUIET_PHASE_S_MIN, plan.seconds / 3))
         self._status = Status(load_s=plan.seconds)
         self._begun = time.monotonic()
 
     async def run(self, faults: list[str]) -> None:
         async with AsyncExitStack() as stack:
             if faults and self._cluster is not None:
-                field = self._new_field(self._cluster)
-                self._nemesis = Nemesis(field, watch=self._record_fault, unserved=lambda: self._arena.unserved)
-                self._left.injuries = self._nemesis.injuries
-                self._arena.nodes |= await stack.enter_async_context(self._nemesis.prepared(faults))
-                self._arena.receiver = field.receiver
+                context = self._new_fault_context(self._cluster)
+                self._nemesis = Nemesis(
+                    context,
+                    on_fault=self._record_fault,
+                    failed_operations=lambda: self._workload_context.failed_operations,
+                )
+                self._record.faults = self._nemesis.injected
+                self._workload_context.nodes |= await stack.enter_async_context(self._nemesis.prepare(faults))
+                self._workload_context.receiver = context.receiver
             rate_hz = self._plan.rate_hz / len(self._plan.workloads)
-            self._workloads = [WORKLOADS[name](self._arena, rate_hz) for name in self._plan.workloads]
-            tasks = [asyncio.create_task(self._observer.run(self._over)), asyncio.create_task(self._tell())]
+            self._workloads = [WORKLOADS[name](self._workload_context, rate_hz) for name in self._plan.workloads]
+            tasks = [
+                asyncio.create_task(self._observer.run(self._finished)),
+                asyncio.create_task(self._report_status()),
+            ]
             stack.push_async_callback(self._finish, tasks)
             load = [asyncio.create_task(workload.run()) for workload in self._workloads]
             stack.push_async_callback(self._finish, load)
@@ -436,45 +451,47 @@ class _Conductor:
                 await self._phases(faults, load)
                 self._status.phase = "final"
                 from_ns = time.monotonic_ns()
-                await self._final()
-                self._left.phases.append(Phase("final", from_ns, time.monotonic_ns()))
+                await self._final_phase()
+                self._record.phases.append(Phase("final", from_ns, time.monotonic_ns()))
             except (NotConverged, KvError, LocalError) as error:
-                self._left.problem = f"in the phase '{self._status.phase}': {error}"
+                self._record.problem = f"in the phase '{self._status.phase}': {error}"
 
-    def _new_field(self, cluster: Cluster) -> Field:
-        field = Field(cluster, random.Random(self._plan.seed), self._say)
-        field.observe = self._recorder.observe
-        field.access = self._way.access
-        field.held_disks = self._plan.held_disks
-        field.vault = self._way.vault
-        field.drops = not capabilities.missing(self._left.capabilities, frozenset({Need.PACKETS}))
-        return field
+    def _new_fault_context(self, cluster: Cluster) -> FaultContext:
+        context = FaultContext(cluster, random.Random(self._plan.seed), self._log)
+        context.observe = self._recorder.observe
+        context.access = self._connectivity.access
+        context.held_disks = self._plan.held_disks
+        context.vault = self._connectivity.vault
+        context.can_drop_packets = not capabilities.why_unavailable(
+            self._record.capabilities, frozenset({Requirement.PACKETS})
+        )
+        return context
 
     async def _finish(self, tasks: list["asyncio.Task[None]"]) -> None:
         self._stop.set()
-        self._over.set()
+        self._finished.set()
         for end in await asyncio.gather(*tasks, return_exceptions=True):
-            if isinstance(end, BaseException) and self._left.problem is None:
-                self._left.problem = f"the harness itself failed: {end!r}"
+            if isinstance(end, BaseException) and self._record.problem is None:
+                self._record.problem = f"the harness itself failed: {end!r}"
 
     async def _phases(self, faults: list[str], load: list["asyncio.Task[None]"]) -> None:
-        calm_s = self._calm_s
-        await self._phase("before", calm_s, load)
+        quiet_s = self._quiet_s
+        await self._phase("before", quiet_s, load)
         if self._nemesis is not None:
-            enough = asyncio.Event()
-            nemesis_task = asyncio.create_task(self._nemesis.run(faults, _CALM_S, enough))
-            await self._phase("faults", self._plan.seconds - 2 * calm_s, [*load, nemesis_task])
-            while self._nemesis.done.total() < self._faults_min and not any(
+            stop_nemesis = asyncio.Event()
+            nemesis_task = asyncio.create_task(self._nemesis.run(faults, _BETWEEN_FAULTS_S, stop_nemesis))
+            await self._phase("faults", self._plan.seconds - 2 * quiet_s, [*load, nemesis_task])
+            while self._nemesis.counts.total() < self._faults_min and not any(
                 task.done() for task in [*load, nemesis_task]
             ):
                 await asyncio.sleep(_STATUS_S)
-            enough.set()
+            stop_nemesis.set()
             await nemesis_task
-            last = self._left.phases.pop()
-            self._left.phases.append(last._replace(to_ns=time.monotonic_ns()))
+            last = self._record.phases.pop()
+            self._record.phases.append(last._replace(to_ns=time.monotonic_ns()))
         else:
-            await self._phase("faults", self._plan.seconds - 2 * calm_s, load)
-        await self._phase("after", calm_s, load)
+            await self._phase("faults", self._plan.seconds - 2 * quiet_s, load)
+        await self._phase("after", quiet_s, load)
         self._stop.set()
         await asyncio.gather(*load)
 
@@ -488,48 +505,48 @@ class _Conductor:
         """
         self._status.phase = name
         from_ns = time.monotonic_ns()
-        wanted = self._arena.counts["ok"] + judge.OK_PER_PHASE_MIN
+        wanted = self._workload_context.counts["ok"] + evaluation.OK_PER_PHASE_MIN
         done, _ = await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-        until = time.monotonic() + (0.0 if name == "faults" else _CALM_EXTENSION_S_MAX)
-        while not done and self._arena.counts["ok"] < wanted and time.monotonic() < until:
+        until = time.monotonic() + (0.0 if name == "faults" else _QUIET_EXTENSION_S_MAX)
+        while not done and self._workload_context.counts["ok"] < wanted and time.monotonic() < until:
             done, _ = await asyncio.wait(tasks, timeout=_STATUS_S, return_when=asyncio.FIRST_COMPLETED)
-        self._left.phases.append(Phase(name, from_ns, time.monotonic_ns()))
+        self._record.phases.append(Phase(name, from_ns, time.monotonic_ns()))
         for task in done:
             task.result()
 
-    def _record_fault(self, injury: Injury) -> None:
-        ended = bool(injury.to_ns)
-        what = {"detail": injury.detail, "nodes": injury.nodes, "effects": injury.effects}
-        self._recorder.fault(f"{injury.fault} ends" if ended else injury.fault, what, ",".join(injury.nodes))
-        self._status.fault = "" if ended else f"{injury.fault} {injury.detail}"
-        self._status.faults = len(self._left.injuries)
+    def _record_fault(self, fault: InjectedFault) -> None:
+        ended = bool(fault.to_ns)
+        what = {"detail": fault.detail, "nodes": fault.nodes, "effects": fault.effects}
+        self._recorder.fault(f"{fault.fault} ends" if ended else fault.fault, what, ",".join(fault.nodes))
+        self._status.fault = "" if ended else f"{fault.fault} {fault.detail}"
+        self._status.faults = len(self._record.faults)
 
-    async def _final(self) -> None:
-        endpoints = list(self._arena.nodes.values())
-        async with self._way.access.client(endpoints, timeout_s=_LAST_WRITE_S_MAX) as client:
+    async def _final_phase(self) -> None:
+        endpoints = list(self._workload_context.nodes.values())
+        async with self._connectivity.access.client(endpoints, timeout_s=_LAST_WRITE_S_MAX) as client:
             with suppress(KvError, LocalError):
                 written = await client.put(LAST_KEY.encode(), b"1")
-                self._left.last_write = True
-                self._arena.last_revision = max(self._arena.last_revision, written.revision or 0)
+                self._record.last_write = True
+                self._workload_context.last_revision = max(self._workload_context.last_revision, written.revision or 0)
         for workload in self._workloads:
             await workload.settle()
         if self._cluster is not None:
-            await converge(self._cluster)
+            await wait_converged(self._cluster)
         for workload in self._workloads:
-            await workload.final()
+            await workload.run_final_reads()
 
-    async def _tell(self) -> None:
-        while not self._over.is_set():
-            status, counts = self._status, self._arena.counts
+    async def _report_status(self) -> None:
+        while not self._finished.is_set():
+            status, counts = self._status, self._workload_context.counts
             status.elapsed_s = time.monotonic() - self._begun
             if status.phase in ("before", "faults"):
                 # Healing the last fault may overrun, and the `after` phase still gets its full time.
-                status.load_s = max(status.load_s, status.elapsed_s + self._calm_s)
+                status.load_s = max(status.load_s, status.elapsed_s + self._quiet_s)
             status.ok, status.refused, status.unknown = counts["ok"], counts["refused"], counts["info"]
             status.leader = self._observer.leader
-            self._watch(status)
+            self._on_status(status)
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._over.wait(), _STATUS_S)
+                await asyncio.wait_for(self._finished.wait(), _STATUS_S)
 
 
 # A suite: every scenario for a number of rounds, each round with different seeds. It writes:
@@ -571,7 +588,7 @@ class Summary:
                 self.keys += check["counts"]["keys"]
                 self.undecided += check["counts"]["undecided"]
         self.verdicts[document["verdict"]] += 1
-        self.faults.update(injury["fault"] for injury in document["faults"])
+        self.faults.update(fault["fault"] for fault in document["faults"])
         self.nodes[str(len(document["nodes"]))] += 1
         self.skipped.update(skipped["fault"] for skipped in document["skipped"])
         if document["verdict"] != document["expected"]:
@@ -598,22 +615,22 @@ class Summary:
         }
 
 
-def plans(names: Sequence[str], rounds: int, over: dict[str, Any]) -> Iterator[tuple[str, Plan]]:
+def suite_plans(names: Sequence[str], rounds: int, overrides: dict[str, Any]) -> Iterator[tuple[str, Plan]]:
     """Yield (folder name, plan) for every run, with different seeds in each round. Raises BadPlan."""
-    for turn in range(rounds):
+    for round_number in range(rounds):
         for name in names:
-            plan = read_scenario(name, over)
-            seed = plan.seed + turn * _SEEDS_PER_ROUND
+            plan = read_scenario(name, overrides)
+            seed = plan.seed + round_number * _SEEDS_PER_ROUND
             yield f"{Path(name).stem}-{seed}", msgspec.structs.replace(plan, seed=seed)
 
 
-def suite(
+def run_suite(
     out: Path,
     wanted: Sequence[tuple[str, Plan]],
     *,
     each: Callable[[str, dict[str, Any]], None] = lambda name, document: None,
-    watch: Callable[[Status], None] = lambda status: None,
-    say: Callable[[str], None] = lambda line: None,
+    on_status: Callable[[Status], None] = lambda status: None,
+    log: Callable[[str], None] = lambda line: None,
 ) -> Summary:
     """Execute the missing runs in order. `each` is called for every run, including those that already existed."""
     summary = Summary()
@@ -621,12 +638,12 @@ def suite(
         folder = out / name
         if (folder / RESULTS).exists():
             document = json.loads((folder / RESULTS).read_text())
-        elif lacking := _lacking(plan):
-            say(f"{name} is left out: {lacking}")
+        elif missing := _missing_package(plan):
+            log(f"{name} is left out: {missing}")
             continue
         else:
             shutil.rmtree(folder, ignore_errors=True)  # left over from an interrupted run
-            document = run(plan, folder, watch=watch, say=say).document
+            document = run(plan, folder, on_status=on_status, log=log).document
         summary.add(name, document)
         each(name, document)
         (out / SUMMARY).write_text(json.dumps(summary.to_json(), indent=1) + "\n")

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from operator import methodcaller
 from typing import Any, Final
 
-from kvjepsen.simulator.checks import Answered, Broken, History
-from kvjepsen.simulator.events import Events, StreamCall
-from kvjepsen.simulator.plan import DELETE, GET, KEYS, ON_EVENTS, ON_QUEUES, PUT, Operation, Schedule
-from kvjepsen.simulator.queues import Outcome, Queues
+from kvjepsen.simulator.checks import History, RecordedOperation, Violation
+from kvjepsen.simulator.events import StreamCall, StreamWorkload
+from kvjepsen.simulator.plan import DELETE, GET, KEYS, PUT, QUEUE_OPERATIONS, STREAM_OPERATIONS, Operation, Schedule
+from kvjepsen.simulator.queues import QueueCall, QueueWorkload
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, MembersUnreachable
 from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, IdempotencyToken
 from kvstore.model.primitives import Level
@@ -36,7 +36,7 @@ class _Session:
 
 
 class Clients:
-    """The clients of a run. `voters` returns the known voters; `saw` is called for each completed operation."""
+    """The clients of a run. `voters` returns the known voters; `on_complete` is called for each completed operation."""
 
     def __init__(
         self,
@@ -44,16 +44,16 @@ class Clients:
         history: History,
         schedule: Schedule,
         voters: Callable[[], tuple[str, ...]],
-        saw: Callable[[Answered | StreamCall | Outcome], None],
+        on_complete: Callable[[RecordedOperation | StreamCall | QueueCall], None],
     ) -> None:
         self._cluster = cluster
         self._history = history
         self._schedule = schedule
         self._voters = voters
-        self._saw = saw
-        self.events = Events(cluster, schedule.nodes)
-        self.queues = Queues(cluster)
-        self._known: dict[bytes, int] = {}
+        self._on_complete = on_complete
+        self.events = StreamWorkload(cluster, schedule.nodes)
+        self.queues = QueueWorkload(cluster)
+        self._known_revisions: dict[bytes, int] = {}
 
     async def run(self) -> None:
         """Run all clients' planned operations."""
@@ -61,18 +61,18 @@ class Clients:
 
     async def _client(self, number: int, plan: tuple[Operation, ...]) -> None:
         session: _Session | None = None
-        for place, operation in enumerate(plan):
+        for position, operation in enumerate(plan):
             await asyncio.sleep(operation.pause_s)
-            if operation.kind in ON_EVENTS:
-                value = f"{number}.{place}.".encode().ljust(operation.size, b"x")
-                self._saw(await self.events.operate(operation, value, b"%d" % number))
+            if operation.kind in STREAM_OPERATIONS:
+                value = f"{number}.{position}.".encode().ljust(operation.size, b"x")
+                self._on_complete(await self.events.operate(operation, value, b"%d" % number))
                 continue
-            if operation.kind in ON_QUEUES:
-                self._saw(await self.queues.operate(operation, f"{number}.{place}".encode()))
+            if operation.kind in QUEUE_OPERATIONS:
+                self._on_complete(await self.queues.operate(operation, f"{number}.{position}".encode()))
                 continue
             if session is None and number < self._schedule.sessions:
                 session = await self._open_session(operation.node)
-            value = f"{number}.{place}.".encode().ljust(operation.size, b"x")
+            value = f"{number}.{position}.".encode().ljust(operation.size, b"x")
             await self.operate(operation, value, session)
 
     async def _open_session(self, name: str) -> _Session | None:
@@ -85,22 +85,22 @@ class Clients:
     async def operate(self, operation: Operation, value: bytes, session: _Session | None = None) -> None:
         """Run one operation and record its outcome."""
         cluster, key = self._cluster, operation.key.encode()
-        answered = self._history.begin(operation.kind, key, value, operation.node, operation.level, cluster.time.now)
+        recorded = self._history.invoke(operation.kind, key, value, operation.node, operation.level, cluster.time.now)
         if operation.node not in self._voters():
-            answered.floor_all, answered.all_began_s = 0, float("-inf")  # level ALL covers only the voters
+            recorded.floor_all, recorded.all_began_s = 0, float("-inf")  # level ALL covers only the voters
         idempotency_token: IdempotencyToken | None = None
         if operation.kind in (PUT, DELETE):
-            if operation.again is not None:
+            if operation.repeat_at is not None:
                 idempotency_token = value[:16].rstrip(b"x")
             elif session is not None and operation.level != "one":
                 idempotency_token = session.next()
-        await self._attempts(operation, answered, self._condition(operation, key), idempotency_token)
-        self._saw(answered)
+        await self._send_with_retries(operation, recorded, self._condition(operation, key), idempotency_token)
+        self._on_complete(recorded)
 
-    async def _attempts(
+    async def _send_with_retries(
         self,
         operation: Operation,
-        answered: Answered,
+        recorded: RecordedOperation,
         condition: int | None,
         idempotency_token: IdempotencyToken | None,
     ) -> None:
@@ -109,9 +109,11 @@ class Clients:
         names = self._schedule.nodes
         name = operation.node
         for attempt in range(ATTEMPTS_MAX):
-            outcome, answer, start = await self._attempt(operation, name, answered, condition, idempotency_token)
+            outcome, response, incarnation = await self._attempt(
+                operation, name, recorded, condition, idempotency_token
+            )
             if outcome == "ok":
-                self._accept(operation, answered, answer, start)
+                self._record_response(operation, recorded, response, incarnation)
                 break
             unknown = unknown or outcome == "unknown"
             if not isinstance(idempotency_token, tuple) or outcome != "unknown":
@@ -121,61 +123,63 @@ class Clients:
             outcome = "unknown"
         if outcome != "ok":
             # An earlier attempt may have been applied even though the last one was rejected.
-            self._history.refused(answered, "unknown" if unknown else outcome, self._cluster.time.now)
-        if isinstance(idempotency_token, bytes) and operation.again is not None:
-            await self._again(operation, answered, condition, idempotency_token)
+            self._history.record_failure(recorded, "unknown" if unknown else outcome, self._cluster.time.now)
+        if isinstance(idempotency_token, bytes) and operation.repeat_at is not None:
+            await self._repeat(operation, recorded, condition, idempotency_token)
 
-    async def _again(
-        self, operation: Operation, answered: Answered, condition: int | None, idempotency_token: bytes
+    async def _repeat(
+        self, operation: Operation, recorded: RecordedOperation, condition: int | None, idempotency_token: bytes
     ) -> None:
         """Repeat the request at another node with the same idempotency key; expect the same result, applied once."""
-        assert operation.again is not None
-        outcome, answer, start = await self._attempt(operation, operation.again, answered, condition, idempotency_token)
+        assert operation.repeat_at is not None
+        outcome, response, incarnation = await self._attempt(
+            operation, operation.repeat_at, recorded, condition, idempotency_token
+        )
         if outcome == "ok":
-            if answered.outcome == "ok":
-                if answer.revision is not None and answer.revision != answered.revision:
-                    raise Broken(f"revision {answer.revision} for a repetition of {answered}")
+            if recorded.outcome == "ok":
+                if response.revision is not None and response.revision != recorded.revision:
+                    raise Violation(f"revision {response.revision} for a repetition of {recorded}")
                 return
             if operation.level == "one":
-                if answered.outcome == "unknown":
+                if recorded.outcome == "unknown":
                     return  # the first attempt may be pending elsewhere, under a receipt that no client received
-                answered.node = operation.again
-            self._accept(operation, answered, answer, start)
-        elif answered.outcome == "not_applied" and outcome in ("unknown", "committed"):
-            self._history.refused(answered, outcome, self._cluster.time.now)
+                recorded.node = operation.repeat_at
+            self._record_response(operation, recorded, response, incarnation)
+        elif recorded.outcome == "not_applied" and outcome in ("unknown", "committed"):
+            self._history.record_failure(recorded, outcome, self._cluster.time.now)
 
     async def _attempt(
         self,
         operation: Operation,
         name: str,
-        answered: Answered,
+        recorded: RecordedOperation,
         condition: int | None,
         idempotency_token: IdempotencyToken | None,
     ) -> tuple[str, Any, int]:
         cluster = self._cluster
-        answered.sent.append((name, cluster.time.now))
-        start = cluster.starts[name]
-        send = self._request(operation, answered, condition, idempotency_token)
+        recorded.sent.append((name, cluster.time.now))
+        incarnation = cluster.starts[name]
+        send = self._request(operation, recorded, condition, idempotency_token)
 
         def request(node: SimNode) -> Any:
-            answered.seen = min(answered.seen, node.machine.revision)
-            if answered.outcome != "ok":  # keep the incarnation that first acknowledged it
-                answered.start = start
+            recorded.node_revision = min(recorded.node_revision, node.machine.revision)
+            if recorded.outcome != "ok":  # keep the incarnation that first acknowledged it
+                recorded.incarnation = incarnation
             return send(node)
 
         try:
-            answer = await asyncio.wait_for(cluster.request(name, request), operation.timeout_s + CALL_GRACE_S)
+            response = await asyncio.wait_for(cluster.request(name, request), operation.timeout_s + CALL_GRACE_S)
         except KvError as error:
-            return error.outcome or "none", None, start
+            return error.outcome or "none", None, incarnation
         except CannotConnect:
-            return "not_applied", None, start
+            return "not_applied", None, incarnation
         except (ConnectionLost, TimeoutError):
-            return "unknown", None, start
-        return "ok", answer, start
+            return "unknown", None, incarnation
+        return "ok", response, incarnation
 
     def _condition(self, operation: Operation, key: bytes) -> int | None:
         if operation.condition == "as read":
-            return self._known.get(key, MUST_BE_ABSENT)
+            return self._known_revisions.get(key, MUST_BE_ABSENT)
         if operation.condition is not None:
             return MUST_BE_ABSENT if operation.condition == "absent" else MUST_EXIST
         return None
@@ -183,13 +187,13 @@ class Clients:
     def _request(
         self,
         operation: Operation,
-        answered: Answered,
+        recorded: RecordedOperation,
         condition: int | None,
         idempotency_token: IdempotencyToken | None,
     ) -> Callable[[SimNode], Any]:
-        level, timeout_s, key = Level(operation.level), operation.timeout_s, answered.key
+        level, timeout_s, key = Level(operation.level), operation.timeout_s, recorded.key
         if operation.kind == PUT:
-            value, ttl_ms = answered.value, round((operation.ttl_s or 0) * 1000)
+            value, ttl_ms = recorded.value, round((operation.ttl_s or 0) * 1000)
             return lambda node: node.put(
                 key,
                 value,
@@ -210,43 +214,49 @@ class Clients:
             b"k", None, level=level, limit=KEYS, after=None, reverse=False, timeout_s=timeout_s
         )
 
-    def _accept(self, operation: Operation, answered: Answered, answer: Any, start: int) -> None:
-        now_s, key = self._cluster.time.now, answered.key
+    def _record_response(
+        self, operation: Operation, recorded: RecordedOperation, response: Any, incarnation: int
+    ) -> None:
+        now_s, key = self._cluster.time.now, recorded.key
         if operation.kind in (PUT, DELETE):
-            if answer.receipt is not None:
-                self._history.pending(answered, answer.receipt, now_s)
+            if response.receipt is not None:
+                self._history.record_level_one_write(recorded, response.receipt, now_s)
                 return
-            self._history.written(answered, answer.revision, now_s)
-            self._known[key] = answer.revision if operation.kind == PUT else MUST_BE_ABSENT
+            self._history.record_write(recorded, response.revision, now_s)
+            self._known_revisions[key] = response.revision if operation.kind == PUT else MUST_BE_ABSENT
             if operation.level == "all":
-                self._check_all(answered)
+                self._check_level_all(recorded)
             return
         if operation.kind == GET:
-            shown = {key: answer.record}
-            self._known[key] = answer.record.mod_revision if answer.record else MUST_BE_ABSENT
+            shown = {key: response.record}
+            self._known_revisions[key] = response.record.mod_revision if response.record else MUST_BE_ABSENT
         else:
             shown = dict.fromkeys(f"k{number}".encode() for number in range(KEYS))
-            shown.update(answer.records)
-        self._history.read(answered, shown, answer.revision, answer.applied_index, start, now_s, operation.staleness_s)
+            shown.update(response.records)
+        self._history.record_read(
+            recorded, shown, response.revision, response.applied_index, incarnation, now_s, operation.staleness_s
+        )
 
-    def _check_all(self, answered: Answered) -> None:
+    def _check_level_all(self, recorded: RecordedOperation) -> None:
         """Check that every running voter has applied a write acknowledged at level ALL."""
         voters = self._voters()
         for name, process in self._cluster.processes.items():
             if process.node is None or name not in voters or name not in process.node.engine.configuration.voters:
                 continue  # a node that was just promoted or removed may not know it yet
-            if process.node.machine.revision < answered.revision:
+            if process.node.machine.revision < recorded.revision:
                 if process.node.engine.applied_index < process.node.engine.status().commit_index:
                     continue  # it restarted since, and is still applying what is durable
-                raise InvariantBroken("level all", f"{name} has not applied {answered}")
+                raise InvariantBroken("level all", f"{name} has not applied {recorded}")
 
-    async def ask_for_receipts(self, voters: tuple[str, ...]) -> None:
+    async def query_receipts(self, voters: tuple[str, ...]) -> None:
         """Query the outcome of every write at level ONE, from each voter in turn."""
-        for number, one in enumerate(self._history.ones):
-            query = methodcaller("receipt", one.receipt or "", timeout_s=5.0)
+        for number, write in enumerate(self._history.level_one):
+            query = methodcaller("receipt", write.receipt or "", timeout_s=5.0)
             while True:
                 try:
-                    self._history.record_receipt(one, await self._cluster.request(voters[number % len(voters)], query))
+                    self._history.record_receipt(
+                        write, await self._cluster.request(voters[number % len(voters)], query)
+                    )
                     break
                 except MembersUnreachable:  # two followers may have no connection yet, which nothing else needs
                     await asyncio.sleep(0.05)

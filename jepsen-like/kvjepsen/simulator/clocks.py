@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from kvjepsen.simulator.checks import Broken
+from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import Fault
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model import commands
@@ -26,10 +26,10 @@ _PREPARATION: Final = (
     commands.stream(STREAM_BOUND, _STREAM, 0, 0, 7_200_000, 1),
 )
 _TIMEOUT_S: Final = 1.0
-_IN_STEP_MS: Final = 3_000
+_CLOCK_TOLERANCE_MS: Final = 3_000
 
 
-class Clocks:
+class ClockJumps:
     """The wall clocks of one run."""
 
     def __init__(self, cluster: SimCluster) -> None:
@@ -71,15 +71,15 @@ class Clocks:
             repeated = await self._write(name, _APPEND)
             await asyncio.sleep(0.3)
             off_ms = node.machine.last_stamp.ms - EPOCH_MS - int(cluster.time.now * 1000)
-            if repeated and abs(off_ms) < _IN_STEP_MS:
+            if repeated and abs(off_ms) < _CLOCK_TOLERANCE_MS:
                 break
             if cluster.time.now > until_s:
-                raise Broken(f"log time stays {off_ms} ms from the wall clocks")
+                raise Violation(f"log time stays {off_ms} ms from the wall clocks")
         stream = node.machine.streams.get(_STREAM)
         if stream is None or len(stream) != stream.added:
-            raise Broken("an event was dropped for its age after a clock jump")
+            raise Violation("an event was dropped for its age after a clock jump")
         if stream.added != 1:
-            raise Broken("a repetition was applied again after a clock jump")
+            raise Violation("a repetition was applied again after a clock jump")
 
     async def _write(self, name: str, op: commands.Op) -> bool:
         """Whether `op` was acknowledged."""

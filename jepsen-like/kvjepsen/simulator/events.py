@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
-from kvjepsen.simulator.checks import Broken
+from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import APPEND, CONSUME, Operation
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, StreamNotFound
 from kvstore.model.commands import Op, consume, stream
@@ -65,7 +65,7 @@ class StreamCall:
         return f"{self.kind} {name} at {self.node}: {self.outcome}, {show_id(self.event)}, floor {show_id(self.floor)}"
 
 
-class Events:
+class StreamWorkload:
     """The stream operations of one run, and their invariants."""
 
     def __init__(self, cluster: SimCluster, nodes: tuple[str, ...]) -> None:
@@ -74,19 +74,19 @@ class Events:
         self._floor: EventId = FIRST_ID
         self._losses = 0
         self._appended: list[StreamCall] = []
-        self._shown: list[tuple[StreamCall, list[bytes]]] = []
-        self._given: Counter[bytes] = Counter()
+        self._reads: list[tuple[StreamCall, list[bytes]]] = []
+        self._first_deliveries: Counter[bytes] = Counter()
         self._seen: set[bytes] = set()
         self._drained = False
         self.acknowledged = 0
 
-    def lost(self) -> None:
+    def on_log_loss(self) -> None:
         """The cluster has just lost the end of its log."""
         self._losses += 1
         self._floor = FIRST_ID
         self._appended.clear()
-        self._shown.clear()
-        self._given.clear()
+        self._reads.clear()
+        self._first_deliveries.clear()
 
     async def operate(self, operation: Operation, value: bytes, consumer: bytes) -> StreamCall:
         """Run one operation and return its record."""
@@ -106,7 +106,7 @@ class Events:
         )
         level = Level(operation.level)
         unknown = False
-        for name in (operation.node, operation.again):
+        for name in (operation.node, operation.repeat_at):
             if name is None:
                 continue
             outcome, result = await self._send(
@@ -116,32 +116,32 @@ class Events:
             )
             if outcome == "ok":
                 if call.outcome == "ok" and call.event != result.detail:
-                    raise Broken(f"the id {show_id(result.detail)} for a repetition of {call}")
+                    raise Violation(f"the id {show_id(result.detail)} for a repetition of {call}")
                 call.outcome, call.event = "ok", result.detail
-                self._learn(call, result.detail)
+                self._observe_id(call, result.detail)
             unknown = unknown or outcome != "not_applied"
         if call.outcome != "ok":
             call.outcome = "unknown" if unknown else "not_applied"
         elif call.losses == self._losses:
             self.acknowledged += 1
             if call.event <= call.floor:
-                raise Broken(f"an id that is not above what was known: {call}")
+                raise Violation(f"an id that is not above what was known: {call}")
 
     async def _consume(self, operation: Operation, call: StreamCall, consumer: bytes) -> None:
         def next_(node: Node) -> Any:
             return next_events(node, [STREAM], GROUP, consumer, count=3, wait_s=0.2, timeout_s=operation.timeout_s)
 
-        call.outcome, given = await self._send(operation.node, next_, operation.timeout_s + 0.2)
-        if call.outcome != "ok" or not given:
+        call.outcome, delivered = await self._send(operation.node, next_, operation.timeout_s + 0.2)
+        if call.outcome != "ok" or not delivered:
             return
-        events: list[Event] = [each for each in given[STREAM].events if isinstance(each, Event)]
+        events: list[Event] = [each for each in delivered[STREAM].events if isinstance(each, Event)]
         call.event = events[-1].id
         for value in self._values(events):
             self._seen.add(value)
             if call.losses == self._losses:
-                self._given[value] += 1
-                if self._given[value] > 1:
-                    raise Broken(f"an event was given as new again: {value!r}, {call}")
+                self._first_deliveries[value] += 1
+                if self._first_deliveries[value] > 1:
+                    raise Violation(f"an event was given as new again: {value!r}, {call}")
         if operation.condition is None:  # otherwise this consumer never acknowledges them
             await self._acknowledge(operation.node, events, operation.timeout_s)
 
@@ -153,22 +153,22 @@ class Events:
     async def _read(self, operation: Operation, call: StreamCall) -> None:
         call.outcome, events = await self._send(
             operation.node,
-            lambda node: node.view(queries.stream(STREAM, _all), timeout_s=operation.timeout_s),
+            lambda node: node.view(queries.stream(STREAM, _all_events), timeout_s=operation.timeout_s),
             operation.timeout_s,
         )
         if call.outcome == "ok" and call.losses == self._losses:
-            self._shown.append((call, self._values(events)))
+            self._reads.append((call, self._values(events)))
             if events:
                 call.event = events[-1].id
-                self._learn(call, call.event)
+                self._observe_id(call, call.event)
             if call.event < call.floor:
-                raise Broken(f"a stale read of the stream: {call}")
+                raise Violation(f"a stale read of the stream: {call}")
 
     async def _send(self, name: str, request: Callable[[Node], Any], timeout_s: float) -> tuple[str, Any]:
         try:
             return "ok", await asyncio.wait_for(self._cluster.request(name, request), timeout_s + _GRACE_S)
         except StreamNotFound:
-            await self._make(name)
+            await self._create_group(name)
             return "not_applied", None
         except KvError as error:
             return error.outcome or "not_applied", None
@@ -177,7 +177,7 @@ class Events:
         except (ConnectionLost, TimeoutError):
             return "unknown", None
 
-    async def _make(self, name: str) -> None:
+    async def _create_group(self, name: str) -> None:
         op = stream(GROUP_CREATE, STREAM, GROUP, FIRST_ID, -1, 1)
         try:
             call = self._cluster.request(name, lambda node: _write(node, op, level=Level.QUORUM, timeout_s=1.0))
@@ -185,7 +185,7 @@ class Events:
         except (KvError, CannotConnect, ConnectionLost, TimeoutError):
             return
 
-    def _learn(self, call: StreamCall, event: EventId) -> None:
+    def _observe_id(self, call: StreamCall, event: EventId) -> None:
         if call.losses == self._losses:
             self._floor = max(self._floor, event)
 
@@ -204,15 +204,15 @@ class Events:
             name = voters[turn % len(voters)]
             turn += 1
             idle = consume(CONSUME_IDLE, STREAM, GROUP, b"last", 0, FIRST_ID, 100, 0, 100_000)
-            outcome, result = await self._send(name, partial(_change, op=idle), 5.0)
+            outcome, result = await self._send(name, partial(_write_at_quorum, op=idle), 5.0)
             left = list(unpack_delivered(result.detail).events) if outcome == "ok" else []
-            outcome, given = await self._send(
+            outcome, delivered = await self._send(
                 name,
                 lambda node: next_events(node, [STREAM], GROUP, b"last", count=100, wait_s=None, timeout_s=5.0),
                 5.0,
             )
-            if outcome == "ok" and given:
-                left += given[STREAM].events
+            if outcome == "ok" and delivered:
+                left += delivered[STREAM].events
             self._seen.update(self._values(each for each in left if isinstance(each, Event)))
             if left:
                 await self._acknowledge(name, left, 5.0)
@@ -220,38 +220,38 @@ class Events:
                 self._drained = True
                 return
             elif turn > 100:
-                raise Broken(f"the stream cannot be read to its end: {outcome}")
+                raise Violation(f"the stream cannot be read to its end: {outcome}")
 
     def check(self, machine: Machine) -> None:
         """Check all operations against the state at the end of the log. Raises Broken."""
-        found = machine.streams.get(STREAM)
-        events = [] if found is None else _all(found)
-        there = {value: event.id for value, event in zip(self._values(events), events, strict=True)}
-        if len(there) != len(events):
-            raise Broken("an event is in the stream twice")
+        stream_state = machine.streams.get(STREAM)
+        events = [] if stream_state is None else _all_events(stream_state)
+        ids_by_value = {value: event.id for value, event in zip(self._values(events), events, strict=True)}
+        if len(ids_by_value) != len(events):
+            raise Violation("an event is in the stream twice")
         for call in self._appended:
             if call.losses != self._losses:
                 continue
-            if call.outcome == "ok" and there.get(call.value) != call.event:
-                raise Broken(f"an acknowledged event was lost: {call}")
-            if call.outcome == "not_applied" and call.value in there:
-                raise Broken(f"an event that was refused was appended: {call}")
-        values = list(there)
-        for call, shown in self._shown:
+            if call.outcome == "ok" and ids_by_value.get(call.value) != call.event:
+                raise Violation(f"an acknowledged event was lost: {call}")
+            if call.outcome == "not_applied" and call.value in ids_by_value:
+                raise Violation(f"an event that was refused was appended: {call}")
+        values = list(ids_by_value)
+        for call, shown in self._reads:
             if shown != values[: len(shown)]:
-                raise Broken(f"a read of a stream that never was: {call}")
-        if self._drained and (missing := there.keys() - self._seen):
-            raise Broken(f"events that no consumer was given: {sorted(missing)[:5]}")
-        if self._drained and found is not None and any(group.pending for group in found.groups.values()):
-            raise Broken("events are pending that were acknowledged")
+                raise Violation(f"a read of a stream that never was: {call}")
+        if self._drained and (missing := ids_by_value.keys() - self._seen):
+            raise Violation(f"events that no consumer was given: {sorted(missing)[:5]}")
+        if self._drained and stream_state is not None and any(group.pending for group in stream_state.groups.values()):
+            raise Violation("events are pending that were acknowledged")
 
 
-def _change(node: Node, op: Op) -> Any:
+def _write_at_quorum(node: Node, op: Op) -> Any:
     return _write(node, op, level=Level.QUORUM, timeout_s=5.0)
 
 
-def _all(found: Stream | None) -> list[Event]:
-    return [] if found is None else found.range(limit=_EVENTS_MAX, bytes_max=1 << 30)
+def _all_events(stream_state: Stream | None) -> list[Event]:
+    return [] if stream_state is None else stream_state.range(limit=_EVENTS_MAX, bytes_max=1 << 30)
 
 
 async def _write(node: Node, op: Op, *, level: Level, timeout_s: float) -> OpResult:

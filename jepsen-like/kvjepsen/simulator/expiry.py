@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvjepsen.simulator.checks import Broken
+from kvjepsen.simulator.checks import Violation
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model import commands, steps
 from kvstore.model.features import DEADLINES
@@ -28,7 +28,7 @@ LONG_LEASE_MS: Final = 1_500
 CREDIT_DELAY_MS: Final = 1_500
 """These replace the limits, so that a short run has long leases and credits downtime."""
 
-_SUBJECTS: Final = 10
+_ITEMS: Final = 10
 _TTLS_MS: Final = {"string": (50, 700, 3_000, 6_000), "list": (300, 4_000), "lease": (1_000, 4_000, 6_000)}
 _TIMEOUT_S: Final = 1.0
 _PROBE_S: Final = 0.1
@@ -40,7 +40,7 @@ _RATE_MIN: Final = 0.9995
 
 
 @dataclass(slots=True)
-class _Subject:
+class _ExpiringItem:
     """A key, or a lease if `name` is a number. `index`: an entry at which it existed. `served_s`: how long the cluster
     had served writes when its time began; None if a keepalive with unknown outcome may have extended it.
     """
@@ -48,30 +48,30 @@ class _Subject:
     name: bytes | int
     ttl_s: float
     index: int
-    promised_until_s: float
+    guaranteed_until_s: float
     served_s: float | None
-    keeps_time: bool
+    has_deadline: bool
 
     def exists(self, machine: Machine) -> bool:
         return self.name in machine.leases if isinstance(self.name, int) else machine.kind_of(self.name) is not None
 
 
-class Expiry:
+class ExpiryWorkload:
     """The times to live of one run, and the checks on them."""
 
     def __init__(self, cluster: SimCluster, seed: int) -> None:
         self._cluster = cluster
         self._seed = seed
-        self._living: list[_Subject] = []
+        self._unexpired: list[_ExpiringItem] = []
         self._served_s = 0.0
         self._term_served_from_s = 0.0
         self.expired = 0
 
     async def run(self) -> None:
         """Write keys and leases, and watch them until all are gone. Raises Broken."""
-        writing = asyncio.gather(*(self._live(number) for number in range(_SUBJECTS)))
+        writing = asyncio.gather(*(self._create_and_check(number) for number in range(_ITEMS)))
         last_term, last_s = 0, 0.0
-        while not writing.done() or self._living:
+        while not writing.done() or self._unexpired:
             await asyncio.sleep(_PROBE_S)
             leader = self._cluster.leader()
             node = None if leader is None else await self._request(leader, _probe)
@@ -88,7 +88,7 @@ class Expiry:
                 writing.result()
         await writing
 
-    async def _live(self, number: int) -> None:
+    async def _create_and_check(self, number: int) -> None:
         """Create one subject, perhaps renew it, and check that it does not expire early."""
         rng, time = random.Random(f"{self._seed} expiry {number}"), self._cluster.time
         kind = rng.choice(("string", "string", "list", "lease", "lease"))
@@ -98,45 +98,45 @@ class Expiry:
         created = await self._request(rng.choice(self._cluster.first_names), lambda n: _create(n, kind, key, ttl_ms))
         if created is None:
             return
-        (name, keeps_time), ttl_s = created, ttl_ms / 1000
+        (name, has_deadline), ttl_s = created, ttl_ms / 1000
         index = self._cluster.invariants.commit_index
-        subject = _Subject(name, ttl_s, index, began_s + ttl_s * _RATE_MIN, self._served_s, keeps_time)
-        self._living.append(subject)
+        item = _ExpiringItem(name, ttl_s, index, began_s + ttl_s * _RATE_MIN, self._served_s, has_deadline)
+        self._unexpired.append(item)
         if isinstance(name, int) and rng.random() < 0.6:
             await asyncio.sleep(max(began_s + rng.uniform(0.5, 0.9) * ttl_s - time.now, 0.0))
-            self._check_not_early(subject)
-            began_s, subject.served_s = time.now, None
+            self._check_not_early(item)
+            began_s, item.served_s = time.now, None
             via = rng.choice(self._cluster.first_names)
             if await self._request(via, lambda node: node.keep_alive([name], timeout_s=_TIMEOUT_S)) == [ttl_ms]:
-                subject.promised_until_s, subject.served_s = began_s + ttl_s * _RATE_MIN, self._served_s
-        await asyncio.sleep(max(subject.promised_until_s - time.now - 1e-4, 0.0))
-        self._check_not_early(subject)
+                item.guaranteed_until_s, item.served_s = began_s + ttl_s * _RATE_MIN, self._served_s
+        await asyncio.sleep(max(item.guaranteed_until_s - time.now - 1e-4, 0.0))
+        self._check_not_early(item)
 
-    def _check_not_early(self, subject: _Subject) -> None:
-        if self._cluster.time.now >= subject.promised_until_s:
+    def _check_not_early(self, item: _ExpiringItem) -> None:
+        if self._cluster.time.now >= item.guaranteed_until_s:
             return
         for name in self._cluster.processes:
             node = self._cluster.node(name)
-            if node is not None and node.machine.applied_index >= subject.index and not subject.exists(node.machine):
-                raise Broken(f"expired early on {name}: {subject}")
+            if node is not None and node.machine.applied_index >= item.index and not item.exists(node.machine):
+                raise Violation(f"expired early on {name}: {item}")
 
     def _check_not_late(self, machine: Machine) -> None:
-        for subject in list(self._living):
-            if machine.applied_index < subject.index:
+        for item in list(self._unexpired):
+            if machine.applied_index < item.index:
                 continue
-            if not subject.exists(machine):
-                self._living.remove(subject)
+            if not item.exists(machine):
+                self._unexpired.remove(item)
                 self.expired += 1
-            elif subject.served_s is not None and self._served_s > self._due_s(subject, subject.served_s) + _SLACK_S:
-                raise Broken(f"expired late: {subject}, and writes were served for {self._served_s:.2f} s")
+            elif item.served_s is not None and self._served_s > self._due_s(item, item.served_s) + _SLACK_S:
+                raise Violation(f"expired late: {item}, and writes were served for {self._served_s:.2f} s")
 
-    def _due_s(self, subject: _Subject, began_s: float) -> float:
+    def _due_s(self, item: _ExpiringItem, began_s: float) -> float:
         """The served time by which the subject must have expired, before slack."""
-        if not subject.keeps_time:
-            return max(began_s, self._term_served_from_s) + max(subject.ttl_s, 1.0)
-        if isinstance(subject.name, int):
-            return max(began_s + subject.ttl_s, self._term_served_from_s + LONG_LEASE_MS / 1000)
-        return began_s + subject.ttl_s
+        if not item.has_deadline:
+            return max(began_s, self._term_served_from_s) + max(item.ttl_s, 1.0)
+        if isinstance(item.name, int):
+            return max(began_s + item.ttl_s, self._term_served_from_s + LONG_LEASE_MS / 1000)
+        return began_s + item.ttl_s
 
     async def _request(self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, Any]]) -> Any:
         """The result; None if the request has failed, or its outcome is unknown."""
@@ -155,12 +155,12 @@ async def _probe(node: SimNode) -> SimNode:
 async def _create(node: SimNode, kind: str, key: bytes, ttl_ms: int) -> tuple[bytes | int, bool]:
     """The key or the id of the lease, and whether it certainly has a deadline."""
     if kind == "lease":
-        keeps_time = node.machine.feature_level >= DEADLINES and ttl_ms > LONG_LEASE_MS
-        return (await node.write(commands.grant(ttl_ms), timeout_s=_TIMEOUT_S)).result.revision, keeps_time
+        has_deadline = node.machine.feature_level >= DEADLINES and ttl_ms > LONG_LEASE_MS
+        return (await node.write(commands.grant(ttl_ms), timeout_s=_TIMEOUT_S)).result.revision, has_deadline
     writer = AtomicBatchWriter(node, asyncio.get_running_loop())
-    keeps_time = await writer.enable_deadlines(_TIMEOUT_S)
+    has_deadline = await writer.enable_deadlines(_TIMEOUT_S)
     run: list[steps.Step] = [(steps.PUT, (key,), b"v", ttl_ms)]
     if kind == "list":
         run = [(steps.PUSH, (key,), 1, (b"x",), 0), (steps.EXPIRE, (key,), ttl_ms, steps.ALWAYS)]
     await writer.write((), run, auth_revision=0, timeout_s=_TIMEOUT_S)
-    return key, keeps_time
+    return key, has_deadline

@@ -9,8 +9,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from kvjepsen.simulator.checks import Forgotten
-from kvjepsen.simulator.clocks import Clocks
+from kvjepsen.simulator.checks import DiskRollback
+from kvjepsen.simulator.clocks import ClockJumps
 from kvjepsen.simulator.plan import SET_CLOCK, SLOW_LINK, SLOW_SYNC, Fault
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.node.deadlines import Expired
@@ -22,7 +22,7 @@ from kvstore.testing.disk import SimDisk
 COPY_EVERY_S: Final = 0.1
 
 
-class _Copy(NamedTuple):
+class _DiskCopy(NamedTuple):
     """A copy of a data directory, made at `at_s`; `vote` is its durable term and vote."""
 
     at_s: float
@@ -30,7 +30,7 @@ class _Copy(NamedTuple):
     disk: SimDisk
 
 
-class Faults:
+class SimNemesis:
     """The active faults of a run. `started`: the hosts that should be running, members or not."""
 
     def __init__(self, cluster: SimCluster, members: tuple[str, ...]) -> None:
@@ -42,32 +42,32 @@ class Faults:
         self._blocks: dict[tuple[str, str], int] = {}
         self._slow = 0
         self._sync_ms: Counter[str] = Counter()
-        self.clocks = Clocks(cluster)
-        self._copies: list[_Copy] = []
-        self.forgotten: list[Forgotten] = []
+        self.clocks = ClockJumps(cluster)
+        self._copies: list[_DiskCopy] = []
+        self.rollbacks: list[DiskRollback] = []
 
-    def strike(self, fault: Fault) -> None:
+    def inject(self, fault: Fault) -> None:
         """Inject `fault` now and schedule its healing."""
         self.total += 1
         self.cluster.note(f"-- {fault.kind} {','.join(fault.nodes)} {fault.amount or ''}")
-        _STRIKES[fault.kind](self, fault)
-        self.cluster.loop.call_later(fault.until_s - fault.at_s, self._mend, fault)
+        _INJECTORS[fault.kind](self, fault)
+        self.cluster.loop.call_later(fault.until_s - fault.at_s, self._heal_fault, fault)
 
-    def _mend(self, fault: Fault) -> None:
+    def _heal_fault(self, fault: Fault) -> None:
         self.cluster.note(f"-- end of {fault.kind} {','.join(fault.nodes)}")
-        _MENDS[fault.kind](self, fault)
+        _HEALERS[fault.kind](self, fault)
 
-    def _take_down(self, fault: Fault, how: Callable[[str], Any]) -> None:
+    def _take_down(self, fault: Fault, action: Callable[[str], Any]) -> None:
         for name in fault.nodes:
             self._down[name] += 1
-            how(name)
+            action(name)
 
     def _bring_up(self, fault: Fault) -> None:
         for name in fault.nodes:
             self._down[name] -= 1
-            self._let_run(name)
+            self._start_if_healed(name)
 
-    def _let_run(self, name: str) -> None:
+    def _start_if_healed(self, name: str) -> None:
         if self._down[name]:
             return
         disk = self.cluster.disks[name]
@@ -83,15 +83,15 @@ class Faults:
         """Stop the nodes as by SIGTERM. If a shutdown outlasts the fault, the node restarts once it has exited."""
         for name in fault.nodes:
             self._down[name] += 1
-            self.cluster.stop(name).add_done_callback(partial(self._stopped, name))
+            self.cluster.stop(name).add_done_callback(partial(self._on_stopped, name))
 
-    def _stopped(self, name: str, _ended: "asyncio.Future[None]") -> None:
-        self._let_run(name)
+    def _on_stopped(self, name: str, _ended: "asyncio.Future[None]") -> None:
+        self._start_if_healed(name)
 
     def _crash(self, fault: Fault) -> None:
         self._take_down(fault, lambda name: self.cluster.crash_in(name, fault.amount))
 
-    def _bad_disk(self, fault: Fault, operation: str) -> None:
+    def _fail_disk(self, fault: Fault, operation: str) -> None:
         for name in fault.nodes:
             self._down[name] += 1
             self.cluster.expected_failures.add(name)
@@ -104,14 +104,14 @@ class Faults:
             disk = self.cluster.disks[name]
             disk.capacity_bytes = disk.capacity_bytes - disk.free_bytes("") + fault.amount
 
-    def _mend_disk(self, fault: Fault) -> None:
+    def _heal_disk(self, fault: Fault) -> None:
         for name in fault.nodes:
             disk = self.cluster.disks[name]
             disk.capacity_bytes = 1 << 40
             disk.failing.clear()
         self._bring_up(fault)
 
-    def _cut(self, fault: Fault, sign: int) -> None:
+    def _change_partition(self, fault: Fault, sign: int) -> None:
         for pair in _cut_pairs(fault):
             count = self._blocks[pair] = self._blocks.get(pair, 0) + sign
             if count == 1 and sign > 0:
@@ -122,7 +122,7 @@ class Faults:
     def _reset(self, fault: Fault) -> None:
         self.cluster.network.reset(fault.nodes[0], fault.nodes[1])
 
-    def _slow_down(self, fault: Fault, sign: int) -> None:
+    def _change_latency(self, fault: Fault, sign: int) -> None:
         self._slow += sign * fault.amount
         self.cluster.network.spike_chance = self._slow / 100
 
@@ -140,43 +140,43 @@ class Faults:
 
     # -- data directories that go back, or run twice
 
-    def _vote(self, name: str) -> tuple[int, str | None] | None:
+    def _durable_vote(self, name: str) -> tuple[int, str | None] | None:
         """Term and vote that the disk of `name` remembers, once it has a log."""
-        watch = self.cluster.watches.get(name)
-        if watch is None or watch.durable()[2] < 2:
+        monitor = self.cluster.monitors.get(name)
+        if monitor is None or monitor.durable()[2] < 2:
             return None
-        return watch.durable()[:2]
+        return monitor.durable()[:2]
 
-    def _copy(self, fault: Fault) -> None:
+    def _copy_disk(self, fault: Fault) -> None:
         """Copy the node's data directory now and every COPY_EVERY_S until the fault ends."""
         (name,) = fault.nodes
-        if (vote := self._vote(name)) is not None:
-            self._copies.append(_Copy(self.cluster.time.now, vote, self.cluster.copied(name)))
+        if (vote := self._durable_vote(name)) is not None:
+            self._copies.append(_DiskCopy(self.cluster.time.now, vote, self.cluster.copy_disk(name)))
         if self.cluster.time.now + COPY_EVERY_S < fault.until_s:
-            self.cluster.loop.call_later(COPY_EVERY_S, self._copy, fault)
+            self.cluster.loop.call_later(COPY_EVERY_S, self._copy_disk, fault)
 
-    def _put_back(self, fault: Fault) -> None:
+    def _restore_copy(self, fault: Fault) -> None:
         """Restore the oldest copy that has the node's current term and vote.
 
         Losing a vote could give one term two leaders, which nothing prevents and which stops both
         (docs/internals/consistency.md).
         """
         (name,) = fault.nodes
-        cluster, vote = self.cluster, self._vote(name)
+        cluster, vote = self.cluster, self._durable_vote(name)
         copy = next((copy for copy in self._copies if copy.vote == vote), None)
         if copy is None:
             return
-        self.forgotten.append(Forgotten(name, copy.at_s, cluster.time.now))
+        self.rollbacks.append(DiskRollback(name, copy.at_s, cluster.time.now))
         cluster.kill(name)
-        cluster.put_back(name, copy.disk)
-        self._let_run(name)
+        cluster.restore_disk(name, copy.disk)
+        self._start_if_healed(name)
 
-    def _double(self, fault: Fault) -> None:
+    def _start_twin(self, fault: Fault) -> None:
         (name,) = fault.nodes
-        if name in self.cluster.processes and self._vote(name) is not None:
+        if name in self.cluster.processes and self._durable_vote(name) is not None:
             self.cluster.start_copy(name)
 
-    def _end_double(self, fault: Fault) -> None:
+    def _stop_twin(self, fault: Fault) -> None:
         """Discard the fenced one of original and copy; the copy if both are fenced.
 
         If their votes differ, keep the one with the later vote instead: otherwise a term could have two leaders.
@@ -188,17 +188,19 @@ class Faults:
         host = cluster.twins[name]
         copy = cluster.node(host)
         keep = copy is not None and copy.fence.reason is None
-        original_vote, copy_vote = self._vote(name), self._vote(host)
+        original_vote, copy_vote = self._durable_vote(name), self._durable_vote(host)
         if original_vote != copy_vote:
-            keep = _remembers_more(copy_vote, original_vote)
-        self.forgotten.append(Forgotten(name, fault.at_s, cluster.time.now))
+            keep = _is_later_vote(copy_vote, original_vote)
+        self.rollbacks.append(DiskRollback(name, fault.at_s, cluster.time.now))
         cluster.end_copy(name, keep=keep)
-        self._let_run(name)
+        self._start_if_healed(name)
 
     # -- members
 
-    def _administer(self, fault: Fault) -> None:
-        self._admin.append(self.cluster.loop.create_task(_ADMIN[fault.kind](self, *fault.nodes, fault.until_s)))
+    def _start_membership_change(self, fault: Fault) -> None:
+        self._admin.append(
+            self.cluster.loop.create_task(_MEMBERSHIP_CHANGES[fault.kind](self, *fault.nodes, fault.until_s))
+        )
 
     async def change_members(self, via: str, request: Callable[[Node], Any], until_s: float) -> bool:
         """Send a membership change to the node `via`, retrying until `until_s`. Whether it is known to be done."""
@@ -215,7 +217,7 @@ class Faults:
 
     async def _add(self, via: str, name: str, until_s: float) -> None:
         self.started.add(name)
-        self._let_run(name)
+        self._start_if_healed(name)
         await self.change_members(via, lambda node: node.membership.add(name, f"{name}:{PORT}", 0.8), until_s)
 
     async def _remove(self, via: str, name: str, until_s: float) -> None:
@@ -231,10 +233,10 @@ class Faults:
         At most once per run, and only with three or more voters: otherwise the majority could be lost. Not before every
         initial member has a log: the first election needs them all (M6), so no member could be removed.
         """
-        configurations = {watch.journal.configuration for watch in self.cluster.watches.values()}
+        configurations = {monitor.journal.configuration for monitor in self.cluster.monitors.values()}
         changing = sum(not task.done() for task in self._admin) > 1 or len(configurations) > 1
-        first = [self.cluster.watches.get(each) for each in self.cluster.first_names]
-        founded = all(watch is not None and watch.journal.durable_index > 1 for watch in first)
+        first = [self.cluster.monitors.get(each) for each in self.cluster.first_names]
+        founded = all(monitor is not None and monitor.journal.durable_index > 1 for monitor in first)
         if not founded or self.cluster.wiped or changing or any(len(each.voters) < 3 for each in configurations):
             return
         self.cluster.wipe(name)
@@ -255,11 +257,11 @@ class Faults:
         for name in cluster.names:
             self._down[name] = 0
             cluster.disks[name].capacity_bytes = 1 << 40
-            self._let_run(name)
+            self._start_if_healed(name)
         cluster.expected_failures.clear()
 
 
-def _remembers_more(vote: tuple[int, str | None] | None, than: tuple[int, str | None] | None) -> bool:
+def _is_later_vote(vote: tuple[int, str | None] | None, than: tuple[int, str | None] | None) -> bool:
     """Whether that term and vote are later than `than`. There are no two votes in one term."""
     return vote is not None and (than is None or (vote[0], vote[1] or "") > (than[0], than[1] or ""))
 
@@ -287,67 +289,67 @@ def _cut_pairs(fault: Fault) -> list[tuple[str, str]]:
     return [(a, b) for here in groups for there in groups if here is not there for a in here for b in there]
 
 
-def _isolate(faults: Faults, fault: Fault, sign: int) -> None:
+def _isolate(faults: SimNemesis, fault: Fault, sign: int) -> None:
     for name in fault.nodes:
         others = tuple(other for other in faults.cluster.names if other != name)
-        faults._cut(Fault(fault.at_s, fault.until_s, "halves", (name, *others), 1), sign)
+        faults._change_partition(Fault(fault.at_s, fault.until_s, "halves", (name, *others), 1), sign)
 
 
-_STRIKES: dict[str, Callable[[Faults, Fault], Any]] = {
+_INJECTORS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     "kill": lambda faults, fault: faults._take_down(fault, faults.cluster.kill),
     "power": lambda faults, fault: faults._take_down(fault, faults.cluster.power_off),
-    "crash": Faults._crash,
+    "crash": SimNemesis._crash,
     "blackout": lambda faults, fault: faults._take_down(fault, faults.cluster.power_off),
-    "stop": Faults._stop,
+    "stop": SimNemesis._stop,
     "pause": lambda faults, fault: faults._take_down(fault, faults.cluster.pause),
     "isolate": lambda faults, fault: _isolate(faults, fault, 1),
-    "halves": lambda faults, fault: faults._cut(fault, 1),
-    "one-way": lambda faults, fault: faults._cut(fault, 1),
-    "bridge": lambda faults, fault: faults._cut(fault, 1),
-    "ring": lambda faults, fault: faults._cut(fault, 1),
-    "reset": Faults._reset,
-    "slow": lambda faults, fault: faults._slow_down(fault, 1),
-    "disk-full": Faults._fill_disk,
-    "bad-sync": lambda faults, fault: faults._bad_disk(fault, "sync"),
-    "bad-write": lambda faults, fault: faults._bad_disk(fault, "pwrite"),
-    "clock-jump": Faults._jump,
+    "halves": lambda faults, fault: faults._change_partition(fault, 1),
+    "one-way": lambda faults, fault: faults._change_partition(fault, 1),
+    "bridge": lambda faults, fault: faults._change_partition(fault, 1),
+    "ring": lambda faults, fault: faults._change_partition(fault, 1),
+    "reset": SimNemesis._reset,
+    "slow": lambda faults, fault: faults._change_latency(fault, 1),
+    "disk-full": SimNemesis._fill_disk,
+    "bad-sync": lambda faults, fault: faults._fail_disk(fault, "sync"),
+    "bad-write": lambda faults, fault: faults._fail_disk(fault, "pwrite"),
+    "clock-jump": SimNemesis._jump,
     SET_CLOCK: lambda faults, fault: faults.clocks.jump(fault),
     SLOW_SYNC: lambda faults, fault: faults._slow_syncs(fault, 1),
-    SLOW_LINK: Faults._limit_links,
-    "old-copy": Faults._copy,
-    "twin": Faults._double,
-    **dict.fromkeys(("add", "remove", "replace", "transfer"), Faults._administer),
+    SLOW_LINK: SimNemesis._limit_links,
+    "old-copy": SimNemesis._copy_disk,
+    "twin": SimNemesis._start_twin,
+    **dict.fromkeys(("add", "remove", "replace", "transfer"), SimNemesis._start_membership_change),
 }
 
-_MENDS: dict[str, Callable[[Faults, Fault], Any]] = {
-    "kill": Faults._bring_up,
-    "power": Faults._bring_up,
-    "crash": Faults._bring_up,
-    "blackout": Faults._bring_up,
-    "stop": Faults._bring_up,
-    "pause": Faults._bring_up,
+_HEALERS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
+    "kill": SimNemesis._bring_up,
+    "power": SimNemesis._bring_up,
+    "crash": SimNemesis._bring_up,
+    "blackout": SimNemesis._bring_up,
+    "stop": SimNemesis._bring_up,
+    "pause": SimNemesis._bring_up,
     "isolate": lambda faults, fault: _isolate(faults, fault, -1),
-    "halves": lambda faults, fault: faults._cut(fault, -1),
-    "one-way": lambda faults, fault: faults._cut(fault, -1),
-    "bridge": lambda faults, fault: faults._cut(fault, -1),
-    "ring": lambda faults, fault: faults._cut(fault, -1),
+    "halves": lambda faults, fault: faults._change_partition(fault, -1),
+    "one-way": lambda faults, fault: faults._change_partition(fault, -1),
+    "bridge": lambda faults, fault: faults._change_partition(fault, -1),
+    "ring": lambda faults, fault: faults._change_partition(fault, -1),
     "reset": lambda faults, fault: None,
-    "slow": lambda faults, fault: faults._slow_down(fault, -1),
-    "disk-full": Faults._mend_disk,
-    "bad-sync": Faults._mend_disk,
-    "bad-write": Faults._mend_disk,
+    "slow": lambda faults, fault: faults._change_latency(fault, -1),
+    "disk-full": SimNemesis._heal_disk,
+    "bad-sync": SimNemesis._heal_disk,
+    "bad-write": SimNemesis._heal_disk,
     "clock-jump": lambda faults, fault: faults._jump(fault._replace(amount=-fault.amount)),
     SET_CLOCK: lambda faults, fault: faults.clocks.jump_back(fault),
     SLOW_SYNC: lambda faults, fault: faults._slow_syncs(fault, -1),
     SLOW_LINK: lambda faults, fault: faults.cluster.network.bytes_per_s.clear(),
-    "old-copy": Faults._put_back,
-    "twin": Faults._end_double,
+    "old-copy": SimNemesis._restore_copy,
+    "twin": SimNemesis._stop_twin,
     **dict.fromkeys(("add", "remove", "replace", "transfer"), lambda faults, fault: None),
 }
 
-_ADMIN: dict[str, Callable[..., Coroutine[Any, Any, None]]] = {
-    "add": Faults._add,
-    "remove": Faults._remove,
-    "replace": Faults._replace,
-    "transfer": Faults._transfer,
+_MEMBERSHIP_CHANGES: dict[str, Callable[..., Coroutine[Any, Any, None]]] = {
+    "add": SimNemesis._add,
+    "remove": SimNemesis._remove,
+    "replace": SimNemesis._replace,
+    "transfer": SimNemesis._transfer,
 }

@@ -17,11 +17,11 @@ RANGE: Final = "range"
 APPEND: Final = "append"
 CONSUME: Final = "consume"
 FOLLOW: Final = "follow"
-ON_EVENTS: Final = (APPEND, CONSUME, FOLLOW)
+STREAM_OPERATIONS: Final = (APPEND, CONSUME, FOLLOW)
 """The operations on a stream (`kvjepsen.simulator.events`)."""
 ENQUEUE: Final = "enqueue"
 WORK: Final = "work"
-ON_QUEUES: Final = (ENQUEUE, WORK)
+QUEUE_OPERATIONS: Final = (ENQUEUE, WORK)
 """Requests to job queues (`kvjepsen.simulator.queues`)."""
 
 
@@ -38,7 +38,7 @@ class Fault(NamedTuple):
 class Operation(NamedTuple):
     """A client's request, `pause_s` after its previous one. `condition` names a rule, see kvjepsen.simulator.clients.
 
-    `again` is a node to which the same request is sent once more, under the same idempotency key, regardless of the
+    `repeat_at` is a node to which the same request is sent once more, under the same idempotency key, regardless of the
     outcome. `staleness_s`: how stale a read at level ONE may be. `ttl_s`: how long a put lasts, None for ever.
     """
 
@@ -50,7 +50,7 @@ class Operation(NamedTuple):
     condition: str | None
     size: int
     timeout_s: float
-    again: str | None = None
+    repeat_at: str | None = None
     staleness_s: float | None = None
     ttl_s: float | None = None
 
@@ -108,14 +108,14 @@ FAULTS: Final[dict[str, tuple[int, float, float]]] = {
     "transfer": (2, 0.1, 0.5),
 }
 # Some runs also change the membership. These changes are not undone.
-MEMBERS: Final[dict[str, tuple[int, float, float]]] = {
+MEMBERSHIP_FAULTS: Final[dict[str, tuple[int, float, float]]] = {
     "add": (4, 0.5, 3.0),
     "remove": (4, 0.3, 2.0),
     "replace": (2, 0.5, 4.0),  # the disk is lost; the member is removed and added again
 }
 # In other runs, a data directory is restored from an older copy, or runs twice. At most once per run: if two of three
 # disks lose writes, any entry could be lost.
-COPIES: Final[dict[str, tuple[int, float, float]]] = {
+DISK_COPY_FAULTS: Final[dict[str, tuple[int, float, float]]] = {
     "old-copy": (2, 0.2, 2.5),  # put back at the end from a copy that was made at the beginning or soon after
     "twin": (1, 0.2, 2.0),  # a copy runs alongside the original; at the end the fenced one is discarded
 }
@@ -124,7 +124,7 @@ SET_CLOCK: Final = "set-clock"
 SLOW_SYNC: Final = "slow-sync"
 # Limits bandwidth so that one append takes about as long as an election timeout.
 SLOW_LINK: Final = "slow-link"
-_SET_BY_MS: Final = (10_000, 45_000, 660_000, 6 * 3_600_000, 400 * 86_400_000)
+_CLOCK_OFFSETS_MS: Final = (10_000, 45_000, 660_000, 6 * 3_600_000, 400 * 86_400_000)
 SPARES: Final = ("n8", "n9")
 
 
@@ -158,53 +158,56 @@ def make_schedule(
     spares: tuple[str, ...] = ()
     if members and rng.random() < 0.35:
         spares = SPARES
-        chosen += rng.choices(list(MEMBERS), [weight for weight, *_ in MEMBERS.values()], k=len(chosen))
-    faults = [_fault(rng, rng.choice(chosen), nodes, spares, seconds) for _ in range(rng.randint(3, 16))]
+        chosen += rng.choices(
+            list(MEMBERSHIP_FAULTS), [weight for weight, *_ in MEMBERSHIP_FAULTS.values()], k=len(chosen)
+        )
+    faults = [_draw_fault(rng, rng.choice(chosen), nodes, spares, seconds) for _ in range(rng.randint(3, 16))]
     pace_s = seconds / operations
     big = rng.random() < 0.3
     clients = tuple(
-        tuple(_operation(rng, nodes, pace_s, big) for _ in range(operations)) for _ in range(rng.randint(2, CLIENTS))
+        tuple(_draw_operation(rng, nodes, pace_s, big) for _ in range(operations))
+        for _ in range(rng.randint(2, CLIENTS))
     )
     tight = rng.random() < 0.4
     if ttls:
         clients = _with_ttls(random.Random(f"{seed} ttls"), clients)
     sessions = rng.randint(0, len(clients))
     if copies and not spares:
-        faults += _copies(random.Random(f"{seed} copies"), nodes, seconds)
+        faults += _draw_disk_copy_faults(random.Random(f"{seed} copies"), nodes, seconds)
     if timing:
-        faults += _timing(random.Random(f"{seed} timing"), nodes + spares, seconds)
+        faults += _draw_timing_faults(random.Random(f"{seed} timing"), nodes + spares, seconds)
     if events:
-        clients += _on_events(random.Random(f"{seed} events"), nodes, pace_s, operations)
+        clients += _draw_stream_clients(random.Random(f"{seed} events"), nodes, pace_s, operations)
     if queues:
-        clients += _on_queues(random.Random(f"{seed} queues"), nodes, 3 * pace_s, operations // 3)
+        clients += _draw_queue_clients(random.Random(f"{seed} queues"), nodes, 3 * pace_s, operations // 3)
     rng = random.Random(f"{seed} expiry")
-    expiry = expiry and rng.random() < 0.35 and not any(fault.kind in COPIES for fault in faults)
+    expiry = expiry and rng.random() < 0.35 and not any(fault.kind in DISK_COPY_FAULTS for fault in faults)
     if expiry and rng.random() < 0.4:
         at_s = round(rng.uniform(1.0, seconds / 2), 4)
         faults.append(Fault(at_s, round(at_s + rng.uniform(2.5, 4.0), 4), "blackout", nodes))
     return Schedule(seed, tight, nodes, spares, tuple(sorted(faults)), clients, sessions, expiry)
 
 
-def _copies(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[Fault]:
+def _draw_disk_copy_faults(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[Fault]:
     if rng.random() > 0.25:
         return []
-    kind = rng.choices(list(COPIES), [weight for weight, *_ in COPIES.values()])[0]
-    struck = _fault(rng, kind, nodes, (), seconds)
+    kind = rng.choices(list(DISK_COPY_FAULTS), [weight for weight, *_ in DISK_COPY_FAULTS.values()])[0]
+    fault = _draw_fault(rng, kind, nodes, (), seconds)
     if kind != "old-copy" or rng.random() < 0.3:
-        return [struck]
+        return [fault]
     # Random faults rarely lose entries. So some nodes are down until the restore, and then form a majority with the old
     # copy while the up-to-date nodes are down.
-    others = [name for name in rng.sample(nodes, len(nodes)) if name not in struck.nodes]
+    others = [name for name in rng.sample(nodes, len(nodes)) if name not in fault.nodes]
     half = len(nodes) // 2
-    back_s = round(struck.until_s + rng.uniform(0.5, 2.5), 4)
+    back_s = round(fault.until_s + rng.uniform(0.5, 2.5), 4)
     return [
-        struck,
-        Fault(struck.at_s, struck.until_s, "kill", tuple(others[:half])),
-        Fault(struck.until_s, back_s, "kill", tuple(others[half:])),
+        fault,
+        Fault(fault.at_s, fault.until_s, "kill", tuple(others[:half])),
+        Fault(fault.until_s, back_s, "kill", tuple(others[half:])),
     ]
 
 
-def _timing(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[Fault]:
+def _draw_timing_faults(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[Fault]:
     def fault(kind: str, amount: int) -> Fault:
         at_s = round(rng.uniform(1.0, seconds), 4)
         count = rng.choice((1, rng.randint(1, len(nodes)), len(nodes)))
@@ -212,7 +215,9 @@ def _timing(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[
 
     faults = []
     if rng.random() < 0.3:
-        faults += [fault(SET_CLOCK, rng.choice(_SET_BY_MS) * rng.choice((-1, 1))) for _ in range(rng.randint(1, 3))]
+        faults += [
+            fault(SET_CLOCK, rng.choice(_CLOCK_OFFSETS_MS) * rng.choice((-1, 1))) for _ in range(rng.randint(1, 3))
+        ]
     if rng.random() < 0.25:
         faults += [fault(SLOW_SYNC, rng.choice((30, 80, 200, 350, 600))) for _ in range(rng.randint(1, 2))]
     if rng.random() < 0.15:
@@ -220,14 +225,14 @@ def _timing(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[
     return faults
 
 
-def _on_events(
+def _draw_stream_clients(
     rng: random.Random, nodes: tuple[str, ...], pace_s: float, operations: int
 ) -> tuple[tuple[Operation, ...], ...]:
     """Plans for producers and consumers of a stream; some deliveries are never acknowledged."""
     if rng.random() > 0.35:
         return ()
 
-    def one(kinds: tuple[str, ...]) -> Operation:
+    def draw_operation(kinds: tuple[str, ...]) -> Operation:
         kind = rng.choice(kinds)
         return Operation(
             round(rng.expovariate(1 / pace_s), 4),
@@ -242,17 +247,17 @@ def _on_events(
         )
 
     plans = [(APPEND, APPEND, FOLLOW)] * rng.randint(1, 2) + [(CONSUME,)] * rng.randint(1, 2)
-    return tuple(tuple(one(kinds) for _ in range(operations // 2)) for kinds in plans)
+    return tuple(tuple(draw_operation(kinds) for _ in range(operations // 2)) for kinds in plans)
 
 
-def _on_queues(
+def _draw_queue_clients(
     rng: random.Random, nodes: tuple[str, ...], pace_s: float, operations: int
 ) -> tuple[tuple[Operation, ...], ...]:
     """A producer, and workers: some die or reset their connection before they have their job."""
     if rng.random() > 0.35:
         return ()
 
-    def one(kind: str) -> Operation:
+    def draw_operation(kind: str) -> Operation:
         return Operation(
             round(rng.expovariate((1 if kind == ENQUEUE else 2) / pace_s), 4),
             kind,
@@ -264,53 +269,57 @@ def _on_queues(
             rng.choice((0.3, 1.0, 2.0)),
         )
 
-    return tuple(tuple(one(kind) for _ in range(operations)) for kind in (ENQUEUE, *[WORK] * rng.randint(1, 2)))
+    return tuple(
+        tuple(draw_operation(kind) for _ in range(operations)) for kind in (ENQUEUE, *[WORK] * rng.randint(1, 2))
+    )
 
 
 def _with_ttls(rng: random.Random, clients: tuple[tuple[Operation, ...], ...]) -> tuple[tuple[Operation, ...], ...]:
     if rng.random() > 0.35:
         return clients
 
-    def lasting(operation: Operation) -> Operation:
+    def maybe_with_ttl(operation: Operation) -> Operation:
         chosen = operation.kind == PUT and operation.level != "one" and rng.random() < 0.3
         return operation._replace(ttl_s=rng.choice((1.0, 1.5))) if chosen else operation
 
-    return tuple(tuple(lasting(operation) for operation in client) for client in clients)
+    return tuple(tuple(maybe_with_ttl(operation) for operation in client) for client in clients)
 
 
-def _fault(rng: random.Random, kind: str, nodes: tuple[str, ...], spares: tuple[str, ...], seconds: float) -> Fault:
-    _, shortest, longest = (FAULTS | MEMBERS | COPIES)[kind]
+def _draw_fault(
+    rng: random.Random, kind: str, nodes: tuple[str, ...], spares: tuple[str, ...], seconds: float
+) -> Fault:
+    _, shortest, longest = (FAULTS | MEMBERSHIP_FAULTS | DISK_COPY_FAULTS)[kind]
     at_s = round(rng.uniform(0.0, seconds), 4)
     until_s = round(at_s + rng.uniform(shortest, longest), 4)
     shuffled = rng.sample(nodes, len(nodes))
     amount = 0
     if kind == "blackout":
-        struck = nodes
+        targets = nodes
     elif kind in ("halves", "bridge", "ring"):
-        struck = tuple(shuffled)
+        targets = tuple(shuffled)
         amount = rng.randint(1, len(nodes) // 2)
     elif kind == "add":
-        struck = (shuffled[0], rng.choice(spares))
+        targets = (shuffled[0], rng.choice(spares))
     elif kind in ("one-way", "reset", "transfer", "remove", "replace"):
-        struck = tuple(shuffled[:2])
+        targets = tuple(shuffled[:2])
     elif kind == "slow":
-        struck = ()
+        targets = ()
         amount = rng.randint(2, 30)
-    elif kind in COPIES:
-        struck = (shuffled[0],)
+    elif kind in DISK_COPY_FAULTS:
+        targets = (shuffled[0],)
     elif kind == "clock-jump":
-        struck = (shuffled[0],)
+        targets = (shuffled[0],)
         amount = rng.randint(-5_000, 5_000)
     else:
-        struck = tuple(rng.sample(nodes + spares, 1 if rng.random() < 0.8 else 2))
+        targets = tuple(rng.sample(nodes + spares, 1 if rng.random() < 0.8 else 2))
         if kind == "crash":
             amount = rng.randint(1, 40)
         elif kind == "disk-full":
             amount = rng.randint(0, 30_000)
-    return Fault(at_s, until_s, kind, struck, amount)
+    return Fault(at_s, until_s, kind, targets, amount)
 
 
-def _operation(rng: random.Random, nodes: tuple[str, ...], pace_s: float, big: bool) -> Operation:
+def _draw_operation(rng: random.Random, nodes: tuple[str, ...], pace_s: float, big: bool) -> Operation:
     def pick(*choices: tuple[int, Any]) -> Any:
         return rng.choices([what for _, what in choices], [weight for weight, _ in choices])[0]
 
@@ -350,17 +359,17 @@ def _operation(rng: random.Random, nodes: tuple[str, ...], pace_s: float, big: b
 _T = TypeVar("_T")
 
 # Runs a plan and returns its `Result.problem`, or None if it passes.
-Verdict = Callable[[Schedule], str | None]
+PlanRunner = Callable[[Schedule], str | None]
 
 
-def kind_of(problem: str | None) -> str | None:
+def problem_kind(problem: str | None) -> str | None:
     """The first words of a problem, which identify the violated rule but not the node or entry."""
     return None if problem is None else " ".join(problem.split()[:3])
 
 
-def shrink(schedule: Schedule, verdict: Verdict, runs_max: int = 200) -> Schedule:
+def shrink(schedule: Schedule, run_plan: PlanRunner, runs_max: int = 200) -> Schedule:
     """The smallest plan found in `runs_max` runs that fails in the same way as `schedule`."""
-    wanted = kind_of(verdict(schedule))
+    wanted = problem_kind(run_plan(schedule))
     if wanted is None:
         return schedule
     left = runs_max
@@ -368,45 +377,45 @@ def shrink(schedule: Schedule, verdict: Verdict, runs_max: int = 200) -> Schedul
     def fails(candidate: Schedule) -> bool:
         nonlocal left
         left -= 1
-        return left >= 0 and kind_of(verdict(candidate)) == wanted
+        return left >= 0 and problem_kind(run_plan(candidate)) == wanted
 
     before = None
     while before != schedule and left > 0:
         before = schedule
-        schedule = _fewer_faults(schedule, fails)
-        for place in range(len(schedule.clients)):
-            schedule = _fewer_operations(schedule, place, fails)
+        schedule = _shrink_faults(schedule, fails)
+        for position in range(len(schedule.clients)):
+            schedule = _shrink_operations(schedule, position, fails)
     return schedule
 
 
-def _fewer_faults(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
+def _shrink_faults(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
     def with_faults(kept: Sequence[Fault]) -> Schedule:
         return schedule._replace(faults=tuple(kept))
 
-    return with_faults(_fewer(schedule.faults, lambda kept: fails(with_faults(kept))))
+    return with_faults(_delta_debug(schedule.faults, lambda kept: fails(with_faults(kept))))
 
 
-def _fewer_operations(schedule: Schedule, place: int, fails: Callable[[Schedule], bool]) -> Schedule:
+def _shrink_operations(schedule: Schedule, position: int, fails: Callable[[Schedule], bool]) -> Schedule:
     def with_operations(kept: Sequence[Operation]) -> Schedule:
         clients = list(schedule.clients)
-        clients[place] = tuple(kept)
+        clients[position] = tuple(kept)
         return schedule._replace(clients=tuple(clients))
 
-    return with_operations(_fewer(schedule.clients[place], lambda kept: fails(with_operations(kept))))
+    return with_operations(_delta_debug(schedule.clients[position], lambda kept: fails(with_operations(kept))))
 
 
-def _fewer(items: Sequence[_T], fails: Callable[[Sequence[_T]], bool]) -> Sequence[_T]:
+def _delta_debug(items: Sequence[_T], fails: Callable[[Sequence[_T]], bool]) -> Sequence[_T]:
     """As few of `items` as still fail: drops halves, quarters, and so on (delta debugging)."""
     if not items or fails(()):
         return ()
     size = (len(items) + 1) // 2
     while size:
-        place = 0
-        while place < len(items):
-            kept = (*items[:place], *items[place + size :])
+        position = 0
+        while position < len(items):
+            kept = (*items[:position], *items[position + size :])
             if len(kept) < len(items) and fails(kept):
                 items = kept
             else:
-                place += size
+                position += size
         size = 0 if size == 1 else (size + 1) // 2
     return items

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvjepsen.simulator.checks import REGULAR, Broken, Entry
+from kvjepsen.simulator.checks import REGULAR, Entry, Violation
 from kvjepsen.simulator.plan import ENQUEUE, Operation
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model import commands, steps
@@ -33,7 +33,7 @@ _WAIT_S: Final = 0.3
 _GRACE_S: Final = 0.5
 
 
-class Outcome(NamedTuple):
+class QueueCall(NamedTuple):
     """One finished request, as the trace shows it; `revision` is the hand-out of a pop."""
 
     kind: str
@@ -53,13 +53,13 @@ class _Services:
         self.handouts = Handouts(self.writer, loop)
 
 
-class Queues:
+class QueueWorkload:
     """The requests to the queues in one run, and the checks on them."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self._services: dict[SimNode, _Services] = {}
-        self._pushes: list[Outcome] = []
+        self._pushes: list[QueueCall] = []
         self._received: set[bytes] = set()
         self._log_was_lost = False
 
@@ -68,19 +68,19 @@ class Queues:
         """The number of acknowledged pushes."""
         return sum(push.outcome == "ok" for push in self._pushes)
 
-    def lost(self) -> None:
+    def on_log_loss(self) -> None:
         """The cluster has just lost the end of its log."""
         self._log_was_lost = True
 
-    async def operate(self, operation: Operation, job: bytes) -> Outcome:
+    async def operate(self, operation: Operation, job: bytes) -> QueueCall:
         """Send one request."""
         if operation.kind == ENQUEUE:
             outcome, _ = await self._request(operation, lambda node: self._push(node, operation, job))
-            self._pushes.append(Outcome(operation.kind, job, operation.node, outcome))
+            self._pushes.append(QueueCall(operation.kind, job, operation.node, outcome))
             return self._pushes[-1]
         outcome, popped = await self._request(operation, lambda node: self._work(node, operation))
         job, handout = popped or (b"", 0)
-        return Outcome(operation.kind, job, operation.node, outcome, handout)
+        return QueueCall(operation.kind, job, operation.node, outcome, handout)
 
     async def _request(
         self, operation: Operation, request: Callable[[SimNode], Coroutine[Any, Any, Any]]
@@ -95,13 +95,13 @@ class Queues:
         except (ConnectionLost, TimeoutError):
             return "unknown", None
 
-    def _of(self, node: SimNode) -> _Services:
+    def _services_of(self, node: SimNode) -> _Services:
         if node not in self._services:
             self._services[node] = _Services(node)
         return self._services[node]
 
     def _write(self, node: SimNode, operation: Operation, run: Sequence[Step]) -> Awaitable[Any]:
-        return self._of(node).writer.write((), run, auth_revision=0, timeout_s=operation.timeout_s)
+        return self._services_of(node).writer.write((), run, auth_revision=0, timeout_s=operation.timeout_s)
 
     async def _push(self, node: SimNode, operation: Operation, job: bytes) -> None:
         """Push a job with a job library's bookkeeping, so that every type is replicated, expired and snapshotted."""
@@ -118,7 +118,7 @@ class Queues:
         await self._write(node, operation, run)
 
     async def _work(self, node: SimNode, operation: Operation) -> tuple[bytes, int] | None:
-        services, (kind, names) = self._of(node), _QUEUES[operation.key]
+        services, (kind, names) = self._services_of(node), _QUEUES[operation.key]
         attempts = 0
 
         async def pop() -> tuple[bytes, int] | None:
@@ -130,7 +130,7 @@ class Queues:
         alone, queued = not services.waiters.blocked, any(map(node.machine.collections.get, names))
         result = await services.waiters.block(names, kind, pop, wait_s=_WAIT_S, timeout_s=operation.timeout_s)
         if alone and queued and not attempts:
-            raise Broken(f"a worker at {operation.node} was not woken although a job was waiting")
+            raise Violation(f"a worker at {operation.node} was not woken although a job was waiting")
         if result is not None and operation.condition != "dies":
             received = operation.condition != "resets"
             services.handouts.settle([result[1]], received=received)
@@ -148,35 +148,35 @@ class Queues:
                 machine.skip(index, term)
                 continue
             command, handouts = commands.decode(data[1:]), machine.collections.handouts
-            released = {handouts[each].elements[0] for each in _released(command.ops) if each in handouts}
+            released = {handouts[each].elements[0] for each in _released_handouts(command.ops) if each in handouts}
             machine.apply(index, term, command)
-            before, present = present, _jobs(machine, index)
+            before, present = present, _stored_jobs(machine, index)
             if lost := before - present - released:
-                raise Broken(f"a job was lost at entry {index}: {min(lost)!r}")
+                raise Violation(f"a job was lost at entry {index}: {min(lost)!r}")
             if again := present & left:
-                raise Broken(f"a job that had left is back at entry {index}: {min(again)!r}")
+                raise Violation(f"a job that had left is back at entry {index}: {min(again)!r}")
             left |= before - present
         if machine.collections.handouts:
-            raise Broken(f"jobs stay handed out: {machine.collections.handouts}")
+            raise Violation(f"jobs stay handed out: {machine.collections.handouts}")
         if not self._log_was_lost:
             self._check_requests(present | left, left)
 
     def _check_requests(self, entered: set[bytes], left: set[bytes]) -> None:
         for push in self._pushes:
             if push.outcome == "ok" and push.job not in entered:
-                raise Broken(f"an acknowledged job was lost: {push}")
+                raise Violation(f"an acknowledged job was lost: {push}")
             if push.outcome == "not_applied" and push.job in entered:
-                raise Broken(f"a job that was refused was queued: {push}")
+                raise Violation(f"a job that was refused was queued: {push}")
         if unseen := left - self._received:
-            raise Broken(f"a job left that no worker received: {min(unseen)!r}")
+            raise Violation(f"a job left that no worker received: {min(unseen)!r}")
 
 
-def _released(ops: Sequence[Op]) -> list[int]:
+def _released_handouts(ops: Sequence[Op]) -> list[int]:
     runs = (op[2] for op in ops if op[0] == OP_ATOMIC_BATCH)
     return [handout for run in runs for step in run if step[0] == steps.RELEASE for handout in step[2]]
 
 
-def _jobs(machine: Machine, index: int) -> set[bytes]:
+def _stored_jobs(machine: Machine, index: int) -> set[bytes]:
     """The jobs in all queues and hand-outs. Raises Broken if one is in two places."""
     collections = machine.collections
     queues = (collections.get(name) for _, names in _QUEUES.values() for name in names)
@@ -184,5 +184,5 @@ def _jobs(machine: Machine, index: int) -> set[bytes]:
     parts += [part for handout in collections.handouts.values() for part in handout.elements]
     places = Counter(part for part in parts if isinstance(part, bytes))
     if twice := [job for job, count in places.items() if count > 1]:
-        raise Broken(f"a job is in two places at entry {index}: {twice[0]!r}")
+        raise Violation(f"a job is in two places at entry {index}: {twice[0]!r}")
     return set(places)

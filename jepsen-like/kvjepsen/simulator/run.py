@@ -18,15 +18,15 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 from unittest import mock
 
-from kvjepsen.mutants.rules import MUTANTS, OCCASIONS
-from kvjepsen.simulator.checks import Answered, History
+from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
+from kvjepsen.simulator.checks import History, RecordedOperation
 from kvjepsen.simulator.clients import Clients
 from kvjepsen.simulator.clocks import JUMP_ACCEPTED_S
 from kvjepsen.simulator.events import StreamCall
-from kvjepsen.simulator.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, Expiry
-from kvjepsen.simulator.faults import Faults
+from kvjepsen.simulator.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWorkload
+from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.plan import PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule, shrink
-from kvjepsen.simulator.queues import Outcome
+from kvjepsen.simulator.queues import QueueCall
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.node.alarms import DIVERGENCE
@@ -34,8 +34,8 @@ from kvstore.raft import membership
 from kvstore.state import snapshot
 from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster
 from kvstore.testing.cluster import silence_logs
-from kvstore.testing.invariants import ONE_VOTE, Lost
-from kvstore.testing.network import short
+from kvstore.testing.invariants import ONE_VOTE, LostEntries
+from kvstore.testing.network import short_hash
 
 # One run on a simulated cluster: seed -> plan -> faults and operations -> everything heals -> checks.
 #
@@ -47,7 +47,7 @@ SLOW_LINK_KEEPALIVE_EVERY_BYTES: Final = 150  # scaled down with the entry sizes
 
 
 # Limits so small that a few entries reach them.
-TIGHT: Final[dict[str, Any]] = {
+TIGHT_LIMITS: Final[dict[str, Any]] = {
     "SNAPSHOT_CHUNK_BYTES": 300,
     "SNAPSHOT_CHUNKS_AHEAD_MAX": 2,
     "APPEND_ENTRIES_MAX": 3,
@@ -62,7 +62,7 @@ TIGHT: Final[dict[str, Any]] = {
 @contextmanager
 def _tight_bounds() -> Iterator[None]:
     with (
-        mock.patch.multiple(limits, **TIGHT),
+        mock.patch.multiple(limits, **TIGHT_LIMITS),
         mock.patch.object(snapshot, "SNAPSHOT_FRAME_RECORDS", 2),
         mock.patch.object(membership, "PROMOTE_ENTRIES_MAX", 5),
     ):
@@ -76,7 +76,7 @@ def _expiry_limits(schedule: Schedule) -> AbstractContextManager[Any]:
     return mock.patch.multiple(limits, LONG_LEASE_MS=LONG_LEASE_MS, DOWNTIME_CREDIT_DELAY_MS=delay_ms)
 
 
-class NotHealed(AssertionError):
+class NotRecovered(AssertionError):
     """All faults were healed, but the cluster did not converge or accept writes."""
 
 
@@ -100,31 +100,31 @@ class Run:
         self.schedule = schedule
         self._hash = hashlib.blake2b(digest_size=16)
         self._trace = trace
-        self.cluster = self.CLUSTER(schedule.nodes, seed=schedule.seed, spares=schedule.spares, trace=self._note)
-        self.cluster.network.trace = self._delivered
+        self.cluster = self.CLUSTER(schedule.nodes, seed=schedule.seed, spares=schedule.spares, trace=self._trace_line)
+        self.cluster.network.trace = self._trace_delivery
         self.history = History()
-        self.faults = Faults(self.cluster, schedule.nodes)
+        self.faults = SimNemesis(self.cluster, schedule.nodes)
         self.history.astray = self.cluster.invariants.astray
-        self.cluster.invariants.losing = self._losing
-        self.clients = Clients(self.cluster, self.history, schedule, self._promising, self._saw)
-        self.expiry = Expiry(self.cluster, schedule.seed)
+        self.cluster.invariants.losing = self._on_log_loss
+        self.clients = Clients(self.cluster, self.history, schedule, self._reliable_voters, self._trace_operation)
+        self.expiry = ExpiryWorkload(self.cluster, schedule.seed)
 
-    def _note(self, line: str) -> None:
+    def _trace_line(self, line: str) -> None:
         self._hash.update(line.encode())
         if self._trace is not None:
             self._trace(line)
 
-    def _delivered(self, source: str, target: str, data: bytes) -> None:
+    def _trace_delivery(self, source: str, target: str, data: bytes) -> None:
         self._hash.update(f"{self.cluster.time.now!r}{source}{target}".encode())
         self._hash.update(data)
         if self._trace is not None:
-            self._trace(f"{self.cluster.time.now:10.6f}   {source} > {target} {len(data)} bytes {short(data)}")
+            self._trace(f"{self.cluster.time.now:10.6f}   {source} > {target} {len(data)} bytes {short_hash(data)}")
 
-    def _saw(self, answered: Answered | StreamCall | Outcome) -> None:
+    def _trace_operation(self, operation: RecordedOperation | StreamCall | QueueCall) -> None:
         if self._trace is not None:
-            self._note(f"{self.cluster.time.now:10.6f} {answered}")
+            self._trace_line(f"{self.cluster.time.now:10.6f} {operation}")
         else:
-            self._hash.update(f"{answered.outcome}{answered.revision}".encode())
+            self._hash.update(f"{operation.outcome}{operation.revision}".encode())
 
     def execute(self) -> Result:
         """Execute the plan and run all checks."""
@@ -140,17 +140,17 @@ class Run:
                 mock.patch.object(limits, "CLOCK_JUMP_ACCEPTED_S", JUMP_ACCEPTED_S),
             ):
                 self._execute()
-        except InvariantBroken as broken:
-            if broken.rule == ONE_VOTE and self.cluster.twins:
+        except InvariantBroken as error:
+            if error.rule == ONE_VOTE and self.cluster.twins:
                 # A duplicated node can vote twice, which voids all guarantees (docs/internals/consistency.md).
-                self._note(f"the run ends: {broken}")
+                self._trace_line(f"the run ends: {error}")
                 counts["cut_short"] = 1
             else:
-                problem = f"{type(broken).__name__}: {broken}"
-        except (NodeFailed, NotHealed, OutOfTime, NothingLeft, KvError) as broken:
-            problem = f"{type(broken).__name__}: {broken}"
-        except AssertionError as broken:
-            problem = f"{type(broken).__name__}: {broken}"
+                problem = f"{type(error).__name__}: {error}"
+        except (NodeFailed, NotRecovered, OutOfTime, NothingLeft, KvError) as error:
+            problem = f"{type(error).__name__}: {error}"
+        except AssertionError as error:
+            problem = f"{type(error).__name__}: {error}"
         counts.update(self.history.counts())
         counts["events"] = self.clients.events.acknowledged
         counts["jobs"] = self.clients.queues.acknowledged
@@ -163,7 +163,7 @@ class Run:
         counts["delivered"] = self.cluster.network.delivered_total
         counts["lost"] = self.cluster.network.lost_total
         if problem is not None:
-            self._note(f"problem: {problem}")
+            self._trace_line(f"problem: {problem}")
         self.cluster.close()
         return Result(self.schedule.seed, problem, self._hash.hexdigest(), self.cluster.time.now, counts)
 
@@ -171,7 +171,7 @@ class Run:
         cluster = self.cluster
         cluster.start_all()
         for fault in self.schedule.faults:
-            cluster.loop.call_later(fault.at_s, self.faults.strike, fault)
+            cluster.loop.call_later(fault.at_s, self.faults.inject, fault)
         sets_clocks = any(fault.kind == SET_CLOCK for fault in self.schedule.faults)
         preparing = cluster.loop.create_task(self.faults.clocks.prepare()) if sets_clocks else None
         expiring = cluster.loop.create_task(self.expiry.run()) if self.schedule.expiry else None
@@ -184,13 +184,13 @@ class Run:
         self.faults.heal()
         if expiring is not None:
             cluster.run(expiring, timeout_s=2 * HEAL_S_MAX)
-        cluster.run(self._agree(), timeout_s=2 * HEAL_S_MAX)
-        machine = self.history.check(cluster.invariants.committed, cluster.wiped, self.faults.forgotten)
+        cluster.run(self._converge(), timeout_s=2 * HEAL_S_MAX)
+        machine = self.history.check(cluster.invariants.committed, cluster.wiped, self.faults.rollbacks)
         self.clients.events.check(machine)
         self.clients.queues.check(cluster.invariants.committed)
         index, digest = max(cluster.digests().values())
         if (machine.applied_index, machine.digest) != (index, digest):
-            raise NotHealed(f"the nodes hold digest {digest:x} at {index}, the log gives {machine.digest:x}")
+            raise NotRecovered(f"the nodes hold digest {digest:x} at {index}, the log gives {machine.digest:x}")
 
     def _voters(self) -> tuple[str, ...]:
         """The voters according to the leader. A removed node may not know of its removal, and guarantees nothing."""
@@ -198,18 +198,18 @@ class Run:
         node = None if leader is None else self.cluster.node(leader)
         return () if node is None else node.engine.configuration.voters
 
-    def _promising(self) -> tuple[str, ...]:
+    def _reliable_voters(self) -> tuple[str, ...]:
         """The voters bound by level ALL: those whose data directory was neither restored nor duplicated."""
-        forgetful = {forgotten.node for forgotten in self.faults.forgotten} | self.cluster.twins.keys()
-        return tuple(name for name in self._voters() if name not in forgetful)
+        unreliable = {rollback.node for rollback in self.faults.rollbacks} | self.cluster.twins.keys()
+        return tuple(name for name in self._voters() if name not in unreliable)
 
-    def _losing(self, lost: Lost) -> None:
-        self._note(f"{self.cluster.time.now:10.6f} entries from {lost.start} on are lost: {len(lost.entries)}")
-        self.clients.events.lost()
-        self.clients.queues.lost()
-        self.history.lost([*self.cluster.invariants.committed, *lost.entries], lost.start)
+    def _on_log_loss(self, lost: LostEntries) -> None:
+        self._trace_line(f"{self.cluster.time.now:10.6f} entries from {lost.start} on are lost: {len(lost.entries)}")
+        self.clients.events.on_log_loss()
+        self.clients.queues.on_log_loss()
+        self.history.on_log_loss([*self.cluster.invariants.committed, *lost.entries], lost.start)
 
-    def _leases(self) -> list[int | bytes]:
+    def _unexpired(self) -> list[int | bytes]:
         """The leases and the keys with a deadline that have not ended, as the leader knows them."""
         leader = self.cluster.leader()
         node = None if leader is None else self.cluster.node(leader)
@@ -219,7 +219,7 @@ class Run:
 
     # -- the end
 
-    async def _members(self, until_s: float) -> tuple[str, ...]:
+    async def _wait_stable_membership(self, until_s: float) -> tuple[str, ...]:
         """Wait for a stable membership and return the voters. Removes only members whose lost disk is unreplaced."""
         cluster = self.cluster
         while cluster.time.now < until_s:
@@ -241,10 +241,12 @@ class Run:
                 await self._remove_lost(leader, lost[0])
             elif len(configuration.voters) == len(configuration.members) and self._all_follow(configuration.voters):
                 return configuration.voters
-        raise NotHealed(f"the members are still changing after {HEAL_S_MAX:.0f} s")
+        raise NotRecovered(f"the members are still changing after {HEAL_S_MAX:.0f} s")
 
     def _all_follow(self, voters: tuple[str, ...]) -> bool:
-        """Whether every voter is running and has accepted a leader. `_members` removes those that have diverged."""
+        """Whether every voter is running and has accepted a leader. `_wait_stable_membership` removes those that have
+        diverged.
+        """
         nodes = [self.cluster.node(name) for name in voters]
         return all(node is not None and node.engine.leader is not None for node in nodes)
 
@@ -253,11 +255,11 @@ class Run:
             via, lambda node: node.membership.remove(name, 0.8, force=True), self.cluster.time.now + 2.0
         )
 
-    async def _agree(self) -> None:
+    async def _converge(self) -> None:
         """Write at level ALL through every voter, then wait until all TTLs have expired and the replicas converge."""
         cluster = self.cluster
         until = cluster.time.now + HEAL_S_MAX
-        voters = await self._members(until)
+        voters = await self._wait_stable_membership(until)
         self.faults.started &= set(voters)
         for name in [name for name in cluster.processes if name not in voters]:
             cluster.kill(name)
@@ -268,17 +270,19 @@ class Run:
                 last = Operation(0.05, PUT, "k0", name, "all", None, 0, 2.0)
                 await asyncio.sleep(last.pause_s)
                 await self.clients.operate(last, f"last.{number}.{attempt}.".encode())
-                if self.history.answers[-1].outcome == "ok":
+                if self.history.operations[-1].outcome == "ok":
                     break
                 if cluster.time.now > until:
-                    raise NotHealed(f"no write at level all through {name} in {HEAL_S_MAX:.0f} s")
-        while not cluster.converged(voters) or self._leases():
+                    raise NotRecovered(f"no write at level all through {name} in {HEAL_S_MAX:.0f} s")
+        while not cluster.converged(voters) or self._unexpired():
             if cluster.time.now > until:
-                raise NotHealed(f"the nodes do not agree: {cluster.digests()}, or these do not end: {self._leases()}")
+                raise NotRecovered(
+                    f"the nodes do not agree: {cluster.digests()}, or these do not end: {self._unexpired()}"
+                )
             await asyncio.sleep(0.05)
-        await self.clients.ask_for_receipts(voters)
+        await self.clients.query_receipts(voters)
         await self.clients.events.drain(voters)
-        if not self.faults.forgotten:  # a restored data directory may have lost the preparatory write
+        if not self.faults.rollbacks:  # a restored data directory may have lost the preparatory write
             await self.faults.clocks.check(voters[0], until)
         while not cluster.converged(voters):
             await asyncio.sleep(0.05)
@@ -290,7 +294,7 @@ def run(schedule: Schedule, mutant: str | None = None, trace: Callable[[str], No
     Disables logging permanently in this process.
     """
     silence_logs()
-    with {**MUTANTS, **OCCASIONS}[mutant]() if mutant else nullcontext():
+    with {**MUTANTS, **TRIGGERS}[mutant]() if mutant else nullcontext():
         return Run(schedule, trace).execute()
 
 
@@ -321,7 +325,7 @@ def simulate(
 
 
 @contextmanager
-def collected_by_hand() -> Iterator[None]:
+def deferred_gc() -> Iterator[None]:
     """Disable garbage collection during the block, and collect once at its end.
 
     A run leaves many reference cycles, and one collection is far cheaper than many. Older objects stay frozen until
@@ -339,24 +343,24 @@ def collected_by_hand() -> Iterator[None]:
             gc.enable()
 
 
-def _collected(seed: int, members: bool, mutant: str | None) -> Result:
-    with collected_by_hand():
+def _simulate_with_deferred_gc(seed: int, members: bool, mutant: str | None) -> Result:
+    with deferred_gc():
         return simulate(seed, members=members, mutant=mutant)
 
 
 def end_with_parent() -> None:
     """Make this worker exit when its parent does, so that a killed parent leaves no orphans."""
 
-    def wait_for_its_end() -> None:
+    def exit_after_parent() -> None:
         parent = multiprocessing.parent_process()
         if parent is not None:
             parent.join()
             os._exit(1)
 
-    threading.Thread(target=wait_for_its_end, daemon=True).start()
+    threading.Thread(target=exit_after_parent, daemon=True).start()
 
 
-def _begin_worker() -> None:
+def _init_worker() -> None:
     """Set up a worker. It ignores Ctrl-C, which a terminal sends to all processes, because its parent stops it."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     end_with_parent()
@@ -368,24 +372,24 @@ def campaign(
     jobs: int = 1,
     members: bool = False,
     mutant: str | None = None,
-    one: Callable[[int], Result] | None = None,
+    run_seed: Callable[[int], Result] | None = None,
 ) -> Generator[Result, None, None]:
     """Yield the result of each seed as it completes, in any order if `jobs` > 1.
 
-    `one` runs a seed; the default is `simulate`.
+    `run_seed` runs a seed; the default is `simulate`.
     """
-    one = one or partial(_collected, members=members, mutant=mutant)
+    run_seed = run_seed or partial(_simulate_with_deferred_gc, members=members, mutant=mutant)
     if jobs == 1:
-        yield from map(one, seeds)
+        yield from map(run_seed, seeds)
         return
     rest = iter(seeds)
     context = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(jobs, mp_context=context, initializer=_begin_worker) as pool:
-        under_way: set[Future[Result]] = {pool.submit(one, seed) for seed in islice(rest, 2 * jobs)}
+    with ProcessPoolExecutor(jobs, mp_context=context, initializer=_init_worker) as pool:
+        pending: set[Future[Result]] = {pool.submit(run_seed, seed) for seed in islice(rest, 2 * jobs)}
         try:
-            while under_way:
-                done, under_way = wait(under_way, return_when=FIRST_COMPLETED)
-                under_way |= {pool.submit(one, seed) for seed in islice(rest, len(done))}
+            while pending:
+                done, pending = wait(pending, return_when=FIRST_COMPLETED)
+                pending |= {pool.submit(run_seed, seed) for seed in islice(rest, len(done))}
                 for future in done:
                     yield future.result()
         finally:
@@ -415,11 +419,11 @@ class Totals:
             "seeds": self.seeds,
             "failed": sorted(result.seed for result in self.failures),
             "simulated_hours": round(self.simulated_s / 3600, 3),
-            **{name: self.counts[name] for name in _SHOWN},
+            **{name: self.counts[name] for name in _REPORTED_COUNTS},
         }
 
 
-_SHOWN: Final = (
+_REPORTED_COUNTS: Final = (
     "acknowledged", "reads", "events", "expired", "unknown", "entries", "elections", "faults", "crashes", "delivered",
     "lost",
 )  # fmt: skip

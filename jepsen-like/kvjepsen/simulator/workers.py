@@ -14,9 +14,9 @@ from functools import partial
 from typing import Any, Final
 
 from kvjepsen.mutants.workers import WORKER_MUTANTS
-from kvjepsen.simulator.checks import Broken
+from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import make_schedule
-from kvjepsen.simulator.run import HEAL_S_MAX, Result, Run, collected_by_hand
+from kvjepsen.simulator.run import HEAL_S_MAX, Result, Run, deferred_gc
 from kvstore import limits
 from kvstore.auth import Caller
 from kvstore.errors import CannotConnect, ConnectionLost, Forbidden, KvError
@@ -81,27 +81,29 @@ class WorkersRun(Run):
         self._watched: list[_Change] = []
         self._faults_end_s = _FAULTS_S
         for _ in range(rng.randint(4, 14)):
-            held_s = limits.WORKER_SILENCE_S_MAX + 1 if rng.random() < 0.05 else rng.uniform(0.02, 1.2)
-            cluster.loop.call_later(rng.uniform(0.5, _FAULTS_S), self._strike, rng.choice(_FAULTS), held_s)
+            duration_s = limits.WORKER_SILENCE_S_MAX + 1 if rng.random() < 0.05 else rng.uniform(0.02, 1.2)
+            cluster.loop.call_later(rng.uniform(0.5, _FAULTS_S), self._inject, rng.choice(_FAULTS), duration_s)
         watching = cluster.loop.create_task(self._watch())
         watching.add_done_callback(lambda task: task.result())
         super()._execute()
         cluster.run(self._check_watch(), timeout_s=HEAL_S_MAX)
         cluster.run(self._check_permissions(), timeout_s=2 * HEAL_S_MAX)
 
-    def _strike(self, fault: Callable[[SimClusterWithWorkers, SimWorker], Callable[[], None]], held_s: float) -> None:
+    def _inject(
+        self, fault: Callable[[SimClusterWithWorkers, SimWorker], Callable[[], None]], duration_s: float
+    ) -> None:
         cluster = self.cluster
         if cluster.workers:
             name = self._rng.choice(sorted(cluster.workers))
-            cluster.note(f"-- {fault.__name__.lstrip('_')} at the worker of {name}, for {held_s:.3f} s")
+            cluster.note(f"-- {fault.__name__.lstrip('_')} at the worker of {name}, for {duration_s:.3f} s")
             self.faults.total += 1
-            self._faults_end_s = max(self._faults_end_s, cluster.time.now + held_s)
-            cluster.loop.call_later(held_s, fault(cluster, cluster.workers[name]))
+            self._faults_end_s = max(self._faults_end_s, cluster.time.now + duration_s)
+            cluster.loop.call_later(duration_s, fault(cluster, cluster.workers[name]))
 
-    async def _agree(self) -> None:
+    async def _converge(self) -> None:
         while (left_s := self._faults_end_s + _REPLACED_S - self.cluster.time.now) > 0:
             await asyncio.sleep(left_s + 0.001)
-        await super()._agree()
+        await super()._converge()
 
     # -- watches
 
@@ -112,7 +114,7 @@ class WorkersRun(Run):
             start = self._watched[-1][0] + 1 if self._watched else 1
             name = self._rng.choice(sorted(self.cluster.processes) or self.schedule.nodes)
             with suppress(KvError, CannotConnect, ConnectionLost, TimeoutError):
-                await asyncio.wait_for(self.cluster.request(name, partial(_follow, start, received)), 1.0)
+                await asyncio.wait_for(self.cluster.request(name, partial(_collect_changes, start, received)), 1.0)
             self._watched += received
             await asyncio.sleep(0.01)
 
@@ -122,13 +124,13 @@ class WorkersRun(Run):
         while len(self._watched) < len(changes) and self._watched == changes[: len(self._watched)]:
             await asyncio.sleep(0.1)
         if self._watched[: len(changes)] != changes:
-            wrong = next(pair for pair in zip(self._watched, changes, strict=False) if pair[0] != pair[1])
-            raise Broken(f"a watch delivered {wrong[0]} in place of {wrong[1]}")
+            mismatch = next(pair for pair in zip(self._watched, changes, strict=False) if pair[0] != pair[1])
+            raise Violation(f"a watch delivered {mismatch[0]} in place of {mismatch[1]}")
 
     def _leader(self) -> SimNode:
         node = self.cluster.node(self.cluster.leader() or "")
         if node is None:
-            raise Broken("the cluster has lost its leader without a fault")
+            raise Violation("the cluster has lost its leader without a fault")
         return node
 
     # -- permissions
@@ -150,15 +152,15 @@ class WorkersRun(Run):
             await cluster.call(name, partial(_change_auth, (auth.USER_GRANT, _USER, "all")))
             await asyncio.sleep(0.05)
             await cluster.call_worker(worker, partial(_as_user, store, request))
-            mend = _stall_feed(cluster, worker)
+            heal = _stall_feed(cluster, worker)
             await cluster.call(name, partial(_change_auth, (auth.USER_REVOKE, _USER, "all")))
-            cluster.loop.call_later(self._rng.uniform(0.0, 0.1), mend)
+            cluster.loop.call_later(self._rng.uniform(0.0, 0.1), heal)
             with suppress(Forbidden):
                 await cluster.call_worker(worker, partial(_as_user, store, request))
-                raise Broken(f"the worker of {name} served {what} under a role that had been revoked")
+                raise Violation(f"the worker of {name} served {what} under a role that had been revoked")
 
 
-async def _follow(start: int, received: list[_Change], node: NodeStore) -> None:
+async def _collect_changes(start: int, received: list[_Change], node: NodeStore) -> None:
     until = asyncio.get_running_loop().time() + 0.5
     with closing(await node.watch(b"", prefix=True, start=start, timeout_s=0.5)) as watch:
         while isinstance(changes := await watch.changes(until), list) and changes:
@@ -197,7 +199,7 @@ _REQUESTS: Final[dict[str, Callable[[Store], Awaitable[object]]]] = {
 def simulate_workers(seed: int, mutant: str | None = None, trace: Callable[[str], None] | None = None) -> Result:
     """The run of one seed. No data directory goes back to a copy: a watch might then see changes that are lost."""
     silence_logs()
-    with collected_by_hand(), MUTANTS[mutant]() if mutant else nullcontext():
+    with deferred_gc(), MUTANTS[mutant]() if mutant else nullcontext():
         run = WorkersRun(make_schedule(seed, members=True, copies=False, expiry=False), trace)
         result = run.execute()
     result.counts["worker_requests"] = run.cluster.worker_requests_total

@@ -1,22 +1,32 @@
 """Workloads: the operations that clients run during faults.
 
-One per file, all listed in `WORKLOADS`. To add one, write a class with `work`, which runs and records one operation,
-and `checks`, which checks the history. Then list it in `kinds.py`.
+One per file, all listed in `WORKLOADS`. To add one, write a class with `run_operation`, which runs and records one
+operation, and `checks`, which checks the history. Then list it in `kinds.py`.
 """
 
 from collections.abc import Iterable, Sequence
 
 from kvjepsen.workloads.kinds import WORKLOADS
-from kvjepsen.workloads.workload import DOORS, ETCD, HTTP, REDIS, Arena, Workload
+from kvjepsen.workloads.workload import ETCD, HTTP, PROTOCOLS, REDIS, Workload, WorkloadContext
 
-__all__ = ["DOORS", "ETCD", "HTTP", "REDIS", "WORKLOADS", "Arena", "Workload", "speaking", "usable"]
+__all__ = [
+    "ETCD",
+    "HTTP",
+    "PROTOCOLS",
+    "REDIS",
+    "WORKLOADS",
+    "Workload",
+    "WorkloadContext",
+    "supporting",
+    "usable_workloads",
+]
 
 
-def speaking(names: Iterable[str], doors: Sequence[str]) -> tuple[str, ...]:
-    """Return the workloads among `names` that support at least one of the protocols in `doors`."""
-    return tuple(name for name in names if set(WORKLOADS[name].speaks) & set(doors))
+def supporting(names: Iterable[str], protocols: Sequence[str]) -> tuple[str, ...]:
+    """Return the workloads among `names` that support at least one of the protocols in `protocols`."""
+    return tuple(name for name in names if set(WORKLOADS[name].supported_protocols) & set(protocols))
 
 
-def usable(protocols: Sequence[str], *, sealed: bool) -> tuple[str, ...]:
+def usable_workloads(protocols: Sequence[str], *, sealed: bool) -> tuple[str, ...]:
     """All workloads that can run with these protocols, on a cluster with or without auth."""
-    return tuple(name for name in speaking(WORKLOADS, protocols) if sealed or not WORKLOADS[name].needs_auth)
+    return tuple(name for name in supporting(WORKLOADS, protocols) if sealed or not WORKLOADS[name].needs_auth)

@@ -6,11 +6,20 @@ from typing import Final
 
 from kvjepsen.checking import appends
 from kvjepsen.records import History
-from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Arena, Check, Slots, Worker, Workload, check_of
+from kvjepsen.workloads.workload import (
+    READ_S_MAX,
+    WRITE_S_MAX,
+    Check,
+    KeyPool,
+    Worker,
+    Workload,
+    WorkloadContext,
+    make_check,
+)
 from kvstore.client import WriteResult
 from kvstore.errors import KvError, PreconditionFailed
 
-_SLOTS: Final = 3
+_ACTIVE_KEYS: Final = 3
 _OPS_PER_LIST: Final = 120
 _ATTEMPTS: Final = 5
 
@@ -22,19 +31,21 @@ class Append(Workload):
     title = "append to lists by compare and set, and read them"
     workers = 5
 
-    def __init__(self, arena: Arena, rate_hz: float) -> None:
-        super().__init__(arena, rate_hz)
-        self._slots = Slots(self.name, _SLOTS, _OPS_PER_LIST)
+    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
+        super().__init__(context, rate_hz)
+        self._key_pool = KeyPool(self.name, _ACTIVE_KEYS, _OPS_PER_LIST)
         self._elements = 0
 
     def keys(self) -> Iterable[str]:
-        return self._slots.keys
+        return self._key_pool.keys
 
-    async def work(self, worker: Worker) -> None:
-        key = self._slots.take(worker.rng)
+    async def run_operation(self, worker: Worker) -> None:
+        key = self._key_pool.pick(worker.rng)
         raw = key.encode()
         if worker.rng.random() < 0.4:
-            await worker.read(key, lambda: worker.client.get(raw, timeout_s=READ_S_MAX), self.show, level="quorum")
+            await worker.read(
+                key, lambda: worker.client.get(raw, timeout_s=READ_S_MAX), self.history_value, level="quorum"
+            )
             return
         self._elements += 1
         element = self._elements
@@ -43,7 +54,7 @@ class Append(Workload):
     @staticmethod
     def checks(history: History) -> list[Check]:
         promise = "what was appended is there once, in one order for everybody, and stays"
-        return [check_of("append", promise, appends.check(history), history)]
+        return [make_check("append", promise, appends.check(history), history)]
 
 
 async def _append(worker: Worker, key: bytes, element: int) -> WriteResult:

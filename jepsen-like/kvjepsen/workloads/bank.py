@@ -11,12 +11,12 @@ from typing import Any, Final
 
 from kvjepsen.checking import bank
 from kvjepsen.records import History
-from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Arena, Check, Worker, Workload, check_of
+from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Check, Worker, Workload, WorkloadContext, make_check
 from kvstore.client import LevelName, RangePage
 from kvstore.client.txn import Put, TxnResult, exists, mod_revision
 from kvstore.errors import KvError, LocalError
 
-_BANK: Final = "bank/accounts"
+_HISTORY_KEY: Final = "bank/accounts"
 _PREFIX: Final = b"bank/accounts/"
 _ACCOUNTS: Final = {str(number): 100 for number in range(8)}
 _AMOUNT_MAX: Final = 30
@@ -32,19 +32,19 @@ class Bank(Workload):
     name = "bank"
     title = "transfers between accounts in transactions; every read shows the same total"
 
-    def __init__(self, arena: Arena, rate_hz: float) -> None:
-        super().__init__(arena, rate_hz)
+    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
+        super().__init__(context, rate_hz)
         self._created = False
         # Revisions at which the accounts are known to exist.
         self._revisions: deque[int] = deque(maxlen=_REVISIONS_KEPT)
 
     def keys(self) -> Iterable[str]:
-        return [_BANK]
+        return [_HISTORY_KEY]
 
-    async def work(self, worker: Worker) -> None:
+    async def run_operation(self, worker: Worker) -> None:
         if not self._created:
             self._created = True
-            await worker.transact("create", _BANK, _ACCOUNTS, lambda: _create(worker))
+            await worker.transact("create", _HISTORY_KEY, _ACCOUNTS, lambda: _create(worker))
         elif (chance := worker.rng.random()) < 0.6:
             await self._transfer(worker)
         elif chance < 0.7:
@@ -52,7 +52,7 @@ class Bank(Workload):
         elif chance < 0.8:
             await self._read_accounts(worker, "whole", "one")
         elif chance < 0.9:
-            await worker.query(_BANK, lambda: self._in_pages(worker), dict, level="quorum", value="pages")
+            await worker.query(_HISTORY_KEY, lambda: self._read_in_pages(worker), dict, level="quorum", value="pages")
         elif self._revisions:
             revision = worker.rng.choice(self._revisions)
             await self._read_accounts(worker, "past", worker.rng.choice(("quorum", "one")), revision)
@@ -75,23 +75,23 @@ class Bank(Workload):
         then = [Put(keys[0], b"%d" % left), Put(keys[1], b"%d" % (json.loads(target.value) + amount))]
         done = await worker.transact(
             "transfer",
-            _BANK,
+            _HISTORY_KEY,
             {"from": start, "to": end, "amount": amount},
             lambda: worker.client.txn(compare, then, timeout_s=WRITE_S_MAX),
         )
         if done is not None and done.succeeded:
             self._revisions.append(done.revision)
 
-    async def _read_accounts(self, worker: Worker, how: str, level: LevelName, revision: int | None = None) -> None:
+    async def _read_accounts(self, worker: Worker, kind: str, level: LevelName, revision: int | None = None) -> None:
         await worker.query(
-            _BANK,
+            _HISTORY_KEY,
             lambda: worker.client.range(prefix=_PREFIX, revision=revision, level=level, timeout_s=READ_S_MAX),
             _balances,
             level=level,
-            value=how,
+            value=kind,
         )
 
-    async def _in_pages(self, worker: Worker) -> Balances:
+    async def _read_in_pages(self, worker: Worker) -> Balances:
         balances: Balances = {}
         cursor: str | None = None
         while True:
@@ -101,15 +101,15 @@ class Bank(Workload):
             if cursor is None:
                 return balances
 
-    async def final_read(self, worker: Worker, key: str, level: LevelName, floor: int | None) -> None:
-        if floor is not None:
-            await worker.client.get(_PREFIX + b"0", level=level, min_revision=floor)
+    async def final_read(self, worker: Worker, key: str, level: LevelName, min_revision: int | None) -> None:
+        if min_revision is not None:
+            await worker.client.get(_PREFIX + b"0", level=level, min_revision=min_revision)
         await self._read_accounts(worker, "whole", level)
 
     @staticmethod
     def checks(history: History) -> list[Check]:
         promise = "every read shows the same total, and in the end each account has what its transfers make"
-        return [check_of("bank", promise, bank.check(history), history)]
+        return [make_check("bank", promise, bank.check(history), history)]
 
 
 async def _create(worker: Worker) -> TxnResult:

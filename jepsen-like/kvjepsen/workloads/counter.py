@@ -16,17 +16,17 @@ from kvjepsen.workloads.workload import (
     READ_S_MAX,
     REDIS,
     WRITE_S_MAX,
-    Arena,
     Check,
-    Slots,
+    KeyPool,
     Worker,
     Workload,
-    check_of,
+    WorkloadContext,
+    make_check,
 )
 from kvstore.client import LevelName
 from kvstore.model.results import Record
 
-_SLOTS: Final = 2
+_ACTIVE_KEYS: Final = 2
 _OPS_PER_COUNTER: Final = 1_000
 _AMOUNT_MAX: Final = 3
 
@@ -37,52 +37,54 @@ class Counters(Workload):
     name = "counter"
     title = "increments that are sent again after every failure count once; by Redis INCR, which is not sent again"
     workers = 6
-    speaks = (HTTP, REDIS)
+    supported_protocols = (HTTP, REDIS)
 
-    def __init__(self, arena: Arena, rate_hz: float) -> None:
-        super().__init__(arena, rate_hz)
+    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
+        super().__init__(context, rate_hz)
         prefixes = {HTTP: self.name, REDIS: f"{self.name}/{REDIS}"}
-        self._slots = {protocol: Slots(prefixes[protocol], _SLOTS, _OPS_PER_COUNTER) for protocol in self.doors}
+        self._key_pool = {
+            protocol: KeyPool(prefixes[protocol], _ACTIVE_KEYS, _OPS_PER_COUNTER) for protocol in self.protocols
+        }
 
     def keys(self) -> Iterable[str]:
-        return [key for slots in self._slots.values() for key in slots.keys]
+        return [key for slots in self._key_pool.values() for key in slots.keys]
 
-    def keys_by_redis(self) -> Iterable[str]:
-        return self._slots[REDIS].keys
+    def redis_keys(self) -> Iterable[str]:
+        return self._key_pool[REDIS].keys
 
-    async def work(self, worker: Worker) -> None:
+    async def run_operation(self, worker: Worker) -> None:
         rng, reads = worker.rng, worker.rng.random() < 0.25
         if worker.redis is not None:
-            key = self._slots[REDIS].take(rng)
+            key = self._key_pool[REDIS].pick(rng)
             if reads:
-                await redis.count(worker, key, "quorum")
+                await redis.read_counter(worker, key, "quorum")
             else:
                 await redis.increment(worker, key, rng.choice((1, 1, rng.randint(2, _AMOUNT_MAX))))
             return
-        key = self._slots[HTTP].take(rng)
+        key = self._key_pool[HTTP].pick(rng)
         raw = key.encode()
         if reads:
             await worker.query(key, lambda: worker.client.get(raw, timeout_s=READ_S_MAX), _version, level="quorum")
             return
         await worker.write("increment", key, 1, lambda: worker.client.put(raw, b"1", timeout_s=WRITE_S_MAX))
 
-    async def final_read(self, worker: Worker, key: str, level: LevelName, floor: int | None) -> None:
+    async def final_read(self, worker: Worker, key: str, level: LevelName, min_revision: int | None) -> None:
         raw = key.encode()
         await worker.query(
             key,
-            lambda: worker.client.get(raw, level=level, min_revision=floor),
+            lambda: worker.client.get(raw, level=level, min_revision=min_revision),
             _value if key.startswith(f"{self.name}/{REDIS}/") else _version,
             level=level,
-            revision=floor,
+            revision=min_revision,
         )
 
-    async def final_read_by_redis(self, worker: Worker, key: str, level: LevelName) -> None:
-        await redis.count(worker, key, level, FINAL_S_MAX)
+    async def final_read_over_redis(self, worker: Worker, key: str, level: LevelName) -> None:
+        await redis.read_counter(worker, key, level, FINAL_S_MAX)
 
     @staticmethod
     def checks(history: History) -> list[Check]:
         promise = "every increment that was acknowledged counts once, however often it was sent"
-        return [check_of("counter", promise, counter.check(history), history)]
+        return [make_check("counter", promise, counter.check(history), history)]
 
 
 def _version(record: Record | None) -> Any:

@@ -8,13 +8,22 @@ from typing import Any, Final
 from kvjepsen.checking import leases
 from kvjepsen.records import History
 from kvjepsen.workloads.redis import RedisRegister
-from kvjepsen.workloads.workload import READ_S_MAX, REDIS, WRITE_S_MAX, Arena, Check, Worker, Workload, check_of
+from kvjepsen.workloads.workload import (
+    READ_S_MAX,
+    REDIS,
+    WRITE_S_MAX,
+    Check,
+    Worker,
+    Workload,
+    WorkloadContext,
+    make_check,
+)
 from kvstore.client import LevelName
 
 _PREFIX: Final = b"deadline/"
 _TTLS_MS: Final = (200, 1_000, 3_000, 6_000)
 _WRITES_SHARE: Final = 0.2
-_GONE_S_MAX: Final = 60.0
+_EXPIRY_WAIT_S_MAX: Final = 60.0
 _POLL_S: Final = 0.2
 
 
@@ -23,24 +32,24 @@ class ExpiringKeys(Workload):
 
     name = "deadline"
     title = "keys live for their time to live, and no longer"
-    speaks = (REDIS,)
+    supported_protocols = (REDIS,)
 
-    def __init__(self, arena: Arena, rate_hz: float) -> None:
-        super().__init__(arena, rate_hz)
+    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
+        super().__init__(context, rate_hz)
         self._keys: list[str] = []
-        self._living: list[str] = []
+        self._unexpired: list[str] = []
 
     def keys(self) -> Iterable[str]:
         return self._keys
 
-    async def work(self, worker: Worker) -> None:
-        if not self._living or worker.rng.random() < _WRITES_SHARE:
+    async def run_operation(self, worker: Worker) -> None:
+        if not self._unexpired or worker.rng.random() < _WRITES_SHARE:
             await self._set(worker)
             return
-        key = worker.rng.choice(self._living)
+        key = worker.rng.choice(self._unexpired)
         seen = await RedisRegister(worker).read(key, "quorum", READ_S_MAX)
-        if seen is not None and seen.value is None and key in self._living:
-            self._living.remove(key)
+        if seen is not None and seen.value is None and key in self._unexpired:
+            self._unexpired.remove(key)
 
     async def _set(self, worker: Worker) -> None:
         key, ttl_ms = f"{_PREFIX.decode()}{len(self._keys)}", worker.rng.choice(_TTLS_MS)
@@ -53,21 +62,23 @@ class ExpiringKeys(Workload):
             if isinstance(reply, Exception):
                 raise reply
 
-        await worker.change("attach", key, time.monotonic_ns() + ttl_ms * 10**6, send)
-        if worker.served:
-            self._living.append(key)
+        await worker.mutate("attach", key, time.monotonic_ns() + ttl_ms * 10**6, send)
+        if worker.succeeded:
+            self._unexpired.append(key)
 
     async def settle(self) -> None:
         """Wait until all keys have expired, or have had more than enough time for it."""
-        until = time.monotonic() + _GONE_S_MAX
-        async with self.arena.access.client(list(self.arena.nodes.values()), timeout_s=_GONE_S_MAX) as client:
+        until = time.monotonic() + _EXPIRY_WAIT_S_MAX
+        async with self.context.access.client(
+            list(self.context.nodes.values()), timeout_s=_EXPIRY_WAIT_S_MAX
+        ) as client:
             while (await client.range(prefix=_PREFIX)).count and time.monotonic() < until:
                 await asyncio.sleep(_POLL_S)
 
-    async def final_read_by_redis(self, worker: Worker, key: str, level: LevelName) -> None:
+    async def final_read_over_redis(self, worker: Worker, key: str, level: LevelName) -> None:
         await RedisRegister(worker).read(key, level, READ_S_MAX)
 
     @staticmethod
     def checks(history: History) -> list[Check]:
         promise = "a key lives for its time to live, and is gone once the cluster has served writes for 2 s more"
-        return [check_of("deadline", promise, leases.check_deadlines(history), history)]
+        return [make_check("deadline", promise, leases.check_deadlines(history), history)]

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Seen, Worker
+from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, ReadResult, Worker
 from kvstore.client import LevelName, WriteResult
 from kvstore.client.txn import TxnResult
 from kvstore.errors import Compacted, KvError, LocalError, NotFound, PreconditionFailed
@@ -31,7 +31,7 @@ from kvstore.model.results import Change, Record
 if TYPE_CHECKING:
     from kvstore.etcd.client import EtcdClient
 
-_PUT_OVER_SHARE: Final = 0.3
+_PREV_KV_PROBABILITY: Final = 0.3
 
 
 class EtcdRegister:
@@ -40,27 +40,27 @@ class EtcdRegister:
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
 
-    async def read(self, key: str, level: LevelName, timeout_s: float) -> Seen | None:
+    async def read(self, key: str, level: LevelName, timeout_s: float) -> ReadResult | None:
         """Read the key. Level `one` maps to etcd's serializable read."""
         worker = self._worker
         record = await worker.read(
             key,
-            lambda: record_of(worker, key, timeout_s, serializable=level == "one"),
+            lambda: read_record(worker, key, timeout_s, serializable=level == "one"),
             lambda record: json.loads(record.value),
             level="one" if level == "one" else "quorum",
         )
-        if not worker.served:
+        if not worker.succeeded:
             return None
-        return Seen(None, 0) if record is None else Seen(json.loads(record.value), record.mod_revision)
+        return ReadResult(None, 0) if record is None else ReadResult(json.loads(record.value), record.mod_revision)
 
     async def write(self, key: str, value: int, level: LevelName) -> None:
-        put = PutRequest(key=key.encode(), value=_encoded(value))
+        put = PutRequest(key=key.encode(), value=_encode(value))
         # A put that returns the previous value takes a different code path in the server.
-        put.prev_kv = self._worker.rng.random() < _PUT_OVER_SHARE
+        put.prev_kv = self._worker.rng.random() < _PREV_KV_PROBABILITY
 
         async def send() -> WriteResult:
             response = await _call(self._worker, "Put", put)
-            return _written(response.header.revision, response.prev_kv.version + 1 if put.prev_kv else None)
+            return _write_result(response.header.revision, response.prev_kv.version + 1 if put.prev_kv else None)
 
         await self._worker.write("write", key, value, send, level="quorum")
 
@@ -69,26 +69,26 @@ class EtcdRegister:
             response = await _call(self._worker, "DeleteRange", DeleteRangeRequest(key=key.encode()))
             if not response.deleted:
                 raise NotFound("there was nothing to delete")
-            return _written(response.header.revision)
+            return _write_result(response.header.revision)
 
         await self._worker.write("delete", key, None, send, level="quorum")
 
-    async def cas(self, key: str, seen: Seen, new: int, level: LevelName) -> None:
+    async def cas(self, key: str, seen: ReadResult, new: int, level: LevelName) -> None:
         """Write `new` if the key's revision is still that of `seen`, or if the key is still absent."""
         revision = seen.revision or 0
         same = Compare(key=key.encode(), target=Compare.MOD, mod_revision=revision and revision + 1)
-        put = RequestOp(request_put=PutRequest(key=key.encode(), value=_encoded(new)))
+        put = RequestOp(request_put=PutRequest(key=key.encode(), value=_encode(new)))
 
         async def send() -> WriteResult:
             response = await _call(self._worker, "Txn", TxnRequest(compare=[same], success=[put]))
             if not response.succeeded:
                 raise PreconditionFailed("it has changed")
-            return _written(response.header.revision)
+            return _write_result(response.header.revision)
 
         await self._worker.write("cas", key, [seen.value, new], send, level="quorum", revision=revision)
 
 
-async def record_of(worker: Worker, key: str, timeout_s: float = READ_S_MAX, *, serializable: bool = False) -> Any:
+async def read_record(worker: Worker, key: str, timeout_s: float = READ_S_MAX, *, serializable: bool = False) -> Any:
     """Return the key's record, or None if it is absent. Raises KvError, LocalError."""
     request = RangeRequest(key=key.encode(), serializable=serializable)
     response = await _client(worker).call("Range", request, timeout_s=timeout_s, read=True)
@@ -128,7 +128,7 @@ class EtcdLock:
         return TxnResult(response.succeeded, response.header.revision - 1, [])
 
 
-async def changes(client: "EtcdClient", prefix: bytes, start: int) -> AsyncIterator[list[Change]]:
+async def watch_changes(client: "EtcdClient", prefix: bytes, start: int) -> AsyncIterator[list[Change]]:
     """Yield the changes under `prefix` from revision `start`, in whole revisions.
 
     Raises Compacted, KvError, LocalError.
@@ -158,10 +158,10 @@ def _client(worker: Worker) -> "EtcdClient":
     return worker.etcd
 
 
-def _encoded(value: int) -> bytes:
+def _encode(value: int) -> bytes:
     return json.dumps(value).encode()
 
 
-def _written(revision: int, version: int | None = None) -> WriteResult:
+def _write_result(revision: int, version: int | None = None) -> WriteResult:
     """Build a WriteResult, converting etcd's revision to the store's numbering."""
     return WriteResult(b"", revision - 1, version, Level.QUORUM, 0, 0, "committed", None)

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from kvjepsen.checking import jobs
 from kvjepsen.records import FINAL, History
-from kvjepsen.workloads.workload import REDIS, Arena, Check, Worker, Workload, check_of
+from kvjepsen.workloads.workload import REDIS, Check, Worker, Workload, WorkloadContext, make_check
 from kvstore import limits
 
 _QUEUE: Final = "jobs/queue"
@@ -23,10 +23,10 @@ class Jobs(Workload):
 
     name = "jobs"
     title = "push jobs to a list, and take them with blocking pops"
-    speaks = (REDIS,)
+    supported_protocols = (REDIS,)
 
-    def __init__(self, arena: Arena, rate_hz: float) -> None:
-        super().__init__(arena, rate_hz)
+    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
+        super().__init__(context, rate_hz)
         self._last = 0
         self._acknowledged: set[int] = set()
         self._taken: set[int] = set()
@@ -34,33 +34,36 @@ class Jobs(Workload):
     def keys(self) -> Iterable[str]:
         return ()
 
-    async def work(self, worker: Worker) -> None:
+    async def run_operation(self, worker: Worker) -> None:
         if worker.rng.random() < 0.55:
             await self._take(worker)
             return
         job = self._last = self._last + 1
-        await worker.change("enqueue", _QUEUE, job, lambda: _send(worker, "RPUSH", _QUEUE, job))
-        if worker.served:
+        await worker.mutate("enqueue", _QUEUE, job, lambda: _send(worker, "RPUSH", _QUEUE, job))
+        if worker.succeeded:
             self._acknowledged.add(job)
 
     async def _take(self, worker: Worker) -> bool:
         """Pop one job. Return whether the queue was empty."""
         popped: list[int | None] = []
 
-        def show(reply: Any) -> int | None:
+        def to_value(reply: Any) -> int | None:
             popped.append(None if reply is None else int(reply[1]))
             return popped[0]
 
-        await worker.change("take", _QUEUE, None, lambda: _send(worker, "BLPOP", _QUEUE, _BLOCK_S), show)
+        await worker.mutate("take", _QUEUE, None, lambda: _send(worker, "BLPOP", _QUEUE, _BLOCK_S), to_value)
         self._taken.update(job for job in popped if job is not None)
         return popped == [None]
 
-    async def final(self) -> None:
+    async def run_final_reads(self) -> None:
         """Drain the queue, and wait for jobs that are still handed out."""
-        arena, loop = self.arena, asyncio.get_running_loop()
-        node = next(iter(arena.nodes))
-        async with arena.access.client([arena.nodes[node]]) as client, arena.access.redis(arena.redis[node]) as redis:
-            worker = Worker(arena, FINAL, node, client, random.Random(0), redis)
+        context, loop = self.context, asyncio.get_running_loop()
+        node = next(iter(context.nodes))
+        async with (
+            context.access.client([context.nodes[node]]) as client,
+            context.access.redis(context.redis[node]) as redis,
+        ):
+            worker = Worker(context, FINAL, node, client, random.Random(0), redis)
             until, taken = loop.time() + _RETURN_S_MAX, len(self._taken)
             while loop.time() < until and not (await self._take(worker) and self._acknowledged <= self._taken):
                 if len(self._taken) > taken:
@@ -69,7 +72,7 @@ class Jobs(Workload):
     @staticmethod
     def checks(history: History) -> list[Check]:
         promise = "every acknowledged job is taken at least once, and again only after a fault"
-        return [check_of("jobs", promise, jobs.check(history), history)]
+        return [make_check("jobs", promise, jobs.check(history), history)]
 
 
 async def _send(worker: Worker, *words: object) -> Any:

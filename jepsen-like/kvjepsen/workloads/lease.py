@@ -8,20 +8,29 @@ from typing import Final
 
 from kvjepsen.checking import leases
 from kvjepsen.records import History
-from kvjepsen.workloads.workload import FINAL_S_MAX, READ_S_MAX, WRITE_S_MAX, Arena, Check, Worker, Workload, check_of
+from kvjepsen.workloads.workload import (
+    FINAL_S_MAX,
+    READ_S_MAX,
+    WRITE_S_MAX,
+    Check,
+    Worker,
+    Workload,
+    WorkloadContext,
+    make_check,
+)
 from kvstore.errors import KvError, LocalError
 
 _PREFIX: Final = b"lease/"
 _TTL_S: Final = (1.0, 3.0)
 _ABANDONED_SHARE: Final = 0.03
-_KEPT_SHARE: Final = 0.15
-_WATCHED_SHARE: Final = 0.2
-_GONE_S_MAX: Final = 60.0
-_ASK_AGAIN_S: Final = 0.2
+_KEEPALIVE_SHARE: Final = 0.15
+_ABANDONED_READ_SHARE: Final = 0.2
+_EXPIRY_WAIT_S_MAX: Final = 60.0
+_POLL_S: Final = 0.2
 
 
 @dataclass(frozen=True)
-class _Held:
+class _LeasedKey:
     """A key and its lease."""
 
     key: str
@@ -35,37 +44,39 @@ class LeasedKeys(Workload):
     name = "lease"
     title = "keys stay while their leases are kept alive, and go when they are abandoned"
 
-    def __init__(self, arena: Arena, rate_hz: float) -> None:
-        super().__init__(arena, rate_hz)
+    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
+        super().__init__(context, rate_hz)
         self._keys: list[str] = []
-        self._held: dict[Worker, _Held] = {}
+        self._leased: dict[Worker, _LeasedKey] = {}
         self._abandoned: list[str] = []
 
     def keys(self) -> Iterable[str]:
         return self._keys
 
-    async def work(self, worker: Worker) -> None:
-        held = self._held.get(worker)
+    async def run_operation(self, worker: Worker) -> None:
+        leased = self._leased.get(worker)
         chance = worker.rng.random()
-        if held is None:
-            await self._begin(worker)
+        if leased is None:
+            await self._create_leased_key(worker)
         elif chance < _ABANDONED_SHARE:
-            self._abandoned.append(self._held.pop(worker).key)
-        elif chance < _ABANDONED_SHARE + _KEPT_SHARE:
-            await self._keep(worker, held)
-        elif self._abandoned and chance > 1 - _WATCHED_SHARE:
+            self._abandoned.append(self._leased.pop(worker).key)
+        elif chance < _ABANDONED_SHARE + _KEEPALIVE_SHARE:
+            await self._keep_alive(worker, leased)
+        elif self._abandoned and chance > 1 - _ABANDONED_READ_SHARE:
             key = self._abandoned[0]
             if await self._is_gone(worker, key) and key in self._abandoned:
                 self._abandoned.remove(key)
         else:
-            await self._is_gone(worker, held.key)
+            await self._is_gone(worker, leased.key)
 
     async def _is_gone(self, worker: Worker, key: str) -> bool:
         raw = key.encode()
-        record = await worker.read(key, lambda: worker.client.get(raw, timeout_s=READ_S_MAX), self.show, level="quorum")
-        return worker.served and record is None
+        record = await worker.read(
+            key, lambda: worker.client.get(raw, timeout_s=READ_S_MAX), self.history_value, level="quorum"
+        )
+        return worker.succeeded and record is None
 
-    async def _begin(self, worker: Worker) -> None:
+    async def _create_leased_key(self, worker: Worker) -> None:
         ttl_s = worker.rng.choice(_TTL_S)
         granted_ns = time.monotonic_ns()
         try:
@@ -80,22 +91,22 @@ class LeasedKeys(Workload):
             "attach", key, until_ns, lambda: worker.client.put(raw, b"1", lease=lease, timeout_s=WRITE_S_MAX)
         )
         if attached is not None:
-            self._held[worker] = _Held(key, lease, ttl_s)
+            self._leased[worker] = _LeasedKey(key, lease, ttl_s)
 
-    async def _keep(self, worker: Worker, held: _Held) -> None:
-        until_ns = time.monotonic_ns() + int(held.ttl_s * 1e9)
-        kept = await worker.keep_alive(held.key, held.lease, until_ns, READ_S_MAX)
+    async def _keep_alive(self, worker: Worker, leased: _LeasedKey) -> None:
+        until_ns = time.monotonic_ns() + int(leased.ttl_s * 1e9)
+        kept = await worker.keep_alive(leased.key, leased.lease, until_ns, READ_S_MAX)
         if kept is False:
-            del self._held[worker]
+            del self._leased[worker]
 
     async def settle(self) -> None:
         """Wait until all abandoned leases have expired, or have had more than enough time to."""
-        until = time.monotonic() + _GONE_S_MAX
-        async with self.arena.access.client(list(self.arena.nodes.values()), timeout_s=FINAL_S_MAX) as client:
+        until = time.monotonic() + _EXPIRY_WAIT_S_MAX
+        async with self.context.access.client(list(self.context.nodes.values()), timeout_s=FINAL_S_MAX) as client:
             while (await client.range(prefix=_PREFIX)).count and time.monotonic() < until:
-                await asyncio.sleep(_ASK_AGAIN_S)
+                await asyncio.sleep(_POLL_S)
 
     @staticmethod
     def checks(history: History) -> list[Check]:
         promise = "a key stays while its lease is kept alive in time, and is gone soon after that ends"
-        return [check_of("lease", promise, leases.check(history), history)]
+        return [make_check("lease", promise, leases.check(history), history)]

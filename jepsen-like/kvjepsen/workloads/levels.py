@@ -11,18 +11,18 @@ from kvjepsen.records import History
 from kvjepsen.workloads.workload import (
     READ_S_MAX,
     WRITE_S_MAX,
-    Arena,
     Check,
-    Slots,
+    KeyPool,
     Worker,
     Workload,
-    check_of,
-    linearizable,
+    WorkloadContext,
+    check_linearizability,
+    make_check,
 )
 from kvstore.client import AsyncClient, LevelName
 
 _LEVELS: Final[tuple[LevelName, ...]] = ("one", "quorum", "all")
-_SLOTS: Final = 4
+_ACTIVE_KEYS: Final = 4
 _OPS_PER_KEY: Final = 150
 _STALENESS_MS: Final = (500, 2_000)
 
@@ -37,29 +37,29 @@ class Levels(Workload):
     name = "levels"
     title = "reads and writes at ONE, QUORUM and ALL"
     workers = 8
-    plain = True
+    single_key_operations = True
     writes_at_one = True
 
-    def __init__(self, arena: Arena, rate_hz: float) -> None:
-        super().__init__(arena, rate_hz)
-        self._slots = {level: Slots(f"{self.name}/{level}", _SLOTS, _OPS_PER_KEY) for level in _LEVELS}
+    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
+        super().__init__(context, rate_hz)
+        self._key_pool = {level: KeyPool(f"{self.name}/{level}", _ACTIVE_KEYS, _OPS_PER_KEY) for level in _LEVELS}
         self._values = 0
         self._readers: dict[str, AsyncClient] = {}
 
     async def run(self) -> None:
         async with AsyncExitStack() as stack:
-            for name, endpoint in self.arena.nodes.items():
-                reader = self.arena.access.client([endpoint], sessions=False)
+            for name, endpoint in self.context.nodes.items():
+                reader = self.context.access.client([endpoint], sessions=False)
                 self._readers[name] = await stack.enter_async_context(reader)
             await super().run()
 
     def keys(self) -> Iterable[str]:
-        return [key for slots in self._slots.values() for key in slots.keys]
+        return [key for slots in self._key_pool.values() for key in slots.keys]
 
-    async def work(self, worker: Worker) -> None:
+    async def run_operation(self, worker: Worker) -> None:
         rng, client = worker.rng, worker.client
         write_level = rng.choice(_LEVELS)
-        key = self._slots[write_level].take(rng)
+        key = self._key_pool[write_level].pick(rng)
         raw = key.encode()
         if rng.random() < 0.45:
             self._values += 1
@@ -71,7 +71,7 @@ class Levels(Workload):
                 lambda: client.put(raw, data, level=write_level, timeout_s=WRITE_S_MAX),
                 level=write_level,
             )
-            self.accepted(worker, result)
+            self.remember_receipt(worker, result)
             if result is not None and write_level != "quorum":
                 await self._read_on_other_nodes(worker, key, "one" if write_level == "all" else "all")
             return
@@ -80,20 +80,20 @@ class Levels(Workload):
         await worker.read(
             key,
             lambda: client.get(raw, level=level, max_staleness_ms=bound, timeout_s=READ_S_MAX),
-            self.show,
+            self.history_value,
             level=level,
             max_staleness_ms=bound,
         )
 
     async def _read_on_other_nodes(self, worker: Worker, key: str, level: LevelName) -> None:
         """Read the key on other nodes: on each of them at ONE, which is served locally, or on a random one at ALL."""
-        others = [name for name in self.arena.nodes if name != worker.node] or [worker.node]
+        others = [name for name in self.context.nodes if name != worker.node] or [worker.node]
         raw = key.encode()
 
         async def read_at(node: str) -> None:
-            reader = Worker(self.arena, f"{self.name}-at-{node}", node, self._readers[node], worker.rng)
+            reader = Worker(self.context, f"{self.name}-at-{node}", node, self._readers[node], worker.rng)
             await reader.read(
-                key, lambda: reader.client.get(raw, level=level, timeout_s=READ_S_MAX), self.show, level=level
+                key, lambda: reader.client.get(raw, level=level, timeout_s=READ_S_MAX), self.history_value, level=level
             )
 
         await asyncio.gather(*map(read_at, others if level == "one" else [worker.rng.choice(others)]))
@@ -101,7 +101,9 @@ class Levels(Workload):
     @staticmethod
     def checks(history: History) -> list[Check]:
         return [
-            linearizable(history),
-            check_of("levels", "what one level has written, the opposite level shows", levels.check(history), history),
-            check_of("staleness", "a read at ONE is no older than its bound", staleness.check(history), history),
+            check_linearizability(history),
+            make_check(
+                "levels", "what one level has written, the opposite level shows", levels.check(history), history
+            ),
+            make_check("staleness", "a read at ONE is no older than its bound", staleness.check(history), history),
         ]

@@ -6,7 +6,15 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvjepsen.records import History
-from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Arena, Check, Worker, Workload, linearizable
+from kvjepsen.workloads.workload import (
+    READ_S_MAX,
+    WRITE_S_MAX,
+    Check,
+    Worker,
+    Workload,
+    WorkloadContext,
+    check_linearizability,
+)
 
 _KEYS: Final = 60
 _SHARDS: Final = 12
@@ -18,27 +26,27 @@ class Mixed(Workload):
     name = "mixed"
     title = "imports, deletes and range reads"
     workers = 4
-    plain = True
+    single_key_operations = True
 
-    def __init__(self, arena: Arena, rate_hz: float) -> None:
-        super().__init__(arena, rate_hz / 4)  # each call of `work` runs several operations
+    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
+        super().__init__(context, rate_hz / 4)  # each call of `run_operation` runs several operations
         self._values = 0
         self._generation = 0
-        self._turns = 0
+        self._operations = 0
 
     def keys(self) -> Iterable[str]:
-        return [key for generation in range(self._generation + 1) for key in self._all(generation)]
+        return [key for generation in range(self._generation + 1) for key in self._generation_keys(generation)]
 
-    def _all(self, generation: int) -> list[str]:
+    def _generation_keys(self, generation: int) -> list[str]:
         return [key for shard in range(_SHARDS) for key in self._shard(generation, shard)]
 
     def _shard(self, generation: int, shard: int) -> list[str]:
         return [f"{self.name}/{generation}/{shard:02d}/{n}" for n in range(_KEYS // _SHARDS)]
 
-    async def work(self, worker: Worker) -> None:
+    async def run_operation(self, worker: Worker) -> None:
         rng = worker.rng
-        self._turns += 1
-        self._generation = self._turns // 600
+        self._operations += 1
+        self._generation = self._operations // 600
         generation, shard = self._generation, rng.randrange(_SHARDS)
         draw = rng.random()
         if draw < 0.35:
@@ -56,35 +64,35 @@ class Mixed(Workload):
         """Write all keys of a shard concurrently, each as a separate process in the history."""
         keys = self._shard(generation, shard)
 
-        async def one(key: str) -> None:
+        async def write_key(key: str) -> None:
             self._values += 1
             value, raw = self._values, key.encode()
             data = json.dumps(value).encode()
-            writer = Worker(self.arena, worker.name, worker.node, worker.client, worker.rng)
+            writer = Worker(self.context, worker.name, worker.node, worker.client, worker.rng)
             await writer.write(
                 "write", key, value, lambda: worker.client.put(raw, data, timeout_s=WRITE_S_MAX), level="quorum"
             )
 
-        await asyncio.gather(*(one(key) for key in keys))
+        await asyncio.gather(*(write_key(key) for key in keys))
 
     async def _range(self, worker: Worker, generation: int, shard: int) -> None:
         """Read a shard with one range request, and record it as a read of each key."""
         prefix = f"{self.name}/{generation}/{shard:02d}/".encode()
         readers = [
-            (Worker(self.arena, worker.name, worker.node, worker.client, worker.rng), key)
+            (Worker(self.context, worker.name, worker.node, worker.client, worker.rng), key)
             for key in self._shard(generation, shard)
         ]
         pending = asyncio.ensure_future(worker.client.range(prefix=prefix, timeout_s=READ_S_MAX))
 
-        async def one(reader: Worker, key: str) -> None:
+        async def read_key(reader: Worker, key: str) -> None:
             async def fetch() -> object:
                 page = await asyncio.shield(pending)
                 return dict(page.records).get(key.encode())
 
-            await reader.read(key, fetch, self.show, level="quorum")  # type: ignore[arg-type]
+            await reader.read(key, fetch, self.history_value, level="quorum")  # type: ignore[arg-type]
 
-        await asyncio.gather(*(one(reader, key) for reader, key in readers))
+        await asyncio.gather(*(read_key(reader, key) for reader, key in readers))
 
     @staticmethod
     def checks(history: History) -> list[Check]:
-        return [linearizable(history)]
+        return [check_linearizability(history)]

@@ -9,17 +9,17 @@ import json
 from collections.abc import Sequence
 from typing import Any, Final
 
-from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Seen, Worker
+from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, ReadResult, Worker
 from kvstore import limits
 from kvstore.client import LevelName
 from kvstore.errors import CannotConnect, KvError, LocalError, NotFound, PreconditionFailed
 from kvstore.redis.client import Answer, Command, RedisClient
 
 # Most requests time out before the server does; this share waits for the server's own timeout reply.
-_PATIENT_SHARE: Final = 0.2
-_PATIENT_S: Final = limits.REDIS_COMMAND_S_MAX + 1
+_LONG_TIMEOUT_SHARE: Final = 0.2
+_LONG_TIMEOUT_S: Final = limits.REDIS_COMMAND_S_MAX + 1
 
-_AROUND: Final[dict[str, tuple[tuple[Command, ...], tuple[Command, ...]]]] = {
+_LEVEL_COMMANDS: Final[dict[str, tuple[tuple[Command, ...], tuple[Command, ...]]]] = {
     "one": (((b"READONLY",),), ((b"READWRITE",),)),
     "quorum": ((), ()),
     "all": (((b"KV.LEVEL", b"all"),), ((b"KV.LEVEL", b"quorum"),)),
@@ -36,49 +36,54 @@ class RedisRegister:
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
 
-    async def read(self, key: str, level: LevelName, timeout_s: float) -> Seen | None:
+    async def read(self, key: str, level: LevelName, timeout_s: float) -> ReadResult | None:
         """Read the key. Return None if the read failed."""
         worker = self._worker
         value = await worker.query(
-            key, lambda: _one(worker, (b"GET", key.encode()), level=level, timeout_s=timeout_s), _decoded, level=level
+            key,
+            lambda: _send_command(worker, (b"GET", key.encode()), level=level, timeout_s=timeout_s),
+            _decode,
+            level=level,
         )
-        return Seen(_decoded(value)) if worker.served else None
+        return ReadResult(_decode(value)) if worker.succeeded else None
 
     async def write(self, key: str, value: int, level: LevelName) -> None:
-        worker, command = self._worker, (b"SET", key.encode(), _encoded(value))
-        await worker.change("write", key, value, lambda: _one(worker, command, level=level), level=level)
+        worker, command = self._worker, (b"SET", key.encode(), _encode(value))
+        await worker.mutate("write", key, value, lambda: _send_command(worker, command, level=level), level=level)
 
     async def delete(self, key: str, level: LevelName) -> None:
         worker = self._worker
 
         async def send() -> None:
-            if not await _one(worker, (b"DEL", key.encode()), level=level):
+            if not await _send_command(worker, (b"DEL", key.encode()), level=level):
                 raise NotFound("there was nothing to delete")
 
-        await worker.change("delete", key, None, send, level=level)
+        await worker.mutate("delete", key, None, send, level=level)
 
-    async def cas(self, key: str, seen: Seen, new: int, level: LevelName) -> None:
+    async def cas(self, key: str, seen: ReadResult, new: int, level: LevelName) -> None:
         worker, raw, old = self._worker, key.encode(), seen.value
         if old is None and worker.rng.random() < 0.5:
-            await worker.change("cas", key, [None, new], lambda: self._put_if_absent(raw, new, level), level=level)
+            await worker.mutate("cas", key, [None, new], lambda: self._put_if_absent(raw, new, level), level=level)
         else:
-            await worker.change("cas", key, [old, new], lambda: self._exchange(raw, old, new, level), level=level)
+            await worker.mutate("cas", key, [old, new], lambda: self._watch_and_set(raw, old, new, level), level=level)
 
     async def _put_if_absent(self, raw: bytes, new: int, level: LevelName) -> None:
-        if await _one(self._worker, (b"SET", raw, _encoded(new), b"NX"), level=level) is None:
+        if await _send_command(self._worker, (b"SET", raw, _encode(new), b"NX"), level=level) is None:
             raise PreconditionFailed("it is there")
 
-    async def _exchange(self, raw: bytes, old: int | None, new: int, level: LevelName) -> None:
+    async def _watch_and_set(self, raw: bytes, old: int | None, new: int, level: LevelName) -> None:
         worker = self._worker
         try:
-            *_, current = await _all(worker, ((b"WATCH", raw), (b"GET", raw)), level="quorum", timeout_s=READ_S_MAX)
+            *_, current = await _send_commands(
+                worker, ((b"WATCH", raw), (b"GET", raw)), level="quorum", timeout_s=READ_S_MAX
+            )
         except (KvError, LocalError) as error:
             _redis(worker).close()  # a leftover WATCH must not affect a later transaction on another key
             raise NothingWritten(str(error)) from error
-        if _decoded(current) != old:
+        if _decode(current) != old:
             await _redis(worker).request((b"UNWATCH",), timeout_s=READ_S_MAX)
             raise PreconditionFailed("another value is there")
-        *_, done = await _all(worker, ((b"MULTI",), (b"SET", raw, _encoded(new)), (b"EXEC",)), level=level)
+        *_, done = await _send_commands(worker, ((b"MULTI",), (b"SET", raw, _encode(new)), (b"EXEC",)), level=level)
         if done is None:
             raise PreconditionFailed("it has changed since it was watched")
 
@@ -87,27 +92,29 @@ async def increment(worker: Worker, key: str, amount: int) -> None:
     """Send INCR, or INCRBY if `amount` is not 1, and record the new value from the reply."""
     raw = key.encode()
     command = (b"INCR", raw) if amount == 1 else (b"INCRBY", raw, b"%d" % amount)
-    await worker.change("increment", key, amount, lambda: _one(worker, command), lambda stands: {"stands": stands})
+    await worker.mutate(
+        "increment", key, amount, lambda: _send_command(worker, command), lambda new_value: {"stands": new_value}
+    )
 
 
-async def count(worker: Worker, key: str, level: LevelName, timeout_s: float = READ_S_MAX) -> None:
+async def read_counter(worker: Worker, key: str, level: LevelName, timeout_s: float = READ_S_MAX) -> None:
     """Read a counter with GET."""
     await worker.query(
         key,
-        lambda: _one(worker, (b"GET", key.encode()), level=level, timeout_s=timeout_s),
+        lambda: _send_command(worker, (b"GET", key.encode()), level=level, timeout_s=timeout_s),
         lambda reply: 0 if reply is None else int(reply),
         level=level,
     )
 
 
-async def _one(
+async def _send_command(
     worker: Worker, command: Command, *, level: LevelName = "quorum", timeout_s: float | None = None
 ) -> Answer:
-    (answer,) = await _all(worker, (command,), level=level, timeout_s=timeout_s)
-    return answer
+    (response,) = await _send_commands(worker, (command,), level=level, timeout_s=timeout_s)
+    return response
 
 
-async def _all(
+async def _send_commands(
     worker: Worker, commands: Sequence[Command], *, level: LevelName, timeout_s: float | None = None
 ) -> list[Answer]:
     """Send the commands at `level` and return their replies.
@@ -115,13 +122,13 @@ async def _all(
     Raises the first error, a KvError or LocalError. `timeout_s` defaults to the timeout for writes.
     """
     if timeout_s is None:
-        timeout_s = _PATIENT_S if worker.rng.random() < _PATIENT_SHARE else WRITE_S_MAX
-    before, after = _AROUND[level]
-    answers = await _redis(worker).request(*before, *commands, *after, timeout_s=timeout_s)
-    for answer in answers[: len(before) + len(commands)]:
-        if isinstance(answer, (KvError, LocalError)):
-            raise answer
-    return answers[len(before) : len(before) + len(commands)]
+        timeout_s = _LONG_TIMEOUT_S if worker.rng.random() < _LONG_TIMEOUT_SHARE else WRITE_S_MAX
+    before, after = _LEVEL_COMMANDS[level]
+    replies = await _redis(worker).request(*before, *commands, *after, timeout_s=timeout_s)
+    for response in replies[: len(before) + len(commands)]:
+        if isinstance(response, (KvError, LocalError)):
+            raise response
+    return replies[len(before) : len(before) + len(commands)]
 
 
 def _redis(worker: Worker) -> RedisClient:
@@ -129,9 +136,9 @@ def _redis(worker: Worker) -> RedisClient:
     return worker.redis
 
 
-def _encoded(value: int) -> bytes:
+def _encode(value: int) -> bytes:
     return json.dumps(value).encode()
 
 
-def _decoded(reply: bytes | None) -> Any:
+def _decode(reply: bytes | None) -> Any:
     return None if reply is None else json.loads(reply)

@@ -9,25 +9,25 @@ from kvjepsen.records import FINAL, History
 from kvjepsen.workloads.etcd import EtcdRegister
 from kvjepsen.workloads.redis import RedisRegister
 from kvjepsen.workloads.workload import (
-    DOORS,
     FINAL_S_MAX,
+    PROTOCOLS,
     READ_S_MAX,
     WRITE_S_MAX,
-    Arena,
     Check,
-    Hand,
-    Seen,
-    Slots,
+    KeyPool,
+    ReadResult,
+    RegisterClient,
     Worker,
     Workload,
-    check_of,
-    linearizable,
+    WorkloadContext,
+    check_linearizability,
+    make_check,
 )
 from kvstore.client import LevelName
 
-_SLOTS: Final = 3
+_ACTIVE_KEYS: Final = 3
 _OPS_PER_KEY: Final = 200
-_IMPATIENT_S: Final = 0.25
+_READ_TIMEOUT_S_MIN: Final = 0.25
 _AT_ONE_SHARE: Final = 0.2
 
 
@@ -37,51 +37,51 @@ class Register(Workload):
     name = "register"
     title = "read, write, compare and set, delete, create"
     workers = 8
-    plain = True
-    speaks = DOORS
+    single_key_operations = True
+    supported_protocols = PROTOCOLS
 
-    def __init__(self, arena: Arena, rate_hz: float) -> None:
-        super().__init__(arena, rate_hz)
-        self._slots = Slots(self.name, _SLOTS, _OPS_PER_KEY)
+    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
+        super().__init__(context, rate_hz)
+        self._key_pool = KeyPool(self.name, _ACTIVE_KEYS, _OPS_PER_KEY)
         self._values = 0
 
     def keys(self) -> Iterable[str]:
-        return self._slots.keys
+        return self._key_pool.keys
 
-    async def work(self, worker: Worker) -> None:
-        key, rng = self._slots.take(worker.rng), worker.rng
+    async def run_operation(self, worker: Worker) -> None:
+        key, rng = self._key_pool.pick(worker.rng), worker.rng
         register = _register_for(worker)
         draw = rng.random()
         level: LevelName = "all" if rng.random() < 0.1 else "quorum"
         if draw < 0.4:
             if (worker.redis or worker.etcd) is not None and rng.random() < _AT_ONE_SHARE:
                 level = "one"
-            await register.read(key, level, _patience_s(worker))
+            await register.read(key, level, _random_read_timeout_s(worker))
         elif draw < 0.65:
-            await register.write(key, self._next(), level)
+            await register.write(key, self._next_value(), level)
         elif draw < 0.92:
-            seen = await register.read(key, "quorum", _patience_s(worker))
+            seen = await register.read(key, "quorum", _random_read_timeout_s(worker))
             if seen is not None:
-                await register.cas(key, seen, self._next(), level)
+                await register.cas(key, seen, self._next_value(), level)
         else:
             await register.delete(key, level)
 
-    async def final_read_by_redis(self, worker: Worker, key: str, level: LevelName) -> None:
+    async def final_read_over_redis(self, worker: Worker, key: str, level: LevelName) -> None:
         await RedisRegister(worker).read(key, level, FINAL_S_MAX)
 
-    def _next(self) -> int:
+    def _next_value(self) -> int:
         self._values += 1
         return self._values
 
     @staticmethod
     def checks(history: History) -> list[Check]:
-        checks = [linearizable(history)]
+        checks = [check_linearizability(history)]
         if any(op.level == "one" and op.client != FINAL for op in history.operations):
-            checks.append(check_of("at one", written.PROMISE, written.check(history), history))
+            checks.append(make_check("at one", written.GUARANTEE, written.check(history), history))
         return checks
 
 
-def _register_for(worker: Worker) -> Hand:
+def _register_for(worker: Worker) -> RegisterClient:
     if worker.etcd is not None:
         return EtcdRegister(worker)
     return HttpRegister(worker) if worker.redis is None else RedisRegister(worker)
@@ -93,7 +93,7 @@ class HttpRegister:
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
 
-    async def read(self, key: str, level: LevelName, timeout_s: float) -> Seen | None:
+    async def read(self, key: str, level: LevelName, timeout_s: float) -> ReadResult | None:
         worker, raw = self._worker, key.encode()
         record = await worker.read(
             key,
@@ -101,9 +101,9 @@ class HttpRegister:
             lambda record: json.loads(record.value),
             level=level,
         )
-        if not worker.served:
+        if not worker.succeeded:
             return None
-        return Seen(None, 0) if record is None else Seen(json.loads(record.value), record.mod_revision)
+        return ReadResult(None, 0) if record is None else ReadResult(json.loads(record.value), record.mod_revision)
 
     async def write(self, key: str, value: int, level: LevelName) -> None:
         client, raw, data = self._worker.client, key.encode(), json.dumps(value).encode()
@@ -117,7 +117,7 @@ class HttpRegister:
             "delete", key, None, lambda: client.delete(raw, level=level, timeout_s=WRITE_S_MAX), level=level
         )
 
-    async def cas(self, key: str, seen: Seen, new: int, level: LevelName) -> None:
+    async def cas(self, key: str, seen: ReadResult, new: int, level: LevelName) -> None:
         """Write `new` if the key's revision is still that of `seen`, or if the key is still absent."""
         client, raw, data = self._worker.client, key.encode(), json.dumps(new).encode()
         condition = {"if_revision": seen.revision} if seen.revision else {"if_absent": True}
@@ -131,6 +131,6 @@ class HttpRegister:
         )
 
 
-def _patience_s(worker: Worker) -> float:
+def _random_read_timeout_s(worker: Worker) -> float:
     # With varied timeouts, some clients retry at a paused leader after others have written through a new one.
-    return worker.rng.uniform(_IMPATIENT_S, READ_S_MAX)
+    return worker.rng.uniform(_READ_TIMEOUT_S_MIN, READ_S_MAX)

@@ -10,11 +10,11 @@ from typing import Final
 
 from kvjepsen.checking import roles
 from kvjepsen.records import History
-from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Arena, Check, Worker, Workload, check_of
+from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Check, Worker, Workload, WorkloadContext, make_check
 from kvstore.client import AsyncClient
 from kvstore.errors import Forbidden, KvError, LocalError
 
-_TURNS: Final = 10
+_ROUNDS: Final = 10
 _PAUSE_S: Final = 0.1
 """Every change of a role forces in-flight writes through another round."""
 
@@ -27,14 +27,14 @@ class Roles(Workload):
     workers = 4
     needs_auth = True
 
-    def __init__(self, arena: Arena, rate_hz: float) -> None:
-        super().__init__(arena, rate_hz)
+    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
+        super().__init__(context, rate_hz)
         self._numbers = itertools.count()
 
     def keys(self) -> Iterable[str]:
         return ()
 
-    async def work(self, worker: Worker) -> None:
+    async def run_operation(self, worker: Worker) -> None:
         """Create a user, then alternately grant and revoke its role, using it each time. Stop if a change fails."""
         number, admin = next(self._numbers), worker.client
         name, key, password = f"user-{number}", f"roles/{number}", secrets.token_hex(16)
@@ -45,10 +45,10 @@ class Roles(Workload):
             token, _ = await admin.get_token(name, password, timeout_s=WRITE_S_MAX)
         except (KvError, LocalError):
             return
-        async with replace(self.arena.access, token=token).client([self.arena.nodes[worker.node]]) as user:
-            for f, change in _TURNS * [("grant", admin.grant_role), ("revoke", admin.revoke_role)]:
-                await worker.change(f, key, None, partial(change, name, name, timeout_s=WRITE_S_MAX))
-                if not worker.served or self.arena.stop.is_set():
+        async with replace(self.context.access, token=token).client([self.context.nodes[worker.node]]) as user:
+            for f, change in _ROUNDS * [("grant", admin.grant_role), ("revoke", admin.revoke_role)]:
+                await worker.mutate(f, key, None, partial(change, name, name, timeout_s=WRITE_S_MAX))
+                if not worker.succeeded or self.context.stop.is_set():
                     return
                 await self._use(worker, user, key)
                 await asyncio.sleep(_PAUSE_S)
@@ -60,15 +60,15 @@ class Roles(Workload):
             "put": partial(user.put, key, b"1", timeout_s=WRITE_S_MAX),
         }
         for what in worker.rng.sample(list(requests), len(requests)):
-            await worker.change("use", key, what, partial(_is_served, requests[what]), lambda served: served)
+            await worker.mutate("use", key, what, partial(_is_permitted, requests[what]), lambda served: served)
 
     @staticmethod
     def checks(history: History) -> list[Check]:
         promise = "a request at QUORUM that begins after its user's role was revoked is refused"
-        return [check_of("roles", promise, roles.check(history), history)]
+        return [make_check("roles", promise, roles.check(history), history)]
 
 
-async def _is_served(request: Callable[[], Awaitable[object]]) -> bool:
+async def _is_permitted(request: Callable[[], Awaitable[object]]) -> bool:
     try:
         await request()
     except Forbidden:

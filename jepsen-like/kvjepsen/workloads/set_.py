@@ -6,11 +6,20 @@ from typing import Any, Final
 
 from kvjepsen.checking import set_full
 from kvjepsen.records import History
-from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Arena, Check, Slots, Worker, Workload, check_of
+from kvjepsen.workloads.workload import (
+    READ_S_MAX,
+    WRITE_S_MAX,
+    Check,
+    KeyPool,
+    Worker,
+    Workload,
+    WorkloadContext,
+    make_check,
+)
 from kvstore.client import LevelName
 from kvstore.client.results import RangePage
 
-_SLOTS: Final = 2
+_ACTIVE_KEYS: Final = 2
 _OPS_PER_SET: Final = 250
 
 
@@ -21,16 +30,16 @@ class Sets(Workload):
     title = "add elements, and read all of them by range"
     workers = 6
 
-    def __init__(self, arena: Arena, rate_hz: float) -> None:
-        super().__init__(arena, rate_hz)
-        self._slots = Slots(self.name, _SLOTS, _OPS_PER_SET)
+    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
+        super().__init__(context, rate_hz)
+        self._key_pool = KeyPool(self.name, _ACTIVE_KEYS, _OPS_PER_SET)
         self._elements = 0
 
     def keys(self) -> Iterable[str]:
-        return self._slots.keys
+        return self._key_pool.keys
 
-    async def work(self, worker: Worker) -> None:
-        key, rng = self._slots.take(worker.rng), worker.rng
+    async def run_operation(self, worker: Worker) -> None:
+        key, rng = self._key_pool.pick(worker.rng), worker.rng
         if rng.random() < 0.25:
             await self._read_members(worker, key, "quorum", READ_S_MAX)
             return
@@ -51,13 +60,13 @@ class Sets(Workload):
             level=level,
         )
 
-    async def final_read(self, worker: Worker, key: str, level: LevelName, floor: int | None) -> None:
+    async def final_read(self, worker: Worker, key: str, level: LevelName, min_revision: int | None) -> None:
         await self._read_members(worker, key, level, READ_S_MAX)
 
     @staticmethod
     def checks(history: History) -> list[Check]:
         promise = "an element that was added stays, is there once, and every later read shows it"
-        return [check_of("set", promise, set_full.check(history), history)]
+        return [make_check("set", promise, set_full.check(history), history)]
 
 
 def _elements(page: RangePage) -> Any:

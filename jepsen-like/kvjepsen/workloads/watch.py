@@ -20,23 +20,23 @@ from kvjepsen.workloads.workload import (
     FINAL_S_MAX,
     HTTP,
     WRITE_S_MAX,
-    Arena,
     Check,
     Worker,
     Workload,
-    check_of,
+    WorkloadContext,
+    make_check,
 )
 from kvstore.client import AsyncClient
 from kvstore.client.txn import Delete, Put, Step
 from kvstore.errors import Compacted, KvError, LocalError
 
-_CHANGES: Final = "watch/changes"
+_HISTORY_KEY: Final = "watch/changes"
 _KEYS: Final = [f"watch/key/{number}" for number in range(40)]
 _PREFIX: Final = b"watch/key/"
-_LAST: Final = "watch/key/last"
-_TOGETHER_MAX: Final = 5
+_LAST_KEY: Final = "watch/key/last"
+_TRANSACTION_KEYS_MAX: Final = 5
 _CATCH_UP_S_MAX: Final = 60.0
-_AGAIN_S: Final = 0.1
+_RETRY_S: Final = 0.1
 _EVENTS_PER_LINE: Final = 1_000
 
 
@@ -91,7 +91,7 @@ class _EtcdWatcher(_Watcher):
             async with self.access.etcd(self.endpoints[turn % len(self.endpoints)]) as client:
                 turn += 1
                 try:
-                    async for changes in etcd.changes(client, _PREFIX, self.start):
+                    async for changes in etcd.watch_changes(client, _PREFIX, self.start):
                         for revision, key, record, _ in changes:
                             number = None if record is None else json.loads(record.value)
                             self.received.append((revision, key.decode(), number))
@@ -104,7 +104,7 @@ class _EtcdWatcher(_Watcher):
                     self.gaps.append((self.start, begin - 1))
                     self.start = begin
                 except (KvError, LocalError):
-                    await asyncio.sleep(_AGAIN_S)
+                    await asyncio.sleep(_RETRY_S)
 
 
 class Watchers(Workload):
@@ -113,21 +113,21 @@ class Watchers(Workload):
     name = "watch"
     title = "every change is delivered to every watcher once, in order, over all failures"
     workers = 6
-    speaks = (HTTP, ETCD)
+    supported_protocols = (HTTP, ETCD)
 
-    def __init__(self, arena: Arena, rate_hz: float) -> None:
-        super().__init__(arena, rate_hz)
+    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
+        super().__init__(context, rate_hz)
         self._changes = 0
-        access = arena.access
-        self._watchers = [_Watcher(f"watch-at-{name}", [url], access) for name, url in arena.nodes.items()]
-        self._watchers.append(_Watcher("watch-at-all", list(arena.nodes.values()), access))
-        if ETCD in arena.doors:
-            at = list(arena.etcd.items())
+        access = context.access
+        self._watchers = [_Watcher(f"watch-at-{name}", [url], access) for name, url in context.nodes.items()]
+        self._watchers.append(_Watcher("watch-at-all", list(context.nodes.values()), access))
+        if ETCD in context.protocols:
+            at = list(context.etcd.items())
             self._watchers += [_EtcdWatcher(f"watch-by-etcd-at-{name}", [address], access) for name, address in at]
-            self._watchers.append(_EtcdWatcher("watch-by-etcd-at-all", list(arena.etcd.values()), access))
+            self._watchers.append(_EtcdWatcher("watch-by-etcd-at-all", list(context.etcd.values()), access))
 
     def keys(self) -> Iterable[str]:
-        return [*_KEYS, _LAST]
+        return [*_KEYS, _LAST_KEY]
 
     async def run(self) -> None:
         following = [asyncio.create_task(watcher.follow()) for watcher in self._watchers]
@@ -138,10 +138,10 @@ class Watchers(Workload):
                 task.cancel()
             await asyncio.gather(*following, return_exceptions=True)
 
-    async def work(self, worker: Worker) -> None:
+    async def run_operation(self, worker: Worker) -> None:
         rng = worker.rng
         if rng.random() < 0.3:
-            keys = rng.sample(_KEYS, rng.randint(2, _TOGETHER_MAX))
+            keys = rng.sample(_KEYS, rng.randint(2, _TRANSACTION_KEYS_MAX))
             puts = rng.randint(1, len(keys))
             await self._change(worker, keys[:puts], keys[puts:])
         elif rng.random() < 0.8:
@@ -156,20 +156,20 @@ class Watchers(Workload):
         client = worker.client
         if len(put) + len(delete) > 1:
             steps: list[Step] = [*(Put(key.encode(), raw) for key in put), *(Delete(key.encode()) for key in delete)]
-            await worker.transact("change", _CHANGES, value, lambda: client.txn((), steps, timeout_s=timeout_s))
+            await worker.transact("change", _HISTORY_KEY, value, lambda: client.txn((), steps, timeout_s=timeout_s))
         elif put:
             key = put[0].encode()
-            await worker.write("change", _CHANGES, value, lambda: client.put(key, raw, timeout_s=timeout_s))
+            await worker.write("change", _HISTORY_KEY, value, lambda: client.put(key, raw, timeout_s=timeout_s))
         else:
             key = delete[0].encode()
-            await worker.write("change", _CHANGES, value, lambda: client.delete(key, timeout_s=timeout_s))
+            await worker.write("change", _HISTORY_KEY, value, lambda: client.delete(key, timeout_s=timeout_s))
 
     async def settle(self) -> None:
         """Make one last change, wait for every watcher to receive it, and record their events."""
-        async with self.arena.access.client(list(self.arena.nodes.values()), timeout_s=FINAL_S_MAX) as client:
-            worker = Worker(self.arena, "watch-last", next(iter(self.arena.nodes)), client, random.Random(0))
-            await self._change(worker, [_LAST], [], FINAL_S_MAX)
-        until = self.arena.last_revision if worker.served else 1
+        async with self.context.access.client(list(self.context.nodes.values()), timeout_s=FINAL_S_MAX) as client:
+            worker = Worker(self.context, "watch-last", next(iter(self.context.nodes)), client, random.Random(0))
+            await self._change(worker, [_LAST_KEY], [], FINAL_S_MAX)
+        until = self.context.last_revision if worker.succeeded else 1
         await asyncio.gather(*(self._catch_up(watcher, until) for watcher in self._watchers))
         for watcher in self._watchers:
             self._record(watcher)
@@ -182,11 +182,11 @@ class Watchers(Workload):
             watcher.error = f"it has not caught up within {_CATCH_UP_S_MAX:g} s"
 
     def _record(self, watcher: _Watcher) -> None:
-        recorder = self.arena.recorder
+        recorder = self.context.recorder
 
         def line(f: str, value: object, error: str | None = None) -> None:
             invocation = recorder.invoke(
-                self.arena.new_process(), f, key=f"watch/by/{watcher.name}", client=watcher.name
+                self.context.new_process(), f, key=f"watch/by/{watcher.name}", client=watcher.name
             )
             if error is None:
                 recorder.ok(invocation, value=value)
@@ -203,4 +203,4 @@ class Watchers(Workload):
     @staticmethod
     def checks(history: History) -> list[Check]:
         promise = "every watcher receives every change once, in order, and all receive the same"
-        return [check_of("watch", promise, watches.check(history), history)]
+        return [make_check("watch", promise, watches.check(history), history)]

@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol
 
 from kvjepsen import checker
-from kvjepsen.checking.models import MODELS, calls_of
+from kvjepsen.checking.models import MODELS, to_calls
 from kvjepsen.checking.verdict import Finding, Result, Verdict
 from kvjepsen.programs.receiver import Receiver
 from kvjepsen.records import ABSENT, FINAL, GONE, UNMET, History, Line, Recorder
-from kvjepsen.run.access import OPEN, Access
+from kvjepsen.run.access import NO_CREDENTIALS, Access
 from kvstore.client import AsyncClient, LevelName, WriteResult
 from kvstore.client.txn import TxnResult
 from kvstore.errors import CannotConnect, KvError, LocalError, NotFound, PreconditionFailed
@@ -51,14 +51,14 @@ class Check:
 HTTP: Final = "http"
 REDIS: Final = "redis"
 ETCD: Final = "etcd"
-DOORS: Final = (HTTP, REDIS, ETCD)
+PROTOCOLS: Final = (HTTP, REDIS, ETCD)
 
 
-class Arena:
+class WorkloadContext:
     """State shared by all workloads of a run.
 
-    `redis` and `etcd` give the HOST:PORT of each node's listener, if any. `doors` lists the protocols to use, `access`
-    has the clients' credentials, and `receiver` is the webhook receiver, if any.
+    `redis` and `etcd` give the HOST:PORT of each node's listener, if any. `protocols` lists the protocols to use,
+    `access` has the clients' credentials, and `receiver` is the webhook receiver, if any.
     """
 
     def __init__(
@@ -70,14 +70,14 @@ class Arena:
         *,
         redis: Mapping[str, str] | None = None,
         etcd: Mapping[str, str] | None = None,
-        doors: Sequence[str] = (HTTP,),
-        access: Access = OPEN,
+        protocols: Sequence[str] = (HTTP,),
+        access: Access = NO_CREDENTIALS,
     ) -> None:
         self.recorder = recorder
         self.nodes = dict(nodes)
         self.redis = dict(redis or {})
         self.etcd = dict(etcd or {})
-        self.doors = tuple(doors)
+        self.protocols = tuple(protocols)
         self.access = access
         self.receiver: Receiver | None = None
         self.seed = seed
@@ -87,7 +87,7 @@ class Arena:
         self._processes = 0
 
     @property
-    def unserved(self) -> int:
+    def failed_operations(self) -> int:
         """The number of operations that were rejected or have an unknown outcome."""
         return self.counts["refused"] + self.counts["info"]
 
@@ -100,12 +100,12 @@ class Arena:
 class Worker:
     """A client of one node that runs one operation at a time and records it.
 
-    It uses HTTP unless `redis` or `etcd` is set. After each operation, `served` says whether the request succeeded.
+    It uses HTTP unless `redis` or `etcd` is set. After each operation, `succeeded` says whether the request succeeded.
     """
 
     def __init__(
         self,
-        arena: Arena,
+        context: WorkloadContext,
         name: str,
         node: str,
         client: AsyncClient,
@@ -113,36 +113,40 @@ class Worker:
         redis: RedisClient | None = None,
         etcd: "EtcdClient | None" = None,
     ) -> None:
-        self.arena = arena
+        self.context = context
         self.name = name
         self.node = node
         self.client = client
         self.rng = rng
         self.redis = redis
         self.etcd = etcd
-        self._process = arena.new_process()
+        self._process = context.new_process()
 
     async def read(
-        self, key: str, send: Callable[[], Awaitable[Record | None]], show: Callable[[Record], Any], **more: Any
+        self, key: str, send: Callable[[], Awaitable[Record | None]], to_value: Callable[[Record], Any], **more: Any
     ) -> Record | None:
-        """Run and record a read of one key. Return None if the key is absent or the read failed (see `served`)."""
-        line = self._invoke("read", key, **more)
-        record: Record | None = await self._served(line, send)
-        if self.served:
+        """Run and record a read of one key. Return None if the key is absent or the read failed (see `succeeded`)."""
+        invocation = self._invoke("read", key, **more)
+        record: Record | None = await self._send(invocation, send)
+        if self.succeeded:
             if record is None:
-                self._count(self.arena.recorder.ok(line))
+                self._count(self.context.recorder.ok(invocation))
             else:
                 mod_revision = record.mod_revision or None
                 version = None if mod_revision is None else record.version
-                self._count(self.arena.recorder.ok(line, value=show(record), revision=mod_revision, version=version))
+                self._count(
+                    self.context.recorder.ok(invocation, value=to_value(record), revision=mod_revision, version=version)
+                )
         return record
 
-    async def query(self, key: str, send: Callable[[], Awaitable[Any]], show: Callable[[Any], Any], **more: Any) -> Any:
+    async def query(
+        self, key: str, send: Callable[[], Awaitable[Any]], to_value: Callable[[Any], Any], **more: Any
+    ) -> Any:
         """Run and record a read whose result has no revision, such as a set or a counter."""
-        line = self._invoke("read", key, **more)
-        found = await self._served(line, send)
-        if self.served:
-            self._count(self.arena.recorder.ok(line, value=show(found)))
+        invocation = self._invoke("read", key, **more)
+        found = await self._send(invocation, send)
+        if self.succeeded:
+            self._count(self.context.recorder.ok(invocation, value=to_value(found)))
         return found
 
     async def write(
@@ -153,122 +157,122 @@ class Worker:
         Return None if it failed or its outcome is unknown. A write at ONE is only accepted: it is recorded as unknown
         until its receipt is read.
         """
-        self.line = line = self._invoke(f, key, value, **more)
-        result: WriteResult | None = await self._served(line, send)
+        self.last_invocation = invocation = self._invoke(f, key, value, **more)
+        result: WriteResult | None = await self._send(invocation, send)
         if result is not None:
             if result.revision is None:
-                self.arena.recorder.info(line, "pending")
+                self.context.recorder.info(invocation, "pending")
                 self._count_as("accepted")
-                self._process = self.arena.new_process()
+                self._process = self.context.new_process()
             else:
-                self.arena.last_revision = max(self.arena.last_revision, result.revision)
-                self._count(self.arena.recorder.ok(line, revision=result.revision, version=result.version))
+                self.context.last_revision = max(self.context.last_revision, result.revision)
+                self._count(self.context.recorder.ok(invocation, revision=result.revision, version=result.version))
         return result
 
-    async def change(
+    async def mutate(
         self,
         f: str,
         key: str,
         value: Any,
         send: Callable[[], Awaitable[Any]],
-        show: Callable[[Any], Any] | None = None,
+        to_value: Callable[[Any], Any] | None = None,
         **more: Any,
     ) -> None:
-        """A write whose response has no revision. `show` extracts the value to record; by default it is `value`."""
-        line = self._invoke(f, key, value, **more)
-        answer = await self._served(line, send)
-        if self.served:
-            shown = {} if show is None else {"value": show(answer)}
-            self._count(self.arena.recorder.ok(line, **shown))
+        """A write whose response has no revision. `to_value` extracts the value to record; by default it is `value`."""
+        invocation = self._invoke(f, key, value, **more)
+        response = await self._send(invocation, send)
+        if self.succeeded:
+            shown = {} if to_value is None else {"value": to_value(response)}
+            self._count(self.context.recorder.ok(invocation, **shown))
 
     async def transact(
         self, f: str, key: str, value: Any, send: Callable[[], Awaitable[TxnResult]], **more: Any
     ) -> TxnResult | None:
         """Run and record a writing transaction. If its comparisons do not hold, it is recorded as failed with UNMET."""
-        line = self._invoke(f, key, value, **more)
-        done: TxnResult | None = await self._served(line, send)
+        invocation = self._invoke(f, key, value, **more)
+        done: TxnResult | None = await self._send(invocation, send)
         if done is None:
             return None
         if not done.succeeded:
-            self._count(self.arena.recorder.fail(line, UNMET))
+            self._count(self.context.recorder.fail(invocation, UNMET))
             return done
-        self.arena.last_revision = max(self.arena.last_revision, done.revision)
-        self._count(self.arena.recorder.ok(line, revision=done.revision))
+        self.context.last_revision = max(self.context.last_revision, done.revision)
+        self._count(self.context.recorder.ok(invocation, revision=done.revision))
         return done
 
     async def keep_alive(self, key: str, lease: int, until_ns: int, timeout_s: float) -> bool | None:
         """Renew the lease of `key` until at least `until_ns`. Return False if it has expired, None on an error."""
-        line = self._invoke("keep", key, until_ns)
-        kept = await self._served(line, lambda: self.client.keep_alive([lease], timeout_s=timeout_s))
+        invocation = self._invoke("keep", key, until_ns)
+        kept = await self._send(invocation, lambda: self.client.keep_alive([lease], timeout_s=timeout_s))
         if kept is None:
             return None
-        recorder, alive = self.arena.recorder, lease in kept.leases
-        self._count(recorder.ok(line) if alive else recorder.fail(line, GONE))
+        recorder, alive = self.context.recorder, lease in kept.leases
+        self._count(recorder.ok(invocation) if alive else recorder.fail(invocation, GONE))
         return alive
 
     def _invoke(self, f: str, key: str, value: Any = None, **more: Any) -> Line:
-        self.served = False
-        return self.arena.recorder.invoke(
+        self.succeeded = False
+        return self.context.recorder.invoke(
             self._process, f, key=key, value=value, client=self.name, node=self.node, **more
         )
 
-    async def _served(self, line: Line, send: Callable[[], Awaitable[Any]]) -> Any:
-        recorder = self.arena.recorder
+    async def _send(self, invocation: Line, send: Callable[[], Awaitable[Any]]) -> Any:
+        recorder = self.context.recorder
         try:
-            answer = await send()
+            response = await send()
         except PreconditionFailed:
-            self._count(recorder.fail(line, UNMET))
+            self._count(recorder.fail(invocation, UNMET))
         except NotFound:
-            self._count(recorder.fail(line, ABSENT))
+            self._count(recorder.fail(invocation, ABSENT))
         except (KvError, LocalError) as error:
-            await self._unserved(line, error)
+            await self._record_error(invocation, error)
         else:
-            self.served = True
-            return answer
+            self.succeeded = True
+            return response
         return None
 
-    async def _unserved(self, line: Line, error: KvError | LocalError) -> None:
+    async def _record_error(self, invocation: Line, error: KvError | LocalError) -> None:
         code = error.code if isinstance(error, KvError) else type(error).__name__
         not_applied = isinstance(error, CannotConnect) or (
             isinstance(error, KvError) and error.outcome == "not_applied"
         )
-        recorder = self.arena.recorder
+        recorder = self.context.recorder
         if isinstance(error, KvError) and error.outcome == "committed":
             # A write at ALL that timed out after committing: it has only the guarantees of a write at QUORUM.
-            self._count(recorder.ok(line, error=code))
-        elif line.f == "read" or not_applied:
-            recorder.fail(line, code)
+            self._count(recorder.ok(invocation, error=code))
+        elif invocation.f == "read" or not_applied:
+            recorder.fail(invocation, code)
             self._count_as("refused")
         else:
-            self._count(recorder.info(line, code))
-            self._process = self.arena.new_process()
+            self._count(recorder.info(invocation, code))
+            self._process = self.context.new_process()
         await asyncio.sleep(self.rng.uniform(0, 2 * _REFUSED_PAUSE_S))
 
-    def _count(self, line: Line) -> None:
-        self._count_as(line.type)
+    def _count(self, invocation: Line) -> None:
+        self._count_as(invocation.type)
 
     def _count_as(self, what: str) -> None:
-        self.arena.counts[what] += 1
+        self.context.counts[what] += 1
 
 
 class Workload(ABC):
     """Base class of workloads.
 
-    A workload uses only keys under `name/`. `speaks` lists the protocols that it supports, and `doors` those that its
-    workers use in this run, round-robin.
+    A workload uses only keys under `name/`. `supported_protocols` lists the protocols that it supports, and `protocols`
+    those that its workers use in this run, round-robin.
     """
 
     name: ClassVar[str]
     title: ClassVar[str]
     workers: ClassVar[int] = 8
-    plain: ClassVar[bool] = False  # its operations are reads and writes of single keys
+    single_key_operations: ClassVar[bool] = False  # its operations are reads and writes of single keys
     writes_at_one: ClassVar[bool] = False
     needs_auth: ClassVar[bool] = False
-    speaks: ClassVar[tuple[str, ...]] = (HTTP,)
+    supported_protocols: ClassVar[tuple[str, ...]] = (HTTP,)
 
-    def __init__(self, arena: Arena, rate_hz: float) -> None:
-        self.arena = arena
-        self.doors = [protocol for protocol in arena.doors if protocol in self.speaks]
+    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
+        self.context = context
+        self.protocols = [protocol for protocol in context.protocols if protocol in self.supported_protocols]
         self._pause_s = self.workers / rate_hz
         self._receipts: list[tuple[Line, str]] = []
 
@@ -276,101 +280,103 @@ class Workload(ABC):
         """Run all workers until `stop` is set. Each finishes its current operation."""
         async with asyncio.TaskGroup() as group:
             for number in range(self.workers):
-                group.create_task(self._work(number))
+                group.create_task(self._run_worker(number))
 
-    async def _work(self, number: int) -> None:
-        names = list(self.arena.nodes)
+    async def _run_worker(self, number: int) -> None:
+        names = list(self.context.nodes)
         node = names[number % len(names)]
-        rng = random.Random(f"{self.arena.seed}/{self.name}/{number}")
+        rng = random.Random(f"{self.context.seed}/{self.name}/{number}")
         # The offset shifts after each round of nodes, so that every node receives requests over every protocol.
-        protocol = self.doors[(number + number // len(names)) % len(self.doors)]
+        protocol = self.protocols[(number + number // len(names)) % len(self.protocols)]
         async with AsyncExitStack() as stack:
-            access = self.arena.access
-            client = await stack.enter_async_context(access.client([self.arena.nodes[node]]))
-            redis = await stack.enter_async_context(access.redis(self.arena.redis[node])) if protocol == REDIS else None
-            etcd = await stack.enter_async_context(access.etcd(self.arena.etcd[node])) if protocol == ETCD else None
-            worker = Worker(self.arena, f"{self.name}-{number}", node, client, rng, redis, etcd)
-            while not self.arena.stop.is_set():
-                await self.work(worker)
+            access = self.context.access
+            client = await stack.enter_async_context(access.client([self.context.nodes[node]]))
+            redis = (
+                await stack.enter_async_context(access.redis(self.context.redis[node])) if protocol == REDIS else None
+            )
+            etcd = await stack.enter_async_context(access.etcd(self.context.etcd[node])) if protocol == ETCD else None
+            worker = Worker(self.context, f"{self.name}-{number}", node, client, rng, redis, etcd)
+            while not self.context.stop.is_set():
+                await self.run_operation(worker)
                 await asyncio.sleep(rng.expovariate(1 / self._pause_s))
 
-    def accepted(self, worker: Worker, result: WriteResult | None) -> None:
+    def remember_receipt(self, worker: Worker, result: WriteResult | None) -> None:
         """Remember the receipt of a write at ONE, so that `settle` can record its outcome."""
         if result is not None and result.receipt is not None:
-            self._receipts.append((worker.line, result.receipt))
+            self._receipts.append((worker.last_invocation, result.receipt))
 
     async def settle(self) -> None:
         """Once all nodes are up, record the outcome of each write at ONE from its receipt."""
-        async with self.arena.access.client(list(self.arena.nodes.values()), timeout_s=FINAL_S_MAX) as client:
-            for line, receipt in self._receipts:
+        async with self.context.access.client(list(self.context.nodes.values()), timeout_s=FINAL_S_MAX) as client:
+            for invocation, receipt in self._receipts:
                 found = await client.wait_receipt(receipt, FINAL_S_MAX)
                 if found.state == "committed":
-                    self.arena.last_revision = max(self.arena.last_revision, found.revision or 0)
-                    self.arena.recorder.ok(line, revision=found.revision)
-                    self.arena.counts["receipts committed"] += 1
+                    self.context.last_revision = max(self.context.last_revision, found.revision or 0)
+                    self.context.recorder.ok(invocation, revision=found.revision)
+                    self.context.counts["receipts committed"] += 1
                 elif found.state == "superseded":
-                    self.arena.recorder.fail(line, "superseded")
-                    self.arena.counts["receipts superseded"] += 1
+                    self.context.recorder.fail(invocation, "superseded")
+                    self.context.counts["receipts superseded"] += 1
                 else:
-                    self.arena.counts[f"receipts {found.state} {found.reason or ''}".strip()] += 1
+                    self.context.counts[f"receipts {found.state} {found.reason or ''}".strip()] += 1
 
-    async def final(self) -> None:
-        """Read all keys as client `final`: once at QUORUM, and at ONE on every node.
+    async def run_final_reads(self) -> None:
+        """Read all keys as client `run_final_reads`: once at QUORUM, and at ONE on every node.
 
         The QUORUM reads go to the first node over HTTP and, if the workload uses Redis, also to the last node over
         Redis.
         """
-        nodes, keys = list(self.arena.nodes), list(self.keys())
-        await self._final_at(nodes[0], "quorum", keys)
-        if REDIS in self.doors:
-            await self._final_by_redis(nodes[-1], "quorum")
+        nodes, keys = list(self.context.nodes), list(self.keys())
+        await self._final_reads_over_http(nodes[0], "quorum", keys)
+        if REDIS in self.protocols:
+            await self._final_reads_over_redis(nodes[-1], "quorum")
         for node in nodes:
-            if self.doors != [REDIS]:
-                await self._final_at(node, "one", keys)
+            if self.protocols != [REDIS]:
+                await self._final_reads_over_http(node, "one", keys)
             else:
-                await self._final_by_redis(node, "one")
+                await self._final_reads_over_redis(node, "one")
 
-    async def _final_at(self, node: str, level: LevelName, keys: Sequence[str]) -> None:
+    async def _final_reads_over_http(self, node: str, level: LevelName, keys: Sequence[str]) -> None:
         waiting = iter(keys)
-        floor = self.arena.last_revision if level == "one" else None
-        async with self.arena.access.client([self.arena.nodes[node]], timeout_s=FINAL_S_MAX) as client:
+        min_revision = self.context.last_revision if level == "one" else None
+        async with self.context.access.client([self.context.nodes[node]], timeout_s=FINAL_S_MAX) as client:
 
-            async def some() -> None:
-                worker = Worker(self.arena, FINAL, node, client, random.Random(0))
+            async def read_keys() -> None:
+                worker = Worker(self.context, FINAL, node, client, random.Random(0))
                 for key in waiting:
-                    await self.final_read(worker, key, level, floor)
+                    await self.final_read(worker, key, level, min_revision)
 
-            await asyncio.gather(*(some() for _ in range(_IN_FLIGHT)))
+            await asyncio.gather(*(read_keys() for _ in range(_IN_FLIGHT)))
 
-    async def _final_by_redis(self, node: str, level: LevelName) -> None:
+    async def _final_reads_over_redis(self, node: str, level: LevelName) -> None:
         async with (
-            self.arena.access.client([self.arena.nodes[node]]) as client,
-            self.arena.access.redis(self.arena.redis[node]) as redis,
+            self.context.access.client([self.context.nodes[node]]) as client,
+            self.context.access.redis(self.context.redis[node]) as redis,
         ):
-            worker = Worker(self.arena, FINAL, node, client, random.Random(0), redis)
-            for key in self.keys_by_redis():
-                await self.final_read_by_redis(worker, key, level)
+            worker = Worker(self.context, FINAL, node, client, random.Random(0), redis)
+            for key in self.redis_keys():
+                await self.final_read_over_redis(worker, key, level)
 
-    async def final_read(self, worker: Worker, key: str, level: LevelName, floor: int | None) -> None:
+    async def final_read(self, worker: Worker, key: str, level: LevelName, min_revision: int | None) -> None:
         """Read one key after all faults are healed."""
         raw = key.encode()
         await worker.read(
             key,
-            lambda: worker.client.get(raw, level=level, min_revision=floor),
-            self.show,
+            lambda: worker.client.get(raw, level=level, min_revision=min_revision),
+            self.history_value,
             level=level,
-            revision=floor,
+            revision=min_revision,
         )
 
-    async def final_read_by_redis(self, worker: Worker, key: str, level: LevelName) -> None:
+    async def final_read_over_redis(self, worker: Worker, key: str, level: LevelName) -> None:
         """Like `final_read`, over the Redis protocol. Workloads that support Redis override it."""
         raise NotImplementedError
 
-    def keys_by_redis(self) -> Iterable[str]:
+    def redis_keys(self) -> Iterable[str]:
         """Return the keys that can be read back unchanged over the Redis protocol."""
         return self.keys()
 
-    def show(self, record: Record) -> Any:
+    def history_value(self, record: Record) -> Any:
         """Return the value to store in the history for a record."""
         return json.loads(record.value)
 
@@ -379,7 +385,7 @@ class Workload(ABC):
         """Return all keys that the workload has used."""
 
     @abstractmethod
-    async def work(self, worker: Worker) -> None:
+    async def run_operation(self, worker: Worker) -> None:
         """Run and record one operation."""
 
     @staticmethod
@@ -388,7 +394,7 @@ class Workload(ABC):
         """Run the workload's checkers on its own part of the history."""
 
 
-class Slots:
+class KeyPool:
     """A fixed number of active keys. Each is replaced by a new key after `ops_per_key` operations."""
 
     def __init__(self, prefix: str, slots: int, ops_per_key: int) -> None:
@@ -402,7 +408,7 @@ class Slots:
         self._keys.append(f"{self._prefix}/{len(self._keys)}")
         return self._keys[-1]
 
-    def take(self, rng: random.Random) -> str:
+    def pick(self, rng: random.Random) -> str:
         """Pick the key for the next operation."""
         slot = rng.randrange(len(self._open))
         if self._used[slot] >= self._ops_per_key:
@@ -416,7 +422,7 @@ class Slots:
         return list(self._keys)
 
 
-def check_of(name: str, promise: str, result: Result, history: History) -> Check:
+def make_check(name: str, promise: str, result: Result, history: History) -> Check:
     """Build a Check, looking up the keys of the operations in its findings."""
     named = {i for finding in result.findings for i in finding.ops}
     return Check(name, promise, result, {op.i: op.key for op in history.operations if op.i in named})
@@ -424,11 +430,13 @@ def check_of(name: str, promise: str, result: Result, history: History) -> Check
 
 # Linearizability as a check of a run: adapts the result of `kvjepsen.checker` to the common Result type.
 
-PROMISE = "reads and writes at QUORUM and ALL took effect one after the other, each between its request and its answer"
+LINEARIZABILITY_GUARANTEE = (
+    "reads and writes at QUORUM and ALL took effect one after the other, each between its request and its answer"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Linear(Result):
+class LinearizabilityResult(Result):
     """`undecided`: keys whose check exceeded the bounds. UNKNOWN with no such keys means there was nothing to check."""
 
     keys: int
@@ -436,49 +444,49 @@ class Linear(Result):
     undecided: int
 
 
-def linearizable(history: History) -> Check:
+def check_linearizability(history: History) -> Check:
     """Check every key for linearizability. Final reads at ONE are left to the convergence checker."""
-    judged = history.select(lambda op: op.client != FINAL or op.level != "one")
-    found = checker.check(judged)
+    checked = history.select(lambda op: op.client != FINAL or op.level != "one")
+    found = checker.check(checked)
     findings: tuple[Finding, ...] = ()
     if found.witness is not None:
         problem = f"no order explains what was answered for key {found.witness.key}"
         findings = (Finding("not linearizable", problem, found.witness.ops),)
-    result = Linear(
-        verdict=found.verdict if found.verdict is not Verdict.VALID or _has_required_call(judged) else Verdict.UNKNOWN,
+    result = LinearizabilityResult(
+        verdict=found.verdict if found.verdict is not Verdict.VALID or _has_required_call(checked) else Verdict.UNKNOWN,
         broken=len(found.failed),
         findings=findings,
         keys=found.keys,
         ops=found.ops,
         undecided=len(found.undecided),
     )
-    return check_of("linearizable", PROMISE, result, judged)
+    return make_check("linearizable", LINEARIZABILITY_GUARANTEE, result, checked)
 
 
 def _has_required_call(history: History) -> bool:
     """Whether any call constrains the order. A history of only rejected or unanswered calls is trivially valid."""
-    return any(call.required for operations in history.by_key().values() for call in calls_of(operations, MODELS["kv"]))
+    return any(call.required for operations in history.by_key().values() for call in to_calls(operations, MODELS["kv"]))
 
 
 # The client's interface to a register, for every protocol.
 
 
-class Seen(NamedTuple):
+class ReadResult(NamedTuple):
     """The result of a read. For an absent key, `value` is None and `revision` 0. Without revisions, it is None."""
 
     value: Any
     revision: int | None = None
 
 
-class Hand(Protocol):
+class RegisterClient(Protocol):
     """A client's interface to registers. Every operation is recorded, including failures."""
 
-    async def read(self, key: str, level: LevelName, timeout_s: float) -> Seen | None:
+    async def read(self, key: str, level: LevelName, timeout_s: float) -> ReadResult | None:
         """Read the key. Return None if the read failed."""
 
     async def write(self, key: str, value: int, level: LevelName) -> None: ...
 
     async def delete(self, key: str, level: LevelName) -> None: ...
 
-    async def cas(self, key: str, seen: Seen, new: int, level: LevelName) -> None:
+    async def cas(self, key: str, seen: ReadResult, new: int, level: LevelName) -> None:
         """Write `new` if the key is unchanged since `seen` was read."""

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvcluster.supervisor import Cluster
-from kvjepsen.run.observer import converge
+from kvjepsen.run.observer import wait_converged
 from tests.support.cli.cluster_commands import kv, kv_json, nodes_with_roles, stop
 
 
@@ -73,7 +73,7 @@ def test_a_paused_node_is_shown_as_such_and_resumes(cluster: Path) -> None:
     assert (shown["state"], shown["role"]) == ("paused", None)
     assert kv_json("cluster", "resume", "n1", "--dir", str(cluster))["nodes"][0]["state"] == "running"
     # The next test finds one leader, whom all follow.
-    asyncio.run(converge(Cluster.open(cluster)))
+    asyncio.run(wait_converged(Cluster.open(cluster)))
 
 
 def test_up_again_brings_back_a_killed_leader_as_it_was(cluster: Path) -> None:

@@ -18,9 +18,9 @@ import pytest
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import NodeSpec
-from kvjepsen.programs.fault_agent import PROGRAM, order
+from kvjepsen.programs.fault_agent import PROGRAM, send_command
 from kvjepsen.run.ledger import Ledger, audit
-from kvjepsen.run.observer import Answer, Connection, converge
+from kvjepsen.run.observer import Connection, HttpResponse, wait_converged
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError
@@ -64,7 +64,7 @@ async def overload(cluster: Cluster, connections: int, value_bytes: int, seconds
     leading, *others = sorted(nodes, key=lambda node: node.name != leader)
     pids = [process.pid for node in nodes if (process := cluster.process(node.name)) is not None]
     for node in nodes:
-        await asyncio.to_thread(order, cluster, node.name, slow_sync_ms=(50, 200))
+        await asyncio.to_thread(send_command, cluster, node.name, slow_sync_ms=(50, 200))
     filler, stop = random.Random(1).randbytes(value_bytes), asyncio.Event()
     writers = [
         Writer(number, leading if number % 2 == 0 else others[number // 2 % 2], filler, ledger, answers)
@@ -83,13 +83,13 @@ async def overload(cluster: Cluster, connections: int, value_bytes: int, seconds
     await asyncio.gather(*tasks)
     assert overloaded, answers
     for node in nodes:
-        await asyncio.to_thread(order, cluster, node.name, slow_sync_ms=(0, 0))
+        await asyncio.to_thread(send_command, cluster, node.name, slow_sync_ms=(0, 0))
     async with AsyncClient(cluster.topology.endpoints, timeout_s=PATIENCE_S) as client, asyncio.timeout(PATIENCE_S):
         while True:
             with suppress(KvError):
                 await client.put(b"after the overload", b"1", level="all")
                 break
-    await converge(cluster, PATIENCE_S)
+    await wait_converged(cluster, PATIENCE_S)
     assert (await audit(ledger, {node.name: node.http for node in nodes}, ["one"])).findings == []
     return rss_max
 
@@ -150,7 +150,7 @@ class Writer:
             self._connection = None
 
 
-def says_what_is_so(answer: Answer, outcome: str) -> None:
+def says_what_is_so(answer: HttpResponse, outcome: str) -> None:
     assert answer.status in (200, 429, 503, 504), answer.body[:200]
     if answer.status == 429:
         assert outcome == "not_applied"

@@ -65,11 +65,11 @@ def test_a_sealed_run_of_the_harness_shows_no_secret(
         faults=("kill-leader",),
         seconds=12,
         seed=3,
-        doors=("http", "redis"),
+        protocols=("http", "redis"),
         sealed=True,
     )
     out = tmp_path / "out"
-    result = runner.run(plan, out, say=print, watch=print)
+    result = runner.run(plan, out, log=print, on_status=print)
     looking.stop.set()
     looking.join()
     captured = capfdbinary.readouterr()

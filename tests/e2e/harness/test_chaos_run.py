@@ -9,7 +9,7 @@ import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
 from kvjepsen.formats import read_history
-from kvjepsen.nemesis import parts
+from kvjepsen.nemesis import split_pair
 from kvjepsen.run import capabilities
 from kvjepsen.run.plan import Plan, read_scenario
 from kvjepsen.run.runner import HISTORY, RESULTS, run
@@ -21,13 +21,13 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
     every other client of registers and counters speaks Redis. The scenarios have each of them under more faults.
     """
     faults = ("power", "cut-clients", "kill-leader+delay", "isolate-leader")
-    plan = Plan(nodes=3, faults=faults, seconds=12, seed=5, held_disks=True, doors=("http", "redis"))
+    plan = Plan(nodes=3, faults=faults, seconds=12, seed=5, held_disks=True, protocols=("http", "redis"))
     seen: list[tuple[str, float, float]] = []
     result = run(
         plan,
         tmp_path / "out",
-        say=print,
-        watch=lambda status: seen.append((status.phase, status.elapsed_s, status.load_s)),
+        log=print,
+        on_status=lambda status: seen.append((status.phase, status.elapsed_s, status.load_s)),
         faults_min=4,
     )
     document = json.loads((result.directory / RESULTS).read_text())
@@ -69,7 +69,7 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
 
     history = read_history(result.directory / HISTORY, "jsonl")
     assert any(op.f == "increment" and isinstance(op.shown, dict) for op in history.operations)
-    # In the end registers are read through both doors; only HTTP tells revisions.
+    # In the end registers are read through both protocols; only HTTP tells revisions.
     finals = [op for op in history.final_reads() if (op.key or "").startswith("register/") and op.shown is not None]
     assert {op.revision is None for op in finals} == {True, False}
     assert {fault.f for fault in history.faults} >= {injury["fault"] for injury in document["faults"]}
@@ -79,14 +79,14 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
 @pytest.mark.long
 @pytest.mark.parametrize("scenario", ["transactions", "watchers", "locks", "leases", "cut-clients", "events"])
 def test_transactions_watches_locks_and_leases_under_many_faults(scenario: str, tmp_path: Path) -> None:
-    result = run(read_scenario(scenario, {}), tmp_path / "out", say=print)
+    result = run(read_scenario(scenario, {}), tmp_path / "out", log=print)
     assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("scenario", ["redis-door", "redis-power", "both-doors", "etcd-door", "jobs"])
 def test_other_protocols_keep_their_guarantees_under_many_faults(scenario: str, tmp_path: Path) -> None:
-    result = run(read_scenario(scenario, {}), tmp_path / "out", say=print)
+    result = run(read_scenario(scenario, {}), tmp_path / "out", log=print)
     assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
 
 
@@ -94,7 +94,7 @@ def test_other_protocols_keep_their_guarantees_under_many_faults(scenario: str, 
 @pytest.mark.parametrize("scenario", ["deadlines", "expiry-clock-jumps", "expiry-reboots"])
 def test_keys_and_leases_expire_neither_early_nor_late(scenario: str, tmp_path: Path) -> None:
     plan = read_scenario(scenario, {})
-    result = run(plan, tmp_path / "out", say=print, faults_min=len(plan.faults) + 1)
+    result = run(plan, tmp_path / "out", log=print, faults_min=len(plan.faults) + 1)
     assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
     assert (result.document["skipped"], result.document["not_reached"]) == ([], [])
     counts = {check["check"]: check["counts"] for check in result.document["checks"]}
@@ -103,11 +103,11 @@ def test_keys_and_leases_expire_neither_early_nor_late(scenario: str, tmp_path: 
 
 @pytest.mark.long
 def test_a_power_loss_of_all_nodes_loses_nothing(tmp_path: Path) -> None:
-    mounts = capabilities.no_mounts()
+    mounts = capabilities.why_no_mounts()
     if mounts:
         pytest.skip(f"no image can be mounted here: {mounts}")
     plan = Plan(nodes=3, workloads=("register", "levels"), faults=("power",), seconds=12, seed=2)
-    result = run(plan, tmp_path / "out", say=print)
+    result = run(plan, tmp_path / "out", log=print)
     assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
     assert "3 nodes started on what had been synced" in result.document["faults"][0]["effects"]
 
@@ -116,10 +116,10 @@ def test_a_power_loss_of_all_nodes_loses_nothing(tmp_path: Path) -> None:
 @pytest.mark.parametrize("scenario", ["members", "damaged-disks", "two-at-once", "power-loss-held"])
 def test_membership_disk_and_combined_faults_violate_no_guarantee(scenario: str, tmp_path: Path) -> None:
     plan = read_scenario(scenario, {})
-    result = run(plan, tmp_path / "out", say=print)
+    result = run(plan, tmp_path / "out", log=print)
     assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
     assert result.document["skipped"] == []
-    wanted = {part for name in plan.faults for part in parts(name)}
+    wanted = {part for name in plan.faults for part in split_pair(name)}
     assert wanted & {injury["fault"] for injury in result.document["faults"]}
 
 

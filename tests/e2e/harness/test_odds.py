@@ -9,10 +9,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 from kvcli.main import cli
-from kvjepsen.odds.clusters import live_benches
-from kvjepsen.odds.plan import LEVELS, Trial, exhaustive
-from kvjepsen.odds.trials import Results, run
-from kvjepsen.programs.mutant_server import PROGRAM, VARIABLE
+from kvjepsen.odds.clusters import real_cluster_factory
+from kvjepsen.odds.plan import LEVELS, Trial, exhaustive_trials
+from kvjepsen.odds.trials import Results, run_trials
+from kvjepsen.programs.mutant_server import ENV_VARIABLE, PROGRAM
 
 MARK = "KVJEPSEN_ODDS_TEST"
 
@@ -124,8 +124,8 @@ def test_nodes_that_fail_and_come_back_by_themselves(tmp_path: Path, monkeypatch
 )
 async def test_a_store_that_is_wrong_about_a_level_is_found(mutant: str, level: str, trials: list[Trial]) -> None:
     results = Results(None, seed=1, fault="kill", simulated=False)
-    benches = live_benches("kill", print, PROGRAM, {VARIABLE: mutant})
-    await run(trials, results, benches, jobs=1, budget_s=120)
+    benches = real_cluster_factory("kill", print, PROGRAM, {ENV_VARIABLE: mutant})
+    await run_trials(trials, results, benches, jobs=1, budget_s=120)
     assert results.problems == []
     assert len(results.observations) == len(trials)
     for observation in results.observations:
@@ -138,6 +138,12 @@ async def test_a_store_that_is_wrong_about_a_level_is_found(mutant: str, level: 
 @pytest.mark.parametrize(("mutant", "level"), [("half-quorum", "quorum"), ("one-by-leader", "one")])
 async def test_among_all_subsets_of_four_only_that_level_is_wrong(mutant: str, level: str) -> None:
     results = Results(None, seed=1, fault="kill", simulated=False)
-    await run(exhaustive(4), results, live_benches("kill", print, PROGRAM, {VARIABLE: mutant}), jobs=2, budget_s=600)
-    assert len(results.observations) == len(exhaustive(4))
+    await run_trials(
+        exhaustive_trials(4),
+        results,
+        real_cluster_factory("kill", print, PROGRAM, {ENV_VARIABLE: mutant}),
+        jobs=2,
+        budget_s=600,
+    )
+    assert len(results.observations) == len(exhaustive_trials(4))
     assert {each for one in results.observations for each in LEVELS if one.mismatch(each)} == {level}

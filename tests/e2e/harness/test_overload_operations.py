@@ -3,7 +3,7 @@
 import pytest
 
 from kvjepsen.overload import OPERATIONS, Target
-from kvjepsen.run.access import OPEN, secure_cluster
+from kvjepsen.run.access import NO_CREDENTIALS, secure_cluster
 
 SIZE = 16
 
@@ -13,7 +13,7 @@ SIZE = 16
 async def test_every_operation_is_served_and_leaves_no_data(steady_cluster, sealed):
     cluster = steady_cluster(1, redis=True, etcd=True, tls=sealed)
     (node,) = cluster.topology.nodes
-    target = Target(node.http, node.redis, node.etcd, secure_cluster(cluster) if sealed else OPEN)
+    target = Target(node.http, node.redis, node.etcd, secure_cluster(cluster) if sealed else NO_CREDENTIALS)
     for operation in OPERATIONS.values():
         async with operation.load(target, SIZE) as run:
             await run()

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from kvjepsen import directed
-from kvjepsen.mutants.servers import DIRECTED, MUTANTS
+from kvjepsen.mutants.servers import DIRECTED_MUTANTS, MUTANTS
 from kvjepsen.run.plan import Plan
 from kvjepsen.run.runner import run
 
@@ -22,12 +22,12 @@ def hunted(mutant: str, seed: int, seconds: float, out: Path, *, held_disks: boo
         seconds=seconds,
         seed=seed,
         expected="failed",
-        doors=hunt.doors,
+        protocols=hunt.protocols,
         held_disks=held_disks,
         workers=hunt.workers,
         sealed=hunt.sealed,
     )
-    return run(plan, out, mutant=mutant, say=print).verdict
+    return run(plan, out, mutant=mutant, log=print).verdict
 
 
 @pytest.mark.parametrize("mutant", ["condition-ignored", "watch-ignored"])
@@ -36,7 +36,7 @@ def test_broken_compare_and_set_is_detected_through_each_protocol(mutant: str, t
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mutant", [name for name in MUTANTS if name not in DIRECTED])
+@pytest.mark.parametrize("mutant", [name for name in MUTANTS if name not in DIRECTED_MUTANTS])
 def test_every_server_with_a_bug_is_found_within_three_runs(mutant: str, tmp_path: Path) -> None:
     assert "failed" in (hunted(mutant, seed, 15, tmp_path / f"{seed}") for seed in SEEDS)
 
@@ -52,6 +52,6 @@ def test_an_fsync_that_is_skipped_is_found_without_root(mutant: str, tmp_path: P
 def test_an_entry_of_an_older_term_is_not_committed_by_counting(
     mutant: str | None, verdict: str, tmp_path: Path
 ) -> None:
-    outcome = directed.conduct(tmp_path / "cluster", 1 if mutant else 3, mutant, print)
+    outcome = directed.run_on_new_cluster(tmp_path / "cluster", 1 if mutant else 3, mutant, print)
     assert (outcome.verdict, outcome.problem) == (verdict, None)
     assert outcome.shown == (1 if mutant else 0)

@@ -63,7 +63,7 @@ def test_slow_request_id_is_logged_by_receiving_node_and_leader(tmp_path: Path) 
         leader = cluster.wait_leader()
         follower = next(node for node in cluster.topology.nodes if node.name != leader)
         for name in cluster.topology.names:
-            fault_agent.order(cluster, name, slow_sync_ms=[60, 61])
+            fault_agent.send_command(cluster, name, slow_sync_ms=[60, 61])
         with Client([follower.http]) as client, traced(request_id="order-7", traceparent=PARENT):
             client.put(b"a", b"1", idempotency_key="k")
         here = wait_for(lambda: lines(cluster, follower.name, "slow_request", "order-7"))[-1]

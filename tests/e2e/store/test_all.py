@@ -17,8 +17,8 @@ from kvcluster import probe
 from kvcluster.faults import delay, heal
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvjepsen.programs.fault_agent import PROGRAM, order
-from kvjepsen.run.observer import Connection, converge, next_leader
+from kvjepsen.programs.fault_agent import PROGRAM, send_command
+from kvjepsen.run.observer import Connection, wait_converged, wait_for_leader
 from kvstore.client import AsyncClient
 from kvstore.errors import Divergence
 from tests.support.steady import put_everywhere
@@ -40,7 +40,7 @@ async def test_a_write_at_all_is_not_acknowledged_without_a_voter(kv_cluster: Cl
     for number in range(times):
         key = b"paused/%d" % number
         async with AsyncClient(topology.endpoints, timeout_s=PATIENCE_S) as client:
-            leader = await next_leader(client, topology.names)
+            leader = await wait_for_leader(client, topology.names)
             await put_everywhere(client, key, b"before")
         followers = [name for name in topology.names if name != leader]
         sleeper = leader if rng.random() < LEADER_SHARE else rng.choice(followers)
@@ -60,7 +60,7 @@ async def test_a_write_at_all_is_not_acknowledged_without_a_voter(kv_cluster: Cl
         held = {await value_at(cluster, name, key, "quorum") for name in topology.names}
         assert len(held) == 1, (body, held)
         assert held <= HELD[body["outcome"]], (body, held)
-    await converge(cluster)
+    await wait_converged(cluster)
 
 
 async def put_while_it_falls_asleep(
@@ -97,7 +97,7 @@ async def test_altered_replica_raises_an_alarm_and_is_never_served(steady_cluste
         for bad, altered in ((b"bad", follower), (b"worse", leader)):
             assert altered is not None
             await client.put(bad, b"value", level="all")
-            await asyncio.to_thread(order, cluster, altered, alter=bad.decode())
+            await asyncio.to_thread(send_command, cluster, altered, alter=bad.decode())
             for node in cluster.topology.nodes:
                 async with AsyncClient([node.http]) as through:
                     assert await through.get_value(b"good", level="all") == b"value"

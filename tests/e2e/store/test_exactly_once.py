@@ -12,7 +12,7 @@ from kvcluster import probe
 from kvcluster.faults import heal, partition
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvjepsen.run.observer import converge, next_leader
+from kvjepsen.run.observer import wait_converged, wait_for_leader
 from kvstore.client import AsyncClient
 from kvstore.errors import IdempotencyConflict, KvError, LocalError
 from tests.support.store.hint_ledger import HintLedger
@@ -56,12 +56,12 @@ class Hanging:
     async def _leader(self, client: AsyncClient, *, another: bool) -> str:
         """The leader, never the follower. With `another`, a different one than before, if it is elected in time."""
         names = [name for name in self._cluster.topology.names if name != self._follower.name]
-        leader = await next_leader(client, self._cluster.topology.names)
+        leader = await wait_for_leader(client, self._cluster.topology.names)
         async with asyncio.timeout(PATIENCE_S):
             while another or leader == self._follower.name:
                 with suppress(KvError, LocalError):
                     await client.transfer_leader(next(name for name in names if name != leader))
-                another, leader = False, await next_leader(client, self._cluster.topology.names)
+                another, leader = False, await wait_for_leader(client, self._cluster.topology.names)
         return leader
 
     async def _lose(self, leader: str) -> bool:
@@ -95,7 +95,7 @@ async def test_lost_batch_or_reply_is_retried_and_applied_once(kv_cluster: Clust
     follower = next(name for name in cluster.topology.names if name != leader)
     hanging = Hanging(cluster, follower, times)
     await hanging.run(times)
-    await converge(cluster)
+    await wait_converged(cluster)
     assert await hanging.ledger.findings(cluster) == []
     assert 2 * hanging.lost >= times
     assert sum(1 for _ in hanging.ledger.level_one_writes()) > times
@@ -143,7 +143,7 @@ async def test_restored_data_directory_duplicates_nothing_and_accepts_new_writes
         # Now, because what a restored node had to give another epoch it knows by its receipt until it ends.
         async with AsyncClient(cluster.topology.endpoints) as client:
             assert await ledger.settle(client, PATIENCE_S) == []
-    await converge(cluster)
+    await wait_converged(cluster)
     assert await ledger.findings(cluster) == []
 
 
@@ -193,4 +193,4 @@ async def test_one_idempotency_key_given_to_two_nodes_has_one_effect(steady_clus
         assert (repeated.revision, repeated.version) == (first_revision, 1)
         with pytest.raises(IdempotencyConflict):
             await three.put(b"same", b"other", idempotency_key="same")
-    await converge(cluster)
+    await wait_converged(cluster)

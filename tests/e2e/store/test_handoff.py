@@ -9,8 +9,8 @@ import pytest
 from kvcluster.faults import heal, partition
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvjepsen.run.observer import converge, next_leader
-from kvjepsen.run.runner import SETTINGS
+from kvjepsen.run.observer import wait_converged, wait_for_leader
+from kvjepsen.run.runner import NODE_ENV
 from kvstore.client import AsyncClient
 from tests.support.store.hint_ledger import HintLedger
 
@@ -117,10 +117,10 @@ class LastNode:
 async def test_killing_the_last_node_after_202_loses_and_duplicates_nothing(
     kv_cluster: ClusterFactory, kills: int
 ) -> None:
-    cluster = kv_cluster(3, env=SETTINGS)
+    cluster = kv_cluster(3, env=NODE_ENV)
     last = LastNode(cluster, kills)
     await last.run(kills)
-    await converge(cluster)
+    await wait_converged(cluster)
     assert await last.ledger.findings(cluster) == []
     assert sum(1 for _ in last.ledger.level_one_writes()) >= 2 * last.kills
     assert last.handing_over > 0
@@ -158,7 +158,7 @@ async def test_on_the_wrong_side_of_a_partition_the_later_write_wins(
             for kind in LATER_WINS:
                 await ledger.write(majority, kind + b"/%d" % number, b"before", "all")
             await asyncio.to_thread(partition, topology, f"{alone}|{','.join(others)}", reset=rng.random() < 0.5)
-            await next_leader(majority, others)
+            await wait_for_leader(majority, others)
             for turn in range(3):
                 for kind, (writes, _) in LATER_WINS.items():
                     if turn < len(writes):
@@ -169,7 +169,7 @@ async def test_on_the_wrong_side_of_a_partition_the_later_write_wins(
                 await asyncio.sleep(0.005)
             await asyncio.to_thread(heal, topology)
             assert await ledger.settle(majority) == []
-        await converge(cluster)  # the findings come from reads at ONE on every node
+        await wait_converged(cluster)  # the findings come from reads at ONE on every node
         assert await ledger.findings(cluster) == []
         for kind, (_, superseded) in LATER_WINS.items():
             assert sum(made.superseded for made in ledger.writes_of(kind + b"/%d" % number)) == superseded, kind

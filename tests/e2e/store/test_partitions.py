@@ -16,7 +16,7 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import PROXIES
 from kvjepsen.run.ledger import Ledger, audit
-from kvjepsen.run.observer import converge
+from kvjepsen.run.observer import wait_converged
 from kvstore.client import AsyncClient
 from kvstore.errors import NoLeader, NoQuorum
 from tests.support.cluster.load import load
@@ -62,7 +62,7 @@ async def read_when_back(endpoint: str, key: bytes) -> bytes | None:
 
 
 async def whole(cluster: Cluster, ledger: Ledger) -> None:
-    await converge(cluster)
+    await wait_converged(cluster)
     found = await audit(ledger, {node.name: node.http for node in cluster.topology.nodes})
     assert found.findings == []
 

@@ -20,7 +20,7 @@ from kvcluster.faults import heal, partition
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvjepsen.run.ledger import Ledger
-from kvjepsen.run.observer import CHANGE_S_MAX, Connection, converge, next_leader
+from kvjepsen.run.observer import ELECTION_S_MAX, Connection, wait_converged, wait_for_leader
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 from tests.support.cluster.load import load
@@ -46,7 +46,7 @@ async def test_a_woken_leader_answers_no_stale_read(kv_cluster: ClusterFactory, 
         # The same instrument does find stale reads where they are allowed.
         new, replies, _ = await reads_of_a_woken_leader(cluster, times, "one", deaf=True)
         assert b"old %d" % times in replies
-    await converge(cluster)
+    await wait_converged(cluster)
     assert ledger.findings == []
     assert replaced >= int(0.9 * times)  # a woken node may win the next election
     assert any(isinstance(answer, bytes) for answer in answers), answers
@@ -61,7 +61,7 @@ async def reads_of_a_woken_leader(
     topology, new = cluster.topology, b"new %d" % number
     async with AsyncClient(topology.endpoints) as client:
         await put_everywhere(client, KEY.encode(), b"old %d" % number)  # whichever node leads next has it
-        sleeper = await next_leader(client, topology.names)
+        sleeper = await wait_for_leader(client, topology.names)
     awake = [name for name in topology.names if name != sleeper]
     port, request = topology.node(sleeper).http_port, f"/v1/kv/{KEY}?level={level}"
     async with AsyncClient([topology.node(name).http for name in awake]) as client:
@@ -71,7 +71,7 @@ async def reads_of_a_woken_leader(
         try:
             if deaf:
                 await asyncio.to_thread(partition, topology, f"{','.join(awake)}|{sleeper}", one_way=True)
-            await next_leader(client, awake)
+            await wait_for_leader(client, awake)
             await put_until_acknowledged(client, new)
             reads += [await Connection.open(port) for _ in range(READS // 2)]
             for read in reads:
@@ -87,13 +87,13 @@ async def reads_of_a_woken_leader(
         if deaf:
             await asyncio.sleep(DEAF_S)
             await asyncio.to_thread(heal, topology)
-        return new, await asyncio.gather(*answers), await next_leader(client, topology.names) != sleeper
+        return new, await asyncio.gather(*answers), await wait_for_leader(client, topology.names) != sleeper
 
 
 async def answer(read: Connection) -> bytes | int | None:
     try:
         async with asyncio.timeout(ANSWER_S_MAX):
-            reply = await read.answer()
+            reply = await read.read_response()
     except (OSError, EOFError, TimeoutError):
         return None
     finally:
@@ -103,7 +103,7 @@ async def answer(read: Connection) -> bytes | int | None:
 
 async def put_until_acknowledged(client: AsyncClient, value: bytes) -> None:
     """A repetition changes nothing: it is the same value."""
-    deadline = time.monotonic() + CHANGE_S_MAX
+    deadline = time.monotonic() + ELECTION_S_MAX
     while True:
         try:
             await client.put(KEY, value)

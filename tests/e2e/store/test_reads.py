@@ -24,7 +24,7 @@ async def read_at_once(cluster: Cluster, name: str, count: int) -> None:
             connection.send("GET", "/v1/kv/key")
         cluster.resume(name)
         for connection in connections:
-            response = await asyncio.wait_for(connection.answer(), 30)
+            response = await asyncio.wait_for(connection.read_response(), 30)
             assert (response.status, response.body) == (200, b"value")
     for connection in connections:
         connection.close()

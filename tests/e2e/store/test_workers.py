@@ -95,6 +95,6 @@ def test_a_worker_does_tls_and_reads_its_certificates_at_sighup(kv_cluster: Clus
 
 def test_every_guarantee_holds_while_workers_are_killed_paused_and_cut_off(tmp_path: Path) -> None:
     plan = read_scenario("workers", {"rate_hz": 100, "seconds": 20})
-    result = run(plan, tmp_path / "out", say=print, faults_min=len(plan.faults))
+    result = run(plan, tmp_path / "out", log=print, faults_min=len(plan.faults))
     assert (result.verdict, result.document["problem"], result.document["vacuous"]) == ("passed", None, [])
     assert {injury["fault"] for injury in result.document["faults"]} == set(plan.faults)

@@ -10,9 +10,9 @@ from aiohttp import web
 
 from kvcli import main
 from kvjepsen import limits
-from kvjepsen.run.access import OPEN
+from kvjepsen.run.access import NO_CREDENTIALS
 from kvjepsen.run.plan import Plan
-from kvjepsen.run.runner import NobodyThere, announced, greet
+from kvjepsen.run.runner import NoEndpointResponds, attach_notice, probe_endpoints
 from kvstore.errors import Unauthenticated
 
 
@@ -67,16 +67,16 @@ def test_run_against_dead_endpoints_fails_before_it_starts(
 
 async def test_silent_endpoint_times_out_quickly(dead: str, mute: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "CHAOS_ATTACH_S_MAX", 0.2)
-    with pytest.raises(NobodyThere, match="none of the 2 endpoints answers"):
-        await greet({"a": dead, "b": mute}, OPEN)
+    with pytest.raises(NoEndpointResponds, match="none of the 2 endpoints answers"):
+        await probe_endpoints({"a": dead, "b": mute}, NO_CREDENTIALS)
 
 
 async def test_one_responding_endpoint_suffices_and_the_others_are_named(dead: str) -> None:
     async with Door(200, {}) as endpoint:
         nodes = {"a": dead, "b": endpoint}
-        silent = await greet(nodes, OPEN)
+        silent = await probe_endpoints(nodes, NO_CREDENTIALS)
     assert [each.url for each in silent] == [dead]
-    first, *others = announced(Plan(workloads=("register", "set")), nodes, silent)
+    first, *others = attach_notice(Plan(workloads=("register", "set")), nodes, silent)
     assert "keys that begin with register/, set/ are written to it, and chaos/last; they stay there" in first
     assert [line.partition(":")[2].startswith("//127.0.0.1") for line in others] == [True]
     assert f"{dead} does not answer: " in others[0]
@@ -86,4 +86,4 @@ async def test_authentication_failure_is_raised_with_its_reason(dead: str) -> No
     problem = {"type": "urn:kvstore:error:unauthenticated", "code": "unauthenticated", "detail": "who are you?"}
     async with Door(401, problem) as endpoint:
         with pytest.raises(Unauthenticated, match="who are you"):
-            await greet({"a": dead, "b": endpoint}, OPEN)
+            await probe_endpoints({"a": dead, "b": endpoint}, NO_CREDENTIALS)

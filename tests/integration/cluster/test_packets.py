@@ -5,11 +5,11 @@ import socket
 import pytest
 
 from kvcluster.privileged import Loss
-from kvjepsen.run.capabilities import no_nft
+from kvjepsen.run.capabilities import why_no_nftables
 
 
 def test_total_packet_loss_blocks_connections_silently() -> None:
-    if why := no_nft():
+    if why := why_no_nftables():
         pytest.skip(why)
     with socket.create_server(("127.0.0.1", 0)) as listening:
         address = listening.getsockname()[:2]

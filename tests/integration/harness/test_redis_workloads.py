@@ -11,10 +11,10 @@ import pytest
 
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import ABSENT, UNMET, History, Operation, Recorder
-from kvjepsen.run import judge
+from kvjepsen.run import evaluation
 from kvjepsen.workloads import WORKLOADS, redis
 from kvjepsen.workloads.redis import RedisRegister
-from kvjepsen.workloads.workload import Arena, Seen, Worker
+from kvjepsen.workloads.workload import ReadResult, Worker, WorkloadContext
 from kvstore.client import AsyncClient
 from tests.support.fakes.scripted_redis import ScriptedRedisServer
 from tests.support.harness.recorded import lines_of
@@ -47,14 +47,14 @@ class Recorded:
 async def recorded(*script: bytes | None, seed: int = 0) -> AsyncIterator[Recorded]:
     """A worker connected to a server that sends these replies."""
     sink, server = io.BytesIO(), ScriptedRedisServer(*script)
-    arena = Arena(Recorder(sink), {"n1": "http://127.0.0.1:1"}, seed, asyncio.Event(), doors=("redis",))
+    arena = WorkloadContext(Recorder(sink), {"n1": "http://127.0.0.1:1"}, seed, asyncio.Event(), protocols=("redis",))
     async with server.open() as client, AsyncClient(["http://127.0.0.1:1"]) as http:
         yield Recorded(server, Worker(arena, "register-0", "n1", http, random.Random(seed), client), sink)
 
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("WRITE_S_MAX", "READ_S_MAX", "_PATIENT_S"):
+    for name in ("WRITE_S_MAX", "READ_S_MAX", "_LONG_TIMEOUT_S"):
         monkeypatch.setattr(redis, name, 0.3)
 
 
@@ -96,7 +96,7 @@ async def test_late_write_at_level_all_took_effect() -> None:
 
 async def test_level_one_read_is_wrapped_in_readonly_and_readwrite() -> None:
     async with recorded(OK, value(7), OK) as recording:
-        assert await RedisRegister(recording.worker).read(KEY, "one", 5) == Seen(7)
+        assert await RedisRegister(recording.worker).read(KEY, "one", 5) == ReadResult(7)
         assert recording.door.commands == [b"READONLY", b"GET register/0", b"READWRITE"]
         assert (recording.last().level, recording.last().shown) == ("one", 7)
 
@@ -127,7 +127,7 @@ async def test_compare_and_set_uses_watch_and_exec(
     script: list[bytes | None], outcome: str, error: str | None, last: bytes
 ) -> None:
     async with recorded(*script) as recording:
-        await RedisRegister(recording.worker).cas(KEY, Seen(1), 2, "quorum")
+        await RedisRegister(recording.worker).cas(KEY, ReadResult(1), 2, "quorum")
         assert (recording.last().f, recording.last().value) == ("cas", [1, 2])
         assert (recording.last().outcome, recording.last().error, recording.door.commands[-1]) == (outcome, error, last)
 
@@ -135,7 +135,7 @@ async def test_compare_and_set_uses_watch_and_exec(
 async def test_watch_is_cleared_when_its_key_cannot_be_read() -> None:
     async with recorded(OK, b"-TIMEOUT x\r\n", OK, value(1), OK, QUEUED, DONE) as recording:
         for key in (KEY, "register/1"):
-            await RedisRegister(recording.worker).cas(key, Seen(1), 2, "quorum")
+            await RedisRegister(recording.worker).cas(key, ReadResult(1), 2, "quorum")
         assert [op.outcome for op in recording.history().operations] == ["fail", "ok"]
         assert recording.door.connections == 2
 
@@ -144,7 +144,7 @@ async def test_absent_key_is_created_by_set_nx_or_watch_and_exec() -> None:
     seen = set()
     for seed in range(8):
         async with recorded(OK, NIL, OK, QUEUED, DONE, seed=seed) as recording:
-            await RedisRegister(recording.worker).cas(KEY, Seen(None), 2, "quorum")
+            await RedisRegister(recording.worker).cas(KEY, ReadResult(None), 2, "quorum")
             assert recording.last().outcome == "ok"
             seen.add(recording.door.commands[0])
     assert seen == {b"SET register/0 2 NX", b"WATCH register/0"}
@@ -153,7 +153,7 @@ async def test_absent_key_is_created_by_set_nx_or_watch_and_exec() -> None:
 async def test_unexpectedly_present_or_absent_key_is_an_observation(monkeypatch: pytest.MonkeyPatch) -> None:
     async with recorded(NIL, b":0\r\n") as recording:
         monkeypatch.setattr(recording.worker.rng, "random", lambda: 0.0)
-        await RedisRegister(recording.worker).cas(KEY, Seen(None), 2, "quorum")
+        await RedisRegister(recording.worker).cas(KEY, ReadResult(None), 2, "quorum")
         await RedisRegister(recording.worker).delete(KEY, "quorum")
     assert [(op.f, op.outcome, op.error) for op in recording.history().operations] == [
         ("cas", "fail", UNMET),
@@ -178,7 +178,7 @@ async def test_increment_records_the_counter_value_and_is_not_resent() -> None:
 
 
 def wrong(found: History, workload: str) -> set[str]:
-    checks = judge.checks(found, [WORKLOADS[workload]])
+    checks = evaluation.run_checks(found, [WORKLOADS[workload]])
     return {check.name for _, check in checks if check.result.verdict is Verdict.INVALID}
 
 
@@ -191,7 +191,7 @@ async def _write_and_read(worker: Worker) -> None:
 async def _exchange_twice(worker: Worker) -> None:
     await RedisRegister(worker).write(KEY, 1, "quorum")
     for new in (2, 3):
-        await RedisRegister(worker).cas(KEY, Seen(1), new, "quorum")
+        await RedisRegister(worker).cas(KEY, ReadResult(1), new, "quorum")
 
 
 async def _read_at_one(worker: Worker) -> None:

@@ -163,6 +163,6 @@ def replace_disk(cluster: SimCluster, name: str, disk: SimDisk) -> None:
     """`name` ends, and starts on another disk: what it had promised since that one was copied is forgotten."""
     cluster.kill(name)
     cluster.disks[name] = disk
-    cluster.watches.pop(name, None)
-    cluster.invariants.forget(name)
+    cluster.monitors.pop(name, None)
+    cluster.invariants.record_disk_loss(name)
     cluster.start(name)

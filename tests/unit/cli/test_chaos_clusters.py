@@ -34,7 +34,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
 
     monkeypatch.setattr(runner, "run", instead)
     monkeypatch.setattr("kvjepsen.run.runner.run", instead)
-    monkeypatch.setattr(clusters, "live_benches", instead)
+    monkeypatch.setattr(clusters, "real_cluster_factory", instead)
     return seen
 
 

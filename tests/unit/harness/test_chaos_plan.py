@@ -12,10 +12,10 @@ from kvcli.commands.chaos_run import StatusLine, _plan, _with_mutant_defaults, r
 from kvcli.help.pages import COLUMNS
 from kvjepsen.mutants.rules import MUTANTS
 from kvjepsen.mutants.servers import MUTANTS as SERVER_MUTANTS
-from kvjepsen.nemesis import FAULTS, parts
+from kvjepsen.nemesis import FAULTS, split_pair
 from kvjepsen.run.capabilities import probe
 from kvjepsen.run.plan import BadPlan, Plan, read_scenario, scenario_names
-from kvjepsen.run.runner import Status, _possible, plans, run
+from kvjepsen.run.runner import Status, _select_faults, run, suite_plans
 from kvjepsen.workloads import WORKLOADS
 
 
@@ -29,7 +29,7 @@ def test_bundled_scenarios_are_valid_and_distinct() -> None:
 
 def test_together_the_scenarios_use_every_fault_and_every_workload() -> None:
     read = [read_scenario(name, {}) for name in scenario_names() if name != "everything"]
-    assert {part for plan in read for fault in plan.faults for part in parts(fault)} == set(FAULTS)
+    assert {part for plan in read for fault in plan.faults for part in split_pair(fault)} == set(FAULTS)
     assert {workload for plan in read for workload in plan.workloads} == set(WORKLOADS)
     assert {plan.nodes for plan in read} == {3, 4, 5}
 
@@ -45,11 +45,11 @@ def test_together_the_scenarios_use_every_fault_and_every_workload() -> None:
         ({"workloads": ("roles",)}, "roles: needs auth"),
         ({"workers": -1}, "-1 workers"),
         ({"workloads": ()}, "at least one workload"),
-        ({"doors": ()}, "at least one protocol"),
-        ({"doors": ("grpc",)}, "there is no protocol 'grpc'"),
-        ({"doors": ("http", "http")}, "named twice"),
+        ({"protocols": ()}, "at least one protocol"),
+        ({"protocols": ("grpc",)}, "there is no protocol 'grpc'"),
+        ({"protocols": ("http", "http")}, "named twice"),
         (
-            {"doors": ("redis",)},
+            {"protocols": ("redis",)},
             "lock, lease, events: cannot use the protocol redis; register, counter, jobs, deadline can",
         ),
         ({"nodes": 0}, "0 nodes"),
@@ -59,7 +59,7 @@ def test_together_the_scenarios_use_every_fault_and_every_workload() -> None:
 )
 def test_invalid_plan_is_rejected(values: dict, said: str) -> None:
     with pytest.raises(BadPlan, match=said):
-        Plan(**values).checked()
+        Plan(**values).validate()
 
 
 @pytest.mark.parametrize(
@@ -146,10 +146,10 @@ def test_the_command_of_a_plan_makes_the_same_plan() -> None:
 
 
 def test_plan_command_includes_protocols() -> None:
-    plan = Plan(workloads=("set", "register"), doors=("http", "redis"))
+    plan = Plan(workloads=("set", "register"), protocols=("http", "redis"))
     with click.Context(run_chaos, info_name="run") as above:
         given = run_chaos.make_context("run", plan.command().split()[3:], parent=above).params
-    assert given["doors"] == "http,redis"
+    assert given["protocols"] == "http,redis"
     assert "--protocol" not in Plan().command()
 
 
@@ -164,24 +164,24 @@ OVER_HTTP = tuple(name for name in WORKLOADS if name not in ("jobs", "deadline",
 
 
 @pytest.mark.parametrize(
-    ("options", "workloads", "doors"),
+    ("options", "workloads", "protocols"),
     [
         ({}, OVER_HTTP, ("http",)),
         ({"workloads": "all"}, OVER_HTTP, ("http",)),
-        ({"workloads": "all", "doors": "redis"}, ("register", "counter", "jobs", "deadline"), ("redis",)),
-        ({"doors": "redis"}, ("register", "counter", "jobs", "deadline"), ("redis",)),
-        ({"doors": "http,redis"}, (*OVER_HTTP, "jobs", "deadline"), ("http", "redis")),
-        ({"doors": "redis", "workloads": "counter"}, ("counter",), ("redis",)),
+        ({"workloads": "all", "protocols": "redis"}, ("register", "counter", "jobs", "deadline"), ("redis",)),
+        ({"protocols": "redis"}, ("register", "counter", "jobs", "deadline"), ("redis",)),
+        ({"protocols": "http,redis"}, (*OVER_HTTP, "jobs", "deadline"), ("http", "redis")),
+        ({"protocols": "redis", "workloads": "counter"}, ("counter",), ("redis",)),
         ({"mutant": "watch-ignored"}, ("register",), ("redis",)),
     ],
 )
 def test_default_workloads_depend_on_protocols(
-    options: dict, workloads: tuple[str, ...], doors: tuple[str, ...]
+    options: dict, workloads: tuple[str, ...], protocols: tuple[str, ...]
 ) -> None:
     mutant = options.pop("mutant", None)
-    names = ("workloads", "faults", "doors", "nodes")
+    names = ("workloads", "faults", "protocols", "nodes")
     plan = _plan(None, _with_mutant_defaults(mutant, {name: options.get(name) for name in names}))
-    assert (plan.workloads, plan.doors) == (workloads, doors)
+    assert (plan.workloads, plan.protocols) == (workloads, protocols)
 
 
 def test_all_workloads_means_those_supporting_the_scenarios_protocols() -> None:
@@ -190,8 +190,8 @@ def test_all_workloads_means_those_supporting_the_scenarios_protocols() -> None:
 
 
 def test_scenarios_cover_single_and_mixed_protocols() -> None:
-    doors = {read_scenario(name, {}).doors for name in scenario_names()}
-    assert doors == {("http",), ("redis",), ("http", "redis"), ("http", "etcd"), ("http", "redis", "etcd")}
+    protocols = {read_scenario(name, {}).protocols for name in scenario_names()}
+    assert protocols == {("http",), ("redis",), ("http", "redis"), ("http", "etcd"), ("http", "redis", "etcd")}
 
 
 @pytest.mark.parametrize(
@@ -204,19 +204,19 @@ def test_scenarios_cover_single_and_mixed_protocols() -> None:
 @pytest.mark.parametrize("door", ["redis", "etcd"])
 def test_protocol_unsupported_by_target_is_rejected(given: dict, said: str, door: str, tmp_path: Path) -> None:
     with pytest.raises(BadPlan, match=said):
-        run(Plan(workloads=("register",), doors=(door,)), tmp_path / "out", **given)
+        run(Plan(workloads=("register",), protocols=(door,)), tmp_path / "out", **given)
     assert not (tmp_path / "out").exists()
 
 
 def test_external_cluster_skips_every_fault_with_a_reason() -> None:
-    possible, skipped = _possible(Plan(workloads=("register",), faults=tuple(FAULTS)), probe(None), 5)
+    possible, skipped = _select_faults(Plan(workloads=("register",), faults=tuple(FAULTS)), probe(None), 5)
     assert possible == []
     assert {name for name, _ in skipped} == set(FAULTS)
     assert all("the cluster was not started by this run" in why for _, why in skipped)
 
 
 def test_every_round_of_a_suite_has_other_seeds_and_folders() -> None:
-    wanted = list(plans(["leader-dies", "split"], 3, {"seconds": 5.0}))
+    wanted = list(suite_plans(["leader-dies", "split"], 3, {"seconds": 5.0}))
     assert [name for name, _ in wanted][:2] == ["leader-dies-1", "split-7"]
     assert len({name for name, _ in wanted}) == len({plan.seed for _, plan in wanted}) == 6
     assert {plan.seconds for _, plan in wanted} == {5.0}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvjepsen.simulator.checks import Answered, Broken, History
+from kvjepsen.simulator.checks import History, RecordedOperation, Violation
 from kvstore.model.commands import Op, Origin, encode_hints
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
@@ -17,18 +17,20 @@ def entry(index: int, node: str, *ops: Op) -> tuple[bytes, int, int]:
     return b"\0" + encode_hints(list(ops), Stamp(MINE, 0, "n3", 0), Origin(node, 1, 0, 1, MINE)), index, 1
 
 
-def write(history: History, kind: str, at_s: float, *nodes: str, receipt: str | None) -> Answered:
+def write(history: History, kind: str, at_s: float, *nodes: str, receipt: str | None) -> RecordedOperation:
     """Record a write at level ONE sent to `nodes`. If there is a receipt, the first node acknowledged it."""
-    answered = history.begin(kind, KEY, b"mine" if kind == "put" else b"", nodes[0], "one", at_s)
+    answered = history.invoke(kind, KEY, b"mine" if kind == "put" else b"", nodes[0], "one", at_s)
     answered.sent = [(node, at_s) for node in nodes]
     if receipt is not None:
-        history.pending(answered, receipt, at_s)
+        history.record_level_one_write(answered, receipt, at_s)
     return answered
 
 
-def read(history: History, shown: Record | None, began_s: float, at_s: float, revision: int, index: int) -> Answered:
-    answered = history.begin("get", KEY, b"", "n1", "one", began_s)
-    history.read(answered, {KEY: shown}, revision, index, 0, at_s)
+def read(
+    history: History, shown: Record | None, began_s: float, at_s: float, revision: int, index: int
+) -> RecordedOperation:
+    answered = history.invoke("get", KEY, b"", "n1", "one", began_s)
+    history.record_read(answered, {KEY: shown}, revision, index, 0, at_s)
     return answered
 
 
@@ -40,7 +42,7 @@ def test_read_missing_own_nodes_pending_write_is_a_violation() -> None:
     history = History()
     write(history, "put", 1.0, "n1", receipt="n1.1.1")
     read(history, None, 3.0, 3.0, 0, 1)
-    with pytest.raises(Broken, match=WITHOUT):
+    with pytest.raises(Violation, match=WITHOUT):
         history.check([entry(2, "n1", PUT)], frozenset())
 
 
@@ -66,7 +68,7 @@ def test_delete_already_applied_elsewhere_cannot_hide_the_write() -> None:
         entry(2, "n2", hint_delete(KEY, 9, idempotency_key=b"o")),
         entry(3, "n1", PUT, hint_delete(KEY, 12, idempotency_key=b"o")),
     ]
-    with pytest.raises(Broken, match=WITHOUT):
+    with pytest.raises(Violation, match=WITHOUT):
         history.check(log, frozenset())
 
 
@@ -84,7 +86,7 @@ def test_delete_counts_only_between_write_and_read_response(at_s: float, holds: 
     if holds:
         history.check([entry(2, "n1", *ops)], frozenset())
     else:
-        with pytest.raises(Broken, match=WITHOUT):
+        with pytest.raises(Violation, match=WITHOUT):
             history.check([entry(2, "n1", *ops)], frozenset())
 
 
@@ -103,5 +105,5 @@ def test_write_applied_through_another_nodes_copy_need_not_show(copied: bool) ->
     if copied:
         history.check(log, frozenset())
     else:
-        with pytest.raises(Broken, match=WITHOUT):
+        with pytest.raises(Violation, match=WITHOUT):
             history.check(log, frozenset())

@@ -4,11 +4,11 @@ import pytest
 
 from kvjepsen import checker
 from kvjepsen.checker import Bounds, Disagreement, check, concurrency
-from kvjepsen.checking.models import MODELS, UnknownOperation, calls_of, loosened
-from kvjepsen.checking.revisions import Judgement
+from kvjepsen.checking.models import MODELS, UnknownOperation, to_calls, with_unknown_outcome
+from kvjepsen.checking.revisions import KeyResult
 from kvjepsen.checking.search import search
 from kvjepsen.checking.verdict import Verdict
-from kvjepsen.checking.witness import witness
+from kvjepsen.checking.witness import find_witness
 from kvjepsen.records import Operation
 from tests.support.harness.histories import history, op
 
@@ -223,7 +223,7 @@ class TestBounds:
 
     def test_unfinished_operations_do_not_count_as_concurrent(self) -> None:
         operations = [op("write", 1, (0, None)), op("write", 2, (1, 4)), op("read", 2, (2, 3))]
-        assert concurrency(calls_of(operations, MODELS["kv"])) == 2
+        assert concurrency(to_calls(operations, MODELS["kv"])) == 2
 
     def test_invalid_key_outweighs_undecided_key(self) -> None:
         bad = (op("write", 1, (400, 401), key="y"), op("read", None, (402, 403), key="y"))
@@ -243,7 +243,7 @@ class TestBounds:
         assert 200 in result.witness.ops
 
     def test_the_two_checkers_must_not_contradict_each_other(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(checker, "check_key", lambda _: Judgement(INVALID))
+        monkeypatch.setattr(checker, "check_key", lambda _: KeyResult(INVALID))
         with pytest.raises(Disagreement, match="key 'x'"):
             check(history(op("write", 1, (0, 1), revision=5)))
 
@@ -290,26 +290,28 @@ class TestWitness:
             op("read", 3, (10, 13)),
             op("read", 2, (14, 15)),
         ]
-        calls = calls_of(operations, MODELS["kv"])
+        calls = to_calls(operations, MODELS["kv"])
         outcome = search(calls)
         assert outcome.verdict is INVALID
-        needed = {call.i for call in witness(calls, outcome.reached)}
+        needed = {call.i for call in find_witness(calls, outcome.reached)}
         for left_out in [None, *needed]:
             kept = needed - {left_out}
             trial = [
-                call if call.i in kept else loosened(call) for call in calls if call.i in kept or not call.observes
+                call if call.i in kept else with_unknown_outcome(call)
+                for call in calls
+                if call.i in kept or not call.is_read_only
             ]
             assert search(trial).verdict is (INVALID if left_out is None else VALID)
 
     def test_timeout_leaves_a_longer_witness(self) -> None:
         operations = [op("write", 1, (0, 1)), op("write", 2, (2, 3)), op("read", 1, (4, 5)), op("write", 3, (6, 7))]
-        calls = calls_of(operations, MODELS["kv"])
-        found = witness(calls, search(calls).reached, seconds_max=0.0, clock=lambda: 0.0)
+        calls = to_calls(operations, MODELS["kv"])
+        found = find_witness(calls, search(calls).reached, seconds_max=0.0, clock=lambda: 0.0)
         assert [call.i for call in found] == [0, 2, 4, 6]
 
 
 def test_valid_history_returns_its_linearization() -> None:
     operations = [op("write", 1, (0, 5)), op("write", 2, (1, 4)), op("read", 1, (2, 3)), op("write", 3, (6, None))]
-    outcome = search(calls_of(operations, MODELS["kv"]))
+    outcome = search(to_calls(operations, MODELS["kv"]))
     assert outcome.verdict is VALID
-    assert [call.i for call in outcome.order] == [0, 2, 1]
+    assert [call.i for call in outcome.linearization] == [0, 2, 1]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvjepsen.nemesis.disks import flip_somewhere, newest_segment, torn_group
+from kvjepsen.nemesis.disks import flip_random_bit, newest_segment, torn_group
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import CorruptData
 from kvstore.storage.disk import OsDisk
@@ -53,7 +53,7 @@ def test_a_torn_group_is_cut_and_nothing_below_it_is_lost(tmp_path: Path, seed: 
 def test_flipped_bit_in_journal_is_always_detected(tmp_path: Path, seed: int, keys: Vault) -> None:
     directory = killed(tmp_path, keys)
     mark = newest_segment(directory, keys).mark
-    _, offset = flip_somewhere(tmp_path, random.Random(seed), keys)
+    _, offset = flip_random_bit(tmp_path, random.Random(seed), keys)
     assert offset < mark
     with pytest.raises(CorruptData, match="offset"):
         Journal.open(OsDisk(), str(directory), vault=keys)

@@ -23,7 +23,7 @@ def ledger() -> Ledger:
 
 
 def kind(ledger: Ledger, seen: Record | None, key: bytes = KEY) -> str | None:
-    finding = ledger.judge(key, seen, "n1 at ONE")
+    finding = ledger.check_record(key, seen, "n1 at ONE")
     return None if finding is None else finding.kind
 
 

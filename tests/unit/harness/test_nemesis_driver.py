@@ -12,21 +12,21 @@ import pytest
 
 from kvjepsen.nemesis import driver
 from kvjepsen.nemesis.driver import Nemesis
-from kvjepsen.nemesis.fault import Sign, Struck
+from kvjepsen.nemesis.fault import EffectScope, Injection
 
 
 class _Delayed:
     """A fault that delays traffic while it is active."""
 
-    name, title, sign, held_s = "delay", "it takes longer", Sign.LINKS, (0.2, 0.2)
+    name, title, effect_scope, duration_s = "delay", "it takes longer", EffectScope.LINKS, (0.2, 0.2)
 
     def __init__(self) -> None:
         self.lasted_s = 0.0
 
     @asynccontextmanager
-    async def strike(self, field: Any) -> AsyncIterator[Struck]:
+    async def inject(self, context: Any) -> AsyncIterator[Injection]:
         began = time.monotonic()
-        yield Struck(["n1"])
+        yield Injection(["n1"])
         self.lasted_s = time.monotonic() - began
 
 
@@ -34,20 +34,20 @@ async def test_fault_starting_after_the_end_lasts_until_observable(monkeypatch: 
     fault = _Delayed()
     monkeypatch.setattr(driver, "FAULTS", {"delay": fault})
 
-    async def signs(self: Nemesis) -> driver._Signs:
-        return driver._Signs(1, "n1", {"n1": 1}, 0, int(fault.lasted_s * 1_000), 0)
+    async def _cluster_state(self: Nemesis) -> driver._ClusterState:
+        return driver._ClusterState(1, "n1", {"n1": 1}, 0, int(fault.lasted_s * 1_000), 0)
 
-    monkeypatch.setattr(Nemesis, "_signs", signs)
+    monkeypatch.setattr(Nemesis, "_cluster_state", _cluster_state)
 
-    async def blocking(call: Callable[..., Any], *arguments: Any) -> Any:
+    async def in_thread(call: Callable[..., Any], *arguments: Any) -> Any:
         return call(*arguments)
 
     cluster = SimpleNamespace(topology=SimpleNamespace(names=["n1"]), wait_ready=lambda names, seconds: None)
-    field: Any = SimpleNamespace(
-        rng=random.Random(1), hit=set(), cluster=cluster, blocking=blocking, progress=lambda line: None
+    context: Any = SimpleNamespace(
+        rng=random.Random(1), affected_nodes=set(), cluster=cluster, in_thread=in_thread, progress=lambda line: None
     )
-    over = asyncio.Event()
-    over.set()
-    (injury,) = await Nemesis(field).inflict("delay", over)
+    stop = asyncio.Event()
+    stop.set()
+    (record,) = await Nemesis(context).inject("delay", stop)
     assert fault.lasted_s >= 0.2
-    assert injury.effects
+    assert record.effects

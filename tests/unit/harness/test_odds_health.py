@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from kvjepsen.odds.trials import Health, health
+from kvjepsen.odds.trials import Health, assess_health
 from kvstore.model.results import ClusterView, MemberView
 
 
@@ -23,7 +23,7 @@ def view(node: str, *, leader: str | None = "n1", term: int = 2, **second: Any) 
 
 
 def test_two_agreeing_nodes_are_healthy() -> None:
-    assert health([view("n1"), view("n2")]) == Health("n1")
+    assert assess_health([view("n1"), view("n2")]) == Health("n1")
 
 
 @pytest.mark.parametrize(
@@ -42,4 +42,4 @@ def test_two_agreeing_nodes_are_healthy() -> None:
     ],
 )
 def test_unhealthy_cluster_gives_the_reason(views: list[ClusterView | None], why: str) -> None:
-    assert health(views) == Health(None, why)
+    assert assess_health(views) == Health(None, why)

@@ -5,36 +5,59 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvjepsen.odds.clusters import LOSS_S_MAX, SIMULATED, Lived, Mortal, Probe, Probing, judged, live_through
-from kvjepsen.odds.plan import LEVELS, Change, Down, Fault, Lives, draw, outages, predicted
-from kvjepsen.odds.trials import NOBODY_LISTENS, Attempt, Health, Written
-from kvjepsen.odds.verdict import OVER_TIME_COLUMNS, judge, over_time_rows
+from kvjepsen.odds.clusters import (
+    FAILOVER_LOSS_S_MAX,
+    SIMULATED_PROBES,
+    OverTimeRecord,
+    Probe,
+    ProbeSettings,
+    RestartableCluster,
+    evaluate_over_time,
+    run_over_time,
+)
+from kvjepsen.odds.plan import (
+    LEVELS,
+    FailureModel,
+    Fault,
+    NodeChange,
+    Outage,
+    draw_schedule,
+    find_outages,
+    is_available,
+)
+from kvjepsen.odds.trials import CONNECTION_REFUSED, Attempt, Health, WriteOutcome
+from kvjepsen.odds.verdict import OVER_TIME_COLUMNS, evaluate, over_time_rows
 from kvstore import availability
 from kvstore.errors import LocalError
 from kvstore.testing.loop import SimLoop, VirtualTime
 
-LIVES = Lives(3, 20.0, 10.0, 100.0, 1)
+LIVES = FailureModel(3, 20.0, 10.0, 100.0, 1)
 # n1 is down from 10 to 30, n2 from 20 to 25: two of three for five seconds.
-CHANGES = [Change(10, "n1", False), Change(20, "n2", False), Change(25, "n2", True), Change(30, "n1", True)]
+CHANGES = [
+    NodeChange(10, "n1", False),
+    NodeChange(20, "n2", False),
+    NodeChange(25, "n2", True),
+    NodeChange(30, "n1", True),
+]
 
 
 class TestSchedule:
     def test_a_level_is_out_while_too_few_are_alive(self) -> None:
-        assert outages(CHANGES, "one", 3, 100.0) == []
-        assert outages(CHANGES, "quorum", 3, 100.0) == [Down(20, 25)]
-        assert outages(CHANGES, "all", 3, 100.0) == [Down(10, 30)]
-        assert outages(CHANGES[:2], "quorum", 3, 100.0) == [Down(20, 100)]
-        together = [Change(0.0, "n1", False), Change(0.0, "n2", False), Change(0.0, "n2", True)]
-        assert outages(together, "quorum", 3, 100.0) == []
+        assert find_outages(CHANGES, "one", 3, 100.0) == []
+        assert find_outages(CHANGES, "quorum", 3, 100.0) == [Outage(20, 25)]
+        assert find_outages(CHANGES, "all", 3, 100.0) == [Outage(10, 30)]
+        assert find_outages(CHANGES[:2], "quorum", 3, 100.0) == [Outage(20, 100)]
+        together = [NodeChange(0.0, "n1", False), NodeChange(0.0, "n2", False), NodeChange(0.0, "n2", True)]
+        assert find_outages(together, "quorum", 3, 100.0) == []
 
     def test_schedule_depends_only_on_seed_and_node(self) -> None:
-        assert draw(LIVES) == draw(LIVES) != draw(LIVES._replace(seed=2))
-        longer = draw(LIVES._replace(seconds=200.0))
-        assert [change for change in longer if change.at_s < 100.0] == draw(LIVES)
+        assert draw_schedule(LIVES) == draw_schedule(LIVES) != draw_schedule(LIVES._replace(seed=2))
+        longer = draw_schedule(LIVES._replace(seconds=200.0))
+        assert [change for change in longer if change.at_s < 100.0] == draw_schedule(LIVES)
 
     def test_each_node_fails_and_comes_back_in_turn(self) -> None:
         for name in ("n1", "n2", "n3"):
-            ups = [change.up for change in draw(LIVES._replace(seconds=1000.0)) if change.node == name]
+            ups = [change.up for change in draw_schedule(LIVES._replace(seconds=1000.0)) if change.node == name]
             assert ups == [place % 2 == 1 for place in range(len(ups))]
 
     @pytest.mark.parametrize("n", [3, 4])
@@ -42,7 +65,10 @@ class TestSchedule:
     def test_long_run_outages_match_the_formulas(self, level: str, n: int) -> None:
         """The schedule is stationary from the start, so many short ones behave like one long one."""
         expected = availability.outages(level, n, 20.0, 10.0)
-        downs = [outages(draw(Lives(n, 20.0, 10.0, 30.0, seed)), level, n, 30.0) for seed in range(4_000)]
+        downs = [
+            find_outages(draw_schedule(FailureModel(n, 20.0, 10.0, 30.0, seed)), level, n, 30.0)
+            for seed in range(4_000)
+        ]
         down_s = sum(each.until_s - each.since_s for one in downs for each in one)
         began = sum(each.since_s > 0 for one in downs for each in one)
         assert down_s / 120_000 == pytest.approx(expected.unavailability, rel=0.1)
@@ -51,40 +77,43 @@ class TestSchedule:
 
 
 def probe(since_s: float, served: bool) -> Probe:
-    return Probe(since_s, since_s + 0.5, Written("k", b"v", "acknowledged" if served else "refused", None))
+    return Probe(since_s, since_s + 0.5, WriteOutcome("k", b"v", "acknowledged" if served else "refused", None))
 
 
-def lived(quorum: Sequence[Probe]) -> Lived:
+def lived(quorum: Sequence[Probe]) -> OverTimeRecord:
     others = [probe(50.0, served=True)]
-    return Lived(LIVES, SIMULATED, CHANGES, {"one": others, "quorum": list(quorum), "all": others}, [])
+    return OverTimeRecord(LIVES, SIMULATED_PROBES, CHANGES, {"one": others, "quorum": list(quorum), "all": others}, [])
 
 
 class TestWhatItSays:
     def test_probes_are_classified_as_up_down_or_between(self) -> None:
         probes = [(10, True), (19.8, False), (21, False), (24.8, True), (26, False), (27, False), (28, True)]
-        found = judged(lived([probe(*each) for each in probes]))
+        found = evaluate_over_time(lived([probe(*each) for each in probes]))
         quorum = found["levels"]["quorum"]
         assert (quorum["up"], quorum["down"], quorum["between"]) == (4, 1, 2)
         assert (quorum["failover_loss"], quorum["longest_loss_s"]) == (2 / 7, 2.0)
         assert quorum["structural"] == {"unavailability": 0.05, "outages": 1, "mean_s": 5.0}
         assert (found["verdict"], found["failures"]) == ("confirmed", 2)
         assert all(len(row) == len(OVER_TIME_COLUMNS) for row in over_time_rows([found]))
-        assert judge([], [], [], [], [found]).verdict == "confirmed"
+        assert evaluate([], [], [], [], [found]).verdict == "confirmed"
 
     def test_a_write_served_by_too_few_nodes_refutes(self) -> None:
-        found = judged(lived([probe(10, served=True), probe(21, served=True)]))
+        found = evaluate_over_time(lived([probe(10, served=True), probe(21, served=True)]))
         assert found["wrong"] == ["quorum: 1 writes were acknowledged while too few nodes were alive"]
-        assert judge([], [], [], [], [found]).verdict == "refuted"
+        assert evaluate([], [], [], [], [found]).verdict == "refuted"
 
     def test_level_that_does_not_recover_refutes(self) -> None:
-        count = int(LOSS_S_MAX) + 1
-        assert judged(lived([probe(40 + each, served=False) for each in range(count - 1)]))["wrong"] == []
-        assert "not served for 11.0 s on end" in judged(lived([probe(40 + x, False) for x in range(count)]))["wrong"][0]
+        count = int(FAILOVER_LOSS_S_MAX) + 1
+        assert evaluate_over_time(lived([probe(40 + each, served=False) for each in range(count - 1)]))["wrong"] == []
+        assert (
+            "not served for 11.0 s on end"
+            in evaluate_over_time(lived([probe(40 + x, False) for x in range(count)]))["wrong"][0]
+        )
 
     def test_level_that_never_had_enough_nodes_is_incomplete(self) -> None:
-        found = judged(lived([probe(21, served=False)]))
+        found = evaluate_over_time(lived([probe(21, served=False)]))
         assert (found["wrong"], found["untried"], found["verdict"]) == ([], ["quorum"], "incomplete")
-        overall = judge([], [], [], [], [found])
+        overall = evaluate([], [], [], [], [found])
         assert (overall.verdict, overall.notes) == (
             "incomplete",
             ["over time, n=3: never enough nodes for quorum"],
@@ -108,13 +137,13 @@ class Immediate:
         assert not self.down & set(failed)
         self.down |= set(failed)
 
-    async def revive(self, name: str) -> None:
+    async def restart(self, name: str) -> None:
         self.down.remove(name)
 
     async def attempt(self, name: str, key: str, value: bytes, level: str, left_s: float) -> Attempt:
         if name in self.down:
-            return Attempt("refused", NOBODY_LISTENS)
-        if not predicted(level, 3, max(len(self.down) - self._too_many, 0)):
+            return Attempt("refused", CONNECTION_REFUSED)
+        if not is_available(level, 3, max(len(self.down) - self._too_many, 0)):
             return Attempt("refused", "no_quorum")
         self.values[key] = value
         return Attempt("acknowledged")
@@ -132,24 +161,24 @@ class Immediate:
         raise NotImplementedError
 
 
-def through(ground: Mortal, lives: Lives) -> Lived:
+def through(ground: RestartableCluster, lives: FailureModel) -> OverTimeRecord:
     loop = SimLoop(VirtualTime())  # type: ignore[abstract]
-    return loop.run_until_complete(live_through(ground, lives, Probing(0.5, 0.5, 0.1)))
+    return loop.run_until_complete(run_over_time(ground, lives, ProbeSettings(0.5, 0.5, 0.1)))
 
 
 class TestLivingThrough:
     def test_instant_failover_has_no_loss(self) -> None:
         lives = LIVES._replace(seconds=1000.0)
-        found = judged(through(Immediate(), lives))
+        found = evaluate_over_time(through(Immediate(), lives))
         assert found["wrong"] == []
-        assert found["failures"] == sum(not change.up for change in draw(lives))
+        assert found["failures"] == sum(not change.up for change in draw_schedule(lives))
         for level in LEVELS:
             stats = found["levels"][level]
             assert (stats["probes"], stats["failover_loss"]) == (2000, 0)
             assert stats["not_served"] == pytest.approx(stats["structural"]["unavailability"], abs=0.02)
 
     def test_store_counting_a_dead_node_is_found(self) -> None:
-        found = judged(through(Immediate(too_many=1), LIVES._replace(seconds=1000.0)))
+        found = evaluate_over_time(through(Immediate(too_many=1), LIVES._replace(seconds=1000.0)))
         assert [line.split(":")[0] for line in found["wrong"]] == ["quorum", "all"]
 
     def test_store_losing_writes_is_found(self) -> None:
@@ -158,11 +187,11 @@ class TestLivingThrough:
                 await asyncio.sleep(0)
                 return None
 
-        assert "was acknowledged and is gone" in judged(through(Forgetful(), LIVES))["wrong"][0]
+        assert "was acknowledged and is gone" in evaluate_over_time(through(Forgetful(), LIVES))["wrong"][0]
 
     def test_failed_restart_raises_and_ends_the_run(self) -> None:
         class Stuck(Immediate):
-            async def revive(self, name: str) -> None:
+            async def restart(self, name: str) -> None:
                 raise LocalError(f"{name} does not start")
 
         with pytest.raises(LocalError, match="does not start"):

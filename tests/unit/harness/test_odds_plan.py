@@ -10,55 +10,63 @@ from xml.etree import ElementTree
 import pytest
 
 from kvjepsen.odds import clusters
-from kvjepsen.odds.page import page, picture
-from kvjepsen.odds.plan import LEVELS, Trial, documented, drawn, exhaustive, plan, predicted
+from kvjepsen.odds.page import render_page, render_svg
+from kvjepsen.odds.plan import (
+    LEVELS,
+    Trial,
+    exhaustive_trials,
+    is_available,
+    is_available_as_documented,
+    plan_trials,
+    random_trial,
+)
 from kvjepsen.odds.trials import (
-    FILE,
-    NOBODY_LISTENS,
+    CONNECTION_REFUSED,
+    TRIALS_FILE,
     Attempt,
     BadFolder,
     Observation,
     Outcome,
     Results,
-    alone,
-    run,
-    unreached,
-    write,
+    lock_folder,
+    remaining_trials,
+    run_trials,
+    write_with_retries,
 )
-from kvjepsen.odds.verdict import Judged, document, judge, rows, stratified, summary
+from kvjepsen.odds.verdict import Evaluation, build_document, evaluate, stratified_estimate, summary_lines, table_rows
 from kvstore.availability import documented_survival, level_availability
 from kvstore.errors import LocalError
 
 
 def as_it_must(trial: Trial) -> Observation:
     """The observation that a correct store gives."""
-    served = {level: predicted(level, trial.n, len(trial.failed)) for level in LEVELS}
+    served = {level: is_available(level, trial.n, len(trial.failed)) for level in LEVELS}
     outcomes: dict[str, Outcome] = {level: "acknowledged" if each else "refused" for level, each in served.items()}
     return Observation(trial, "n1", outcomes)
 
 
-def judged(observations: list[Observation], ps: list[float], **more: Any) -> Judged:
-    return judge(observations, ps, **{"unreached": [], "problems": [], **more})
+def judged(observations: list[Observation], ps: list[float], **more: Any) -> Evaluation:
+    return evaluate(observations, ps, **{"unreached": [], "problems": [], **more})
 
 
 class TestPlan:
     @pytest.mark.parametrize("n", range(1, 6))
     def test_exhaustive_plan_covers_every_subset_and_leader_placement(self, n: int) -> None:
-        trials = exhaustive(n)
+        trials = exhaustive_trials(n)
         assert len({trial.id for trial in trials}) == len(trials) == 2 * (2**n - 1)
         assert {trial.failed for trial in trials if trial.leader_failed} == {t.failed for t in trials if t.failed}
         assert all(len(trial.failed) < n for trial in trials if not trial.leader_failed)
 
     def test_each_level_needs_its_number_of_nodes(self) -> None:
         def served(n: int, level: str) -> list[bool]:
-            return [predicted(level, n, failures) for failures in range(n + 1)]
+            return [is_available(level, n, failures) for failures in range(n + 1)]
 
         assert served(1, "one") == served(1, "quorum") == served(1, "all") == [True, False]
         assert served(4, "one") == [True, True, True, True, False]
         assert served(4, "quorum") == [True, True, False, False, False]
         assert served(5, "quorum") == [True, True, True, False, False, False]
         assert served(4, "all") == [True, False, False, False, False]
-        assert [documented(4, failures) for failures in range(5)] == [True, True, True, False, False]
+        assert [is_available_as_documented(4, failures) for failures in range(5)] == [True, True, True, False, False]
 
     @pytest.mark.parametrize("n", range(1, 8))
     def test_the_predictions_add_up_to_the_formulas(self, n: int) -> None:
@@ -66,17 +74,19 @@ class TestPlan:
             return sum(math.comb(n, k) * 0.3**k * 0.7 ** (n - k) for k in range(n + 1) if serves[k])
 
         for level in LEVELS:
-            serves = [predicted(level, n, k) for k in range(n + 1)]
+            serves = [is_available(level, n, k) for k in range(n + 1)]
             assert total(serves) == pytest.approx(level_availability(level, n, 0.3), abs=1e-12)
-        assert total([documented(n, k) for k in range(n + 1)]) == pytest.approx(documented_survival(n, 0.3), abs=1e-12)
+        assert total([is_available_as_documented(n, k) for k in range(n + 1)]) == pytest.approx(
+            documented_survival(n, 0.3), abs=1e-12
+        )
 
     def test_random_trial_depends_only_on_seed_and_number(self) -> None:
-        assert drawn(5, 0.3, 17, 1) == drawn(5, 0.3, 17, 1) != drawn(5, 0.3, 17, 2)
-        short, long = plan([3], [0.1], 5, 1, every=False), plan([3, 4], [0.1, 0.5], 9, 1, every=True)
+        assert random_trial(5, 0.3, 17, 1) == random_trial(5, 0.3, 17, 1) != random_trial(5, 0.3, 17, 2)
+        short, long = plan_trials([3], [0.1], 5, 1, every=False), plan_trials([3, 4], [0.1, 0.5], 9, 1, every=True)
         assert set(short) <= set(long)
 
     def test_nodes_fail_as_often_as_they_should_and_any_may_lead(self) -> None:
-        trials = plan([4], [0.3], 4000, 1, every=False)
+        trials = plan_trials([4], [0.3], 4000, 1, every=False)
         failures = sum(len(trial.failed) for trial in trials)
         leaders = sum(trial.leader_failed for trial in trials)
         assert abs(failures / 16_000 - 0.3) < 4 * math.sqrt(0.21 / 16_000)
@@ -85,17 +95,17 @@ class TestPlan:
 
 class TestResults:
     def test_two_runs_do_not_write_to_one_folder(self, tmp_path: Path) -> None:
-        with alone(tmp_path / "new"):
-            with pytest.raises(BadFolder, match="another run"), alone(tmp_path / "new"):
+        with lock_folder(tmp_path / "new"):
+            with pytest.raises(BadFolder, match="another run"), lock_folder(tmp_path / "new"):
                 pytest.fail("the folder was held")
-            with alone(tmp_path), alone(None), alone(None):
+            with lock_folder(tmp_path), lock_folder(None), lock_folder(None):
                 pass
-        with alone(tmp_path / "new"):
+        with lock_folder(tmp_path / "new"):
             pass
 
     def test_lifetime_results_and_run_durations_are_persisted(self, tmp_path: Path) -> None:
         first = Results(tmp_path, seed=1, fault="kill", simulated=False)
-        first.add(as_it_must(exhaustive(3)[0]))
+        first.add(as_it_must(exhaustive_trials(3)[0]))
         first.add_over_time({"n": 3, "wrong": []})
         first.add_run(12.3)
         first.add_run(2.0)
@@ -104,7 +114,7 @@ class TestResults:
         assert len(again.observations) == 1
 
     def test_run_resumes_where_the_last_one_stopped(self, tmp_path: Path) -> None:
-        trials = exhaustive(3)
+        trials = exhaustive_trials(3)
         first = Results(tmp_path, seed=1, fault="kill", simulated=False)
         for trial in trials[:5]:
             first.add(as_it_must(trial))
@@ -112,16 +122,16 @@ class TestResults:
         second = Results(tmp_path, seed=1, fault="kill", simulated=False)
         assert second.observations == first.observations
         assert second.problems == ["n3: it broke"]
-        assert unreached(trials, second) == trials[5:]
+        assert remaining_trials(trials, second) == trials[5:]
 
     def test_a_torn_last_line_is_cut_off(self, tmp_path: Path) -> None:
         results = Results(tmp_path, seed=1, fault="kill", simulated=False)
-        for trial in exhaustive(3)[:2]:
+        for trial in exhaustive_trials(3)[:2]:
             results.add(as_it_must(trial))
-        path = tmp_path / FILE
+        path = tmp_path / TRIALS_FILE
         path.write_bytes(path.read_bytes()[:-10])
         again = Results(tmp_path, seed=1, fault="kill", simulated=False)
-        again.add(as_it_must(exhaustive(3)[1]))
+        again.add(as_it_must(exhaustive_trials(3)[1]))
         assert Results(tmp_path, seed=1, fault="kill", simulated=False).observations == results.observations
 
     @pytest.mark.parametrize("other", [{"seed": 2}, {"fault": "pause"}, {"simulated": True}])
@@ -136,8 +146,8 @@ class TestResults:
     )
     def test_a_line_that_contradicts_itself_is_refused(self, tmp_path: Path, change: dict[str, Any]) -> None:
         results = Results(tmp_path, seed=1, fault="kill", simulated=False)
-        line = as_it_must(exhaustive(3)[0]).to_json()
-        with (tmp_path / FILE).open("a") as file:
+        line = as_it_must(exhaustive_trials(3)[0]).to_json()
+        with (tmp_path / TRIALS_FILE).open("a") as file:
             file.write(json.dumps(line | change) + "\n")
         del results
         with pytest.raises(BadFolder):
@@ -158,7 +168,7 @@ class TestWrite:
                 return Attempt("unknown", "silent")
             return answer
 
-        written = await write(attempt, list(script), "quorum", "stem", deadline_s)
+        written = await write_with_retries(attempt, list(script), "quorum", "stem", deadline_s)
         return written.outcome, contacted
 
     async def test_first_acknowledgement_ends_the_write(self) -> None:
@@ -172,7 +182,7 @@ class TestWrite:
     async def test_definite_refusals_are_final_after_two_rounds(self) -> None:
         script: dict[str, list[Attempt | None]] = {
             "n1": [Attempt("refused", "no_quorum")],
-            "n2": [Attempt("refused", NOBODY_LISTENS)],
+            "n2": [Attempt("refused", CONNECTION_REFUSED)],
         }
         assert await self.write(script) == ("refused", ["n1", "n2", "n1", "n2"])
 
@@ -202,7 +212,7 @@ class _Bench:
     async def __aexit__(self, *_: object) -> None:
         self.closed += 1
 
-    async def carry_out(self, trial: Trial) -> Observation:
+    async def run_trial(self, trial: Trial) -> Observation:
         await asyncio.sleep(self.slow_s)
         if trial.id in self.breaks:
             raise LocalError("it does not come back")
@@ -212,35 +222,35 @@ class _Bench:
 class TestRunning:
     @pytest.mark.parametrize("jobs", [1, 3])
     async def test_every_trial_is_made_once(self, jobs: int) -> None:
-        wanted = plan([3, 4], [0.1], 20, 1, every=True)
+        wanted = plan_trials([3, 4], [0.1], 20, 1, every=True)
         results = Results(None, seed=1, fault="kill", simulated=False)
-        await run(wanted, results, lambda n: _Bench(set()), jobs=jobs, budget_s=30)
+        await run_trials(wanted, results, lambda n: _Bench(set()), jobs=jobs, budget_s=30)
         assert sorted(each.trial.id for each in results.observations) == sorted(trial.id for trial in wanted)
 
     async def test_trial_that_breaks_its_cluster_is_reported_not_counted(self) -> None:
-        wanted = exhaustive(3)
+        wanted = exhaustive_trials(3)
         results = Results(None, seed=1, fault="kill", simulated=False)
         broken = wanted[4].id
-        await run(wanted, results, lambda n: _Bench({broken}), jobs=2, budget_s=30)
-        assert unreached(wanted, results) == [wanted[4]]
+        await run_trials(wanted, results, lambda n: _Bench({broken}), jobs=2, budget_s=30)
+        assert remaining_trials(wanted, results) == [wanted[4]]
         assert results.problems == [f"{broken}: it does not come back"]
 
     async def test_trials_beyond_the_time_budget_stay_unreached(self) -> None:
-        wanted = exhaustive(4)
+        wanted = exhaustive_trials(4)
         results = Results(None, seed=1, fault="kill", simulated=False)
         bench = _Bench(set(), slow_s=0.02)
-        await run(wanted, results, lambda n: bench, jobs=1, budget_s=0.2)
+        await run_trials(wanted, results, lambda n: bench, jobs=1, budget_s=0.2)
         assert 0 < len(results.observations) < len(wanted)
-        assert len(unreached(wanted, results)) == len(wanted) - len(results.observations)
+        assert len(remaining_trials(wanted, results)) == len(wanted) - len(results.observations)
         assert bench.closed == 1
 
 
 class TestVerdict:
     def test_correct_store_confirms_exact_and_refutes_documented_formula(self) -> None:
-        found = judged([as_it_must(trial) for n in (3, 4) for trial in exhaustive(n)], [0.1, 0.5])
+        found = judged([as_it_must(trial) for n in (3, 4) for trial in exhaustive_trials(n)], [0.1, 0.5])
         assert found.verdict == "confirmed"
         assert {cell["verdict"] for cell in found.cells} == {"confirmed"}
-        assert summary(found, 1, [], 1.0)[-1].endswith("(no majority has failed) is refuted for n=4")
+        assert summary_lines(found, 1, [], 1.0)[-1].endswith("(no majority has failed) is refuted for n=4")
         assert found.notes == [
             "n=4: the documented formula calls 2 failures consistent; QUORUM was not served in 12 of 12 such trials"
         ]
@@ -248,7 +258,7 @@ class TestVerdict:
             assert cell["observed"] == pytest.approx(cell["exact"], abs=1e-12)
 
     def test_one_mismatch_refutes(self) -> None:
-        observations = [as_it_must(trial) for trial in exhaustive(3)]
+        observations = [as_it_must(trial) for trial in exhaustive_trials(3)]
         observations[2].outcomes["quorum"] = "unknown"
         found = judged(observations, [0.1])
         assert found.verdict == "refuted"
@@ -256,18 +266,18 @@ class TestVerdict:
         assert found.notes[0].startswith("MISMATCH n3/n1/leader-in: quorum must be served when 1 of 3 fail")
 
     def test_a_lost_write_refutes(self) -> None:
-        observations = [as_it_must(trial) for trial in exhaustive(3)]
+        observations = [as_it_must(trial) for trial in exhaustive_trials(3)]
         observations[0].wrong.append("quorum: gone")
         assert judged(observations, [0.1]).verdict == "refuted"
 
     def test_problem_refutes_and_unreached_trials_give_incomplete(self) -> None:
-        observations = [as_it_must(trial) for trial in exhaustive(3)]
+        observations = [as_it_must(trial) for trial in exhaustive_trials(3)]
         assert judged(observations, [0.1], problems=["n3: it broke\nlog"]).verdict == "refuted"
         assert judged(observations[:-1], [0.1], unreached=[observations[-1].trial]).verdict == "incomplete"
         assert judged([], [0.1]).verdict == "incomplete"
 
     def test_drawn_trials_reject_the_documented_formula_for_even_n(self) -> None:
-        found = judged([as_it_must(trial) for trial in plan([4], [0.5], 400, 1, every=False)], [0.5])
+        found = judged([as_it_must(trial) for trial in plan_trials([4], [0.5], 400, 1, every=False)], [0.5])
         quorum = next(cell for cell in found.cells if cell["level"] == "quorum")
         assert found.verdict == "confirmed"
         assert quorum["p_value_documented"] < 0.001 < quorum["p_value_exact"]
@@ -275,12 +285,12 @@ class TestVerdict:
 
     def test_improbable_success_rate_refutes_without_any_mismatch(self) -> None:
         """This happens when failures are drawn with a probability other than the stated one."""
-        observations = [as_it_must(trial._replace(p=0.1)) for trial in plan([3], [0.5], 200, 1, every=False)]
+        observations = [as_it_must(trial._replace(p=0.1)) for trial in plan_trials([3], [0.5], 200, 1, every=False)]
         assert judged(observations, [0.1]).verdict == "refuted"
 
     def test_strata_are_weighted_by_probability(self) -> None:
-        observations = [as_it_must(trial) for trial in exhaustive(4)]
-        estimate, interval, complete = stratified(observations, 4, 0.1, "quorum")
+        observations = [as_it_must(trial) for trial in exhaustive_trials(4)]
+        estimate, interval, complete = stratified_estimate(observations, 4, 0.1, "quorum")
         assert estimate == pytest.approx(0.9477, abs=1e-12)
         assert complete
         assert interval.low < 0.9477 < interval.high
@@ -288,9 +298,9 @@ class TestVerdict:
 
 class TestReport:
     def test_the_document_has_the_shape_of_odds_json(self) -> None:
-        trials = [*exhaustive(4), *plan([4], [0.3], 5, 1, every=False)]
+        trials = [*exhaustive_trials(4), *plan_trials([4], [0.3], 5, 1, every=False)]
         found = judged([as_it_must(trial) for trial in trials], [0.3])
-        shown = document(
+        shown = build_document(
             found, command="kv chaos odds", seed=1, fault="kill", simulated=False, trials=14, unreached=[], seconds=1.0,
             failover_s=None,
         )  # fmt: skip
@@ -299,15 +309,15 @@ class TestReport:
         assert {"n", "p", "level", "documented", "exact", "trials", "successes", "observed", "ci95", "mismatches",
                 "verdict"} <= set(shown["cells"][0])  # fmt: skip
         assert set(shown["subsets"][0]) == {"n", "failed", "leader_failed", "level", "predicted", "observed"}
-        assert all(len(line) == len(rows(found.cells)[0]) for line in rows(found.cells))
+        assert all(len(line) == len(table_rows(found.cells)[0]) for line in table_rows(found.cells))
 
     def test_page_is_complete_and_self_contained(self) -> None:
-        found = judged([as_it_must(trial) for trial in exhaustive(4)], [0.3])
-        shown = document(
+        found = judged([as_it_must(trial) for trial in exhaustive_trials(4)], [0.3])
+        shown = build_document(
             found, command="kv chaos odds --out '<x>'", seed=1, fault="kill", simulated=False, trials=14, unreached=[],
             seconds=1.0, failover_s=None,
         )  # fmt: skip
-        text = page(shown)
+        text = render_page(shown)
         assert "<x>" not in text
         assert not any(word in text for word in ("http:", "https:", "src=", "href=", "url("))
         assert text.count('role="img"') == 3
@@ -316,9 +326,9 @@ class TestReport:
         assert "…" not in text, "a text of it is too long, and was cut"
 
     def test_the_picture_has_a_panel_for_each_number_of_nodes(self) -> None:
-        trials = [trial for n in (3, 4) for trial in plan([n], [0.1, 0.3], 5, 1, every=False)]
+        trials = [trial for n in (3, 4) for trial in plan_trials([n], [0.1, 0.3], 5, 1, every=False)]
         found = judged([as_it_must(trial) for trial in trials], [])
-        drawing = picture({"cells": found.cells})
+        drawing = render_svg({"cells": found.cells})
         root = ElementTree.fromstring(drawing)
         titles = [each.text for each in root.iter("{http://www.w3.org/2000/svg}text") if each.get("class") == "title"]
         assert titles == ["n = 3", "n = 4: the documented formula is too high"]
@@ -326,21 +336,21 @@ class TestReport:
         assert drawing.count('class="gap"') == 1
 
     def test_summary_names_unreached_trials(self) -> None:
-        trials = exhaustive(4)
+        trials = exhaustive_trials(4)
         found = judged([as_it_must(trials[0])], [0.3], unreached=trials[1:])
-        lines = summary(found, 1, trials[1:], 2.0)
+        lines = summary_lines(found, 1, trials[1:], 2.0)
         assert lines[-1] == "1 trials, 2 s: incomplete, so neither formula is confirmed"
         assert trials[1].id in lines[-2]
         assert "and 9 more" in lines[-2]
 
     def test_failover_times_are_reported_separately(self) -> None:
-        found = judged([as_it_must(trial) for trial in exhaustive(3)], [0.3])
-        gaps = clusters.summary([0.5, 0.4, 0.9])
+        found = judged([as_it_must(trial) for trial in exhaustive_trials(3)], [0.3])
+        gaps = clusters.summarize_failover([0.5, 0.4, 0.9])
         assert gaps == {"rounds": 3, "median": 0.5, "p99": 0.9, "worst": 0.9}
-        assert clusters.summary([]) is None
+        assert clusters.summarize_failover([]) is None
         line = "failover, measured apart: no write for 0.50 s (median of 3), p99 0.90 s, worst 0.90 s"
-        assert line in summary(found, 14, [], 1.0, gaps)
-        shown = document(
+        assert line in summary_lines(found, 14, [], 1.0, gaps)
+        shown = build_document(
             found,
             command="",
             seed=1,
@@ -351,4 +361,4 @@ class TestReport:
             seconds=1.0,
             failover_s=gaps,
         )
-        assert "0.50 s (median of 3)" in page(shown)
+        assert "0.50 s (median of 3)" in render_page(shown)

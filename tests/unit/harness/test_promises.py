@@ -16,7 +16,7 @@ from kvjepsen.checking import (
     staleness,
     written,
 )
-from kvjepsen.checking.verdict import FINDINGS_MAX, Findings, Result, Verdict, first, worst
+from kvjepsen.checking.verdict import FINDINGS_MAX, Findings, Result, Verdict, first_findings, worst_verdict
 from kvjepsen.records import Observation, Operation
 from tests.support.harness.histories import history, op
 
@@ -479,13 +479,13 @@ class TestAgreement:
 
 class TestVerdicts:
     def test_worst_verdict_wins(self) -> None:
-        assert worst([VALID, UNKNOWN, INVALID]) is INVALID
-        assert worst([VALID, UNKNOWN]) is UNKNOWN
-        assert worst([VALID]) is VALID
-        assert worst([]) is UNKNOWN
+        assert worst_verdict([VALID, UNKNOWN, INVALID]) is INVALID
+        assert worst_verdict([VALID, UNKNOWN]) is UNKNOWN
+        assert worst_verdict([VALID]) is VALID
+        assert worst_verdict([]) is UNKNOWN
 
     def test_findings_are_counted_and_a_few_kept(self) -> None:
         found = Findings()
         for number in range(100):
-            found.note("lost", "gone", number)
-        assert (found.of("lost"), len(first(found))) == (100, FINDINGS_MAX)
+            found.add("lost", "gone", number)
+        assert (found.count_of("lost"), len(first_findings(found))) == (100, FINDINGS_MAX)

@@ -13,9 +13,9 @@ from kvjepsen import limits, report
 from kvjepsen.formats import read_history
 from kvjepsen.records import FINAL, Observation, Recorder
 from kvjepsen.report.markup import Html, printable, tag
-from kvjepsen.report.plots import Point, _thin
-from kvjepsen.report.results import BadResults, Found, read_run
-from kvjepsen.report.timeline import Stretched, _states, window
+from kvjepsen.report.plots import Point, _downsample
+from kvjepsen.report.results import BadResults, FindingRecord, read_run
+from kvjepsen.report.timeline import CompressedTimeAxis, _states, select_window
 from tests.support.commands import kv
 from tests.support.harness.chaos_runs import FAULTS, START, write_run
 
@@ -216,7 +216,7 @@ def test_the_page_is_bounded_whatever_was_recorded(tmp_path: Path, evil: str) ->
 
 def test_marks_are_thinned_with_a_note(tmp_path: Path) -> None:
     many = [Point(float(at % 997), float(at // 997) * 2) for at in range(100_000)]
-    kept, shown = _thin({"ok": many, "fail": many[:40], "info": []})
+    kept, shown = _downsample({"ok": many, "fail": many[:40], "info": []})
     assert shown == sum(map(len, kept.values())) <= limits.REPORT_POINTS_MAX
     assert len(kept["fail"]) > 15
     assert shown > limits.REPORT_POINTS_MAX / 2
@@ -238,23 +238,23 @@ class TestWindow:
     def test_window_has_witness_and_nearby_operations_of_its_key(self, stale: Path) -> None:
         run = read_run(stale)
         (found,) = run.results.checks[0].findings
-        seen = window(run, found)
-        assert [op.i for op in seen.named] == found.ops
+        seen = select_window(run, found)
+        assert [op.i for op in seen.witness] == found.ops
         assert {op.key for op in seen.operations} == {found.key}
         assert len(seen.operations) <= limits.REPORT_WINDOW_OPS_MAX
-        every = window(run, Found("all", "", None, [op.i for op in run.history.operations]))
+        every = select_window(run, FindingRecord("all", "", None, [op.i for op in run.history.operations]))
         assert len(every.operations) == limits.REPORT_WINDOW_OPS_MAX
         assert every.hidden == len(run.history.operations) - limits.REPORT_WINDOW_OPS_MAX
 
     def test_observations_can_be_the_witness(self, stale: Path) -> None:
         run = read_run(stale)
         observed = run.history.observations[3]
-        seen = window(run, Found("two leaders", "n1 and n2", None, [observed.i]))
+        seen = select_window(run, FindingRecord("two leaders", "n1 and n2", None, [observed.i]))
         assert (seen.operations, list(seen.observations)) == ([], [observed])
 
     def test_order_is_kept_where_time_is_stretched(self) -> None:
         moments = [0, 1_000, 2_000, 60_000_000_000, 60_000_001_000]
-        scale = Stretched(moments, 100.0, 1_000.0)
+        scale = CompressedTimeAxis(moments, 100.0, 1_000.0)
         xs = [scale.x(moment) for moment in moments]
         assert (xs[0], xs[-1]) == (100.0, 1_000.0)
         assert all(after - before > 50 for before, after in pairwise(xs))

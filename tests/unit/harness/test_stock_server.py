@@ -12,17 +12,17 @@ import sys
 from kvjepsen.programs.stock_server import Store
 assert not [name for name in sys.modules if name.startswith("kvstore.raft")]
 store = Store.__new__(Store)
-store.data, store.revision, store.answers = {}, 0, {}
+store.data, store.revision, store.results = {}, 0, {}
 change = lambda *given: Store._change(store, *given)
 assert change(b"a", b"1", None) == ("done", 1, 1)
 assert change(b"a", b"2", 0) == ("unmet", 0, 0)
 assert change(b"a", b"2", 1) == ("done", 2, 2)
 assert change(b"b", None, None) == ("absent", 0, 0)
 assert change(b"b", b"3", 0) == ("done", 3, 1)
-assert store.here(b"a", False) == (3, [(b"a", (b"2", 1, 2, 2))])
-assert store.here(b"", True)[1] == [(b"a", (b"2", 1, 2, 2)), (b"b", (b"3", 3, 3, 1))]
+assert store.lookup_locally(b"a", False) == (3, [(b"a", (b"2", 1, 2, 2))])
+assert store.lookup_locally(b"", True)[1] == [(b"a", (b"2", 1, 2, 2)), (b"b", (b"3", 3, 3, 1))]
 assert change(b"a", None, 2) == ("done", 4, 2)
-assert store.here(b"a", False) == (4, [])
+assert store.lookup_locally(b"a", False) == (4, [])
 """
 
 

@@ -9,40 +9,42 @@ from kvjepsen.records import NEVER, Operation
 MUTATIONS: Final = ("write", "cas", "delete")
 
 
-def removes(op: Operation) -> bool:
+def is_removal(op: Operation) -> bool:
     """Whether the operation leaves the key absent."""
     return op.f == "delete" or (op.f == "write" and op.value is None) or (op.f == "cas" and op.value[1] is None)
 
 
-class Placed:
+class RevisionIndex:
     """Every (key, revision) that a response reported."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
-        self._places: dict[str | None, list[tuple[int, int, Operation]]] = {}
-        self._removed_from: dict[str | None, int] = {}  # when the first delete with unknown revision was invoked
+        self._by_key: dict[str | None, list[tuple[int, int, Operation]]] = {}
+        self._first_unknown_delete: dict[
+            str | None, int
+        ] = {}  # when the first delete with unknown revision was invoked
         for op in operations:
             if op.outcome == "fail":
                 continue
             if op.revision is not None and (op.f in MUTATIONS or op.shown is not None):
-                self._places.setdefault(op.key, []).append((op.revision, op.i, op))
-            elif op.revision is None and removes(op):
-                self._removed_from.setdefault(op.key, op.i)
-        for places in self._places.values():
-            places.sort(key=lambda place: place[:2])
+                self._by_key.setdefault(op.key, []).append((op.revision, op.i, op))
+            elif op.revision is None and is_removal(op):
+                self._first_unknown_delete.setdefault(op.key, op.i)
+        for entries in self._by_key.values():
+            entries.sort(key=lambda entry: entry[:2])
 
-    def hidden_by(self, read: Operation, floor: int) -> Operation | None:
+    def staleness_witness(self, read: Operation, floor: int) -> Operation | None:
         """If `read` is stale with respect to revision `floor`, return the operation that proves it.
 
         That operation reported the key's newest revision at or below `floor`. A read that returns a value without a
         revision (a write that is not in effect yet) is never stale.
         """
-        places = self._places.get(read.key, [])
-        at = bisect.bisect_right(places, floor, key=lambda place: place[0]) - 1
+        entries = self._by_key.get(read.key, [])
+        at = bisect.bisect_right(entries, floor, key=lambda entry: entry[0]) - 1
         if at < 0:
             return None
-        revision, _, newest = places[at]
+        revision, _, newest = entries[at]
         if read.shown is not None:
             return newest if read.revision is not None and read.revision < revision else None
-        if self._removed_from.get(read.key, NEVER) < read.ended:
+        if self._first_unknown_delete.get(read.key, NEVER) < read.ended:
             return None
-        return None if any(removes(op) for _, _, op in places[at:]) else newest
+        return None if any(is_removal(op) for _, _, op in entries[at:]) else newest

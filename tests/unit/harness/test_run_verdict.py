@@ -5,19 +5,19 @@ import io
 import pytest
 
 from kvjepsen.checking.verdict import Finding, Result, Verdict
-from kvjepsen.nemesis import Injury
+from kvjepsen.nemesis import InjectedFault
 from kvjepsen.records import FINAL, History, Recorder
-from kvjepsen.run import judge
-from kvjepsen.run.judge import OK_PER_PHASE_MIN, Phase
+from kvjepsen.run import evaluation
+from kvjepsen.run.evaluation import OK_PER_PHASE_MIN, Phase
 from kvjepsen.workloads import WORKLOADS
-from kvjepsen.workloads.workload import Check, Linear
+from kvjepsen.workloads.workload import Check, LinearizabilityResult
 from tests.support.harness.recorded import lines_of
 
 PHASES = [Phase("before", 0, 100), Phase("faults", 100, 200), Phase("after", 200, 300), Phase("final", 300, 400)]
 
 
-def injury(*effects: str) -> Injury:
-    return Injury("kill", "SIGKILL", ["n1"], "n1", 110, 120, list(effects))
+def injury(*effects: str) -> InjectedFault:
+    return InjectedFault("kill", "SIGKILL", ["n1"], "n1", 110, 120, list(effects))
 
 
 def history(times: list[int], key: str = "register/0", client: str = "c") -> History:
@@ -34,8 +34,8 @@ def enough() -> History:
     return history([*range(OK_PER_PHASE_MIN), *range(100, 100 + OK_PER_PHASE_MIN), *range(200, 200 + OK_PER_PHASE_MIN)])
 
 
-def too_little(found: History, injuries: list[Injury], *, last_write: bool = True) -> list[str]:
-    return judge.too_little(found, PHASES, injuries, faults_wanted=True, last_write=last_write)
+def too_little(found: History, injuries: list[InjectedFault], *, last_write: bool = True) -> list[str]:
+    return evaluation.vacuity_reasons(found, PHASES, injuries, faults_wanted=True, last_write=last_write)
 
 
 def test_run_with_enough_activity_is_not_vacuous() -> None:
@@ -43,11 +43,11 @@ def test_run_with_enough_activity_is_not_vacuous() -> None:
 
 
 def test_operations_count_for_the_phase_in_which_they_ended() -> None:
-    assert judge.ok_by_phase(enough(), PHASES) == dict.fromkeys(("before", "faults", "after"), OK_PER_PHASE_MIN)
+    assert evaluation.ok_by_phase(enough(), PHASES) == dict.fromkeys(("before", "faults", "after"), OK_PER_PHASE_MIN)
 
 
 def test_final_reads_are_not_counted_as_client_operations() -> None:
-    assert judge.operations(history([1, 2], client=FINAL))["ok"] == 0
+    assert evaluation.count_operations(history([1, 2], client=FINAL))["ok"] == 0
 
 
 @pytest.mark.parametrize(
@@ -69,20 +69,20 @@ def check(verdict: Verdict, name: str = "staleness") -> tuple[str | None, Check]
 
 
 def keys(undecided: int) -> tuple[str | None, Check]:
-    result = Linear(verdict=Verdict.UNKNOWN, keys=1, ops=9, undecided=undecided)
+    result = LinearizabilityResult(verdict=Verdict.UNKNOWN, keys=1, ops=9, undecided=undecided)
     return "register", Check("linearizable", "a promise", result, {})
 
 
 def test_the_verdict_takes_the_worst_first() -> None:
     good, bad, open_ = check(Verdict.VALID), check(Verdict.INVALID), keys(undecided=1)
-    assert judge.verdict([good], [], None) == "passed"
-    assert judge.verdict([good, bad, open_], ["doubt"], None) == "failed"
-    assert judge.verdict([good], ["doubt"], "it did not come back") == "failed"
-    assert judge.verdict([good, open_], ["doubt"], None) == "unknown"
-    assert judge.verdict([good], ["doubt"], None) == "vacuous"
+    assert evaluation.run_verdict([good], [], None) == "passed"
+    assert evaluation.run_verdict([good, bad, open_], ["doubt"], None) == "failed"
+    assert evaluation.run_verdict([good], ["doubt"], "it did not come back") == "failed"
+    assert evaluation.run_verdict([good, open_], ["doubt"], None) == "unknown"
+    assert evaluation.run_verdict([good], ["doubt"], None) == "vacuous"
     # A checker with nothing to check does not spoil the verdict: here, staleness without bounded reads.
-    assert judge.verdict([good, check(Verdict.UNKNOWN)], [], None) == "passed"
-    assert judge.verdict([good, keys(undecided=0)], ["doubt"], None) == "vacuous"
+    assert evaluation.run_verdict([good, check(Verdict.UNKNOWN)], [], None) == "passed"
+    assert evaluation.run_verdict([good, keys(undecided=0)], ["doubt"], None) == "vacuous"
 
 
 def nothing_succeeded() -> History:
@@ -104,11 +104,11 @@ def nothing_succeeded() -> History:
 
 
 def test_no_check_passes_when_no_operation_succeeded() -> None:
-    found = judge.checks(nothing_succeeded(), list(WORKLOADS.values()))
-    verdicts = {(workload, check.name): judge.check_json(workload, check)["verdict"] for workload, check in found}
+    found = evaluation.run_checks(nothing_succeeded(), list(WORKLOADS.values()))
+    verdicts = {(workload, check.name): evaluation.check_json(workload, check)["verdict"] for workload, check in found}
     assert {("register", "linearizable"), ("mixed", "linearizable"), (None, "agreement")} <= set(verdicts)
     assert set(verdicts.values()) == {"unknown"}
-    assert judge.verdict(found, too_little(nothing_succeeded(), []), None) == "vacuous"
+    assert evaluation.run_verdict(found, too_little(nothing_succeeded(), []), None) == "vacuous"
 
 
 def test_one_successful_operation_is_enough_for_a_verdict() -> None:
@@ -127,17 +127,17 @@ def test_a_lost_write_is_found_and_named_with_its_key() -> None:
         recorder.invoke(1, "write", key="register/3", value=1, client="c", level="quorum"), revision=5, version=1
     )
     recorder.ok(recorder.invoke(2, "read", key="register/3", client=FINAL, level="quorum", node="n1"), value=None)
-    found = judge.checks(lines_of(sink), [WORKLOADS["register"]])
-    reports = {check.name: judge.check_json(workload, check) for workload, check in found}
+    found = evaluation.run_checks(lines_of(sink), [WORKLOADS["register"]])
+    reports = {check.name: evaluation.check_json(workload, check) for workload, check in found}
     for name in ("linearizable", "durability"):
         assert reports[name]["verdict"] == "invalid"
         assert reports[name]["findings"][0]["key"] == "register/3"
-    assert judge.verdict(found, [], None) == "failed"
+    assert evaluation.run_verdict(found, [], None) == "failed"
 
 
 def test_finding_is_serialized_with_key_and_operations() -> None:
     result = Result(verdict=Verdict.INVALID, broken=2, findings=(Finding("lost", "gone", (4, 7)),))
-    assert judge.check_json("set", Check("set", "stays", result, {7: "set/1"})) == {
+    assert evaluation.check_json("set", Check("set", "stays", result, {7: "set/1"})) == {
         "workload": "set",
         "check": "set",
         "promise": "stays",

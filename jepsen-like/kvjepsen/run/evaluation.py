@@ -13,17 +13,17 @@ from typing import Any, Final, Literal, NamedTuple
 
 from kvjepsen.checking import agreement, durability, replicas, sessions, stability
 from kvjepsen.checking.verdict import Verdict
-from kvjepsen.nemesis.driver import Injury
+from kvjepsen.nemesis.driver import InjectedFault
 from kvjepsen.records import FINAL, History, Operation
 from kvjepsen.report.results import RunVerdict
 from kvjepsen.workloads import WORKLOADS
-from kvjepsen.workloads.workload import Check, Linear, Workload, check_of
+from kvjepsen.workloads.workload import Check, LinearizabilityResult, Workload, make_check
 
 EXIT_CODES: Final[dict[RunVerdict, int]] = {"passed": 0, "failed": 1, "vacuous": 5, "unknown": 5}
 
 OK_PER_PHASE_MIN: Final = 20
 
-_NOT_COUNTS: Final = frozenset({"verdict", "broken", "findings"})
+_NON_COUNT_FIELDS: Final = frozenset({"verdict", "broken", "findings"})
 
 
 class Phase(NamedTuple):
@@ -34,14 +34,14 @@ class Phase(NamedTuple):
     to_ns: int
 
 
-def checks(history: History, workloads: Sequence[type[Workload]]) -> list[tuple[str | None, Check]]:
+def run_checks(history: History, workloads: Sequence[type[Workload]]) -> list[tuple[str | None, Check]]:
     """Run all checks. Return (workload name, check) pairs, with None as the name for cluster-wide checks."""
-    found: list[tuple[str | None, Check]] = []
+    results: list[tuple[str | None, Check]] = []
     for workload in workloads:
-        found += [(workload.name, check) for check in workload.checks(_of(history, workload.name))]
-    names = tuple(f"{workload.name}/" for workload in workloads if workload.plain)
+        results += [(workload.name, check) for check in workload.checks(_workload_history(history, workload.name))]
+    names = tuple(f"{workload.name}/" for workload in workloads if workload.single_key_operations)
     plain = history.select(lambda op: (op.key or "").startswith(names))
-    whole = (
+    cluster_wide = (
         ("durability", "what was acknowledged is there in the end", durability.check(plain)),
         ("replicas", "in the end all nodes show the same", replicas.check(history)),
         (
@@ -50,50 +50,50 @@ def checks(history: History, workloads: Sequence[type[Workload]]) -> list[tuple[
             sessions.check(plain),
         ),
     )
-    found += [(None, check_of(name, promise, result, history)) for name, promise, result in whole]
+    results += [(None, make_check(name, promise, result, history)) for name, promise, result in cluster_wide]
     promise = "one leader a term, and equal digests at an equal index"
-    found.append((None, Check("agreement", promise, agreement.check(history.observations), {})))
-    if stability.applies(history):
+    results.append((None, Check("agreement", promise, agreement.check(history.observations), {})))
+    if stability.has_overload(history):
         promise = "no election, lost lease or exit of a node without an injected fault"
-        found.append((None, Check("stability", promise, stability.check(history), {})))
-    return found
+        results.append((None, Check("stability", promise, stability.check(history), {})))
+    return results
 
 
-def _of(history: History, name: str) -> History:
+def _workload_history(history: History, name: str) -> History:
     return history.select(lambda op: (op.key or "").startswith(f"{name}/"))
 
 
-def verdict(found: Sequence[tuple[str | None, Check]], doubts: Sequence[str], problem: str | None) -> RunVerdict:
+def run_verdict(results: Sequence[tuple[str | None, Check]], reasons: Sequence[str], problem: str | None) -> RunVerdict:
     """Return the run's verdict from its checks, the reasons that it is vacuous, and any error that ended it."""
-    if problem is not None or any(check.result.verdict is Verdict.INVALID for _, check in found):
+    if problem is not None or any(check.result.verdict is Verdict.INVALID for _, check in results):
         return "failed"
-    if any(isinstance(check.result, Linear) and check.result.undecided for _, check in found):
+    if any(isinstance(check.result, LinearizabilityResult) and check.result.undecided for _, check in results):
         return "unknown"
-    return "vacuous" if doubts else "passed"
+    return "vacuous" if reasons else "passed"
 
 
-def too_little(
-    history: History, phases: Sequence[Phase], injuries: Sequence[Injury], *, faults_wanted: bool, last_write: bool
+def vacuity_reasons(
+    history: History, phases: Sequence[Phase], faults: Sequence[InjectedFault], *, faults_wanted: bool, last_write: bool
 ) -> list[str]:
     """Return the reasons why the run is vacuous; empty if it is not."""
-    doubts = []
+    reasons = []
     for phase, count in ok_by_phase(history, phases).items():
         if count < OK_PER_PHASE_MIN:
-            doubts.append(f"only {count} operations succeeded in the phase '{phase}'; {OK_PER_PHASE_MIN} are the least")
-    if faults_wanted and not injuries:
-        doubts.append("no fault was injected")
-    doubts += [
-        f"{injury.fault} of {injury.detail} had no effect that was seen" for injury in injuries if not injury.effects
-    ]
+            reasons.append(
+                f"only {count} operations succeeded in the phase '{phase}'; {OK_PER_PHASE_MIN} are the least"
+            )
+    if faults_wanted and not faults:
+        reasons.append("no fault was injected")
+    reasons += [f"{fault.fault} of {fault.detail} had no effect that was seen" for fault in faults if not fault.effects]
     if not last_write:
-        doubts.append("no write succeeded after everything was healed")
-    return doubts
+        reasons.append("no write succeeded after everything was healed")
+    return reasons
 
 
 def ok_by_phase(history: History, phases: Sequence[Phase]) -> dict[str, int]:
     """Operations that succeeded, by the phase in which they ended."""
     counts: dict[str, int] = {phase.name: 0 for phase in phases if phase.name != "final"}
-    for op in _clients(history):
+    for op in _load_operations(history):
         if op.outcome == "ok" and op.answered_ns is not None:
             for phase in phases:
                 if phase.name in counts and phase.from_ns <= op.answered_ns < phase.to_ns:
@@ -101,10 +101,10 @@ def ok_by_phase(history: History, phases: Sequence[Phase]) -> dict[str, int]:
     return counts
 
 
-def operations(history: History) -> dict[str, Any]:
+def count_operations(history: History) -> dict[str, Any]:
     """Count the operations by outcome and by workload."""
     by_workload = {name: Counter({"ok": 0, "fail": 0, "info": 0}) for name in WORKLOADS}
-    for op in _clients(history):
+    for op in _load_operations(history):
         name = (op.key or "").partition("/")[0]
         if name in by_workload:
             by_workload[name][op.outcome] += 1
@@ -124,13 +124,13 @@ def check_json(workload: str | None, check: Check) -> dict[str, Any]:
         "check": check.name,
         "promise": check.promise,
         "verdict": str(result.verdict),
-        "counts": {name: number for name, number in numbers.items() if name not in _NOT_COUNTS},
+        "counts": {name: number for name, number in numbers.items() if name not in _NON_COUNT_FIELDS},
         "broken": result.broken,
         "findings": [
             {
                 "kind": finding.kind,
                 "problem": finding.problem,
-                "key": _key(check, finding.ops),
+                "key": _finding_key(check, finding.ops),
                 "ops": list(finding.ops),
             }
             for finding in result.findings
@@ -138,9 +138,9 @@ def check_json(workload: str | None, check: Check) -> dict[str, Any]:
     }
 
 
-def _key(check: Check, ops: Sequence[int]) -> str | None:
+def _finding_key(check: Check, ops: Sequence[int]) -> str | None:
     return next((check.keys[i] for i in ops if check.keys.get(i) is not None), None)
 
 
-def _clients(history: History) -> Iterable[Operation]:
+def _load_operations(history: History) -> Iterable[Operation]:
     return (op for op in history.operations if op.client != FINAL)
