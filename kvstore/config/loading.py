@@ -384,7 +384,7 @@ What must fit together:
   the same addresses, too, unless each has `peers_fixed` or advertises `0.0.0.0`.
 - `listen`, `listen_redis`, `listen_etcd` and the peer addresses are addresses of their own.
 - `tls_cert`, `tls_key` and `tls_ca` are given together or not at all. They are read again when their content changes,
-  and on SIGHUP ([security.md](../operations/security.md)).
+  and on SIGHUP ([TLS](../operations/tls.md)).
 - Without TLS, `listen`, `listen_redis`, `listen_etcd` and `listen_peer` are loopback addresses unless `insecure_bind`
   is true.
 

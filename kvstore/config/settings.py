@@ -207,7 +207,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         file_or_none,
         "This node's certificate, PEM, with intermediate ones behind it. With it every port speaks TLS and nothing "
         "else, and peers show each other theirs. Its DNS names hold the node's name, and the hosts by which clients "
-        "reach it (docs/operations/security.md).",
+        "reach it (docs/operations/tls.md).",
     ),
     _setting("tls_key", "FILE", "", file_or_none, "The certificate's key, PEM, without a passphrase."),
     _setting(
@@ -285,7 +285,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         900,
         whole("seconds", limits.TOKEN_S_MIN, limits.TOKEN_S_MAX),
         "How long a token is good that this node gives for a password, while auth is enabled "
-        "(docs/operations/security.md).",
+        "(docs/operations/auth.md).",
         unit="s",
     ),
     _setting(
@@ -332,7 +332,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "FILE",
         "",
         file_or_none,
-        "File for the audit log (docs/operations/security.md); none without it. It is turned over at "
+        "File for the audit log (docs/operations/auth.md); none without it. It is turned over at "
         f"{limits.AUDIT_FILE_BYTES_MAX >> 20} MiB, and {limits.AUDIT_FILES_MAX} files are kept.",
     ),
     _setting(
@@ -426,7 +426,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "",
         file_or_none,
         "File with keys, one in a line: a number and 32 bytes in base64. What is kept in `data_dir`, and backups, is "
-        "encrypted by the first one; the others open what was written by them (docs/operations/security.md). "
+        "encrypted by the first one; the others open what was written by them (docs/operations/encryption.md). "
         "Only its owner may have access to it. Looked at every 2 s. Needs the extra `encryption`.",
     ),
     _setting(

@@ -23,7 +23,7 @@ log = structlog.get_logger()
 
 LOST_ADVICE: Final = (
     "Acknowledged writes may be lost: a data directory was put back from an older copy. This node answers nothing any "
-    "more. Keep its directory, and replace the member: docs/operations/running.md"
+    "more. Keep its directory, and replace the member: docs/runbooks/diverged-member.md"
 )
 
 

@@ -1,5 +1,5 @@
-"""Prints the tables of docs/guides/redis.md."""
+"""Prints docs/reference/redis-commands.md."""
 
-from kvstore.redis.page import commands_table, errors_table, unsupported_table
+from kvstore.redis.page import page
 
-print(commands_table(), unsupported_table(), errors_table(), sep="\n\n")
+print(page(), end="")

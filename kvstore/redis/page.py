@@ -1,14 +1,22 @@
-"""The tables of docs/guides/redis.md, made from the table of commands and that of prefixes: `python -m
-kvstore.redis`.
-"""
+"""docs/reference/redis-commands.md, made from the tables of commands and of errors."""
 
 from kvstore.redis.commands import COMMANDS
 from kvstore.redis.commands.unsupported import UNSUPPORTED
 from kvstore.redis.replies import MEANINGS
 
+# The targets of "See TOPIC." in the descriptions of commands.
+_TOPICS = {
+    "Channels": "redis.md#channels",
+    "Databases": "../guides/redis.md#databases",
+    "Failover": "../guides/redis-failover.md",
+    "Scripts": "redis.md#scripts",
+    "Times to live": "redis.md#times-to-live",
+    "Transactions": "redis.md#transactions",
+}
+
 
 def commands_table() -> str:
-    """What there is."""
+    """The supported commands."""
     rows = [
         f"| `{each.name}` | {each.summary} | {'no' if each.pure is None else 'yes'} | {each.needs} | {each.differs} |"
         for each in COMMANDS
@@ -19,7 +27,7 @@ def commands_table() -> str:
 
 
 def unsupported_table() -> str:
-    """What there is not, and why."""
+    """The unsupported commands, grouped by reason."""
     reasons: dict[str, list[str]] = {}
     for name, reason in UNSUPPORTED.items():
         reasons.setdefault(reason, []).append(f"`{name}`")
@@ -31,3 +39,21 @@ def errors_table() -> str:
     """The first word of every error."""
     rows = [f"| `{prefix}` | {meaning} |" for prefix, meaning in MEANINGS.items()]
     return "\n".join(["| first word | means |", "|---|---|", *rows])
+
+
+def page() -> str:
+    """The whole page."""
+    commands = commands_table()
+    for topic, target in _TOPICS.items():
+        commands = commands.replace(f"See {topic}.", f"See [{topic}]({target}).")
+    parts = [
+        "# Redis commands",
+        "<!-- Made by `python -m kvstore.redis > docs/reference/redis-commands.md`; do not edit. -->",
+        "[Redis semantics](redis.md) explains the differences from Redis, and [permissions](redis.md#permissions).",
+        commands,
+        "## Unsupported commands",
+        unsupported_table(),
+        "## Errors",
+        errors_table(),
+    ]
+    return "\n\n".join(parts) + "\n"

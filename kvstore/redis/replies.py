@@ -284,7 +284,7 @@ PREFIXES: Final[dict[type[KvError], str]] = {
     StorageFull: "STORAGEFULL",
 }
 
-# What each prefix tells a client, in the order of the page (docs/guides/redis.md).
+# What each prefix tells a client, in the order of the page (docs/reference/redis-commands.md).
 MEANINGS: Final = {
     "ERR": "the command is unknown, not supported, malformed or out of bounds; nothing was applied",
     UNKNOWN_OUTCOME: "the write may or may not have taken effect, or may yet: read before you write again",

@@ -29,8 +29,7 @@ def page() -> str:
         "`GET /metrics` on every node, in the text",
         "format of Prometheus, or OpenMetrics on request. Alerts, a dashboard and an example of a "
         "configuration are in `cluster/deploy/`; what to do when",
-        "an alert fires, in [Running a cluster](../operations/running.md#alerts). "
-        "A histogram has `_bucket`, `_sum` and `_count`.",
+        "an alert fires, in [Alerts](../runbooks/alerts.md). A histogram has `_bucket`, `_sum` and `_count`.",
     ]
     for title, rows in (*GROUPS, (_AGENTS, tuple(AGENT_ROWS.values()))):
         lines += ["", f"## {title}", "", "| name | type | labels | unit | meaning |", "|---|---|---|---|---|"]

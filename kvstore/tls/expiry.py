@@ -21,7 +21,7 @@ _COMMON_NAME_OID: Final = b"\x55\x04\x03"
 _PLAIN_NAME: Final = re.compile(rb"[a-z0-9][a-z0-9_.-]{0,63}")
 _PEM: Final = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
 
-CA_EXPIRED: Final = "the certificate of the CA has expired; replace the CA (docs/operations/running.md)"
+CA_EXPIRED: Final = "the certificate of the CA has expired; replace the CA (docs/operations/tls.md)"
 
 
 def expired_message(node: str, expires_s: float) -> str:

@@ -1,9 +1,7 @@
-"""Every fenced block of every page is run by some test, or says why it is not, and the list of those is kept.
+"""Every fenced block of every page is run by a test, or states why it is not.
 
-    norun: reason        behind the language: what it shows cannot be run in a test, or is run elsewhere
-    text, diagram        nothing to run
-
-`tests/golden/docs/not_run.txt` lists the reasons, so that whoever reads a change sees what is taken out of the tests.
+`norun: REASON` after the language exempts a block; `text` and `diagram` blocks have nothing to run.
+`tests/golden/docs/not_run.txt` lists the exemptions, so that a new one shows in the diff.
 """
 
 import os
@@ -33,17 +31,39 @@ RUN_BY = {
     ("docs/guides/events.md", "toml"): "tests/e2e/store/test_events.py",
     ("docs/internals/harness.md", "console"): "tests/docs/test_pages.py",
     ("docs/operations/kubernetes.md", "sh"): "tests/e2e/operations/test_kubernetes.py",
-    ("docs/operations/kubernetes.md", "toml"): "tests/e2e/fleet/test_kubernetes_deploy.py",
+    ("docs/services/kubernetes.md", "toml"): "tests/e2e/fleet/test_kubernetes_deploy.py",
     ("docs/guides/keyspace.md", "sh"): "tests/e2e/manual/test_keyspace_page.py",
     ("docs/guides/moving.md", "sh"): "tests/e2e/manual/test_moving_page.py",
     ("docs/start/production.md", "sh"): "tests/e2e/manual/test_production_page.py",
-    ("docs/operations/running.md", "sh"): "tests/e2e/manual/test_operations_page.py",
-    ("docs/runbooks/deleted-prefix.md", "sh"): "tests/e2e/manual/test_handbook_pages.py",
-    ("docs/runbooks/leaked-password.md", "sh"): "tests/e2e/manual/test_handbook_pages.py",
-    ("docs/runbooks/moving-a-cluster.md", "sh"): "tests/e2e/manual/test_handbook_pages.py",
+    ("docs/start/tour.md", "sh"): "tests/e2e/manual/test_readme.py",
+    **{
+        (f"docs/{page}.md", "sh"): "tests/e2e/manual/test_operations_pages.py"
+        for page in ("operations/running", "operations/repair", "operations/encryption", "reference/limits")
+    },
+    **{
+        (f"docs/{page}.md", "sh"): "tests/e2e/manual/test_production_pages.py"
+        for page in (
+            "start/production",
+            "operations/members",
+            "operations/backups",
+            "operations/upgrades",
+            "runbooks/node-down",
+            "runbooks/lost-disk",
+            "runbooks/disk-full",
+            "runbooks/store-full",
+            "runbooks/majority-lost",
+            "runbooks/restore",
+            "runbooks/expired-certificates",
+        )
+    },
+    ("docs/runbooks/deleted-prefix.md", "sh"): "tests/e2e/manual/test_incident_runbooks.py",
+    ("docs/runbooks/leaked-password.md", "sh"): "tests/e2e/manual/test_incident_runbooks.py",
     ("docs/guides/redis-failover.md", "python"): "tests/e2e/redis/test_redis_failover.py",
     ("docs/guides/redis-failover.md", "js"): "tests/e2e/redis/test_redis_failover.py",
-    ("docs/guides/python-client.md", "python"): "tests/e2e/manual/test_python_client_page.py",
+    ("docs/guides/python-client.md", "python"): "tests/e2e/manual/test_python_client_pages.py",
+    ("docs/guides/python-coordination.md", "python"): "tests/e2e/manual/test_python_client_pages.py",
+    ("docs/guides/python-connections.md", "python"): "tests/e2e/manual/test_python_client_pages.py",
+    ("docs/reference/python-api.md", "python"): "tests/docs/test_client_reference.py",
     ("docs/guides/django.md", "python"): "tests/e2e/manual/test_application_guides.py",
     ("docs/guides/fastapi.md", "python"): "tests/e2e/manual/test_application_guides.py",
     ("docs/guides/testing.md", "python"): "tests/e2e/manual/test_application_guides.py",
@@ -61,22 +81,24 @@ RUN_BY = {
     ("docs/services/scaling.md", "toml"): "tests/docs/test_traffic_pages.py",
     ("docs/services/canary.md", "toml"): "tests/docs/test_traffic_pages.py",
     ("docs/services/callers.md", "toml"): "tests/docs/test_traffic_pages.py",
-    ("docs/operations/security.md", "sh"): "tests/e2e/manual/test_security_page.py",
-    ("docs/operations/security.md", "json"): "tests/integration/auth/test_audit_log.py",
+    ("docs/operations/tls.md", "sh"): "tests/e2e/manual/test_security_pages.py",
+    ("docs/operations/auth.md", "sh"): "tests/e2e/manual/test_security_pages.py",
+    ("docs/operations/auth.md", "json"): "tests/integration/auth/test_audit_log.py",
 }
 
-EVERY = [block for page in names() for block in blocks(page)]
+BLOCKS = [block for page in names() for block in blocks(page)]
 
 
-def where(block: Block) -> str:
+def location(block: Block) -> str:
     return f"{block.page}:{block.line}"
 
 
-@pytest.mark.parametrize("block", EVERY, ids=where)
-def test_a_block_is_run_or_says_why_not(block: Block) -> None:
-    assert block.language, f"{where(block)}: a block without a language"
-    if block.reason is None and block.language not in NOTHING_TO_RUN:
-        assert (block.page, block.language) in RUN_BY, f"{where(block)}: nothing runs it; run it, or say norun: why"
+@pytest.mark.parametrize("page", names())
+def test_every_block_is_run_or_exempted(page: str) -> None:
+    for block in blocks(page):
+        assert block.language, f"{location(block)}: a block without a language"
+        if block.reason is None and block.language not in NOTHING_TO_RUN:
+            assert (page, block.language) in RUN_BY, f"{location(block)}: no test runs it; add one, or norun: REASON"
 
 
 @pytest.mark.parametrize("page", names())
@@ -85,21 +107,23 @@ def test_no_block_is_hidden_by_being_indented(page: str) -> None:
 
 
 @pytest.mark.parametrize("page", sorted({page for page, _ in RUN_BY}))
-def test_what_runs_blocks_is_there(page: str) -> None:
-    for (named, language), test in RUN_BY.items():
-        if named == page:
+def test_listed_tests_and_blocks_exist(page: str) -> None:
+    for (listed, language), test in RUN_BY.items():
+        if listed == page:
             assert (Path(__file__).parents[2] / test).is_file()
             assert any(block.language == language and block.reason is None for block in blocks(page)), language
 
 
-def test_the_list_of_blocks_that_are_not_run_is_kept() -> None:
-    told = "".join(f"{block.page}: {block.language}: {block.reason}\n" for block in EVERY if block.reason is not None)
+def test_list_of_exempted_blocks_is_up_to_date() -> None:
+    exempted = "".join(
+        f"{block.page}: {block.language}: {block.reason}\n" for block in BLOCKS if block.reason is not None
+    )
     if os.environ.get("KV_GOLDEN") == "write":
-        LIST.write_text(told)
-    assert told == LIST.read_text(), "KV_GOLDEN=write pytest tests/docs writes it anew"
+        LIST.write_text(exempted)
+    assert exempted == LIST.read_text(), "KV_GOLDEN=write pytest tests/docs updates it"
 
 
-def test_files_of_settings_are_read(tmp_path: Path) -> None:
+def test_example_settings_files_are_valid(tmp_path: Path) -> None:
     shown = [block.text for block in blocks("docs/reference/configuration.md") if block.language == "toml"]
     assert len(shown) >= 2
     file = tmp_path / "kv.toml"
@@ -111,7 +135,7 @@ def test_files_of_settings_are_read(tmp_path: Path) -> None:
             assert set(tomllib.loads(text)) == {"client"}
 
 
-def test_bodies_are_understood() -> None:
+def test_example_transaction_body_is_valid() -> None:
     shown = [
         block for block in blocks("docs/reference/http-api.md") if block.language == "json" and block.reason is None
     ]

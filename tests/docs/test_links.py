@@ -1,4 +1,4 @@
-"""Every link of a page leads somewhere: to a file that is there, and to a heading that the file has."""
+"""Links between pages, and pages cited by code, lead to files and headings that exist."""
 
 import re
 from pathlib import Path
@@ -7,36 +7,36 @@ import pytest
 
 from tests.support.pages import ROOT, names, prose
 
-# A name on any host is not asked for: the suite needs no network.
-ELSEWHERE = re.compile(r"[a-z]+:")
+# External links are not checked: the tests need no network.
+EXTERNAL = re.compile(r"[a-z]+:")
 
 
 def links(page: str) -> list[str]:
     text = re.sub(r"`[^`\n]*`(?!\])", "", prose(page))
-    return [link for link in re.findall(r"\]\(([^)\s]+)\)", text) if not ELSEWHERE.match(link)]
+    return [link for link in re.findall(r"\]\(([^)\s]+)\)", text) if not EXTERNAL.match(link)]
 
 
 def anchors(page: Path) -> set[str]:
-    """The names that a heading can be reached by, as forges make them."""
+    """The anchors of the headings, as GitHub and GitLab generate them."""
     found: set[str] = set()
     for heading in re.findall(r"(?m)^#+ (.*)$", prose(str(page))):
         name = re.sub(r"[^\w\- ]", "", re.sub(r"[`*]", "", heading).lower()).replace(" ", "-")
         number = 0
-        while (once_more := name if not number else f"{name}-{number}") in found:
+        while (anchor := name if not number else f"{name}-{number}") in found:
             number += 1
-        found.add(once_more)
+        found.add(anchor)
     return found
 
 
 @pytest.mark.parametrize("page", names())
-def test_every_link_leads_somewhere(page: str) -> None:
-    wrong = []
+def test_every_link_resolves(page: str) -> None:
+    broken = []
     for link in links(page):
         path, _, anchor = link.partition("#")
         target = (ROOT / page).parent / path if path else ROOT / page
         if not target.exists() or (anchor and target.suffix == ".md" and anchor not in anchors(target)):
-            wrong.append(link)
-    assert wrong == []
+            broken.append(link)
+    assert broken == []
 
 
 def test_links_and_headings_are_found() -> None:
@@ -44,8 +44,20 @@ def test_links_and_headings_are_found() -> None:
     assert "the-engine-as-it-is-published" in anchors(ROOT / "jepsen-like" / "README.md")
 
 
-def test_every_page_is_listed_in_an_index() -> None:
-    indexes = "docs/index.md", "docs/services/README.md"
-    listed = {(ROOT / index).parent / link.partition("#")[0] for index in indexes for link in links(index)}
+def test_every_page_is_listed_in_the_index() -> None:
+    listed = {(ROOT / "docs" / link.partition("#")[0]).resolve() for link in links("docs/index.md")}
     manual = {ROOT / page for page in names() if page.startswith("docs/") and not page.startswith("docs/examples/")}
-    assert manual - {path.resolve() for path in listed} == {ROOT / "docs/index.md"}
+    assert manual - listed == {ROOT / "docs/index.md"}
+
+
+def test_pages_cited_by_code_and_deployment_files_exist() -> None:
+    citations = {
+        citation
+        for folder in ("kvstore", "cli", "cluster", "jepsen-like")
+        for file in (ROOT / folder).rglob("*")
+        if file.suffix in (".py", ".yml", ".service", ".cfg", ".js", ".json", ".sh")
+        for citation in re.findall(r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", file.read_text(encoding="utf-8"))
+    }
+    assert ("docs/runbooks/alerts.md", "kvfsyncslow") in citations
+    assert [page for page, _ in citations if not (ROOT / page).is_file()] == []
+    assert [(page, anchor) for page, anchor in citations if anchor and anchor not in anchors(ROOT / page)] == []

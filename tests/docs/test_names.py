@@ -1,4 +1,4 @@
-"""What the pages name is there: commands and their options, routes, settings. And what is there has its page."""
+"""The commands, options, routes, variables and metrics that the pages mention exist."""
 
 import re
 import shlex
@@ -8,8 +8,8 @@ import click
 import pytest
 
 from kvcli.main import cli
-from kvfleet.agent.api import ROUTES as OF_AGENT
-from kvfleet.agent.deploy_api import ROUTES as OF_DEPLOYMENTS
+from kvfleet.agent.api import ROUTES as AGENT_ROUTES
+from kvfleet.agent.deploy_api import ROUTES as DEPLOYMENT_ROUTES
 from kvstore.config import SETTINGS
 from kvstore.config.loading import FILE_ENV
 from kvstore.http.routes import ROUTES
@@ -18,17 +18,16 @@ from tests.support.pages import blocks, names, prose, read
 
 SHELLS = {"sh", "console"}
 # Where a command ends and another one may begin.
-ENDS = re.compile(r"&&|\|\||[;|&()`]|\$\(")
+SEPARATOR = re.compile(r"&&|\|\||[;|&()`]|\$\(")
 VARIABLE = r"\b_?KV_[A-Z_]+\b"
-# What begins like a metric and is a fixture.
-NO_METRICS = {"kv_store", "kv_session_cluster", "kv_cluster"}
+# Fixtures whose names look like metrics.
+FIXTURES = {"kv_store", "kv_session_cluster", "kv_cluster"}
 CONTEXT = click.Context(cli, info_name="kv")
-# What stands for a name that the reader chooses.
-OPEN = re.compile(r"[A-Z_]{2,}|[A-Z]|\.\.\.|<.*>|…")
+PLACEHOLDER = re.compile(r"[A-Z_]{2,}|[A-Z]|\.\.\.|<.*>|…")
 
 
 def spans(page: str) -> list[str]:
-    """What stands in single backquotes."""
+    """The inline code spans."""
     return [span.replace("\n", " ") for span in re.findall(r"`([^`]+)`", prose(page))]
 
 
@@ -36,14 +35,14 @@ def commands(page: str) -> Iterator[str]:
     """Every `kv ...` of a page."""
     lines = [line for block in blocks(page) if block.language in SHELLS for line in block.text.splitlines()]
     for text in [*lines, *spans(page)]:
-        for part in ENDS.split(re.sub(r"'[^']*'", "QUOTED", text)):
+        for part in SEPARATOR.split(re.sub(r"'[^']*'", "QUOTED", text)):
             words = part.strip().removeprefix("$ ").removeprefix("nice ")
             if words == "kv" or words.startswith("kv "):
                 yield words
 
 
-def problem(command: str) -> str | None:
-    """What of the command is not there."""
+def unknown_part(command: str) -> str | None:
+    """The first subcommand or option of `command` that does not exist, as a message."""
     found: click.Command = cli
     words = shlex.split(command, comments=True)[1:]
     while words:
@@ -60,7 +59,7 @@ def problem(command: str) -> str | None:
             takes = isinstance(options[0], click.Option) and not options[0].is_flag and not options[0].count
             if takes and not given and words:
                 words.pop(0)
-        elif isinstance(found, click.Group) and not OPEN.fullmatch(word):
+        elif isinstance(found, click.Group) and not PLACEHOLDER.fullmatch(word):
             inner = found.get_command(CONTEXT, word)
             if inner is None:
                 return f"{found.name} has no {word}"
@@ -69,18 +68,18 @@ def problem(command: str) -> str | None:
 
 
 @pytest.mark.parametrize("page", names())
-def test_every_command_that_is_named_is_there(page: str) -> None:
-    wrong = [f"{command}: {why}" for command in commands(page) if (why := problem(command))]
-    assert wrong == []
+def test_mentioned_commands_exist(page: str) -> None:
+    unknown = [f"{command}: {why}" for command in commands(page) if (why := unknown_part(command))]
+    assert unknown == []
 
 
-def test_a_command_that_is_not_there_is_found() -> None:
-    assert problem("kv put a b --level all") is None
-    assert problem("kv chaos run --nodes 3 -- x") is None
-    assert problem("kv putt a b") == "cli has no putt"
-    assert problem("kv cluster up --nods 3") == "up has no --nods"
-    assert problem("kv -o json status") is None
-    assert (problem("kv deploy -f a"), problem("kv deploy -x")) == (None, "new has no -x")
+def test_unknown_commands_and_options_are_detected() -> None:
+    assert unknown_part("kv put a b --level all") is None
+    assert unknown_part("kv chaos run --nodes 3 -- x") is None
+    assert unknown_part("kv putt a b") == "cli has no putt"
+    assert unknown_part("kv cluster up --nods 3") == "up has no --nods"
+    assert unknown_part("kv -o json status") is None
+    assert (unknown_part("kv deploy -f a"), unknown_part("kv deploy -x")) == (None, "new has no -x")
 
 
 def every_command(found: click.Command = cli) -> Iterator[click.Command]:
@@ -90,9 +89,9 @@ def every_command(found: click.Command = cli) -> Iterator[click.Command]:
             yield from every_command(found.get_command(CONTEXT, name))
 
 
-def matches(path: str) -> bool:
-    """Whether a path as a page writes it belongs to a route; what is given may be open there, or an example."""
-    for known in (*(route.path for route in ROUTES), *(path for _, path, _ in (*OF_AGENT, *OF_DEPLOYMENTS))):
+def is_route(path: str) -> bool:
+    """Whether a path belongs to a route. Its parameters may be placeholders or example values."""
+    for known in (*(route.path for route in ROUTES), *(path for _, path, _ in (*AGENT_ROUTES, *DEPLOYMENT_ROUTES))):
         pattern = re.sub(r"\\\{\w+\\\}", r"(?:\\{\\w+\\}|[^/]+)", re.escape(known))
         if known.endswith(("{key}", "{path}")):
             pattern = pattern.removesuffix("[^/]+)") + ".+)"
@@ -102,19 +101,19 @@ def matches(path: str) -> bool:
 
 
 @pytest.mark.parametrize("page", names())
-def test_every_route_that_is_named_is_there(page: str) -> None:
+def test_mentioned_routes_exist(page: str) -> None:
     text = read(page)
     named = re.findall(r"\b(GET|PUT|POST|DELETE|HEAD) (/[\w/{}.~%-]*)", text)
     named += [("", path) for path in re.findall(r"(?<![\w.])(/v1/[\w/{}.~%-]+)", text)]
-    wrong = sorted({path for _, path in named if not matches(path.rstrip("./") or "/")})
-    assert wrong == []
+    unknown = sorted({path for _, path in named if not is_route(path.rstrip("./") or "/")})
+    assert unknown == []
     methods = {(route.method, route.path) for route in ROUTES}
     exact = [(method, path) for method, path in named if method and any(path == known for _, known in methods)]
     assert [each for each in exact if each not in methods] == []
 
 
 @pytest.mark.parametrize("page", names())
-def test_every_variable_that_is_named_is_there(page: str) -> None:
+def test_mentioned_variables_exist(page: str) -> None:
     known = {setting.env for setting in SETTINGS} | {FILE_ENV}
     for command in every_command():
         options = [each.help or "" for each in command.params if isinstance(each, click.Option)]
@@ -123,8 +122,8 @@ def test_every_variable_that_is_named_is_there(page: str) -> None:
 
 
 @pytest.mark.parametrize("page", names())
-def test_every_metric_that_is_named_is_exported(page: str) -> None:
+def test_mentioned_metrics_are_exported(page: str) -> None:
     named = set(re.findall(r"`(kv_[a-z0-9_]+|request_[a-z0-9_]+_(?:total|seconds))(?:\{[^}`]*\})?`", read(page)))
     named = {re.sub(r"_(bucket|sum|count)$", "", name) for name in named}
     settings = {setting.name for setting in SETTINGS}
-    assert sorted(named - set(ROWS) - settings - NO_METRICS) == []
+    assert sorted(named - set(ROWS) - settings - FIXTURES) == []

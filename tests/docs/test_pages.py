@@ -1,8 +1,7 @@
-"""What the pages show is what happens: their commands are run, their output compared, their Python executed.
+"""Commands and Python examples print exactly what their pages show.
 
-A `console` block holds commands after `$ `, each with all that it prints, messages included; behind the language may
-stand the exit code that they end with, if it is not 0. A `python` block with
-`>>>` is a doctest; the blocks of a page share their names, so that a later one may use what an earlier one made.
+A `console` block holds commands after `$ `, each with its standard output and error. A non-zero exit code follows the
+language. The `python` blocks with `>>>` of a page form one doctest.
 """
 
 import doctest
@@ -21,7 +20,7 @@ from tests.support.pages import ROOT, blocks
 PAGES = ["docs/internals/availability.md", "docs/internals/harness.md"]
 
 
-class Shown(NamedTuple):
+class Example(NamedTuple):
     """A command with the output and exit code that its page shows for it."""
 
     command: str
@@ -29,12 +28,12 @@ class Shown(NamedTuple):
     exit_code: int
 
 
-def commands(page: str) -> Iterator[Shown]:
+def commands(page: str) -> Iterator[Example]:
     for block in blocks(page):
         if block.language == "console":
             for part in re.split(r"(?m)^\$ ", block.text)[1:]:
                 command, _, output = part.partition("\n")
-                yield Shown(command, output, int(block.rest or 0))
+                yield Example(command, output, int(block.rest or 0))
 
 
 def run(command: str, directory: Path) -> subprocess.CompletedProcess[str]:
@@ -53,12 +52,12 @@ def run(command: str, directory: Path) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize(
-    "shown", [pytest.param(each, id=f"{page}: {each.command}") for page in PAGES for each in commands(page)]
+    "example", [pytest.param(each, id=f"{page}: {each.command}") for page in PAGES for each in commands(page)]
 )
-def test_a_command_prints_what_its_page_shows(shown: Shown, tmp_path: Path) -> None:
+def test_a_command_prints_what_its_page_shows(example: Example, tmp_path: Path) -> None:
     (tmp_path / "jepsen-like").symlink_to(ROOT / "jepsen-like")
-    done = run(shown.command, tmp_path)
-    assert (done.stdout.strip(), done.returncode) == (shown.output.strip(), shown.exit_code)
+    done = run(example.command, tmp_path)
+    assert (done.stdout.strip(), done.returncode) == (example.output.strip(), example.exit_code)
 
 
 @pytest.mark.parametrize("page", PAGES[:1])

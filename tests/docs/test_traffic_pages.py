@@ -1,4 +1,4 @@
-"""The settings that the pages on the proxy, scaling, canaries and callers show are accepted as they stand."""
+"""The example settings on the pages about the proxy, scaling, canaries and callers are valid."""
 
 import tomllib
 from pathlib import Path

@@ -14,13 +14,13 @@ from kvstore.model.results import ClusterView, MemberView
 # The remedy for each alarm. Some alarms name their own.
 _ADVICE: Final = {
     "divergence": "keep the data directory of the member that differs, and replace that member: "
-    "docs/operations/running.md",
+    "docs/runbooks/diverged-member.md",
     "runs_twice": "stop the older process; the newer one has taken its place",
-    "data_nearly_full": "delete keys ('kv du'), or raise 'data_bytes_max': docs/operations/running.md#full-memory",
-    "data_full": "stop the runaway client, and delete its keys ('kv du'): docs/operations/running.md#full-memory",
+    "data_nearly_full": "delete keys ('kv du'), or raise 'data_bytes_max': docs/runbooks/store-full.md",
+    "data_full": "stop the runaway client, and delete its keys ('kv du'): docs/runbooks/store-full.md",
     "clock_drift": "synchronize its clock with NTP or chrony",
     "backup_failed": "check that its backup directory is mounted, writable and not full",
-    "certificates": "repair the files before the node restarts: kv cert node --help, docs/operations/running.md",
+    "certificates": "repair the files before the node restarts: docs/runbooks/expired-certificates.md",
     "encryption_keys": "repair the key file before the node restarts",
 }
 # Parts of the reasons for which a node refuses a peer: another data directory, another cluster, an expired certificate.

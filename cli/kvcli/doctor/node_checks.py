@@ -120,7 +120,7 @@ def sync(evidence: Evidence) -> Outcome:
         Finding(
             "disk_slow",
             f"recent syncs of {name} took up to {duration(seconds)}",
-            "give it a faster or a dedicated disk: docs/operations/running.md#kvfsyncslow",
+            "give it a faster or a dedicated disk: docs/runbooks/alerts.md#kvfsyncslow",
             Exit.OK,
         )
         for name, seconds in slowest.items()
@@ -136,7 +136,7 @@ def event_loop(evidence: Evidence) -> Outcome:
         Finding(
             "event_loop_lags",
             f"{name} stalled for {duration(seconds)} in the last five minutes, which can cause an election",
-            "give it a processor of its own, and no swap: docs/operations/running.md#kveventlooplags",
+            "give it a processor of its own, and no swap: docs/runbooks/alerts.md#kveventlooplags",
             Exit.OK,
         )
         for name, seconds in lags.items()
@@ -174,7 +174,7 @@ def versions(evidence: Evidence) -> Outcome:
     if not running:
         return Outcome(None, skipped="no node reports its version")
     shown = "; ".join(f"{version} on {', '.join(sorted(names))}" for version, names in sorted(running.items()))
-    todo = "finish the upgrade: docs/operations/running.md"
+    todo = "finish the upgrade: docs/operations/upgrades.md"
     return Outcome(shown, [Finding("versions_differ", f"versions differ: {shown}", todo, Exit.OK)] * (len(running) > 1))
 
 
@@ -190,7 +190,7 @@ def features(evidence: Evidence) -> Outcome:
         return Outcome(seen)
     old = sorted(name for level, names in known.items() if level < highest for name in names)
     detail = f"{', '.join(old)} does not support feature level {highest}, so newer operations are refused"
-    return Outcome(seen, [Finding("features_held_back", detail, "upgrade it: docs/operations/running.md", Exit.OK)])
+    return Outcome(seen, [Finding("features_held_back", detail, "upgrade it: docs/operations/upgrades.md", Exit.OK)])
 
 
 def certificates(evidence: Evidence) -> Outcome:

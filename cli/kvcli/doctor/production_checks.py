@@ -24,7 +24,7 @@ def access(evidence: Evidence) -> Outcome:
         findings += _finding(evidence, "auth_disabled", detail, todo)
     if without_tls:
         detail = "TLS is off: passwords and data cross the network in clear"
-        findings += _finding(evidence, "no_tls", detail, "give the nodes certificates: docs/operations/security.md")
+        findings += _finding(evidence, "no_tls", detail, "give the nodes certificates: docs/operations/tls.md")
     return Outcome(f"auth {'off' if without_auth else 'on'}, TLS {'off' if without_tls else 'on'}", findings)
 
 
@@ -37,7 +37,7 @@ def backups(evidence: Evidence) -> Outcome:
         detail = "no node makes scheduled backups; replication does not protect against a mistaken delete"
         return Outcome(
             "none",
-            _finding(evidence, "no_backups", detail, "set backup_dir on the nodes: docs/operations/running.md#back-up"),
+            _finding(evidence, "no_backups", detail, "set backup_dir on the nodes: docs/operations/backups.md"),
         )
     return Outcome(", ".join(f"{name} every {duration(seconds)}" for name, seconds in sorted(intervals.items())))
 

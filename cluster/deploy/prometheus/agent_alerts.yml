@@ -1,5 +1,5 @@
 # Alert rules for the agents of hosts (`kv agent`), whose scrape job is called "kv-agent". `runbook` is a heading of
-# docs/services/discovery.md.
+# docs/runbooks/service-alerts.md.
 groups:
   - name: kv-agent
     rules:
@@ -14,7 +14,7 @@ groups:
           description: >-
             What runs on that host goes on, but nobody checks it, and programs there find no services. Start the agent
             again: it goes on with what it has on its disk.
-          runbook: docs/services/discovery.md#agentdown
+          runbook: docs/runbooks/service-alerts.md#agentdown
       - alert: AgentBehind
         expr: >-
           (fleet_agent_age_seconds{job="kv-agent"} > 30) or (fleet_agent_age_seconds{job="kv-agent"} < 0)
@@ -26,7 +26,7 @@ groups:
           description: >-
             It goes on telling what it knew last. If all agents say so, the store has no majority; if one does, look at
             its network, and at `problems` in GET /v1/agent.
-          runbook: docs/services/discovery.md#agentbehind
+          runbook: docs/runbooks/service-alerts.md#agentbehind
       - alert: InstanceUnhealthy
         expr: >-
           fleet_own_instances_unhealthy{job="kv-agent"} > 0
@@ -38,7 +38,7 @@ groups:
           description: >-
             Their checks fail, so they get no requests. `kv service show NAME` says why each of them does; an instance that is
             not to come back is taken out by `kv service deregister`.
-          runbook: docs/services/discovery.md#instanceunhealthy
+          runbook: docs/runbooks/service-alerts.md#instanceunhealthy
       - alert: HostSilent
         expr: >-
           max by (job) (fleet_hosts_silent{job="kv-agent"}) > 0
@@ -50,7 +50,7 @@ groups:
           description: >-
             The lease of their agents has ended: the host, its agent or its network is gone. Their instances are told only
             where too few others are left, and forgotten after an hour. GET /v1/hosts names them.
-          runbook: docs/services/discovery.md#hostsilent
+          runbook: docs/runbooks/service-alerts.md#hostsilent
       - alert: HostsVanishedTogether
         expr: >-
           max by (job) (fleet_hosts_vanished_together{job="kv-agent"}) == 1
@@ -62,7 +62,7 @@ groups:
           description: >-
             More is wrong than these hosts: usually the network between them and the store. Until it is over, no instance
             is taken out of any answer because its host is silent.
-          runbook: docs/services/discovery.md#hostsvanishedtogether
+          runbook: docs/runbooks/service-alerts.md#hostsvanishedtogether
       - alert: ServiceDown
         expr: >-
           (max by (job, service) (fleet_deployed_instances_ready{job="kv-agent"}) == 0)
@@ -75,7 +75,7 @@ groups:
           description: >-
             Nobody answers its requests, and the fleet has not mended that. `kv service show NAME` says how its instances
             are, `kv logs NAME` what they print, and `kv deploy rollback NAME` goes back to an earlier release.
-          runbook: docs/services/discovery.md#servicedown
+          runbook: docs/runbooks/service-alerts.md#servicedown
       - alert: InstancesMissing
         expr: >-
           max by (job, service) (fleet_deployed_instances_ready{job="kv-agent"})
@@ -88,7 +88,7 @@ groups:
           description: >-
             Some end again and again, or no host may run more of them. `kv service show NAME` says why, and
             `kv deploy status` whether a new release is on its way.
-          runbook: docs/services/discovery.md#instancesmissing
+          runbook: docs/runbooks/service-alerts.md#instancesmissing
       - alert: ServiceAtMaximum
         expr: >-
           max by (job, service) (fleet_service_load{job="kv-agent"}) > 1
@@ -101,7 +101,7 @@ groups:
           summary: '{{ $labels.service }} is overloaded and cannot grow'
           description: >-
             It has its maximum number of instances. `kv deploy status` names the figure that is above its threshold.
-          runbook: docs/services/discovery.md#serviceatmaximum
+          runbook: docs/runbooks/service-alerts.md#serviceatmaximum
       - alert: ProxyBehind
         expr: >-
           fleet_proxy_behind{job="kv-agent"} == 1
@@ -113,4 +113,4 @@ groups:
           description: >-
             It does not run, or does not take its configuration, so that requests fail or go to instances that are gone.
             GET /v1/agent on that host says why, and so does `kv logs haproxy`.
-          runbook: docs/services/discovery.md#proxybehind
+          runbook: docs/runbooks/service-alerts.md#proxybehind

@@ -19,7 +19,7 @@ tests:
         summary: The agent web-1 does not answer
         description: 'What runs on that host goes on, but nobody checks it, and programs there find no services. Start the
           agent again: it goes on with what it has on its disk.'
-        runbook: docs/services/discovery.md#agentdown
+        runbook: docs/runbooks/service-alerts.md#agentdown
 - name: AgentDown does not fire
   interval: 1m
   input_series:
@@ -46,7 +46,7 @@ tests:
         summary: web-1 cannot reach the store
         description: It goes on telling what it knew last. If all agents say so, the store has no majority; if one does,
           look at its network, and at `problems` in GET /v1/agent.
-        runbook: docs/services/discovery.md#agentbehind
+        runbook: docs/runbooks/service-alerts.md#agentbehind
 - name: AgentBehind does not fire
   interval: 1m
   input_series:
@@ -73,7 +73,7 @@ tests:
         summary: 2 instances on web-1 are unhealthy
         description: Their checks fail, so they get no requests. `kv service show NAME` says why each of them does; an instance
           that is not to come back is taken out by `kv service deregister`.
-        runbook: docs/services/discovery.md#instanceunhealthy
+        runbook: docs/runbooks/service-alerts.md#instanceunhealthy
 - name: InstanceUnhealthy does not fire
   interval: 1m
   input_series:
@@ -99,7 +99,7 @@ tests:
         summary: 1 hosts with services are silent
         description: 'The lease of their agents has ended: the host, its agent or its network is gone. Their instances are
           told only where too few others are left, and forgotten after an hour. GET /v1/hosts names them.'
-        runbook: docs/services/discovery.md#hostsilent
+        runbook: docs/runbooks/service-alerts.md#hostsilent
 - name: HostSilent does not fire
   interval: 1m
   input_series:
@@ -125,7 +125,7 @@ tests:
         summary: A third of the hosts fell silent together
         description: 'More is wrong than these hosts: usually the network between them and the store. Until it is over,
           no instance is taken out of any answer because its host is silent.'
-        runbook: docs/services/discovery.md#hostsvanishedtogether
+        runbook: docs/runbooks/service-alerts.md#hostsvanishedtogether
 - name: HostsVanishedTogether does not fire
   interval: 1m
   input_series:
@@ -154,7 +154,7 @@ tests:
         summary: No instance of shop is ready
         description: Nobody answers its requests, and the fleet has not mended that. `kv service show NAME` says how its
           instances are, `kv logs NAME` what they print, and `kv deploy rollback NAME` goes back to an earlier release.
-        runbook: docs/services/discovery.md#servicedown
+        runbook: docs/runbooks/service-alerts.md#servicedown
 - name: ServiceDown does not fire
   interval: 1m
   input_series:
@@ -189,7 +189,7 @@ tests:
         summary: 2 instances of shop are ready, which is too few
         description: Some end again and again, or no host may run more of them. `kv service show NAME` says why, and `kv deploy
           status` whether a new release is on its way.
-        runbook: docs/services/discovery.md#instancesmissing
+        runbook: docs/runbooks/service-alerts.md#instancesmissing
 - name: InstancesMissing does not fire
   interval: 1m
   input_series:
@@ -221,7 +221,7 @@ tests:
       exp_annotations:
         summary: shop is overloaded and cannot grow
         description: It has its maximum number of instances. `kv deploy status` names the figure that is above its threshold.
-        runbook: docs/services/discovery.md#serviceatmaximum
+        runbook: docs/runbooks/service-alerts.md#serviceatmaximum
 - name: ServiceAtMaximum does not fire
   interval: 1m
   input_series:
@@ -252,7 +252,7 @@ tests:
         summary: HAProxy on web-1 does not follow the services
         description: It does not run, or does not take its configuration, so that requests fail or go to instances that
           are gone. GET /v1/agent on that host says why, and so does `kv logs haproxy`.
-        runbook: docs/services/discovery.md#proxybehind
+        runbook: docs/runbooks/service-alerts.md#proxybehind
 - name: ProxyBehind does not fire
   interval: 1m
   input_series:

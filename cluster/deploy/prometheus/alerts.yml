@@ -3,7 +3,7 @@
 # Alertmanager.
 #
 # The scrape job is called "kvstore"; several clusters are several jobs, whose names then stand here. `runbook` is a
-# heading of docs/operations/running.md.
+# page of the manual.
 groups:
   - name: kvstore
     rules:
@@ -19,7 +19,7 @@ groups:
           description: >-
             The node's process has ended, hangs, or cannot be reached. Check its log and its machine, and start it
             again with the same settings. If its disk is lost, replace the member instead.
-          runbook: docs/operations/running.md#kvnodedown
+          runbook: docs/runbooks/node-down.md
       - alert: KvNoLeader
         expr: >-
           max by (job) (kv_raft_has_leader{job="kvstore"}) == 0
@@ -31,7 +31,7 @@ groups:
           description: >-
             A majority of the voters is down or cannot reach each other. Bring members back until a majority runs;
             what was acknowledged at quorum is there then.
-          runbook: docs/operations/running.md#kvnoleader
+          runbook: docs/runbooks/majority-lost.md
       - alert: KvMemberUnreachable
         expr: >-
           (kv_raft_member_reachable{job="kvstore"} == 0) and on (job, instance)
@@ -44,7 +44,7 @@ groups:
           description: >-
             The member is down, hangs, or is cut off from the leader, though Prometheus may still reach it. Writes
             at level all are refused meanwhile. Look at the member, then at the network between the peer ports.
-          runbook: docs/operations/running.md#kvmemberunreachable
+          runbook: docs/runbooks/node-down.md
       - alert: KvQuorumMarginZero
         expr: >-
           (max by (job) (kv_raft_quorum_margin{job="kvstore"}) == 0) and on (job) (max by (job)
@@ -57,7 +57,7 @@ groups:
           description: >-
             So many voters are away that a majority remains with none to spare. Bring one back, or replace one that
             is dead for good, before anything else.
-          runbook: docs/operations/running.md#kvquorummarginzero
+          runbook: docs/runbooks/node-down.md
       - alert: KvLeaderChangesOften
         expr: >-
           max by (job) (increase(kv_raft_leader_changes_total{job="kvstore"}[10m])) > 4
@@ -70,7 +70,7 @@ groups:
             Each change costs about an election timeout. kv_raft_step_downs_total says why leaderships end, GET
             /debug/trace in which order: slow disks, overloaded machines and a lossy network are the usual reasons;
             election_ms_min can be raised.
-          runbook: docs/operations/running.md#kvleaderchangesoften
+          runbook: docs/runbooks/alerts.md#kvleaderchangesoften
       - alert: KvCommitStalled
         expr: >-
           kv_raft_commit_stalled_seconds{job="kvstore"} > 10
@@ -83,7 +83,7 @@ groups:
             Entries have been waiting for more than ten seconds although the leader hears from its followers.
             Followers without room on disk, with a disk that stands still, or to which entries do not get through;
             kv_raft_member_lag_entries says which.
-          runbook: docs/operations/running.md#kvcommitstalled
+          runbook: docs/runbooks/alerts.md#kvcommitstalled
       - alert: KvFsyncSlow
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, le)
@@ -96,7 +96,7 @@ groups:
           description: >-
             Quorum writes wait for the fastest majority, so one slow disk delays only the levels all and one; do not
             transfer leadership. Check for other users of the disk, a throttled volume, or a failing disk.
-          runbook: docs/operations/running.md#kvfsyncslow
+          runbook: docs/runbooks/alerts.md#kvfsyncslow
       - alert: KvEventLoopLags
         expr: >-
           increase(kv_event_loop_lag_seconds_count{job="kvstore"}[10m])
@@ -109,7 +109,7 @@ groups:
           description: >-
             Heartbeats and requests wait as long, so elections may follow. Look for CPU throttling, other busy
             processes, swap and pauses of the virtual machine.
-          runbook: docs/operations/running.md#kveventlooplags
+          runbook: docs/runbooks/alerts.md#kveventlooplags
       - alert: KvDiskNearlyFull
         expr: >-
           kv_disk_free_bytes{job="kvstore"} / kv_disk_size_bytes{job="kvstore"} < 0.1
@@ -121,7 +121,7 @@ groups:
           description: >-
             Make room before the node refuses entries: remove old backups and foreign files, delete keys, enlarge
             the volume. Two snapshots need room while one is written.
-          runbook: docs/operations/running.md#kvdisknearlyfull
+          runbook: docs/runbooks/disk-full.md
       - alert: KvStorageFull
         expr: >-
           kv_storage_full{job="kvstore"} == 1
@@ -133,7 +133,7 @@ groups:
           description: >-
             The node takes no entries but deletes. Once a majority is in this state writes are refused with 507;
             reads go on. Make room, on the disk or by deleting keys; it goes on by itself.
-          runbook: docs/operations/running.md#kvstoragefull
+          runbook: docs/runbooks/disk-full.md
       - alert: KvDataNearlyFull
         expr: >-
           kv_data_bytes{job="kvstore"} / kv_data_limit_bytes{job="kvstore"} > 0.8
@@ -145,7 +145,7 @@ groups:
           description: >-
             At data_bytes_max puts are refused. Find the client that writes so much and delete keys, or add memory
             and raise the setting on every node.
-          runbook: docs/operations/running.md#kvdatanearlyfull
+          runbook: docs/runbooks/store-full.md
       - alert: KvDataFull
         expr: >-
           kv_data_bytes{job="kvstore"} / kv_data_limit_bytes{job="kvstore"} >= 1
@@ -157,7 +157,7 @@ groups:
           description: >-
             Puts are refused with 507; reads and deletes go on. Stop the client that writes too much and delete its
             keys. Writes resume as soon as the data is below the bound.
-          runbook: docs/operations/running.md#kvdatafull
+          runbook: docs/runbooks/store-full.md
       - alert: KvIntentsStuck
         expr: >-
           kv_intents_oldest_seconds{job="kvstore"} > 10
@@ -169,7 +169,7 @@ groups:
           description: >-
             They are on one disk only until a leader has taken them. The node has no leader, or is cut off from it.
             Do not remove the member or its disk: they would be lost.
-          runbook: docs/operations/running.md#kvintentsstuck
+          runbook: docs/runbooks/alerts.md#kvintentsstuck
       - alert: KvMemberStale
         expr: >-
           (kv_staleness_seconds{job="kvstore"} > 10) and on (job) (max by (job)
@@ -182,7 +182,7 @@ groups:
           description: >-
             There is a leader, but this node does not keep up with it, or does not reach it. Reads at level one from
             it are as old. Look at its CPU, its disk, and the network to the leader.
-          runbook: docs/operations/running.md#kvmemberstale
+          runbook: docs/runbooks/alerts.md#kvmemberstale
       - alert: KvDivergence
         expr: >-
           max by (job, instance) (kv_alarms{job="kvstore", code="divergence"}) > 0
@@ -195,7 +195,7 @@ groups:
             A fault of memory or disk, or a bug. GET /v1/cluster names the members. Reads at level all of what
             differs are refused. Find out which member is wrong, by majority, and replace it with an empty directory
             under a new name; keep the old directory.
-          runbook: docs/operations/running.md#kvdivergence
+          runbook: docs/runbooks/diverged-member.md
       - alert: KvRunsTwice
         expr: >-
           max by (job) (kv_alarms{job="kvstore", code="runs_twice"}) > 0
@@ -207,7 +207,7 @@ groups:
           description: >-
             A copy of it was started, for example a clone of a virtual machine. GET /v1/cluster names the member and both
             addresses. The one that was started later has its place; stop the other one, which answers nothing.
-          runbook: docs/operations/running.md#kvrunstwice
+          runbook: docs/runbooks/diverged-member.md
       - alert: KvClockDrift
         expr: >-
           max by (job) (kv_alarms{job="kvstore", code="clock_drift"}) > 0
@@ -219,7 +219,7 @@ groups:
           description: >-
             GET /v1/cluster names it and says by how much. Leases and level ONE writes go by clocks. Repair time
             synchronisation on its machine; a leader with a wrong clock hands over by itself.
-          runbook: docs/operations/running.md#kvclockdrift
+          runbook: docs/runbooks/alerts.md#kvclockdrift
       - alert: KvCertificateExpires
         expr: >-
           (last_over_time(kv_tls_certificate_expires_seconds{job="kvstore"}[7d]) < time() + 14 * 86400 >= time())
@@ -232,7 +232,7 @@ groups:
           description: >-
             Once it has expired, peers and clients refuse the node. Renew it (kv cert node NAME --host HOST --force)
             and replace the files; the node reloads them without a restart.
-          runbook: docs/operations/running.md#kvcertificateexpires
+          runbook: docs/runbooks/expired-certificates.md
       - alert: KvCertificateExpired
         expr: >-
           (last_over_time(kv_tls_certificate_expires_seconds{job="kvstore"}[7d]) < time()) and on (job, instance)
@@ -245,7 +245,7 @@ groups:
           description: >-
             Clients, peers and Prometheus refuse new connections to the node. Renew the certificate (kv cert node
             NAME --host HOST --force) and replace the files. Do not restart the node first: it would not start.
-          runbook: docs/operations/running.md#kvcertificateexpired
+          runbook: docs/runbooks/expired-certificates.md
       - alert: KvWatchesLag
         expr: >-
           increase(kv_watches_lagged_total{job="kvstore"}[10m]) > 0
@@ -257,7 +257,7 @@ groups:
           description: >-
             A reader stopped reading, or fell behind the history and has missed changes. Find the reader: it is
             overloaded, or its network is. Narrower prefixes or a longer history help.
-          runbook: docs/operations/running.md#kvwatcheslag
+          runbook: docs/runbooks/alerts.md#kvwatcheslag
       - alert: KvRequestsRefused
         expr: >-
           sum by (job, instance) (rate(kv_requests_total{job="kvstore", outcome="refused"}[5m])) > 1
@@ -270,7 +270,7 @@ groups:
             Admission control protects the node. The problem in the answers says which bound it is: writes that wait
             (kv_writes_pending), leases, sessions, watches, connections. Slow down the clients, or raise the
             replicated bound.
-          runbook: docs/operations/running.md#kvrequestsrefused
+          runbook: docs/runbooks/alerts.md#kvrequestsrefused
       - alert: KvRequestsFail
         expr: >-
           sum by (job, protocol) (rate(kv_requests_total{job="kvstore", outcome="failed"}[5m])) /
@@ -283,7 +283,7 @@ groups:
           description: >-
             There is no leader or quorum, no time, no room, or a fault of the server. kv_http_requests_total by status,
             kv_redis_commands_total by outcome and kv_etcd_requests_total by code say which.
-          runbook: docs/operations/running.md#kvrequestsfail
+          runbook: docs/runbooks/alerts.md#kvrequestsfail
       - alert: KvSnapshotsFail
         expr: >-
           increase(kv_snapshot_failures_total{job="kvstore"}[15m]) > 0
@@ -295,7 +295,7 @@ groups:
           description: >-
             The log goes on growing until one succeeds, and a restart takes longer. snapshot_failed in the log says
             why: no room, no file descriptors, a broken disk.
-          runbook: docs/operations/running.md#kvsnapshotsfail
+          runbook: docs/runbooks/alerts.md#kvsnapshotsfail
       - alert: KvJournalGrows
         expr: >-
           kv_journal_since_snapshot_bytes{job="kvstore"} > 3 * kv_snapshot_log_limit_bytes{job="kvstore"}
@@ -307,7 +307,7 @@ groups:
           description: >-
             Snapshots are due every snapshot_log_bytes and do not come: they fail (see KvSnapshotsFail), or writes
             come faster than one can be written. The disk fills up, and a restart takes longer.
-          runbook: docs/operations/running.md#kvjournalgrows
+          runbook: docs/runbooks/alerts.md#kvjournalgrows
       - alert: KvAuthRefused
         expr: >-
           sum by (job, instance) (rate(kv_auth_refused_total{job="kvstore"}[5m])) > 1
@@ -319,7 +319,7 @@ groups:
           description: >-
             Somebody guesses, or a client has a token, password or role that is not good any more. The audit log
             (kind refused) has addresses, users and reasons.
-          runbook: docs/operations/running.md#kvauthrefused
+          runbook: docs/runbooks/alerts.md#kvauthrefused
       - alert: KvBackupFailed
         expr: >-
           max by (job, instance) (kv_alarms{job="kvstore", code="backup_failed"}) > 0
@@ -331,7 +331,7 @@ groups:
           description: >-
             The alarm in GET /v1/cluster says why: usually no room in backup_dir, or it is not there. The next
             attempt comes by itself; kv_backup_last_seconds says when the last one was made.
-          runbook: docs/operations/running.md#kvbackupfailed
+          runbook: docs/runbooks/alerts.md#kvbackupfailed
       - alert: KvBackupOld
         expr: >-
           time() - kv_backup_last_seconds{job="kvstore"} > 2 * kv_backup_interval_seconds{job="kvstore"}
@@ -343,7 +343,7 @@ groups:
           description: >-
             Scheduled backups fail, or backup_dir does not respond, as with a dead NFS server. The node keeps
             serving. The alarm in kv status has the reason.
-          runbook: docs/operations/running.md#kvbackupold
+          runbook: docs/runbooks/alerts.md#kvbackupold
       - alert: KvEncryptionKeys
         expr: >-
           max by (job, instance) (kv_alarms{job="kvstore", code="encryption_keys"}) > 0
@@ -355,7 +355,7 @@ groups:
           description: >-
             The node goes on with the keys that it has, but a restart would fail. The alarm in GET /v1/cluster says
             what is wrong; put the file of keys right, with every number that kv_encryption_files still counts.
-          runbook: docs/operations/running.md#kvencryptionkeys
+          runbook: docs/runbooks/alerts.md#kvencryptionkeys
       - alert: KvCertificates
         expr: >-
           max by (job, instance) (kv_alarms{job="kvstore", code="certificates"}) > 0
@@ -367,4 +367,4 @@ groups:
           description: >-
             The node goes on with the certificate that it has, but a restart would fail. The alarm in GET /v1/cluster
             says what is wrong: usually a key that is missing, or that of another certificate.
-          runbook: docs/operations/running.md#kvcertificates
+          runbook: docs/runbooks/expired-certificates.md

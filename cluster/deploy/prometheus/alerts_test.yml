@@ -27,7 +27,7 @@ tests:
               description: >-
                 The node's process has ended, hangs, or cannot be reached. Check its log and its machine, and start
                 it again with the same settings. If its disk is lost, replace the member instead.
-              runbook: docs/operations/running.md#kvnodedown
+              runbook: docs/runbooks/node-down.md
   - name: KvNodeDown does not fire
     interval: 1m
     input_series:
@@ -60,7 +60,7 @@ tests:
               description: >-
                 A majority of the voters is down or cannot reach each other. Bring members back
                 until a majority runs; what was acknowledged at quorum is there then.
-              runbook: docs/operations/running.md#kvnoleader
+              runbook: docs/runbooks/majority-lost.md
   - name: KvNoLeader does not fire
     interval: 1m
     input_series:
@@ -94,7 +94,7 @@ tests:
                 The member is down, hangs, or is cut off from the leader, though Prometheus may
                 still reach it. Writes at level all are refused meanwhile. Look at the member, then
                 at the network between the peer ports.
-              runbook: docs/operations/running.md#kvmemberunreachable
+              runbook: docs/runbooks/node-down.md
   - name: KvMemberUnreachable does not fire
     interval: 1m
     input_series:
@@ -127,7 +127,7 @@ tests:
               description: >-
                 So many voters are away that a majority remains with none to spare. Bring one back,
                 or replace one that is dead for good, before anything else.
-              runbook: docs/operations/running.md#kvquorummarginzero
+              runbook: docs/runbooks/node-down.md
   - name: KvQuorumMarginZero does not fire
     interval: 1m
     input_series:
@@ -157,7 +157,7 @@ tests:
                 Each change costs about an election timeout. kv_raft_step_downs_total says why
                 leaderships end, GET /debug/trace in which order: slow disks, overloaded machines
                 and a lossy network are the usual reasons; election_ms_min can be raised.
-              runbook: docs/operations/running.md#kvleaderchangesoften
+              runbook: docs/runbooks/alerts.md#kvleaderchangesoften
   - name: KvLeaderChangesOften does not fire
     interval: 1m
     input_series:
@@ -186,7 +186,7 @@ tests:
                 Entries have been waiting for more than ten seconds although the leader hears from
                 its followers. Followers without room on disk, with a disk that stands still, or to
                 which entries do not get through; kv_raft_member_lag_entries says which.
-              runbook: docs/operations/running.md#kvcommitstalled
+              runbook: docs/runbooks/alerts.md#kvcommitstalled
   - name: KvCommitStalled does not fire
     interval: 1m
     input_series:
@@ -218,7 +218,7 @@ tests:
               description: >-
                 Quorum writes wait for the fastest majority, so one slow disk delays only the levels all and one; do
                 not transfer leadership. Check for other users of the disk, a throttled volume, or a failing disk.
-              runbook: docs/operations/running.md#kvfsyncslow
+              runbook: docs/runbooks/alerts.md#kvfsyncslow
   - name: KvFsyncSlow does not fire
     interval: 1m
     input_series:
@@ -252,7 +252,7 @@ tests:
               description: >-
                 Heartbeats and requests wait as long, so elections may follow. Look for CPU throttling, other busy
                 processes, swap and pauses of the virtual machine.
-              runbook: docs/operations/running.md#kveventlooplags
+              runbook: docs/runbooks/alerts.md#kveventlooplags
   - name: KvEventLoopLags does not fire
     interval: 1m
     input_series:
@@ -284,7 +284,7 @@ tests:
               description: >-
                 Make room before the node refuses entries: remove old backups and foreign files,
                 delete keys, enlarge the volume. Two snapshots need room while one is written.
-              runbook: docs/operations/running.md#kvdisknearlyfull
+              runbook: docs/runbooks/disk-full.md
   - name: KvDiskNearlyFull does not fire
     interval: 1m
     input_series:
@@ -315,7 +315,7 @@ tests:
                 The node takes no entries but deletes. Once a majority is in this state writes are
                 refused with 507; reads go on. Make room, on the disk or by deleting keys; it goes
                 on by itself.
-              runbook: docs/operations/running.md#kvstoragefull
+              runbook: docs/runbooks/disk-full.md
   - name: KvStorageFull does not fire
     interval: 1m
     input_series:
@@ -345,7 +345,7 @@ tests:
               description: >-
                 At data_bytes_max puts are refused. Find the client that writes so much and delete keys, or add
                 memory and raise the setting on every node.
-              runbook: docs/operations/running.md#kvdatanearlyfull
+              runbook: docs/runbooks/store-full.md
   - name: KvDataNearlyFull does not fire
     interval: 1m
     input_series:
@@ -377,7 +377,7 @@ tests:
               description: >-
                 Puts are refused with 507; reads and deletes go on. Stop the client that writes too much and delete
                 its keys. Writes resume as soon as the data is below the bound.
-              runbook: docs/operations/running.md#kvdatafull
+              runbook: docs/runbooks/store-full.md
   - name: KvDataFull does not fire
     interval: 1m
     input_series:
@@ -407,7 +407,7 @@ tests:
               description: >-
                 They are on one disk only until a leader has taken them. The node has no leader, or
                 is cut off from it. Do not remove the member or its disk: they would be lost.
-              runbook: docs/operations/running.md#kvintentsstuck
+              runbook: docs/runbooks/alerts.md#kvintentsstuck
   - name: KvIntentsStuck does not fire
     interval: 1m
     input_series:
@@ -438,7 +438,7 @@ tests:
                 There is a leader, but this node does not keep up with it, or does not reach it.
                 Reads at level one from it are as old. Look at its CPU, its disk, and the network to
                 the leader.
-              runbook: docs/operations/running.md#kvmemberstale
+              runbook: docs/runbooks/alerts.md#kvmemberstale
   - name: KvMemberStale does not fire
     interval: 1m
     input_series:
@@ -469,7 +469,7 @@ tests:
                 A fault of memory or disk, or a bug. GET /v1/cluster names the members. Reads at
                 level all of what differs are refused. Find out which member is wrong, by majority,
                 and replace it with an empty directory under a new name; keep the old directory.
-              runbook: docs/operations/running.md#kvdivergence
+              runbook: docs/runbooks/diverged-member.md
   - name: KvDivergence does not fire
     interval: 1m
     input_series:
@@ -497,7 +497,7 @@ tests:
                 A copy of it was started, for example a clone of a virtual machine. GET /v1/cluster
                 names the member and both addresses. The one that was started later has its place;
                 stop the other one, which answers nothing.
-              runbook: docs/operations/running.md#kvrunstwice
+              runbook: docs/runbooks/diverged-member.md
   - name: KvRunsTwice does not fire
     interval: 1m
     input_series:
@@ -525,7 +525,7 @@ tests:
                 GET /v1/cluster names it and says by how much. Leases and level ONE writes go by
                 clocks. Repair time synchronisation on its machine; a leader with a wrong clock
                 hands over by itself.
-              runbook: docs/operations/running.md#kvclockdrift
+              runbook: docs/runbooks/alerts.md#kvclockdrift
   - name: KvClockDrift does not fire
     interval: 1m
     input_series:
@@ -555,7 +555,7 @@ tests:
               description: >-
                 Once it has expired, peers and clients refuse the node. Renew it (kv cert node NAME --host HOST
                 --force) and replace the files; the node reloads them without a restart.
-              runbook: docs/operations/running.md#kvcertificateexpires
+              runbook: docs/runbooks/expired-certificates.md
   - name: KvCertificateExpires does not fire
     interval: 1m
     input_series:
@@ -588,7 +588,7 @@ tests:
                 Clients, peers and Prometheus refuse new connections to the node. Renew the certificate (kv cert
                 node NAME --host HOST --force) and replace the files. Do not restart the node first: it would not
                 start.
-              runbook: docs/operations/running.md#kvcertificateexpired
+              runbook: docs/runbooks/expired-certificates.md
   - name: KvCertificateExpired does not fire
     interval: 1m
     input_series:
@@ -618,7 +618,7 @@ tests:
               description: >-
                 A reader stopped reading, or fell behind the history and has missed changes. Find the reader: it is
                 overloaded, or its network is. Narrower prefixes or a longer history help.
-              runbook: docs/operations/running.md#kvwatcheslag
+              runbook: docs/runbooks/alerts.md#kvwatcheslag
   - name: KvWatchesLag does not fire
     interval: 1m
     input_series:
@@ -647,7 +647,7 @@ tests:
                 Admission control protects the node. The problem in the answers says which bound it
                 is: writes that wait (kv_writes_pending), leases, sessions, watches, connections.
                 Slow down the clients, or raise the replicated bound.
-              runbook: docs/operations/running.md#kvrequestsrefused
+              runbook: docs/runbooks/alerts.md#kvrequestsrefused
   - name: KvRequestsRefused does not fire
     interval: 1m
     input_series:
@@ -680,7 +680,7 @@ tests:
                 There is no leader or quorum, no time, no room, or a fault of the server.
                 kv_http_requests_total by status, kv_redis_commands_total by outcome and
                 kv_etcd_requests_total by code say which.
-              runbook: docs/operations/running.md#kvrequestsfail
+              runbook: docs/runbooks/alerts.md#kvrequestsfail
   - name: KvRequestsFail does not fire
     interval: 1m
     input_series:
@@ -710,7 +710,7 @@ tests:
               description: >-
                 The log goes on growing until one succeeds, and a restart takes longer.
                 snapshot_failed in the log says why: no room, no file descriptors, a broken disk.
-              runbook: docs/operations/running.md#kvsnapshotsfail
+              runbook: docs/runbooks/alerts.md#kvsnapshotsfail
   - name: KvSnapshotsFail does not fire
     interval: 1m
     input_series:
@@ -741,7 +741,7 @@ tests:
                 Snapshots are due every snapshot_log_bytes and do not come: they fail (see
                 KvSnapshotsFail), or writes come faster than one can be written. The disk fills up,
                 and a restart takes longer.
-              runbook: docs/operations/running.md#kvjournalgrows
+              runbook: docs/runbooks/alerts.md#kvjournalgrows
   - name: KvJournalGrows does not fire
     interval: 1m
     input_series:
@@ -771,7 +771,7 @@ tests:
               description: >-
                 Somebody guesses, or a client has a token, password or role that is not good any
                 more. The audit log (kind refused) has addresses, users and reasons.
-              runbook: docs/operations/running.md#kvauthrefused
+              runbook: docs/runbooks/alerts.md#kvauthrefused
   - name: KvAuthRefused does not fire
     interval: 1m
     input_series:
@@ -800,7 +800,7 @@ tests:
                 The alarm in GET /v1/cluster says why: usually no room in backup_dir, or it is not
                 there. The next attempt comes by itself; kv_backup_last_seconds says when the last
                 one was made.
-              runbook: docs/operations/running.md#kvbackupfailed
+              runbook: docs/runbooks/alerts.md#kvbackupfailed
   - name: KvBackupFailed does not fire
     interval: 1m
     input_series:
@@ -830,7 +830,7 @@ tests:
               description: >-
                 Scheduled backups fail, or backup_dir does not respond, as with a dead NFS server. The node keeps
                 serving. The alarm in kv status has the reason.
-              runbook: docs/operations/running.md#kvbackupold
+              runbook: docs/runbooks/alerts.md#kvbackupold
   - name: KvBackupOld does not fire
     interval: 1m
     input_series:
@@ -861,7 +861,7 @@ tests:
                 The node goes on with the keys that it has, but a restart would fail. The alarm in
                 GET /v1/cluster says what is wrong; put the file of keys right, with every number
                 that kv_encryption_files still counts.
-              runbook: docs/operations/running.md#kvencryptionkeys
+              runbook: docs/runbooks/alerts.md#kvencryptionkeys
   - name: KvEncryptionKeys does not fire
     interval: 1m
     input_series:
@@ -890,7 +890,7 @@ tests:
                 The node goes on with the certificate that it has, but a restart would fail. The alarm
                 in GET /v1/cluster says what is wrong: usually a key that is missing, or that of
                 another certificate.
-              runbook: docs/operations/running.md#kvcertificates
+              runbook: docs/runbooks/expired-certificates.md
   - name: KvCertificates does not fire
     interval: 1m
     input_series:

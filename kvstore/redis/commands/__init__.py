@@ -1,4 +1,4 @@
-"""The table of commands: the source of the dispatch, of COMMAND, and of docs/guides/redis.md."""
+"""The table of commands: the source of the dispatch, of COMMAND, and of docs/reference/redis-commands.md."""
 
 from typing import Final
 

@@ -136,7 +136,7 @@ COMMANDS: Final = (
         "sentinel",
         "2.8.4",
         f"{', '.join(_SUBCOMMANDS)}.",
-        "See [failover](redis-failover.md).",
+        "See Failover.",
         served=sentinel_,
         needs="known",
     ),

@@ -89,7 +89,7 @@ COMMANDS: Final = (
         "transactions",
         "1.2.0",
         "Executes the queued commands atomically.",
-        "See below for what may be queued.",
+        "See Transactions.",
         served=exec_,
         needs="each",
     ),

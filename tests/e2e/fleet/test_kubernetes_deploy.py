@@ -30,7 +30,7 @@ DEPLOYMENT = "/apis/apps/v1/namespaces/shop/deployments/shop"
 def test_deploy_change_fail_roll_back_and_remove(kv_cluster: ClusterFactory, kubernetes: Path, tmp_path: Path) -> None:
     (node,) = kv_cluster(1, etcd=True).topology.nodes
     plane = ControlPlane(kubernetes, tmp_path / "plane", [f"--etcd-servers=http://{node.etcd}"])
-    (table,) = (block.text for block in blocks("docs/operations/kubernetes.md") if block.language == "toml")
+    (table,) = (block.text for block in blocks("docs/services/kubernetes.md") if block.language == "toml")
     file = tmp_path / "shop.toml"
     table += "strategy = {min_ready_s = 0}\n"
     file.write_text(table)

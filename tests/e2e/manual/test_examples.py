@@ -1,4 +1,4 @@
-"""Each file of docs/examples/ runs as it is on a real cluster, and is linked from the page on the client."""
+"""Each program in docs/examples/ runs on a real cluster, and is linked from the guide to the client."""
 
 import os
 import subprocess

@@ -1,6 +1,4 @@
-"""Processes contend for a lock, and are killed and paused: the counter behind it, which takes the lock's guard, never
-loses or doubles an increment.
-"""
+"""A counter guarded by a lock neither loses nor doubles an increment while its holders are killed and paused."""
 
 import os
 import random
@@ -17,9 +15,8 @@ from tests.support.commands import SOURCES
 
 CONTENDERS = 2
 
-# Counts up to a number, one increment for each time that it holds the lock. Every increment is also written down under
-# its token, in the same transaction: so a doubled one has two tokens, a lost one none. Every so many turns it stops
-# itself where that is worst, between its read and its write, and a child wakes it after its lease is over.
+# Increments the counter once each time it holds the lock, and records the new value under its fencing token in the same
+# transaction. At regular intervals it stops itself between its read and its write, until its lease has expired.
 CONTENDER = """
 import os, signal, subprocess, sys, time
 from kvstore.client import Client
@@ -52,35 +49,35 @@ with Client(endpoints, timeout_s=30) as client:
 """
 
 
-def contend(endpoints: list[str], goal: int, every: int, hits: int, patience_s: float) -> dict[str, int]:
-    """Lets processes count to `goal`, with `hits` kills and pauses; what happened."""
+def contend(endpoints: list[str], goal: int, every: int, faults: int, timeout_s: float) -> dict[str, int]:
+    """Let processes count to `goal` under `faults` kills and pauses. Returns the number of each."""
     program = [sys.executable, "-c", CONTENDER, ",".join(endpoints), str(goal), str(every)]
     counts = {"killed": 0, "paused": 0}
-    chance = random.Random(11)
+    rng = random.Random(11)
 
     def start() -> "subprocess.Popen[bytes]":
         return subprocess.Popen(program, env={**os.environ, "PYTHONPATH": SOURCES}, stdout=subprocess.DEVNULL)
 
     running = [start() for _ in range(CONTENDERS)]
-    ends = time.monotonic() + patience_s
+    deadline = time.monotonic() + timeout_s
     try:
         with Client(endpoints, timeout_s=30) as client:
-            for hit in range(hits):
-                # At a different count each time, so that the hits are spread over the run.
-                wait_for_count(client, (hit + 1) * goal // (hits + 1), running)
-                at = chance.randrange(CONTENDERS)
-                if hit % 2:
-                    running[at].kill()
-                    running[at].wait()
-                    running[at] = start()
+            for fault in range(faults):
+                # At a different count each time, so that the faults are spread over the run.
+                wait_for_count(client, (fault + 1) * goal // (faults + 1), running)
+                victim = rng.randrange(CONTENDERS)
+                if fault % 2:
+                    running[victim].kill()
+                    running[victim].wait()
+                    running[victim] = start()
                     counts["killed"] += 1
                 else:
-                    running[at].send_signal(signal.SIGSTOP)
-                    time.sleep(chance.uniform(0.5, 2.0))  # around the time to live of the lease
-                    running[at].send_signal(signal.SIGCONT)
+                    running[victim].send_signal(signal.SIGSTOP)
+                    time.sleep(rng.uniform(0.5, 2.0))  # around the time to live of the lease
+                    running[victim].send_signal(signal.SIGCONT)
                     counts["paused"] += 1
         for each in running:
-            assert each.wait(max(ends - time.monotonic(), 0.1)) == 0
+            assert each.wait(max(deadline - time.monotonic(), 0.1)) == 0
     finally:
         for each in running:
             each.kill()
@@ -94,8 +91,8 @@ def wait_for_count(client: Client, count: int, running: "list[subprocess.Popen[b
         time.sleep(0.02)
 
 
-def judge(endpoints: list[str], goal: int) -> int:
-    """How often the store refused a write from a process that had lost the lock."""
+def check_counter(endpoints: list[str], goal: int) -> int:
+    """Check the counter. Returns how many writes of former lock holders were refused."""
 
     with Client(endpoints, timeout_s=30) as client:
         assert client.get_value(b"counter") == b"%d" % goal
@@ -103,20 +100,20 @@ def judge(endpoints: list[str], goal: int) -> int:
         refused = client.range(prefix=b"refused/").count
     # In the order of the tokens, every number once.
     assert [number for _, number in by] == list(range(1, goal + 1))
-    # Without a refusal nothing was put to the test.
+    # Without a refusal, the guard was never needed.
     assert refused > 0
     return refused
 
 
 def test_no_increment_is_lost_or_doubled(steady_cluster: ClusterFactory) -> None:
     endpoints = steady_cluster(3).topology.endpoints
-    counts = contend(endpoints, goal=30, every=10, hits=2, patience_s=60)
-    judge(endpoints, 30)
+    counts = contend(endpoints, goal=30, every=10, faults=2, timeout_s=60)
+    check_counter(endpoints, 30)
     assert counts == {"killed": 1, "paused": 1}
 
 
 @pytest.mark.long
 def test_no_increment_is_lost_or_doubled_in_a_thousand_turns(kv_cluster: ClusterFactory) -> None:
     endpoints = kv_cluster(3).topology.endpoints
-    counts = contend(endpoints, goal=1_000, every=25, hits=40, patience_s=600)
-    print(counts, "refused:", judge(endpoints, 1_000))
+    counts = contend(endpoints, goal=1_000, every=25, faults=40, timeout_s=600)
+    print(counts, "refused:", check_counter(endpoints, 1_000))

@@ -1,4 +1,4 @@
-"""The quickstart's story, shortened: the standard library is written, and the leader killed in the middle of it."""
+"""The quickstart imports the standard library, kills the leader halfway, and loses no key."""
 
 from pathlib import Path
 

@@ -97,7 +97,7 @@ def test_members_are_added_removed_and_replaced_and_a_survivor_is_restored(nodes
 
 
 def test_the_ca_is_replaced_while_the_nodes_run(nodes: Nodes, tmp_path: Path) -> None:
-    (block,) = (each for each in blocks("docs/operations/running.md") if "kv-production/ca" in each.text)
+    (block,) = (each for each in blocks("docs/operations/tls.md") if "kv-production/ca" in each.text)
     old_ca, env = Path("kv-production/ca/ca.pem").read_text(), environment_with_kv(tmp_path)
     for rounds, line in enumerate(block.text.splitlines(), 1):
         subprocess.run(["bash", "-ec", line], env=env, check=True)

@@ -188,7 +188,7 @@ async def test_the_ca_is_replaced_under_load_and_no_request_fails(
 
 
 class Rotation:
-    """A cluster whose CA is replaced in the steps of docs/operations/running.md, and clients that go on meanwhile."""
+    """A cluster whose CA is replaced in the steps of docs/operations/tls.md, and clients that go on meanwhile."""
 
     def __init__(self, cluster: Cluster, directory: Path) -> None:
         self.cluster = cluster

@@ -62,9 +62,7 @@ async def test_entry_records_user_operation_target_and_outcome(node: Audited) ->
     assert (await node.request_as("r-write", "PUT", "/v1/kv/a/9", "X-Request-Id: mine", body=b"MARKER")).status == 200
     assert (await node.request_as("r-write", "PUT", "/v1/kv/b%2F9?level=one", body=b"MARKER")).status == 403
     (allowed, refused) = await node.entries()
-    (documented,) = (
-        json.loads(block.text) for block in blocks("docs/operations/security.md") if block.language == "json"
-    )
+    (documented,) = (json.loads(block.text) for block in blocks("docs/operations/auth.md") if block.language == "json")
     assert set(documented) == set(refused)
     assert allowed.pop("time").startswith("20")
     assert allowed == {

@@ -87,15 +87,19 @@ def test_labels_in_expressions_are_those_of_their_metrics() -> None:
 
 
 def test_every_alert_has_description_and_runbook() -> None:
-    page = (ROOT / "docs/operations/running.md").read_text(encoding="utf-8")
-    headings = re.findall(r"^### (Kv\w+)$", page, re.MULTILINE)
-    assert headings == [rule["alert"] for rule in rules()]
+    index = (ROOT / "docs/runbooks/alerts.md").read_text(encoding="utf-8")
+    assert sorted(re.findall(r"\bKv[A-Z]\w+", index)) == sorted(rule["alert"] for rule in rules())
     for rule in rules():
         assert rule["labels"] == {"severity": rule["labels"]["severity"]}
         assert rule["labels"]["severity"] in ("warning", "critical")
         annotations = rule["annotations"]
         assert set(annotations) == {"summary", "description", "runbook"}
-        assert annotations["runbook"] == f"docs/operations/running.md#{rule['alert'].lower()}"
+        page, _, anchor = annotations["runbook"].partition("#")
+        assert page.startswith("docs/runbooks/")
+        assert anchor in ("", rule["alert"].lower())
+        assert (f"## {rule['alert']}\n" if anchor else f"`{rule['alert']}`") in (ROOT / page).read_text(
+            encoding="utf-8"
+        )
         assert len(annotations["description"]) > 80
         assert not annotations["summary"].endswith(".")
         seconds(rule["for"])
@@ -131,13 +135,13 @@ def test_promtool_accepts_the_rules_for_agents_and_their_unit_tests() -> None:
 
 
 def test_every_agent_alert_has_metric_runbook_and_unit_tests() -> None:
-    page = (ROOT / "docs" / "services" / "discovery.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/runbooks/service-alerts.md").read_text(encoding="utf-8")
     names = [rule["alert"] for rule in agent_rules()]
-    assert re.findall(r"^### (\w+)$", page, re.MULTILINE) == names
+    assert re.findall(r"^## (\w+)$", page, re.MULTILINE) == names
     exported = {*AGENT_ROWS, "up"}
     for rule in agent_rules():
         assert set(re.findall(r"(\w+)\{", rule["expr"])) <= exported
-        assert rule["annotations"]["runbook"] == f"docs/services/discovery.md#{rule['alert'].lower()}"
+        assert rule["annotations"]["runbook"] == f"docs/runbooks/service-alerts.md#{rule['alert'].lower()}"
     tests = yaml.safe_load((RULES.parent / "agent_alerts_test.yml").read_text())["tests"]
     assert [test["name"] for test in tests] == [f"{name} {how}" for name in names for how in ("fires", "does not fire")]
 

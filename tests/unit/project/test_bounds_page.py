@@ -1,4 +1,4 @@
-"""docs/operations/security.md has the bounds of both client protocols and of the peer port, as `kvstore/limits.py` sets
+"""docs/reference/limits.md has the bounds of both client protocols and of the peer port, as `kvstore/limits.py` sets
 them."""
 
 import re
@@ -8,7 +8,7 @@ import pytest
 
 from kvstore import limits
 
-PAGE = (Path(__file__).parents[3] / "docs/operations/security.md").read_text(encoding="utf-8").partition("## Bounds")[2]
+PAGE = (Path(__file__).parents[3] / "docs/reference/limits.md").read_text(encoding="utf-8")
 
 
 def mib(count: int) -> str:

@@ -1,4 +1,4 @@
-"""docs/guides/redis.md matches the Redis commands' tables and limits. Other limits: test_bounds_page.py."""
+"""The Redis pages match the tables of commands and the limits. Other limits: test_bounds_page.py."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from kvstore.redis import page, replies
 from kvstore.redis.commands import COMMANDS, find
 from kvstore.redis.commands.unsupported import UNSUPPORTED
 
-PAGE = (Path(__file__).parents[3] / "docs/guides/redis.md").read_text(encoding="utf-8")
+REFERENCE = Path(__file__).parents[3] / "docs/reference"
 
 REQUIRED = """
 PING ECHO HELLO AUTH SELECT QUIT CLIENT COMMAND CONFIG INFO DBSIZE TIME GET SET SETNX SETEX GETSET GETDEL MGET MSET
@@ -19,9 +19,10 @@ DISCARD WATCH UNWATCH WAIT SUBSCRIBE PSUBSCRIBE READONLY READWRITE KV.LEVEL
 """
 
 
-@pytest.mark.parametrize("table", [page.commands_table, page.unsupported_table, page.errors_table])
-def test_documented_tables_match_the_code(table) -> None:
-    assert table() in PAGE, "python -m kvstore.redis"
+def test_page_of_commands_is_up_to_date() -> None:
+    assert (REFERENCE / "redis-commands.md").read_text(encoding="utf-8") == page.page(), (
+        "python -m kvstore.redis > docs/reference/redis-commands.md"
+    )
 
 
 @pytest.mark.parametrize("name", REQUIRED.split())
@@ -69,7 +70,7 @@ def test_every_error_has_a_documented_prefix() -> None:
 
 
 def test_documented_limits_match_the_code() -> None:
-    page = " ".join(PAGE.split())
+    page = " ".join((REFERENCE / "redis.md").read_text(encoding="utf-8").split())
     for text in (
         f"has {limits.REDIS_SUBSCRIPTIONS_MAX} subscriptions at most",
         f"has {limits.REDIS_QUEUED_COMMANDS_MAX:,} commands at most",

@@ -1,6 +1,4 @@
-"""docs/operations/security.md is true: its commands run from top to bottom, in one shell, on a real node, and again
-after they were interrupted.
-"""
+"""The commands of the pages on TLS and on users run on a real node, and can be repeated after an interruption."""
 
 from pathlib import Path
 
@@ -9,7 +7,10 @@ import pytest
 from tests.support.pages import blocks, run_commands
 
 COMMANDS = [
-    block.text for block in blocks("docs/operations/security.md") if block.language == "sh" and block.reason is None
+    block.text
+    for page in ("tls", "auth")
+    for block in blocks(f"docs/operations/{page}.md")
+    if block.language == "sh" and block.reason is None
 ]
 PATIENCE_S = 600.0  # some thirty commands, each a process of its own
 PASSWORDS = {"KV_NEW_PASSWORD": "correct horse", "KV_PASSWORD": "correct horse"}
@@ -20,12 +21,11 @@ def without_comments(text: str) -> list[str]:
 
 
 @pytest.mark.long
-def test_the_commands_of_the_page_run_from_top_to_bottom(tmp_path: Path) -> None:
-    _, serving, _, using, encrypting = run_commands(COMMANDS, tmp_path, PATIENCE_S, variables=PASSWORDS)
+def test_the_commands_of_the_pages_run_from_top_to_bottom(tmp_path: Path) -> None:
+    _, serving, _, using = run_commands(COMMANDS, tmp_path, PATIENCE_S, variables=PASSWORDS)
     assert "red" in serving
     assert "auth is enabled" in using
     assert "you are app, with the roles: apps" in using
-    assert encrypting.endswith("red")
     assert b"correct horse" not in (tmp_path / "n1.log").read_bytes()
 
 
@@ -33,7 +33,7 @@ def test_interrupted_procedure_can_be_repeated_without_loss(tmp_path: Path) -> N
     """Runs half of the commands that create users, then all of them twice. The application keeps its access throughout,
     and existing certificates and keys are kept."""
     (certificates,) = (text for text in COMMANDS if "kv cert ca" in text)
-    (keys,) = (line for text in COMMANDS for line in text.splitlines() if "kv keyring" in line)
+    keys = blocks("docs/operations/encryption.md")[0].text.splitlines()[0]
     (users,) = (text for text in COMMANDS if "kv auth enable" in text)
     steps = without_comments(users)
     assert steps[-1] == "kv auth enable"
@@ -42,9 +42,9 @@ def test_interrupted_procedure_can_be_repeated_without_loss(tmp_path: Path) -> N
     watched = [f"{step}\n{put}" for step in again]
     printed = run_commands(
         [
-            f"{certificates}\n{keys}\nsha256sum pki/* kv-keys > before",
+            f"{certificates}\n{keys}\nsha256sum pki/* /etc/kv/keys > before",
             "\n".join(f"{line} && exit 1" for line in [*without_comments(certificates), keys]),
-            "sha256sum --quiet --check before\nstat -c %a kv-keys",
+            "sha256sum --quiet --check before\nstat -c %a /etc/kv/keys",
             "kv serve --data-dir n1 --listen 127.0.0.1:8480 2> n1.log &",
             "export KV_ENDPOINTS=127.0.0.1:8480 KV_USER=root",
             f"until {put}; do sleep 0.1; done",

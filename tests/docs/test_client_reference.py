@@ -1,0 +1,27 @@
+"""docs/reference/python-api.md is current, and covers the whole public client."""
+
+import ast
+import re
+
+from kvstore import client
+from tests.support.pages import blocks, read
+from tests.tools import client_reference
+
+PAGE = "docs/reference/python-api.md"
+
+
+def test_page_is_up_to_date() -> None:
+    assert read(PAGE) == client_reference.page(), f"python -m tests.tools.client_reference > {PAGE}"
+
+
+def test_every_method_is_described_and_has_an_asyncio_form() -> None:
+    page = read(PAGE)
+    for name in dir(client.Client):
+        if callable(getattr(client.Client, name)) and not name.startswith("_"):
+            assert re.search(rf"### Client\.{name}\n\n```[^`]+```\n\n[^#\n]", page), name
+            assert hasattr(client.AsyncClient, name)
+
+
+def test_signatures_are_valid_python() -> None:
+    for block in blocks(PAGE):
+        ast.parse(f"def {block.text.strip()}: ..." if block.rest == "signature" else block.text)

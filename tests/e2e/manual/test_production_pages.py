@@ -1,0 +1,228 @@
+"""The production guide and the runbooks work on empty Debian hosts with systemd, watched by Prometheus."""
+
+import json
+import shutil
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.alerts.rules import rules
+from tests.support.cluster import namespaces
+from tests.support.pages import blocks
+from tests.support.programs import systemd
+from tests.support.programs.empty_hosts import Site, fill_index, site
+from tests.support.steady import wait_for
+
+
+def commands(page: str) -> list[str]:
+    return [block.text for block in blocks(f"docs/{page}.md")]
+
+
+SET_UP, APPLICATION, SETTING = commands("start/production")
+DOCTOR = "kv doctor --production"
+AS_SHOP = "KV_CONFIG=shop-credentials/client.toml"
+
+
+def test_the_set_up_has_eleven_plain_commands() -> None:
+    assert len(SET_UP.splitlines()) == 11
+    assert not set(SET_UP) & set(";&|<>(")
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[Site]:
+    if why := systemd.missing() or namespaces.skip_reason():
+        pytest.skip(why)
+    if not all(shutil.which(program, path="/usr/bin") for program in ("prometheus", "curl")):
+        pytest.skip("needs prometheus and curl: cluster/install-extras.sh")
+    if why := fill_index(tmp_path):
+        pytest.skip(f"needs Debian's Python with venv, and a package index: {why}")
+    with site(tmp_path, ["kv1", "kv2", "kv3", "kv4", "kv5"]) as running:
+        yield running
+
+
+def prometheus(hosts: Site, path: str) -> dict:
+    (printed,) = hosts.type(f"curl -s 'http://127.0.0.1:9090/api/v1/{path}'", code=None)
+    return json.loads(printed)["data"] if printed.startswith("{") else {}
+
+
+def scraped(hosts: Site) -> set[str]:
+    """The hosts whose metrics Prometheus has read."""
+    time.sleep(0.5)  # each poll starts processes
+    targets = prometheus(hosts, "targets").get("activeTargets", [])
+    return {target["labels"]["instance"].partition(":")[0] for target in targets if target["health"] == "up"}
+
+
+def process_of(hosts: Site, name: str) -> str:
+    return hosts.hosts[name].shell(f"systemctl show --property=MainPID --value kvstore@{name}")
+
+
+def certificate_of(hosts: Site, name: str) -> str:
+    return hosts.type(f"""python -c "import ssl; print(ssl.get_server_certificate(('{name}', 8480)))" """)[0]
+
+
+def wait_until_healthy(hosts: Site) -> None:
+    def healthy() -> bool:
+        (report,) = hosts.type(DOCTOR, code=None)
+        return "3 of 3 voters reachable" in report and report.splitlines()[-1].startswith("fine")
+
+    wait_for(healthy)
+
+
+def follow(hosts: Site, block: str) -> list[str]:
+    """Run a block that ends with the doctor, which is repeated until the cluster is healthy."""
+    assert block.endswith(f"{DOCTOR}\n")
+    printed = hosts.type(block.removesuffix(f"{DOCTOR}\n"))
+    wait_until_healthy(hosts)
+    return printed
+
+
+def stop(hosts: Site, *names: str) -> None:
+    for name in names:
+        hosts.hosts[name].shell(f"systemctl stop kvstore@{name}")
+
+
+def set_up(hosts: Site) -> None:
+    hosts.hosts["kv2"].shell("mkdir -p /var/lib/kvstore; mount -t tmpfs -o size=1g,mode=755 tmpfs /var/lib/kvstore")
+    kv1 = hosts.hosts["kv1"]
+    printed = hosts.type(SET_UP)
+    assert "waits for kv2, kv3" in printed[3]
+    assert printed[7].endswith("kv3 is ready\n")
+    assert printed[9].splitlines()[-1].startswith("fine")
+    assert kv1.shell("getent hosts kv1").split() == ["127.0.1.1", "kv1"]
+    assert kv1.shell(f"stat -c %U /proc/{process_of(hosts, 'kv1')}") == "kvstore\n"
+    assert kv1.shell("systemctl is-enabled kvstore@kv1") == "enabled\n"
+    wait_for(lambda: ".kvsnap\n" in kv1.shell("ls /var/backups/kvstore"))
+    for path in ("v1/kv/a", "metrics"):
+        anonymous = f"curl -s -o /dev/null -w '%{{http_code}}' --cacert kv-production/ca/ca.pem https://kv2:8480/{path}"
+        assert hosts.type(anonymous) == ["401"]
+
+    assert hosts.type(APPLICATION)[2] == "locked\n"
+    hosts.type(f"{AS_SHOP} kv put other/color red", code=6)
+    wait_for(lambda: scraped(hosts) == {"kv1", "kv2", "kv3"})
+    assert sum(len(group["rules"]) for group in prometheus(hosts, "rules")["groups"]) == len(rules())
+    led = 'query?query=sum(kv_raft_has_leader%7Bjob="kvstore"%7D)'  # as the rules select it
+    wait_for(lambda: [row["value"][1] for row in prometheus(hosts, led)["result"]] == ["3"])
+
+
+def change_setting(hosts: Site) -> None:
+    assert "restart kvstore@kv1" in hosts.type(SETTING)[2]
+    wait_for(lambda: ".kvsnap\n" in hosts.hosts["kv1"].shell("ls /mnt/backups"))
+
+
+def upgrade(hosts: Site) -> None:
+    (block,) = commands("operations/upgrades")
+    assert hosts.type(block)[-1].endswith("kv1 is ready\n")
+
+
+def renew_certificates(hosts: Site) -> None:
+    assert hosts.type("ssh -t kv1 sudo python3 kv1.pyz") == ["kv1 is ready\n"]
+    process, certificate = process_of(hosts, "kv1"), certificate_of(hosts, "kv1")
+    follow(hosts, *commands("runbooks/expired-certificates"))
+    assert certificate_of(hosts, "kv1") != certificate
+    assert process_of(hosts, "kv1") == process
+
+
+def restart_node(hosts: Site) -> None:
+    inspect, restart = commands("runbooks/node-down")
+    stop(hosts, "kv2")
+    members, unit, log = hosts.type(inspect, code=None)
+    assert "kv2" in members
+    assert "inactive (dead)" in unit
+    assert "No entries" not in log
+    follow(hosts, restart)
+
+
+def free_disk(hosts: Site) -> None:
+    inspect, check = commands("runbooks/disk-full")
+    hosts.hosts["kv2"].shell("fallocate -l $(df -B1 --output=avail /var/lib/kvstore | tail -1) /var/lib/kvstore/junk")
+    usage, files = hosts.type(inspect)
+    assert "100%" in usage
+    assert "/var/lib/kvstore/junk" in files
+    hosts.hosts["kv2"].shell("rm /var/lib/kvstore/junk")
+    follow(hosts, check)
+
+
+def free_store(hosts: Site) -> None:
+    delete, raise_bound = commands("runbooks/store-full")
+    hosts.type("head -c 500000 /dev/zero | kv put junk/1 -")
+    usage, deleted = hosts.type(delete)
+    assert "junk/" in usage
+    assert "1 key removed" in deleted
+    assert "restart kvstore@kv1" in hosts.type(raise_bound)[-1]
+
+
+def add_and_remove_member(hosts: Site) -> None:
+    add, remove = commands("operations/members")
+    hosts.type(add)
+    wait_for(lambda: "4 of 4 voters reachable" in hosts.type(DOCTOR, code=None)[0])
+    hosts.type(remove)
+    wait_until_healthy(hosts)
+    hosts.hosts["kv4"].shell("rm -r /var/lib/kvstore/kv4")
+
+
+def restore_backup(hosts: Site) -> None:
+    hosts.type(*commands("operations/backups"))
+    hosts.type("kv delete --prefix shop/")
+    (block,) = commands("runbooks/restore")
+    restore, copy, install, *rest = block.splitlines(keepends=True)
+    hosts.type(restore + copy)
+    assert "Nothing was changed" in hosts.type(install.removesuffix(" --replace-data\n"), code=4)[0]
+    follow(hosts, "".join([install, *rest]))
+    assert hosts.type(f"{AS_SHOP} kv get shop/color") == ["red"]
+    assert "kv1.replaced-" in hosts.hosts["kv1"].shell("ls /var/lib/kvstore")
+
+
+def bring_majority_back(hosts: Site) -> None:
+    stop(hosts, "kv2", "kv3")
+    hosts.type("kv get shop/color", code=4)
+    hosts.type(commands("runbooks/majority-lost")[0], code=None)
+    assert hosts.type("kv --timeout 60 get shop/color") == ["red"]
+    hosts.hosts["kv3"].shell("systemctl start kvstore@kv3")
+    wait_until_healthy(hosts)
+
+
+def replace_disk_and_host(hosts: Site) -> None:
+    same_host, other_host = commands("runbooks/lost-disk")
+    hosts.hosts["kv2"].shell("systemctl kill --signal=KILL kvstore@kv2; rm -r /var/lib/kvstore/kv2")
+    follow(hosts, same_host)
+    hosts.hosts["kv2"].end()
+    hosts.type("kv --timeout 60 put shop/size large")
+    follow(hosts, other_host)
+    assert hosts.type("kv get shop/size --level one --endpoints https://kv4:8480") == ["large"]
+    wait_for(lambda: scraped(hosts) == {"kv1", "kv3", "kv4"})
+
+
+def replace_majority(hosts: Site) -> None:
+    hosts.hosts["kv3"].end()
+    stop(hosts, "kv4")
+    follow(hosts, commands("runbooks/majority-lost")[1])
+    assert hosts.type(f"{AS_SHOP} kv get shop/size") == ["large"]
+    files = "kv-production/prometheus/kvstore"
+    as_prometheus = f"--cacert {files}-ca.pem --cert {files}-client.pem --key {files}-client-key.pem"
+    assert "kv_raft_has_leader 1" in hosts.type(f"curl -sf {as_prometheus} https://kv4:8480/metrics")[0]
+
+
+# Each step starts from the cluster that the one before it leaves: installing a cluster takes minutes.
+STEPS = (
+    set_up,
+    change_setting,
+    upgrade,
+    renew_certificates,
+    restart_node,
+    free_disk,
+    free_store,
+    add_and_remove_member,
+    restore_backup,
+    bring_majority_back,
+    replace_disk_and_host,
+    replace_majority,
+)
+
+
+@pytest.mark.long
+@pytest.mark.root
+def test_a_cluster_is_set_up_and_taken_through_every_runbook(hosts: Site) -> None:
+    for step in STEPS:
+        step(hosts)
