@@ -112,13 +112,12 @@ def test_mentioned_routes_exist(page: str) -> None:
     assert [each for each in exact if each not in methods] == []
 
 
-@pytest.mark.parametrize("page", names())
-def test_mentioned_variables_exist(page: str) -> None:
+def test_mentioned_variables_exist() -> None:
     known = {setting.env for setting in SETTINGS} | {FILE_ENV}
     for command in every_command():
         options = [each.help or "" for each in command.params if isinstance(each, click.Option)]
         known.update(re.findall(VARIABLE, " ".join([command.get_help(CONTEXT), *options])))
-    assert sorted(set(re.findall(VARIABLE, read(page))) - known) == []
+    assert [(page, name) for page in names() for name in re.findall(VARIABLE, read(page)) if name not in known] == []
 
 
 @pytest.mark.parametrize("page", names())

@@ -2,8 +2,10 @@
 
 import ast
 import dataclasses
+import functools
 import inspect
 import re
+import sys
 import textwrap
 from collections.abc import Iterator
 from typing import Any
@@ -27,9 +29,15 @@ _COMPARISONS = (txn.value, txn.version, txn.create_revision, txn.mod_revision, t
 _LINE_LENGTH_MAX = 100
 
 
-def _definition(member: Any) -> Any:
-    """The syntax tree of a function or class. Its source, unlike its annotations, keeps the names of type aliases."""
-    return ast.parse(textwrap.dedent(inspect.getsource(member))).body[0]
+@functools.cache
+def _classes(module: str) -> dict[str, ast.ClassDef]:
+    tree = ast.parse(inspect.getsource(sys.modules[module]))
+    return {node.name: node for node in tree.body if isinstance(node, ast.ClassDef)}
+
+
+def _definition(function: Any) -> Any:
+    """The syntax tree of a function. Its source, unlike its annotations, keeps the names of type aliases."""
+    return ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
 
 
 def _call(name: str, parameters: list[str], result: str = "") -> str:
@@ -103,7 +111,7 @@ def _class(cls: type, *, constructor: bool) -> Iterator[str]:
 
 
 def _record(cls: type) -> Iterator[str]:
-    fields = [node for node in _definition(cls).body if isinstance(node, ast.AnnAssign)]
+    fields = [node for node in _classes(cls.__module__)[cls.__name__].body if isinstance(node, ast.AnnAssign)]
     yield f"### {cls.__name__}"
     yield _call(cls.__name__, [_parameter(node.target.id, node.annotation, node.value) for node in fields])
     yield _docstring(cls)
