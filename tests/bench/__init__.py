@@ -1,5 +1,9 @@
-"""Measurements of whole clusters on one machine; docs/reference/benchmarks.md tells what they say.
+"""Benchmarks. Each module in this directory is a command, `python -m tests.bench.NAME`; their results are in
+docs/reference/benchmarks.md.
 
-compare.py runs the clusters of others (clusters/) beside ours under the same work, by load generators (generators/);
-one file for each system that is compared (systems/). What came of it: rows.py, table.py, plot.py, page.py.
+support/      processes, clusters of kvstore, workloads and Markdown output
+generators/   load generators
+comparison/   the measurements and the report of `compare`
+clusters/     the clusters that `compare` starts
+systems/      the drivers that load those clusters
 """

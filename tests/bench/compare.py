@@ -1,234 +1,203 @@
-"""This store and others on one machine: the same work, in turns, in one run.
+"""Compares kvstore with other systems on one machine, under the same workloads.
 
-    python -m tests.bench.compare --out DIR [--page docs/reference/benchmarks.md]
+    python -m tests.bench.compare --out DIR [--systems NAME,...] [--work NAME,...]
 
-All clusters run at once, each of three nodes with an fsync before it acknowledges, on loopback; one works at a time,
-the others are idle (not stopped: what they use at rest is in the table). In each round each work is done by one system
-after the other, every round beginning with another one. 10,000 keys of 100 bytes are there before. Load goes to the
-leader's node. Generators are those of tests/bench/generators.
+All clusters run at once on loopback. One is loaded at a time, at its leader, while the others are idle. Each round
+starts with a different system. The key-value stores are preloaded with 10,000 keys of 100 bytes.
 
-What is measured is written to DIR at once (rows.jsonl); the same command goes on where it was interrupted. A system
-that this machine does not have is named as skipped. The default run takes about a quarter of an hour.
+Each result is written to DIR at once, and the same command resumes an interrupted run. Systems that are not installed
+are skipped. The default run takes about 15 minutes.
 """
 
 import argparse
 import os
 import platform
-import shlex
 import signal
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from tests.bench import measure, page, plot, report
-from tests.bench.clusters import Running
-from tests.bench.procs import CORES, NotAvailable
-from tests.bench.rows import Rows
-from tests.bench.systems import SYSTEMS, System, bench, start
-from tests.bench.work import FAILOVER, LOADS, REST, WORKS, Row
+from tests.bench.clusters import RunningCluster
+from tests.bench.comparison import measure, report
+from tests.bench.comparison.rows import Row, RowStore
+from tests.bench.support import markdown
+from tests.bench.support.processes import CORES, NotAvailable
+from tests.bench.support.workloads import FAILOVER, IDLE, WORKLOADS
+from tests.bench.systems import CLUSTERS, SYSTEMS, Driver
 
-WARM = ("put-64", "get-64", "publish-64", "consume-4")
-PLOT = "compare.svg"
-VERSION = 1
+WARMUP_WORKLOADS = ("put-64", "get-64", "publish-64", "consume-4")
 
 
-def _options() -> argparse.Namespace:
+def _parse_options() -> argparse.Namespace:
+    workloads = [*WORKLOADS, FAILOVER, IDLE]
+    key_value_stores = [name for name, system in SYSTEMS.items() if not system.events]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--out", type=Path, required=True, help="folder of the rows")
-    parser.add_argument("--page", type=Path, help="page to write the tables into")
-    parser.add_argument("--part", default="compare", help="between which marks they stand there")
+    parser.add_argument("--out", type=Path, required=True, help="directory for the results")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=3, help="of each load")
+    parser.add_argument("--seconds", type=int, default=3, help="duration of each run")
+    parser.add_argument("--warm", type=int, default=4, help="seconds of writes, and of reads, before the first round")
     parser.add_argument(
-        "--warm", type=int, default=4, help="seconds of put and of get for each system before the first"
+        "--systems",
+        type=_subset_of(SYSTEMS),
+        default=key_value_stores,
+        help=f"{', '.join(SYSTEMS)} (default: all key-value stores)",
     )
-    keys = [name for name, entry in SYSTEMS.items() if not entry.events]
-    told = f"{', '.join(SYSTEMS)}; those that keep keys unless some are named"
-    parser.add_argument("--systems", type=_names(SYSTEMS), default=keys, help=told)
-    parser.add_argument("--work", type=_names(WORKS), default=list(WORKS), help=", ".join(WORKS))
-    parser.add_argument("--data", type=Path, help="where the clusters keep their data: a real disk")
-    parser.add_argument("--only-report", action="store_true", help="no measuring: tables of what is there")
+    parser.add_argument("--work", type=_subset_of(workloads), default=workloads, help=", ".join(workloads))
+    parser.add_argument("--data", type=Path, help="directory for the clusters' data; it should be on a real disk")
+    parser.add_argument("--only-report", action="store_true", help="print the existing results without measuring")
+    markdown.add_page_option(parser)
     return parser.parse_args()
 
 
-def _names(known: Any) -> Any:
+def _subset_of(known: Collection[str]) -> Callable[[str], list[str]]:
     def parse(text: str) -> list[str]:
-        wanted = text.split(",")
-        strangers = [name for name in wanted if name not in known]
-        if strangers:
-            raise argparse.ArgumentTypeError(f"{strangers[0]!r} is none of {', '.join(known)}")
-        return [name for name in known if name in wanted]
+        chosen = text.split(",")
+        if unknown := [name for name in chosen if name not in known]:
+            raise argparse.ArgumentTypeError(f"{unknown[0]!r} is not one of {', '.join(known)}")
+        return [name for name in known if name in chosen]
 
     return parse
 
 
 def main() -> int:
-    """Measure what is not measured yet, and print the tables."""
-    options = _options()
+    """Measures what is missing from the output directory, and prints the report."""
+    options = _parse_options()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    rows = Rows(options.out)
-    described = rows.run()
-    if described is not None and described["seconds"] != options.seconds:
-        _say(f"{options.out} holds a run of {described['seconds']} s a load; give --seconds {described['seconds']}")
+    store = RowStore(options.out)
+    earlier = store.description()
+    if earlier is not None and earlier["seconds"] != options.seconds:
+        _log(f"{options.out} has results of another duration; use --seconds {earlier['seconds']}")
         return 2
-    if not options.only_report and not _complete(rows, options, described):
+    if not options.only_report and not _is_complete(store, options):
         with tempfile.TemporaryDirectory(prefix="kv-compare-", dir=options.data) as directory:
-            _run(rows, options, Path(directory))
-    _write(rows, options)
+            _run(store, options, Path(directory))
+    description = store.description()
+    if description is None:
+        _log("nothing has been measured yet")
+        return 1
+    markdown.publish(report.render(store.rows, description), options.page, "compare")
     return 0
 
 
-def _complete(rows: Rows, options: argparse.Namespace, described: dict[str, Any] | None) -> bool:
-    """Whether nothing of what is asked for is missing, as far as this machine could do it."""
-    skipped = {} if described is None else described["skipped"]
-    return described is not None and not any(
-        work in described["systems"][system]["works"] and not rows.has(turn, system, work)
-        for turn in range(1, options.rounds + 1)
+def _is_complete(store: RowStore, options: argparse.Namespace) -> bool:
+    """Whether every requested measurement exists, except those of skipped systems."""
+    description = store.description()
+    return description is not None and all(
+        system in description["systems"]
+        and (workload not in description["systems"][system]["workloads"] or store.has(number, system, workload))
+        for number in range(1, options.rounds + 1)
         for system in options.systems
-        if system not in skipped
-        for work in options.work
-        if work != REST
+        if system not in description["skipped"]
+        for workload in options.work
     )
 
 
-def _run(rows: Rows, options: argparse.Namespace, directory: Path) -> None:
+def _run(store: RowStore, options: argparse.Namespace, directory: Path) -> None:
+    clusters: dict[str, RunningCluster] = {}
+    idle_rows: dict[str, Row] = {}
+    drivers: dict[str, Driver] = {}
+    skipped: dict[str, str] = {}
+    start_number = store.start_count() + 1
     with ExitStack() as stack:
-        clusters: dict[str, Running] = {}
-        skipped: dict[str, str] = {}
-        systems: dict[str, System] = {}
-        resting: dict[str, Row] = {}
-        turn = rows.starts() + 1
         for name in options.systems:
-            entry = SYSTEMS[name]
+            system = SYSTEMS[name]
             try:
-                if entry.cluster in skipped:
-                    raise NotAvailable(skipped[entry.cluster])
-                if entry.cluster not in clusters:
-                    running = start(entry.cluster, directory)
-                    stack.callback(running.stop)
-                    clusters[entry.cluster] = running
-                    resting[entry.cluster] = measure.rest(turn, name, running)
-                running = clusters[entry.cluster]
-                system = bench(name, running, directory)
-                system.preload()
-                if not entry.events:
-                    resting[entry.cluster].setdefault("rss_loaded_mib", measure.rss(running))
-                rows.add(resting[entry.cluster] | {"system": name})
-                systems[name] = system
-                _say(f"{name}: {running.version}, led by node {running.leader().number + 1}")
-            except (NotAvailable, OSError) as missing:
-                skipped[name] = str(missing)
-                if entry.cluster not in clusters:
-                    skipped[entry.cluster] = str(missing)
-                _say(f"{name}: skipped: {missing}")
-        _describe(rows, options, clusters, systems, {name: why for name, why in skipped.items() if name in SYSTEMS})
-        _rounds(rows, options, clusters, systems)
+                if system.cluster not in clusters:
+                    clusters[system.cluster] = cluster = CLUSTERS[system.cluster](directory)
+                    stack.callback(cluster.stop)
+                    idle_rows[system.cluster] = measure.idle_usage(start_number, name, cluster)
+                cluster = clusters[system.cluster]
+                driver = system.driver(cluster, directory)
+                driver.preload()
+                if not system.events:
+                    idle_rows[system.cluster].setdefault("rss_loaded_mib", measure.resident_mib(cluster))
+                store.add(idle_rows[system.cluster] | {"system": name})
+                drivers[name] = driver
+                _log(f"{name}: {cluster.version}, led by node {cluster.leader().number + 1}")
+            except (NotAvailable, OSError) as error:
+                skipped[name] = str(error)
+                _log(f"{name}: skipped: {error}")
+        _save_description(store, options, clusters, drivers, skipped)
+        _run_rounds(store, options, clusters, drivers)
 
 
-def _rounds(rows: Rows, options: argparse.Namespace, clusters: dict[str, Running], systems: dict[str, System]) -> None:
-    names = list(systems)
-    works = [work for work in options.work if work in LOADS] + [FAILOVER] * (FAILOVER in options.work)
+def _run_rounds(
+    store: RowStore, options: argparse.Namespace, clusters: dict[str, RunningCluster], drivers: dict[str, Driver]
+) -> None:
+    def run(number: int, workload: str, name: str, seconds: int) -> Row:
+        return measure.run_workload(number, name, workload, drivers[name], clusters[SYSTEMS[name].cluster], seconds)
+
+    names = list(drivers)
     missing = [
-        (turn, work, name)
-        for turn in range(1, options.rounds + 1)
-        for work in works
-        # Each begins a round in its turn.
-        for name in names[turn % len(names) :] + names[: turn % len(names)]
-        if work in systems[name].works and not rows.has(turn, name, work)
+        (number, workload, name)
+        for number in range(1, options.rounds + 1 if names else 0)
+        for workload in options.work
+        for name in names[number % len(names) :] + names[: number % len(names)]
+        if workload in drivers[name].workloads and not store.has(number, name, workload)
     ]
     for name in names if options.warm and missing else []:
-        for work in systems[name].works.intersection(WARM):
-            measure.cell(0, name, work, systems[name], clusters[SYSTEMS[name].cluster], options.warm)
-    begun = time.monotonic()
-    for done, (turn, work, name) in enumerate(missing):
-        row = measure.cell(turn, name, work, systems[name], clusters[SYSTEMS[name].cluster], options.seconds)
-        rows.add(row)
-        left_s = (time.monotonic() - begun) / (done + 1) * (len(missing) - done - 1)
-        _say(f"round {turn}, {work}, {name}: {report.brief(row)} ({left_s / 60:.0f} min to go)")
+        for workload in drivers[name].workloads.intersection(WARMUP_WORKLOADS):
+            run(0, workload, name, options.warm)
+    started = time.monotonic()
+    for count, (number, workload, name) in enumerate(missing, 1):
+        row = run(number, workload, name, options.seconds)
+        store.add(row)
+        left_s = (time.monotonic() - started) / count * (len(missing) - count)
+        _log(f"round {number}, {workload}, {name}: {report.progress_line(row)} ({left_s / 60:.0f} min left)")
 
 
-def _describe(
-    rows: Rows,
+def _save_description(
+    store: RowStore,
     options: argparse.Namespace,
-    clusters: dict[str, Running],
-    systems: dict[str, System],
+    clusters: dict[str, RunningCluster],
+    drivers: dict[str, Driver],
     skipped: dict[str, str],
 ) -> None:
-    before = rows.run() or {"systems": {}, "skipped": {}}
-    known = before["systems"] | {
+    earlier = store.description() or {"systems": {}, "skipped": {}}
+    systems = earlier["systems"] | {
         name: {
             "version": clusters[SYSTEMS[name].cluster].version,
             "notes": clusters[SYSTEMS[name].cluster].notes,
-            "generator": system.generator,
-            "works": sorted(system.works),
+            "generator": driver.generator,
+            "workloads": sorted(driver.workloads),
         }
-        for name, system in systems.items()
+        for name, driver in drivers.items()
     }
-    rows.describe(
+    store.save_description(
         {
-            "version": VERSION,
-            "command": _command(options, sys.argv[1:]),
             "seconds": options.seconds,
             "rounds": options.rounds,
-            "machine": _machine(options.data),
-            "systems": known,
-            "skipped": {name: why for name, why in (before["skipped"] | skipped).items() if name not in known},
+            "machine": _describe_machine(options.data or Path(tempfile.gettempdir())),
+            "systems": systems,
+            "skipped": {name: reason for name, reason in (earlier["skipped"] | skipped).items() if name not in systems},
         }
     )
 
 
-def _command(options: argparse.Namespace, given: list[str]) -> str:
-    """As it was given; where this machine keeps the data is nobody's business."""
-    words = ["DIR" if options.data is not None and word == str(options.data) else word for word in given]
-    return shlex.join(["python", "-m", "tests.bench.compare", *words])
-
-
-def _machine(data: Path | None) -> dict[str, str | int]:
-    model = next(
-        (
-            line.partition(":")[2].strip()
-            for line in Path("/proc/cpuinfo").read_text().splitlines()
-            if "model name" in line
-        ),
-        platform.machine(),
-    )
-    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+def _describe_machine(data: Path) -> dict[str, Any]:
+    lines = Path("/proc/cpuinfo").read_text().splitlines()
     return {
         "cores": CORES,
-        "cpu": model,
-        "memory_gib": round(memory / 2**30),
-        "kernel": platform.release(),
+        "cpu": next((line.partition(":")[2].strip() for line in lines if "model name" in line), platform.machine()),
+        "memory_gib": round(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30),
+        "kernel": platform.release().partition("-")[0],
         "python": platform.python_version(),
-        "filesystem": _filesystem(data or Path(tempfile.gettempdir())),
+        "filesystem": _filesystem_type(data),
     }
 
 
-def _filesystem(path: Path) -> str:
-    """The kind of the file system that holds `path`; on one in memory an fsync costs nothing."""
+def _filesystem_type(path: Path) -> str:
+    """The report names it because an fsync costs nothing on a file system in memory."""
     mounts = [line.split()[1:3] for line in Path("/proc/mounts").read_text().splitlines()]
-    within = [(point, kind) for point, kind in mounts if path.resolve().is_relative_to(point)]
-    return max(within, key=lambda mount: len(mount[0]))[1]
+    parents = [(mount_point, kind) for mount_point, kind in mounts if path.resolve().is_relative_to(mount_point)]
+    return max(parents, key=lambda mount: len(mount[0]))[1]
 
 
-def _write(rows: Rows, options: argparse.Namespace) -> None:
-    described = rows.run()
-    if described is None:
-        _say("nothing is measured yet")
-        return
-    drawn = plot.draw(options.out / PLOT, rows.rows)
-    if not drawn:
-        _say("no picture: it needs figures, and matplotlib (pip install -e '.[report]')")
-    print(report.text(rows.rows, described))
-    if options.page is not None:
-        picture = page.link(options.page, options.out / PLOT) if drawn else None
-        folder = page.link(options.page, options.out)
-        page.put_into(options.page, options.part, report.text(rows.rows, described, picture=picture, folder=folder))
-
-
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
@@ -236,5 +205,5 @@ if __name__ == "__main__":
     try:
         sys.exit(main())
     except KeyboardInterrupt:
-        _say("interrupted; the same command goes on from here")
+        _log("interrupted; the same command resumes the run")
         sys.exit(130)

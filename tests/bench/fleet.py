@@ -1,10 +1,10 @@
-"""How long a change of a service takes to reach every agent: 200 agents, 10 instances each, three nodes, one machine.
+"""How long a change to a service takes to reach 200 agents with 10 instances each, on three nodes.
 
     python -m tests.bench.fleet [--agents 200] [--changes 200]
 
-The agents are real ones, in one process beside the nodes, each with its own connections. First one instance after the
-other goes into maintenance, or out of it; then half of all instances do so at once. What 200 hosts do each for itself,
-and one process would do for all of them in one go, is put off: a copy of the registry on the disk, garbage collection.
+The agents run in this process, each with its own connections. First single instances enter maintenance, one at a
+time; then half of all instances do so at once. Saving the registry to disk and garbage collection are disabled: real
+hosts would do them in parallel, but here they would delay all agents.
 """
 
 import argparse
@@ -25,8 +25,8 @@ from kvstore.client import AsyncClient
 INSTANCES = 10
 
 
-async def begin(number: int, endpoints: list[str], directory: Path) -> tuple[AsyncClient, Agent]:
-    """An agent with its instances."""
+async def start_agent(number: int, endpoints: list[str], directory: Path) -> tuple[AsyncClient, Agent]:
+    """Starts an agent and registers its instances."""
     client = AsyncClient(endpoints[number % len(endpoints) :] + endpoints[: number % len(endpoints)])
     agent = Agent(client, directory / str(number), name=f"host-{number}", address="127.0.0.1")
     await agent.begin()
@@ -35,38 +35,37 @@ async def begin(number: int, endpoints: list[str], directory: Path) -> tuple[Asy
     return client, agent
 
 
-def healthy(agent: Agent) -> int:
-    """Over all services, as this agent knows them."""
+def count_healthy(agent: Agent) -> int:
+    """The number of healthy instances of all services, in this agent's registry."""
     return sum(len(agent.registry.service(name).healthy) for name in agent.registry.names())
 
 
-async def reach(agents: list[Agent], expected: Callable[[Agent], bool], every_s: float = 0) -> list[float]:
-    """How long it takes until each agent sees what is expected, in milliseconds; looked at no more often than that."""
-    began = time.perf_counter()
+async def propagation_times(agents: list[Agent], expected: Callable[[Agent], bool], every_s: float = 0) -> list[float]:
+    """For each agent, the milliseconds until `expected` holds. It is checked at most once in `every_s` seconds."""
+    started = time.perf_counter()
 
-    async def see(agent: Agent) -> float:
+    async def wait_until_expected(agent: Agent) -> float:
         while not expected(agent):
             await agent.registry.wait("", agent.registry.index, 60)
             await asyncio.sleep(every_s)
-        return 1000 * (time.perf_counter() - began)
+        return 1000 * (time.perf_counter() - started)
 
-    return await asyncio.gather(*map(see, agents))
+    return await asyncio.gather(*map(wait_until_expected, agents))
 
 
-def told(what: str, times: list[float]) -> None:
-    """A line with the median, the 99th percentile and the longest."""
+def print_percentiles(title: str, times: list[float]) -> None:
+    """Prints the median, the 99th percentile and the maximum."""
     ordered = sorted(times)
     p99 = ordered[min(len(ordered) - 1, int(0.99 * len(ordered)))]
     print(
-        f"{what}: p50 {statistics.median(ordered):.0f} ms, p99 {p99:.0f} ms, longest {ordered[-1]:.0f} ms", flush=True
+        f"{title}: p50 {statistics.median(ordered):.0f} ms, p99 {p99:.0f} ms, longest {ordered[-1]:.0f} ms", flush=True
     )
 
 
 async def measure(endpoints: list[str], directory: Path, count: int, changes: int) -> None:
-    """See above."""
-    made = [await begin(number, endpoints, directory) for number in range(count)]
-    agents = [agent for _, agent in made]
-    await reach(agents, lambda agent: healthy(agent) == count * INSTANCES, 1)
+    clients_and_agents = [await start_agent(number, endpoints, directory) for number in range(count)]
+    agents = [agent for _, agent in clients_and_agents]
+    await propagation_times(agents, lambda agent: count_healthy(agent) == count * INSTANCES, 1)
     print(f"{count} agents, {count * INSTANCES:,} instances", flush=True)
     gc.disable()
     times: list[float] = []
@@ -74,36 +73,39 @@ async def measure(endpoints: list[str], directory: Path, count: int, changes: in
         agent, instance = agents[number % count], f"s1-{number % count}"
         reason = "" if agent.instances[0].maintenance else "measured"
         waiting = asyncio.create_task(
-            reach(agents, lambda each, want=count - bool(reason): len(each.registry.service("s1").healthy) == want)
+            propagation_times(
+                agents, lambda each, want=count - bool(reason): len(each.registry.service("s1").healthy) == want
+            )
         )
         await asyncio.sleep(0)
         await agent.maintain(instance, reason)
         times += await waiting
         if reason:
             await agent.maintain(instance, "")
-            await reach(agents, lambda each: len(each.registry.service("s1").healthy) == count)
+            await propagation_times(agents, lambda each: len(each.registry.service("s1").healthy) == count)
         await asyncio.sleep(0.05)
-    told("one change, to every agent", times)
+    print_percentiles("one change, to every agent", times)
     half = INSTANCES // 2
-    waiting = asyncio.create_task(reach(agents, lambda each: healthy(each) == count * (INSTANCES - half), 0.1))
+    waiting = asyncio.create_task(
+        propagation_times(agents, lambda each: count_healthy(each) == count * (INSTANCES - half), 0.1)
+    )
     await asyncio.gather(*(agent.maintain(each.id, "measured") for agent in agents for each in agent.instances[:half]))
-    told(f"{count * half:,} at once, until an agent knows all", await waiting)
-    for client, agent in made:
+    print_percentiles(f"{count * half:,} at once, until an agent has all of them", await waiting)
+    for client, agent in clients_and_agents:
         await agent.end()
         await client.close()
 
 
 def main() -> None:
-    """See above."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.fleet", description=__doc__)
     parser.add_argument("--agents", type=int, default=200)
     parser.add_argument("--changes", type=int, default=200)
-    given = parser.parse_args()
+    options = parser.parse_args()
     fleet_agent._SAVE_REGISTRY_S = 3_600.0
     with tempfile.TemporaryDirectory() as directory:
         cluster = bring_up(Path(directory) / "store", 3)
         try:
-            asyncio.run(measure(cluster.endpoints, Path(directory), given.agents, given.changes))
+            asyncio.run(measure(cluster.endpoints, Path(directory), options.agents, options.changes))
         finally:
             purge(cluster)
 

@@ -1,14 +1,13 @@
-"""Celery and RQ on three nodes, beside Redis with `appendfsync always` and one replica, in one run.
+"""Celery and RQ on three kvstore nodes, and on Redis with `appendfsync always` and one replica, in alternating runs.
 
-    python -m tests.bench.jobs DIR [--rounds 3] [--jobs 500] [--waiting 100000]
+    python -m tests.bench.jobs DIR [--rounds 5] [--jobs 500] [--waiting 100000]
 
-The libraries are installed in DIR unless they are there. In each round one producer enqueues empty jobs, and then one
-worker runs them. The systems take turns. Memory is the growth of the resident set of the server that clients use, for
-copies of a job that the library has enqueued.
+The libraries are installed into DIR if they are missing. In each run one producer enqueues empty jobs, and then one
+worker runs them. Memory is measured once: the growth of the leader, or of Redis's master, when copies of a job are
+enqueued.
 """
 
 import argparse
-import statistics
 import tempfile
 import uuid
 from collections import defaultdict
@@ -20,19 +19,20 @@ from typing import NamedTuple
 from redis import ConnectionError as RedisConnectionError
 from redis import Redis
 
-from kvcluster.lifecycle import bring_up
 from kvcluster.topology import HOST, free_ports
-from tests.bench.procs import Servers, cpu_s, rss_mib, wait_for
+from tests.bench.support import markdown, nodes
+from tests.bench.support.processes import Servers, cpu_s, rss_mib, wait_for
 from tests.support.programs.job_libraries import Application, install
 
-# Without a fork for each job, which would cost more than all its commands.
+# These workers do not fork for each job, which would cost more than all its commands.
 WORKERS = {"celery": "celery -A celery_app worker --pool solo", "rq": "rq worker -w rq.SimpleWorker --url {url}"}
-PATIENCE_S = 300
-COPIES_AT_ONCE = 100
+TITLES = {"celery": "Celery", "rq": "RQ"}
+TIMEOUT_S = 300
+COPIES_PER_PIPELINE = 100
 
 
 class System(NamedTuple):
-    """`pids` begins with the server at `url`."""
+    """The servers of one system. The first of `pids` listens at `url`."""
 
     name: str
     url: str
@@ -41,15 +41,10 @@ class System(NamedTuple):
 
 @contextmanager
 def kvstore(folder: Path) -> Iterator[System]:
-    cluster = bring_up(folder / "cluster", 3, timeout_s=PATIENCE_S, redis=True)
-    try:
-        leader = wait_for("a leader", cluster.leader)
-        names = sorted(cluster.topology.names, key=lambda name: name != leader)
-        url = f"redis://{cluster.topology.node(leader).redis}"
-        yield System("kvstore", url, [cluster.process(name).pid for name in names])
-    finally:
-        for name in cluster.topology.processes:
-            cluster.kill(name)
+    with nodes.running_cluster(folder / "cluster", 3, timeout_s=TIMEOUT_S, redis=True) as cluster:
+        leader = nodes.leader(cluster)
+        names = sorted(cluster.topology.names, key=lambda name: name != leader.name)
+        yield System("kvstore", f"redis://{leader.redis}", [cluster.process(name).pid for name in names])
 
 
 @contextmanager
@@ -69,80 +64,87 @@ def redis_with_replica(folder: Path) -> Iterator[System]:
             return None
 
     servers = Servers(commands, folder / "redis.log")
-    servers.begin(lambda: wait_for("Redis' replica", replicating))
+    servers.start_and_wait(lambda: wait_for("Redis' replica", replicating))
     try:
-        pids = [Redis(HOST, port).info("server")["process_id"] for port in ports]
-        yield System("Redis", f"redis://{HOST}:{ports[0]}", pids)
+        version = Redis(HOST, ports[0]).info("server")["redis_version"]
+        yield System(f"Redis {version}", f"redis://{HOST}:{ports[0]}", servers.pids)
     finally:
         servers.stop()
 
 
 def enqueue(app: Application, jobs: int) -> None:
     app.produce(jobs, 0)
-    if app.producer.wait(PATIENCE_S) or len(app.jobs("acknowledged")) < jobs:
+    if app.producer.wait(TIMEOUT_S) or len(app.jobs("acknowledged")) < jobs:
         raise RuntimeError(app.log("producer"))
 
 
-def rates(app: Application, system: System, jobs: int) -> dict[str, float]:
+def measure_rates(app: Application, system: System, jobs: int) -> dict[str, float]:
     def rate(kind: str) -> float:
         events = app.events(kind)
         return (len(events) - 1) / (events[-1].time - events[0].time)
 
-    began_cpu_s = sum(map(cpu_s, system.pids))
+    cpu_before_s = sum(map(cpu_s, system.pids))
     enqueue(app, jobs)
     app.environment["JOBS_SECONDS"] = "0"
     app.supervise(WORKERS[app.library])
-    wait_for("the jobs", lambda: len(app.jobs("ran")) == jobs or None, PATIENCE_S)
-    cpu_ms = 1_000 * (sum(map(cpu_s, system.pids)) - began_cpu_s) / jobs
-    return {"enqueued/s": rate("acknowledged"), "run/s": rate("ran"), "server CPU per job, ms": cpu_ms}
+    wait_for("the jobs", lambda: len(app.jobs("ran")) == jobs or None, TIMEOUT_S)
+    cpu_ms = 1_000 * (sum(map(cpu_s, system.pids)) - cpu_before_s) / jobs
+    return {
+        "jobs enqueued/s": rate("acknowledged"),
+        "jobs run/s": rate("ran"),
+        "CPU of all servers per job, ms": cpu_ms,
+    }
 
 
-def memory_mib(app: Application, system: System, waiting: int) -> float:
+def measure_memory_mib(app: Application, system: System, waiting: int) -> float:
     enqueue(app, 1)
-    with Redis.from_url(app.url, socket_timeout=PATIENCE_S) as redis:
+    with Redis.from_url(app.url, socket_timeout=TIMEOUT_S) as redis:
         queue = "celery" if app.library == "celery" else "rq:queue:default"
         element = redis.lindex(queue, 0)
         fields = redis.hgetall(b"rq:job:" + element) if app.library == "rq" else None
         before = rss_mib(system.pids[0])
-        for _ in range(waiting // COPIES_AT_ONCE):
+        for _ in range(waiting // COPIES_PER_PIPELINE):
             pipeline = redis.pipeline()
-            elements = [str(uuid.uuid4()) if fields else element for _ in range(COPIES_AT_ONCE)]
+            elements = [str(uuid.uuid4()) if fields else element for _ in range(COPIES_PER_PIPELINE)]
             for job in elements if fields else ():
                 pipeline.hset(f"rq:job:{job}", mapping=fields)
             pipeline.rpush(queue, *elements).execute()
         return rss_mib(system.pids[0]) - before
 
 
+def _row(title: str, ours: list[float], theirs: list[float]) -> list[str]:
+    digits = 1 if "CPU" in title else 0
+    return [title, markdown.median(ours, digits), markdown.median(theirs, digits), markdown.ratio(ours, theirs)]
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("libraries", type=Path)
-    parser.add_argument("--rounds", type=int, default=3, choices=range(1, 7))
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("libraries", type=Path, metavar="DIR")
+    # Each run takes one of Redis's 16 databases.
+    parser.add_argument("--rounds", type=int, default=5, choices=range(1, 7))
     parser.add_argument("--jobs", type=int, default=500)
-    parser.add_argument("--waiting", type=int, default=100_000)
+    parser.add_argument("--waiting", type=int, default=100_000, help="jobs whose memory is measured; 0 for none")
+    markdown.add_page_option(parser)
     options = parser.parse_args()
     programs = install(options.libraries.resolve()) or parser.error("the libraries could not be installed")
+    runs = [(number, library) for number in range(options.rounds + bool(options.waiting)) for library in WORKERS]
     figures: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     with tempfile.TemporaryDirectory() as name, kvstore(Path(name)) as ours, redis_with_replica(Path(name)) as theirs:
-        for database, library in enumerate([*WORKERS] * (options.rounds + 1), 1):
-            for system in (ours, theirs):
+        for database, (number, library) in enumerate(runs, 1):
+            for system in (theirs, ours) if number % 2 else (ours, theirs):
                 folder = Path(name) / f"{system.name}-{database}"
                 with closing(Application(library, programs, f"{system.url}/{database}", folder)) as app:
-                    if database <= len(WORKERS) * options.rounds:
-                        measured = rates(app, system, options.jobs)
+                    if number < options.rounds:
+                        measured = measure_rates(app, system, options.jobs)
                     else:
-                        measured = {f"{options.waiting:,} waiting, MiB": memory_mib(app, system, options.waiting)}
-                for what, value in measured.items():
-                    figures[f"{library}: {what}"][system.name].append(value)
-    print("| | kvstore | Redis |\n|---|---:|---:|")
-    for what, by_system in sorted(figures.items()):
-        print(f"| {what} | {' | '.join(map(_summary, by_system.values()))} |")
-
-
-def _summary(values: list[float]) -> str:
-    median, low, high = (
-        f"{each:,.{int(each < 20)}f}" for each in (statistics.median(values), min(values), max(values))
-    )
-    return median if len(values) == 1 else f"{median} ({low} to {high})"
+                        memory_mib = measure_memory_mib(app, system, options.waiting)
+                        measured = {f"{options.waiting:,} waiting jobs, MiB on one server": memory_mib}
+                for title, value in measured.items():
+                    figures[f"{TITLES[library]}: {title}"][system.name].append(value)
+    titles = sorted(figures, key=lambda title: title.partition(":")[0])
+    rows = [_row(title, figures[title][ours.name], figures[title][theirs.name]) for title in titles]
+    table = markdown.table(["", ours.name, theirs.name, "ratio"], rows)
+    markdown.publish(f"{markdown.caption(options.rounds)}\n\n{table}", options.page, "jobs")
 
 
 if __name__ == "__main__":

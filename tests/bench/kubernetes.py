@@ -1,4 +1,6 @@
-"""What a store costs below a Kubernetes control plane: kvstore and etcd in turn, each three nodes with mutual TLS.
+"""kvstore and etcd as the store of a Kubernetes control plane, in turn, each with three nodes and mutual TLS.
+
+    python -m tests.bench.kubernetes [--etcd PROGRAM]
 
 Eight clients create ConfigMaps of 1 kB; then a Deployment is created and rolled out again, with a fake kubelet. Prints
 the medians of the time that each load takes, and of the CPU time of all three nodes. Only kvstore checks permissions.
@@ -17,9 +19,9 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from kvcluster.lifecycle import bring_up
 from kvcluster.topology import HOST, free_ports
-from tests.bench.procs import Meter, Servers, Usage
+from tests.bench.support import nodes
+from tests.bench.support.processes import Meter, Servers, Usage
 from tests.support.programs.etcd import MISSING, PROGRAM
 from tests.support.programs.kubernetes import CONFIG_MAPS, ControlPlane, FakeKubelet, install, roll_out, set_up_store
 from tests.support.security.pki import Pki
@@ -36,12 +38,8 @@ class Store(NamedTuple):
 
 @contextmanager
 def kvstore(directory: Path) -> Iterator[Store]:
-    cluster = bring_up(directory / "kvstore", 3, etcd=True, tls=True)
-    try:
-        processes = map(cluster.process, cluster.topology.names)
-        yield Store([process.pid for process in processes if process], set_up_store(cluster, directory))
-    finally:
-        cluster.down()
+    with nodes.running_cluster(directory / "kvstore", 3, etcd=True, tls=True) as cluster:
+        yield Store(nodes.pids(cluster), set_up_store(cluster, directory))
 
 
 @contextmanager

@@ -15,15 +15,15 @@ from typing import Final
 from kvcluster.supervisor import PROGRAM, Cluster
 from kvcluster.topology import Topology
 from kvstore.client import Client, Delete, Put
-from tests.bench.growth import disk_mib, resident_mib
+from tests.bench.support.nodes import disk_mib, resident_mib
 
-STORES: Final = ((3_000, 100_000), (300_000, 100))  # keys, bytes of each value
+DATA_SETS: Final = ((3_000, 100_000), (300_000, 100))  # number of keys, bytes per value
 BATCH_BYTES: Final = 1 << 20
 SETTLE_S: Final = 6.0
 
 
 def measure(program: str, directory: Path, keys: int, value_bytes: int) -> dict[str, tuple[float, float]]:
-    """Memory and disk at each stage."""
+    """MiB of memory and of disk space at each stage."""
     topology = Topology.create(directory, 1)
     topology.directory.mkdir()
     topology.save()
@@ -52,11 +52,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kv", default=PROGRAM)
     program = parser.parse_args().kv
-    for keys, value_bytes in STORES:
+    for keys, value_bytes in DATA_SETS:
         with tempfile.TemporaryDirectory() as directory:
             stages = measure(program, Path(directory) / "cluster", keys, value_bytes)
-        shown = "; ".join(f"{stage}: memory {memory:.0f}, disk {disk:.0f}" for stage, (memory, disk) in stages.items())
-        print(f"{keys:,} values of {value_bytes:,} bytes. {shown}", flush=True)
+        summary = "; ".join(
+            f"{stage}: memory {memory:.0f}, disk {disk:.0f}" for stage, (memory, disk) in stages.items()
+        )
+        print(f"{keys:,} values of {value_bytes:,} bytes. {summary}", flush=True)
 
 
 if __name__ == "__main__":

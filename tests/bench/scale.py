@@ -1,10 +1,9 @@
-"""What grows with the number of keys: memory, snapshots, restarts, the catch-up of an empty node, the cost of a write.
+"""How memory, snapshots, restarts, the catch-up of a new member and the cost of a write grow with the number of keys.
 
-    python -m tests.bench.scale --out DIR [--page FILE] [--keys 1000,10000,100000,1000000]
+    python -m tests.bench.scale --out DIR [--keys 1000,10000,100000,1000000]
 
-For each number of keys a new cluster of three nodes on this machine, keys of 100 bytes; each step of growth.py, one
-after the other. A row is written to DIR (scale.jsonl) when its cluster is done; the same command goes on with those
-that are missing.
+Each number of keys gets a new cluster of three nodes, with values of 100 bytes. Its results are appended to
+DIR/scale.jsonl, and the same command resumes an interrupted run. The exit code is 1 if a measurement failed.
 """
 
 import argparse
@@ -16,113 +15,93 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from kvcluster.lifecycle import bring_up
-from kvcluster.supervisor import Cluster, NotReady
-from kvcluster.topology import FILE_NAME
+from kvcluster.supervisor import NotReady
 from kvstore.errors import KvError, LocalError
-from tests.bench import growth, page
-from tests.bench.procs import NotAvailable
-from tests.bench.table import markdown
+from tests.bench.support import markdown, nodes, scale_steps
+from tests.bench.support.processes import NotAvailable
 
-FILE = "scale.jsonl"
-KEYS = (1_000, 10_000, 100_000, 1_000_000)
+KEY_COUNTS = (1_000, 10_000, 100_000, 1_000_000)
 
-
-def measured(keys: int, seconds: float, directory: Path) -> dict[str, Any]:
-    """The row of one number of keys. Raises what the steps raise; every process is ended."""
-    home = directory / f"keys-{keys}"
-    row: dict[str, Any] = {"keys": keys, "seconds": seconds}
-    try:
-        cluster = bring_up(home, 3)
-        rest = growth.resident_mib(cluster)
-        steps: list[Callable[[], dict[str, Any]]] = [
-            lambda: growth.load(cluster, keys),
-            lambda: growth.writes(cluster, keys, seconds),
-            lambda: growth.snapshot(cluster),
-            lambda: growth.memory(cluster, rest, keys),
-            lambda: growth.restart(cluster),
-            lambda: growth.join(cluster, home),
-        ]
-        for step in steps:
-            told = step()
-            _say(f"{keys:,} keys: {json.dumps(told)}")
-            row |= told
-    finally:
-        if (home / FILE_NAME).exists():
-            Cluster.open(home).down()
-    return row
-
-
+# Title, value and decimal places of each line. Of the three nodes, the highest value counts.
 LINES: tuple[tuple[str, Callable[[dict[str, Any]], float], int], ...] = (
-    ("RSS of a node at rest, MiB", lambda row: max(row["rss_rest_mib"]), 0),
-    ("RSS of a node, MiB", lambda row: max(row["rss_mib"]), 0),
-    ("RSS of a node at most, MiB", lambda row: max(row["rss_peak_mib"]), 0),
-    ("bytes of RSS for each key, above rest", lambda row: row["bytes_per_key"], 0),
-    ("disk of a node, MiB", lambda row: max(row["disk_mib"]), 0),
-    ("keys/s while loading by batches", lambda row: row["load_per_second"], 0),
+    ("memory of an empty node, MiB", lambda row: max(row["rss_rest_mib"]), 0),
+    ("memory of a node, MiB", lambda row: max(row["rss_mib"]), 0),
+    ("peak memory of a node, MiB", lambda row: max(row["rss_peak_mib"]), 0),
+    ("memory per key, bytes", lambda row: row["bytes_per_key"], 0),
+    ("disk space of a node, MiB", lambda row: max(row["disk_mib"]), 0),
+    ("keys/s while loading in batches", lambda row: row["load_per_second"], 0),
     ("PUT, 1 client, p50 ms", lambda row: row["write_p50_ms"], 2),
     ("PUT, 1 client, p99 ms", lambda row: row["write_p99_ms"], 2),
-    ("PUT/s, 64 in flight by batches", lambda row: row["writes_per_second_at_64"], 0),
-    ("CPU of the servers per such PUT, us", lambda row: row["write_cpu_us_at_64"], 0),
+    ("PUT/s, 64 concurrent calls in batches", lambda row: row["writes_per_second_at_64"], 0),
+    ("CPU of all nodes per batched PUT, us", lambda row: row["write_cpu_us_at_64"], 0),
     ("snapshot, s", lambda row: row["snapshot_seconds"], 2),
-    ("answer of the loop while it runs, p99 ms", lambda row: row["snapshot_probe_ms"]["p99"], 1),
-    ("answer of the loop while it runs, worst ms", lambda row: row["snapshot_probe_ms"]["worst"], 1),
-    ("the same at rest, p99 ms", lambda row: row["idle_probe_ms"]["p99"], 1),
+    ("GET during the snapshot, p99 ms", lambda row: row["snapshot_probe_ms"]["p99"], 1),
+    ("GET during the snapshot, worst ms", lambda row: row["snapshot_probe_ms"]["worst"], 1),
+    ("GET before the snapshot, p99 ms", lambda row: row["idle_probe_ms"]["p99"], 1),
     ("restart until ready, s", lambda row: row["restart_seconds"], 2),
-    ("empty node until it has caught up, s", lambda row: row["join_seconds"], 2),
+    ("new member until it votes, s", lambda row: row["join_seconds"], 2),
 )
 
 
-def table(rows: list[dict[str, Any]]) -> str:
-    """All rows, one column each; of three nodes the highest value counts."""
+def measure(keys: int, seconds: float, directory: Path) -> dict[str, Any]:
+    """Runs all steps on a new cluster, and returns their results as one row."""
+    row: dict[str, Any] = {"keys": keys, "seconds": seconds}
+    with nodes.running_cluster(directory / "cluster", 3) as cluster:
+        empty_mib = nodes.resident_mib(cluster)
+        steps: list[Callable[[], dict[str, Any]]] = [
+            lambda: scale_steps.preload(cluster, keys),
+            lambda: scale_steps.measure_writes(cluster, keys, seconds),
+            lambda: scale_steps.measure_snapshot(cluster),
+            lambda: scale_steps.measure_memory(cluster, empty_mib, keys),
+            lambda: scale_steps.measure_restart(cluster),
+            lambda: scale_steps.measure_join(cluster, directory),
+        ]
+        for step in steps:
+            fields = step()
+            _log(f"{keys:,} keys: {json.dumps(fields)}")
+            row |= fields
+    return row
+
+
+def _table(rows: list[dict[str, Any]]) -> str:
     ordered = sorted(rows, key=lambda row: row["keys"])
-    head = ["keys", *(f"{row['keys']:,}" for row in ordered)]
-    return markdown(head, [[title, *(f"{of(row):,.{digits}f}" for row in ordered)] for title, of, digits in LINES])
+    lines = [[title, *(f"{value(row):,.{digits}f}" for row in ordered)] for title, value, digits in LINES]
+    return markdown.table(["keys", *(f"{row['keys']:,}" for row in ordered)], lines)
 
 
-def read(path: Path) -> list[dict[str, Any]]:
-    """The rows that are whole."""
-    if not path.exists():
-        return []
-    return [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines(keepends=True) if line[-1] == "\n"]
+def _read_complete_rows(path: Path) -> list[dict[str, Any]]:
+    lines = path.read_text(encoding="utf-8").splitlines(keepends=True) if path.exists() else []
+    return [json.loads(line) for line in lines if line.endswith("\n")]
 
 
 def main() -> int:
-    """Measure what is missing, and print the table; 1 if something could not be measured."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--out", type=Path, required=True, help="folder of the rows")
-    parser.add_argument("--page", type=Path, help="page to write the table into")
-    parser.add_argument("--keys", type=lambda text: [int(each) for each in text.split(",")], default=list(KEYS))
-    parser.add_argument("--seconds", type=float, default=5.0, help="of each of the two measurements of writes")
-    parser.add_argument("--data", type=Path, help="where the clusters keep their data: a real disk")
+    parser.add_argument("--out", type=Path, required=True, help="directory for the results")
+    parser.add_argument("--keys", type=lambda text: [int(each) for each in text.split(",")], default=KEY_COUNTS)
+    parser.add_argument("--seconds", type=float, default=5.0, help="duration of each of the two write loads")
+    parser.add_argument("--data", type=Path, help="directory for the clusters' data; it should be on a real disk")
+    markdown.add_page_option(parser)
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     options.out.mkdir(parents=True, exist_ok=True)
-    path, failed = options.out / FILE, False
-    rows = read(path)
-    path.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
+    path, failed = options.out / "scale.jsonl", False
+    rows = _read_complete_rows(path)
     for keys in options.keys:
         if any(row["keys"] == keys for row in rows):
             continue
         with tempfile.TemporaryDirectory(prefix="kv-scale-", dir=options.data) as directory:
             try:
-                row = measured(keys, options.seconds, Path(directory))
+                rows.append(measure(keys, options.seconds, Path(directory)))
             except (NotAvailable, NotReady, KvError, LocalError, OSError) as error:
-                _say(f"{keys:,} keys: failed: {error}")
+                _log(f"{keys:,} keys: failed: {error}")
                 failed = True
-                continue
-        rows.append(row)
-        with path.open("a", encoding="utf-8") as file:
-            file.write(json.dumps(row) + "\n")
+        path.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
     if rows:
-        text = table(rows)
-        print(text)
-        if options.page is not None:
-            page.put_into(options.page, "scale", text)
+        markdown.publish(_table(rows), options.page, "scale")
     return 1 if failed else 0
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
@@ -130,5 +109,5 @@ if __name__ == "__main__":
     try:
         sys.exit(main())
     except KeyboardInterrupt:
-        _say("interrupted; the same command goes on from here")
+        _log("interrupted; the same command resumes the run")
         sys.exit(130)

@@ -10,7 +10,6 @@ that began after the fault is acknowledged. A lost write was acknowledged and is
 import argparse
 import os
 import signal
-import statistics
 import tempfile
 import time
 from collections import defaultdict
@@ -25,18 +24,20 @@ from typing import NamedTuple
 from redis import Redis, RedisError
 from redis.sentinel import Sentinel
 
-from kvcluster.lifecycle import bring_up
 from kvcluster.topology import HOST, free_ports
-from tests.bench.procs import Servers, wait_for
+from tests.bench.support import markdown, nodes
+from tests.bench.support.processes import Servers, wait_for
 
-PATIENCE_S = 120
+TIMEOUT_S = 120
 WRITERS = 4
 STEADY_S = 1.0
 OPTIONS = {"socket_timeout": 2, "socket_connect_timeout": 2, "retry": None}
 
 
 class System(NamedTuple):
-    """`servers` and `sentinels` are ports, by machine. `faults`: name -> (cause, mend), which take a machine."""
+    """`servers` and `sentinels` have a port for each machine. `faults` maps a name to two functions of a machine's
+    number: one injects the fault, the other heals it.
+    """
 
     name: str
     servers: list[int]
@@ -47,36 +48,32 @@ class System(NamedTuple):
 
 @contextmanager
 def kvstore(folder: Path) -> Iterator[System]:
-    cluster = bring_up(folder / "cluster", 3, timeout_s=PATIENCE_S, redis=True)
-    names = cluster.topology.names
-    ports = [int(node.redis.rpartition(":")[2]) for node in cluster.topology.nodes]
-    faults = {
-        "kill": (lambda machine: cluster.kill(names[machine]), lambda machine: cluster.start(names[machine])),
-        "freeze": (lambda machine: cluster.pause(names[machine]), lambda machine: cluster.resume(names[machine])),
-    }
-    try:
-        yield System("kvstore", ports, ports, faults, lambda: cluster.wait_ready(names, PATIENCE_S))
-    finally:
-        for name in cluster.topology.processes:
-            cluster.kill(name)
+    with nodes.running_cluster(folder / "cluster", 3, timeout_s=TIMEOUT_S, redis=True) as cluster:
+        names = cluster.topology.names
+        ports = [node.redis_port for node in cluster.topology.nodes]
+        faults = {
+            "kill": (lambda machine: cluster.kill(names[machine]), lambda machine: cluster.start(names[machine])),
+            "freeze": (lambda machine: cluster.pause(names[machine]), lambda machine: cluster.resume(names[machine])),
+        }
+        yield System("kvstore", ports, ports, faults, lambda: cluster.wait_ready(names, TIMEOUT_S))
 
 
 @contextmanager
 def redis_with_sentinels(folder: Path, down_after_ms: int) -> Iterator[System]:
     ports = free_ports(6)
     commands = []
-    for place, port in enumerate(ports):
+    for index, port in enumerate(ports):
         (home := folder / str(port)).mkdir()
         lines = [f"bind {HOST}", f"port {port}", f"dir {home}"]
-        if place < 3:
+        if index < 3:
             lines += ['save ""', "appendonly yes", "appendfsync always", "repl-diskless-sync-delay 0"]
-            lines += [f"replicaof {HOST} {ports[0]}"] * (place > 0)
+            lines += [f"replicaof {HOST} {ports[0]}"] * (index > 0)
         else:
             lines += [f"sentinel monitor mymaster {HOST} {ports[0]} 2"]
             lines += [f"sentinel down-after-milliseconds mymaster {down_after_ms}"]
             lines += [f"sentinel failover-timeout mymaster {2 * down_after_ms}"]
         (home / "redis.conf").write_text("\n".join(lines) + "\n")
-        commands.append(["redis-server", str(home / "redis.conf"), *["--sentinel"] * (place >= 3)])
+        commands.append(["redis-server", str(home / "redis.conf"), *["--sentinel"] * (index >= 3)])
     servers = Servers(commands, folder / "redis.log")
 
     def healthy() -> bool | None:
@@ -95,20 +92,20 @@ def redis_with_sentinels(folder: Path, down_after_ms: int) -> Iterator[System]:
 
     faults = {
         "kill": (
-            lambda machine: [servers.kill(place) for place in (machine, machine + 3)],
+            lambda machine: [servers.kill(index) for index in (machine, machine + 3)],
             lambda machine: servers.start((machine, machine + 3)),
         ),
         "freeze": (send(signal.SIGSTOP), send(signal.SIGCONT)),
     }
     servers.start()
     try:
-        yield System("Redis", ports[:3], ports[3:], faults, lambda: wait_for("Redis' replicas", healthy, PATIENCE_S))
+        yield System("Redis", ports[:3], ports[3:], faults, lambda: wait_for("Redis' replicas", healthy, TIMEOUT_S))
     finally:
         servers.stop()
 
 
-def one_round(system: System, fault: str, key: str) -> tuple[float, int, int]:
-    """(gap in seconds, acknowledged writes, lost writes)"""
+def run_round(system: System, fault: str, key: str) -> tuple[float, int, int]:
+    """Injects one fault. Returns the gap in seconds, and the numbers of acknowledged and of lost writes."""
     system.wait_healthy()
     sentinel = Sentinel([(HOST, port) for port in system.sentinels], sentinel_kwargs=OPTIONS)
     client, numbers, done = sentinel.master_for("mymaster", **OPTIONS), count(), Event()
@@ -116,26 +113,28 @@ def one_round(system: System, fault: str, key: str) -> tuple[float, int, int]:
 
     def write() -> None:
         while not done.wait(0.005):
-            number, began = next(numbers), time.monotonic()
+            number, started = next(numbers), time.monotonic()
             with suppress(RedisError):
                 client.sadd(key, number)
-                acknowledged.append((number, began, time.monotonic()))
+                acknowledged.append((number, started, time.monotonic()))
 
-    cause, mend = system.faults[fault]
+    inject, heal = system.faults[fault]
     with client, ThreadPoolExecutor(WRITERS) as pool:
         try:
             for _ in range(WRITERS):
                 pool.submit(write)
             time.sleep(STEADY_S)
             machine = system.servers.index(sentinel.discover_master("mymaster")[1])
-            cause(machine)
+            inject(machine)
             failed = time.monotonic()
             try:
                 resumed = wait_for(
-                    "a write", lambda: next((end for _, began, end in acknowledged if began > failed), None), PATIENCE_S
+                    "a write",
+                    lambda: next((end for _, started, end in acknowledged if started > failed), None),
+                    TIMEOUT_S,
                 )
             finally:
-                mend(machine)
+                heal(machine)
             time.sleep(STEADY_S)
         finally:
             done.set()
@@ -160,10 +159,10 @@ def main() -> None:
         for fault in options.faults:
             for number in range(options.rounds):
                 for system in (ours, theirs):
-                    results[fault, system.name].append(one_round(system, fault, f"{fault}:{number}"))
+                    results[fault, system.name].append(run_round(system, fault, f"{fault}:{number}"))
             for system in (ours, theirs):
                 gaps, acknowledged, lost = zip(*results[fault, system.name], strict=True)
-                gap = f"{statistics.median(gaps):.1f} ({min(gaps):.1f} to {max(gaps):.1f})"
+                gap = markdown.median_and_range(gaps, 1)
                 print(f"| {fault} | {system.name} | {gap} | {sum(acknowledged):,} | {sum(lost):,} |", flush=True)
 
 

@@ -20,7 +20,7 @@ from kvjepsen.overload import OPERATIONS, Operation, Target, WrongReply
 from kvstore import limits
 from kvstore.errors import KvError, LocalError
 from kvstore.runtime.open_files import raise_limit
-from tests.bench.metered_node import PROGRAM, REPORT_VARIABLE, Longest
+from tests.bench.support.metered_node import PROGRAM, REPORT_VARIABLE, Longest
 from tests.support.steady import eventually
 
 TURN_MS_MAX = 50

@@ -1,20 +1,19 @@
-"""The CPU time of one `kv get`, as a whole process: `python -m tests.bench.startup`. Python by itself, and with the
-libraries that `kv` imports, is measured beside it in each round.
+"""The CPU time of one `kv get` process, compared with that of starting Python and of importing `kv`'s libraries.
+
+python -m tests.bench.startup [--rounds 21]
 """
 
 import argparse
 import os
 import resource
-import statistics
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 from typing import Final
 
-from kvcluster import lifecycle
 from kvstore.client import Client
-from tests.bench.table import markdown
+from tests.bench.support import markdown, nodes
 
 COMMANDS: Final = {
     "Python": (sys.executable, "-c", "pass"),
@@ -35,23 +34,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=21)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="kv-bench-") as home:
-        directory = Path(home) / "cluster"
-        try:
-            cluster = lifecycle.bring_up(directory, 1)
-            with Client(cluster.endpoints) as client:
-                client.put("key", "value")
-            environment = {**os.environ, "KV_ENDPOINTS": cluster.endpoints[0]}
-            environment.pop("PYTHONDONTWRITEBYTECODE", None)
-            run_cpu_s(COMMANDS["`kv get`"], environment)  # compiles what an installation has compiled
-            rounds = [[run_cpu_s(command, environment) for command in COMMANDS.values()] for _ in range(options.rounds)]
-        finally:
-            lifecycle.end(directory, keep=False)
-    rows = [
-        [title, f"{statistics.median(each_s):.3f} ({min(each_s):.3f} to {max(each_s):.3f})"]
-        for title, each_s in zip(COMMANDS, zip(*rounds, strict=True), strict=True)
-    ]
-    print(markdown(["", "CPU, s"], rows))
+    with (
+        tempfile.TemporaryDirectory(prefix="kv-bench-") as home,
+        nodes.running_cluster(Path(home) / "kv", 1) as cluster,
+    ):
+        with Client(cluster.endpoints) as client:
+            client.put("key", "value")
+        environment = {**os.environ, "KV_ENDPOINTS": cluster.endpoints[0]}
+        environment.pop("PYTHONDONTWRITEBYTECODE", None)
+        run_cpu_s(COMMANDS["`kv get`"], environment)  # writes the bytecode, as an installation does
+        rounds = [[run_cpu_s(command, environment) for command in COMMANDS.values()] for _ in range(options.rounds)]
+    by_command = zip(COMMANDS, zip(*rounds, strict=True), strict=True)
+    print(markdown.table(["", "CPU, s"], [[title, markdown.median_and_range(cpu_s, 3)] for title, cpu_s in by_command]))
 
 
 if __name__ == "__main__":

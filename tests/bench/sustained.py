@@ -1,15 +1,14 @@
-"""What does not stay flat while a cluster of three works for long: memory, disk, latency, and who leads.
+"""Whether memory, disk space and latency stay level under a long write load.
 
-    python -m tests.bench.sustained --out DIR [--page FILE] [--minutes 10] [--clients 64]
+    python -m tests.bench.sustained --out DIR [--minutes 10] [--clients 64]
 
-Puts of 100 bytes over 10,000 keys at the leader, by wrk, without a pause but for reading what the processes hold. It
-ends with 1 if the term changed, a put failed, or nothing could be measured. Whether the rest is flat is for a reader of
-the table to see: how fast a machine is changes while it runs. The rows are written to DIR (sustained.jsonl).
+wrk overwrites 10,000 keys of 100 bytes at the leader of three nodes. A row is measured every 30 s; all are written to
+DIR/sustained.jsonl. The exit code is 1 if the term changed, a put failed, or nothing could be measured. Trends are
+left to the reader, because the machine's speed changes during a run.
 """
 
 import argparse
 import json
-import math
 import signal
 import sys
 import tempfile
@@ -18,107 +17,84 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from kvcluster.lifecycle import bring_up
-from kvcluster.probe import metric
+from kvcluster import probe
 from kvcluster.supervisor import Cluster, NotReady
-from kvcluster.topology import FILE_NAME
-from tests.bench import growth, page
 from tests.bench.generators import wrk
-from tests.bench.procs import NotAvailable
-from tests.bench.table import markdown
-from tests.bench.work import KEYS, VALUE, Work
+from tests.bench.support import markdown, nodes
+from tests.bench.support.processes import NotAvailable
+from tests.bench.support.workloads import Workload
 
-FILE: Final = "sustained.jsonl"
-SLICE_S: Final = 30
+INTERVAL_S: Final = 30
+
+# Title, value and decimal places of each column. Of the three nodes, the highest value counts.
+COLUMNS: Final[tuple[tuple[str, Callable[[dict[str, Any]], float], int], ...]] = (
+    ("s", lambda row: row["seconds"], 0),
+    ("PUT/s", lambda row: row["puts_per_second"], 0),
+    ("p50 ms", lambda row: row["p50_ms"], 1),
+    ("p99 ms", lambda row: row["p99_ms"], 1),
+    ("memory of a node, MiB", lambda row: max(row["rss_mib"]), 0),
+    ("allocated blocks, thousands", lambda row: max(row["allocated_blocks"]) / 1_000, 0),
+    ("disk space of a node, MiB", lambda row: max(row["disk_mib"]), 0),
+    ("term", lambda row: max(row["terms"]), 0),
+)
 
 
-def measured(cluster: Cluster, directory: Path, clients: int, minutes: float) -> list[dict[str, Any]]:
-    """A row for every half minute. Raises NotAvailable when nobody leads any more, or wrk cannot run."""
-    requests = wrk.write_requests(directory / "puts", ((f"/v1/kv/key{n}", VALUE.decode()) for n in range(KEYS)))
-    leader = growth.leader(cluster)
-    begun = time.monotonic()
+def measure(cluster: Cluster, directory: Path, clients: int, seconds: float) -> list[dict[str, Any]]:
+    """One row for each interval. Raises NotAvailable if wrk or a node fails."""
+    requests = wrk.write_key_requests(directory, "PUT")
+    address = nodes.http_address(nodes.leader(cluster))
+    started = time.monotonic()
     rows: list[dict[str, Any]] = []
-    while time.monotonic() - begun < minutes * 60:
-        told = wrk.run(Work("", "put", clients), growth.address(leader), "PUT", requests, SLICE_S)
+    while (left_s := seconds - (time.monotonic() - started)) > 0:
+        result = wrk.run(Workload("put", clients), address, "PUT", requests, min(INTERVAL_S, max(1, round(left_s))))
         rows.append(
             {
-                "seconds": round(time.monotonic() - begun),
-                "puts_per_second": round(told.operations / told.seconds, 1),
-                "p50_ms": told.p50_ms,
-                "p99_ms": told.p99_ms,
-                "errors": told.errors,
-                "rss_mib": [round(each, 1) for each in growth.resident_mib(cluster)],
-                "disk_mib": growth.disk_mib(cluster),
-                "allocated_blocks": _told(cluster, "kv_python_allocated_blocks"),
-                "terms": _told(cluster, "kv_raft_term"),
+                "seconds": round(time.monotonic() - started),
+                "puts_per_second": round(result.operations / result.seconds, 1),
+                "p50_ms": result.p50_ms,
+                "p99_ms": result.p99_ms,
+                "errors": result.errors,
+                "rss_mib": [round(each, 1) for each in nodes.resident_mib(cluster)],
+                "disk_mib": nodes.disk_mib(cluster),
+                "allocated_blocks": _metric_of_each_node(cluster, "kv_python_allocated_blocks"),
+                "terms": _metric_of_each_node(cluster, "kv_raft_term"),
             }
         )
         print(json.dumps(rows[-1]), file=sys.stderr, flush=True)
     return rows
 
 
-def _told(cluster: Cluster, name: str) -> list[float]:
-    told = [metric(node, name) for node in cluster.topology.nodes]
-    values = [value for value in told if value is not None]
-    if len(values) < len(told):
-        raise NotAvailable(f"a node did not tell {name}")
+def _metric_of_each_node(cluster: Cluster, name: str) -> list[float]:
+    values = [probe.metric(node, name) for node in cluster.topology.nodes]
+    if None in values:
+        raise NotAvailable(f"a node did not report {name}")
     return values
 
 
-PAGE_LINES: Final = 10
-LINES: Final[tuple[tuple[str, Callable[[dict[str, Any]], float], int], ...]] = (
-    ("s", lambda row: row["seconds"], 0),
-    ("PUT/s", lambda row: row["puts_per_second"], 0),
-    ("p50 ms", lambda row: row["p50_ms"], 1),
-    ("p99 ms", lambda row: row["p99_ms"], 1),
-    ("RSS of a node, MiB", lambda row: max(row["rss_mib"]), 0),
-    ("blocks allocated, thousands", lambda row: max(row["allocated_blocks"]) / 1_000, 0),
-    ("disk of a node, MiB", lambda row: max(row["disk_mib"]), 0),
-    ("term", lambda row: max(row["terms"]), 0),
-)
-
-
-def table(rows: list[dict[str, Any]]) -> str:
-    """One line for every half minute; of three nodes the highest value counts."""
-    cells = [[f"{of(row):,.{digits}f}" for _, of, digits in LINES] for row in rows]
-    return markdown([title for title, _, _ in LINES], cells)
-
-
-def few(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Ten of them at most, at equal distances, and the last one: what grows shows in these as well."""
-    return rows[:: -max(1, math.ceil(len(rows) / PAGE_LINES))][::-1]
-
-
 def main() -> int:
-    """Measure, and print the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--out", type=Path, required=True, help="folder of the rows")
-    parser.add_argument("--page", type=Path, help="page to write the table into")
+    parser.add_argument("--out", type=Path, required=True, help="directory for the results")
     parser.add_argument("--minutes", type=float, default=10.0)
-    parser.add_argument("--clients", type=int, default=64, help="puts in flight")
-    parser.add_argument("--data", type=Path, help="where the cluster keeps its data: a real disk")
+    parser.add_argument("--clients", type=int, default=64, help="concurrent puts")
+    parser.add_argument("--data", type=Path, help="directory for the cluster's data; it should be on a real disk")
+    markdown.add_page_option(parser)
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     options.out.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="kv-sustained-", dir=options.data) as directory:
-        home = Path(directory) / "kv"
         try:
-            rows = measured(bring_up(home, 3), Path(directory), options.clients, options.minutes)
-        except (NotAvailable, NotReady) as why:
-            print(f"not measured: {why}", file=sys.stderr)
+            with nodes.running_cluster(Path(directory) / "cluster", 3) as cluster:
+                rows = measure(cluster, Path(directory), options.clients, 60 * options.minutes)
+        except (NotAvailable, NotReady) as error:
+            print(f"not measured: {error}", file=sys.stderr)
             return 1
-        finally:
-            if (home / FILE_NAME).exists():
-                Cluster.open(home).down()
-    (options.out / FILE).write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
-    text = table(rows)
-    print(text)
-    if options.page is not None:
-        page.put_into(options.page, "sustained", table(few(rows)))
+    (options.out / "sustained.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
+    lines = [[f"{value(row):,.{digits}f}" for _, value, digits in COLUMNS] for row in rows]
+    markdown.publish(markdown.table([title for title, _, _ in COLUMNS], lines), options.page, "sustained")
     terms = {term for row in rows for term in row["terms"]}
-    failed = sum(row["errors"] for row in rows)
-    if len(terms) > 1 or failed:
-        print(f"terms: {sorted(terms)}; puts that failed: {failed}", file=sys.stderr)
+    errors = sum(row["errors"] for row in rows)
+    if len(terms) > 1 or errors:
+        print(f"terms: {sorted(terms)}; failed puts: {errors}", file=sys.stderr)
         return 1
     return 0
 

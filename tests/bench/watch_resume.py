@@ -1,8 +1,8 @@
-"""Watches that resume together over a long history: the processor time of the serving member, beside etcd's.
+"""The CPU time that a member of kvstore, and one of etcd, spends when many watches resume from an old revision.
 
     python -m tests.bench.watch_resume --watches 6000 --changes 50000
 
-Both systems run three members and get the same gRPC requests. Every watch is on a key or prefix of its own.
+Both systems run three members and get the same gRPC requests. Each watch has its own key or prefix.
 """
 
 import argparse
@@ -13,15 +13,15 @@ import time
 from contextlib import aclosing
 from pathlib import Path
 
-from kvcluster import lifecycle
 from kvstore.etcd.client import EtcdClient
 from kvstore.etcd.proto.rpc_pb2 import PutRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest
 from kvstore.model.primitives import prefix_end
 from tests.bench.clusters.etcd import EtcdCluster
-from tests.bench.procs import cpu_s
+from tests.bench.support import nodes
+from tests.bench.support.processes import cpu_s
 
 STREAMS = 8
-PUTS_AT_ONCE = 10
+PUTS_PER_TXN = 10
 WRITERS = 32
 
 
@@ -29,10 +29,10 @@ def key(number: int) -> bytes:
     return b"/resume/%06d/" % number
 
 
-async def fill(address: str, watches: int, changes: int) -> None:
+async def write_history(address: str, watches: int, changes: int) -> None:
     async def write(writer: int) -> None:
-        for first in range(writer * PUTS_AT_ONCE, changes, WRITERS * PUTS_AT_ONCE):
-            numbers = range(first, min(first + PUTS_AT_ONCE, changes))
+        for first in range(writer * PUTS_PER_TXN, changes, WRITERS * PUTS_PER_TXN):
+            numbers = range(first, min(first + PUTS_PER_TXN, changes))
             puts = [
                 RequestOp(request_put=PutRequest(key=key(number % watches), value=bytes(100))) for number in numbers
             ]
@@ -57,14 +57,14 @@ async def resume(address: str, numbers: range, events: int, *, prefixes: bool) -
 
 
 async def measure(system: str, address: str, pid: int, watches: int, changes: int) -> None:
-    await fill(address, watches, changes)
+    await write_history(address, watches, changes)
     shares = [range(stream, watches, STREAMS) for stream in range(STREAMS)]
     events = [sum(number % watches in share for number in range(changes)) for share in shares]
     for prefixes in (False, True):
-        await asyncio.sleep(1)  # the work before has ended
-        began, cpu_before = time.monotonic(), cpu_s(pid)
+        await asyncio.sleep(1)  # lets the previous work finish
+        started, cpu_before = time.monotonic(), cpu_s(pid)
         await asyncio.gather(*(resume(address, *each, prefixes=prefixes) for each in zip(shares, events, strict=True)))
-        took_s, used_s = time.monotonic() - began, cpu_s(pid) - cpu_before
+        took_s, used_s = time.monotonic() - started, cpu_s(pid) - cpu_before
         print(f"{system}, {'prefixes' if prefixes else 'keys'}: {used_s:.2f} s of CPU, all caught up in {took_s:.1f} s")
 
 
@@ -74,14 +74,10 @@ def main() -> int:
     parser.add_argument("--changes", type=int, default=50_000)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="kv-bench-") as directory:
-        home = Path(directory) / "kvstore"
-        try:
-            cluster = lifecycle.bring_up(home, 3, etcd=True)
-            leader = cluster.topology.node(cluster.wait_leader())
+        with nodes.running_cluster(Path(directory) / "kvstore", 3, etcd=True) as cluster:
+            leader = nodes.leader(cluster)
             pid = cluster.process(leader.name).pid
             asyncio.run(measure("kvstore", leader.etcd, pid, options.watches, options.changes))
-        finally:
-            lifecycle.end(home, keep=False)
         etcd = EtcdCluster(Path(directory))
         try:
             number, address = etcd.leader()

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from kvcli.metrics.metrics_text import read
 from kvcluster.supervisor import Cluster
-from tests.bench.procs import rss_mib
+from tests.bench.support.processes import rss_mib
 
 SAMPLE_S: Final = 1.0
 ANSWER_S_MAX: Final = 20.0

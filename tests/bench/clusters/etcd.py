@@ -1,61 +1,62 @@
-"""Three nodes of etcd with its defaults: heartbeat 100 ms, election 1000 ms, WAL fsynced before each acknowledgment."""
+"""Three etcd nodes with default settings, and requests to their JSON gateway."""
 
+import base64
 import json
 import subprocess
-import urllib.error
 import urllib.request
 from pathlib import Path
 from typing import Any
 
 from kvcluster.topology import HOST, free_ports
-from tests.bench.clusters import Place, tool
-from tests.bench.procs import NotAvailable, Servers, wait_for
+from tests.bench.clusters import Node
+from tests.bench.support.processes import NotAvailable, Servers, find_program, wait_for
+from tests.bench.support.workloads import VALUE
 
 
 class EtcdCluster(Servers):
-    """See Running."""
+    """A `RunningCluster`. The election timeout is 1 s."""
 
     notes = "defaults; an fsync on a majority before each acknowledgment"
 
     def __init__(self, directory: Path) -> None:
-        program = tool("etcd")
+        program = find_program("etcd")
         if program is None:
             raise NotAvailable("etcd is not installed (Debian: etcd-server)")
-        said = subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout
-        self.version = "etcd " + said.splitlines()[0].rpartition(" ")[2]
+        output = subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout
+        self.version = "etcd " + output.splitlines()[0].rpartition(" ")[2]
         ports = free_ports(6)
         self.addresses = [f"{HOST}:{port}" for port in ports[:3]]
         peers = [f"http://{HOST}:{port}" for port in ports[3:]]
-        members = ",".join(f"e{place}={peer}" for place, peer in enumerate(peers))
+        members = ",".join(f"e{number}={peer}" for number, peer in enumerate(peers))
         home = directory / "etcd"
         home.mkdir()
         commands = []
-        for place, (address, peer) in enumerate(zip(self.addresses, peers, strict=True)):
+        for number, (address, peer) in enumerate(zip(self.addresses, peers, strict=True)):
             client = f"http://{address}"
-            command = [program, "--name", f"e{place}", "--data-dir", str(home / f"e{place}"), "--log-level", "error"]
+            command = [program, "--name", f"e{number}", "--data-dir", str(home / f"e{number}"), "--log-level", "error"]
             command += ["--listen-client-urls", client, "--advertise-client-urls", client]
             command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
             command += ["--initial-cluster", members, "--initial-cluster-state", "new"]
             command += ["--initial-cluster-token", f"bench-{ports[0]}"]
             commands.append(command)
         super().__init__(commands, home / "log")
-        self.begin(self.leader)
+        self.start_and_wait(self.leader)
 
-    def leader(self) -> Place:
+    def leader(self) -> Node:
         return wait_for("an election of etcd", self._leader)
 
     def restart(self, number: int) -> None:
         self.start([number])
-        wait_for("etcd's start", lambda: self._knows_a_leader(number))
+        wait_for("etcd's start", lambda: self._has_leader(number))
 
-    def _leader(self) -> Place | None:
+    def _leader(self) -> Node | None:
         for number, address in enumerate(self.addresses):
             status = _status(address)
             if status is not None and status.get("leader") == status["header"]["member_id"]:
-                return Place(number, address)
+                return Node(number, address)
         return None
 
-    def _knows_a_leader(self, number: int) -> bool | None:
+    def _has_leader(self, number: int) -> bool | None:
         status = _status(self.addresses[number])
         return True if status is not None and status.get("leader", "0") != "0" else None
 
@@ -68,10 +69,20 @@ def _status(address: str) -> dict[str, Any] | None:
 
 
 def post(address: str, path: str, body: dict[str, Any]) -> dict[str, Any]:
-    """One request of etcd's HTTP gateway. Raises OSError."""
+    """Sends one request to the gateway. Raises OSError."""
     request = urllib.request.Request(
         f"http://{address}{path}", json.dumps(body).encode(), {"Content-Type": "application/json"}
     )
-    with urllib.request.urlopen(request, timeout=10) as answer:
-        parsed: dict[str, Any] = json.load(answer)
+    with urllib.request.urlopen(request, timeout=10) as response:
+        parsed: dict[str, Any] = json.load(response)
         return parsed
+
+
+def put_request(key: bytes) -> dict[str, object]:
+    """A PutRequest of the workloads' value, as JSON."""
+    return {"key": base64.b64encode(key).decode(), "value": base64.b64encode(VALUE).decode()}
+
+
+def range_request(key: bytes) -> dict[str, object]:
+    """A linearizable RangeRequest for one key, as JSON."""
+    return {"key": base64.b64encode(key).decode()}

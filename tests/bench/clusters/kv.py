@@ -1,4 +1,4 @@
-"""Three nodes of this store, as `kv cluster up` starts them."""
+"""Three kvstore nodes, as `kv cluster up` starts them."""
 
 import subprocess
 from pathlib import Path
@@ -6,58 +6,53 @@ from pathlib import Path
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvstore import __version__
-from tests.bench.clusters import Place
-from tests.bench.procs import NotAvailable, wait_for
+from tests.bench.clusters import Node
+from tests.bench.support import nodes
+from tests.bench.support.processes import NotAvailable, wait_for
 
 
 class KvCluster:
-    """See Running. Every default is on: fsync, metrics, idempotency, limits."""
+    """A `RunningCluster` with default settings, which also serves the Redis and etcd protocols."""
 
     notes = "defaults; an fsync on a majority before each acknowledgment"
 
     def __init__(self, directory: Path) -> None:
-        self.version = f"kvstore {__version__}{_commit()}"
+        self.version = f"kvstore {__version__}{_commit_suffix()}"
         try:
             self._cluster = bring_up(directory / "kvstore", 3, redis=True, etcd=True)
         except BaseException:
-            # What was started before it failed goes on running.
+            # A failed start leaves its processes running.
             Cluster.open(directory / "kvstore").down()
             raise
 
     @property
-    def directory(self) -> Path:
-        """Of the cluster, for `kv cluster`."""
-        return self._cluster.topology.directory
-
-    @property
     def pids(self) -> list[int]:
-        found = [self._cluster.process(name) for name in self._cluster.topology.names]
-        return [process.pid for process in found if process is not None]
+        return nodes.pids(self._cluster)
 
     @property
     def addresses(self) -> list[str]:
         return [endpoint.removeprefix("http://") for endpoint in self._cluster.endpoints]
 
-    def redis_address(self, place: Place) -> str:
-        """Of the Redis door of a node."""
-        address = self._cluster.topology.nodes[place.number].redis
+    def redis_address(self, node: Node) -> str:
+        """The node's `host:port` for the Redis protocol."""
+        address = self._cluster.topology.nodes[node.number].redis
         assert address is not None
         return address
 
-    def etcd_address(self, place: Place) -> str:
-        """Of the etcd door of a node."""
-        address = self._cluster.topology.nodes[place.number].etcd
+    def etcd_address(self, node: Node) -> str:
+        """The node's `host:port` for etcd's API."""
+        address = self._cluster.topology.nodes[node.number].etcd
         assert address is not None
         return address
 
-    def leader(self) -> Place:
+    def leader(self) -> Node:
         name = wait_for("an election of kvstore", self._cluster.leader)
         number = self._cluster.topology.names.index(name)
-        return Place(number, self.addresses[number])
+        return Node(number, self.addresses[number])
 
     def kill(self, number: int) -> None:
         if not self._cluster.kill(self._cluster.topology.names[number]):
-            raise NotAvailable("the node was dead already")
+            raise NotAvailable("the node had already exited")
 
     def restart(self, number: int) -> None:
         self._cluster.restart(self._cluster.topology.names[number])
@@ -66,8 +61,8 @@ class KvCluster:
         self._cluster.down()
 
 
-def _commit() -> str:
-    """The commit of this checkout, and whether what is measured differs from it; nothing outside of one."""
+def _commit_suffix() -> str:
+    """The checkout's commit, marked if the store has uncommitted changes. Empty outside a checkout."""
     commit = _git("rev-parse", "--short", "HEAD")
     if commit is None:
         return ""
@@ -76,5 +71,5 @@ def _commit() -> str:
 
 def _git(*arguments: str) -> str | None:
     root = Path(__file__).resolve().parents[3]
-    told = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=False)
-    return told.stdout.strip() if told.returncode == 0 else None
+    process = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=False)
+    return process.stdout.strip() if process.returncode == 0 else None

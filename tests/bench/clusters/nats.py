@@ -1,6 +1,6 @@
-"""Three nodes of NATS with JetStream: a key-value bucket, or a stream of events, of three replicas in files.
+"""Three NATS nodes with JetStream, for a key-value bucket or a stream with three replicas in files.
 
-Versions before 2.10 have no `sync_interval: always`: they acknowledge before an fsync, which is every two minutes.
+Versions before 2.10 lack `sync_interval: always`: they acknowledge without an fsync, and sync every two minutes.
 """
 
 import json
@@ -11,37 +11,37 @@ from pathlib import Path
 from typing import Any
 
 from kvcluster.topology import HOST, free_ports
-from tests.bench.clusters import Place, tool
-from tests.bench.procs import NotAvailable, Servers, wait_for
+from tests.bench.clusters import Node
+from tests.bench.support.processes import NotAvailable, Servers, find_program, wait_for
 
 BUCKET = "bench"
 
 
 class NatsCluster(Servers):
-    """See Running. Who leads is the leader of `stream`, or, before there is one, of the meta group."""
+    """A `RunningCluster`. Its leader is that of `stream`, or that of the meta group until the stream exists."""
 
     stream = f"KV_{BUCKET}"
-    keeps = "key-value bucket"
-    always = True
-    needs_always = False
+    storage_kind = "key-value bucket"
+    prefers_fsync = True
+    requires_fsync = False
 
     def __init__(self, directory: Path) -> None:
-        program = tool("nats-server")
+        program = find_program("nats-server")
         if program is None:
             raise NotAvailable("NATS is not installed (Debian: nats-server)")
-        said = subprocess.run([program, "--version"], capture_output=True, text=True, check=True)
-        version = re.search(r"v(\d+)\.(\d+)\.\d+", said.stdout + said.stderr)
+        output = subprocess.run([program, "--version"], capture_output=True, text=True, check=True)
+        version = re.search(r"v(\d+)\.(\d+)\.\d+", output.stdout + output.stderr)
         if version is None:
-            raise NotAvailable("nats-server does not tell its version")
-        knows_always = (int(version[1]), int(version[2])) >= (2, 10)
-        if self.needs_always and not knows_always:
+            raise NotAvailable("nats-server printed no version")
+        supports_fsync = (int(version[1]), int(version[2])) >= (2, 10)
+        if self.requires_fsync and not supports_fsync:
             raise NotAvailable(
                 f"NATS {version[0][1:]} has no `sync_interval: always`, 2.10 has (Debian 13: nats-server)"
             )
-        synced = self.always and knows_always
+        synced = self.prefers_fsync and supports_fsync
         self.version = f"NATS {version[0][1:]}"
-        self.notes = f"JetStream {self.keeps}, 3 replicas, file storage; " + (
-            "fsync before what is published is acknowledged" if synced else "no fsync before an acknowledgment"
+        self.notes = f"JetStream {self.storage_kind}, 3 replicas, file storage; " + (
+            "an fsync before each acknowledgment" if synced else "no fsync before an acknowledgment"
         )
         ports = free_ports(9)
         self.addresses = [f"{HOST}:{port}" for port in ports[:3]]
@@ -60,44 +60,44 @@ class NatsCluster(Servers):
             )
             commands.append([program, "-c", str(config)])
         super().__init__(commands, home / "log")
-        self.begin(lambda: wait_for("a meeting of the three NATS servers", self._whole))
+        self.start_and_wait(lambda: wait_for("forming the NATS cluster", self._is_formed))
 
-    def leader(self) -> Place:
+    def leader(self) -> Node:
         return wait_for("an election of NATS", self._leader)
 
     def restart(self, number: int) -> None:
         self.start([number])
-        wait_for("NATS to be whole", self._whole)
-        wait_for("the stream to be whole", self._stream_is_whole)
+        wait_for("rejoining the NATS cluster", self._is_formed)
+        wait_for("the catch-up of the stream", self._replicas_are_current)
 
-    def _whole(self) -> bool | None:
+    def _is_formed(self) -> bool | None:
         for number in range(3):
             meta = self._jetstream(number, "jsz").get("meta_cluster", {})
             if meta.get("leader") and meta.get("cluster_size") == 3:
                 return True
         return None
 
-    def _stream_is_whole(self) -> bool | None:
+    def _replicas_are_current(self) -> bool | None:
         cluster = self._stream_cluster()
         if cluster is None:
             return None
         replicas = cluster.get("replicas") or []
         return True if len(replicas) == 2 and all(each.get("current") for each in replicas) else None
 
-    def _leader(self) -> Place | None:
+    def _leader(self) -> Node | None:
         cluster = self._stream_cluster()
         name = "" if cluster is None else str(cluster.get("leader", ""))
         if cluster is None:
             name = str(self._jetstream(0, "jsz").get("meta_cluster", {}).get("leader", ""))
         if not name.startswith("s"):
             return None
-        return Place(int(name[1:]), self.addresses[int(name[1:])])
+        return Node(int(name[1:]), self.addresses[int(name[1:])])
 
     def _stream_cluster(self) -> dict[str, Any] | None:
-        """What the leader of the stream says of it; any other server if it is not found."""
+        """The stream's replication state according to its leader, or None if it has no leader."""
         for number in range(3):
-            told = self._jetstream(number, "jsz?streams=1&accounts=1&config=1")
-            for account in told.get("account_details") or []:
+            status = self._jetstream(number, "jsz?streams=1&accounts=1&config=1")
+            for account in status.get("account_details") or []:
                 for stream in account.get("stream_detail") or []:
                     cluster: dict[str, Any] = stream.get("cluster") or {}
                     if stream.get("name") == self.stream and cluster.get("leader") == f"s{number}":
@@ -106,22 +106,22 @@ class NatsCluster(Servers):
 
     def _jetstream(self, number: int, path: str) -> dict[str, Any]:
         try:
-            with urllib.request.urlopen(f"{self._monitors[number]}/{path}", timeout=2) as answer:
-                parsed: dict[str, Any] = json.load(answer)
+            with urllib.request.urlopen(f"{self._monitors[number]}/{path}", timeout=2) as response:
+                parsed: dict[str, Any] = json.load(response)
                 return parsed
         except OSError:
             return {}
 
 
-class DefaultEvents(NatsCluster):
-    """With a stream of events, which is synced every two minutes."""
+class DefaultStreamCluster(NatsCluster):
+    """A cluster for a stream of events, which is synced every two minutes."""
 
     stream = "events"
-    keeps = "stream"
-    always = False
+    storage_kind = "stream"
+    prefers_fsync = False
 
 
-class SyncedEvents(DefaultEvents):
-    """With a stream of events and `sync_interval: always`."""
+class SyncedStreamCluster(DefaultStreamCluster):
+    """A cluster for a stream of events, with `sync_interval: always`."""
 
-    always = needs_always = True
+    prefers_fsync = requires_fsync = True

@@ -1,1 +1,1 @@
-"""Load generators: wrk and redis-benchmark as they are, and small ones for what has none of its own (native.py)."""
+"""Load generators: wrk, redis-benchmark, and small programs of our own for the other protocols (see native.py)."""

@@ -1,5 +1,4 @@
-// What the generators of events share. Each publisher and each consumer has a connection of its own, as programs have that
-// know nothing of each other.
+// Shared by the generators of events. Each publisher and each consumer has its own connection, like independent programs.
 
 package main
 
@@ -10,13 +9,13 @@ import (
 
 const publishersMax = 64
 
-// How many events a consumer asks for.
+// The number of events that a consumer fetches at a time.
 const together = 100
 
-// One group for each run, which so begins with the first event.
+// Each run has a new group, so it starts at the first event.
 var group = fmt.Sprintf("group%d", time.Now().UnixNano())
 
-// One operation is one event: the first of a batch takes and acknowledges all of it, the others are done by then.
+// An operation is one event. The first operation of a batch fetches and acknowledges the whole batch; the others return at once.
 func batches(take func(within time.Duration) (int, error)) connection {
 	left := 0
 	return func(_ string, _ string, within time.Duration) error {

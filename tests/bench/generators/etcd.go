@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-// Messages are bytes as they are.
+// A codec that passes messages through as bytes.
 type plain struct{}
 
 func (plain) Marshal(message interface{}) ([]byte, error) { return *message.(*[]byte), nil }
@@ -23,7 +23,7 @@ func (plain) Unmarshal(data []byte, message interface{}) error {
 
 func (plain) Name() string { return "proto" }
 
-// A field of protobuf that holds bytes, at most 16,383 of them.
+// Encodes a protobuf field of at most 16,383 bytes.
 func field(number byte, data []byte) []byte {
 	head := []byte{number<<3 | 2}
 	if len(data) >= 128 {

@@ -1,8 +1,8 @@
-"""The client library as a load generator, one process with one loop, called as those of native.py are.
+"""A load generator that uses the Python client, on one event loop. native.py describes its options.
 
     python -m tests.bench.generators.kv_client --protocol batch --endpoints HOST:PORT --operation put --clients 64 ...
 
-`get` is linearizable, `stale` is at level one. The load is that of `kv bench`, on keys that are there and stay.
+`get` is linearizable, `stale` is at level one. The load is that of `kv bench`, but keys are not deleted.
 """
 
 import argparse
@@ -20,15 +20,15 @@ from kvcli.bench.protocols import PROTOCOLS
 from kvcli.bench.tally import percentiles_ms
 from kvstore.client import AsyncClient, Put
 from kvstore.errors import KvError, LocalError
-from tests.bench.work import VALUE, VALUE_BYTES, Told
+from tests.bench.support.workloads import VALUE, VALUE_BYTES, Result
 
 PREFIX = "key"
 RETRY_S = 0.002
-TOGETHER = 5_000
+KEYS_PER_BATCH = 5_000
 
 
 @dataclass(frozen=True, slots=True)
-class _Chosen:
+class _Options:
     protocol: str
     endpoints: tuple[str, ...]
     operation: str
@@ -38,44 +38,44 @@ class _Chosen:
     keys: int
 
 
-class _Load(Plan):
-    """With the value that all generators write: they share their keys, and some look at what they read."""
+class _FixedValuePlan(Plan):
+    """Writes the same value as the other generators, which share the keys and may check what they read."""
 
     def value(self) -> bytes:
         return VALUE
 
 
-def _plan(chosen: _Chosen) -> Plan:
-    return _Load(
-        "put" if chosen.operation == "put" else "get",
-        chosen.endpoints,
-        protocol=chosen.protocol,
-        level="one" if chosen.operation == "stale" else "quorum",
-        clients=chosen.clients,
+def _plan(options: _Options) -> Plan:
+    return _FixedValuePlan(
+        "put" if options.operation == "put" else "get",
+        options.endpoints,
+        protocol=options.protocol,
+        level="one" if options.operation == "stale" else "quorum",
+        clients=options.clients,
         size_bytes=VALUE_BYTES,
-        keys=chosen.keys,
-        seconds=chosen.seconds,
-        warmup_s=chosen.warmup,
-        reads_percent=0 if chosen.operation == "put" else 100,
+        keys=options.keys,
+        seconds=options.seconds,
+        warmup_s=options.warmup,
+        reads_percent=0 if options.operation == "put" else 100,
         stem=PREFIX,
         keep=True,
     )
 
 
-async def _measured(chosen: _Chosen) -> Told:
-    run = Run(_plan(chosen))
+async def _run_load(options: _Options) -> Result:
+    run = Run(_plan(options))
     await run.measure()
     tally = run.tally
     calls = tally.headline_s()
-    told = percentiles_ms(calls)
+    latency_ms = percentiles_ms(calls)
     errors = sum(tally.errors.values())
-    return Told(
+    return Result(
         tally.total,
         tally.seconds,
         run.warmed + tally.total + errors,
-        told["p50"] or 0.0,
-        told["p99"] or 0.0,
-        told["worst"] or 0.0,
+        latency_ms["p50"] or 0.0,
+        latency_ms["p99"] or 0.0,
+        latency_ms["worst"] or 0.0,
         errors,
         None if not errors else str(tally.errors.most_common(3)),
         1,
@@ -83,18 +83,18 @@ async def _measured(chosen: _Chosen) -> Told:
     )
 
 
-async def _load(chosen: _Chosen) -> None:
-    async with AsyncClient(chosen.endpoints) as client:
-        for first in range(0, chosen.keys, TOGETHER):
-            numbers = range(first, min(first + TOGETHER, chosen.keys))
+async def _preload(options: _Options) -> None:
+    async with AsyncClient(options.endpoints) as client:
+        for first in range(0, options.keys, KEYS_PER_BATCH):
+            numbers = range(first, min(first + KEYS_PER_BATCH, options.keys))
             for result in await client.batch([Put(f"{PREFIX}{n}".encode(), VALUE) for n in numbers]):
                 if isinstance(result, (KvError, LocalError)):
                     raise result
 
 
-async def _writes(chosen: _Chosen) -> None:
-    """A usual client: it knows all endpoints, and sends again by itself."""
-    async with AsyncClient(chosen.endpoints) as client:
+async def _write_forever(options: _Options) -> None:
+    """Writes with default settings: the client knows all endpoints and retries by itself."""
+    async with AsyncClient(options.endpoints) as client:
         while True:
             try:
                 await client.put(b"failover", b"x" * VALUE_BYTES)
@@ -105,15 +105,15 @@ async def _writes(chosen: _Chosen) -> None:
             sys.stdout.flush()
 
 
-async def _until_end_of_input(chosen: _Chosen) -> None:
-    writing = asyncio.ensure_future(_writes(chosen))
+async def _write_until_end_of_input(options: _Options) -> None:
+    writing = asyncio.ensure_future(_write_forever(options))
     await asyncio.to_thread(sys.stdin.read)
     writing.cancel()
     await asyncio.gather(writing, return_exceptions=True)
 
 
 def main() -> int:
-    """Do one thing; see native.py."""
+    """Runs one operation."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--protocol", choices=list(PROTOCOLS), default="batch")
     parser.add_argument("--endpoints", required=True)
@@ -122,19 +122,19 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--warmup", type=float, default=0.5)
     parser.add_argument("--keys", type=int, default=10_000)
-    given = vars(parser.parse_args())
-    given["endpoints"] = tuple(f"http://{each}" for each in given["endpoints"].split(","))
-    chosen = _Chosen(**given)
-    if chosen.operation == "load":
-        begun = time.monotonic()
-        uvloop.run(_load(chosen))
-        told = Told(chosen.keys, time.monotonic() - begun, chosen.keys, 0.0, 0.0, 0.0)
-    elif chosen.operation == "writes":
-        uvloop.run(_until_end_of_input(chosen))
+    arguments = vars(parser.parse_args())
+    arguments["endpoints"] = tuple(f"http://{each}" for each in arguments["endpoints"].split(","))
+    options = _Options(**arguments)
+    if options.operation == "load":
+        started = time.monotonic()
+        uvloop.run(_preload(options))
+        result = Result(options.keys, time.monotonic() - started, options.keys, 0.0, 0.0, 0.0)
+    elif options.operation == "writes":
+        uvloop.run(_write_until_end_of_input(options))
         return 0
     else:
-        told = uvloop.run(_measured(chosen))
-    sys.stdout.write(msgspec.json.encode(told._asdict()).decode() + "\n")
+        result = uvloop.run(_run_load(options))
+    sys.stdout.write(msgspec.json.encode(result._asdict()).decode() + "\n")
     return 0
 
 

@@ -1,5 +1,5 @@
 // The closed loop that all generators in Go share: clients that each do one operation after the other, over at most
-// `connectionsMax` connections. See native.py for what it is given and what it prints.
+// `connectionsMax` connections. native.py describes the options and the output.
 
 package main
 
@@ -23,11 +23,11 @@ var connectionsMax = 8
 
 const valueBytes = 100
 
-// An attempt of the writer that goes on over a failure.
+// The timeout of one attempt of the operation `writes`.
 const attempt = 250 * time.Millisecond
 const patience = 10 * time.Second
 
-// A connection does one operation on a key, within a time.
+// A connection is a function that runs one operation on a key, with a timeout.
 type connection func(operation string, key string, within time.Duration) error
 
 // Opens one connection to one endpoint.
@@ -107,7 +107,7 @@ func run(open opener) {
 				if (loading && number >= int64(*keys)) || (!loading && start.After(until)) {
 					break
 				}
-				// A prime that does not divide the number of keys: every key, in an order that jumps.
+				// A prime that does not divide the number of keys: it visits every key, in a scattered order.
 				key := names[(number*7919)%int64(*keys)]
 				problem := connections[client%len(connections)](*operation, key, patience)
 				end := time.Now()
@@ -150,7 +150,7 @@ func run(open opener) {
 	}
 }
 
-// One write after the other; after a failure at the next endpoint.
+// Sends one write after the other, and moves to the next endpoint after a failure.
 func writes(open opener, all []string) {
 	go func() {
 		_, _ = io.Copy(io.Discard, os.Stdin)

@@ -1,103 +1,109 @@
-"""Generators of our own for systems whose protocol no neutral one speaks: built here, from Debian's packages.
+"""Builds and runs this project's load generators, for protocols that have no independent one. All take these options:
 
     GENERATOR --endpoints HOST:PORT[,...] --operation OPERATION --clients N --seconds S --warmup S --keys N
 
-OPERATION: `put`, `get`, `stale`; `load` writes every key once. Those of events know `publish`, `load`, which publishes
-N events, and `consume`, which takes and acknowledges N. They print one line of JSON at the end, the members of `Told`.
-`writes` writes one after the other until its standard input ends, going from endpoint to endpoint, and prints a dot and
-a line end for each acknowledgment.
+OPERATION is `put`, `get`, `stale`, or `load`, which writes every key once. Generators of events have `publish`, `load`
+(publish N events) and `consume` (read and acknowledge N events). All of these print a `Result` as one line of JSON.
+
+The operation `writes` sends one write after the other until standard input is closed, moves to the next endpoint after
+a failure, and prints a line for each acknowledgment.
 """
 
 import json
 import os
 import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from tests.bench.clusters import tool
-from tests.bench.procs import NotAvailable
-from tests.bench.work import KEYS, Told, Work
+from tests.bench.support.processes import NotAvailable, find_program
+from tests.bench.support.workloads import KEYS, Result, Workload
 
-WARMUP_S: Final = 0.5
+KV_CLIENT: Final = (sys.executable, "-m", "tests.bench.generators.kv_client")
+"""The command of the generator that uses kvstore's Python client."""
 
-_HERE: Final = Path(__file__).parent
-_GO_SOURCES: Final = Path("/usr/share/gocode")
-_PATIENCE_S: Final = 60.0
+_SOURCES: Final = Path(__file__).parent
+_GO_PATH: Final = Path("/usr/share/gocode")
+_WARMUP_S: Final = 0.5
+_TIMEOUT_S: Final = 60.0
 
 
-def go(name: str, needs: str, package: str, directory: Path, *more: str) -> list[str]:
-    """Builds loop.go with NAME.go and `more`; the command. `needs`: an import path of the Debian package `package`."""
-    compiler = tool("go")
-    if compiler is None or not (_GO_SOURCES / "src" / needs).exists():
-        raise NotAvailable(f"no generator: needs Go and its library (Debian: golang-go {package})")
-    built = directory / f"bench-{name}"
+def build_go(name: str, import_path: str, debian_package: str, directory: Path, *more_sources: str) -> list[str]:
+    """Compiles NAME.go with loop.go into `directory`, and returns its command. It needs the library `import_path`."""
+    compiler = find_program("go")
+    if compiler is None or not (_GO_PATH / "src" / import_path).exists():
+        raise NotAvailable(f"the generator needs Go and a library (Debian: golang-go {debian_package})")
+    program = directory / f"bench-{name}"
     cache = os.environ.get("GOCACHE", str(directory / "go-cache"))
-    settings = {"GO111MODULE": "off", "GOPATH": str(_GO_SOURCES), "GOFLAGS": "", "GOCACHE": cache}
-    sources = [str(_HERE / source) for source in ("loop.go", f"{name}.go", *more)]
-    _build([compiler, "build", "-o", str(built), *sources], os.environ | settings)
-    return [str(built)]
+    settings = {"GO111MODULE": "off", "GOPATH": str(_GO_PATH), "GOFLAGS": "", "GOCACHE": cache}
+    sources = [str(_SOURCES / source) for source in ("loop.go", f"{name}.go", *more_sources)]
+    _compile([compiler, "build", "-o", str(program), *sources], os.environ | settings)
+    return [str(program)]
 
 
-def c(name: str, header: str, library: str, package: str, directory: Path) -> list[str]:
-    """Compiles NAME.c with `library`; the command."""
-    compiler = tool("cc") or tool("gcc")
+def build_grpc_generator(directory: Path) -> list[str]:
+    """Compiles the generator for etcd's gRPC API, and returns its command."""
+    return build_go("etcd", "google.golang.org/grpc", "golang-google-grpc-dev", directory)
+
+
+def build_c(name: str, header: str, library: str, debian_package: str, directory: Path) -> list[str]:
+    """Compiles NAME.c into `directory`, linked with `library`, and returns its command."""
+    compiler = find_program("cc") or find_program("gcc")
     if compiler is None or not (Path("/usr/include") / header).exists():
-        raise NotAvailable(f"no generator: needs a C compiler and a library (Debian: gcc libc6-dev {package})")
-    built = directory / f"bench-{name}"
-    command = [compiler, "-O2", "-DTHREADED", "-Wall", "-o", str(built), str(_HERE / f"{name}.c")]
-    _build([*command, f"-l{library}", "-lpthread"], dict(os.environ))
-    return [str(built)]
+        raise NotAvailable(f"the generator needs a C compiler and a library (Debian: gcc libc6-dev {debian_package})")
+    program = directory / f"bench-{name}"
+    command = [compiler, "-O2", "-DTHREADED", "-Wall", "-o", str(program), str(_SOURCES / f"{name}.c")]
+    _compile([*command, f"-l{library}", "-lpthread"], dict(os.environ))
+    return [str(program)]
 
 
-def _build(command: Sequence[str], environment: dict[str, str]) -> None:
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise NotAvailable(f"no generator: {' '.join(command[:2])} failed: {done.stderr.strip()[-300:]}")
+def _compile(command: Sequence[str], environment: dict[str, str]) -> None:
+    process = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    if process.returncode:
+        raise NotAvailable(f"the generator did not compile: {process.stderr.strip()[-300:]}")
 
 
-def arguments(
-    operation: str, endpoints: Sequence[str], clients: int, seconds: float, warmup_s: float, keys: int = KEYS
+def run(
+    command: Sequence[str], workload: Workload, endpoints: Sequence[str], seconds: float, keys: int = KEYS
+) -> Result:
+    """One run, after a short warm-up. Raises NotAvailable if the generator fails."""
+    arguments = _arguments(workload.operation, endpoints, workload.clients, keys, seconds, _WARMUP_S)
+    return _run([*command, *arguments], seconds)
+
+
+def preload(command: Sequence[str], endpoints: Sequence[str], keys: int = KEYS, seconds: float = _TIMEOUT_S) -> Result:
+    """Writes every key once. Raises NotAvailable if a write fails, or if it takes much longer than `seconds`."""
+    result = _run([*command, *_arguments("load", endpoints, 32, keys)], seconds)
+    if result.operations != keys or result.errors:
+        raise NotAvailable(f"{result.operations} of {keys} keys were written: {result.error}")
+    return result
+
+
+def consume(command: Sequence[str], endpoints: Sequence[str], consumers: int, events: int) -> Result:
+    """Consumes the first `events` events of the stream. Raises NotAvailable if the generator fails."""
+    return _run([*command, *_arguments("consume", endpoints, consumers, events)], _TIMEOUT_S)
+
+
+def writer_command(command: Sequence[str], endpoints: Sequence[str]) -> list[str]:
+    """The command line of the operation `writes`."""
+    return [*command, *_arguments("writes", endpoints, 1, KEYS)]
+
+
+def _arguments(
+    operation: str, endpoints: Sequence[str], clients: int, keys: int, seconds: float = 0, warmup_s: float = 0
 ) -> list[str]:
-    """What follows the command."""
     return [
         *("--endpoints", ",".join(endpoints), "--operation", operation, "--clients", str(clients)),
         *("--seconds", f"{seconds:g}", "--warmup", f"{warmup_s:g}", "--keys", str(keys)),
     ]
 
 
-def run(command: Sequence[str], work: Work, endpoints: Sequence[str], seconds: float, keys: int = KEYS) -> Told:
-    """One run. Raises NotAvailable when it fails."""
-    return _told([*command, *arguments(work.operation, endpoints, work.clients, seconds, WARMUP_S, keys)], seconds)
-
-
-def load(command: Sequence[str], endpoints: Sequence[str], keys: int = KEYS, seconds: float = _PATIENCE_S) -> Told:
-    """Every key once. Raises NotAvailable unless all are acknowledged, about within `seconds`."""
-    told = _told([*command, *arguments("load", endpoints, 32, 0, 0, keys)], seconds)
-    if told.operations != keys or told.errors:
-        raise NotAvailable(f"{told.operations} of {keys} keys were written: {told.error}")
-    return told
-
-
-def consume(command: Sequence[str], endpoints: Sequence[str], consumers: int, events: int) -> Told:
-    """So many events, from the first one on. Raises NotAvailable when it fails."""
-    return _told([*command, *arguments("consume", endpoints, consumers, 0, 0, events)], _PATIENCE_S)
-
-
-def _told(command: list[str], seconds: float) -> Told:
+def _run(command: list[str], seconds: float) -> Result:
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + _PATIENCE_S, check=False)
-    except subprocess.TimeoutExpired as stuck:
-        raise NotAvailable(f"the generator did not end within {stuck.timeout:g} s") from stuck
-    if done.returncode:
-        raise NotAvailable(f"the generator ended with {done.returncode}: {done.stderr.strip()[-300:]}")
-    return parse(done.stdout)
-
-
-def parse(text: str) -> Told:
-    """The line that a generator printed. Raises ValueError for another shape."""
-    try:
-        document: dict[str, Any] = json.loads(text)
-        return Told(**document)
-    except TypeError as wrong:
-        raise ValueError(f"not the line of a generator: {text!r}") from wrong
+        process = subprocess.run(command, capture_output=True, text=True, timeout=seconds + _TIMEOUT_S, check=False)
+    except subprocess.TimeoutExpired as error:
+        raise NotAvailable(f"the generator did not finish within {error.timeout:g} s") from error
+    if process.returncode:
+        raise NotAvailable(f"the generator exited with {process.returncode}: {process.stderr.strip()[-300:]}")
+    return Result(**json.loads(process.stdout))

@@ -1,5 +1,5 @@
-// A JetStream key-value bucket of three replicas. A get asks the leader of the bucket's stream (which asks nobody whether
-// it still leads); a stale one is answered by any replica.
+// A JetStream key-value bucket of three replicas. A get goes to the leader of the bucket's stream, which does not confirm
+// that it still leads. Any replica serves a stale get.
 
 package main
 

@@ -42,7 +42,7 @@ func openEvents(endpoint string, _ []string, operation string) (connection, erro
 }
 
 func consumer(events nats.JetStreamContext) (connection, error) {
-	// The first one makes the group, from the beginning of the stream.
+	// The first consumer creates the group, at the start of the stream.
 	mine, problem := events.PullSubscribe(stream, group, nats.AckExplicit(), nats.DeliverAll())
 	if problem != nil {
 		return nil, problem

@@ -32,7 +32,7 @@ func openEvents(endpoint string, _ []string, operation string) (connection, erro
 }
 
 func consumer(link redis.Conn) (connection, error) {
-	// The first one makes the group, from the beginning of the stream.
+	// The first consumer creates the group, at the start of the stream.
 	_, problem := link.Do("XGROUP", "CREATE", stream, group, "0")
 	if problem != nil && !strings.HasPrefix(problem.Error(), "BUSYGROUP") {
 		return nil, problem

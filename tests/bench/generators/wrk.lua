@@ -1,6 +1,6 @@
--- The requests of a file, one after the other, in an order that jumps: wrk -s wrk.lua URL -- METHOD FILE
--- A line of the file is a path, and after a tab the body. All are put together beforehand.
-local requests, turn = {}, 0
+-- Sends the requests of a file in a scattered order: wrk -s wrk.lua URL -- METHOD FILE
+-- Each line has a target, a tab and a body. All requests are built before the run.
+local requests, count = {}, 0
 
 function init(args)
   for line in io.lines(args[2]) do
@@ -11,6 +11,6 @@ function init(args)
 end
 
 function request()
-  turn = turn + 1
-  return requests[(turn * 7919) % #requests + 1]
+  count = count + 1
+  return requests[(count * 7919) % #requests + 1]
 end

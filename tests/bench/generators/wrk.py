@@ -1,87 +1,117 @@
-"""wrk: HTTP over as many connections as there are to be requests in flight, from one thread."""
+"""Runs wrk, which sends HTTP requests from one thread, over one connection for each client."""
 
 import re
+import signal
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from tests.bench.clusters import tool
-from tests.bench.procs import NotAvailable
-from tests.bench.work import VALUE_BYTES, Told, Work
+from tests.bench.support.processes import NotAvailable, find_program
+from tests.bench.support.workloads import KEYS, VALUE, VALUE_BYTES, Result, Workload
 
-SCRIPT: Final = Path(__file__).with_name("wrk.lua")
-NAME: Final = "wrk"
-
+_SCRIPT: Final = Path(__file__).with_name("wrk.lua")
+_BACKGROUND_S_MAX: Final = 600
 _UNITS_MS: Final = {"us": 0.001, "ms": 1.0, "s": 1_000.0, "m": 60_000.0, "h": 3_600_000.0}
-_SIZES: Final = {"B": 1, "KB": 1 << 10, "MB": 1 << 20, "GB": 1 << 30, "TB": 1 << 40}
+_UNITS_BYTES: Final = {"B": 1, "KB": 1 << 10, "MB": 1 << 20, "GB": 1 << 30, "TB": 1 << 40}
 
 
 def write_requests(path: Path, requests: Iterable[tuple[str, str]]) -> Path:
-    """A file for `run`: path and body (empty: none) of each request."""
+    """Writes a request file, from the target and body (empty for none) of each request. Returns `path`."""
     path.write_text("".join(f"{target}\t{body}\n" for target, body in requests))
     return path
 
 
-def run(
-    work: Work, address: str, method: str, requests: Path, seconds: int, scheme: str = "http", *headers: str
-) -> Told:
-    """One run. Raises NotAvailable without wrk, or when it fails."""
-    program = tool("wrk")
+def write_key_requests(directory: Path, method: str) -> Path:
+    """Writes a request file that reads (GET) or writes (PUT) each preloaded key of kvstore."""
+    body = VALUE.decode() if method == "PUT" else ""
+    return write_requests(directory / f"{method}.txt", ((f"/v1/kv/key{number}", body) for number in range(KEYS)))
+
+
+def run(workload: Workload, address: str, method: str, requests: Path, seconds: int) -> Result:
+    """One run over plain HTTP. Raises NotAvailable if wrk is missing or fails."""
+    with _start(workload, f"http://{address}", method, requests, seconds) as process:
+        return _result(process, workload)
+
+
+@contextmanager
+def background_load(
+    workload: Workload, url: str, method: str, requests: Path, headers: Sequence[str] = ()
+) -> Iterator[None]:
+    """Runs wrk for the duration of the block. Raises NotAvailable if wrk or any request fails.
+
+    wrk's own rate includes the time that it takes to connect, which is long with TLS. This lets the caller wait for
+    the connections, and then count requests at the server.
+    """
+    with _start(workload, url, method, requests, _BACKGROUND_S_MAX, headers) as process:
+        try:
+            yield
+        finally:
+            process.send_signal(signal.SIGINT)
+        result = _result(process, workload)
+    if result.errors:
+        raise NotAvailable(f"{result.errors} requests failed: {result.error}")
+
+
+def _start(
+    workload: Workload, url: str, method: str, requests: Path, seconds: int, headers: Sequence[str] = ()
+) -> subprocess.Popen[str]:
+    program = find_program("wrk")
     if program is None:
         raise NotAvailable("wrk is not installed (Debian: wrk)")
-    command = [program, "-t1", f"-c{work.clients}", f"-d{seconds}s", "--latency", "-s", str(SCRIPT)]
+    command = [program, "-t1", f"-c{workload.clients}", f"-d{seconds}s", "--latency", "-s", str(_SCRIPT)]
     command += [argument for header in headers for argument in ("-H", header)]
-    done = subprocess.run(
-        [*command, f"{scheme}://{address}", "--", method, str(requests)], capture_output=True, text=True, check=False
-    )
-    if done.returncode:
-        raise NotAvailable(f"wrk ended with {done.returncode}: {(done.stderr or done.stdout).strip()[-200:]}")
-    return parse(done.stdout, reads=work.operation != "put")
+    command += [url, "--", method, str(requests)]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 
-def parse(text: str, *, reads: bool) -> Told:
-    """What wrk printed. Answers other than 2xx and 3xx are errors, and so is a read that is too short for its value.
+def _result(process: subprocess.Popen[str], workload: Workload) -> Result:
+    output = process.communicate()[0]
+    if process.returncode:
+        raise NotAvailable(f"wrk exited with {process.returncode}: {output.strip()[-200:]}")
+    return _parse(output, reads=workload.operation != "put")
 
-    Raises ValueError for anything else than wrk's output.
+
+def _parse(output: str, *, reads: bool) -> Result:
+    """Statuses other than 2xx and 3xx count as errors, and so do reads whose responses are shorter than a value.
+
+    Raises ValueError if `output` is not wrk's.
     """
-    summary = re.search(r"(\d+) requests in ([\d.]+)(\w+), ([\d.]+)([KMGT]?B) read", text)
+    summary = re.search(r"(\d+) requests in ([\d.]+)(\w+), ([\d.]+)([KMGT]?B) read", output)
     if summary is None:
-        raise ValueError(f"not the output of wrk: {text!r}")
+        raise ValueError(f"not the output of wrk: {output!r}")
     operations, seconds = int(summary[1]), float(summary[2]) * _UNITS_MS[summary[3]] / 1_000
-    read_bytes = float(summary[4]) * _SIZES[summary[5]]
-    refused = re.search(r"Non-2xx or 3xx responses: (\d+)", text)
-    broken = re.search(r"Socket errors: connect (\d+), read (\d+), write (\d+), timeout (\d+)", text)
+    read_bytes = float(summary[4]) * _UNITS_BYTES[summary[5]]
+    refused = re.search(r"Non-2xx or 3xx responses: (\d+)", output)
+    broken = re.search(r"Socket errors: connect (\d+), read (\d+), write (\d+), timeout (\d+)", output)
     errors = (int(refused[1]) if refused else 0) + (sum(map(int, broken.groups())) if broken else 0)
-    error = ", ".join(found[0].strip() for found in (refused, broken) if found) or None
+    error = ", ".join(match[0].strip() for match in (refused, broken) if match) or None
     if reads and operations and read_bytes < operations * VALUE_BYTES:
-        errors, error = operations, "the answers are too short to hold the values"
-    return Told(
+        errors, error = operations, "the responses are too short to hold the values"
+    return Result(
         operations - (int(refused[1]) if refused else 0),
         seconds,
         operations,
-        _latency(r"50%", text),
-        _latency(r"99%", text),
-        _time(re.search(r"Latency(?:\s+\S+){2}\s+([\d.]+)(\w+)", text)),
+        _latency_ms(r"^\s+50%", output),
+        _latency_ms(r"^\s+99%", output),
+        _latency_ms(r"Latency(?:\s+\S+){2}", output),
         errors,
         error,
     )
 
 
-def _latency(name: str, text: str) -> float:
-    return _time(re.search(rf"^\s+{name}\s+([\d.]+)(\w+)", text, re.MULTILINE))
-
-
-def _time(found: "re.Match[str] | None") -> float:
-    if found is None:
-        raise ValueError("wrk told no latencies")
-    return float(found[1]) * _UNITS_MS[found[2]]
+def _latency_ms(label: str, output: str) -> float:
+    match = re.search(rf"{label}\s+([\d.]+)(\w+)", output, re.MULTILINE)
+    if match is None:
+        raise ValueError("wrk printed no latencies")
+    return float(match[1]) * _UNITS_MS[match[2]]
 
 
 def version() -> str:
-    """Its name, with its version where it is installed."""
-    program = tool("wrk")
+    """The program's name, and its version if it is installed."""
+    program = find_program("wrk")
     if program is None:
-        return NAME
-    said = subprocess.run([program, "--version"], capture_output=True, text=True, check=False).stdout
-    return " ".join(said.split()[:2])
+        return "wrk"
+    output = subprocess.run([program, "--version"], capture_output=True, text=True, check=False).stdout
+    return " ".join(output.split()[:2])

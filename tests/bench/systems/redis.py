@@ -1,42 +1,42 @@
-"""One Redis server, loaded by redis-benchmark."""
+"""Drivers that load a server of the Redis protocol with redis-benchmark."""
 
+from functools import partial
 from pathlib import Path
 
-from tests.bench.clusters import Place, Running
-from tests.bench.clusters.redis import ask
+from tests.bench.clusters import Node, RunningCluster
+from tests.bench.clusters.redis import send_commands
 from tests.bench.generators import redis_benchmark
-from tests.bench.procs import NotAvailable
-from tests.bench.systems import Measurement
-from tests.bench.work import KEYS, LOADS, OF_KEYS, VALUE, Work
+from tests.bench.support.processes import NotAvailable
+from tests.bench.support.workloads import KEY_WORKLOADS, KEYS, VALUE, WORKLOADS, Workload
+from tests.bench.systems.driver import Driver, Run
 
-_TOGETHER = 500
+_KEYS_PER_PIPELINE = 500
 
 
-class Bench:
-    """See System. There is nobody to take over, and no read that is staler than another."""
+class Redis(Driver):
+    """One Redis server. redis-benchmark cannot select a read level, so there are no stale reads."""
 
-    generator = redis_benchmark.NAME
-    works = frozenset(name for name in OF_KEYS if LOADS[name].operation != "stale")
+    workloads = frozenset(name for name in KEY_WORKLOADS if WORKLOADS[name].operation != "stale")
 
-    def __init__(self, running: Running, directory: Path) -> None:
+    def __init__(self, cluster: RunningCluster, directory: Path) -> None:
+        super().__init__(cluster, directory)
         self.generator = redis_benchmark.version()
-        self._running = running
-
-    def address(self, place: Place) -> str:
-        """Where the Redis protocol is spoken."""
-        return place.address
 
     def preload(self) -> None:
-        address = self.address(self._running.leader())
-        for first in range(0, KEYS, _TOGETHER):
-            keys = [redis_benchmark.key(number) for number in range(first, first + _TOGETHER)]
-            if set(ask(address, [[b"SET", key, VALUE] for key in keys])) != {b"+OK"}:
-                raise NotAvailable(f"Redis at {address} did not take the keys")
+        address = self.address(self.cluster.leader())
+        for first in range(0, KEYS, _KEYS_PER_PIPELINE):
+            keys = [redis_benchmark.key(number) for number in range(first, first + _KEYS_PER_PIPELINE)]
+            if set(send_commands(address, [[b"SET", key, VALUE] for key in keys])) != {b"+OK"}:
+                raise NotAvailable(f"the server at {address} refused a key")
 
-    def ready(self, work: Work, leader: Place, seconds: int) -> Measurement:
+    def prepare(self, workload: Workload, leader: Node, seconds: int) -> Run:
         address = self.address(leader)
-        operations = redis_benchmark.pilot(work, address, seconds)
-        return lambda: redis_benchmark.run(work, address, operations)
+        operations = redis_benchmark.estimate_operations(workload, address, seconds)
+        return partial(redis_benchmark.run, workload, address, operations)
 
-    def writer(self) -> list[str]:
-        raise NotAvailable("a single server has no failover")
+
+class KvstoreRedis(Redis):
+    """kvstore's implementation of the Redis protocol."""
+
+    def address(self, node: Node) -> str:
+        return self.cluster.redis_address(node)

@@ -21,7 +21,7 @@ from kvstore.node.node import Node
 from kvstore.state.machine import Machine
 from kvstore.util.atomic_file import write_atomically
 
-PROGRAM = "tests.bench.metered_node"
+PROGRAM = "tests.bench.support.metered_node"
 REPORT_VARIABLE = "STALLS_REPORT"
 
 _TICK_S = 0.001

@@ -1,0 +1,1 @@
+"""The parts of `tests.bench.compare`: single measurements, their storage, and the report."""

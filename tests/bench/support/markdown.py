@@ -1,0 +1,58 @@
+"""Markdown output of benchmarks: tables, and the section of a page that a benchmark writes."""
+
+import argparse
+import statistics
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from kvstore import __version__
+from tests.bench.support.processes import CORES
+
+
+def table(header: Sequence[str], rows: Iterable[Sequence[str]], text_columns: int = 1) -> str:
+    """A table in which all columns after the first `text_columns` are right-aligned."""
+    rule = ["---"] * text_columns + ["---:"] * (len(header) - text_columns)
+    return "\n".join("| " + " | ".join(cells) + " |" for cells in [header, rule, *rows])
+
+
+def median(values: Iterable[float], digits: int = 0) -> str:
+    """For example `1,234`."""
+    return f"{statistics.median(values):,.{digits}f}"
+
+
+def median_and_range(values: Iterable[float], digits: int = 0) -> str:
+    """For example `1,234 (1,200 to 1,300)`. The range is omitted if both ends look the same."""
+    ordered = sorted(values)
+    low, high = f"{ordered[0]:,.{digits}f}", f"{ordered[-1]:,.{digits}f}"
+    return low if low == high else f"{median(ordered, digits)} ({low} to {high})"
+
+
+def ratio(numerators: Iterable[float], denominators: Iterable[float]) -> str:
+    """The median and range of the ratios within each round, which cancel changes in the machine's speed."""
+    return median_and_range((above / below for above, below in zip(numerators, denominators, strict=True)), 2)
+
+
+def caption(rounds: int) -> str:
+    """The sentence that says what a table was measured with."""
+    return f"kvstore {__version__} on {CORES} cores; medians of {rounds} rounds."
+
+
+def add_page_option(parser: argparse.ArgumentParser) -> None:
+    """Adds `--page`, the second argument of `publish`."""
+    parser.add_argument("--page", type=Path, help="also write the result into this Markdown file")
+
+
+def publish(text: str, page: Path | None, section: str) -> None:
+    """Prints `text`, and writes it into `page` between `<!-- SECTION: begin -->` and `<!-- SECTION: end -->`.
+
+    A page that lacks these markers gets them at its end.
+    """
+    print(text)
+    if page is None:
+        return
+    begin, end = f"<!-- {section}: begin -->", f"<!-- {section}: end -->"
+    old = page.read_text(encoding="utf-8") if page.exists() else ""
+    if begin not in old or end not in old:
+        old = f"{old.rstrip()}\n\n{begin}\n{end}\n".lstrip()
+    before, after = old.split(begin, 1)[0], old.split(end, 1)[1]
+    page.write_text(f"{before}{begin}\n{text.strip()}\n{end}{after}", encoding="utf-8")

@@ -1,0 +1,180 @@
+"""Starts and stops the server processes of a benchmark, and measures their CPU time and memory. Linux only."""
+
+import os
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+T = TypeVar("T")
+
+CORES = os.cpu_count() or 1
+
+_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+_STOP_S_MAX = 10.0
+_READY_S_MAX = 60.0
+_POLL_S = 0.02
+
+
+class NotAvailable(Exception):
+    """A measurement cannot be made on this machine. The message says why."""
+
+
+class MachineCpu(NamedTuple):
+    """CPU seconds of all cores since boot: used by this machine, and stolen by its hypervisor."""
+
+    busy_s: float
+    stolen_s: float
+
+
+class Usage(NamedTuple):
+    """The CPU time used during `seconds`. `others_share` (unrelated processes) and `stolen_share` are fractions of one
+    core, `busy_share` is a fraction of all cores.
+    """
+
+    seconds: float
+    servers_s: float
+    servers_each_s: list[float]
+    generator_s: float
+    others_share: float
+    stolen_share: float
+    busy_share: float
+
+
+def find_program(name: str) -> str | None:
+    """The path of a program in PATH or in the `sbin` directories, or None."""
+    return shutil.which(name) or shutil.which(name, path="/usr/sbin:/sbin")
+
+
+def cpu_s(pid: int) -> float:
+    """User and system time of a process with all its threads."""
+    # The clock ID that clock_getcpuclockid(3) returns. /proc/PID/stat has a resolution of only 10 ms.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def rss_mib(pid: int) -> float:
+    """The resident memory of a process."""
+    return _status_mib(pid, "VmRSS")
+
+
+def peak_mib(pid: int) -> float:
+    """The peak resident memory of a process."""
+    return _status_mib(pid, "VmHWM")
+
+
+def _status_mib(pid: int, field: str) -> float:
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return int(next(line for line in lines if line.startswith(field)).split()[1]) / 1024
+
+
+def _machine_cpu() -> MachineCpu:
+    user, nice, system, _idle, _iowait, irq, softirq, steal = map(
+        int, Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]
+    )
+    return MachineCpu((user + nice + system + irq + softirq) / _TICKS_PER_S, steal / _TICKS_PER_S)
+
+
+class Meter:
+    """Measures the CPU time of servers, of the load generator and of all other processes, from its creation on.
+
+    The generator must be a child of this process that has exited before `read`.
+    """
+
+    def __init__(self, server_pids: Sequence[int]) -> None:
+        self._server_pids = list(server_pids)
+        self._started = time.monotonic()
+        self._servers_s = [cpu_s(pid) for pid in self._server_pids]
+        self._machine = _machine_cpu()
+        self._times = os.times()
+
+    def read(self) -> Usage:
+        """The usage so far."""
+        seconds = time.monotonic() - self._started
+        each_s = [cpu_s(pid) - before for pid, before in zip(self._server_pids, self._servers_s, strict=True)]
+        machine, now, before = _machine_cpu(), os.times(), self._times
+        busy_s = machine.busy_s - self._machine.busy_s
+        own_s = now.user + now.system - before.user - before.system
+        children_s = now.children_user + now.children_system - before.children_user - before.children_system
+        return Usage(
+            seconds,
+            sum(each_s),
+            each_s,
+            children_s,
+            max(0.0, busy_s - sum(each_s) - own_s - children_s) / seconds,
+            (machine.stolen_s - self._machine.stolen_s) / seconds,
+            busy_s / seconds / CORES,
+        )
+
+
+def wait_for(description: str, poll: Callable[[], T | None], seconds: float = _READY_S_MAX) -> T:
+    """The first result of `poll` that is not None. Raises NotAvailable after `seconds`."""
+    deadline = time.monotonic() + seconds
+    while (result := poll()) is None:
+        if time.monotonic() > deadline:
+            raise NotAvailable(f"{description} took longer than {seconds:g} s")
+        time.sleep(_POLL_S)
+    return result
+
+
+class Servers:
+    """The processes of one cluster, one for each command. Their output goes to the file `log`."""
+
+    def __init__(self, commands: Sequence[Sequence[str]], log: Path) -> None:
+        self._commands = [list(command) for command in commands]
+        self._log = log
+        self._processes: list[subprocess.Popen[bytes] | None] = [None] * len(self._commands)
+
+    def start(self, numbers: Iterable[int] | None = None) -> None:
+        """Starts the servers with these numbers, or all."""
+        for number in range(len(self._commands)) if numbers is None else numbers:
+            with self._log.open("ab") as log:
+                self._processes[number] = subprocess.Popen(
+                    self._commands[number], stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+                )
+
+    def start_and_wait(self, wait_until_ready: Callable[[], object]) -> None:
+        """Starts all servers, and stops them again if `wait_until_ready` raises."""
+        try:
+            self.start()
+            wait_until_ready()
+        except BaseException:
+            self.stop()
+            raise
+
+    @property
+    def pids(self) -> list[int]:
+        """The process IDs of the running servers. Raises NotAvailable if one has exited by itself."""
+        started = [process for process in self._processes if process is not None]
+        for process in started:
+            if process.poll() is not None:
+                raise NotAvailable(f"{process.args[0]} exited with {process.returncode}: {self.log_tail()}")
+        return [process.pid for process in started]
+
+    def kill(self, number: int) -> None:
+        """Sends SIGKILL to one server and waits for its exit."""
+        process = self._processes[number]
+        assert process is not None
+        process.kill()
+        process.wait()
+        self._processes[number] = None
+
+    def stop(self) -> None:
+        """Sends SIGTERM to all servers, and SIGKILL to those that do not exit in time."""
+        started = [process for process in self._processes if process is not None]
+        for process in started:
+            process.send_signal(signal.SIGTERM)
+        deadline = time.monotonic() + _STOP_S_MAX
+        for process in started:
+            try:
+                process.wait(max(0.0, deadline - time.monotonic()))
+            except subprocess.TimeoutExpired:
+                process.kill()
+                process.wait()
+        self._processes = [None] * len(self._commands)
+
+    def log_tail(self) -> str:
+        """The last three lines of the log, joined into one."""
+        return " / ".join(self._log.read_text(errors="replace").strip().splitlines()[-3:])

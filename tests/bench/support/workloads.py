@@ -1,0 +1,62 @@
+"""The workloads that load generators run, and the result of one run."""
+
+from typing import Final, Literal, NamedTuple
+
+Operation = Literal["put", "get", "stale", "publish", "consume"]
+
+KEYS: Final = 10_000
+VALUE_BYTES: Final = 100
+VALUE: Final = b"x" * VALUE_BYTES
+EVENTS: Final = 20_000
+"""The number of events that one run of `consume` reads."""
+
+
+class Workload(NamedTuple):
+    """`clients` concurrent clients, each with `pipeline` operations in flight.
+
+    `put`, `get` and `stale` use one of KEYS keys; `stale` is a read that a node serves from its own state. `publish`
+    and `consume` use one stream, and all consumers are in one group.
+    """
+
+    operation: Operation
+    clients: int
+    pipeline: int = 1
+
+
+WORKLOADS: Final = {
+    "put-1": Workload("put", 1),
+    "put-64": Workload("put", 64),
+    "put-256": Workload("put", 256),
+    "get-1": Workload("get", 1),
+    "get-64": Workload("get", 64),
+    "stale-64": Workload("stale", 64),
+    "put-64x16": Workload("put", 64, pipeline=16),
+    "publish-64": Workload("publish", 64),
+    "consume-4": Workload("consume", 4),
+}
+EVENT_WORKLOADS: Final = frozenset(name for name, each in WORKLOADS.items() if each.operation in ("publish", "consume"))
+KEY_WORKLOADS: Final = frozenset(WORKLOADS) - EVENT_WORKLOADS
+UNPIPELINED_WORKLOADS: Final = frozenset(name for name in KEY_WORKLOADS if WORKLOADS[name].pipeline == 1)
+
+# `tests.bench.compare` accepts these two names like those of workloads.
+IDLE: Final = "rest"
+FAILOVER: Final = "failover"
+
+
+class Result(NamedTuple):
+    """A load generator's report of one run.
+
+    `operations` succeeded in the measured `seconds`; `total` also counts the warm-up and errors. `threads` is the
+    number of cores that the generator can use, and `cpu_share` the number that it did use, if it measures that itself.
+    """
+
+    operations: int
+    seconds: float
+    total: int
+    p50_ms: float
+    p99_ms: float
+    worst_ms: float
+    errors: int = 0
+    error: str | None = None
+    threads: int = 1
+    cpu_share: float | None = None

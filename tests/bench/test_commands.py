@@ -1,0 +1,37 @@
+"""Each benchmark command still runs against today's product, at a small size."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.bench.support.processes import find_program
+
+ROOT = Path(__file__).resolve().parents[2]
+
+pytestmark = [pytest.mark.long, pytest.mark.skipif(find_program("wrk") is None, reason="wrk is not installed")]
+
+# Module: its arguments, and a pattern that its output must contain.
+COMMANDS = {
+    "compare": (
+        "--out {out} --systems kvstore-http,kvstore-batch --work put-64,failover --rounds 1 --seconds 1 --warm 0",
+        r"PUT/s, 64 clients \| [1-9].* \| [1-9](?s:.*)leader is killed, s \| \d",
+    ),
+    "encryption": ("--directory {out} --rounds 3 --frames 1", r"check a snapshot of 1 MiB, ms \| \d"),
+    "fleet": ("--agents 3 --changes 2", r"15 at once.*: p50 \d"),
+    "scale": ("--out {out} --keys 500 --seconds 1", r"new member until it votes, s \| \d"),
+    "startup": ("--rounds 1", r"`kv get` \| \d"),
+    "sustained": ("--out {out} --minutes 0.02", r"\n\| \d+ \| [1-9]"),
+    "tls": ("--rounds 1 --seconds 0.3", r"HTTP GET/s, 64 clients \| [1-9][\d,]* \| [1-9]"),
+    "workers": ("--rounds 1 --seconds 1", r"PUT \| one node, one worker \| [1-9]"),
+}
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_benchmark_prints_its_results(name, tmp_path):
+    arguments, pattern = COMMANDS[name]
+    command = [sys.executable, "-m", f"tests.bench.{name}", *(word.format(out=tmp_path) for word in arguments.split())]
+    output = subprocess.check_output(command, cwd=ROOT, text=True, timeout=300)
+    assert re.search(pattern, output), output
